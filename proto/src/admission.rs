@@ -182,7 +182,7 @@ impl CallerStatusHandle {
             // If the connection gets no place among the known callers, it stays among the unknown
             // ones.
             true if !place.admission.table().is_known(place.id) => {
-                drop(place.advance(ConnectionStage::Known, None))
+                _ = place.advance(ConnectionStage::Known, None);
             }
             true => {}
             false => place.admission.table().mark_unknown(place.id),

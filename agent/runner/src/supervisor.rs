@@ -187,7 +187,7 @@ impl Supervisor {
                     }
                 }
                 Message::Hold { volume, on, answer } => {
-                    drop(answer.try_send(running_task::hold(&mut self.running, volume, on).await))
+                    _ = answer.try_send(running_task::hold(&mut self.running, volume, on).await);
                 }
                 Message::Cgroups(answer) => drop(answer.try_send(self.means.cgroups.clone())),
                 Message::OwnFolders(answer) => drop(answer.try_send(self.means.own.to_vec())),

@@ -448,10 +448,10 @@ mod tests {
             vec![v1::Volume { deleted_ms: 61_000 + 3 * 86_400_000, ..volume("data", 1, &[]) }];
         let expected = "\
 VOLUME       NODE  USED BY  AGE  NEWEST COPY    PROVED   NOTE
-data         n2    db       60s  30s ago on n1  60s ago  n2 is lost; `disco volume restore data` goes on with the copy
-shop/data    n1    db       60s  30s ago on n2  60s ago  no new copy: the disk is full
-/mnt/photos  n1    -        60s  -              -        its data has no copy yet
-data.3       n1    -        60s  -              -        given up, deleted in 3d; `disco volume restore data.3`
+data         n2    db       60s  30s ago on n1  60s ago  n2 is lost; `disco volume restore data` goes on with the backup
+shop/data    n1    db       60s  30s ago on n2  60s ago  no new backup: the disk is full
+/mnt/photos  n1    -        60s  -              -        its data has no backup yet
+data.3       n1    -        60s  -              -        in the trash, deleted in 3d; `disco volume restore data.3`
 ";
         let squeeze = |text: &str| {
             text.lines()

@@ -15,7 +15,7 @@
 //!
 //! All that is the proxy. Containers with an address need it only for services that packets cannot
 //! reach. The kernel routes their packets in the node's `switch`, and `routing` moves those for
-//! other nodes over `lanes`. `names` is their name server.
+//! other nodes over `lanes`. `name_server` is their name server.
 
 mod connection_slots;
 mod demand;

@@ -3,15 +3,15 @@
 //!
 //! The runner computes the container's configuration (`plan`) and forks a child into new
 //! namespaces. The child runs this same program, as `discod __container`. The child builds the
-//! container's file system (`root`), drops its privileges (`confine`) and executes the image's
-//! program. While the child works, the runner connects the container's network (`wiring`) and
+//! container's file system (`rootfs`), drops its privileges (`confinement`) and executes the
+//! image's program. While the child works, the runner connects the container's `network` and
 //! writes the task's record. The image's program starts only after the record has reached the disk.
 //! Normally, no Disco process remains for a running container. There are two exceptions: the
 //! `relay` on a node that does not run as root, and an init process if the declaration asks for
 //! one.
 //!
 //! The kernel removes mounts, namespaces and interfaces together with the container's last process.
-//! `end` removes the rest.
+//! `network::cleanup` removes the rest.
 
 mod channel;
 mod child;

@@ -1,7 +1,7 @@
 //! Reads the fields of an object that a script wrote, and refuses each wrong value with an error
 //! that names the field.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use disco_model::base::{duration::duration_ms, spelling::nearest};
 use serde_json::{Map, Value};
@@ -135,6 +135,17 @@ fn whole(value: &Value) -> Option<u64> {
     value.as_u64().or_else(|| {
         value.as_f64().filter(|n| n.fract() == 0.0 && (0.0..9e15).contains(n)).map(|n| n as u64)
     })
+}
+
+/// The address of one machine, in its usual spelling.
+pub(super) fn address(at: &str, text: String) -> Result<String, String> {
+    match text.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
+        Ok(ip) if !ip.is_unspecified() && !ip.is_multicast() => Ok(ip.to_string()),
+        _ => Err(format!(
+            "`{at}` must be the IP address of one machine, like \"10.0.0.9\", not {}",
+            shown(&text.into())
+        )),
+    }
 }
 
 /// An absolute path inside the container.

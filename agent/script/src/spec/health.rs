@@ -20,6 +20,7 @@ const FAILURES_MAX: u32 = 10_000;
 /// The shortest allowed interval between checks. There is a minimum because each `command` check
 /// starts a process.
 const EVERY_MS_MIN: u64 = 100;
+const CHECKS: &[&str] = &["command", "http", "tcp"];
 const PATH_BYTES_MAX: usize = 1_024;
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
@@ -27,12 +28,10 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         spec.health = Some(HealthSpec { check: Some(HealthCheck::Off), ..HealthSpec::default() });
         return Ok(());
     }
-    let known = ["command", "http", "tcp", "every", "timeout", "failures", "grace", "headers"];
+    let known = [CHECKS, &["every", "timeout", "failures", "grace", "headers"]].concat();
     let Some(health) = fields.inner("health", &known, REPLACED)? else { return Ok(()) };
-    let checks: Vec<&str> = ["command", "http", "tcp"]
-        .into_iter()
-        .filter(|field| health.get(field).is_some())
-        .collect();
+    let checks: Vec<&str> =
+        CHECKS.iter().copied().filter(|field| health.get(field).is_some()).collect();
     if let [one, other, ..] = checks[..] {
         return Err(format!(
             "`health` has both `{one}` and `{other}`, but a service has only one check"

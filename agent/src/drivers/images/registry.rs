@@ -27,10 +27,12 @@ use ureq::{
     http::{HeaderMap, Method, Response, Uri, header},
 };
 
-const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, \
-                         application/vnd.oci.image.manifest.v1+json, \
-                         application/vnd.docker.distribution.manifest.list.v2+json, \
-                         application/vnd.docker.distribution.manifest.v2+json";
+const MANIFESTS: &str = concat!(
+    "application/vnd.oci.image.index.v1+json, ",
+    "application/vnd.oci.image.manifest.v1+json, ",
+    "application/vnd.docker.distribution.manifest.list.v2+json, ",
+    "application/vnd.docker.distribution.manifest.v2+json"
+);
 const TOKEN_BYTES_MAX: u64 = 256 * 1024;
 /// The time limit for downloading a complete manifest or token.
 const SMALL_ANSWER_MAX: Duration = Duration::from_secs(60);

@@ -369,7 +369,7 @@ impl Client {
         match event {
             TaskEvent::Up { .. } => drop(self.known.insert(number, true)),
             TaskEvent::Ended(_) | TaskEvent::Failed { .. } | TaskEvent::NotStarted { .. } => {
-                drop(self.known.insert(number, false))
+                _ = self.known.insert(number, false);
             }
             // The other events do not say whether the task runs.
             TaskEvent::OutputLost { .. }

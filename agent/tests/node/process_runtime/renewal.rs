@@ -109,7 +109,7 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
                 match input {
                     Input::Task { event: TaskEvent::Up { .. }, .. } => {}
                     Input::Task { number, event: TaskEvent::Ended(exit) } => {
-                        drop(ends.insert(number.0, exit))
+                        _ = ends.insert(number.0, exit);
                     }
                     other => panic!("expected the task to run to its end, got {other:?}"),
                 }

@@ -200,7 +200,9 @@ impl Source {
                 .filter(|_| line.contains("#["))
                 .flat_map(|n| line.matches(n))
                 .count();
-            let keyword = line.split(' ').find(|word| !word.starts_with("pub"));
+            let is_visibility =
+                |word: &&str| word.starts_with("pub") || word.starts_with("crate::");
+            let keyword = line.split(' ').find(|word| !is_visibility(word));
             if matches!(keyword, Some("struct" | "enum" | "type")) {
                 let all = tokens(&mut text[start..].chars().peekable(), true);
                 let mut item = &all[..];

@@ -124,7 +124,7 @@ impl Truth {
                 for task in tasks {
                     match task.state {
                         TaskState::Running => {
-                            drop(self.runs_since.entry(task.number).or_insert(state.stamp_ms))
+                            _ = self.runs_since.entry(task.number).or_insert(state.stamp_ms);
                         }
                         _ => drop(self.runs_since.remove(&task.number)),
                     }

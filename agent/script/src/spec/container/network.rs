@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use serde_json::Value;
 
 use crate::spec::{
-    fields::{Fields, boolean, cut, integer, shown, text, texts},
+    fields::{Fields, address, boolean, cut, integer, shown, text, texts},
     network::links::is_in_project,
 };
 use disco_model::{
@@ -200,17 +200,6 @@ fn entries(
         ));
     }
     all.into_iter().enumerate().map(|(i, text)| item(&format!("{at}[{i}]"), text)).collect()
-}
-
-/// The address of one machine, in its usual spelling.
-pub(in crate::spec) fn address(at: &str, text: String) -> Result<String, String> {
-    match text.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
-        Ok(ip) if !ip.is_unspecified() && !ip.is_multicast() => Ok(ip.to_string()),
-        _ => Err(format!(
-            "`{at}` must be the IP address of one machine, like \"10.0.0.9\", not {}",
-            shown(&text.into())
-        )),
-    }
 }
 
 fn name_server(at: &str, text: String) -> Result<String, String> {

@@ -2,10 +2,7 @@
 
 use serde_json::Value;
 
-use crate::spec::{
-    container::network::address,
-    fields::{Fields, boolean, integer, one_of, shown, text},
-};
+use crate::spec::fields::{Fields, address, boolean, integer, one_of, shown, text};
 use disco_model::{
     base::limits::PORTS_PER_SERVICE_MAX,
     services::service::{PortScope, PortSpec, ServiceSpec},

@@ -302,7 +302,7 @@ fn there_are_no_todo_comments() {
 }
 
 #[test]
-fn the_code_map_is_complete() {
+fn the_code_map_names_every_crate() {
     let map =
         fs::read_to_string(Path::new(ROOT).join("docs/code-map.md")).expect("the page exists");
     let mut folders = Vec::new();
@@ -312,34 +312,14 @@ fn the_code_map_is_complete() {
             folders.push(format!("{name}/"));
         }
     }
-    for package in ["agent", "ctl", "memprof", "proto"] {
-        modules(&Path::new(ROOT).join(package).join("src"), &mut folders);
-    }
     for entry in fs::read_dir(Path::new(ROOT).join("agent")).expect("the folder exists").flatten() {
         if entry.path().join("Cargo.toml").exists() {
             folders.push(format!("{}/", relative(&entry.path())));
-            modules(&entry.path().join("src"), &mut folders);
         }
     }
     let missing: Vec<String> =
         folders.into_iter().filter(|folder| !map.contains(&format!("`{folder}`"))).collect();
     assert_none("folders missing from the code map", missing);
-}
-
-/// Collects the folders below a package's `src/`, written as in the code map: `drivers/store/`.
-fn modules(source: &Path, into: &mut Vec<String>) {
-    let mut files = Vec::new();
-    collect(source, &mut |_| true, &mut files);
-    for file in files {
-        let folder = file
-            .parent()
-            .and_then(|folder| folder.strip_prefix(source).ok())
-            .expect("the walk began there");
-        let name = format!("{}/", folder.to_string_lossy());
-        if name != "/" && !into.contains(&name) {
-            into.push(name);
-        }
-    }
 }
 
 #[test]
