@@ -12,9 +12,9 @@ pub const SPECS: &[Spec] = &[
             valued("port", "PORT", "the local port to listen on (default: any free one)"),
             switch("no-open", "only print the address, and open no browser"),
         ],
-        summary: "show the cluster in your browser",
-        about: "Shows nodes, services, links and logs, and what the machines have used since the command began. The page comes from this
-machine, and only programs that know the printed address can read it. Nothing on it changes the cluster. Ctrl-C ends `disco`.",
+        summary: "show your projects and the cluster in your browser",
+        about: "Shows each project with its deploys, services, logs and graphs, and the nodes. The page comes from this machine, and only
+programs that know the printed address can read it. Nothing on it changes the cluster: it shows commands to copy. Ctrl-C ends `disco`.",
         parse: |w| match w.value("port").map_or(Ok(0), str::parse) {
             Ok(port) => Ok(Command::Ui { port, open: !w.switch("no-open") }),
             Err(_) => Err(Failure::error("--port must be a number up to 65535")),

@@ -1,5 +1,5 @@
 //! Tests `disco metrics` and `disco ui` on a real cluster. The test opens the web page of
-//! `disco ui` in a real browser.
+//! `disco ui` in a real browser. `ctl/tests/e2e/ship_ui.py` tests it with many projects.
 
 use serde_json::{Value, json};
 use std::{
@@ -181,6 +181,8 @@ fn the_page_shows_the_cluster_on_wide_and_narrow_screens_and_prometheus_gets_the
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (_on_desktop, opened) = opened_by_ui(&project, folder.path());
     let browser = Browser::open(folder.path());
+    browser.look_at(1360, "light");
+    // The page opens the only project, and its first service.
     browser.ask("/url", &json!({ "url": format!("file://{opened}") }));
     let shown = |text: &str| {
         browser.eval("document.body.innerText").as_str().is_some_and(|page| page.contains(text))

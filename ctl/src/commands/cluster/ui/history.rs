@@ -1,7 +1,8 @@
-//! Records the nodes' processor time, memory, connections and requests since `disco ui` started.
+//! Records the processor time, memory and traffic of nodes and services since `disco ui` started.
 //! Keeps at most the last hour.
 
 use proto::v1;
+use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -30,11 +31,15 @@ impl<const N: usize> Counters<N> {
     }
 }
 
+#[derive(Serialize)]
 struct Point {
     at_ms: u64,
     /// For each node, by name: its processor use in percent of all its processors, and its memory
     /// use in bytes.
     nodes: BTreeMap<String, (u64, u64)>,
+    /// For each service: its tasks' processor use in percent of one processor, their memory in
+    /// bytes, and its new requests.
+    services: BTreeMap<String, (u64, u64, u64)>,
     /// New connections over all links.
     connections: u64,
     /// New requests from visitors.
@@ -42,7 +47,7 @@ struct Point {
 }
 
 impl History {
-    /// `percent` takes a node's id and returns the node's processor use, in percent of one
+    /// `percent` takes the id of a node or a task and returns its processor use, in percent of one
     /// processor.
     pub fn add(
         &mut self,
@@ -56,18 +61,27 @@ impl History {
             Some((node.name.clone(), (busy.min(100), node.memory_used)))
         };
         let (mut connections, mut requests) = (0, 0);
+        let mut services = BTreeMap::<String, (u64, u64, u64)>::new();
         for node in answered() {
+            for task in &node.tasks {
+                let Some((service, _)) = task.task.rsplit_once('.') else { continue };
+                let (cpu, memory, _) = services.entry(service.into()).or_default();
+                *cpu += percent(&task.task).unwrap_or(0);
+                *memory += task.memory;
+            }
             for link in &node.links {
                 connections += self
                     .connections
                     .growth([&node.node, &link.service, &link.target], link.opened + link.failed);
             }
             for count in &node.visitors {
-                requests += self.requests.growth([&node.node, &count.service], count.requests);
+                let new = self.requests.growth([&node.node, &count.service], count.requests);
+                services.entry(count.service.clone()).or_default().2 += new;
+                requests += new;
             }
         }
         let nodes = answered().filter_map(one).collect();
-        self.points.push_back(Point { at_ms, nodes, connections, requests });
+        self.points.push_back(Point { at_ms, nodes, services, connections, requests });
         while self.points.front().is_some_and(|point| point.at_ms + KEPT_MS < at_ms) {
             self.points.pop_front();
         }
@@ -76,8 +90,7 @@ impl History {
     /// The points after `since_ms`.
     pub fn after(&self, since_ms: u64) -> Vec<Value> {
         let new = self.points.iter().filter(|point| point.at_ms > since_ms);
-        new.map(|point| json!({ "at_ms": point.at_ms, "nodes": point.nodes, "connections": point.connections, "requests": point.requests }))
-            .collect()
+        new.map(|point| json!(point)).collect()
     }
 }
 
@@ -99,6 +112,9 @@ mod tests {
             cpus: 2,
             memory_used: 7,
             links: vec![link],
+            tasks: ["web.1", "web.2"]
+                .map(|id| v1::TaskUsage { task: id.into(), memory: 3, busy_us: 0 })
+                .into(),
             visitors: vec![v1::VisitorCount {
                 service: "web".into(),
                 requests: 2 * opened,
@@ -120,11 +136,14 @@ mod tests {
         let points = history.after(0);
         assert_eq!(
             points[0],
-            json!({ "at_ms": 2_000, "nodes": { "n1": [25, 7] }, "connections": 5, "requests": 10 })
+            json!({
+                "at_ms": 2_000, "nodes": { "n1": [25, 7] }, "services": { "web": [100, 6, 10] },
+                "connections": 5, "requests": 10,
+            })
         );
         assert_eq!(
             points[1],
-            json!({ "at_ms": 4_000, "nodes": {}, "connections": 0, "requests": 0 })
+            json!({ "at_ms": 4_000, "nodes": {}, "services": {}, "connections": 0, "requests": 0 })
         );
         assert_eq!((&points[2]["connections"], &points[3]["connections"]), (&json!(1), &json!(3)));
         history.add(KEPT_MS + 5_000, &usage(3, true), |_| None);

@@ -1,4 +1,4 @@
-//! `disco ui`: shows the cluster in the user's browser.
+//! `disco ui`: shows the projects and the cluster in the user's browser.
 //!
 //! This process reads the cluster's state and serves one page, so the nodes need no web server. The
 //! page's URL contains a random part, because other users of this machine can connect to the port,
@@ -7,10 +7,19 @@
 
 mod browser;
 mod history;
+mod logs;
+mod projects;
 
 use crate::{
-    cluster::client::{Client, random},
-    commands::{network::link, projects::history as versions, session::ClusterSession},
+    cluster::{
+        client::{CallError, Client, random},
+        rollout::script_of,
+    },
+    commands::{
+        network::link,
+        projects::{deploy, history as versions},
+        session::ClusterSession,
+    },
     folder::context::Context,
     render::{json, public::PublicSection, volumes},
     terminal::{
@@ -22,27 +31,19 @@ use crate::{
 use browser::Redirect;
 use disco_model::projects::project::ProjectName;
 use history::History;
-use http_body_util::{BodyExt as _, StreamBody};
-use hyper::{
-    body::{Bytes, Frame},
-    http::{HeaderValue, StatusCode, header},
-};
+use hyper::http::{HeaderValue, StatusCode, header};
+use projects::Details;
 use proto::{Spawner, v1, wire::usage};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
-    convert::Infallible,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 const PAGE: &str = include_str!("page.html");
 const CANNOT: &str = "cannot show the cluster";
 const EVERY: Duration = Duration::from_secs(2);
-/// How many past log lines the page gets when it opens a log.
-const LOG_LINES: u32 = 200;
-/// How many log lines may be queued for the browser.
-const LINES_AHEAD: usize = 64;
 
 pub async fn run(
     mut session: ClusterSession,
@@ -56,17 +57,16 @@ pub async fn run(
         .get_ref()
         .local_addr()
         .map_err(|error| Failure::error(CANNOT).because(error.to_string()))?;
-    let mut cluster = Cluster::default();
-    let (status, usage) = session.look().await.map_err(|error| error.failure(CANNOT))?;
-    cluster.learn(status, usage, now_ms());
     let site = Arc::new(Ui {
         secret: format!("{:016x}{:016x}", random(), random()),
         nonce: format!("{:016x}", random()),
         context: session.context.clone(),
         spawner: spawner.clone(),
-        cluster: Mutex::new(cluster),
+        program: projects::program(&session.context),
+        cluster: Mutex::default(),
         redirect: Mutex::default(),
     });
+    site.look(&mut session).await.map_err(|error| error.failure(CANNOT))?;
     let url = format!("http://{address}/{}/", site.secret);
     if session.out.json {
         session.out.line(&json!({ "url": url }))?;
@@ -86,9 +86,10 @@ pub async fn run(
     }
     let looking = async {
         loop {
-            site.read_versions(&mut session).await;
             async_io::Timer::after(EVERY).await;
-            site.look(&mut session).await;
+            if let Err(error) = site.look(&mut session).await {
+                site.cluster().error = Some(error.failure(CANNOT).in_one_line());
+            }
         }
     };
     futures_lite::future::or(looking, web::serve(listener, spawner, site.clone())).await;
@@ -103,26 +104,30 @@ struct Cluster {
     /// The processor times of the previous measurement and of the current measurement (`usage`).
     times: Option<(usage::UsageSample, usage::UsageSample)>,
     history: History,
-    /// For each project, what the status said when its versions were read, and these versions.
-    versions: BTreeMap<String, (v1::Project, Vec<v1::Version>)>,
+    projects: BTreeMap<ProjectName, Details>,
     /// The error, if the last request to the cluster failed.
     error: Option<String>,
 }
 
 impl Cluster {
-    fn learn(&mut self, status: v1::Status, usage: v1::UsageReply, now_ms: u64) {
-        let now = usage::UsageSample::of(&usage);
+    fn learn(
+        &mut self,
+        status: v1::Status,
+        usage: v1::UsageReply,
+        now: usage::UsageSample,
+        now_ms: u64,
+    ) {
         let before = self.times.take().map(|(_, last)| last);
-        // A node's processor use is the difference between two measurements, so the first
-        // measurement yields no value.
-        self.history.add(now_ms, &usage, |node| now.percent(before.as_ref()?, node));
+        // Processor use is the difference between two measurements, so the first measurement
+        // yields no value.
+        self.history.add(now_ms, &usage, |name| now.percent(before.as_ref()?, name));
         let before = before.unwrap_or_else(|| usage::UsageSample::of(&usage));
         (self.status, self.usage, self.times, self.error) =
             (status, usage, Some((before, now)), None);
     }
 
     /// `since_ms`: the time of the newest chart point that the page already has.
-    fn to_json(&self, since_ms: u64) -> Value {
+    fn to_json(&self, since_ms: u64, program: &str) -> Value {
         let usage =
             self.times.as_ref().map(|(before, now)| usage::to_json(&self.usage, now, before));
         let links = self
@@ -136,14 +141,15 @@ impl Cluster {
             .iter()
             .map(|volume| (&volume.name, newest_copy(volume, &self.status)))
             .collect();
-        let versions = self
-            .versions
+        let projects = self
+            .projects
             .iter()
-            .flat_map(|(project, (_, all))| all.iter().map(move |one| version(project, one)));
+            .map(|(project, details)| projects::to_json(&self.status, project, details, program));
         json!({
             "now_ms": now_ms(), "error": self.error, "status": json::status(&self.status), "usage": usage,
             "links": links.collect::<Vec<_>>(), "points": self.history.after(since_ms),
-            "public": PublicSection::new(&self.status, &self.usage).to_json(), "copied": copied, "versions": versions.collect::<Vec<_>>(),
+            "public": PublicSection::new(&self.status, &self.usage).to_json(), "copied": copied,
+            "projects": projects.collect::<Vec<_>>(),
         })
     }
 }
@@ -157,16 +163,12 @@ fn newest_copy(volume: &v1::Volume, status: &v1::Status) -> Value {
     json!({ "at_ms": newest.map(|copies| copies.at_ms), "place": place, "problem": problem, "off": volume.left_out })
 }
 
-fn version(project: &str, version: &v1::Version) -> Value {
-    let v1::Version { number, applied_ms, state, commit, .. } = version;
-    let changes = versions::changes(version);
-    json!({ "project": project, "number": number, "at_ms": applied_ms, "state": state, "commit": commit, "changes": changes })
-}
-
 struct Ui {
     /// The random part of the URL, which other users of this machine do not know.
     secret: String,
     nonce: String,
+    /// How the commands on the page begin.
+    program: String,
     context: Context,
     spawner: Spawner,
     cluster: Mutex<Cluster>,
@@ -175,31 +177,38 @@ struct Ui {
 }
 
 impl Ui {
-    async fn look(&self, session: &mut ClusterSession) {
-        // Take the lock only after the answer has arrived, so that the page can read the previous
-        // state meanwhile.
-        let answered = session.look().await;
-        let mut cluster = self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
-        match answered {
-            Ok((status, usage)) => cluster.learn(status, usage, now_ms()),
-            Err(error) => cluster.error = Some(error.failure(CANNOT).in_one_line()),
-        }
+    fn cluster(&self) -> MutexGuard<'_, Cluster> {
+        self.cluster.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the versions of the projects that have changed. Earlier releases and some certificates
-    /// give none.
-    async fn read_versions(&self, session: &mut ClusterSession) {
-        let cluster = || self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
-        let projects = cluster().status.projects.clone();
-        cluster().versions.retain(|name, _| projects.iter().any(|project| project.name == *name));
-        for now in projects {
-            let is_known = cluster().versions.get(&now.name).is_some_and(|(then, _)| *then == now);
-            let Some(project) = ProjectName::parse(&now.name).filter(|_| !is_known) else {
-                continue;
+    /// The page gets the previous state until all answers have arrived.
+    async fn look(&self, session: &mut ClusterSession) -> Result<(), CallError> {
+        let (status, usage) = session.look().await?;
+        let at_ms = now_ms();
+        let sample = usage::UsageSample::of(&usage);
+        // Versions are kept until the status changes, so they must not be older than it.
+        let stale = status.leader.is_none();
+        let mut all = BTreeMap::new();
+        for project in projects::names(&status) {
+            let mut details = self.cluster().projects.get(&project).cloned().unwrap_or_default();
+            let script = Some(script_of(&status, &project));
+            if details.read_at != script
+                && let Ok(versions) = versions::read(&mut session.client, &project, stale).await
+            {
+                (details.read_at, details.versions) = (script, versions);
+            }
+            details.git = if projects::is_from_git(&status, &project) {
+                let read = deploy::requests::read(&mut session.client, &project, true).await;
+                read.unwrap_or_default()
+            } else {
+                v1::Deploy::default()
             };
-            let Ok(all) = versions::read(&mut session.client, &project, true).await else { return };
-            cluster().versions.insert(now.name.clone(), (now, all));
+            all.insert(project, details);
         }
+        let mut cluster = self.cluster();
+        cluster.projects = all;
+        cluster.learn(status, usage, sample, at_ms);
+        Ok(())
     }
 
     fn page(&self) -> Answer {
@@ -217,41 +226,12 @@ impl Ui {
         page
     }
 
-    /// Streams the newest log lines of a service as JSON, followed by each new line. The stream
-    /// ends if the node that sends the lines fails. The page then requests a new stream.
-    async fn logs(&self, service: &str) -> Answer {
-        let request = v1::LogsRequest {
-            service: service.into(),
-            follow: true,
-            tail: LOG_LINES,
-            ..Default::default()
-        };
-        let opened = async {
-            Client::open(&self.context, &self.spawner)?
-                .logs(&request)
-                .await
-                .map_err(|e| e.failure("cannot show the logs"))
-        };
-        let mut lines = match opened.await {
-            Ok(lines) => lines,
-            Err(failure) => return text(StatusCode::BAD_GATEWAY, &failure.in_one_line()),
-        };
-        let (to, pieces) = async_channel::bounded(LINES_AHEAD);
-        let carry = async move {
-            let send = async {
-                while let Ok(Some(line)) = lines.message().await {
-                    let piece = Bytes::from(format!("{}\n", json::log_line(&line)));
-                    if to.send(Ok::<_, Infallible>(Frame::data(piece))).await.is_err() {
-                        return;
-                    }
-                }
-            };
-            // End the request to the cluster as soon as the browser disconnects, even if the
-            // service writes no more lines.
-            futures_lite::future::or(send, to.closed()).await;
-        };
-        self.spawner.0.spawn(carry).detach();
-        web::stream(StatusCode::OK, "application/x-ndjson", StreamBody::new(pieces).boxed_unsync())
+    async fn logs(&self, query: &str) -> Answer {
+        let wanted = logs::Wanted::parse(query, &self.cluster().status);
+        match Client::open(&self.context, &self.spawner) {
+            Ok(client) => logs::stream(client, &self.spawner, wanted).await,
+            Err(failure) => text(StatusCode::BAD_GATEWAY, &failure.in_one_line()),
+        }
     }
 }
 
@@ -268,11 +248,7 @@ impl Handler for Ui {
         match path {
             "/" => self.page(),
             "/state" => {
-                let state = self
-                    .cluster
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .to_json(query.parse().unwrap_or(0));
+                let state = self.cluster().to_json(query.parse().unwrap_or(0), &self.program);
                 answer(StatusCode::OK, "application/json", state.to_string())
             }
             "/logs" => self.logs(query).await,

@@ -3,6 +3,6 @@
 mod attempt;
 pub mod command;
 mod programs;
-mod requests;
+pub mod requests;
 pub mod task;
 mod webhook;

@@ -35,6 +35,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+/// The first and the last line of an attempt begin with these words and the commit. `disco ui`
+/// finds the log of a commit by them, also in logs that earlier releases have written.
+pub const BEGINS: &str = "deploying commit ";
+pub const ENDS: &str = "commit ";
 const CANNOT: &str = "cannot go on deploying";
 /// How often a manager is asked for the wishes of people. A node serves too few `Watch` streams to
 /// give each project one.
@@ -189,7 +193,7 @@ impl Follower {
         if let Some(running) = self.running.take_if(|running| running.attempt != self.known.attempt)
         {
             running.work.cancel().await;
-            out.say(format!("commit {} is called off", running.commit));
+            out.say(format!("{ENDS}{} is called off", running.commit));
         }
         // Another deploy certificate could report a commit that is not on the branch.
         let is_sure = self.known.is_pinned || self.known.next == self.head;
@@ -212,7 +216,7 @@ impl Follower {
         let pause = Duration::from_secs(u64::from(self.known.tries - 1).pow(2));
         let work = spawner.0.spawn(async move {
             Timer::after(pause).await;
-            out.say(format!("deploying commit {id}"));
+            out.say(format!("{BEGINS}{id}"));
             attempt::run(&source, &id, &access, out).await
         });
         self.running = Some(Running { attempt, commit, work });
@@ -224,7 +228,7 @@ impl Follower {
         let how = fault
             .as_ref()
             .map_or("is deployed".into(), |fault| format!("has failed: {}", fault.why));
-        self.session.out.say(format!("commit {commit} {how}"));
+        self.session.out.say(format!("{ENDS}{commit} {how}"));
         self.report(Step::End(v1::DeployEnd { attempt, fault })).await?;
         if self.known.failed == Some(commit) && self.known.building.is_none() {
             self.session.out.say(

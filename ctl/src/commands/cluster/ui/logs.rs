@@ -1,0 +1,121 @@
+//! Streams a log to the page: that of a service, of one task, or of one commit's deploy.
+
+use crate::{
+    cluster::client::Client,
+    commands::projects::deploy::task::{BEGINS, ENDS},
+    render::json,
+    web::{self, Answer, text},
+};
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::{
+    body::{Bytes, Frame},
+    http::StatusCode,
+};
+use proto::{Spawner, v1};
+use std::convert::Infallible;
+
+/// How many past lines of each task the page gets.
+const LOG_LINES: u32 = 200;
+/// How many log lines may be queued for the browser.
+const LINES_AHEAD: usize = 64;
+
+pub struct Wanted {
+    request: v1::LogsRequest,
+    commit: Option<String>,
+    /// Whether the lines so far have led into an attempt at `commit`.
+    is_inside: bool,
+}
+
+impl Wanted {
+    /// `query`: `service=NAME`, and perhaps `&task=ID`, `&commit=ID` and `&follow`. None of the
+    /// values needs escapes.
+    pub fn parse(query: &str, status: &v1::Status) -> Wanted {
+        let value = |name: &str| {
+            query.split('&').find_map(|part| part.strip_prefix(name)).map(str::to_owned)
+        };
+        let service = value("service=").unwrap_or_default();
+        let commit = value("commit=");
+        let request = v1::LogsRequest {
+            task: value("task=").unwrap_or_default(),
+            follow: value("follow").is_some(),
+            tail: if commit.is_some() { 0 } else { LOG_LINES },
+            removed: status.services.iter().all(|known| known.name != service),
+            service,
+            ..Default::default()
+        };
+        Wanted { request, commit, is_inside: false }
+    }
+
+    /// All deploys of a project are in one log. Call this with each line, in order.
+    fn keeps(&mut self, line: &v1::LogLine) -> bool {
+        // A line without a task says that a node's log cannot be read.
+        let Some(commit) = self.commit.as_ref().filter(|_| !line.task.is_empty()) else {
+            return true;
+        };
+        let names_it = |start: &str| {
+            Some(line.text.strip_prefix(start.as_bytes())?.starts_with(commit.as_bytes()))
+        };
+        let keeps = names_it(BEGINS).unwrap_or(self.is_inside);
+        self.is_inside = keeps && names_it(ENDS) != Some(true);
+        keeps
+    }
+}
+
+/// Answers with one JSON object for each line. If the node that sends them fails, the last one has
+/// only `error`.
+pub async fn stream(mut client: Client, spawner: &Spawner, mut wanted: Wanted) -> Answer {
+    let mut lines = match client.logs(&wanted.request).await {
+        Ok(lines) => lines,
+        Err(error) => {
+            let failure = error.failure("cannot show the logs");
+            return text(StatusCode::BAD_GATEWAY, &failure.in_one_line());
+        }
+    };
+    let (to, pieces) = async_channel::bounded(LINES_AHEAD);
+    let carry = async move {
+        let send = async {
+            loop {
+                let (object, is_last) = match lines.message().await {
+                    Ok(Some(line)) if wanted.keeps(&line) => (json::log_line(&line), false),
+                    Ok(Some(_)) => continue,
+                    Ok(None) => return,
+                    Err(status) => (serde_json::json!({ "error": status.message() }), true),
+                };
+                let piece = Frame::data(Bytes::from(format!("{object}\n")));
+                if to.send(Ok::<_, Infallible>(piece)).await.is_err() || is_last {
+                    return;
+                }
+            }
+        };
+        // End the request to the cluster as soon as the browser disconnects, even if the service
+        // writes no more lines.
+        futures_lite::future::or(send, to.closed()).await;
+    };
+    spawner.0.spawn(carry).detach();
+    web::stream(StatusCode::OK, "application/x-ndjson", StreamBody::new(pieces).boxed_unsync())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_log_of_a_commit_has_all_its_attempts_and_nothing_else() {
+        let mut wanted = Wanted::parse("service=deploy-blog&commit=aa", &v1::Status::default());
+        for (text, is_kept) in [
+            ("STEP 9 of a commit whose beginning is gone", false),
+            ("deploying commit aa", true),
+            ("STEP 1", true),
+            ("deploying commit bb", false),
+            ("commit bb is deployed", false),
+            ("deploying commit aa", true),
+            ("commit cc in the output of a step", true),
+            ("commit aa has failed: no", true),
+            ("cannot read the repository", false),
+        ] {
+            let task = "deploy-blog.1".into();
+            let line = v1::LogLine { task, text: text.into(), ..Default::default() };
+            assert_eq!(wanted.keeps(&line), is_kept, "{text}");
+        }
+    }
+}

@@ -1,0 +1,323 @@
+//! What the page says about each project: how its deploys have ended, where their logs are, and the
+//! commands that a person can copy.
+//!
+//! No single answer of the cluster has the result of a deploy. A commit that does not build has no
+//! version, and a version stays in force if its update stops.
+
+use crate::{
+    cluster::rollout::script_of, commands::projects::history, folder::context::Context,
+    render::projects::services_of,
+};
+use disco_model::{
+    problem::Problem,
+    projects::{
+        deploy::{SERVICE_PREFIX, service_of},
+        project::ProjectName,
+    },
+    services::service::single_of,
+};
+use proto::v1;
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::{collections::BTreeSet, path::Path};
+
+/// What the status does not say about a project. Earlier releases and some certificates give none
+/// of it.
+#[derive(Clone, Default)]
+pub struct Details {
+    /// What the status said when `versions` were read.
+    pub read_at: Option<v1::Project>,
+    pub versions: Vec<v1::Version>,
+    pub git: v1::Deploy,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Outcome {
+    Deploying,
+    Failed,
+    Deployed,
+    #[default]
+    Earlier,
+}
+
+/// A version, or a commit that has not become one.
+#[derive(Default, Serialize)]
+struct Deploy {
+    version: Option<u32>,
+    at_ms: Option<u64>,
+    commit: Option<String>,
+    subject: Option<String>,
+    author: Option<String>,
+    changes: String,
+    outcome: Outcome,
+    why: Option<String>,
+    /// The query for `/logs`.
+    log: Option<String>,
+    /// The cluster keeps these lines of a failed commit, also when the nodes have dropped the log.
+    last_lines: Option<String>,
+    rollback: Option<String>,
+}
+
+/// The project whose commits this service deploys. A person's own service may have such a name too.
+fn deployed_by(service: &v1::Service) -> Option<ProjectName> {
+    let name = service.name.strip_prefix(SERVICE_PREFIX)?;
+    ProjectName::parse(name).filter(|_| service.command == ["disco", "__deploy"])
+}
+
+pub fn is_from_git(status: &v1::Status, project: &ProjectName) -> bool {
+    status.services.iter().any(|service| deployed_by(service).as_ref() == Some(project))
+}
+
+/// Includes projects whose first commit has not been applied yet.
+pub fn names(status: &v1::Status) -> BTreeSet<ProjectName> {
+    let listed = status.projects.iter().filter_map(|project| ProjectName::parse(&project.name));
+    listed
+        .chain(status.services.iter().filter_map(deployed_by))
+        .chain([ProjectName::FIRST])
+        .collect()
+}
+
+/// The beginning of a command line that reaches this cluster from any folder.
+pub fn program(context: &Context) -> String {
+    let home = std::env::home_dir();
+    let word = |path: &Path| {
+        shell_word(&std::path::absolute(path).unwrap_or_else(|_| path.into()), home.as_deref())
+    };
+    match &context.socket {
+        Some(socket) => format!("disco --socket {}", word(socket)),
+        None => format!("disco --dir {}", word(context.node.as_ref().unwrap_or(&context.folder))),
+    }
+}
+
+fn shell_word(path: &Path, home: Option<&Path>) -> String {
+    let below = home.and_then(|home| path.strip_prefix(home).ok());
+    let (start, rest) = below.map_or(("", path), |below| ("~/", below));
+    let rest = rest.to_string_lossy();
+    if rest.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c)) {
+        format!("{start}{rest}")
+    } else {
+        format!("{start}'{}'", rest.replace('\'', r"'\''"))
+    }
+}
+
+/// `disco`: see `program`.
+pub fn to_json(
+    status: &v1::Status,
+    project: &ProjectName,
+    details: &Details,
+    disco: &str,
+) -> Value {
+    let Details { versions, git, .. } = details;
+    let script = script_of(status, project);
+    let failed_commit = failed_commit(status, project);
+    let (updates, why) = updates(status, project);
+    let mut deploys: Vec<Deploy> = versions.iter().rev().map(Deploy::of).collect();
+    let current = versions.iter().find(|version| version.is_current).map(|version| version.number);
+    if let Some(in_force) = deploys.iter_mut().find(|one| one.outcome == Outcome::Deployed) {
+        (in_force.outcome, in_force.why) = (updates, why);
+    }
+    if let Some((commit, why)) = &failed_commit {
+        let failed = of_commit(&mut deploys, commit, current);
+        (failed.outcome, failed.why) = (Outcome::Failed, Some(why.clone()));
+        failed.last_lines = git.fault.as_ref().map(|fault| fault.log.clone());
+    }
+    if let Some(commit) = &git.building {
+        let building = of_commit(&mut deploys, commit, current);
+        (building.outcome, building.why) = (Outcome::Deploying, None);
+    }
+    let deployer = is_from_git(status, project).then(|| service_of(project));
+    for deploy in &mut deploys {
+        let failed = script.failed.as_ref().filter(|failed| Some(failed.number) == deploy.version);
+        deploy.log = match (&deployer, &deploy.commit) {
+            (Some(service), Some(commit)) => {
+                let follow = if git.building == deploy.commit { "&follow" } else { "" };
+                Some(format!("service={service}&commit={commit}{follow}"))
+            }
+            _ => failed.and_then(|failed| {
+                let (service, _) = failed.task.rsplit_once('.')?;
+                Some(format!("service={service}&task={}", failed.task))
+            }),
+        };
+        let number = deploy.version.filter(|_| deploy.outcome == Outcome::Earlier);
+        deploy.rollback =
+            number.map(|number| format!("{disco} apply --rollback {number} --project {project}"));
+    }
+
+    // The status alone must be enough to say "failed", because it may be all that can be read.
+    let has_failed = failed_commit.is_some()
+        || script.failed.is_some()
+        || !script.error.is_empty()
+        || versions.iter().any(|version| version.is_current && version.failure.is_some());
+    let outcome = match updates {
+        _ if git.building.is_some() => Some(Outcome::Deploying),
+        _ if has_failed => Some(Outcome::Failed),
+        _ if script.version == 0 => None,
+        Outcome::Deployed if script.applied != script.version => Some(Outcome::Deploying),
+        updates => Some(updates),
+    };
+    let git_command = |flag: &str| format!("{disco} deploy {flag} --project {project}");
+    let previous = history::previous(versions);
+    let mut older = deploys.iter().filter(|one| one.version <= previous);
+    let services = declared(status, project).filter(|service| deployed_by(service).is_none());
+    json!({
+        "name": project.to_string(), "version": script.number, "outcome": outcome,
+        "git": git.git, "branch": git.branch, "deployer": deployer,
+        "services": services.map(|one| service(one, project, disco)).collect::<Vec<_>>(),
+        "rollback": older.find_map(|one| one.rollback.as_ref()),
+        "retry": failed_commit.map(|_| git_command("--retry")),
+        "unpin": git.is_pinned.then(|| git_command("--unpin")),
+        "deploys": deploys,
+    })
+}
+
+impl Deploy {
+    fn of(version: &v1::Version) -> Deploy {
+        let outcome = match version.state.as_str() {
+            _ if version.failure.is_some() => Outcome::Failed,
+            "failed" => Outcome::Failed,
+            "waiting" => Outcome::Deploying,
+            "in_force" => Outcome::Deployed,
+            _ => Outcome::Earlier,
+        };
+        Deploy {
+            version: Some(version.number),
+            at_ms: Some(version.applied_ms),
+            commit: version.commit.clone(),
+            subject: version.subject.clone(),
+            author: version.author.clone(),
+            changes: history::changes(version),
+            outcome,
+            why: version.failure.clone(),
+            ..Deploy::default()
+        }
+    }
+}
+
+/// The entry of the newest attempt at a commit. If that has made no version, adds one at the top.
+fn of_commit<'a>(
+    deploys: &'a mut Vec<Deploy>,
+    commit: &str,
+    current: Option<u32>,
+) -> &'a mut Deploy {
+    let found = deploys.iter().position(|one| {
+        one.commit.as_deref() == Some(commit)
+            && (one.outcome == Outcome::Failed || one.version == current)
+    });
+    if found.is_none() {
+        deploys.insert(0, Deploy { commit: Some(commit.into()), ..Deploy::default() });
+    }
+    &mut deploys[found.unwrap_or(0)]
+}
+
+/// The commit, and why it has failed.
+fn failed_commit(status: &v1::Status, of: &ProjectName) -> Option<(String, String)> {
+    status.problem_codes.iter().find_map(|coded| match Problem::read(&coded.into())? {
+        Problem::DeployFailed { project, commit, why } if project == of.name() => {
+            Some((commit, why))
+        }
+        _ => None,
+    })
+}
+
+/// Without the services that exist only for one build, migration or `disco run`.
+fn declared<'a>(
+    status: &'a v1::Status,
+    project: &'a ProjectName,
+) -> impl Iterator<Item = &'a v1::Service> {
+    services_of(status, project).filter(|service| single_of(&service.name).is_none())
+}
+
+/// How far the project's services have come with the version in force, and why one has stopped.
+fn updates(status: &v1::Status, project: &ProjectName) -> (Outcome, Option<String>) {
+    let own = || declared(status, project);
+    match own().find(|one| one.roll == "stopped") {
+        Some(one) => (Outcome::Failed, Some(format!("{}: {}", one.name, one.roll_problem))),
+        None if own().any(|one| one.roll == "going") => (Outcome::Deploying, None),
+        None => (Outcome::Deployed, None),
+    }
+}
+
+fn service(service: &v1::Service, project: &ProjectName, disco: &str) -> Value {
+    // `/web` means the first project's service, whatever project the folder has.
+    let typed = format!("{}{}", if project.is_first() { "/" } else { "" }, service.name);
+    let stays = service.schedule.is_empty();
+    let restarts = stays && service.desired > 0 && !service.stopped;
+    json!({
+        "name": service.name, "short": project.short_name(&service.name),
+        "restart": restarts.then(|| format!("{disco} service restart {typed}")),
+        "shell": (stays && service.running > 0).then(|| format!("{disco} exec {typed}")),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::render::samples;
+
+    fn blog(roll: &str) -> v1::Status {
+        let running = [("running", 2, true)];
+        let command = ["disco", "__deploy"].map(String::from).into();
+        let deployer = v1::Service { command, ..samples::service("deploy-blog", 1, "done", &[]) };
+        let build = samples::service("build~7", 1, "going", &[]);
+        let own = samples::service("deploy-tool", 1, "done", &running);
+        let blog =
+            v1::Project { name: "blog".into(), version: 9, applied: 9, ..Default::default() };
+        v1::Status {
+            services: vec![samples::service("blog/web", 1, roll, &running), deployer, build, own],
+            projects: vec![blog],
+            ..Default::default()
+        }
+    }
+
+    fn shown(status: &v1::Status, name: &str, details: &Details) -> Value {
+        to_json(status, &ProjectName::parse(name).expect("a name"), details, "disco")
+    }
+
+    #[test]
+    fn a_version_in_force_is_deployed_only_when_its_services_have_it() {
+        let version = |number: u32, state: &str| v1::Version {
+            number,
+            state: state.into(),
+            is_current: number == 2,
+            previous: Some(number - 1),
+            ..Default::default()
+        };
+        let versions = vec![version(1, "earlier"), version(2, "in_force")];
+        let details = Details { versions, ..Details::default() };
+        for (roll, outcome) in [("done", "deployed"), ("going", "deploying"), ("stopped", "failed")]
+        {
+            let project = shown(&blog(roll), "blog", &details);
+            assert_eq!(project["outcome"], outcome);
+            assert_eq!(project["deploys"][0]["outcome"], outcome);
+            assert_eq!(project["rollback"], "disco apply --rollback 1 --project blog");
+            assert_eq!(shown(&blog(roll), "blog", &Details::default())["outcome"], outcome);
+        }
+    }
+
+    #[test]
+    fn a_project_is_listed_before_its_first_commit_is_built_and_its_deployer_is_no_app() {
+        let status = v1::Status { projects: Vec::new(), ..blog("done") };
+        assert_eq!(names(&status).iter().map(ProjectName::name).collect::<Vec<_>>(), ["", "blog"]);
+        let git = v1::Deploy { building: Some("abc".into()), ..Default::default() };
+        let project = shown(&status, "blog", &Details { git, ..Details::default() });
+        assert_eq!(project["outcome"], "deploying");
+        assert_eq!(project["deploys"][0]["log"], "service=deploy-blog&commit=abc&follow");
+        let own = json!({
+            "name": "deploy-tool", "short": "deploy-tool",
+            "restart": "disco service restart /deploy-tool", "shell": "disco exec /deploy-tool",
+        });
+        assert_eq!(shown(&status, "/", &Details::default())["services"], json!([own]));
+    }
+
+    #[test]
+    fn a_folder_is_one_word_for_the_shell() {
+        for (path, word) in [
+            ("/home/ann/blog", "~/blog"),
+            ("/home/anna", "/home/anna"),
+            ("/home/ann/ann's $x", r"~/'ann'\''s $x'"),
+        ] {
+            assert_eq!(shell_word(Path::new(path), Some(Path::new("/home/ann"))), word);
+        }
+    }
+}
