@@ -479,8 +479,11 @@ interface ServiceSpec {
   schedule?: string | { cron: string; zone?: string; overlap?: boolean };
   /** Stops a task after this long without a connection (at least "1s"). The next connection waits and starts it. See docs/sleep.md. */
   sleep?: Duration;
-  /** Also sends the output to "https://…" or to syslog, like "syslog+tls://HOST:PORT". See docs/logs.md. */
-  logs?: { to: string | Secret; headers?: Record<string, string | Secret | (string | Secret)[]>; tag?: string; facility?: string; root?: string;
+  /**
+   * `size`: the most that a node keeps of each task's output (default "4MiB", at least "64KiB").
+   * `to`: also sends the output to "https://…" or to syslog, like "syslog+tls://HOST:PORT". See docs/logs.md.
+   */
+  logs?: { size?: Size; to?: string | Secret; headers?: Record<string, string | Secret | (string | Secret)[]>; tag?: string; facility?: string; root?: string;
     /** also sends a line for each request of a client */
     requests?: boolean };
   /**

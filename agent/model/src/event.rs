@@ -32,6 +32,21 @@ pub struct Event {
     pub subject: String,
     #[n(4)]
     pub text: String,
+    /// `None`: an ordinary event, or one from before kind 9.
+    #[n(5)]
+    pub importance: Option<Importance>,
+}
+
+/// Decides how long an event is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Importance {
+    /// It is part of a job's run, and reports no failure.
+    #[n(0)]
+    Routine,
+    /// A task has ended that should not have.
+    #[n(1)]
+    Failure,
 }
 
 impl Event {

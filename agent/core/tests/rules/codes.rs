@@ -71,6 +71,7 @@ fn from_kind_8_on_members_may_word_events_differently() {
             name: name.into(),
             subject: String::new(),
             text: text.into(),
+            importance: None,
         });
         state.digest()
     };

@@ -103,7 +103,12 @@ pub const ADMINS_MAX: usize = 64;
 /// Number of revoked administrators that are remembered, so that their keys cannot be added to the
 /// list again.
 pub const ADMINS_REVOKED_KEPT: usize = 64;
+/// This many of the newest events are always kept.
 pub const EVENTS_KEPT: usize = 256;
+/// How many older events are kept besides. The services share these places.
+pub const OLDER_EVENTS_KEPT: usize = 256;
+/// The maximum age of these older events.
+pub const OLDER_EVENTS_KEPT_MS: u64 = 30 * 86_400_000;
 pub const EVENT_TEXT_BYTES_MAX: usize = 256;
 pub const LABELS_MAX: usize = 16;
 pub const NAME_BYTES_MAX: usize = 64;
@@ -406,11 +411,21 @@ pub const EVERY_MS_MIN: u64 = 100;
 /// Maximum number of script calls that wait for their turn. If there are more, the oldest events
 /// are dropped and counted.
 pub const SCRIPT_CALLS_MAX: usize = 64;
-/// Maximum size of a task's log. Above this size, the oldest half is removed from the disk by
-/// punching a hole into the file.
+/// Maximum size of a task's log, unless `logs.size` sets another. Above this size, the oldest half
+/// is removed from the disk by punching a hole into the file.
 pub const TASK_LOG_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// How many logs of deleted tasks a node keeps.
+/// The lowest `logs.size`. On the disk, the log of a deleted task counts as at least this large.
+pub const TASK_LOG_BYTES_MIN: u64 = 64 * 1024;
+/// How many logs of deleted tasks a node keeps for each service: this many that have failed, this
+/// many that were stopped, and this many that have succeeded.
 pub const TASK_LOGS_KEPT: usize = 16;
+/// How long after its end the log of a deleted task is kept.
+pub const TASK_LOGS_KEPT_MS: u64 = 30 * 86_400_000;
+/// The logs of deleted tasks may take 1/`TASK_LOGS_DISK_PART` of a node's disk. That amount is
+/// clamped to the two bounds below.
+pub const TASK_LOGS_DISK_PART: u64 = 50;
+pub const TASK_LOGS_BYTES_MIN: u64 = 64 * 1024 * 1024;
+pub const TASK_LOGS_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 /// A longer line in a task's log is shown as several lines.
 pub const TASK_LOG_LINE_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of programs that `disco exec` runs on one node at once.

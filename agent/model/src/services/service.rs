@@ -81,6 +81,9 @@ pub struct ServiceSpec {
     /// Where the nodes send the output of its tasks.
     #[n(41)]
     pub logs: Option<Box<LogDrain>>,
+    /// `logs.size`: the most that a node keeps of each task's output (kind 9).
+    #[n(43)]
+    pub log_bytes_max: Option<u64>,
     #[n(2)]
     pub user: Option<String>,
     /// Number of the signal that asks the process to end (default SIGTERM, 15).
@@ -191,6 +194,7 @@ impl Default for ServiceSpec {
             command: Vec::new(),
             cwd: None,
             logs: None,
+            log_bytes_max: None,
             user: None,
             stop_signal: 15,
             stop_timeout_ms: 10_000,
@@ -255,6 +259,7 @@ impl ServiceSpec {
             || self.update.shares_data.or(self.update.written_rollback).is_some()
             || self.health.as_ref().is_some_and(|health| health.headers.is_some())
             || self.ports.iter().any(|port| port.scope.is_some())
+            || self.log_bytes_max.is_some()
             || self.logs.as_ref().is_some_and(|logs| logs.requests.is_some())
             || routes.any(|route| route.options.upload_bytes_max.is_some())
         {
@@ -526,6 +531,7 @@ impl ServiceSpec {
             command,
             cwd,
             logs,
+            log_bytes_max,
             user,
             stop_signal,
             stop_timeout_ms,
@@ -584,6 +590,7 @@ impl ServiceSpec {
                     .map(|milli| units::cores(milli.into())),
             ),
             option("ports", ports.iter().map(PortSpec::to_string)),
+            option("logs.size", log_bytes_max.map(units::size)),
             option("sleep", sleep_ms.map(units::duration)),
             option("place.avoid", avoid.clone()),
             option("place.spread", spread_zones.map(|_| "zone".to_owned())),

@@ -20,9 +20,8 @@ use std::{
 /// deleted.
 const LOOKS_MAX: usize = 1024;
 const LOOK_BYTES: usize = 16;
-/// Readers see at most the last `WINDOW_BYTES` of a log. The window is larger than a log's size
-/// limit, because a log may grow a lot between two looks.
-const WINDOW_BYTES: u64 = 2 * limits::TASK_LOG_BYTES_MAX;
+/// The file with the log's size limit, if that is not the default. Readers need it too.
+const LIMIT: &str = "limit";
 
 /// One record in `times`: the log's length at one time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +31,7 @@ pub struct TimeMark {
     pub length: u64,
 }
 
-/// The two files in one task's folder.
+/// The files in one task's folder.
 #[derive(Clone, Debug)]
 pub struct LogFile {
     pub log: PathBuf,
@@ -67,19 +66,35 @@ impl LogFile {
         let mut times =
             plain_file::open_with(OpenOptions::new().append(true).create(true), &self.times)?;
         times.write_all(&bytes(TimeMark { at_ms: now_ms, length }))?;
-        self.shorten()?;
+        let bytes_max = self.bytes_max();
+        self.shorten(bytes_max, bytes_max / 2)?;
         Ok(true)
     }
 
     /// Opens the log for writing. Creates the log and its folder if they do not exist.
-    pub fn create(&self) -> io::Result<File> {
+    pub fn create(&self, bytes_max: Option<u64>) -> io::Result<File> {
         if let Some(folder) = self.log.parent() {
             DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        }
+        if let Some(bytes) = bytes_max.filter(|bytes| *bytes != self.bytes_max()) {
+            process::replace_unsynced(
+                &self.log.with_file_name(LIMIT),
+                &bytes.to_le_bytes(),
+                0o600,
+            )?;
         }
         plain_file::open_with(
             OpenOptions::new().read(true).write(true).create(true).mode(0o600),
             &self.log,
         )
+    }
+
+    /// The log's size limit.
+    pub fn bytes_max(&self) -> u64 {
+        let stored = plain_file::read(&self.log.with_file_name(LIMIT), 8).ok();
+        stored
+            .and_then(|bytes| bytes.try_into().ok())
+            .map_or(limits::TASK_LOG_BYTES_MAX, u64::from_le_bytes)
     }
 
     /// The length of the log in bytes; 0 if there is no log.
@@ -115,34 +130,32 @@ impl LogFile {
         Ok((count, Some(look_of(&last))))
     }
 
-    /// Returns the offset at which readers start to read. Earlier bytes were freed, or are outside
-    /// the newest `WINDOW_BYTES`.
+    /// Returns the offset at which readers start to read. See [`begin`].
     pub fn begin(&self) -> io::Result<u64> {
         match plain_file::open(&self.log) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
-            file => begin(&file?),
+            file => begin(&file?, self.bytes_max()),
         }
     }
 
-    fn shorten(&self) -> io::Result<()> {
+    /// If the log takes more than `bytes_max`, frees all but its newest `bytes_left`.
+    pub(super) fn shorten(&self, bytes_max: u64, bytes_left: u64) -> io::Result<()> {
         let file = plain_file::open_with(OpenOptions::new().read(true).write(true), &self.log)?;
         let length = file.metadata()?.len();
         // Measure from the first byte that still takes disk space. Readers may start later than
-        // that (see `WINDOW_BYTES`).
-        if length - syscall::data_from(&file, 0)?.unwrap_or(length).min(length)
-            <= limits::TASK_LOG_BYTES_MAX
-        {
+        // that (see `begin`).
+        if length - syscall::data_from(&file, 0)?.unwrap_or(length).min(length) <= bytes_max {
             return Ok(());
         }
-        let half = length - limits::TASK_LOG_BYTES_MAX / 2;
+        let from = length - bytes_left;
         let mut piece = vec![0; limits::TASK_LOG_LINE_BYTES_MAX];
-        let read = file.read_at(&mut piece, half)?;
+        let read = file.read_at(&mut piece, from)?;
         // Cut after the next line feed. If there is none within the maximum line length, cut in the
         // middle of the line.
         let cut = piece[..read]
             .iter()
             .position(|byte| *byte == b'\n')
-            .map_or(half, |line| half + line as u64 + 1);
+            .map_or(from, |line| from + line as u64 + 1);
         match syscall::punch(&file, cut) {
             Ok(()) => Ok(()),
             // This file system cannot punch holes, so empty the whole log. Also delete the looks,
@@ -169,10 +182,11 @@ fn look_of(bytes: &[u8]) -> TimeMark {
 }
 
 /// The offset at which readers start to read a log. It is after the part that was punched out, and
-/// within the newest `WINDOW_BYTES`.
-pub fn begin(file: &File) -> io::Result<u64> {
+/// within a window at the log's end. The window is larger than the size limit `bytes_max`, because
+/// a log may grow a lot between two looks.
+pub fn begin(file: &File, bytes_max: u64) -> io::Result<u64> {
     let length = file.metadata()?.len();
-    let window = length.saturating_sub(WINDOW_BYTES);
+    let window = length.saturating_sub(bytes_max.max(limits::TASK_LOG_BYTES_MAX).saturating_mul(2));
     // If there is only a hole from `window` to the end of the file, there is nothing to read.
     let Some(at) = syscall::data_from(file, window)? else { return Ok(length) };
     if at == 0 {

@@ -105,7 +105,7 @@ impl LogReader {
         let mut lines = VecDeque::new();
         let mut bytes = 0;
         while lines.len() < BATCH_LINES && bytes < BATCH_BYTES {
-            let Some(line) = self.next_line()? else { break };
+            let Some(line) = self.earliest(lines.is_empty())? else { break };
             bytes += line.text.len();
             lines.push_back(line);
         }
@@ -114,10 +114,16 @@ impl LogReader {
 
     /// The oldest line that was not read yet; `None` if there is none now.
     pub fn next_line(&mut self) -> io::Result<Option<LogLine>> {
+        self.earliest(true)
+    }
+
+    /// Most logs are those of ended tasks, so only the first line of a batch `looks_at_all`.
+    fn earliest(&mut self, looks_at_all: bool) -> io::Result<Option<LogLine>> {
         let since = self.wanted.since_ms;
         let follow = self.wanted.follow;
-        for cursor in &mut self.cursors {
+        for cursor in self.cursors.iter_mut().filter(|cursor| looks_at_all || !cursor.is_at_end) {
             cursor.fill(since, follow)?;
+            cursor.is_at_end = cursor.head.is_none();
         }
         let heads = self.cursors.iter_mut().filter(|cursor| cursor.head.is_some());
         let earliest = heads.min_by_key(|cursor| cursor.head.as_ref().map(|line| line.at_ms));
@@ -148,6 +154,9 @@ struct Cursor {
     id: String,
     source: LogFile,
     file: File,
+    bytes_max: u64,
+    /// The log had no further line when `LogReader` last looked.
+    is_at_end: bool,
     /// The file offset of the first byte that is not in `piece` yet.
     offset: u64,
     piece: Vec<u8>,
@@ -163,7 +172,8 @@ impl Cursor {
         let source = LogFile::in_folder(&kept.folder);
         let file = plain_file::open(&source.log)?;
         let looks = source.looks()?;
-        let begin = file::begin(&file)?;
+        let bytes_max = source.bytes_max();
+        let begin = file::begin(&file, bytes_max)?;
         let mut offset = if wanted.tail == 0 {
             begin
         } else {
@@ -177,7 +187,18 @@ impl Cursor {
             // after it.
             offset = offset.max(tail(&file, begin, old.length + 1, 1)?);
         }
-        Ok(Cursor { id, looks, source, file, offset, piece: Vec::new(), missed: 0, head: None })
+        Ok(Cursor {
+            id,
+            looks,
+            source,
+            file,
+            bytes_max,
+            is_at_end: false,
+            offset,
+            piece: Vec::new(),
+            missed: 0,
+            head: None,
+        })
     }
 
     /// Whether the log was deleted and has been read to its end. If so, an unfinished last line
@@ -244,7 +265,7 @@ impl Cursor {
         let read = self.file.read_at(&mut piece, self.offset)?;
         // Find the log's beginning only after reading. The log's oldest part may be deleted during
         // our read. In that case we have read zeros, and must discard them.
-        let begin = file::begin(&self.file)?.min(length);
+        let begin = file::begin(&self.file, self.bytes_max)?.min(length);
         if begin > self.offset {
             self.missed += begin - self.offset + self.piece.len() as u64;
             (self.offset, self.piece) = (begin, Vec::new());

@@ -2,8 +2,8 @@
 //! `log` and `times`.
 //!
 //! The mover (a child process of the runner) writes the logs. The daemon reads them. A task's log
-//! remains after the cluster has forgotten the task. Of the logs of forgotten tasks, the daemon
-//! keeps the newest few and deletes the others.
+//! remains after the cluster has forgotten the task. The daemon notes in the folder how the task
+//! has ended, and `retention` says how long the log stays.
 
 pub(super) mod alarm;
 pub(super) mod compat;
@@ -12,26 +12,35 @@ pub mod lines;
 pub(super) mod output;
 pub(super) mod packets;
 pub(super) mod pipe;
+mod retention;
 pub mod writer;
+
+pub use retention::Ending;
 
 use disco_model::{
     base::limits,
     services::task::{TaskNumber, TaskOrder},
 };
-use disco_os::helpers;
+use disco_os::{free_space, helpers, plain_file};
+use file::LogFile;
+use retention::{EndedLog, Verdict};
+use rustix::fs::OFlags;
 use smol::lock::{Semaphore, SemaphoreGuardArc};
 use std::{
     collections::BTreeSet,
-    fs,
+    fs::{self, OpenOptions},
     io::{self, ErrorKind},
+    os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::PathBuf,
     sync::Arc,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 /// In file names, this character stands for the `/` in a full service name such as `blog/web`. No
 /// service name contains this character.
 const SLASH: char = ':';
+/// Empty files beside a log that say how its task has ended. The first that exists counts.
+const MARKS: [(Ending, &str); 2] = [(Ending::Failed, "failed"), (Ending::Succeeded, "succeeded")];
 /// The pause between two checks for new lines while following a log: its initial value, and its
 /// maximum when no lines arrive.
 const LOOK_FIRST: Duration = Duration::from_millis(50);
@@ -48,6 +57,23 @@ pub struct KeptLog {
     pub number: TaskNumber,
     pub service: String,
     pub folder: PathBuf,
+}
+
+impl KeptLog {
+    fn as_ended(&self, now: SystemTime) -> EndedLog<'_> {
+        let mark = MARKS.iter().find(|(_, mark)| self.folder.join(mark).exists());
+        let folder = fs::symlink_metadata(&self.folder).ok();
+        let log = fs::symlink_metadata(LogFile::in_folder(&self.folder).log).ok();
+        // Earlier releases did not note the end, so the last output counts too.
+        let ended = folder.iter().chain(&log).filter_map(|about| about.modified().ok()).max();
+        let age = ended.and_then(|ended| now.duration_since(ended).ok()).unwrap_or_default();
+        EndedLog {
+            service: &self.service,
+            ending: mark.map_or(Ending::Stopped, |(ending, _)| *ending),
+            age_ms: age.as_millis() as u64,
+            bytes: log.map_or(0, |log| log.blocks() * 512),
+        }
+    }
 }
 
 /// The folder with all logs.
@@ -112,17 +138,49 @@ impl Logs {
         Ok(logs)
     }
 
-    /// Deletes the logs of forgotten tasks, except the newest few. `known` lists the tasks that the
-    /// cluster still knows.
+    /// Records in its log's folder how and when a task has ended.
+    ///
+    /// # Errors
+    /// The folder cannot be listed or changed.
+    pub fn note_end(&self, number: TaskNumber, ending: Ending) -> io::Result<()> {
+        for log in self.list(&BTreeSet::new())?.iter().filter(|log| log.number == number) {
+            if let Some((_, mark)) = MARKS.iter().find(|(marked, _)| *marked == ending) {
+                let path = log.folder.join(mark);
+                plain_file::open_with(OpenOptions::new().append(true).create(true), &path)?;
+            }
+            let mut folder = OpenOptions::new();
+            folder.read(true).custom_flags(OFlags::DIRECTORY.bits().cast_signed());
+            folder.open(&log.folder)?.set_modified(SystemTime::now())?;
+        }
+        Ok(())
+    }
+
+    /// Deletes or shortens the logs of forgotten tasks, as `retention` decides. `known` lists the
+    /// tasks that the cluster still knows.
     ///
     /// # Errors
     /// The folder cannot be listed, or a log cannot be deleted.
     pub fn prune(&self, known: &BTreeSet<TaskNumber>) -> io::Result<()> {
         let forgotten = self.list(known)?;
-        for old in forgotten.iter().take(forgotten.len().saturating_sub(limits::TASK_LOGS_KEPT)) {
-            fs::remove_dir_all(&old.folder)?;
+        if forgotten.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let now = SystemTime::now();
+        let ended: Vec<_> = forgotten.iter().map(|log| log.as_ended(now)).collect();
+        let room = retention::room_on(free_space::size(&self.folder)?.0);
+        let done =
+            forgotten.iter().zip(retention::judge(&ended, room)).map(
+                |(log, verdict)| match verdict {
+                    Verdict::Keep => Ok(()),
+                    Verdict::Shorten(bytes) => {
+                        LogFile::in_folder(&log.folder).shorten(bytes, bytes)
+                    }
+                    Verdict::Delete => fs::remove_dir_all(&log.folder),
+                },
+            );
+        // One damaged log must not keep all others.
+        let errors: Vec<io::Error> = done.filter_map(Result::err).collect();
+        errors.into_iter().next().map_or(Ok(()), Err)
     }
 }
 

@@ -82,6 +82,7 @@ struct Pipe {
     task: TaskNumber,
     reader: Arc<OwnedFd>,
     log: String,
+    bytes_max: Option<u64>,
     /// Whether this pipe has been sent to the current mover.
     attended: bool,
     lost: LostOutput,
@@ -145,10 +146,19 @@ impl LogWriterHandle {
         let mut pipes = self.pipes();
         pipes.last += 1;
         let number = pipes.last;
+        let bytes_max = task.spec.log_bytes_max;
         let (task, log, lost) = (task.number, task_logs::folder_name(task), LostOutput::default());
         pipes.open.insert(
             number,
-            Pipe { task, reader: Arc::new(reader), log, attended: false, lost, _moving: moving },
+            Pipe {
+                task,
+                reader: Arc::new(reader),
+                log,
+                bytes_max,
+                attended: false,
+                lost,
+                _moving: moving,
+            },
         );
         drop(pipes);
         // If the channel is full, it already contains this message.
@@ -382,7 +392,11 @@ impl LogWriterHandle {
                 next.map(|(number, pipe)| {
                     pipe.attended = true;
                     (
-                        ToLogWriter::Attend { pipe: *number, log: pipe.log.clone() },
+                        ToLogWriter::Attend {
+                            pipe: *number,
+                            log: pipe.log.clone(),
+                            bytes_max: pipe.bytes_max,
+                        },
                         pipe.reader.clone(),
                     )
                 })

@@ -41,6 +41,9 @@ pub(crate) enum ToLogWriter {
         /// The name of the log's folder.
         #[n(1)]
         log: String,
+        /// See `ServiceSpec::log_bytes_max`.
+        #[n(2)]
+        bytes_max: Option<u64>,
     },
     /// How much output the runner discarded while the mover could not write.
     #[n(2)]

@@ -114,8 +114,8 @@ impl LogWriter {
     fn run(mut self) -> io::Result<()> {
         self.work()?;
         while let Some((message, descriptors)) = self.waiting.pop_front() {
-            if let ToLogWriter::Attend { pipe, log } = message {
-                self.attend(pipe, &log, descriptors)?;
+            if let ToLogWriter::Attend { pipe, log, bytes_max } = message {
+                self.attend(pipe, &log, bytes_max, descriptors)?;
             }
         }
         // The next runner opens the pipes of running tasks again. But if a task has ended, only
@@ -175,7 +175,9 @@ impl LogWriter {
         while let Some((message, descriptors)) = self.waiting.pop_front() {
             self.alarm.set()?;
             match message {
-                ToLogWriter::Attend { pipe, log } => self.attend(pipe, &log, descriptors)?,
+                ToLogWriter::Attend { pipe, log, bytes_max } => {
+                    self.attend(pipe, &log, bytes_max, descriptors)?
+                }
                 ToLogWriter::Lost { pipe, lost } => {
                     if let Some(source) =
                         self.sources.iter_mut().find(|source| source.number == pipe)
@@ -193,9 +195,16 @@ impl LogWriter {
         Ok(true)
     }
 
-    fn attend(&mut self, number: u64, log: &str, mut descriptors: Vec<OwnedFd>) -> io::Result<()> {
+    fn attend(
+        &mut self,
+        number: u64,
+        log: &str,
+        bytes_max: Option<u64>,
+        mut descriptors: Vec<OwnedFd>,
+    ) -> io::Result<()> {
         let pipe = descriptors.pop().ok_or_else(|| io::Error::other("a pipe is missing"))?;
-        let mut source = LoggedPipe::new(number, pipe, LogFile::in_folder(&self.logs.join(log)));
+        let log = LogFile::in_folder(&self.logs.join(log));
+        let mut source = LoggedPipe::new(number, pipe, log, bytes_max);
         if let Some((offset, output)) = self.hold.content_of(number)? {
             source.write(&output, Some(offset));
             self.hold.clear()?;
@@ -326,6 +335,7 @@ struct LoggedPipe {
     number: u64,
     pipe: OwnedFd,
     log: LogFile,
+    bytes_max: Option<u64>,
     /// `None`: the file could not be opened. The mover tries again at each new output.
     file: Option<File>,
     length: u64,
@@ -340,11 +350,12 @@ struct LoggedPipe {
 }
 
 impl LoggedPipe {
-    fn new(number: u64, pipe: OwnedFd, log: LogFile) -> LoggedPipe {
+    fn new(number: u64, pipe: OwnedFd, log: LogFile, bytes_max: Option<u64>) -> LoggedPipe {
         let mut source = LoggedPipe {
             number,
             pipe,
             log,
+            bytes_max,
             file: None,
             length: 0,
             grown: None,
@@ -359,7 +370,7 @@ impl LoggedPipe {
 
     fn open(&mut self) {
         if self.file.is_none()
-            && let Ok(file) = self.log.create()
+            && let Ok(file) = self.log.create(self.bytes_max)
         {
             self.length = file.metadata().map_or(0, |about| about.len());
             self.file = Some(file);

@@ -1,4 +1,5 @@
-//! Reads the field `logs` of a service's spec: where the nodes send its output.
+//! Reads the field `logs` of a service's spec: how much of its output the nodes keep, and where
+//! they send it.
 
 use std::collections::BTreeMap;
 
@@ -10,22 +11,36 @@ use ureq::{
 
 use super::{
     fields::{Fields, boolean, cut, one_of, shown, text},
+    resources::size,
     secrets::{content, words},
 };
+use disco_model::base::{limits::TASK_LOG_BYTES_MIN, units};
 use disco_model::services::{
     container::TextOrSecret,
     log_drain::{FACILITIES, LogDrain, LogReceiver, TAG_BYTES_MAX, is_tag},
     service::ServiceSpec,
 };
 
+const FIELDS: [&str; 7] = ["size", "to", "headers", "tag", "facility", "root", "requests"];
+
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    let Some(logs) =
-        fields.inner("logs", &["to", "headers", "tag", "facility", "root", "requests"], &[])?
-    else {
+    let Some(logs) = fields.inner("logs", &FIELDS, &[])? else {
         return Ok(());
     };
     if fields.get("external").is_some() {
         return Err("an `external` service has no output: remove `logs`".into());
+    }
+    spec.log_bytes_max = logs.read("size", size)?;
+    if let Some(bytes) = spec.log_bytes_max {
+        if bytes < TASK_LOG_BYTES_MIN {
+            return Err(format!(
+                "`logs.size` must be at least {}",
+                units::size(TASK_LOG_BYTES_MIN)
+            ));
+        }
+        if FIELDS.iter().all(|field| *field == "size" || logs.get(field).is_none()) {
+            return Ok(());
+        }
     }
     let drain = LogDrain {
         to: logs

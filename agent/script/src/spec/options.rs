@@ -44,7 +44,7 @@ pub const SERVICE_OPTIONS: &[ServiceOption] = &[
     any("public", Typed, r#""example.org""#),
     any("reserve", Typed, r#"{ "memory": "64MiB" }"#),
     any("sleep", Typed, r#""10m""#),
-    any("logs", Typed, r#"{ "to": "https://logs.example.org" }"#),
+    any("logs", Typed, r#"{ "size": "20MiB", "to": "https://logs.example.org" }"#),
     container("image", Typed, r#""other""#),
     container("build", Typed, r#"".""#),
     container("entrypoint", Text, r#"["sh"]"#),

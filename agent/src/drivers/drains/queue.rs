@@ -62,7 +62,9 @@ impl Queue {
         if self.waiting_bytes() == 0 {
             0
         } else {
-            file::begin(&self.log).unwrap_or(0).saturating_sub(self.sent)
+            file::begin(&self.log, LogFile::in_folder(&self.kept.folder).bytes_max())
+                .unwrap_or(0)
+                .saturating_sub(self.sent)
         }
     }
 

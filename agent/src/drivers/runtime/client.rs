@@ -16,11 +16,12 @@ use disco_model::{
     io::Input,
     services::{
         runner::{NodeInfo, Reply, Request},
-        task::{ProcessExit, TaskCall, TaskEvent, TaskNumber},
+        sleep::ASLEEP,
+        task::{ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber},
     },
 };
 use disco_os::frame;
-use disco_runner::task_logs::Logs;
+use disco_runner::task_logs::{Ending, Logs};
 use futures_lite::FutureExt;
 use proto::Spawner;
 use smol::Async;
@@ -62,6 +63,8 @@ pub(super) struct Client {
     has_leases: bool,
     /// The tasks whose last state was `TaskEvent::Building`.
     building: BTreeSet<TaskNumber>,
+    /// The tasks that were asked to stop since their last start. Their exit code means nothing.
+    stopped: BTreeSet<TaskNumber>,
 }
 
 /// Why a conversation with the runner is over.
@@ -103,6 +106,7 @@ impl Client {
             failures: 0,
             has_leases: false,
             building: BTreeSet::new(),
+            stopped: BTreeSet::new(),
         };
         if client.found {
             client.fetches.begin_to_clean_up();
@@ -153,7 +157,15 @@ impl Client {
 
     fn open(&mut self, call: TaskCall) -> u64 {
         match &call {
-            TaskCall::Start { order, .. } => drop(self.known.entry(order.number).or_insert(false)),
+            TaskCall::Start { order, restarts, .. } => {
+                self.known.entry(order.number).or_insert(false);
+                self.stopped.remove(&order.number);
+                // For a task that must keep running, even exit code 0 was a failure.
+                if *restarts > 0 {
+                    self.note_end(order.number, Ending::Failed);
+                }
+            }
+            TaskCall::Stop { number, .. } => drop(self.stopped.insert(*number)),
             // A new lease supersedes all earlier ones, so drop the unconfirmed `Lease` calls.
             TaskCall::Lease { .. } => {
                 self.open.retain(|_, open| !matches!(open, TaskCall::Lease { .. }))
@@ -336,6 +348,7 @@ impl Client {
             Reply::Done(id) => {
                 if let Some(TaskCall::Forget { number }) = self.open.remove(&id) {
                     self.known.remove(&number);
+                    self.stopped.remove(&number);
                     self.fetches.forget(number);
                     self.prune_logs();
                 }
@@ -345,18 +358,33 @@ impl Client {
     }
 
     fn prune_logs(&self) {
-        let logs = self.logs.clone();
         let known = self.known.keys().copied().collect();
-        let prune = async move {
+        self.change_logs("delete old logs of tasks", move |logs| logs.prune(&known));
+    }
+
+    fn note_end(&self, number: TaskNumber, ending: Ending) {
+        self.change_logs("note how a task has ended", move |logs| logs.note_end(number, ending));
+    }
+
+    fn change_logs(
+        &self,
+        what: &'static str,
+        change: impl FnOnce(&Logs) -> io::Result<()> + Send + 'static,
+    ) {
+        let logs = self.logs.clone();
+        let work = async move {
             let all = logs.clone();
-            if let Err(error) = logs.on_disk(move || all.prune(&known)).await {
-                log::warn!("cannot delete old logs of tasks: {error}");
+            if let Err(error) = logs.on_disk(move || change(&all)).await {
+                log::warn!("cannot {what}: {error}");
             }
         };
-        self.spawner.0.spawn(prune).detach();
+        self.spawner.0.spawn(work).detach();
     }
 
     fn tell(&mut self, number: TaskNumber, event: TaskEvent) {
+        if let Some(ending) = ending_of(&event, self.stopped.contains(&number)) {
+            self.note_end(number, ending);
+        }
         if matches!(
             event,
             TaskEvent::Up { .. }
@@ -387,6 +415,18 @@ impl Client {
             | TaskEvent::Next { .. } => {}
         }
         (self.report)(Input::Task { number, event });
+    }
+}
+
+fn ending_of(event: &TaskEvent, was_stopped: bool) -> Option<Ending> {
+    match event {
+        TaskEvent::Ended(_) if was_stopped => Some(Ending::Stopped),
+        TaskEvent::Failed { why, .. } if why == SHUT_DOWN || why == ASLEEP => Some(Ending::Stopped),
+        TaskEvent::Ended(ProcessExit::Code(0)) => Some(Ending::Succeeded),
+        TaskEvent::Ended(_) | TaskEvent::Failed { .. } | TaskEvent::NotStarted { .. } => {
+            Some(Ending::Failed)
+        }
+        _ => None,
     }
 }
 

@@ -13,7 +13,8 @@ use disco_model::{base::limits, event, projects::project::ProjectName};
 use proto::v1::{self, read_reply, read_request};
 
 const CANNOT: &str = "cannot show the events";
-const PAGE: u32 = limits::EVENTS_KEPT as u32;
+/// All that a cluster keeps.
+const PAGE: u32 = (limits::EVENTS_KEPT + limits::OLDER_EVENTS_KEPT) as u32;
 
 fn question(after: u64) -> read_request::Query {
     read_request::Query::Events(v1::EventsQuery { after, limit: PAGE })
@@ -37,9 +38,9 @@ pub async fn run(
         let answer =
             watcher.next(&mut session.client, session.out).await.map_err(|e| e.failure(CANNOT))?;
         let many = print(&session, project.as_ref(), answer, &mut last)?;
-        // Each answer contains the events that follow the id in the request, but at most `PAGE` of
-        // them. So renew the request with a later id before the answers reach this limit.
-        if many >= PAGE as usize / 2 {
+        // Each answer contains the events that follow the id in the request. Renew the request
+        // with a later id before the answers grow long.
+        if many >= limits::EVENTS_KEPT / 2 {
             watcher.ask(question(last));
         }
     }
@@ -63,6 +64,13 @@ fn print(
             }
             _ => true,
         };
+    let newest = events.iter().map(|e| e.id).max().unwrap_or(0).max(*last);
+    // Gaps are normal in the first answer. Later, they mean that this reader was too far behind.
+    let new = events.iter().filter(|event| event.id > *last).count() as u64;
+    let missed = (newest - *last).saturating_sub(new);
+    if *last > 0 && missed > 0 {
+        session.out.say(format!("warning: {missed} events were deleted before they were read"));
+    }
     for event in events.iter().filter(|event| event.id > *last && is_meant(event)) {
         if session.out.json {
             session.out.line(&json::event(event))?;
@@ -70,6 +78,6 @@ fn print(
             session.out.data(event_line(event, now_ms(), session.out.paint) + "\n")?;
         }
     }
-    *last = events.iter().map(|e| e.id).max().unwrap_or(0).max(*last);
+    *last = newest;
     Ok(events.len())
 }

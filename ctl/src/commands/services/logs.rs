@@ -21,9 +21,12 @@ use crate::{
         text::Paint,
     },
 };
-use disco_model::projects::{
-    deploy::{SERVICE_PREFIX, service_of},
-    project::ProjectName,
+use disco_model::{
+    base::limits::TASK_LOGS_KEPT_MS,
+    projects::{
+        deploy::{SERVICE_PREFIX, service_of},
+        project::ProjectName,
+    },
 };
 use futures_lite::future::poll_once;
 use proto::v1;
@@ -56,6 +59,7 @@ fn logs_request(project: &ProjectName, wanted: &LogsArgs, now_ms: u64) -> v1::Lo
         tail: wanted.tail.unwrap_or(0),
         requests: wanted.requests,
         removed: false,
+        earlier: true,
     }
 }
 
@@ -76,6 +80,7 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
     // A task that the cluster has forgotten writes no new lines, so do not wait for any.
     request.follow &= task_is_known;
     session.remember(&status).await;
+    let idle_nodes = if task_is_known { idle_nodes(&status, &request) } else { BTreeSet::new() };
     let mut printer = Printer {
         nodes: status.nodes,
         times: wanted.times,
@@ -100,11 +105,12 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
                 return Err(nothing_left(&request));
             }
             Ok(()) if !request.follow => {
-                return Ok(if printer.missing.is_empty() && !printer.has_gap {
-                    Exit::Done
-                } else {
-                    Exit::No
-                });
+                if printer.seen.printed_to.is_empty() && !request.requests {
+                    session.out.say(no_output(&request, &printer.nodes));
+                }
+                // A node without a task of the service hardly has lines, so a warning is enough.
+                let is_whole = printer.missing.is_subset(&idle_nodes) && !printer.has_gap;
+                return Ok(if is_whole { Exit::Done } else { Exit::No });
             }
             Err(StreamError::Failed(failure)) => return Err(failure),
             Err(StreamError::ConnectionLost(why)) if !request.follow => {
@@ -165,6 +171,37 @@ fn is_known_task(status: &v1::Status, request: &v1::LogsRequest) -> Result<bool,
         format!("its tasks are: {}", ids.join(", "))
     };
     Err(Failure::negative(format!("service `{}` has no task `{wanted}`", service.name)).hint(hint))
+}
+
+/// The ids of the nodes that are asked only for the logs of earlier tasks.
+fn idle_nodes(status: &v1::Status, request: &v1::LogsRequest) -> BTreeSet<String> {
+    let service = status.services.iter().filter(|service| service.name == request.service);
+    let tasks = service.flat_map(|service| &service.tasks);
+    let is_idle = |id: &String| !request.requests && tasks.clone().all(|task| task.node != *id);
+    status.nodes.iter().map(|node| node.id.clone()).filter(is_idle).collect()
+}
+
+/// What the command says when it has no line to print.
+fn no_output(request: &v1::LogsRequest, nodes: &[v1::Node]) -> String {
+    let what = match request.task.as_str() {
+        "" => format!("`{}`", request.service),
+        task => format!("task `{task}`"),
+    };
+    let mut text = if request.since_ms > 0 {
+        format!("there is no output of {what} since the requested time")
+    } else {
+        format!(
+            "there is no output of {what}: it has printed nothing, or its logs are deleted (those \
+             of ended tasks stay for up to {} days)",
+            TASK_LOGS_KEPT_MS / 86_400_000
+        )
+    };
+    let lost: Vec<&str> =
+        nodes.iter().filter(|node| node.state == "lost").map(|node| node.name.as_str()).collect();
+    if !lost.is_empty() {
+        text += &format!("; a lost node may have some: {}", lost.join(", "));
+    }
+    text
 }
 
 fn nothing_left(request: &v1::LogsRequest) -> Failure {

@@ -1,24 +1,68 @@
-//! `logging`: Docker's driver `syslog` becomes the option `logs`. What cannot be carried over is a
-//! warning, because the service still works.
+//! `logging`: the sizes of Docker's drivers `json-file` and `local`, and its driver `syslog`,
+//! become the option `logs`. What cannot be carried over is a warning: the service still works.
 
-use super::{Service, entries, is_empty};
-use disco_model::services::log_drain::{FACILITIES, LogReceiver, is_tag};
+use super::{Node, Service, container::size, entries, is_empty};
+use disco_model::{
+    base::limits::TASK_LOG_BYTES_MIN,
+    services::log_drain::{FACILITIES, LogReceiver, is_tag},
+};
 use serde_json::json;
 
 pub fn read(service: &mut Service) {
     let Some(node) = service.get("logging").filter(|node| !is_empty(node)) else { return };
+    let driver = node.field("driver").and_then(|driver| driver.string().ok()).unwrap_or_default();
+    match driver.as_str() {
+        "" | "json-file" => read_size(service, node, None, 1),
+        "local" => read_size(service, node, Some(20 << 20), 5),
+        "syslog" => read_syslog(service, node),
+        _ => service.shared.notes.warn(
+            service.place_of("logging"),
+            format!(
+                "`logging` of `{}` has no effect: `disco logs` keeps the last 4 MiB of each task",
+                service.name
+            ),
+        ),
+    }
+}
+
+/// `file_bytes` and `files` are the driver's defaults. They count only if an option is set.
+fn read_size(service: &mut Service, node: &Node, mut file_bytes: Option<u64>, mut files: u64) {
     let notes = service.shared.notes;
     let name = service.name;
-    let place = service.place_of("logging");
-    if node.field("driver").is_none_or(|driver| driver.string().as_deref() != Ok("syslog")) {
-        return notes.warn(
-            place,
-            format!(
-                "`logging` of `{name}` has no effect: `disco logs` keeps the last 4 MiB of each \
-                 task"
-            ),
-        );
+    let options = node.field("options").map_or(&[][..], entries);
+    let has_size = file_bytes.is_some() || options.iter().any(|option| option.name == "max-size");
+    let mut is_set = false;
+    for option in options.iter().filter(|option| !is_empty(&option.value)) {
+        let value = option.value.string().unwrap_or_default();
+        let lost = |why: &str| {
+            notes.warn(
+                &option.place,
+                format!("`logging.options.{}` of `{name}` has no effect: {why}", option.name),
+            )
+        };
+        match option.name.as_str() {
+            "max-size" => match option.value.size() {
+                Ok(bytes @ 1..) => (file_bytes, is_set) = (Some(bytes), true),
+                _ => lost("it is not a size like `10m`"),
+            },
+            "max-file" if !has_size => lost("it needs `max-size`"),
+            "max-file" => match value.parse::<u64>() {
+                Ok(count @ 1..) => (files, is_set) = (count, true),
+                _ => lost("it is not a number like `3`"),
+            },
+            "mode" if value == "non-blocking" => {}
+            _ => lost("Disco reads max-size and max-file"),
+        }
     }
+    if let Some(bytes) = file_bytes.filter(|_| is_set) {
+        let bytes = bytes.saturating_mul(files).clamp(TASK_LOG_BYTES_MIN, 1 << 50);
+        service.set_in("logs", "size", size(bytes));
+    }
+}
+
+fn read_syslog(service: &mut Service, node: &Node) {
+    let notes = service.shared.notes;
+    let name = service.name;
     let mut logs = json!({ "to": "syslog+unix:///dev/log" });
     for option in node
         .field("options")

@@ -12,7 +12,10 @@ use crate::logic::{
     state::{SecretRecord, State},
 };
 use disco_model::{
-    base::ids::MemberId,
+    base::{
+        ids::MemberId,
+        limits::{EVENTS_KEPT, OLDER_EVENTS_KEPT},
+    },
     machines::instance::parameter,
     problem::Problem,
     projects::project::ProjectName,
@@ -30,6 +33,8 @@ use disco_model::{
 /// Number of events in a status, and maximum number of entries in a page.
 const STATUS_EVENTS: usize = 20;
 const PAGE_MAX: u32 = 512;
+// `disco events` asks for one page.
+const _: () = assert!(EVENTS_KEPT + OLDER_EVENTS_KEPT <= PAGE_MAX as usize);
 
 impl Replica {
     pub(super) fn view(&self, query: &Query) -> QueryResult {
@@ -49,7 +54,11 @@ impl Replica {
             }
             Query::Tokens => QueryResult::Tokens(self.state.tokens.values().cloned().collect()),
             Query::Events { after, limit } => {
-                let new = self.state.events.iter().filter(|e| e.id > *after);
+                // This is how `disco` of earlier releases asks for all events. It needs the newest.
+                let wants_newest = *after == 0 && *limit as usize == EVENTS_KEPT;
+                let older = self.state.events.len().saturating_sub(EVENTS_KEPT);
+                let events = self.state.events.iter().skip(if wants_newest { older } else { 0 });
+                let new = events.filter(|e| e.id > *after);
                 QueryResult::Events(new.take(bounded(*limit)).cloned().collect())
             }
             Query::Member => {

@@ -1,15 +1,22 @@
-//! Records the events that users see. Only the newest `EVENTS_KEPT` are kept.
+//! Records the events that users see.
+//!
+//! The newest `EVENTS_KEPT` stay, without gaps in their ids: scripts and `disco events -f` read
+//! them. Before them are up to `OLDER_EVENTS_KEPT` older ones, for people who look back. The
+//! routine of jobs never gets there, and room is made in the largest group, so a service that
+//! crashes in a loop pushes out its own events.
 
 use super::State;
 use crate::logic::kinds;
 use disco_model::{
     base::{
         ids::MemberId,
-        limits::{EVENT_TEXT_BYTES_MAX, EVENTS_KEPT},
+        limits::{EVENT_TEXT_BYTES_MAX, EVENTS_KEPT, OLDER_EVENTS_KEPT, OLDER_EVENTS_KEPT_MS},
     },
     event,
-    event::Event,
+    event::{Event, Importance},
+    services::{migration::awaits_program, service::single_of},
 };
+use std::{cmp::Reverse, collections::BTreeMap};
 
 impl State {
     pub(crate) fn voters_changed(&mut self, voters: &[MemberId]) {
@@ -23,24 +30,79 @@ impl State {
     }
 
     pub(super) fn event(&mut self, name: &str, subject: &str, text: &str) {
+        self.event_of(None, name, subject, text);
+    }
+
+    pub(super) fn event_of(
+        &mut self,
+        importance: Option<Importance>,
+        name: &str,
+        subject: &str,
+        text: &str,
+    ) {
         debug_assert!(
             event::NAMES.split(' ').any(|known| known == name),
             "scripts cannot wait for `{name}`: add it to `event::NAMES`"
         );
         let text = bounded(&self.stored_sentence(text), EVENT_TEXT_BYTES_MAX);
         let subject = bounded(subject, EVENT_TEXT_BYTES_MAX);
+        // Make room first, so that the list's buffer does not double.
+        if self.allows(kinds::OLDER_EVENTS) {
+            self.thin_out_events();
+        } else if self.events.len() >= EVENTS_KEPT {
+            self.events.pop_front();
+        }
+        // The service of a `disco run` comes and goes with that run.
+        let is_of_run = name.starts_with("service.") && awaits_program(&subject);
+        let importance = importance
+            .or(is_of_run.then_some(Importance::Routine))
+            .filter(|_| self.allows(kinds::OLDER_EVENTS));
         self.events.push_back(Event {
             id: self.next_event,
             at_ms: self.stamp_ms,
             name: name.into(),
             subject,
             text,
+            importance,
         });
         self.next_event += 1;
-        if self.events.len() > EVENTS_KEPT {
-            self.events.pop_front();
+    }
+
+    /// Prepares for one more event, which makes the oldest of the newest an older one.
+    fn thin_out_events(&mut self) {
+        let events = &mut self.events;
+        let is_expired =
+            |event: &Event| self.stamp_ms.saturating_sub(event.at_ms) > OLDER_EVENTS_KEPT_MS;
+        while events.len() >= EVENTS_KEPT && events.front().is_some_and(is_expired) {
+            events.pop_front();
+        }
+        let Some(last_older) = events.len().checked_sub(EVENTS_KEPT) else { return };
+        if events[last_older].importance == Some(Importance::Routine) {
+            events.remove(last_older);
+        } else if last_older >= OLDER_EVENTS_KEPT {
+            // The newest events count too, so a flood is the largest group before it gets here.
+            let mut groups = BTreeMap::new();
+            for (index, event) in events.iter().enumerate() {
+                if event.importance != Some(Importance::Routine) {
+                    groups.entry(group_of(event)).or_insert((0, Reverse(index))).0 += 1;
+                }
+            }
+            let largest = groups.into_values().filter(|(_, first)| first.0 <= last_older).max();
+            events.remove(largest.map_or(0, |(_, first)| first.0));
         }
     }
+}
+
+/// Events that displace each other, oldest first: the failures of a service, its other events, or
+/// those whose names begin alike, like `node.`.
+fn group_of(event: &Event) -> (&str, &str) {
+    let service = match event.name.split('.').next().unwrap_or_default() {
+        "service" => event.subject.as_str(),
+        "task" => event.subject.rsplit_once('.').map_or("", |(service, _)| service),
+        topic => return (topic, ""),
+    };
+    let topic = if event.importance == Some(Importance::Failure) { "failure" } else { "service" };
+    (topic, single_of(service).unwrap_or(service))
 }
 
 /// The first `max` bytes of the text, or slightly fewer, so that no character is cut in two.

@@ -448,10 +448,10 @@ fn data_that_users_can_add_is_limited() {
     log.stamp += HOUR + 1;
     assert_eq!(code(&log.token("fresh", HOUR, 1)), "ok", "a new token replaces an expired one");
 
-    for n in 1..=2 * EVENTS_KEPT as u32 {
+    for n in 1..=3 * EVENTS_KEPT as u32 {
         log.apply(Command::Scale(1 + n % 2));
     }
-    assert_eq!(log.state.events.len(), EVENTS_KEPT);
+    assert_eq!(log.state.events.len(), EVENTS_KEPT + OLDER_EVENTS_KEPT);
 }
 
 #[test]

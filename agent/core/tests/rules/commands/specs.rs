@@ -135,6 +135,7 @@ pub fn spec_of_kind_9() -> ServiceSpec {
     spec.ports[0].scope = Some(disco_model::services::service::PortScope::Host);
     (spec.update.shares_data, spec.update.written_rollback) = (Some(true), Some(true));
     spec.health.iter_mut().for_each(|health| health.headers = Some(texts("host")));
+    spec.log_bytes_max = Some(1 << 20);
     spec.logs.iter_mut().for_each(|logs| logs.requests = Some(true));
     let routes = spec.public.iter_mut().flat_map(|public| public.routes.iter_mut().flatten());
     routes.for_each(|route| route.options.upload_bytes_max = Some(1 << 20));
@@ -149,6 +150,7 @@ pub fn spec_of_kind_7() -> ServiceSpec {
         command: vec!["/bin/web".into()],
         cwd: Some("/srv".into()),
         logs: None,
+        log_bytes_max: None,
         user: Some("web".into()),
         stop_signal: 2,
         stop_timeout_ms: 5_000,

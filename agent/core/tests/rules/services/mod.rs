@@ -2,6 +2,7 @@
 //! the plan, command by command.
 
 mod docker;
+mod events;
 mod failed_updates;
 pub mod hand_over;
 mod health;

@@ -68,7 +68,7 @@ fn a_run_begins_at_each_time_and_its_result_is_kept() {
         end(&mut cluster, number, "");
     }
     plan(&mut cluster);
-    assert_eq!(cluster.state.tasks.len(), RUNS_KEPT, "older tasks and their logs are deleted");
+    assert_eq!(cluster.state.tasks.len(), RUNS_KEPT, "older tasks are forgotten");
 }
 
 #[test]

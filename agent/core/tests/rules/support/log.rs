@@ -9,7 +9,7 @@ pub use disco_model::{
         ids::{ClusterId, NodeId, OperationId, RequestId},
         limits::{
             CLIENTS_MAX, CLIENTS_MAX_BEFORE, EVENT_TEXT_BYTES_MAX, EVENTS_KEPT, KV_BYTES_MAX,
-            REFUSAL_TEXT_BYTES_MAX, TOKENS_MAX,
+            OLDER_EVENTS_KEPT, REFUSAL_TEXT_BYTES_MAX, TOKENS_MAX,
         },
     },
     cluster::{

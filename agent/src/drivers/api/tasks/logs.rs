@@ -5,6 +5,9 @@
 //! must not block the others. So if a node sends nothing for a moment, we leave it out of the
 //! comparison until it sends a line again. If a node cannot be reached, the merge adds a line about
 //! that failure to the output and continues, because the other nodes' lines are still useful.
+//!
+//! A node on which the service has no task may have the logs of earlier tasks. It is read once, and
+//! followed only when it gets a task, because a node serves few streams.
 
 use super::{requests, usage};
 use crate::drivers::api::Api;
@@ -21,7 +24,7 @@ use proto::{
     wire::{from_proto, refusal::refuse},
 };
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     pin::Pin,
     sync::Arc,
     time::{Duration, Instant},
@@ -147,7 +150,7 @@ pub(crate) async fn merged(
         api,
         principal,
         request,
-        known: BTreeSet::new(),
+        known: BTreeMap::new(),
         sources: Sources::default(),
         looked: Instant::now(),
     };
@@ -183,8 +186,13 @@ pub(crate) fn while_allowed<T: 'static>(
     }))
 }
 
-/// Node id, address, name.
-type LogNode = (NodeId, String, String);
+struct LogNode {
+    id: NodeId,
+    address: String,
+    name: String,
+    /// It can only have logs of earlier tasks.
+    is_idle: bool,
+}
 
 async fn nodes_of(
     api: &Api,
@@ -214,27 +222,39 @@ async fn nodes_of(
                 || tasks.iter().any(|task| task.node == node.id)
         }
     };
-    let place = |node: v1::Node| Ok((from_proto::node_id(&node.id)?, node.address, node.name));
-    status.nodes.into_iter().filter(has_lines).map(place).collect()
+    let wants_earlier = request.earlier && !request.requests && request.task.is_empty();
+    let place = |node: v1::Node| {
+        let is_idle = !has_lines(&node);
+        let id = from_proto::node_id(&node.id)?;
+        Ok(LogNode { id, address: node.address, name: node.name, is_idle })
+    };
+    let is_asked = |node: &v1::Node| has_lines(node) || (wants_earlier && node.state != "lost");
+    status.nodes.into_iter().filter(is_asked).map(place).collect()
 }
 
 struct Merge {
     api: Arc<Api>,
     principal: Principal,
     request: v1::LogsRequest,
-    known: BTreeSet<NodeId>,
+    /// For each node that is read, a channel that closes when the node is no longer idle.
+    known: BTreeMap<NodeId, Sender<()>>,
     sources: Sources,
     looked: Instant,
 }
 
 impl Merge {
     fn open(&mut self, places: Vec<LogNode>) {
-        for (node, address, name) in places {
-            if self.known.insert(node) {
+        for node in places {
+            let is_idle = node.is_idle;
+            let idle = self.known.entry(node.id).or_insert_with(|| {
+                let (idle, while_idle) = async_channel::bounded(1);
                 let (out, lines) = async_channel::bounded(AHEAD);
-                let carrier =
-                    copy_lines(self.api.clone(), node, address, name, self.request.clone(), out);
+                let carrier = carry(self.api.clone(), node, self.request.clone(), while_idle, out);
                 self.sources.add(lines, Some(self.api.peers.spawner().0.spawn(carrier)));
+                idle
+            });
+            if !is_idle {
+                idle.close();
             }
         }
     }
@@ -364,57 +384,71 @@ impl LogSource {
     }
 }
 
-/// Copies one node's lines into the merge.
-async fn copy_lines(
+/// Copies one node's lines into the merge, and then a line about the failure, if there was one.
+async fn carry(
     api: Arc<Api>,
-    node: NodeId,
-    address: String,
-    name: String,
+    node: LogNode,
     request: v1::LogsRequest,
+    while_idle: Receiver<()>,
     out: Sender<v1::LogLine>,
 ) {
-    let wants_requests = request.requests;
-    let opened: Result<Lines, Status> = if node == api.node {
-        here(&api, &request).await
-    } else {
-        api.peers.task_logs(node, &address, request).await.map(|lines| Box::pin(lines) as Lines)
+    // Where each task's log ended when the idle node was read.
+    let mut ends = BTreeMap::new();
+    if node.is_idle && request.follow {
+        let once = v1::LogsRequest { follow: false, ..request.clone() };
+        let note = |line: &v1::LogLine| {
+            ends.insert(line.task.clone(), line.end);
+            true
+        };
+        // A follower starts anew at each failure. A node that writes nothing is not worth that.
+        let _ = copy_lines(&api, &node, once, &out, note).await;
+        let _ = while_idle.recv().await;
+    }
+    let is_new = |line: &v1::LogLine| {
+        let is_new = ends.get(&line.task).is_none_or(|end| line.end > *end);
+        if is_new {
+            ends.remove(&line.task);
+        }
+        is_new
     };
-    let why = match opened {
-        Ok(mut lines) => loop {
-            match lines.next().await {
-                // An older release does not support `--requests`, and sends the tasks' output
-                // instead.
-                Some(Ok(line)) if wants_requests && line.request.is_none() => {
-                    break refuse(
-                        "unavailable",
-                        "the node has an older release, which does not record requests",
-                    );
-                }
-                Some(Ok(line)) => {
-                    if out.send(line).await.is_err() {
-                        return;
-                    }
-                }
-                Some(Err(status)) => break status,
-                None => return,
-            }
-        },
-        Err(status) => status,
-    };
-    let at_ms = wall_ms();
+    let Err(why) = copy_lines(&api, &node, request, &out, is_new).await else { return };
+    let LogNode { id, address, name, .. } = node;
     let text =
-        format!("disco: cannot read more logs from node {name} at {address}: {}", why.message())
-            .into_bytes();
+        format!("disco: cannot read more logs from node {name} at {address}: {}", why.message());
+    let failure = v1::LogLine {
+        at_ms: wall_ms(),
+        node: id.to_string(),
+        text: text.into_bytes(),
+        ..Default::default()
+    };
     // If this fails, the reader has closed its stream, and there is nothing more to do.
-    let _ = out
-        .send(v1::LogLine {
-            at_ms,
-            task: String::new(),
-            node: node.to_string(),
-            text,
-            ..Default::default()
-        })
-        .await;
+    let _ = out.send(failure).await;
+}
+
+async fn copy_lines(
+    api: &Arc<Api>,
+    node: &LogNode,
+    request: v1::LogsRequest,
+    out: &Sender<v1::LogLine>,
+    mut is_wanted: impl FnMut(&v1::LogLine) -> bool,
+) -> Result<(), Status> {
+    let wants_requests = request.requests;
+    let mut lines: Lines = if node.id == api.node {
+        here(api, &request).await?
+    } else {
+        Box::pin(api.peers.task_logs(node.id, &node.address, request).await?)
+    };
+    while let Some(line) = lines.try_next().await? {
+        // An older release does not support `--requests`, and sends the tasks' output instead.
+        if wants_requests && line.request.is_none() {
+            let why = "the node has an older release, which does not record requests";
+            return Err(refuse("unavailable", why));
+        }
+        if is_wanted(&line) && out.send(line).await.is_err() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

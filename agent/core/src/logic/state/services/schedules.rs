@@ -11,6 +11,7 @@ use crate::logic::state::{ClockSetBack, State, apply::CommandOutcome};
 use disco_model::{
     base::{ids::NodeId, units::utc},
     cluster::node::NodeState,
+    event::Importance,
     services::{
         schedule::ScheduledRuns,
         task::{TaskNumber, TaskReport, TaskState},
@@ -71,7 +72,8 @@ impl State {
             return CommandOutcome::refused("invalid", format!("service `{name}` runs already"));
         }
         runs.next_ms = Some(now);
-        self.event("service.updated", name, "a run begins now, because a person asked for it");
+        let text = "a run begins now, because a person asked for it";
+        self.event_of(Some(Importance::Routine), "service.updated", name, text);
         CommandOutcome::Done
     }
 

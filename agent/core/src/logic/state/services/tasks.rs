@@ -10,6 +10,7 @@ use disco_model::{
         limits::{EVENT_TEXT_BYTES_MAX, LISTENING_PORTS_MAX, MOUNTS_MAX, TASKS_PER_NODE_MAX},
     },
     cluster::settings::BelowMin,
+    event::Importance,
     services::{
         migration::awaits_program,
         service::{Reservation, ServiceSpec},
@@ -369,6 +370,9 @@ impl State {
                 .services
                 .get(&service)
                 .is_some_and(|service| service.spec().builds_on.is_some());
+            let is_job = awaits_program(&service)
+                || self.services.get(&service).is_some_and(|job| job.spec().schedule.is_some());
+            let routine = is_job.then_some(Importance::Routine);
             // A build that cannot start is removed at once, so only the event keeps the reason.
             if ended
                 || (is_build
@@ -377,15 +381,20 @@ impl State {
             {
                 // A build's task that has done its work is killed.
                 let has_failed = is_build && !matches!(now.exit, Some(ProcessExit::Signal(_)));
-                let how = if awaits_program(&service) && !has_failed {
-                    "its program has ended".into()
+                let (how, importance) = if awaits_program(&service) && !has_failed {
+                    ("its program has ended".into(), routine)
+                } else if wanted
+                    && now.state == TaskState::Exited
+                    && now.restarts == before.restarts
+                {
+                    (how_it_ended(&now, wanted), routine)
                 } else {
-                    how_it_ended(&now, wanted)
+                    (how_it_ended(&now, wanted), wanted.then_some(Importance::Failure))
                 };
-                self.event("task.exited", &subject, &format!("on {on}: {how}"));
+                self.event_of(importance, "task.exited", &subject, &format!("on {on}: {how}"));
             }
             if runs {
-                self.event("task.started", &subject, &format!("on {on}"));
+                self.event_of(routine, "task.started", &subject, &format!("on {on}"));
             }
         }
         self.update_service_health();

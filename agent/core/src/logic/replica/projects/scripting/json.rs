@@ -3,7 +3,7 @@
 use disco_model::event::Event;
 
 pub(super) fn event(event: &Event) -> String {
-    let Event { id, at_ms, name, subject, text } = event;
+    let Event { id, at_ms, name, subject, text, importance: _ } = event;
     format!(
         "{{\"id\":{id},\"at\":{at_ms},\"name\":{},\"subject\":{},\"text\":{}}}",
         string(name),

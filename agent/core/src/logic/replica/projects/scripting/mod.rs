@@ -119,6 +119,7 @@ impl HookScheduler {
             name: "follower".into(),
             subject: config.name.clone(),
             text: String::new(),
+            importance: None,
         };
         let loaded = script.timetables.into_iter().filter(|timetable| timetable.loaded.is_some());
         self.timetables = loaded.map(|timetable| timetable.after_term(old, &event)).collect();

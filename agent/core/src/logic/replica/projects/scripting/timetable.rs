@@ -17,7 +17,9 @@ use crate::logic::{
 use disco_model::{
     base::{
         codec,
-        limits::{EVERY_MS_MIN, REGISTRATIONS_MAX, SCRIPT_CALLS_MAX, SCRIPT_ERROR_BYTES_MAX},
+        limits::{
+            EVENTS_KEPT, EVERY_MS_MIN, REGISTRATIONS_MAX, SCRIPT_CALLS_MAX, SCRIPT_ERROR_BYTES_MAX,
+        },
     },
     command::{Command, ProjectChange},
     event::Event,
@@ -104,7 +106,9 @@ impl HookTimetable {
         let mut due: Vec<(u32, String)> = Vec::new();
         // Event ids are ascending, and usually no event is new.
         let seen = state.events.partition_point(|e| e.id <= self.event);
-        let new_events = state.events.iter().skip(seen);
+        // Those before the newest have gaps, and are only for people who look back.
+        let older = state.events.len().saturating_sub(EVENTS_KEPT);
+        let new_events = state.events.iter().skip(seen.max(older));
         for registration in &self.registered {
             let number = registration.number;
             match &registration.kind {

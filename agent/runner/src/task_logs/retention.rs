@@ -1,0 +1,153 @@
+//! Decides which logs of forgotten tasks stay.
+//!
+//! Each service has its own count for each [`Ending`], so neither another service nor its own
+//! successful runs push a crash out. Only the bound on the disk is shared: it takes successful runs
+//! first, and then from the service that uses most.
+
+use disco_model::{
+    base::limits::{
+        TASK_LOG_BYTES_MIN, TASK_LOGS_BYTES_MAX, TASK_LOGS_BYTES_MIN, TASK_LOGS_DISK_PART,
+        TASK_LOGS_KEPT, TASK_LOGS_KEPT_MS,
+    },
+    services::{migration::awaits_program, service::single_of},
+};
+use std::{cmp::Reverse, collections::BTreeMap};
+
+/// How a task has ended. When room is short, the logs of a service go in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Ending {
+    /// By itself, with exit code 0.
+    Succeeded,
+    /// The cluster has stopped it, or nobody knows.
+    Stopped,
+    /// At least one of its processes has failed.
+    Failed,
+}
+
+pub(super) struct EndedLog<'a> {
+    pub service: &'a str,
+    pub ending: Ending,
+    pub age_ms: u64,
+    pub bytes: u64,
+}
+
+impl<'a> EndedLog<'a> {
+    /// Each `disco run` is a service of its own. Those of one service count together.
+    fn owner(&self) -> (&'a str, bool) {
+        let run_of = single_of(self.service).filter(|_| awaits_program(self.service));
+        (run_of.unwrap_or(self.service), run_of.is_some())
+    }
+
+    /// Even an empty log takes a folder and files.
+    fn cost(&self) -> u64 {
+        self.bytes.max(TASK_LOG_BYTES_MIN)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Keep,
+    /// Only this many of its newest bytes stay.
+    Shorten(u64),
+    Delete,
+}
+
+/// How much all logs of forgotten tasks may take on a disk of this size.
+pub(super) fn room_on(disk_bytes: u64) -> u64 {
+    (disk_bytes / TASK_LOGS_DISK_PART).clamp(TASK_LOGS_BYTES_MIN, TASK_LOGS_BYTES_MAX)
+}
+
+/// A verdict for each log. `logs` begins with the oldest task.
+pub(super) fn judge(logs: &[EndedLog<'_>], room: u64) -> Vec<Verdict> {
+    let mut verdicts = vec![Verdict::Delete; logs.len()];
+    let mut newest_first: Vec<usize> = (0..logs.len()).rev().collect();
+    newest_first.sort_by_key(|index| logs[*index].age_ms);
+    // For each owner, and apart for its successful runs: their cost, and the logs.
+    let mut shares: BTreeMap<_, (u64, Vec<usize>)> = BTreeMap::new();
+    for index in newest_first {
+        let log = &logs[index];
+        let (cost, kept) =
+            shares.entry((log.ending == Ending::Succeeded, log.owner())).or_default();
+        let alike = kept.iter().filter(|other| logs[**other].ending == log.ending).count();
+        if log.age_ms <= TASK_LOGS_KEPT_MS && alike < TASK_LOGS_KEPT {
+            verdicts[index] = Verdict::Keep;
+            *cost += log.cost();
+            kept.push(index);
+        }
+    }
+    shares.values_mut().for_each(|(_, kept)| kept.sort_by_key(|at| Reverse(logs[*at].ending)));
+    let mut excess = shares.values().map(|(cost, _)| cost).sum::<u64>().saturating_sub(room);
+    while excess > 0 {
+        let largest = shares
+            .iter_mut()
+            .filter_map(|((is_success, _), share)| {
+                Some(((*is_success, share.0, logs[*share.1.last()?].age_ms), share))
+            })
+            .max_by_key(|(rank, _)| *rank);
+        let Some((_, (cost, kept))) = largest else { break };
+        let Some(index) = kept.pop() else { break };
+        let freed = logs[index].cost();
+        verdicts[index] = match freed.saturating_sub(excess) {
+            rest @ TASK_LOG_BYTES_MIN.. => Verdict::Shorten(rest),
+            _ => Verdict::Delete,
+        };
+        *cost -= freed;
+        excess = excess.saturating_sub(freed);
+    }
+    verdicts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Ending::*, Verdict::*, *};
+
+    const MIB: u64 = 1 << 20;
+
+    fn log(service: &str, ending: Ending, age_ms: u64, mib: u64) -> EndedLog<'_> {
+        EndedLog { service, ending, age_ms, bytes: mib * MIB }
+    }
+
+    #[test]
+    fn a_flood_of_logs_displaces_only_its_own_kind() {
+        let runs: Vec<String> = (0..100).map(|number| format!("job~{number}")).collect();
+        let floods: [Vec<EndedLog<'_>>; 4] = [
+            (0..100).map(|_| log("job", Succeeded, 5, 0)).collect(),
+            (0..100).map(|_| log("app", Stopped, 5, 0)).collect(),
+            (0..100).map(|_| log("loop", Failed, 5, 0)).collect(),
+            runs.iter().map(|run| log(run, Failed, 5, 0)).collect(),
+        ];
+        for flood in floods {
+            let mut logs = vec![log("app", Failed, 9, 1), log("job", Failed, 9, 1)];
+            logs.extend(flood);
+            let mut expected = vec![Keep; logs.len()];
+            expected[2..logs.len() - TASK_LOGS_KEPT].fill(Delete);
+            assert_eq!(judge(&logs, 64 * MIB), expected, "{}", logs[2].service);
+        }
+    }
+
+    #[test]
+    fn a_log_goes_when_it_is_too_old() {
+        let logs = [TASK_LOGS_KEPT_MS + 1, TASK_LOGS_KEPT_MS].map(|age| log("app", Failed, age, 0));
+        assert_eq!(judge(&logs, MIB), [Delete, Keep]);
+    }
+
+    #[test]
+    fn room_is_taken_from_successful_runs_and_then_from_the_largest_service() {
+        let logs = [
+            log("small", Stopped, 9, 2),
+            log("large", Failed, 8, 10),
+            log("large", Stopped, 7, 4),
+            log("large", Stopped, 6, 4),
+            log("job", Succeeded, 1, 1),
+        ];
+        for (room, expected) in [
+            (21, [Keep, Keep, Keep, Keep, Keep]),
+            (20, [Keep, Keep, Keep, Keep, Delete]),
+            (16, [Keep, Keep, Delete, Keep, Delete]),
+            (5, [Keep, Shorten(3 * MIB), Delete, Delete, Delete]),
+        ] {
+            assert_eq!(judge(&logs, room * MIB), expected, "{room} MiB");
+        }
+        assert_eq!([500, 50_000, 4_000_000].map(|mib| room_on(mib * MIB) / MIB), [64, 1000, 2048]);
+    }
+}
