@@ -21,7 +21,7 @@ use super::{
         plan_line::PlannedChange,
         project::ProjectName,
         secret::{SecretValue, TaskSecrets},
-        version::{PlanSubject, VersionDraft, VersionView},
+        version::{PlanSubject, VersionDraft, VersionFiles, VersionView},
     },
     refusal::RefusalReason,
     services::{
@@ -257,6 +257,10 @@ pub enum Query {
     Secrets(ProjectName),
     /// The stored versions of a project, oldest first.
     History(ProjectName),
+    /// The files of the version with this number.
+    VersionFiles(ProjectName, u32),
+    /// The declaration of the service with this full name.
+    ServiceSpec(String),
     Deploy(ProjectName),
     /// For Docker's API.
     Containers,
@@ -458,6 +462,10 @@ pub enum QueryResult {
     Admins(Option<Admins>),
     Secrets(Vec<SecretView>),
     History(Vec<VersionView>),
+    /// `None`: the project keeps no such version.
+    VersionFiles(Option<Box<VersionFiles>>),
+    /// `None`: there is no such service.
+    ServiceSpec(Option<Box<super::services::service::ServiceSpec>>),
     Containers(Vec<super::services::docker_api::ContainerView>),
     /// `None`: no `cluster.deploy` names the project.
     Deploy(Option<alloc::boxed::Box<super::projects::deploy::DeployView>>),

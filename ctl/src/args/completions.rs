@@ -51,7 +51,7 @@ fn kind_of(spec: &Spec, operand: &str) -> Option<&'static str> {
             "NAME",
         ) => Some("volumes"),
         (["image", "rm"], "NAME") => Some("images"),
-        (["project", "rm"], "NAME") => Some("projects"),
+        (["project", "rm" | "fetch"], "NAME") => Some("projects"),
         _ => None,
     }
 }

@@ -1,10 +1,17 @@
 //! Sends a version of a project to the cluster: its modules, the secrets of its Compose files, and
-//! the images that its plan has shown.
+//! the images that its plan has shown. Also keeps track of the versions that this folder has seen.
 
 use super::client::{CallError, Client};
-use crate::folder::modules::Modules;
+use crate::{
+    folder::{context::Context, modules::Modules},
+    terminal::{
+        out::{Out, now_ms},
+        text::{age, plain},
+    },
+};
 use disco_model::projects::project::ProjectName;
-use proto::v1::{self, project_write::Change};
+use proto::v1::{self, project_read::Query, project_write::Change, read_reply};
+use serde::{Deserialize, Serialize};
 
 /// `cluster.deploy` sets these for its `disco apply`.
 pub const COMMIT_VARIABLE: &str = "DISCO_DEPLOY_COMMIT";
@@ -30,6 +37,7 @@ pub async fn send(
             files,
             secrets,
             images: planned.images.clone(),
+            sources: modules.sources.packed().unwrap_or_default(),
             commit,
             commit_author,
             commit_subject,
@@ -42,4 +50,79 @@ pub async fn send(
         client.change(project, Change::SecretSet(v1::SecretSet { name, value })).await?;
     }
     Ok(client.change(project, Change::ModulesPut(v1::ModulesPut { files })).await?.index)
+}
+
+/// The newest version that a folder has applied, fetched, or replaced by a rollback. The time tells
+/// versions apart whose project was removed and has begun to count again.
+#[derive(Serialize, Deserialize)]
+struct Seen {
+    number: u32,
+    applied_ms: u64,
+}
+
+/// `None`: the command has no folder that lasts.
+fn seen_file(context: &Context, project: &ProjectName) -> Option<String> {
+    (context.socket.is_none() && std::env::var_os(COMMIT_VARIABLE).is_none())
+        .then(|| format!("seen.{}", project.name()))
+}
+
+/// Oldest first. Empty if the cluster runs a release that has no history, or does not answer.
+async fn versions(client: &mut Client, project: &ProjectName) -> Vec<v1::Version> {
+    match client.look_up(false, project, Query::History(v1::HistoryQuery {})).await {
+        Ok(read_reply::Result::History(history)) => history.versions,
+        _ => Vec::new(),
+    }
+}
+
+/// Notes that this folder knows all versions up to `number`, or else all that there are.
+pub async fn note_seen(
+    client: &mut Client,
+    context: &Context,
+    out: Out,
+    project: &ProjectName,
+    number: Option<u32>,
+) {
+    let Some(file) = seen_file(context, project) else { return };
+    let all = versions(client, project).await;
+    let newest = all.iter().rfind(|version| number.is_none_or(|number| version.number == number));
+    if let Some(&v1::Version { number, applied_ms, .. }) = newest
+        && let Err(failure) = context.write_json(&file, &Seen { number, applied_ms })
+    {
+        out.say(format!("warning: {}", failure.in_one_line()));
+    }
+}
+
+/// Says so if an apply of these modules would replace a version that this folder has not seen.
+/// `has_changes`: their plan is not empty.
+pub async fn unseen(
+    client: &mut Client,
+    context: &Context,
+    project: &ProjectName,
+    modules: &Modules,
+    has_changes: bool,
+) -> Option<String> {
+    // A damaged file only costs a question, and the apply writes it anew.
+    let seen: Option<Seen> = context.json(&seen_file(context, project)?).ok().flatten();
+    if seen.is_none() && !has_changes {
+        return None;
+    }
+    let current = versions(client, project).await.into_iter().find(|one| one.is_current)?;
+    let v1::Version { number, applied_ms, author, .. } = current;
+    if seen.is_some_and(|seen| number <= seen.number && applied_ms <= seen.applied_ms) {
+        return None;
+    }
+    // A plan does not show what hooks do, so an empty one is not enough.
+    if !has_changes
+        && let Ok(read_reply::Result::VersionFiles(theirs)) =
+            client.look_up(false, project, Query::VersionFiles(number)).await
+        && modules.texts.iter().all(|(name, text)| theirs.modules.get(name) == Some(text))
+    {
+        return None;
+    }
+    let by = author.map(|name| format!(" by {}", plain(&name))).unwrap_or_default();
+    Some(format!(
+        "this replaces version {number}, which this folder has not seen: it was applied{by} {} \
+         ago; `disco project fetch {project} {number} --to FOLDER` gets its files",
+        age(now_ms(), applied_ms)
+    ))
 }

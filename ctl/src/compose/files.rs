@@ -1,7 +1,7 @@
 //! Reads the files of a stack, in the encodings that editors save.
 
 use super::{budget::SizeBudget, notes::Warnings};
-use std::{io, path::Path};
+use std::{cell::RefCell, collections::BTreeMap, io, path::Path};
 
 /// What it costs to open a file. A stack can open a few thousand.
 const FILE_BYTES: usize = 8 << 10;
@@ -17,12 +17,21 @@ pub struct Files<'a> {
     pub read: ReadFile<'a>,
     pub budget: &'a SizeBudget,
     pub notes: &'a Warnings,
+    /// See `Stack::sources`.
+    pub sources: RefCell<BTreeMap<String, Option<String>>>,
 }
 
 impl Files<'_> {
     /// Formats a path for use in messages.
     pub fn name_of(&self, path: &Path) -> String {
         path.strip_prefix(self.project).unwrap_or(path).display().to_string()
+    }
+
+    /// Notes the text of a file that is not meant for secrets.
+    pub fn keep(&self, path: &Path, text: &str) {
+        if path.starts_with(self.project) {
+            self.sources.borrow_mut().insert(self.name_of(path), Some(text.to_owned()));
+        }
     }
 
     /// A Compose file or a file with variables. It may be UTF-16, which begins with a byte order
@@ -59,6 +68,9 @@ impl Files<'_> {
         self.budget.spend(FILE_BYTES).map_err(io::Error::other)?;
         let bytes = (self.read)(path)?;
         self.budget.spend(bytes.len() * BYTES_A_BYTE).map_err(io::Error::other)?;
+        if path != Path::new("/dev/null") {
+            self.sources.borrow_mut().entry(self.name_of(path)).or_default();
+        }
         Ok(bytes)
     }
 }

@@ -130,6 +130,7 @@ impl Loader<'_> {
             let file = Rc::new(File { name: self.files.name_of(path), folder: folder.to_owned() });
             let text =
                 self.files.text(path).map_err(|e| format!("cannot read {}: {e}", file.name))?;
+            self.files.keep(path, &text);
             documents.extend(parse(&text, &file, self.files.budget)?);
         }
         Ok(documents)

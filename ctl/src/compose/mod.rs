@@ -97,6 +97,9 @@ pub struct Stack {
     /// The protections that services ask for and Disco cannot give: the name of the service, and a
     /// message.
     pub unprotected: Vec<(String, String)>,
+    /// The files that were read, by their paths in the project folder. Only the Compose files and
+    /// `configs` in that folder have their text: the others hold variables and secrets.
+    pub sources: BTreeMap<String, Option<String>>,
     /// The names of the variables whose values came from the environment of `disco`.
     pub shell_variables: BTreeSet<String>,
     /// The files outside of the project folder that were read, with all links followed. The caller
@@ -166,7 +169,8 @@ pub fn read(
 ) -> Result<Stack, String> {
     let notes = Warnings::default();
     let budget = SizeBudget::default();
-    let files = Files { project, read, budget: &budget, notes: &notes };
+    let files =
+        Files { project, read, budget: &budget, notes: &notes, sources: Default::default() };
     let loader = Loader { files: &files };
     let (documents, names, variables) = open(&loader, file, reading, environment)?;
     let variables = variables.with(PROJECT_NAME, &names.variable);
@@ -242,6 +246,7 @@ pub fn read(
     let inactive = inactive.iter().map(|entry| full_name(&name, &entry.name)).collect();
     let services = declared.into_iter().map(|service| (full(&service), service.options)).collect();
     let shell_variables = variables.used_of_shell();
+    let sources = files.sources.take();
     let outside_files = BTreeSet::new();
     let file = file.to_owned();
     let secrets = secrets.into_values();
@@ -268,6 +273,7 @@ pub fn read(
         mounts,
         warnings,
         unprotected,
+        sources,
         shell_variables,
         outside_files,
     };
@@ -284,8 +290,13 @@ pub fn wanted_name(
     environment: BTreeMap<String, String>,
     read: ReadFile,
 ) -> Result<Option<String>, String> {
-    let files =
-        Files { project, read, budget: &SizeBudget::default(), notes: &Warnings::default() };
+    let files = Files {
+        project,
+        read,
+        budget: &SizeBudget::default(),
+        notes: &Warnings::default(),
+        sources: Default::default(),
+    };
     open(&Loader { files: &files }, file, reading, environment).map(|(_, names, _)| names.wanted)
 }
 

@@ -13,6 +13,7 @@
 //! - `images`: the source of each image that this folder has sent (`cluster/local_images.rs`)
 //! - `pushed`: the digest of the modules that this folder most recently sent to the cluster
 //! - `build-args.PROJECT`: the arguments of the last `disco build`
+//! - `seen.PROJECT`: the newest version that this folder knows of (`cluster/version.rs`)
 //! - `machine`: the only file in a folder of the machine's node (`machine.rs`), whose own `.disco/`
 //!   has all the others
 //! - `lock` and `journal.jsonl`: see [`Context::lock`] and `journal.rs`

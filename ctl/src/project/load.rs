@@ -110,6 +110,8 @@ async fn push(
     must_ask: bool,
 ) -> Result<Option<u64>, Failure> {
     let mut modules = modules.clone();
+    let context = folder.context.clone();
+    let out = folder.out;
     let status = folder
         .cluster_client()?
         .status(false)
@@ -128,6 +130,10 @@ async fn push(
     }
     if must_ask && !planned.changes.is_empty() {
         folder.out.say(difference::lines(&planned.changes, Paint::stderr()).trim_end());
+        let client = folder.cluster_client()?;
+        if let Some(unseen) = version::unseen(client, &context, project, &modules, true).await {
+            out.say(format!("warning: {unseen}"));
+        }
         if !ask(
             folder.out,
             folder.consent.yes,
@@ -157,6 +163,7 @@ async fn push(
     let sent = version::send(folder.cluster_client()?, project, &modules, &planned).await;
     let index = sent.map_err(|e| e.failure("the cluster does not accept cluster.js"))?;
     folder.context.write_pushed(&modules.digest())?;
+    version::note_seen(folder.cluster_client()?, &context, out, project, None).await;
     Ok(Some(index))
 }
 

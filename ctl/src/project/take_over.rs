@@ -99,6 +99,15 @@ impl Project {
             Decision::Refused => false,
         };
         if !agreed {
+            let found = match &self.consent.take_over {
+                Some(named) if *named != id.to_string() => {
+                    found.because(format!("--take-over names `{}`", plain(named)))
+                }
+                Some(_) if !io::stdin().is_terminal() => {
+                    found.because("without a terminal, --take-over needs --yes too")
+                }
+                _ => found,
+            };
             return Err(found.hint(format!(
                 "use the folder that made the cluster; if it is lost, `disco bootstrap --yes \
                  --take-over {id}` takes the cluster over without downtime"
@@ -139,6 +148,7 @@ impl Project {
             "the lost folder's certificate is still valid: `disco ca ls` lists all \
              administrators, and `disco ca revoke NAME` removes one",
         );
+        self.progress.line("`disco project fetch` writes cluster.js and the Compose files again");
     }
 }
 

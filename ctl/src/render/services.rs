@@ -7,8 +7,13 @@ use crate::{
         text::{Paint, plain, short},
     },
 };
-use disco_model::{base::units, projects::project::ProjectName};
+use disco_model::{
+    base::units,
+    projects::project::ProjectName,
+    services::{container::Mount, service::ServiceSpec},
+};
 use proto::v1;
+use serde_json::{Value, json};
 use std::fmt::Write as _;
 
 /// A table shows at most this many addresses of a service; `service inspect` shows all.
@@ -167,7 +172,12 @@ fn note(service: &v1::Service) -> String {
 }
 
 /// One service: a line for each field, then a table of its tasks.
-pub fn detail(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String {
+pub fn detail(
+    service: &v1::Service,
+    spec: Option<&ServiceSpec>,
+    nodes: &[v1::Node],
+    paint: Paint,
+) -> String {
     let mut text = String::new();
     let mut field = |name: &str, value: String| {
         let _ = writeln!(text, "{} {value}", paint.dim(&format!("{name:9}")));
@@ -224,11 +234,76 @@ pub fn detail(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String
     if !addresses.is_empty() {
         field("ip", addresses.join(", "));
     }
+    for (name, value) in spec.map(declared).unwrap_or_default() {
+        field(name, plain(&value));
+    }
     if !service.tasks.is_empty() {
         text.push('\n');
         text.push_str(&tasks(service, nodes, paint));
     }
     text
+}
+
+/// The lines for a service's variables, mounts and check. A declaration has only the names of
+/// secrets.
+fn declared(spec: &ServiceSpec) -> Vec<(&'static str, String)> {
+    let mut env = options_below(spec, "env.");
+    env.sort();
+    let env = env.into_iter().map(|(name, value)| ("env", format!("{name}={}", value.join(" "))));
+    let mut lines: Vec<_> = env.collect();
+    if let Some(container) = &spec.container {
+        lines.extend(container.mounts.iter().map(|mount| ("mount", mount.to_string())));
+        lines.extend(container.tmpfs.iter().map(|path| ("tmpfs", path.clone())));
+        lines.extend(container.files.keys().map(|path| ("file", path.clone())));
+    }
+    let words = |(name, value): (String, Vec<String>)| format!("{name} {}", value.join(" "));
+    lines.extend(
+        check(spec).map(|options| {
+            ("check", options.into_iter().map(words).collect::<Vec<_>>().join(", "))
+        }),
+    );
+    lines
+}
+
+/// Adds the same to a service's JSON. Without `spec`, the fields are null.
+pub fn add_declared(document: &mut Value, spec: Option<&ServiceSpec>) {
+    let env = |spec: &ServiceSpec| -> Value {
+        let secrets = spec.env_secrets.iter().flatten();
+        let secrets = secrets.map(|(name, secret)| (name, json!({ "secret": secret })));
+        spec.env.iter().map(|(name, value)| (name, json!(value))).chain(secrets).collect()
+    };
+    let mount = |mount: &Mount| {
+        let Mount { source, path, read_only, .. } = mount;
+        json!({ "source": source.as_declared(), "volume": source.volume(), "path": path, "read_only": read_only })
+    };
+    let containers = || spec.map(|spec| spec.container.iter());
+    let option = |(name, words): (String, Vec<String>)| {
+        let value = if name == "command" { json!(words) } else { json!(words.join(" ")) };
+        (name, value)
+    };
+    document["env"] = json!(spec.map(env));
+    document["mounts"] = json!(
+        containers().map(|all| all.flat_map(|one| &one.mounts).map(mount).collect::<Value>())
+    );
+    document["tmpfs"] =
+        json!(containers().map(|all| Vec::from_iter(all.flat_map(|one| &one.tmpfs))));
+    document["files"] =
+        json!(containers().map(|all| Vec::from_iter(all.flat_map(|one| one.files.keys()))));
+    document["health"] =
+        json!(spec.and_then(check).map(|all| all.into_iter().map(option).collect::<Value>()));
+}
+
+/// The options of `health`, if the service declares it.
+fn check(spec: &ServiceSpec) -> Option<Vec<(String, Vec<String>)>> {
+    spec.health.as_ref()?;
+    let is_off = spec.options().iter().any(|(name, _)| name == "health");
+    let off = vec![("disabled".to_owned(), vec!["true".to_owned()])];
+    Some(if is_off { off } else { options_below(spec, "health.") })
+}
+
+fn options_below(spec: &ServiceSpec, prefix: &str) -> Vec<(String, Vec<String>)> {
+    let set = spec.options().into_iter().filter(|(_, value)| !value.is_empty());
+    set.filter_map(|(name, value)| Some((name.strip_prefix(prefix)?.to_owned(), value))).collect()
 }
 
 fn tasks(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String {
@@ -413,7 +488,7 @@ web      1/2      2        127.80.3.1:41001  scaled by hand; update stopped: tas
             line.contains("last run failed: exit code 3; next run 1970-01-04 00:00 UTC"),
             "{line}"
         );
-        let text = detail(&service, &[], Paint::off());
+        let text = detail(&service, None, &[], Paint::off());
         let runs = "run       1970-01-03 00:00 UTC failed: exit code 3 (backup.2)\nrun       \
                     1970-01-02 00:00 UTC succeeded (backup.1)\n";
         assert!(text.contains(runs), "{text}");
@@ -446,9 +521,11 @@ web.1  n1    running   earlier  4001  80=127.80.3.1:41001  0
 web.2  n1    failed    current  -     80=127.80.3.1:41002  0         exit 3
 web.3  n1    stopping  earlier  4003  80=127.80.3.1:41003  0         no longer wanted
 ";
-        assert_eq!(detail(&service(), &samples::status().nodes, Paint::off()), expected);
+        assert_eq!(detail(&service(), None, &samples::status().nodes, Paint::off()), expected);
         let mut addressed = service();
         addressed.tasks[0].ip = "10.77.4.2".into();
-        assert!(detail(&addressed, &[], Paint::off()).contains("\nip        10.77.4.2 (web.1)\n"));
+        assert!(
+            detail(&addressed, None, &[], Paint::off()).contains("\nip        10.77.4.2 (web.1)\n")
+        );
     }
 }

@@ -10,7 +10,7 @@ use disco_model::{
         change::{LinkTarget, RunRequest},
         project::ProjectName,
         secret::SecretValue,
-        version::{PlanSubject, StackSecret, VersionDraft, VersionView},
+        version::{PlanSubject, StackSecret, VersionDraft, VersionFiles, VersionView},
     },
     query::{ProjectView, Query, Request, SecretView, WriteOp},
 };
@@ -80,9 +80,17 @@ pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
     Ok(WriteOp::Command(Command::Project { project, change }))
 }
 
-fn draft(
-    v1::Apply { files, secrets, images, commit, commit_author, commit_subject, sender }: v1::Apply,
-) -> Result<VersionDraft, Status> {
+fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
+    let v1::Apply {
+        files,
+        secrets,
+        images,
+        sources,
+        commit,
+        commit_author,
+        commit_subject,
+        sender,
+    } = apply;
     let secret = |v1::StackSecret { name, stack, value }| {
         (name, StackSecret { stack, value: SecretValue::new(value) })
     };
@@ -96,6 +104,7 @@ fn draft(
         files: files.into_iter().collect(),
         secrets,
         images,
+        sources: (!sources.is_empty()).then(|| SecretValue::new(sources)),
         commit,
         commit_author,
         commit_subject,
@@ -143,6 +152,8 @@ pub fn query(read: v1::ProjectRead) -> Result<Query, Status> {
         Wire::Secrets(v1::SecretList {}) => Query::Secrets(project),
         Wire::Deploy(v1::Done {}) => Query::Deploy(project),
         Wire::History(v1::HistoryQuery {}) => Query::History(project),
+        Wire::VersionFiles(number) => Query::VersionFiles(project, number),
+        Wire::ServiceSpec(name) => Query::ServiceSpec(project.full_name(&name)),
     })
 }
 
@@ -150,6 +161,15 @@ pub fn secrets(secrets: Vec<SecretView>) -> v1::Secrets {
     let info =
         |SecretView { name, changed_ms, used_by }| v1::SecretInfo { name, changed_ms, used_by };
     v1::Secrets { secrets: secrets.into_iter().map(info).collect() }
+}
+
+pub(super) fn version_files(files: VersionFiles) -> v1::VersionFiles {
+    v1::VersionFiles {
+        number: files.number,
+        modules: files.modules.into_iter().collect(),
+        sources: files.sources.map(|sources| sources.as_bytes().to_vec()).unwrap_or_default(),
+        images: files.images,
+    }
 }
 
 pub(super) fn history(versions: Vec<VersionView>) -> v1::History {

@@ -86,6 +86,12 @@ pub fn read_reply(index: u64, view: QueryResult) -> v1::ReadReply {
         }
         QueryResult::Admins(admins) => Wire::Admins(admins::listing(admins)),
         QueryResult::Containers(all) => Wire::Containers(disco_model::base::codec::encode(&all)),
+        QueryResult::VersionFiles(files) => Wire::VersionFiles(
+            files.map(|files| projects::version_files(*files)).unwrap_or_default(),
+        ),
+        QueryResult::ServiceSpec(spec) => Wire::ServiceSpec(
+            spec.map(|spec| disco_model::base::codec::encode(&spec)).unwrap_or_default(),
+        ),
         QueryResult::History(versions) => Wire::History(projects::history(versions)),
         QueryResult::Deploy(view) => {
             Wire::Deploy(view.map(|view| super::deploys::view(*view)).unwrap_or_default())

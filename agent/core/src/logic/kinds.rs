@@ -105,6 +105,8 @@ pub(crate) const VOLUNTEERS: u32 = 9;
 /// A failed update takes back its version or its secrets, unless its image has run on a volume.
 /// Workers wait for a migration.
 pub(crate) const FAILED_UPDATES: u32 = 9;
+/// A version keeps its Compose files.
+pub(crate) const SOURCES: u32 = 9;
 /// The nodes answer ACME challenges only for open orders. An earlier leader would not wait until
 /// they know of one.
 pub(crate) const OWN_CHALLENGES: u32 = 9;

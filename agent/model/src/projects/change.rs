@@ -182,6 +182,7 @@ impl ProjectChange {
             DeployReport(_) | DeployWish(_) | DeployPass(_) => 8,
             SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
             Apply(version) if version.author.is_some() || version.subject.is_some() => 9,
+            Apply(version) if version.sources.is_some() => 9,
             Apply(_) | ReturnTo(_) | LimitedReturn { .. } => 8,
             PortsRetry | SecretsSet(_) | SecretsRollback(_) | Run(_) | ServicesRecreate(_) => 9,
         }

@@ -39,6 +39,9 @@ coded! {
         KeyChanged = "key_changed" { key: String, from: String, to: String },
         CopiesChanged = "copies_changed" { bucket: Option<String>, endpoint: Option<String>, rate: u64, kept_ms: u64 },
         VolumeCopiesChanged = "volume_copies_changed" { volume: String, options: String },
+        /// The service has data in `volume`, and would begin on `new`: a volume that does not exist
+        /// yet, or a path of its node.
+        VolumeLeft = "volume_left" { volume: String, service: String, new: String },
         VolumeMerged = "volume_merged" { volume: String, into: String, below: String },
         VolumeResized = "volume_resized" { volume: String, from: Option<u64>, to: Option<u64>, restarts: bool },
         DiskDeclared = "disk_declared" { volume: String, gib: u32 },
@@ -99,6 +102,7 @@ impl PlannedChange {
             KeyAdded { key, .. } | KeyChanged { key, .. } => format!("key {key}"),
             CopiesChanged { .. } => "backups of volumes".into(),
             VolumeCopiesChanged { volume, .. }
+            | VolumeLeft { volume, .. }
             | VolumeMerged { volume, .. }
             | VolumeResized { volume, .. }
             | DiskDeclared { volume, .. } => {
@@ -174,6 +178,14 @@ impl PlannedChange {
                     .map_or("another node".into(), |(path, at)| format!("s3://{path} at {at}"));
                 format!("to {to}, at most {} a second, kept for {}", size(*rate), rough(*kept_ms))
             }
+            VolumeLeft { service, new, .. } if new.starts_with('/') => format!(
+                "{service} LEAVES this data behind, and begins on the bind mount {new}; `disco \
+                 cp` can copy it first"
+            ),
+            VolumeLeft { volume, service, new } => format!(
+                "{service} LEAVES this data behind, and begins on the new volume `{new}`; to take \
+                 it along, first run `disco volume rename {volume} {new}`"
+            ),
             VolumeMerged { into, below, .. } => {
                 format!(
                     "its services stop, and its files are copied to /{below} in the volume \

@@ -81,6 +81,10 @@ pub struct ModuleSet {
     /// Set when it first takes effect, if its `VersionScope` leaves services as they are.
     #[n(15)]
     pub untouched: Option<Box<UntouchedServices>>,
+    /// The Compose files from which its modules were made, in a form that only `disco` reads (kind
+    /// 9). They are encrypted, because a default or a label in them may be the value of a secret.
+    #[n(16)]
+    pub sources: Option<minicbor::bytes::ByteVec>,
 }
 
 impl ModuleSet {

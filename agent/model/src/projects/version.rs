@@ -29,6 +29,8 @@ pub struct VersionDraft {
     pub secrets: BTreeMap<String, StackSecret<SecretValue>>,
     /// The images that the plan has shown, by their names in the cluster.
     pub images: BTreeMap<String, Digest>,
+    /// See `ModuleSet::sources`.
+    pub sources: Option<SecretValue>,
     pub commit: Option<String>,
     pub commit_author: Option<String>,
     pub commit_subject: Option<String>,
@@ -55,6 +57,9 @@ pub struct ProjectVersion {
     /// Kind 9.
     #[n(6)]
     pub subject: Option<String>,
+    /// Kind 9.
+    #[n(7)]
+    pub sources: Option<ByteVec>,
 }
 
 /// What a plan is made for.
@@ -70,6 +75,17 @@ impl From<BTreeMap<String, String>> for PlanSubject {
     fn from(files: BTreeMap<String, String>) -> PlanSubject {
         PlanSubject::Draft(VersionDraft { files, ..VersionDraft::default() })
     }
+}
+
+/// What the cluster has of the folder that has applied a version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VersionFiles {
+    pub number: u32,
+    pub modules: BTreeMap<String, String>,
+    /// `ModuleSet::sources`, decrypted.
+    pub sources: Option<SecretValue>,
+    /// The names of its images in the cluster.
+    pub images: Vec<String>,
 }
 
 /// A line of `disco history`.

@@ -193,14 +193,7 @@ service has failed or the script fails; a failed script changes nothing. If you 
                     return Err(Failure::error(format!("`{text}` needs `--rollback`"))
                         .hint("`disco apply` takes cluster.js from this folder, or from `--dir`"));
                 }
-                text => text
-                    .map(|text| {
-                        text.parse().map_err(|_| {
-                            Failure::error(format!("`{text}` is no version"))
-                                .hint("`disco history` lists the versions")
-                        })
-                    })
-                    .transpose()?,
+                text => text.map(version).transpose()?,
             };
             Ok(Command::Apply {
                 version,
@@ -269,6 +262,12 @@ pub(super) fn typed_files(words: &ParsedArguments, operand: Option<&str>) -> Com
         env_files,
         at_localhost: false,
     }
+}
+
+pub(super) fn version(text: &str) -> Result<u32, Failure> {
+    text.parse().map_err(|_| {
+        Failure::error(format!("`{text}` is no version")).hint("`disco history` lists the versions")
+    })
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ pub use folder::NodeImage;
 pub use images::ImageCommand;
 pub use links::LinkCommand;
 pub use machines::{CaCommand, InstanceCommand, NodeCommand, TokenCommand, UpgradeArgs};
-pub use projects::ProjectCommand;
+pub use projects::{FetchArgs, ProjectCommand};
 pub use services::{LogsArgs, RunArgs, ServiceCommand};
 pub use values::{KvCommand, SecretCommand};
 pub use volumes::VolumeCommand;

@@ -1,13 +1,24 @@
 //! The commands for projects: folders that share one cluster.
 
-use super::{Command, STALE, Spec, YES, needs, switch, valued};
+use super::{Command, STALE, Spec, YES, may_have, needs, switch, valued};
 use crate::{args::spec::ParsedArguments, terminal::message::Failure};
 use disco_model::projects::deploy::DeployRequest;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProjectCommand {
     Ls { stale: bool },
+    Fetch(FetchArgs),
     Rm { name: String, yes: bool },
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FetchArgs {
+    /// `None`: the folder's project.
+    pub name: Option<String>,
+    /// `None`: the one in force.
+    pub version: Option<u32>,
+    pub to: Option<String>,
+    pub yes: bool,
 }
 
 pub const SPECS: &[Spec] = &[
@@ -42,6 +53,23 @@ or if new commits cannot arrive.",
         about: "`/` is the first project. It belongs to the folder that created the cluster. That \
                 folder's cluster.js names no project.",
         parse: |w| Ok(Command::Project(ProjectCommand::Ls { stale: w.switch("stale") })),
+    },
+    Spec {
+        words: &["project", "fetch"],
+        operands: &[may_have("NAME"), may_have("VERSION")],
+        flags: &[valued("to", "FOLDER", "write the files there, not into this folder"), YES],
+        summary: "write cluster.js and the Compose files of a project again",
+        about: "NAME is this folder's project by default, and `/` is the first one. VERSION is one \
+                of `disco history`, by default the one in force. Asks before it replaces a file, \
+                and names what does not come back, like .env.",
+        parse: |w| {
+            Ok(Command::Project(ProjectCommand::Fetch(FetchArgs {
+                name: w.operand(0).map(str::to_owned),
+                version: w.operand(1).map(super::folder::version).transpose()?,
+                to: w.value("to").map(str::to_owned),
+                yes: w.switch("yes"),
+            })))
+        },
     },
     Spec {
         words: &["project", "rm"],
@@ -80,6 +108,15 @@ mod tests {
     fn each_line_means_its_command() {
         each_line_means([
             ("project ls", Command::Project(ProjectCommand::Ls { stale: false })),
+            (
+                "project fetch / 3 --to old",
+                Command::Project(ProjectCommand::Fetch(FetchArgs {
+                    name: Some("/".into()),
+                    version: Some(3),
+                    to: Some("old".into()),
+                    yes: false,
+                })),
+            ),
             (
                 "project rm blog --yes",
                 Command::Project(ProjectCommand::Rm { name: "blog".into(), yes: true }),

@@ -122,7 +122,7 @@ pub const SPECS: &[Spec] = &[
         words: &["service", "inspect"],
         operands: &[needs("SERVICE")],
         flags: &[STALE],
-        summary: "show a service and its tasks",
+        summary: "show a service, its variables, mounts, check and tasks",
         about: "SERVICE is the name of a service in this folder's project. For a service of another project, add the project as a prefix:
 `blog/web`. `/web` is a service of the first project (the folder that created the cluster). This applies to all commands for services.",
         parse: |w| {

@@ -23,7 +23,10 @@ use disco_model::{
     services::service::single_of,
 };
 use proto::v1::{self, project_write::Change, write_request::Op};
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    io::{self, IsTerminal as _},
+};
 
 const CANNOT: &str = "cannot apply";
 
@@ -133,17 +136,25 @@ pub async fn run_with(
              its secrets changes"
         ));
     }
-    if shown.is_empty() {
+    let question = if shown.is_empty() {
         session.out.say("nothing to change; loading the script again");
-        if has_unseen_secrets && !ask(session.out, yes, "Set these secrets?").await? {
-            return Err(Failure::negative("nothing was applied"));
-        }
+        if has_unseen_secrets { "Set these secrets?" } else { "Apply this folder?" }.to_owned()
     } else {
         session.out.say(difference::lines(&shown, Paint::stderr()).trim_end());
-        let question = format!("Apply {}?", difference::summary(&shown));
-        if shown.iter().any(asks) && !ask(session.out, yes, &question).await? {
-            return Err(Failure::negative("nothing was applied"));
-        }
+        format!("Apply {}?", difference::summary(&shown))
+    };
+    let mut must_ask = shown.iter().any(asks) || shown.is_empty() && has_unseen_secrets;
+    let has_changes = !changes.is_empty();
+    if let Some(unseen) =
+        version::unseen(&mut session.client, &session.context, &project, &modules, has_changes)
+            .await
+    {
+        session.out.say(format!("warning: {unseen}"));
+        // A script often runs in a new checkout, which has seen nothing.
+        must_ask |= io::stdin().is_terminal();
+    }
+    if must_ask && !ask(session.out, yes, &question).await? {
+        return Err(Failure::negative("nothing was applied"));
     }
     // Give only the permissions that the user has seen. Give them first, because IAM needs some
     // seconds to spread them.
@@ -156,6 +167,7 @@ pub async fn run_with(
         .await
         .map_err(not_stored)?;
     session.note_pushed(&modules);
+    version::note_seen(&mut session.client, &session.context, session.out, &project, None).await;
     let document = serde_json::json!({ "index": index, "changes": shown.iter().map(json::planned).collect::<Vec<_>>() });
     // Nobody reads the warnings of a commit, or answers its questions. Files that are held back are
     // a problem in the status.
@@ -437,6 +449,7 @@ pub async fn rollback(
         Change::ReturnTo(v1::ReturnTo { version })
     });
     let written = session.client.change(&project, back).await.map_err(|e| e.failure(what))?;
+    version::note_seen(&mut session.client, &session.context, session.out, &project, None).await;
     let document = serde_json::json!({ "index": written.index, "changes": reply.changes.iter().map(json::planned).collect::<Vec<_>>() });
     if !wait {
         // A failed plan has no list of open ports, so leave the ports unchanged in that case.

@@ -6,6 +6,7 @@ pub(super) mod deploy;
 pub(super) mod destroy_projects;
 pub mod eval;
 pub(super) mod everyday;
+mod fetch;
 pub mod history;
 pub mod init;
 pub mod kv;

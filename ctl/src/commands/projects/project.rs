@@ -1,5 +1,6 @@
-//! `disco project ls | rm`: the projects that share the cluster.
+//! `disco project ls | fetch | rm`: the projects that share the cluster.
 
+use super::fetch;
 use crate::{
     args::table::ProjectCommand,
     commands::session::ClusterSession,
@@ -15,9 +16,19 @@ use disco_model::{
 };
 use proto::v1::{self, project_write::Change};
 
-pub async fn run(session: ClusterSession, command: ProjectCommand) -> Result<Exit, Failure> {
+pub async fn run(mut session: ClusterSession, command: ProjectCommand) -> Result<Exit, Failure> {
     match command {
         ProjectCommand::Ls { stale } => list(session, stale).await,
+        ProjectCommand::Fetch(wish) => {
+            let name = match &wish.name {
+                Some(name) => name.clone(),
+                None => session.project()?.to_string(),
+            };
+            let status =
+                session.client.status(false).await.map_err(|e| e.failure(fetch::CANNOT))?;
+            session.remember(&status).await;
+            fetch::run(session, &find(&status, &name)?, wish).await
+        }
         ProjectCommand::Rm { name, yes } => remove(session, &name, yes).await,
     }
 }
@@ -37,25 +48,7 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
 async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Exit, Failure> {
     let cannot = format!("cannot remove project `{}`", plain(name));
     let status = session.client.status(false).await.map_err(|e| e.failure(cannot.as_str()))?;
-    let Some(project) = ProjectName::parse(name)
-        .filter(|project| status.projects.iter().any(|known| known.name == project.name()))
-    else {
-        let failure = Failure::negative(format!("there is no project `{}`", plain(name)))
-            .not_found(Some(RefusalReason::NoProject { project: name.into() }));
-        return Err(
-            match nearest(
-                name,
-                status
-                    .projects
-                    .iter()
-                    .map(|known| known.name.clone())
-                    .filter(|known| !known.is_empty()),
-            ) {
-                Some(near) => failure.hint(format!("did you mean `{near}`?")),
-                None => failure.hint("`disco project ls` lists them"),
-            },
-        );
-    };
+    let project = find(&status, name)?;
     if !project.is_first() {
         for volume in status
             .volumes
@@ -81,4 +74,17 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         .await
         .map_err(|e| e.failure(cannot))?;
     session.changed(&reply, format!("project {project} is removed; its tasks end"))
+}
+
+fn find(status: &v1::Status, name: &str) -> Result<ProjectName, Failure> {
+    let names = || status.projects.iter().map(|known| known.name.clone());
+    let found = ProjectName::parse(name).filter(|one| names().any(|known| known == one.name()));
+    found.ok_or_else(|| {
+        let failure = Failure::negative(format!("there is no project `{}`", plain(name)))
+            .not_found(Some(RefusalReason::NoProject { project: name.into() }));
+        match nearest(name, names().filter(|known| !known.is_empty())) {
+            Some(near) => failure.hint(format!("did you mean `{near}`?")),
+            None => failure.hint("`disco project ls` lists them"),
+        }
+    })
 }

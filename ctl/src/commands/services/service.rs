@@ -4,7 +4,7 @@
 use super::update;
 use crate::{
     args::table::ServiceCommand,
-    cluster::rollout,
+    cluster::{client::mismatched, rollout},
     commands::session::ClusterSession,
     render::{json, services as screen},
     terminal::{
@@ -13,8 +13,13 @@ use crate::{
         prompt::ask,
     },
 };
-use disco_model::{base::spelling::nearest, refusal::RefusalReason, services::service::single_of};
-use proto::v1::{self, write_request};
+use disco_model::{
+    base::{codec, spelling::nearest},
+    projects::project::ProjectName,
+    refusal::RefusalReason,
+    services::service::{ServiceSpec, single_of},
+};
+use proto::v1::{self, project_read::Query, read_reply, write_request};
 
 pub async fn run(session: ClusterSession, command: ServiceCommand) -> Result<Exit, Failure> {
     match command {
@@ -52,12 +57,37 @@ async fn inspect(mut session: ClusterSession, name: &str, stale: bool) -> Result
         .await
         .map_err(|e| e.failure(format!("cannot show service `{name}`")))?;
     let service = find(&status.services, &name)?;
+    let spec = spec(&mut session, &name, stale).await;
+    if let Err(failure) = &spec {
+        session.out.say(failure.in_one_line());
+    }
+    let spec = spec.ok();
     if session.out.json {
-        session.out.document(&json::service(service))?;
+        let mut document = json::service(service);
+        screen::add_declared(&mut document, spec.as_ref());
+        session.out.document(&document)?;
     } else {
-        session.out.data(screen::detail(service, &status.nodes, session.out.paint))?;
+        let paint = session.out.paint;
+        session.out.data(screen::detail(service, spec.as_ref(), &status.nodes, paint))?;
     }
     Ok(Exit::Done)
+}
+
+/// It is not in the status, which certificates for monitoring may read.
+async fn spec(
+    session: &mut ClusterSession,
+    name: &str,
+    stale: bool,
+) -> Result<ServiceSpec, Failure> {
+    let what = "variables, mounts and checks are not shown";
+    let project = ProjectName::of(name);
+    let query = Query::ServiceSpec(project.short_name(name).into_owned());
+    match session.client.look_up(stale, &project, query).await.map_err(|e| e.failure(what))? {
+        read_reply::Result::ServiceSpec(bytes) => {
+            codec::decode(&bytes).map_err(|_| mismatched().failure(what))
+        }
+        _ => Err(mismatched().failure(what)),
+    }
 }
 
 async fn scale(

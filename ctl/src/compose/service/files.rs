@@ -73,6 +73,7 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
                 str::from_utf8(&text)
                     .ok()
                     .filter(|_| section != "secrets")
+                    .inspect(|text| service.shared.files.keep(&file, text))
                     .map_or_else(|| secrets.keep(&source, service.name, &text), |text| json!(text))
             }
             "environment" => {

@@ -9,6 +9,7 @@ mod choice;
 mod environment;
 mod imports;
 mod project;
+pub mod sources;
 mod syntax;
 
 use crate::{
@@ -72,6 +73,8 @@ pub struct Modules {
     /// Whether a Compose file is among the modules.
     pub has_stacks: bool,
     pub stacks: Vec<Stack>,
+    /// What `disco project fetch` needs beside `texts`.
+    pub sources: sources::Sources,
     /// It travels with the modules.
     pub scope: VersionScope,
     /// For each service that the Compose files start.
@@ -186,9 +189,10 @@ impl Modules {
                     let stack = stack(
                         context,
                         file,
-                        &ReadOptions { adjustments: adjustments.clone(), ..reading },
+                        &ReadOptions { adjustments: adjustments.clone(), ..reading.clone() },
                     )?;
                     claim(&mut volumes, &stack)?;
+                    found.sources.add(context, &stack, &reading);
                     modules.insert(name, found.add_stack(stack));
                 } else if !modules.contains_key(&name) {
                     if Path::new(&name)
@@ -206,6 +210,7 @@ impl Modules {
             }
         }
         check(&modules)?;
+        found.sources.add_flags(context);
         Ok(Modules { texts: modules, ..found })
     }
 
@@ -251,6 +256,12 @@ impl Modules {
     /// Prints the warnings about the parts of the Compose files that have no effect.
     pub fn warn(&self, out: Out) {
         self.warnings.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
+        if self.sources.packed().is_none() {
+            out.say(
+                "warning: the Compose files are too large for the cluster to keep, so `disco \
+                 project fetch` cannot bring them back",
+            );
+        }
     }
 
     /// Refuses a new service that asks for a protection which Disco cannot give. A service that

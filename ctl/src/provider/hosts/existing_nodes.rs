@@ -2,6 +2,7 @@
 //! The nodes may belong to this folder's cluster, or to a cluster whose folder is lost.
 
 use super::host::{ConnectedHost, admit, cluster_of, install, touch, visit};
+use crate::folder::context::ClusterFile;
 use crate::project::Project;
 use crate::project::take_over::ForeignCluster;
 use crate::provider::inventory::Inventory;
@@ -25,8 +26,14 @@ pub async fn readmit(project: &mut Project) -> Result<bool, Failure> {
         }
         return admit_through(project, &own).await.map(|()| true);
     }
-    let Some(stranger) = only_one(&foreign)? else { return Ok(false) };
-    let cluster = project.agree_to_take_over(&stranger).await?;
+    let is_unused = project.backup.is_none()
+        && Inventory::read(&project.context)?.hosts.iter().all(|entry| !entry.touched);
+    // A refused folder has created nothing, so it must not look like an interrupted creation.
+    let offered = offer(project, &foreign).await;
+    let Some(cluster) = offered.inspect_err(|_| drop(project.settled.take_if(|_| is_unused)))?
+    else {
+        return Ok(false);
+    };
     // Record these hosts before anything else, so that `disco destroy` finds them.
     for ConnectedHost { entry, .. } in &foreign {
         touch(project, entry)?;
@@ -35,6 +42,22 @@ pub async fn readmit(project: &mut Project) -> Result<bool, Failure> {
     admit_through(project, &foreign).await?;
     project.tell_of_others();
     Ok(true)
+}
+
+/// The cluster that the user has agreed to take over. `None`: the hosts have none.
+async fn offer(
+    project: &mut Project,
+    foreign: &[ConnectedHost],
+) -> Result<Option<ClusterFile>, Failure> {
+    match only_one(foreign)? {
+        Some(stranger) => project.agree_to_take_over(&stranger).await.map(Some),
+        None if project.consent.take_over.is_some() => {
+            Err(Failure::negative("there is no cluster to take over")
+                .because("no listed host that answers has a node")
+                .hint("check the hosts in client.js; without --take-over, a new cluster begins"))
+        }
+        None => Ok(None),
+    }
 }
 
 struct Visits {

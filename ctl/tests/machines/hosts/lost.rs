@@ -31,6 +31,10 @@ fn a_cluster_whose_folder_is_lost_is_taken_over_and_its_nodes_follow_the_list_to
     );
     let words = lab.refused(&["bootstrap", "--yes", "--take-over", "0000000000000007"]);
     assert!(words.contains(&command), "{words}");
+    let words = lab.refused(&["bootstrap", "--take-over", &cluster]);
+    assert!(words.contains("--take-over needs --yes too"), "{words}");
+    let words = lab.refused(&["status"]);
+    assert!(words.contains("there is no cluster in"), "a refusal must leave no trace: {words}");
     let words = lab.ok(&["bootstrap", "--yes", "--take-over", &cluster]);
     assert!(
         words.contains("the cluster keeps its services") && !words.contains("installed"),

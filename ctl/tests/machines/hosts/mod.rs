@@ -152,7 +152,7 @@ fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
     );
     let forgotten = text(&other.disco(&["destroy", "--yes"]).stderr);
     assert!(
-        forgotten.contains("has not installed a node") && !forgotten.contains("is destroyed"),
+        forgotten.contains("nothing to destroy") && !forgotten.contains("is destroyed"),
         "{forgotten}"
     );
     lab.are_nodes(3);

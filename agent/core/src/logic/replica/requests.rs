@@ -115,6 +115,10 @@ impl Replica {
                 }
             }
             (
+                Request::Read { query: Query::VersionFiles(..), .. },
+                Principal::Node(_) | Principal::Script { .. },
+            ) => self.outbox.refuse(ticket, "denied", "only administrators may do this".into()),
+            (
                 Request::Read { stale, query },
                 Principal::Admin | Principal::Node(_) | Principal::Script { .. },
             ) => self.handle_read(ticket, stale, query),
@@ -198,6 +202,9 @@ impl Replica {
             }
             Request::Read { stale, query: Query::Deploy(project) } if project == *own => {
                 self.handle_read(ticket, stale, Query::Deploy(project))
+            }
+            Request::Read { stale, query: Query::ServiceSpec(name) } if own.owns(&name) => {
+                self.handle_read(ticket, stale, Query::ServiceSpec(name))
             }
             Request::Plan { project, of } if project == *own => {
                 self.handle_plan(ticket, project, of, false, rights)

@@ -5,6 +5,7 @@ use super::{
     applied_log::AppliedLog,
     cluster::{backup::backup_note, own_seat::OwnSeat, stranded_nodes::stranded_notes},
     network::certificates::certificates_view,
+    projects::secret_encryption::open_version,
 };
 use crate::logic::{
     kinds, plan,
@@ -66,6 +67,12 @@ impl Replica {
             }
             Query::Admins => QueryResult::Admins(self.state.admins.clone()),
             Query::History(project) => QueryResult::History(self.state.history(project)),
+            Query::VersionFiles(project, number) => QueryResult::VersionFiles(
+                open_version(project, *number, &self.state, &self.config).map(Box::new),
+            ),
+            Query::ServiceSpec(name) => QueryResult::ServiceSpec(
+                self.state.services.get(name).map(|service| Box::new(service.spec().clone())),
+            ),
             Query::Containers => QueryResult::Containers(self.state.containers()),
             Query::Deploy(project) => QueryResult::Deploy(self.state.deploy_view(project)),
             Query::Secrets(project) => QueryResult::Secrets(secrets_view(project, &self.state)),

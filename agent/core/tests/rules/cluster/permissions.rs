@@ -237,6 +237,8 @@ fn a_certificate_for_monitoring_reads_the_status_and_the_events_only() {
         Query::Tokens,
         Query::Admins,
         Query::Secrets(ProjectName::FIRST),
+        Query::VersionFiles(ProjectName::FIRST, 1),
+        Query::ServiceSpec("web".into()),
     ] {
         assert!(is_denied(read(query.clone())), "{query:?}");
     }

@@ -304,6 +304,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 27] {
             files: texts("cluster.js"),
             author: Some("ann".into()),
             subject: Some("Mend it".into()),
+            sources: Some(vec![1, 2].into()),
             ..ProjectVersion::default()
         })),
         SecretsSet([("db".into(), vec![1, 3].into())].into()),

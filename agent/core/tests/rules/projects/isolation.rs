@@ -370,6 +370,10 @@ fn a_certificate_for_deploying_applies_one_project_and_does_nothing_else() {
     let names: Vec<&str> =
         status.services.iter().map(|service| service.record.name.as_str()).collect();
     assert_eq!(names, ["blog/web"], "the status lists only the project's own services");
+    assert!(matches!(
+        ask(Request::Read { stale: true, query: Query::ServiceSpec("blog/web".into()) }),
+        Answer::Read { view: QueryResult::ServiceSpec(Some(_)), .. }
+    ));
     let refused = [
         plan("/"),
         write(2, change("/", put())),
@@ -380,6 +384,8 @@ fn a_certificate_for_deploying_applies_one_project_and_does_nothing_else() {
         write(7, WriteOp::Command(Command::Scale(3))),
         Request::Read { stale: true, query: Query::KvGet("k".into()) },
         Request::Read { stale: true, query: Query::Tokens },
+        Request::Read { stale: true, query: Query::VersionFiles(project("blog"), 1) },
+        Request::Read { stale: true, query: Query::ServiceSpec("web".into()) },
         Request::Eval { project: project("blog"), expression: "1".into() },
     ];
     for request in refused {

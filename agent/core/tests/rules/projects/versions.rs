@@ -397,6 +397,22 @@ fn a_plan_refuses_what_the_state_refuses_with_the_same_words() {
 }
 
 #[test]
+fn a_version_keeps_its_sources_encrypted_and_a_comment_makes_no_new_one() {
+    let with = |script, text| VersionDraft { sources: Some(value(text)), ..draft(script, &[]) };
+    let mut world = World::new();
+    for draft in [with("a", "1"), with("b", "2"), with("b", "3"), draft("b", &[])] {
+        apply(&mut world, draft, Vec::new());
+    }
+    let stored = codec::encode(world.replica.state());
+    assert!(!stored.windows(PLAIN.len()).any(|bytes| bytes == PLAIN.as_bytes()));
+    for (number, sources) in [(1, Some(value("1"))), (2, Some(value("3"))), (3, None)] {
+        let query = Query::VersionFiles(ProjectName::FIRST, number);
+        let QueryResult::VersionFiles(files) = world.read(query) else { panic!("expected files") };
+        assert_eq!(files.map(|files| files.sources), sources.map(Some), "version {number}");
+    }
+}
+
+#[test]
 fn ten_times_an_ordinary_home_fits_once_the_upgrade_is_finished() {
     let names: Vec<String> = (0..1_500).map(|n| format!("shop-{n}")).collect();
     let secrets: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "1")).collect();

@@ -496,10 +496,12 @@ fn an_imported_volume_gets_its_name_when_all_data_is_there() {
 }
 
 #[test]
-fn the_plan_warns_of_an_empty_volume_beside_one_with_data_that_nothing_uses() {
-    let cluster = with_db();
-    let changes = |volume: &str| {
-        let services = [("db".to_owned(), with("a", &[volume]))].into();
+fn the_plan_names_the_data_that_a_service_leaves_behind() {
+    use disco_model::projects::plan_line::PlannedChange;
+    let mut cluster = with_db();
+    let left = |cluster: &Cluster, services: &[(&str, &[&str])]| {
+        let services =
+            services.iter().map(|(name, volumes)| (name.to_string(), with("a", volumes))).collect();
         let changes = plan::changes(
             &cluster.state,
             &ProjectName::FIRST,
@@ -507,11 +509,22 @@ fn the_plan_warns_of_an_empty_volume_beside_one_with_data_that_nothing_uses() {
             &Default::default(),
             false,
         );
-        changes.into_iter().map(|change| change.detail()).collect::<Vec<_>>()
+        let line = |change| match change {
+            PlannedChange::VolumeLeft { volume, service, new } => {
+                Some(format!("{service}: {volume} -> {new}"))
+            }
+            _ => None,
+        };
+        changes.into_iter().filter_map(line).collect::<Vec<_>>().join(", ")
     };
-    assert_eq!(changes("data"), Vec::<String>::new());
-    let warning = "; new, empty volume `date`; `data` is no longer used";
-    assert!(changes("date")[0].ends_with(warning), "{:?}", changes("date"));
+    assert_eq!(left(&cluster, &[("db", &["data"])]), "");
+    assert_eq!(left(&cluster, &[("db", &["data", "more"])]), "");
+    assert_eq!(left(&cluster, &[("db", &["date"])]), "db: data -> date");
+    assert_eq!(left(&cluster, &[("db", &["date"]), ("web", &["data"])]), "db: data -> date");
+    assert_eq!(left(&cluster, &[("db", &[]), ("web", &["files"])]), "", "web is merely new");
+    cluster.apply(Command::ServiceRemove("db".into()));
+    cluster.settle();
+    assert_eq!(left(&cluster, &[("web", &["files"])]), "", "web is merely new");
 }
 
 #[test]

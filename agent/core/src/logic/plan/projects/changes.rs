@@ -70,13 +70,13 @@ pub fn changes(
         .is_some_and(|set| set.kind.is_none());
     let merges = state.merges_for(project, declaration);
     let kept = KeptData::new(state, project, declaration, &merges);
-    let unused: Vec<&str> = unused_volumes(state, project, declaration)
-        .filter(|name| !merges.iter().any(|merge| merge.from == *name))
-        .collect();
+    let mut left = Vec::new();
     for (name, spec) in
         declaration.services.iter().filter(|(name, _)| is_return || !declaration.leaves(name))
     {
-        let empty = empty_volumes(state, project, name, spec, &unused, &merges);
+        let new = new_data(state, name, spec, &merges);
+        let empty = earlier_data(state, project, &new);
+        left.extend(kept.left_volumes(name, &new));
         let missing = spec.secrets().find(|secret| {
             !secrets.set.contains_key(*secret) && state.secret(project, secret).is_none()
         });
@@ -142,6 +142,7 @@ pub fn changes(
         });
     }
     changes.extend(exposure::secrets(state, project, declaration, set, secrets));
+    changes.append(&mut left);
     for VolumeMerge { from, into, below, .. } in &merges {
         changes.push(PlannedChange::VolumeMerged {
             volume: short(from),
@@ -246,30 +247,13 @@ fn relinked(state: &State, name: &str, next: &ServiceSpec) -> Option<String> {
     }
 }
 
-/// The project's volumes that no declared service uses.
-fn unused_volumes<'a>(
-    state: &'a State,
-    project: &ProjectName,
-    declaration: &Declaration,
-) -> impl Iterator<Item = &'a str> {
-    let own = state
-        .volumes()
-        .map(|(name, _)| name)
-        .filter(|name| !name.starts_with('/') && project.owns(name));
-    let used: BTreeSet<&str> = declaration.services.values().flat_map(ServiceSpec::data).collect();
-    own.filter(move |name| !used.contains(name))
-}
-
-/// Warns if the service gets a new, empty volume while an existing volume is no longer used. This
-/// often means that the user has changed the volume's name by mistake.
-fn empty_volumes(
+/// The volumes and bind mounts of a declared service for which the cluster has no data.
+fn new_data<'a>(
     state: &State,
-    project: &ProjectName,
     service: &str,
-    spec: &ServiceSpec,
-    unused: &[&str],
+    spec: &'a ServiceSpec,
     merges: &[VolumeMerge],
-) -> Option<String> {
+) -> Vec<&'a str> {
     let continued = state
         .donor(service, spec)
         .into_iter()
@@ -277,17 +261,12 @@ fn empty_volumes(
         .filter_map(|mount| mount.source.volume());
     let filled: Vec<&str> =
         continued.chain(merges.iter().map(|merge| merge.into.as_str())).collect();
-    let new = spec.data().filter(|name| {
-        !name.starts_with('/') && state.volume(name).is_none() && !filled.contains(name)
-    });
-    let list = |names: Vec<&str>| {
-        names
-            .into_iter()
-            .map(|name| format!("`{}`", project.short_name(name)))
-            .collect::<Vec<_>>()
-            .join(", ")
-    };
-    let new: Vec<&str> = new.collect();
+    spec.data().filter(|name| state.volume(name).is_none() && !filled.contains(name)).collect()
+}
+
+/// Says where the data is if one of these new volumes has existed before.
+fn earlier_data(state: &State, project: &ProjectName, new: &[&str]) -> Option<String> {
+    let new: Vec<&str> = new.iter().copied().filter(|name| !name.starts_with('/')).collect();
     if let Some((name, to)) = new.iter().find_map(|name| {
         Some((project.short_name(name), project.short_name(state.renamed_to(name)?)))
     }) {
@@ -295,19 +274,13 @@ fn empty_volumes(
     }
     let has_copies =
         |name: &str| state.left_repositories().any(|(_, copies)| copies.volume_name() == name);
-    if let Some(name) = new.iter().find(|name| {
+    let name = project.short_name(new.iter().find(|name| {
         has_copies(name) || state.given_up_volumes().any(|old| old.name == **name && !old.is_over)
-    }) {
-        let name = project.short_name(name);
-        return Some(format!(
-            "new, empty volume `{name}`; its earlier data was removed, and `disco volume restore \
-             {name}` brings it back"
-        ));
-    }
-    let is = if unused.len() == 1 { "is" } else { "are" };
-    (!new.is_empty() && !unused.is_empty()).then(|| {
-        format!("new, empty volume {}; {} {is} no longer used", list(new), list(unused.to_vec()))
-    })
+    })?);
+    Some(format!(
+        "new, empty volume `{name}`; its earlier data was removed, and `disco volume restore \
+         {name}` brings it back"
+    ))
 }
 
 fn settings(old: &Settings, new: &Settings) -> Differences {

@@ -11,8 +11,11 @@ use disco_model::{
         limits::COPY_UNASKED_BYTES_MAX,
         units::{duration, size},
     },
-    projects::{project::ProjectName, script::Declaration},
-    services::container::{ContainerSpec, Mount, MountContent, MountSource, contains},
+    projects::{plan_line::PlannedChange, project::ProjectName, script::Declaration},
+    services::{
+        container::{ContainerSpec, Mount, MountContent, MountSource, contains},
+        service::ServiceSpec,
+    },
     volumes::{image_volumes, local_volumes::VolumeMerge},
 };
 use std::collections::BTreeMap;
@@ -132,6 +135,92 @@ impl<'a> KeptData<'a> {
         (notes, loss)
     }
 
+    /// A line for each volume with data that a declared service exchanges for one of `new`.
+    pub(in crate::logic::plan) fn left_volumes(
+        &self,
+        name: &str,
+        new: &[&str],
+    ) -> Vec<PlannedChange> {
+        // With a volume's former name, the service waits.
+        let mut new: Vec<&str> =
+            new.iter().copied().filter(|new| self.state.renamed_to(new).is_none()).collect();
+        if new.is_empty() {
+            return Vec::new();
+        }
+        let spec = &self.declaration.services[name];
+        let mut pairs = Vec::new();
+        let mut others = Vec::new();
+        for (old, path) in self.former_volumes(name) {
+            let there = mounts(spec).find(|mount| Some(mount.path.as_str()) == path);
+            let there =
+                there.map(|mount| mount.source.volume().unwrap_or(mount.source.as_declared()));
+            match new.iter().position(|new| Some(*new) == there) {
+                Some(at) => pairs.push((old, new.remove(at))),
+                None => others.push(old),
+            }
+        }
+        // The path may have changed too, as a new image may demand.
+        others.retain(|old| pairs.iter().all(|(paired, _)| paired != old));
+        others.dedup();
+        new.retain(|new| !new.starts_with('/'));
+        while !others.is_empty() && !new.is_empty() {
+            let ending = |old: &str, new: &str| {
+                old.bytes().rev().zip(new.bytes().rev()).take_while(|(a, b)| a == b).count()
+            };
+            // `git_data` belongs to `gitea_data`, not to `gitea_logs`.
+            let all = (0..others.len()).flat_map(|old| (0..new.len()).map(move |to| (old, to)));
+            let (old, to) = all
+                .max_by_key(|(old, to)| ending(others[*old], new[*to]))
+                .expect("neither list is empty");
+            pairs.push((others.remove(old), new.remove(to)));
+        }
+        let line = |(old, new): (&str, &str)| PlannedChange::VolumeLeft {
+            volume: self.project.short_name(old).into_owned(),
+            service: self.project.short_name(name).into_owned(),
+            new: self.project.short_volume_name(new).into_owned(),
+        };
+        pairs.into_iter().map(line).collect()
+    }
+
+    /// The volumes with data that a service has had and is no longer declared with. Each comes with
+    /// its path in the container, if that is known.
+    fn former_volumes(&self, name: &str) -> Vec<(&'a str, Option<&'a str>)> {
+        let state = self.state;
+        let declared = &self.declaration.services;
+        let spec = &declared[name];
+        let with_path = |mount: &'a Mount| Some((mount.source.volume()?, Some(&*mount.path)));
+        let mut found: Vec<_> = match state.services.get(name) {
+            Some(service) => mounts(service.spec()).filter_map(with_path).collect(),
+            None => {
+                // It may take the place of a service that goes now, or come back after `disco down`.
+                let replaced = state
+                    .services
+                    .iter()
+                    .filter(|(old, _)| self.project.owns(old) && !declared.contains_key(*old))
+                    .flat_map(|(_, old)| mounts(old.spec()))
+                    .filter(|old| mounts(spec).any(|mount| mount.path == old.path))
+                    .filter_map(with_path);
+                let written = state.volumes().filter(|(_, volume)| {
+                    volume.writers.iter().flatten().any(|writer| writer.service == name)
+                });
+                let is_unused = |(old, _): &(&str, _)| {
+                    declared.values().flat_map(ServiceSpec::data).all(|used| used != *old)
+                };
+                replaced.chain(written.map(|(old, _)| (old, None))).filter(is_unused).collect()
+            }
+        };
+        found.retain(|(old, _)| {
+            let has_data = state.volume(old).is_some_and(|volume| {
+                volume.is_filled.is_some() || state.tasks_of(name).any(|task| task.has_run())
+            });
+            has_data
+                && !old.starts_with('/')
+                && spec.data().all(|used| used != *old)
+                && self.merges.iter().all(|merge| merge.from != *old)
+        });
+        found
+    }
+
     /// Says whether the volume is copied before the new image starts on it.
     fn copy_first(&self, volume: &str, prospect: UpdateCopyPlan) -> String {
         let last = self
@@ -239,4 +328,8 @@ impl<'a> KeptData<'a> {
              the volume `{short}`"
         ))
     }
+}
+
+fn mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
+    spec.container.iter().flat_map(|container| &container.mounts)
 }

@@ -16,7 +16,7 @@ use disco_model::{
     projects::{
         project::ProjectName,
         secret::{PROVIDER, REGISTRY, SecretName, SecretValue, is_secret_name},
-        version::{ProjectVersion, SealedSecrets, StackSecret, VersionDraft},
+        version::{ProjectVersion, SealedSecrets, StackSecret, VersionDraft, VersionFiles},
     },
     services::service::is_name,
 };
@@ -93,6 +93,12 @@ pub(in crate::logic::replica) fn seal_version(
         text.filter(|_| state.allows(kinds::FAILED_UPDATES))
             .map(|text| bounded(&text, EVENT_TEXT_BYTES_MAX))
     });
+    let sources = draft
+        .sources
+        .filter(|_| state.allows(kinds::SOURCES))
+        .map(|sources| seal(&sealer, &sources_name(project), &sources).map(ByteVec::from))
+        .transpose()
+        .map_err(|why| format!("the Compose files are kept like a secret: {why}"))?;
     Ok(ProjectVersion {
         files: draft.files,
         secrets: Some(secrets),
@@ -101,6 +107,32 @@ pub(in crate::logic::replica) fn seal_version(
         commit: draft.commit,
         author,
         subject,
+        sources,
+    })
+}
+
+/// No secret has this name, so no request opens a secret in place of the sources.
+fn sources_name(project: &ProjectName) -> SecretName {
+    SecretName::new(project.clone(), "disco sources")
+}
+
+/// The files of a stored version, with its sources decrypted.
+pub(in crate::logic::replica) fn open_version(
+    project: &ProjectName,
+    number: u32,
+    state: &State,
+    config: &Config,
+) -> Option<VersionFiles> {
+    let set = state.script_of(project)?.with_number(number)?;
+    let open = |sealed: &ByteVec| {
+        SecretCipher::new(&config.keyring.as_ref()?.secrets_key)
+            .open(&codec::encode(&sources_name(project)), sealed)
+    };
+    Some(VersionFiles {
+        number,
+        modules: set.files.clone(),
+        sources: set.sources.as_ref().and_then(open).map(SecretValue::new),
+        images: set.images.iter().flatten().map(|(name, _)| name.clone()).collect(),
     })
 }
 

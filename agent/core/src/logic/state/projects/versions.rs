@@ -52,7 +52,8 @@ impl State {
         }
         self.open_project(project).expect("`check_version` has found room for it");
         self.adopt_rules_of_kind_8(project);
-        let ProjectVersion { files, secrets, images, rights, commit, author, subject } = version;
+        let ProjectVersion { files, secrets, images, rights, commit, author, subject, sources } =
+            version;
         let is_by_hand = commit.is_none();
         let set = ModuleSet {
             version: index,
@@ -64,7 +65,7 @@ impl State {
             commit,
             ..ModuleSet::default()
         };
-        let set = ModuleSet { kind: self.kind_of_new_versions(), author, subject, ..set };
+        let set = ModuleSet { kind: self.kind_of_new_versions(), author, subject, sources, ..set };
         let add = if self.allows(kinds::VERSIONS) { add_numbered } else { add_as_before };
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         let is_new = add(script, set);
@@ -352,6 +353,7 @@ fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
         if set.commit.is_some() {
             (known.commit, known.author, known.subject) = (set.commit, set.author, set.subject);
         }
+        known.sources = set.sources.or(known.sources.take());
         (known.kind, known.untouched) = (set.kind, None);
         return false;
     }

@@ -1,0 +1,261 @@
+//! `disco project fetch`: writes the files of a stored version into a folder.
+
+use super::history;
+use crate::{
+    args::table::FetchArgs,
+    cluster::{client::mismatched, version},
+    commands::session::ClusterSession,
+    compose::is_compose,
+    folder::{
+        files::replace_file,
+        guard,
+        modules::sources::{Sources, folder_name},
+    },
+    terminal::{
+        message::{Exit, Failure},
+        prompt::ask,
+        text::plain,
+    },
+};
+use disco_model::{
+    projects::{
+        project::ProjectName,
+        scope::{self, VersionScope},
+    },
+    volumes::local_files::{FileList, LIST, LocalPathContent},
+};
+use disco_script::CALLERS_ENV;
+use proto::v1::{self, project_read::Query, read_reply};
+use serde_json::json;
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+};
+
+pub(super) const CANNOT: &str = "cannot fetch the project";
+
+/// What comes back of a folder.
+#[derive(Debug, Default)]
+struct Fetched {
+    files: BTreeMap<String, String>,
+    /// The paths that do not, each with what it is.
+    missing: BTreeMap<String, &'static str>,
+    /// What else an apply needs to declare the same.
+    notes: Vec<String>,
+}
+
+pub(super) async fn run(
+    mut session: ClusterSession,
+    project: &ProjectName,
+    wish: FetchArgs,
+) -> Result<Exit, Failure> {
+    let out = session.out;
+    let stored = read(&mut session, project, wish.version).await?;
+    let number = stored.number;
+    let folder = wish.to.as_ref().map_or(session.context.folder.clone(), PathBuf::from);
+    let Fetched { mut files, mut missing, notes } =
+        Fetched::of(stored, project, &folder_name(&session.context));
+    let broken = |name: &str, error: io::Error| {
+        Failure::error(format!("cannot write {}", plain(name))).caused_by(&error)
+    };
+    let mut replaced = Vec::new();
+    let mut same = Vec::new();
+    for (name, text) in &files {
+        check_inside(&folder, name).map_err(|e| broken(name, e))?;
+        match fs::read(folder.join(name)) {
+            Ok(bytes) if bytes == text.as_bytes() => same.push(name.clone()),
+            Ok(_) => replaced.push(name.as_str()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(broken(name, error)),
+        }
+    }
+    let question = format!("Replace {} with the text of version {number}?", replaced.join(", "));
+    if !replaced.is_empty() && !ask(out, wish.yes, &question).await? {
+        return Err(Failure::negative("nothing was written")
+            .hint("`--to FOLDER` writes the files into another folder"));
+    }
+    files.retain(|name, _| !same.contains(name));
+    for (name, text) in &files {
+        write(&folder.join(name), text).map_err(|e| broken(name, e))?;
+        out.say(format!("wrote {}", plain(name)));
+    }
+    if wish.to.is_none() {
+        version::note_seen(&mut session.client, &session.context, out, project, Some(number)).await;
+    }
+    missing.retain(|path, _| !folder.join(path).exists());
+    for (path, what) in &missing {
+        out.say(format!("warning: {} does not come back: {what}", plain(path)));
+    }
+    notes.iter().for_each(|note| out.say(format!("warning: {}", plain(note))));
+    if out.json {
+        out.document(&json!({
+            "project": project.to_string(), "version": number, "written": Vec::from_iter(files.keys()),
+            "unchanged": same, "missing": Vec::from_iter(missing.keys()), "notes": notes,
+        }))?;
+    } else {
+        out.say(format!(
+            "fetched version {number} of project {project}; check with `disco plan` before you apply"
+        ));
+    }
+    Ok(Exit::Done)
+}
+
+/// `number`: `None` for the version in force, or the newest if none is.
+async fn read(
+    session: &mut ClusterSession,
+    project: &ProjectName,
+    number: Option<u32>,
+) -> Result<v1::VersionFiles, Failure> {
+    let versions = history::read(&mut session.client, project, false).await?;
+    let usual = versions.iter().find(|version| version.state == "in_force").or(versions.last());
+    let Some(number) = number.or(usual.map(|version| version.number)) else {
+        return Err(Failure::negative(format!("nothing was ever applied to project `{project}`"))
+            .hint("`disco project ls` lists the projects; name one: `disco project fetch NAME`"));
+    };
+    let reply = session.client.look_up(false, project, Query::VersionFiles(number)).await;
+    match reply.map_err(|e| e.failure(CANNOT))? {
+        read_reply::Result::VersionFiles(files) if files.number == number => Ok(files),
+        read_reply::Result::VersionFiles(_) => {
+            Err(Failure::negative(format!("project `{project}` keeps no version {number}"))
+                .not_found(Some(disco_model::refusal::RefusalReason::NoVersion { version: number }))
+                .hint(format!("`disco --project {project} history` lists the versions")))
+        }
+        _ => Err(mismatched().failure(CANNOT)),
+    }
+}
+
+impl Fetched {
+    /// `folder`: the name that a stack gets from the project folder.
+    fn of(stored: v1::VersionFiles, project: &ProjectName, folder: &str) -> Fetched {
+        let mut modules: BTreeMap<String, String> = stored.modules.into_iter().collect();
+        let sources = Sources::unpack(&stored.sources);
+        let mut found = Fetched::default();
+        let mounted = FileList::of(&modules);
+        modules.remove(LIST);
+        let scope = VersionScope::parse(&modules.remove(scope::MODULE).unwrap_or_default());
+        let exports = modules.remove(CALLERS_ENV).unwrap_or_default();
+        for (name, text) in modules {
+            if !is_compose(&name) {
+                found.add(name, text);
+            } else if sources.is_none() {
+                found.notes.push(format!(
+                    "this version has only the declarations of {name}: import {name}.js in its \
+                     place, without `with {{ … }}`"
+                ));
+                found.add(name + ".js", text);
+            }
+        }
+        let Sources { files, mut variables, flags, folder: named } = sources.unwrap_or_default();
+        for (path, text) in files {
+            match text {
+                Some(text) => found.add(path, text),
+                None if path.starts_with('/') => {
+                    _ = found.missing.insert(path, "it was outside of the folder")
+                }
+                None => _ = found.missing.insert(path, "it has variables or secrets"),
+            }
+        }
+        let sent =
+            mounted.found.into_iter().filter(|(_, it)| *it != LocalPathContent::Folder(None));
+        found.missing.extend(
+            sent.map(|(path, _)| (path, "containers mount it, and `disco cp` copies it from one")),
+        );
+        found.missing.extend(
+            mounted.on_node.into_keys().map(|path| (path, "containers mount it from this machine")),
+        );
+        let prefix = project.image_name("./");
+        for path in stored.images.iter().filter_map(|name| name.strip_prefix(&prefix)) {
+            found.missing.insert(format!("./{path}"), "an image is made from it");
+        }
+        variables.extend(exports.lines().filter_map(|line| Some(line.split(' ').nth(2)?.into())));
+        found.note("it took these variables from the shell:", variables, ", ");
+        found.note("it was applied with", flags, " ");
+        found.note("it was applied only for", scope.only, ", ");
+        found.note("it kept these services without declaring them:", scope.stay, ", ");
+        if let Some(name) = named.filter(|name| name != folder) {
+            found.notes.push(format!(
+                "the stack `{name}` had the name of its folder: end its import in cluster.js with \
+                 `with {{ name: \"{name}\" }}`"
+            ));
+        }
+        found
+    }
+
+    fn add(&mut self, path: String, text: String) {
+        if may_write(&path) {
+            self.files.insert(path, text);
+        } else {
+            self.missing.insert(path, "`disco` does not write to such a path");
+        }
+    }
+
+    fn note(&mut self, start: &str, words: impl IntoIterator<Item = String>, separator: &str) {
+        let words = Vec::from_iter(words).join(separator);
+        self.notes.extend((!words.is_empty()).then(|| format!("{start} {words}")));
+    }
+}
+
+/// Whoever may apply the project has chosen the path. So it must not lead out of the folder, or to
+/// what runs on this machine: client.js, or the hooks in `.git`.
+fn may_write(path: &str) -> bool {
+    let is_allowed = |part: &str| {
+        !["", ".", "..", ".git", guard::OWN].iter().any(|other| part.eq_ignore_ascii_case(other))
+            && (!part.starts_with('.') || is_compose(path))
+    };
+    path.split('/').all(is_allowed) && !path.eq_ignore_ascii_case("client.js")
+}
+
+/// Refuses a path whose links lead out of the folder.
+fn check_inside(folder: &Path, name: &str) -> io::Result<()> {
+    let path = folder.join(name);
+    let mut around = path.ancestors().skip(1).take(name.split('/').count());
+    match around.find(|part| part.exists()).map(|part| guard::outside(folder, part)).transpose()? {
+        Some(Some(real)) => Err(io::Error::other(format!("a link leads to {}", real.display()))),
+        _ => Ok(()),
+    }
+}
+
+fn write(path: &Path, text: &str) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let mode = fs::metadata(path).map_or(0o644, |about| about.permissions().mode() & 0o777);
+    replace_file(path, text.as_bytes(), mode)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_version_without_sources_gives_its_declarations_and_no_path_leads_astray() {
+        let astray = ["../a.js", "/a.js", ".disco/a.yaml", ".git/hooks/a", ".envrc", "client.js"];
+        let names = ["cluster.js", "lib/a.js", "compose.yaml"].into_iter().chain(astray);
+        let mut modules: Vec<_> = names.map(|name| (name.to_owned(), String::new())).collect();
+        modules.push((CALLERS_ENV.into(), "export const TAG = \"1\";\n".into()));
+        let stored = v1::VersionFiles {
+            modules: modules.into_iter().collect(),
+            images: vec!["blog/./app".into(), "nginx".into()],
+            ..Default::default()
+        };
+        let found = Fetched::of(stored, &ProjectName::parse("blog").unwrap(), "blog");
+        assert_eq!(
+            Vec::from_iter(found.files.keys()),
+            ["cluster.js", "compose.yaml.js", "lib/a.js"]
+        );
+        assert_eq!(found.missing.len(), astray.len() + 1, "{found:?}");
+        assert!(found.missing.contains_key("./app"), "{found:?}");
+        assert!(found.notes.last().unwrap().ends_with("shell: TAG"), "{found:?}");
+    }
+
+    #[test]
+    fn no_file_is_written_through_a_link_that_leaves_the_folder() {
+        let top = tempfile::tempdir().unwrap();
+        let folder = top.path().join("app");
+        check_inside(&folder, "lib/a.js").expect("the folder need not exist");
+        fs::create_dir(&folder).unwrap();
+        std::os::unix::fs::symlink("..", folder.join("up")).unwrap();
+        check_inside(&folder, "lib/a.js").unwrap();
+        assert!(check_inside(&folder, "up/new/a.js").is_err());
+    }
+}

@@ -1,0 +1,108 @@
+//! The Compose files of a version, as they were written.
+//!
+//! The cluster runs only the modules that were made of them. It keeps these too, without reading
+//! them, so that `disco project fetch` can bring a lost folder back.
+
+use super::{ENTRY, project};
+use crate::{
+    compose::{
+        Stack,
+        read_options::{Naming, ReadOptions, stack_name},
+    },
+    folder::{call::script_for, context::Context},
+};
+use disco_model::base::limits::SECRET_BYTES_MAX;
+use flate2::{Compression, read::ZlibDecoder, write::ZlibEncoder};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{BufReader, Read as _},
+};
+
+/// Whoever may apply a project can store bytes that unpack without end.
+const UNPACKED_BYTES_MAX: u64 = 64 << 20;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Sources {
+    /// See `Stack::sources`.
+    pub files: BTreeMap<String, Option<String>>,
+    /// The names of the variables whose values came from the shell.
+    pub variables: BTreeSet<String>,
+    /// The flags of `disco` that have chosen other files or profiles than cluster.js does.
+    pub flags: Vec<String>,
+    /// The name of a stack, if it may be taken from the name of the project folder.
+    pub folder: Option<String>,
+}
+
+impl Sources {
+    pub(super) fn add(&mut self, context: &Context, stack: &Stack, reading: &ReadOptions) {
+        for (path, text) in &stack.sources {
+            let known = self.files.entry(path.clone()).or_default();
+            *known = text.clone().or(known.take());
+        }
+        self.variables.extend(stack.shell_variables.iter().cloned());
+        if reading.name == Naming::Earlier && stack.name == folder_name(context) {
+            self.folder = Some(stack.name.clone());
+        }
+        // The cluster.js that `disco` has made up for this call works only with the call's flags.
+        if context.call.project.is_some() {
+            let file = serde_json::Value::from(format!("./{}", stack.file));
+            let import = format!("{file} {}", reading.attributes(&stack.name));
+            let script = script_for(&project(context).unwrap_or_default(), &import);
+            self.files.insert(ENTRY.to_owned(), Some(script));
+        }
+    }
+
+    pub(super) fn add_flags(&mut self, context: &Context) {
+        let call = &context.call;
+        if let Some(other) = call.replacement.as_ref().filter(|_| call.project.is_none()) {
+            let files = [&other.file].into_iter().chain(other.reading.merge.iter().flatten());
+            self.flags.extend(files.map(|file| format!("-f {file}")));
+            let env_files = other.reading.env_files.iter();
+            self.flags.extend(env_files.map(|file| format!("--env-file {file}")));
+        }
+        let profiles = call.flags.adjustments.profiles.iter();
+        self.flags.extend(profiles.map(|profile| format!("--profile {profile}")));
+    }
+
+    /// Empty if there are no Compose files. `None`: they are too large for the cluster.
+    pub fn packed(&self) -> Option<Vec<u8>> {
+        if self.files.is_empty() {
+            return Some(Vec::new());
+        }
+        let mut packer = ZlibEncoder::new(Vec::new(), Compression::best());
+        serde_json::to_writer(&mut packer, self).ok()?;
+        packer.finish().ok().filter(|bytes| bytes.len() <= SECRET_BYTES_MAX)
+    }
+
+    pub fn unpack(bytes: &[u8]) -> Option<Sources> {
+        let text = ZlibDecoder::new(bytes).take(UNPACKED_BYTES_MAX);
+        serde_json::from_reader(BufReader::new(text)).ok()
+    }
+}
+
+/// The name that a stack gets from the project folder.
+pub fn folder_name(context: &Context) -> String {
+    stack_name(&context.folder.file_name().unwrap_or_default().to_string_lossy())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sources_come_back_as_they_were_unless_they_are_too_large() {
+        let with = |text: String| Sources {
+            files: [("compose.yaml".into(), Some(text)), (".env".into(), None)].into(),
+            ..Sources::default()
+        };
+        let small = with("# a comment\n".repeat(SECRET_BYTES_MAX));
+        assert_eq!(Sources::unpack(&small.packed().unwrap()), Some(small));
+        let noise = (0..SECRET_BYTES_MAX / 16)
+            .map(|at| hex::encode(disco_pki::sha256(&at.to_le_bytes())))
+            .collect();
+        assert_eq!(with(noise).packed(), None);
+        assert_eq!(Sources::unpack(b"other bytes"), None);
+    }
+}
