@@ -55,7 +55,11 @@ pub use copy::copy;
 pub use error::Error;
 pub use place::{FolderStorage, RepositoryStorage, is_name};
 pub use prune::{ExpiredSnapshots, prune};
-pub use restore::{UnfinishedRestore, restore};
+pub use restore::{
+    UnfinishedRestore,
+    browse::{Selection, StoredFile, StoredKind, browse},
+    restore,
+};
 
 /// The maximum number of bytes that [`RepositoryStorage::get`] returns.
 pub const GET_BYTES_MAX: u64 = 32 << 20;

@@ -33,6 +33,7 @@ use super::{
     topic::CommandTopic,
     volumes::{
         backup_options::PlainBackup,
+        copies::RepositoryAccess,
         copy_progress::CopyProgress,
         disk::{DiskRecord, WantedDisks},
         local_files::WantedFiles,
@@ -141,6 +142,8 @@ pub enum Request {
     ScriptSecret(String),
     /// The secret of the repository with this number. Only the daemon itself may ask.
     CopiesSecret(u64),
+    /// Like `CopiesSecret`, and also how to reach the repository's files.
+    CopiesAccess(u64),
     /// The nodes from which this node can fetch the image with this digest. Only the daemon itself
     /// may ask.
     ImageSources(Digest),
@@ -323,6 +326,8 @@ pub enum Answer {
     ScriptSecret(Option<SecretValue>),
     /// `None`: there is no such repository.
     CopiesSecret(Option<SecretValue>),
+    /// The error says why the repository cannot be reached.
+    CopiesAccess(Result<Box<(SecretValue, RepositoryAccess)>, String>),
     ImageSources(ImageSources),
     /// Queues are full; nothing was changed. Try again.
     Busy,

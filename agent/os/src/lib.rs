@@ -6,6 +6,7 @@
 
 #![warn(unreachable_pub)]
 
+pub mod archive;
 pub mod datagrams;
 #[cfg(target_os = "linux")]
 pub mod descriptor;

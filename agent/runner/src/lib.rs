@@ -54,6 +54,7 @@ use async_channel::{Receiver, Sender};
 use disco_model::{
     base::{digest::Digest, ids::NodeId},
     services::runner::{NodeInfo, RenewResult, Reply, Request},
+    volumes::files::{FilesPlace, FilesWork},
 };
 use disco_os::{
     helpers,
@@ -426,6 +427,9 @@ async fn serve(
             let _ = messages.send(Message::ExecOver).await;
             served
         }
+        Ok(Some(Request::Files { node, place, work })) => {
+            Box::pin(serve_files(&stream, (node, place, work), &messages)).await
+        }
         Ok(Some(Request::Program)) => {
             let digest =
                 helpers::unblock(resident::own_program).await.map(disco_os::digest::Digest::as_str);
@@ -493,6 +497,21 @@ async fn serve_exec(
     if is_single {
         let _ = messages.send(Message::Unneeded { task, if_unused: false }).await;
     }
+    let _ = messages.send(Message::ExecOver).await;
+    served
+}
+
+/// Reads or writes files for `disco cp`.
+async fn serve_files(
+    stream: &Async<UnixStream>,
+    request: (NodeInfo, FilesPlace, FilesWork),
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    let task = if let FilesPlace::Task { number, .. } = request.1 { Some(number) } else { None };
+    let (answer, found) = async_channel::bounded(1);
+    let _ = messages.send(Message::Files { task, answer }).await;
+    let found = found.recv().await.map_err(io::Error::other)?;
+    let served = container::files::serve(stream, found, request).await;
     let _ = messages.send(Message::ExecOver).await;
     served
 }

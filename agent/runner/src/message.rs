@@ -3,7 +3,7 @@
 
 use super::{
     cgroups::groups::Cgroups, record::TaskFile, renewal::RenewRequest,
-    task_logs::packets::LostOutput, tasks::exec::ExecTarget,
+    setup::context::RunnerContext, task_logs::packets::LostOutput, tasks::exec::ExecTarget,
 };
 use async_channel::{Receiver, Sender};
 use disco_model::services::{
@@ -75,6 +75,11 @@ pub(crate) enum Message {
     Exec {
         task: TaskNumber,
         answer: Sender<Result<ExecTarget, String>>,
+    },
+    /// Asks for what `disco cp` needs, and whether this task's program runs. `ExecOver` follows.
+    Files {
+        task: Option<TaskNumber>,
+        answer: Sender<(RunnerContext, bool)>,
     },
     /// This `disco run` task must end, because its program has ended. If `if_unused` is set, the
     /// task must end only if no program was ever requested in it.

@@ -36,6 +36,8 @@ const PASSED: &str = "healthy";
 const IN_DOUBT: &str = "in-doubt";
 /// The name of the file with the `HeldFiles` of a container's last start.
 pub(crate) const HELD: &str = "held";
+/// The name of the file that `disco cp` keeps open, and locks while it writes to the container.
+pub(crate) const FILES_LOCK: &str = "files-lock";
 /// The name of a file that exists while a container takes files over. A runner that finds it knows
 /// that the program has not started.
 pub(crate) const TAKES_OVER: &str = "takes-over";
@@ -347,6 +349,8 @@ impl TaskRecords {
         let folder = self.folder(number);
         // A successor holds this lock while it copies the files into a volume.
         let _locked = fs::File::open(&folder).and_then(|folder| folder.lock().map(|()| folder));
+        // This goes first, so that `disco cp` learns that it may have missed files.
+        let _ = fs::remove_file(folder.join(FILES_LOCK));
         folder::delete(&folder)
     }
 

@@ -202,6 +202,12 @@ impl Supervisor {
                     self.set_full(is_full).await
                 }
                 Message::Counted { .. } => {}
+                Message::Files { task, answer } => {
+                    self.beside += 1;
+                    let running = task.and_then(|task| self.running.get(&task));
+                    let has_begun = running.is_some_and(|running| running.has_begun);
+                    let _ = answer.try_send((self.means.clone(), has_begun));
+                }
                 Message::Unpacking => self.beside += 1,
                 Message::ExecOver => {
                     self.beside -= 1;

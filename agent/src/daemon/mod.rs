@@ -45,6 +45,7 @@ pub fn main(build: BuildFeatures) -> ExitCode {
         Some(argument) if argument == "__fill" => fill::main(arguments),
         Some(argument) if argument == "__copy" => child::main(arguments),
         Some(argument) if argument == "__prune" => drivers::copies::pruning::main(),
+        Some(argument) if argument == "__browse" => drivers::copies::browsing::main(),
         Some(argument) if argument == "runner" => runner::main(arguments),
         Some(argument) if argument == "links" => forwarder::main(ResidentProcess::Links, arguments),
         Some(argument) if argument == "ingress" => {

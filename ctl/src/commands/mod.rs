@@ -3,6 +3,7 @@
 pub mod cluster;
 mod compat;
 pub mod completion_names;
+pub mod files;
 pub mod machines;
 pub mod network;
 pub mod projects;
@@ -118,7 +119,15 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
             cluster::metrics::run(session()?, spawner, listen, health).await
         }
         Command::Ui { port, open } => cluster::ui::run(session()?, spawner, port, open).await,
-        Command::Copy { from, to } => services::cp::run(session()?, &from, &to).await,
+        Command::Copy { from, to, options } => {
+            files::cp::run(session()?, &from, &to, options).await
+        }
+        Command::Export { name, to, backup } => {
+            files::cp::export(session()?, name, &to, backup).await
+        }
+        Command::ListFiles { name, path, backup } => {
+            files::list::run(session()?, name, &path, backup).await
+        }
         Command::Forward { service, port, local } => {
             network::forward::run(session()?, spawner, &service, port, local).await
         }

@@ -119,6 +119,7 @@ pub fn into_status(answer: Answer) -> Status {
         | Answer::RegistryLogin(_)
         | Answer::ScriptSecret(_)
         | Answer::CopiesSecret(_)
+        | Answer::CopiesAccess(_)
         | Answer::ImageSources(_) => {
             refuse("internal", "internal error: the answer belongs to another request")
         }

@@ -10,6 +10,7 @@
 //! outside of the folder can change, even if the copy contains malicious names or links.
 
 mod attributes;
+pub(crate) mod browse;
 mod content;
 mod files;
 mod free_space;

@@ -20,6 +20,7 @@ use crate::{
         docker::DockerQuery,
         task::{ProcessExit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
+    volumes::files::{FilesPlace, FilesWork},
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -254,6 +255,17 @@ pub enum Request {
     /// containers from the network.
     #[n(16)]
     NetworkTrouble,
+    /// For `disco cp`. The first and only request on a connection of its own. `FilesOutput`
+    /// messages follow.
+    #[n(40)]
+    Files {
+        #[n(0)]
+        node: NodeInfo,
+        #[n(1)]
+        place: FilesPlace,
+        #[n(2)]
+        work: FilesWork,
+    },
     /// Work on the data of a volume. This is the first and only request on a connection of its own.
     /// [`VolumeAnswer`] follows.
     #[n(12)]

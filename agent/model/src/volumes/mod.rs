@@ -5,6 +5,7 @@ pub mod copies;
 pub mod copy_progress;
 pub(super) mod copy_record;
 pub mod disk;
+pub mod files;
 pub mod host_paths;
 pub mod image_volumes;
 pub mod lease;

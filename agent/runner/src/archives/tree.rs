@@ -11,8 +11,11 @@
 //! `.wh.x` becomes a character device with the device number 0:0, and `.wh..wh..opq` becomes an
 //! extended attribute of the folder.
 
-use super::tar::{Entry, Kind, Tar};
 use disco_model::base::limits::{LAYER_DEPTH_MAX, LAYER_ENTRIES_MAX};
+use disco_os::archive::{
+    place::copy,
+    tar::{Entry, Kind, Tar},
+};
 use rustix::{
     fs::{
         self, AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid,
@@ -24,7 +27,7 @@ use std::{
     collections::BTreeMap,
     ffi::OsStr,
     fs::File,
-    io::{self, ErrorKind, Read, Seek, SeekFrom, Write},
+    io::{self, ErrorKind, Read},
     os::{
         fd::{AsFd, OwnedFd},
         unix::ffi::OsStrExt,
@@ -341,25 +344,6 @@ fn kind_at(folder: &OwnedFd, name: &[u8]) -> io::Result<Option<FileType>> {
         Err(Errno::NOENT) => Ok(None),
         Err(error) => Err(error.into()),
     }
-}
-
-/// Copies `size` bytes. All-zero pieces become holes, so a large file of zeros takes almost no disk
-/// space.
-fn copy(from: &mut impl Read, file: &mut File, size: u64, buffer: &mut [u8]) -> io::Result<()> {
-    let mut left = size;
-    while left > 0 {
-        let most = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-        // Use `read_exact` to fill the buffer, because a single read from the decompressor returns
-        // only a few bytes.
-        from.read_exact(&mut buffer[..most])?;
-        left -= most as u64;
-        if most == buffer.len() && buffer.iter().all(|byte| *byte == 0) {
-            file.seek(SeekFrom::Current(most as i64))?;
-        } else {
-            file.write_all(&buffer[..most])?;
-        }
-    }
-    if size >= buffer.len() as u64 { file.set_len(size) } else { Ok(()) }
 }
 
 fn times(seconds: i64) -> Timestamps {

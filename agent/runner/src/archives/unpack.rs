@@ -330,7 +330,7 @@ pub(super) fn enter(unfinished: UnfinishedFolder) -> io::Result<File> {
 
 /// Makes `folder` the root of this process's file system, and drops all capabilities that the
 /// process does not need.
-fn confine(folder: &Path) -> io::Result<()> {
+pub(crate) fn confine(folder: &Path) -> io::Result<()> {
     syscall::leave_namespaces()?;
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
     mount_bind(folder, folder)?;
@@ -338,6 +338,11 @@ fn confine(folder: &Path) -> io::Result<()> {
     // We do not use pivot_root(2), because it fails if the system runs from an initramfs.
     mount_move(".", "/")?;
     rustix::process::chroot(".")?;
+    keep_file_rights()
+}
+
+/// Drops all capabilities but those over the files that this process can reach.
+pub(crate) fn keep_file_rights() -> io::Result<()> {
     set_no_new_privs(true)?;
     let rights = CapabilitySets {
         effective: CAPABILITIES,

@@ -7,7 +7,10 @@
 //! sends an error message for the user instead. On success, the child executes the image's program,
 //! which closes its end of the connection.
 
-use super::plan::{ContainerPlan, ProcessPlan};
+use super::{
+    files::order::FilesOrder,
+    plan::{ContainerPlan, ProcessPlan},
+};
 use crate::error::RunnerError;
 use async_io::Timer;
 use disco_model::{network::table::Ipv4Address, services::task::TaskNumber};
@@ -60,6 +63,9 @@ pub(super) enum ChildCommand {
     /// Keep running outside the container and copy the output of its terminal.
     #[n(5)]
     Terminal,
+    /// Read or write files for `disco cp`.
+    #[n(6)]
+    Files(#[n(0)] Box<FilesOrder>),
 }
 
 /// What the relay of one container does.

@@ -2,13 +2,14 @@
 //! in it.
 //!
 //! The child either starts in new namespaces and builds the container from the inside, or enters an
-//! existing container. It has only one thread. For `ChildCommand::Relay`, `ChildCommand::Terminal`
-//! and `ChildCommand::Try`, it does the work itself and executes no other program.
+//! existing container. It has only one thread. For `ChildCommand::Relay`, `Terminal`, `Files` and
+//! `Try`, it does the work itself and executes no other program.
 
 use super::{
     channel,
     channel::ChildCommand,
     confinement::become_process,
+    files,
     network::{link_rules, veth},
     plan::{ContainerPlan, Network},
     relay,
@@ -73,6 +74,7 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
         }
         ChildCommand::Relay(order) => relay::run(&order, &control),
         ChildCommand::Terminal => terminal::read(),
+        ChildCommand::Files(order) => files::inside::run(&order),
         ChildCommand::Try(folder) => attempt(&folder).map(|()| exit(0)),
     };
     let Err(why) = done.map_err(String::from);

@@ -17,6 +17,7 @@ mod channel;
 mod child;
 mod confinement;
 mod enter;
+pub(crate) mod files;
 mod helper;
 mod netlink;
 pub(crate) mod network;

@@ -210,6 +210,34 @@ impl fmt::Debug for ProcessPlan {
     }
 }
 
+impl RootPlan {
+    /// Only the image and the mounts.
+    pub(super) fn of_files(
+        image: &ImageConfig,
+        order: &TaskOrder,
+        container: &ContainerSpec,
+    ) -> Result<RootPlan, String> {
+        Ok(RootPlan {
+            layers: image.layers.iter().rev().map(|layer| layer.hex()).collect(),
+            mounts: mounts(image, container, order)?,
+            tmpfs: Vec::new(),
+            shm_bytes: 0,
+            devices: Vec::new(),
+            read_only: container.read_only,
+            privileged: false,
+            host_name: String::new(),
+            hosts: Vec::new(),
+            network: Network::Off,
+            places: HostPaths::default(),
+            files: Vec::new(),
+            has_links: false,
+            is_rootless: false,
+            surroundings: ContainerOptions::default(),
+            before: None,
+        })
+    }
+}
+
 impl ContainerPlan {
     /// `host_name`: the name of the node's machine.
     ///
@@ -279,26 +307,21 @@ impl ContainerPlan {
             init: container.init,
         };
         let root = RootPlan {
-            layers: image.layers.iter().rev().map(|layer| layer.hex()).collect(),
-            mounts: mounts(image, container, order)?,
             tmpfs: container.tmpfs.iter().map(|path| inside(path)).collect::<Result<_, _>>()?,
             shm_bytes: container.shm_bytes.unwrap_or(SHM_BYTES),
             devices: container.devices.iter().map(|path| device(path)).collect::<Result<_, _>>()?,
-            read_only: container.read_only,
             privileged: container.privileged,
             host_name,
             hosts: hosts(order, container),
             network,
-            places: HostPaths::default(),
             has_links: spec.links.is_some(),
             files: container
                 .files
                 .iter()
                 .map(|(path, content)| given(path, content, secrets, &surroundings))
                 .collect::<Result<_, _>>()?,
-            is_rootless: false,
             surroundings,
-            before: None,
+            ..RootPlan::of_files(image, order, container)?
         };
         if root.layers.is_empty() {
             return Err("its image has no files".into());

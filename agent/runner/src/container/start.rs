@@ -463,7 +463,7 @@ fn runner_of(task: &Path) -> &Path {
     task.parent().unwrap_or(task)
 }
 
-fn places(means: &RunnerContext, task: &Path, node: &NodeInfo) -> HostPaths {
+pub(super) fn places(means: &RunnerContext, task: &Path, node: &NodeInfo) -> HostPaths {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let runner = runner_of(task);
     let volumes = text(&folders::folder_of(runner, node.cluster));

@@ -25,6 +25,11 @@ impl ProcessUser {
     /// # Errors
     /// A message for the user.
     pub(super) fn of(process: &ProcessPlan) -> Result<ProcessUser, RunnerError> {
+        ProcessUser::named(&process.user, &process.groups)
+    }
+
+    /// Like `of`. `groups`: further groups of the user.
+    pub(super) fn named(user: &str, groups: &[String]) -> Result<ProcessUser, RunnerError> {
         let read = |path| match plain_file::read(Path::new(path), USERS_BYTES_MAX) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 Err(cannot(format!("read the image's {path}"))(error))
@@ -32,8 +37,8 @@ impl ProcessUser {
             read => Ok(String::from_utf8_lossy(&read.unwrap_or_default()).into_owned()),
         };
         let group = read("/etc/group")?;
-        let mut who = find(&process.user, &read("/etc/passwd")?, &group)?;
-        for name in &process.groups {
+        let mut who = find(user, &read("/etc/passwd")?, &group)?;
+        for name in groups {
             who.groups.push(find(&format!(":{name}"), "", &group)?.gid);
         }
         Ok(who)

@@ -18,7 +18,7 @@ use std::{
 };
 
 /// The name of the volume's folder in a snapshot.
-pub(super) const FOLDER: &str = "data";
+pub const FOLDER: &str = "data";
 
 /// The files of the repository, on another node or in a bucket.
 pub struct RemoteRepository {

@@ -12,6 +12,7 @@ mod build;
 pub mod changes;
 pub mod copies;
 pub(crate) mod disk_use;
+mod files;
 pub(crate) mod first_apply;
 mod image_lookup;
 mod images;

@@ -50,7 +50,7 @@ pub(crate) fn carry_out(api: &Arc<Api>, order: PruneOrder) -> smol::Task<()> {
 
 async fn connect(api: &Arc<Api>, order: &PruneOrder) -> Result<CopyOutcome, Status> {
     let keeper = CopyEndpoint::of_keeper(api, &order.keeper, order.repository, PRUNE).await?;
-    let stream = start().await.map_err(|error| {
+    let stream = start("__prune", None).await.map_err(|error| {
         refuse("unavailable", format!("cannot start the process that prunes: {error}"))
     })?;
     let mut child = CopyEndpoint::new("the process that prunes", |pieces| -> VolumeReplies {
@@ -60,17 +60,21 @@ async fn connect(api: &Arc<Api>, order: &PruneOrder) -> Result<CopyOutcome, Stat
     copies::relay(child, keeper, None, |_| {}).await
 }
 
-/// The process ends at its next request when the connection has closed.
-async fn start() -> io::Result<Async<UnixStream>> {
+/// Starts a process that works on a repository. It ends at its next request when the connection has
+/// closed.
+pub(super) async fn start(
+    word: &str,
+    descriptor_3: Option<OwnedFd>,
+) -> io::Result<Async<UnixStream>> {
     let (own_end, child_end) = UnixStream::pair()?;
     let mut command = Command::new("/proc/self/exe");
     command
         .arg0("discod")
-        .arg("__prune")
+        .arg(word)
         .current_dir("/")
         .stdin(OwnedFd::from(child_end))
         .stdout(Stdio::null());
-    prepare_child(&mut command, ChildSetup::default());
+    prepare_child(&mut command, ChildSetup { descriptor_3, ..ChildSetup::default() });
     let mut child = helpers::unblock(move || command.spawn()).await?;
     drop(helpers::unblock(move || child.wait()));
     Async::new(own_end)

@@ -12,6 +12,7 @@ pub use super::copies::VolumeReplies;
 use super::{
     Api,
     copies::{self, RequestStream},
+    files::{self, FILES},
 };
 use disco_model::{
     base::{codec, ids::NodeId},
@@ -78,6 +79,7 @@ pub(super) async fn anywhere(
                 stream::once_future(look).map(|data| data.map(|data| output(Out::Data(data)))),
             ))
         }
+        FILES => Box::pin(files::anywhere(api, principal, ask, pass_on(api, input))).await,
         PASSWORD => {
             let password = copies::password(api, ask.number).await?;
             Ok(Box::pin(stream::once(Ok(output(Out::Piece(password.into_bytes()))))))
@@ -115,6 +117,9 @@ pub(super) async fn here(
     let pieces = pass_on(api, input);
     if [copies::COPY, copies::KEEP, copies::PRUNE].contains(&ask.work.as_str()) {
         return copies::here(api, ask, pieces).await;
+    }
+    if ask.work == FILES {
+        return files::here(api, ask, pieces).await;
     }
     let data = of_runner(api.clone(), ask, pieces).await?;
     Ok(Box::pin(stream::once(Ok(output(Out::Data(data))))))

@@ -1,5 +1,6 @@
 //! Stores the files of the repositories that hold backups ("copies") of volumes.
 
+pub(crate) mod browsing;
 pub mod bucket;
 pub(crate) mod keeper;
 pub(crate) mod pruning;

@@ -15,10 +15,8 @@ use disco_model::base::{
     digest::Digest,
     limits::{IMAGE_ARCHIVE_FILES_MAX, IMAGE_MANIFEST_BYTES_MAX},
 };
-use disco_runner::archives::{
-    inflate::inflate,
-    tar::{Entry, Kind, Tar},
-};
+use disco_os::archive::tar::{Entry, Kind, Tar};
+use disco_runner::archives::inflate::inflate;
 use serde::Deserialize;
 use serde_json::json;
 use std::{

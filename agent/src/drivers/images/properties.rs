@@ -18,11 +18,11 @@ use disco_model::{
         runner::{MESSAGE_BYTES_MAX, Request},
     },
 };
+use disco_os::archive::tar::Tar;
 use disco_os::{
     digest::digest_of,
     frame::{self, blocking},
 };
-use disco_runner::archives::tar::Tar;
 use futures_lite::future::block_on;
 use proptest::{collection::vec, prelude::*};
 use serde_json::json;

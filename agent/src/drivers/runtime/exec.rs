@@ -10,6 +10,7 @@ use disco_model::{
         DiskUse, ExecInput, ExecOrder, ExecOutput, NodeInfo, NodeUsage, Request, VolumeAnswer,
         VolumeWork,
     },
+    volumes::files::{FilesPlace, FilesWork},
 };
 use disco_os::{frame, resident};
 use futures_lite::AsyncWriteExt;
@@ -196,6 +197,17 @@ impl RunnerHandle {
             &Request::Volume { cluster: self.node.cluster, name, number, work, size, device },
         )
         .await?;
+        Ok(VolumeConnection(stream))
+    }
+
+    /// Asks the runner to read or write files, and starts it if necessary.
+    pub(crate) async fn files(
+        &self,
+        place: FilesPlace,
+        work: FilesWork,
+    ) -> io::Result<VolumeConnection> {
+        let stream = connect(&self.place, self.node.node).await?;
+        frame::send(&mut &stream, &Request::Files { node: self.node.clone(), place, work }).await?;
         Ok(VolumeConnection(stream))
     }
 }

@@ -21,9 +21,9 @@ pub use images::ImageCommand;
 pub use links::LinkCommand;
 pub use machines::{CaCommand, InstanceCommand, NodeCommand, TokenCommand, UpgradeArgs};
 pub use projects::{FetchArgs, ProjectCommand};
-pub use services::{LogsArgs, RunArgs, ServiceCommand};
+pub use services::{CopyOptions, LogsArgs, RunArgs, ServiceCommand};
 pub use values::{KvCommand, SecretCommand};
-pub use volumes::VolumeCommand;
+pub use volumes::{BackupChoice, VolumeCommand};
 
 use super::spec::{self, Flag, Operand};
 use crate::terminal::message::Failure;
@@ -156,6 +156,18 @@ pub enum Command {
     Copy {
         from: String,
         to: String,
+        options: CopyOptions,
+    },
+    /// `backup`: `None` for the volume itself, here and below.
+    Export {
+        name: String,
+        to: String,
+        backup: Option<BackupChoice>,
+    },
+    ListFiles {
+        name: String,
+        path: String,
+        backup: Option<BackupChoice>,
     },
     /// `command`: empty for a shell. `terminal`: the program gets a terminal if `disco` itself runs
     /// in a terminal.

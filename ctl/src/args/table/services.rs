@@ -5,6 +5,7 @@ use super::{
     everyday::{NO_COLOR, NO_DEPS, QUIET_PULL, variables},
     folder::NO_WAIT,
     may_have, needs, switch, takes_rest, valued,
+    volumes::{AT, BackupChoice, SNAPSHOT},
 };
 use crate::{
     args::{
@@ -15,6 +16,14 @@ use crate::{
 };
 use disco_model::base::limits;
 use std::collections::BTreeMap;
+
+/// The flags of `disco cp`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CopyOptions {
+    pub archive: bool,
+    pub follow_link: bool,
+    pub backup: BackupChoice,
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunArgs {
@@ -261,11 +270,30 @@ measures for two seconds and prints the result once.",
     Spec {
         words: &["cp"],
         operands: &[needs("FROM"), needs("TO")],
-        flags: &[],
-        summary: "copy a file or a folder to or from the machine of a task",
-        about: "One side is TASK:PATH, like web.3:/srv/file; a PATH that does not begin with `/` is relative to the task's folder.
-On that side, files are read and written as the task's user. Both machines need `tar`.",
-        parse: |w| Ok(Command::Copy { from: w.required(0), to: w.required(1) }),
+        flags: &[
+            Flag { short: Some('a'), ..switch("archive", "keep owners and extended attributes") },
+            Flag { short: Some('L'), ..switch("follow-link", "copy the target if FROM is a link") },
+            AT,
+            SNAPSHOT,
+        ],
+        summary: "copy a file or a folder to or from a task or a volume, or out of a backup",
+        about: "disco cp web:/etc/app.conf .                 # a service or a task; it need not run
+disco cp site/. web:/www                     # `/.` means the content of a folder
+disco cp app.conf data@volume:/              # the volume `data`
+disco cp data@backup:/notes.txt web:/data    # from its newest backup
+disco cp web:/www - > www.tar                # `-` is a tar archive
+
+The rules are those of `docker cp`. In a task, a path without a leading `/` begins at its working folder.
+New files belong to the task's user, or in a volume to the owner of their folder. From a volume or a backup
+to another place in the cluster, they keep their owners.",
+        parse: |w| {
+            let options = CopyOptions {
+                archive: w.switch("archive"),
+                follow_link: w.switch("follow-link"),
+                backup: BackupChoice::parse(w)?,
+            };
+            Ok(Command::Copy { from: w.required(0), to: w.required(1), options })
+        },
     },
     Spec {
         words: &["run"],
@@ -518,7 +546,11 @@ mod tests {
             ("top", Command::Top),
             (
                 "cp notes web.3:/srv/",
-                Command::Copy { from: "notes".into(), to: "web.3:/srv/".into() },
+                Command::Copy {
+                    from: "notes".into(),
+                    to: "web.3:/srv/".into(),
+                    options: CopyOptions::default(),
+                },
             ),
             (
                 "exec -u 33:33 web",

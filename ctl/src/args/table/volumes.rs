@@ -1,7 +1,10 @@
 //! The commands for volumes.
 
-use super::{Command, STALE, Spec, YES, needs, switch, valued};
-use crate::args::units::{self, Since};
+use super::{Command, STALE, Spec, YES, may_have, needs, switch, valued};
+use crate::args::{
+    spec::{Flag, ParsedArguments},
+    units::{self, Since},
+};
 use crate::terminal::message::Failure;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,6 +71,43 @@ pub enum VolumeCommand {
     },
 }
 
+/// Which backup of a volume is meant. With neither field, the newest one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BackupChoice {
+    pub at: Option<Since>,
+    pub snapshot: Option<String>,
+}
+
+impl BackupChoice {
+    pub(super) fn parse(w: &ParsedArguments) -> Result<BackupChoice, Failure> {
+        let at = w.value("at").map(units::since).transpose()?;
+        let snapshot = w.value("snapshot").map(str::to_owned);
+        if at.is_some() && snapshot.is_some() {
+            return Err(Failure::error("--at and --snapshot both choose a backup")
+                .hint("leave out one of them"));
+        }
+        Ok(BackupChoice { at, snapshot })
+    }
+
+    /// `None`: no flag asks for a backup.
+    fn if_asked(w: &ParsedArguments) -> Result<Option<BackupChoice>, Failure> {
+        let choice = BackupChoice::parse(w)?;
+        Ok((w.switch("backup") || choice != BackupChoice::default()).then_some(choice))
+    }
+}
+
+const BACKUP: Flag = switch("backup", "use the newest backup, and not the volume itself");
+pub(super) const AT: Flag = valued(
+    "at",
+    "TIME",
+    "use the last backup made at or before TIME: 3d (3 days ago), 14:30 or '2026-12-22 14:30'",
+);
+pub(super) const SNAPSHOT: Flag = valued(
+    "snapshot",
+    "ID",
+    "use the backup with this id, as `disco volume copies` shows it, or `latest`",
+);
+
 pub const SPECS: &[Spec] = &[
     Spec {
         words: &["volume", "ls"],
@@ -93,9 +133,10 @@ pub const SPECS: &[Spec] = &[
             "NODE",
             "the node that gets the data (default: the cluster chooses)",
         )],
-        summary: "fill a new volume from a folder or a Docker volume",
+        summary: "fill a new volume from a folder, a Docker volume or an archive",
         about: "disco volume import data ./data
 disco volume import data docker:app_data
+disco volume import data - < data.tar
 
 First stop the program that has used the data so far. Import the data before the volume's service starts for the first time.
 Owners (as numbers), modes, links and extended attributes stay the same. To read files of other users, run this as root.",
@@ -106,6 +147,33 @@ Owners (as numbers), modes, links and extended attributes stay the same. To read
                 from: w.required(1),
                 node,
             }))
+        },
+    },
+    Spec {
+        words: &["volume", "export"],
+        operands: &[needs("NAME"), needs("TO")],
+        flags: &[BACKUP, AT, SNAPSHOT],
+        summary: "write all files of a volume or of a backup into a new folder or an archive",
+        about: "disco volume export data ./data
+disco volume export data - > data.tar
+
+`disco volume import` takes both. A folder keeps owners and extended attributes only if you run this as root.
+Services are not paused: stop a database first, or export its backup.",
+        parse: |w| {
+            let backup = BackupChoice::if_asked(w)?;
+            Ok(Command::Export { name: w.required(0), to: w.required(1), backup })
+        },
+    },
+    Spec {
+        words: &["volume", "files"],
+        operands: &[needs("NAME"), may_have("PATH")],
+        flags: &[BACKUP, AT, SNAPSHOT],
+        summary: "list the files of a volume or of a backup",
+        about: "Lists all files below PATH. `disco cp NAME@backup:PATH .` fetches one from a \
+                backup.",
+        parse: |w| {
+            let path = w.operands.get(1).cloned().unwrap_or_default();
+            Ok(Command::ListFiles { name: w.required(0), path, backup: BackupChoice::if_asked(w)? })
         },
     },
     Spec {
@@ -132,17 +200,8 @@ A volume with `disk` does not keep its machine from ending. AWS charges for the 
                  the one with the backup)",
             ),
             valued("as", "NEW", "restore the backup as a separate volume with this name"),
-            valued(
-                "at",
-                "TIME",
-                "use the last backup made at or before TIME: 3d (3 days ago), 14:30 or \
-                 '2026-12-22 14:30'",
-            ),
-            valued(
-                "snapshot",
-                "ID",
-                "use the backup with this id, as `disco volume copies` shows it, or `latest`",
-            ),
+            AT,
+            SNAPSHOT,
             valued("from", "FOLDER", "use the files in a local folder instead of a backup"),
             YES,
         ],

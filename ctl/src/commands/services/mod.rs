@@ -1,6 +1,5 @@
 //! Services and their tasks: images, placement, health and updates.
 
-pub mod cp;
 pub mod exec;
 pub mod image;
 pub(super) mod list;

@@ -172,11 +172,11 @@ impl RestoreTarget<'_> {
 }
 
 /// Chooses the copy to restore. The flag says that it must be this one; otherwise the cluster goes
-/// back from it to a sound one.
-fn choose<'a>(
+/// back from it to a sound one. `at_ms` and `snapshot` are as in [`RestoreTarget`].
+pub fn choose<'a>(
     volume: &'a v1::Volume,
     status: &v1::Status,
-    target: &RestoreTarget,
+    (at_ms, snapshot): (Option<u64>, Option<&str>),
     what: &str,
 ) -> Result<(ListedCopy<'a>, bool), Failure> {
     let all = volumes::copies(volume);
@@ -190,7 +190,7 @@ fn choose<'a>(
             .because(why)
             .hint(format!("`disco volume copies {}` lists them", volume.name))
     };
-    if let Some(id) = target.snapshot.filter(|id| *id != LATEST) {
+    if let Some(id) = snapshot.filter(|id| *id != LATEST) {
         let mut fitting = all
             .into_iter()
             .filter(|copy| copy.snapshot.starts_with(id) || id.starts_with(copy.snapshot));
@@ -201,7 +201,7 @@ fn choose<'a>(
     }
     // Take the last copy up to a time even if it is unreachable, because the user would not expect
     // a much older copy from another node.
-    if let Some(at_ms) = target.at_ms {
+    if let Some(at_ms) = at_ms {
         let why = format!(
             "it has no backup from that time or before: the oldest one is {} old",
             age(now_ms(), oldest_ms)
@@ -242,13 +242,13 @@ pub async fn restore(
 ) -> Result<Exit, Failure> {
     let what = format!("cannot restore volume `{}` from a backup", volume.name);
     let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
-    let (copy, is_chosen) = choose(volume, status, &target, &what)?;
+    let (copy, is_chosen) = choose(volume, status, (target.at_ms, target.snapshot), &what)?;
     let copies = copy.place;
     let name = match target.name {
         Some(name) => session.project()?.full_name(name),
         None if volume.name.starts_with('/') => {
-            let hint = "`--as NAME` restores it into a volume, and `disco volume inspect NAME` \
-                        shows where its files are";
+            let hint = "`--as NAME` restores it into a volume, and `disco cp PATH@backup:/ FOLDER` \
+                        fetches its files";
             return Err(Failure::negative(what)
                 .because("the cluster never writes into a bind mount")
                 .hint(hint));

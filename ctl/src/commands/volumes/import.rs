@@ -1,5 +1,5 @@
-//! `disco volume import NAME FROM`: fills a new volume with the contents of a local folder or a
-//! Docker volume.
+//! `disco volume import NAME FROM`: fills a new volume with the contents of a local folder, a
+//! Docker volume, or an archive on standard input.
 //!
 //! `tar` or Docker packs the data, and a node unpacks it. The data is streamed, so `disco` and the
 //! node each keep only a few chunks in memory.
@@ -51,6 +51,7 @@ pub async fn run(
     let name = session.project()?.full_name(name);
     let packer = match from.strip_prefix(DOCKER) {
         Some(volume) => Packer::of_docker(volume),
+        None if from == "-" => Packer::start(Command::new("cat"), Stdio::inherit(), None),
         None => Packer::of_folder(Path::new(from)),
     };
     let packer = packer.map_err(|why| Failure::error(what.as_str()).because(why))?;
@@ -143,7 +144,7 @@ impl Packer {
             .arg("--directory")
             .arg(folder)
             .arg(".");
-        Packer::start(tar, None)
+        Packer::start(tar, Stdio::null(), None)
     }
 
     /// `docker cp` can read the volumes of a container that has never run. So this function creates
@@ -160,11 +161,15 @@ impl Packer {
         let mut copy = Command::new("docker");
         copy.args(["cp", &format!("{container}:/data/."), "-"]);
         objects.container = Some(container);
-        Packer::start(copy, Some(objects))
+        Packer::start(copy, Stdio::null(), Some(objects))
     }
 
-    fn start(mut command: Command, docker: Option<DockerObjects>) -> Result<Packer, ProgramError> {
-        let program = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
+    fn start(
+        mut command: Command,
+        input: Stdio,
+        docker: Option<DockerObjects>,
+    ) -> Result<Packer, ProgramError> {
+        let program = command.stdin(input).stdout(Stdio::piped()).spawn();
         let program = program.map_err(|source| ProgramError::Start {
             program: format!("`{}`", command.get_program().display()),
             source,
@@ -176,12 +181,16 @@ impl Packer {
     /// that the archive is complete. This prevents the node from keeping incomplete data.
     fn send(mut self, pieces: &Sender<Input>, done: &AtomicU64) -> Result<(), ProgramError> {
         let mut output = self.program.stdout.take().ok_or_else(|| "it has no output".to_owned())?;
+        // How many zeros the archive ends with so far.
+        let mut zeros = 0;
         loop {
             let mut piece = Vec::with_capacity(PIECE);
             let read = (&mut output).take(PIECE as u64).read_to_end(&mut piece)?;
             if read == 0 {
                 break;
             }
+            let last = piece.iter().rev().take_while(|byte| **byte == 0).count();
+            zeros = if last == read { zeros + last } else { last };
             // If this fails, the node has refused the data, and its answer says why.
             if pieces.send_blocking(Input::Data(piece)).is_err() {
                 return Ok(());
@@ -189,6 +198,9 @@ impl Packer {
             done.fetch_add(read as u64, Ordering::Relaxed);
         }
         match self.program.wait() {
+            Ok(status) if status.success() && zeros < NO_FILES.len() => {
+                return Err("the data is not a whole tar archive".to_owned().into());
+            }
             Ok(status) if status.success() => drop(pieces.send_blocking(Input::End(v1::Done {}))),
             Ok(status) => {
                 return Err(format!("the program that packs the data ended with {status}").into());

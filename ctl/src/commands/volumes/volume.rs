@@ -578,7 +578,7 @@ pub(in crate::commands) async fn move_to(
     }
 }
 
-fn unknown(status: &v1::Status, name: &str) -> Failure {
+pub fn unknown(status: &v1::Status, name: &str) -> Failure {
     let failure = Failure::negative(format!("there is no volume `{name}`"))
         .not_found(Some(RefusalReason::NoVolume { volume: name.into() }));
     if status.left_copies.iter().any(|left| left.name == name) {
@@ -603,7 +603,7 @@ fn unknown(status: &v1::Status, name: &str) -> Failure {
 /// Finds a volume by the short name that this project uses for it, or by its full name. A short
 /// name never matches another project's volume, because otherwise a command could delete the wrong
 /// data. For a bind-mounted folder, the name is its absolute path.
-fn find<'a>(
+pub fn find<'a>(
     volumes: &'a [v1::Volume],
     project: &ProjectName,
     name: &str,
@@ -614,7 +614,7 @@ fn find<'a>(
 
 /// Finds the copies of a name. Those of a removed volume come without a node. `NAME.NUMBER` means
 /// the copies of `NAME`.
-fn with_copies<'a>(
+pub fn with_copies<'a>(
     status: &'a v1::Status,
     project: &ProjectName,
     name: &str,
@@ -631,7 +631,7 @@ fn with_copies<'a>(
 
 /// Finds a given-up volume by `NAME.NUMBER`. Without a number, finds the most recently given-up
 /// volume of that name.
-fn find_given_up<'a>(
+pub fn find_given_up<'a>(
     volumes: &'a [v1::Volume],
     project: &ProjectName,
     name: &str,

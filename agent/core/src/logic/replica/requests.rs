@@ -142,6 +142,9 @@ impl Replica {
             (Request::CopiesSecret(repository), Principal::Admin) => {
                 self.handle_copies_secret(ticket, repository)
             }
+            (Request::CopiesAccess(repository), Principal::Admin) => {
+                self.handle_copies_access(ticket, repository)
+            }
             (Request::ImageSources(digest), Principal::Admin) => {
                 self.handle_image_sources(ticket, digest)
             }

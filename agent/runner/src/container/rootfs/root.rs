@@ -19,6 +19,7 @@ use crate::{
         users::ProcessUser,
     },
     error::{RunnerError, cannot},
+    record::FILES_LOCK,
 };
 use disco_model::services::container_options::{BindOption, Tmpfs};
 use disco_os::folder;
@@ -85,7 +86,9 @@ pub(in crate::container) fn build(
         },
     )?;
     let nodev = if root.privileged { MountFlags::empty() } else { MountFlags::NODEV };
-    overlay(root, nodev)?;
+    // Two mounts must not write to the same files, so wait for `disco cp`.
+    let _ = fs::File::open(format!("{}/{FILES_LOCK}", root.places.task)).map(|file| file.lock());
+    overlay(root, "work", nodev)?;
     let texts = EtcFiles::new(root);
     let devices = devices::open(root)?;
     let before = root.before.as_ref().map(|before| mount_earlier(root, before)).transpose()?;
@@ -97,13 +100,7 @@ pub(in crate::container) fn build(
     } else {
         [None, None]
     };
-    chdir(&*format!("{}/root", root.places.task)).map_err(cannot("enter its files"))?;
-    // The old root is now mounted over the new one (pivot_root(2)). Paths that begin with `/` lead
-    // into the new one.
-    pivot_root(".", ".").map_err(cannot("make the image its root"))?;
-    unmount(".", UnmountFlags::DETACH)
-        .and_then(|()| chdir("/"))
-        .map_err(cannot("unmount the files of the node"))?;
+    pivot(root)?;
 
     let system = if root.privileged { PLAIN } else { PLAIN | MountFlags::RDONLY };
     sys.map_or_else(|| of_kernel("/sys", "sysfs", system, ""), |sys| attach_kernel("/sys", &sys))?;
@@ -168,6 +165,47 @@ pub(in crate::container) fn build(
     if root.privileged { Ok(()) } else { protect() }
 }
 
+/// Like [`build`], for `disco cp` with a container that does not run: only the image, the
+/// container's own files and its mounts.
+pub(in crate::container) fn build_for_files(
+    root: &RootPlan,
+    writes: bool,
+) -> Result<(), RunnerError> {
+    mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)
+        .map_err(cannot("separate its mounts from the node"))?;
+    let read_only = MountFlags::NODEV | MountFlags::RDONLY;
+    if writes {
+        // The container may be starting, and use its own work folder.
+        overlay(root, "files-work", MountFlags::NODEV)?;
+    } else {
+        let upper = format!("{}/{UPPER}", root.places.task);
+        stack(root, &root.layers, &upper, None, "root", read_only)?;
+    }
+    let mut attached = mounts::open(root, None)?;
+    pivot(root)?;
+    // The next steps need a place for mounts, and a file to hide others with.
+    of_kernel("/dev", "tmpfs", PLAIN, "mode=755,size=64k")?;
+    fs::write("/dev/null", "").map_err(cannot("make /dev/null"))?;
+    mounts::fill(&mut attached, None)?;
+    attached.mounts.into_iter().try_for_each(mounts::attach)?;
+    for path in ["/dev"].into_iter().chain(root.read_only.then_some("/")) {
+        mount_remount(path, MountFlags::BIND | read_only, c"")
+            .map_err(cannot("make its files read-only"))?;
+    }
+    Ok(())
+}
+
+/// Makes the image the root, and takes the files of the node away.
+fn pivot(root: &RootPlan) -> Result<(), RunnerError> {
+    chdir(&*format!("{}/root", root.places.task)).map_err(cannot("enter its files"))?;
+    // The old root is now mounted over the new one (pivot_root(2)). Paths that begin with `/` lead
+    // into the new one.
+    pivot_root(".", ".").map_err(cannot("make the image its root"))?;
+    unmount(".", UnmountFlags::DETACH)
+        .and_then(|()| chdir("/"))
+        .map_err(cannot("unmount the files of the node"))
+}
+
 /// The number of components in a path. The plan sorts its mounts by the same number.
 fn depth(path: &str) -> usize {
     path.split('/').count()
@@ -206,10 +244,10 @@ fn console() -> io::Result<OwnedFd> {
 
 /// Lays the container's own files over the layers of the image. They are still there if the task or
 /// its predecessor has run before.
-fn overlay(root: &RootPlan, nodev: MountFlags) -> Result<(), RunnerError> {
+fn overlay(root: &RootPlan, work: &str, nodev: MountFlags) -> Result<(), RunnerError> {
     let HostPaths { task, .. } = &root.places;
     let upper = format!("{task}/{UPPER}");
-    let work = format!("{task}/work");
+    let work = format!("{task}/{work}");
     if !Path::new(&upper).exists() {
         // `upper` determines the mode of `/`. Make it accessible to all users, so that a program
         // that does not run as root can enter `/`.

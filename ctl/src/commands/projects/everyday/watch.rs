@@ -3,8 +3,9 @@
 use super::{selection, start_stop};
 use crate::{
     commands::{
+        files::cp,
         projects::{apply, apply::ApplyStyle},
-        services::{cp, exec},
+        services::exec,
         session::ClusterSession,
     },
     compose::WatchRule,

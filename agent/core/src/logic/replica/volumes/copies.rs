@@ -162,6 +162,19 @@ impl Replica {
         self.outbox.reply(ticket, Answer::CopiesSecret(secret));
     }
 
+    pub(in crate::logic::replica) fn handle_copies_access(
+        &mut self,
+        ticket: RequestTicket,
+        repository: u64,
+    ) {
+        let secret = secret_of_copies(repository, &self.state, &self.config);
+        let found = match secret.zip(self.keeper_access(repository)) {
+            Some((secret, access)) => access.map(|access| Box::new((secret, access))),
+            None => Err("these backups are gone, or their node has left the cluster".into()),
+        };
+        self.outbox.reply(ticket, Answer::CopiesAccess(found));
+    }
+
     pub(in crate::logic::replica) fn handle_copy_advanced(
         &mut self,
         volume: u64,

@@ -8,7 +8,7 @@
 use disco_model::base::limits::ARCHIVE_HEADER_BYTES_MAX;
 use std::io::{self, ErrorKind, Read};
 
-const BLOCK: usize = 512;
+pub(super) const BLOCK: usize = 512;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Kind {
@@ -170,7 +170,7 @@ impl<R: Read> Read for Tar<R> {
     }
 }
 
-fn padding(size: u64) -> u64 {
+pub(super) fn padding(size: u64) -> u64 {
     (BLOCK as u64 - size % BLOCK as u64) % BLOCK as u64
 }
 

@@ -1,0 +1,233 @@
+//! Reads one file or folder of a snapshot, without writing anything to a disk.
+
+use super::{headers, latest, top};
+use crate::{
+    Error, RepositorySecret, RepositoryStorage,
+    format::{BlobKind, Id, Node, NodeKind, unix_mode, unquote},
+    repository::{Repository, damaged},
+    tree::TreeNodes,
+};
+use std::{
+    collections::HashMap,
+    ffi::OsStr,
+    io::{self, Cursor, ErrorKind, Read},
+    os::unix::ffi::OsStrExt,
+    path::Path,
+};
+
+/// As in Linux.
+const LINKS_MAX: usize = 40;
+
+/// Which files to read.
+#[derive(Clone, Copy, Debug)]
+pub struct Selection<'a> {
+    /// An id, its beginning, or `latest`.
+    pub snapshot: &'a str,
+    /// A folder of the snapshot. It counts as the root, also for links.
+    pub folder: &'a str,
+    /// A file or folder in it.
+    pub path: &'a [u8],
+    /// If `path` is a link, read what it leads to.
+    pub follows_link: bool,
+}
+
+/// A file, folder or link in a snapshot.
+#[derive(Clone, Debug)]
+pub struct StoredFile {
+    /// Empty for the selected one. Others have their path below it, beginning with `/`.
+    pub path: Vec<u8>,
+    /// What it is.
+    pub kind: StoredKind,
+    /// As in chmod(2).
+    pub mode: u32,
+    /// The numbers of its user and group.
+    pub owner: (u32, u32),
+    /// Seconds since 1970.
+    pub modified: i64,
+    /// The length of its content.
+    pub bytes: u64,
+    /// Its extended attributes.
+    pub attributes: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+/// The kinds of [`StoredFile`].
+#[derive(Clone, Debug)]
+pub enum StoredKind {
+    /// A plain file.
+    File,
+    /// A further name of the file that was visited with this path.
+    SameAs(Vec<u8>),
+    /// A folder.
+    Folder,
+    /// A symbolic link, with its target.
+    Link(Vec<u8>),
+    /// A named pipe.
+    Fifo,
+}
+
+type Visitor<'a> = &'a mut dyn FnMut(StoredFile, &mut dyn Read) -> io::Result<()>;
+
+/// Visits the selected file or folder and all below it, a folder before its content. Only what
+/// `visit` reads is fetched.
+///
+/// # Errors
+/// [`Error::File`]: the snapshot lacks the path, or `visit` has failed. Others as for a restore.
+pub fn browse(
+    place: &mut dyn RepositoryStorage,
+    secret: &RepositorySecret,
+    selection: Selection,
+    visit: Visitor,
+) -> Result<(), Error> {
+    let Selection { snapshot, folder, path, follows_link } = selection;
+    let mut repository = Repository::without_config(place, secret);
+    let id = match snapshot {
+        "latest" => Some(latest(&mut repository)?.to_string()),
+        _ => (repository.list("snapshots")?.iter())
+            .map(|(id, _)| id.to_string())
+            .find(|id| id.starts_with(snapshot)),
+    };
+    let id = id.ok_or_else(|| Error::Missing(format!("snapshot {snapshot}")))?;
+    let tree = repository.snapshot(&id)?.tree;
+    repository.load_index(true)?;
+    let mut browser = Browser { repository, has_all_packs: false, first_names: HashMap::new() };
+    browser.position(&tree)?;
+    let root = top(&mut browser.repository, &tree, folder)?
+        .ok_or_else(|| Error::Missing(format!("folder `{folder}` in snapshot {id}")))?;
+    let node = browser.find(root, path, follows_link)?;
+    browser.walk(&node, Vec::new(), path, visit)
+}
+
+struct Browser<'a> {
+    repository: Repository<'a>,
+    /// The packs that no index file lists were looked for.
+    has_all_packs: bool,
+    /// Of the files with several names, by device and inode.
+    first_names: HashMap<(u64, u64), Vec<u8>>,
+}
+
+impl Browser<'_> {
+    fn position(&mut self, id: &Id) -> Result<usize, Error> {
+        // Perhaps only an index file is lost.
+        if self.repository.position(id).is_err() && !self.has_all_packs {
+            self.has_all_packs = true;
+            headers::complete_index(&mut self.repository)?;
+        }
+        self.repository.position(id)
+    }
+
+    fn content_of(&mut self, folder: &Node) -> Result<TreeNodes, Error> {
+        let tree = folder.subtree.ok_or_else(|| damaged("a folder", "it has no list of files"))?;
+        self.position(&tree)?;
+        self.repository.nodes(&tree)
+    }
+
+    /// Resolves a path as the kernel would, if `root` were the root.
+    fn find(&mut self, root: Node, path: &[u8], follows_link: bool) -> Result<Node, Error> {
+        let parts = |path: &[u8]| Vec::from_iter(path.rsplit(|byte| *byte == b'/').map(Vec::from));
+        let fails = |kind: ErrorKind, why: &str| failed(path, io::Error::new(kind, why));
+        let (mut left, mut above, mut here, mut links) = (parts(path), Vec::new(), root, 0);
+        while let Some(part) = left.pop() {
+            if here.kind != NodeKind::Dir {
+                return Err(fails(ErrorKind::NotADirectory, "a part of it is not a folder"));
+            }
+            if part == b".." {
+                here = above.pop().unwrap_or(here);
+            }
+            if matches!(&*part, b"" | b"." | b"..") {
+                continue;
+            }
+            let is_it = |node: &Node| unquote(&node.name).is_some_and(|name| name == part);
+            let found = self.content_of(&here)?.find(|node| node.as_ref().map_or(true, is_it));
+            let node =
+                found.ok_or_else(|| fails(ErrorKind::NotFound, "it is not in this backup"))??;
+            if node.kind != NodeKind::Symlink || left.is_empty() && !follows_link {
+                above.push(std::mem::replace(&mut here, node));
+                continue;
+            }
+            links += 1;
+            if links > LINKS_MAX {
+                return Err(fails(ErrorKind::InvalidInput, "its links lead in a circle"));
+            }
+            if target_of(&node).starts_with(b"/") {
+                here = above.drain(..).next().unwrap_or(here);
+            }
+            left.extend(parts(target_of(&node)));
+        }
+        Ok(here)
+    }
+
+    /// `selected`: the path that `path` is below.
+    fn walk(
+        &mut self,
+        node: &Node,
+        path: Vec<u8>,
+        selected: &[u8],
+        visit: Visitor,
+    ) -> Result<(), Error> {
+        let kind = match node.kind {
+            NodeKind::File if node.links > 1 => {
+                let id = (node.device_id, node.inode);
+                match self.first_names.entry(id).or_insert_with(|| path.clone()) {
+                    first if *first == path => StoredKind::File,
+                    first => StoredKind::SameAs(first.clone()),
+                }
+            }
+            NodeKind::File => StoredKind::File,
+            NodeKind::Dir => StoredKind::Folder,
+            NodeKind::Symlink => StoredKind::Link(target_of(node).to_vec()),
+            NodeKind::Fifo => StoredKind::Fifo,
+            NodeKind::Other => return Ok(()),
+        };
+        let attributes = node.extended_attributes.iter().cloned().map(|attribute| {
+            (attribute.name.into_bytes(), attribute.value.map_or_else(Vec::new, |value| value.0))
+        });
+        let file = StoredFile {
+            path: path.clone(),
+            kind,
+            mode: unix_mode(node.mode),
+            owner: (node.uid, node.gid),
+            modified: node.mtime.seconds(),
+            bytes: if node.kind == NodeKind::File { node.size } else { 0 },
+            attributes: attributes.collect(),
+        };
+        let chunks = node.content.as_deref().unwrap_or_default().iter();
+        visit(file, &mut Content { browser: self, chunks, chunk: Cursor::default() })
+            .map_err(|error| failed(&[selected, &path].concat(), error))?;
+        if node.kind == NodeKind::Dir {
+            for inner in self.content_of(node)? {
+                let inner = inner?;
+                let name =
+                    unquote(&inner.name).ok_or_else(|| damaged("a name", "it is invalid"))?;
+                self.walk(&inner, [&*path, &*name].join(&b'/'), selected, visit)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Fetches the chunks of a file as they are read.
+struct Content<'a, 'r> {
+    browser: &'a mut Browser<'r>,
+    chunks: std::slice::Iter<'a, Id>,
+    chunk: Cursor<Vec<u8>>,
+}
+
+impl Read for Content<'_, '_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.position() == self.chunk.get_ref().len() as u64 {
+            let Some(id) = self.chunks.next() else { break };
+            let position = self.browser.position(id);
+            let chunk = position.and_then(|at| self.browser.repository.blob(at, BlobKind::Data));
+            self.chunk = Cursor::new(chunk.map_err(io::Error::other)?);
+        }
+        self.chunk.read(into)
+    }
+}
+
+fn target_of(link: &Node) -> &[u8] {
+    link.linktarget_raw.as_ref().map_or(link.linktarget.as_bytes(), |target| &target.0)
+}
+
+fn failed(path: &[u8], source: io::Error) -> Error {
+    Error::File { action: "read", path: Path::new(OsStr::from_bytes(path)).into(), source }
+}

@@ -1,0 +1,419 @@
+//! Unpacks an archive at a path, by the rules of `docker cp`.
+//!
+//! The archive may come from a hijacked node. So each entry must lie in a folder that an earlier
+//! entry has named, and that is no link. A file takes its place only when it is complete.
+
+use super::{
+    at, is_portable,
+    tar::{Entry, Kind, Tar},
+};
+use rustix::fs::{OFlags, XattrFlags, fsetxattr};
+use std::{
+    collections::HashSet,
+    ffi::OsStr,
+    fs::{self, DirBuilder, File, Permissions},
+    io::{self, ErrorKind, Read, Seek, Write},
+    os::unix::{
+        ffi::OsStrExt,
+        fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown, lchown, symlink},
+    },
+    path::{Path, PathBuf},
+    time::{Duration, UNIX_EPOCH},
+};
+
+const PIECE: usize = 64 << 10;
+/// As in Linux.
+const LINKS_MAX: usize = 40;
+
+/// What an archive holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shape {
+    /// One file or folder, as from [`super::pack::walk`].
+    One,
+    /// Like `One`. If it is a folder's content, the target also gets that folder's owner and mode.
+    Whole,
+    /// Anything, to go into a folder that exists. This follows links in that folder, so only a
+    /// process that is confined to a root may ask for it.
+    Any,
+}
+
+/// To whom the files will belong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Owners {
+    /// To this process.
+    Own,
+    /// As in the archive, and with their extended attributes and setuid bits.
+    Kept,
+    /// A file that is replaced keeps its owner. New ones get this user and group.
+    User(u32, u32),
+    /// Like `User`, with the owner of the folder that they go into.
+    OfFolder,
+}
+
+/// Unpacks the archive at `to`, and reads `from` to its end. Returns how many devices it has left
+/// out. Folders that exist keep their owners, their modes and their other files.
+///
+/// # Errors
+/// The archive is damaged or does not fit `to`, or a file cannot be written. Files before that one
+/// stay.
+pub fn place(from: impl Read, to: &Path, shape: Shape, owners: Owners) -> io::Result<u64> {
+    let mut tar = Tar::new(from);
+    let mut next = tar.next_entry()?;
+    let (top, target) = match (&next, shape) {
+        (_, Shape::Any) if to.is_dir() => (PathBuf::new(), follow(to)?),
+        (_, Shape::Any) => return Err(refused(to, "an archive needs a folder that exists")),
+        (Some(first), _) => target_of(first, to)?,
+        (None, _) => return Err(io::Error::other("the archive is empty")),
+    };
+    let mut placing = Placing {
+        top,
+        target,
+        shape,
+        owners,
+        folders: HashSet::new(),
+        unfinished: Vec::new(),
+        left_out: 0,
+        buffer: vec![0; PIECE],
+    };
+    while let Some(entry) = next {
+        let path = placing.path_of(&entry.path)?;
+        placing.add(&path, entry, &mut tar).map_err(at(&path))?;
+        next = tar.next_entry()?;
+    }
+    io::copy(&mut tar.into_inner(), &mut io::sink())?;
+    for (path, entry) in placing.unfinished.iter().rev() {
+        let folder = open(path, OFlags::DIRECTORY, File::options().read(true));
+        folder.and_then(|folder| placing.describe(&folder, entry)).map_err(at(path))?;
+    }
+    Ok(placing.left_out)
+}
+
+/// The name of the archive's first entry, and the path that it gets.
+fn target_of(first: &Entry, to: &Path) -> io::Result<(PathBuf, PathBuf)> {
+    let top = relative(&first.path)?;
+    let is_folder = first.kind == Kind::Folder;
+    if top.components().count() > 1 || top.as_os_str().is_empty() && !is_folder {
+        return Err(refused(&top, "it was not asked for"));
+    }
+    let written = to.as_os_str().as_bytes();
+    let names_folder = written.ends_with(b"/") || written.ends_with(b"/.");
+    let real = follow(to)?;
+    let target = match fs::metadata(&real) {
+        Ok(about) if about.is_dir() => real.join(&top).components().collect(),
+        Ok(_) if is_folder => return Err(refused(to, "a folder cannot replace a file")),
+        Ok(_) if names_folder => return Err(refused(to, "it is not a folder")),
+        Ok(_) => real,
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(at(to)(error)),
+        Err(_) if names_folder && !is_folder => return Err(missing(to)),
+        Err(_) if !folder_of(&real).is_dir() => return Err(missing(folder_of(&real))),
+        Err(_) => real,
+    };
+    Ok((top, target))
+}
+
+/// Follows a link at the end of the path, also one that leads nowhere.
+fn follow(path: &Path) -> io::Result<PathBuf> {
+    let mut real: PathBuf = path.components().collect();
+    for _ in 0..LINKS_MAX {
+        let Ok(target) = fs::read_link(&real) else { return Ok(real) };
+        real = folder_of(&real).join(target).components().collect();
+    }
+    Err(refused(path, "its links lead in a circle"))
+}
+
+struct Placing {
+    /// What each name in the archive begins with, and the path that takes its place.
+    top: PathBuf,
+    target: PathBuf,
+    shape: Shape,
+    owners: Owners,
+    /// The folders that the archive has named.
+    folders: HashSet<PathBuf>,
+    /// The new folders. They get their modes and times last.
+    unfinished: Vec<(PathBuf, Entry)>,
+    left_out: u64,
+    buffer: Vec<u8>,
+}
+
+impl Placing {
+    fn path_of(&self, name: &[u8]) -> io::Result<PathBuf> {
+        let name = relative(name)?;
+        let unasked = || refused(&name, "it was not asked for");
+        let below = name.strip_prefix(&self.top).map_err(|_| unasked())?;
+        if below.as_os_str().is_empty() {
+            return Ok(self.target.clone());
+        }
+        let path = self.target.join(below);
+        let is_safe = self.shape == Shape::Any || self.folders.contains(folder_of(&path));
+        if is_safe { Ok(path) } else { Err(unasked()) }
+    }
+
+    fn add(&mut self, path: &Path, mut entry: Entry, content: &mut impl Read) -> io::Result<()> {
+        if self.shape == Shape::Any {
+            fs::create_dir_all(folder_of(path))?;
+        }
+        let former = fs::symlink_metadata(path).ok();
+        if former.as_ref().is_some_and(|former| former.is_dir() != (entry.kind == Kind::Folder)) {
+            return Err(io::Error::other(match entry.kind {
+                Kind::Folder => "a folder cannot replace a file or a link",
+                _ => "a file cannot replace a folder",
+            }));
+        }
+        let owner = |about: &fs::Metadata| (about.uid(), about.gid());
+        (entry.uid, entry.gid) = match (self.owners, &former) {
+            (Owners::Own | Owners::Kept, _) => (entry.uid, entry.gid),
+            (_, Some(former)) => owner(former),
+            (Owners::User(uid, gid), None) => (uid, gid),
+            (Owners::OfFolder, None) => owner(&fs::metadata(folder_of(path))?),
+        };
+        if entry.kind == Kind::Folder {
+            if former.is_none() {
+                DirBuilder::new().mode(0o700).create(path)?;
+                self.own(path, &entry)?;
+            }
+            if former.is_none() || self.shape == Shape::Whole {
+                self.unfinished.push((path.into(), entry));
+            }
+            self.folders.insert(path.into());
+            return Ok(());
+        }
+        let new = folder_of(path).join(format!(".disco-cp.{}", std::process::id()));
+        let placed = self
+            .make(&new, &entry, content, former.is_some())
+            .and_then(|is_made| if is_made { replace(&new, path, &entry) } else { Ok(()) });
+        // It is gone if it was renamed.
+        let _ = fs::remove_file(&new);
+        placed
+    }
+
+    /// Makes anything but a folder. Returns false if it is left out.
+    fn make(
+        &mut self,
+        new: &Path,
+        entry: &Entry,
+        content: &mut impl Read,
+        replaces: bool,
+    ) -> io::Result<bool> {
+        match entry.kind {
+            Kind::File => {
+                let mut file =
+                    File::options().write(true).create_new(true).mode(0o600).open(new)?;
+                copy(content, &mut file, entry.size, &mut self.buffer)?;
+                self.describe(&file, entry)?;
+                // A power cut must leave the old content or the new one.
+                if replaces {
+                    file.sync_all()?;
+                }
+            }
+            Kind::Symlink => {
+                symlink(OsStr::from_bytes(&entry.link), new)?;
+                self.own(new, entry)?;
+            }
+            Kind::HardLink => fs::hard_link(self.path_of(&entry.link)?, new)?,
+            #[cfg(target_os = "linux")]
+            Kind::Fifo => {
+                rustix::fs::mkfifoat(rustix::fs::CWD, new, rustix::fs::Mode::RUSR)?;
+                self.describe(&open(new, OFlags::empty(), File::options().read(true))?, entry)?;
+            }
+            _ => {
+                self.left_out += 1;
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn own(&self, path: &Path, entry: &Entry) -> io::Result<()> {
+        match self.owners {
+            Owners::Own => Ok(()),
+            _ => lchown(path, Some(entry.uid), Some(entry.gid)),
+        }
+    }
+
+    /// The owner comes first, because its change clears setuid bits and capabilities.
+    fn describe(&self, file: &File, entry: &Entry) -> io::Result<()> {
+        if self.owners != Owners::Own {
+            fchown(file, Some(entry.uid), Some(entry.gid))?;
+        }
+        let is_kept = self.owners == Owners::Kept;
+        for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_kept && is_portable(name)) {
+            fsetxattr(file, name.as_slice(), value, XattrFlags::empty())?;
+        }
+        let mode = entry.mode & if is_kept { 0o7777 } else { 0o1777 };
+        file.set_permissions(Permissions::from_mode(mode))?;
+        let since = Duration::from_secs(entry.modified.try_into().unwrap_or(0));
+        file.set_modified(UNIX_EPOCH.checked_add(since).unwrap_or(UNIX_EPOCH))
+    }
+}
+
+fn replace(new: &Path, path: &Path, entry: &Entry) -> io::Result<()> {
+    match fs::rename(new, path) {
+        // The file is a mount of its own, so only its content can change.
+        Err(error) if error.kind() == ErrorKind::ResourceBusy && entry.kind == Kind::File => {
+            if !fs::symlink_metadata(path)?.is_file() {
+                return Err(error);
+            }
+            let mut from = open(new, OFlags::empty(), File::options().read(true))?;
+            let mut to = open(path, OFlags::TRUNC, File::options().write(true))?;
+            io::copy(&mut from, &mut to).and_then(|_| to.sync_all())
+        }
+        renamed => renamed,
+    }
+}
+
+fn open(path: &Path, flags: OFlags, options: &mut fs::OpenOptions) -> io::Result<File> {
+    let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+    options.custom_flags(flags.bits().cast_signed()).open(path)
+}
+
+/// Copies `size` bytes. A whole `buffer` of zeros becomes a hole, so a large file of zeros takes
+/// almost no disk space.
+///
+/// # Errors
+/// As read(2) and write(2).
+pub fn copy(from: &mut impl Read, file: &mut File, size: u64, buffer: &mut [u8]) -> io::Result<()> {
+    let mut left = size;
+    while left > 0 {
+        let most = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+        // Use `read_exact` to fill the buffer, because a single read from a decompressor returns
+        // only a few bytes.
+        from.read_exact(&mut buffer[..most])?;
+        left -= most as u64;
+        if most == buffer.len() && buffer.iter().all(|byte| *byte == 0) {
+            file.seek_relative(most as i64)?;
+        } else {
+            file.write_all(&buffer[..most])?;
+        }
+    }
+    if size >= buffer.len() as u64 { file.set_len(size) } else { Ok(()) }
+}
+
+/// A name from an archive, without `.` and without a leading `/`.
+fn relative(name: &[u8]) -> io::Result<PathBuf> {
+    let parts = name.split(|byte| *byte == b'/').filter(|part| !matches!(*part, b"" | b"."));
+    let path: PathBuf = parts.map(OsStr::from_bytes).collect();
+    let leads_up = path.iter().any(|part| part == "..");
+    if leads_up { Err(refused(&path, "its name has `..`")) } else { Ok(path) }
+}
+
+fn folder_of(path: &Path) -> &Path {
+    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+fn refused(path: &Path, why: &str) -> io::Error {
+    at(path)(io::Error::other(why))
+}
+
+fn missing(folder: &Path) -> io::Error {
+    at(folder)(io::Error::new(ErrorKind::NotFound, "there is no such folder"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::archive::pack::{END, walk, write};
+
+    fn listing(folder: &Path) -> String {
+        let mut names = Vec::new();
+        let mut note = |entry: &Entry, _: &mut dyn Read| {
+            let mark = if entry.kind == Kind::Symlink { "@" } else { "" };
+            names.push(format!("{}{mark}", String::from_utf8_lossy(&entry.path)));
+            Ok(())
+        };
+        walk(&folder.join("."), false, false, &mut note).expect("the disk works");
+        names[1..].join(" ").replace("./", "")
+    }
+
+    /// The cases of the reference of `docker cp`. The target has `dir`, `file` and `link`.
+    #[test]
+    fn a_copy_goes_where_docker_puts_it() {
+        for (from, to, wanted) in [
+            ("d/f", "new", Ok("dir file link@ new")),
+            ("d/f", "new/", Err("no such folder")),
+            ("d/f", "file", Ok("dir file link@")),
+            ("d/f", "file/", Err("not a folder")),
+            ("d/f", "dir", Ok("dir dir/f file link@")),
+            ("d/f", "link", Ok("dir dir/f file link@")),
+            ("d/f/", "new", Err("Not a directory")),
+            ("d", "new", Ok("dir file link@ new new/f")),
+            ("d", "new/", Ok("dir file link@ new new/f")),
+            ("d", "new/deeper", Err("no such folder")),
+            ("d", "file", Err("cannot replace a file")),
+            ("d", "dir", Ok("dir dir/d dir/d/f file link@")),
+            ("d/", "dir/", Ok("dir dir/d dir/d/f file link@")),
+            ("d/.", "dir", Ok("dir dir/f file link@")),
+            ("d/.", "link", Ok("dir dir/f file link@")),
+            ("d/.", "new", Ok("dir file link@ new new/f")),
+            ("l", "dir", Ok("dir dir/l@ file link@")),
+            ("l/", "dir", Ok("dir dir/l dir/l/f file link@")),
+            ("gone", "file", Err("No such file")),
+        ] {
+            let folders = [(); 2].map(|()| tempfile::tempdir().expect("a temporary folder"));
+            let [source, target] = folders.each_ref().map(|folder| folder.path());
+            fs::create_dir(source.join("d"))
+                .and_then(|()| fs::write(source.join("d/f"), "new"))
+                .and_then(|()| symlink("d", source.join("l")))
+                .and_then(|()| fs::create_dir(target.join("dir")))
+                .and_then(|()| fs::write(target.join("file"), "old"))
+                .and_then(|()| symlink("dir", target.join("link")))
+                .expect("the disk works");
+            let mut archive = Vec::new();
+            let done = walk(&source.join(from), false, true, &mut |entry, content| {
+                write(&mut archive, entry, content)
+            });
+            let done =
+                done.and_then(|_| place(&archive[..], &target.join(to), Shape::One, Owners::Own));
+            match (done, wanted) {
+                (Ok(_), Ok(wanted)) => assert_eq!(listing(target), wanted, "{from} to {to}"),
+                (Err(error), Err(words)) if error.to_string().contains(words) => {}
+                (done, _) => panic!("{from} to {to}: {done:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn an_archive_writes_only_what_was_asked_for() {
+        let entry = |path: &str, kind, link: &str| Entry {
+            path: path.into(),
+            kind,
+            link: link.into(),
+            mode: 0o755,
+            ..Entry::default()
+        };
+        for more in [
+            vec![entry("other", Kind::File, "")],
+            vec![entry("d/../other", Kind::File, "")],
+            vec![entry("d/l", Kind::Symlink, ".."), entry("d/l/other", Kind::File, "")],
+            vec![entry("d/l", Kind::Symlink, ".."), entry("d/l", Kind::Folder, "")],
+            vec![entry("d/l", Kind::Symlink, ".."), entry("d/h", Kind::HardLink, "d/l/mine")],
+        ] {
+            let target = tempfile::tempdir().expect("a temporary folder");
+            fs::write(target.path().join("mine"), "").expect("the disk works");
+            let mut archive = Vec::new();
+            for entry in [entry("d", Kind::Folder, "")].iter().chain(&more) {
+                write(&mut archive, entry, &mut io::empty()).expect("it is in memory");
+            }
+            assert!(place(&archive[..], target.path(), Shape::One, Owners::Own).is_err());
+            assert_eq!(listing(target.path()).replace(" d/l@", ""), "d mine", "{more:?}");
+        }
+    }
+
+    #[test]
+    fn what_does_not_fit_a_header_is_read_back() {
+        for length in [1, 100, 101, 985, 986, 987, 988, 989, 990, 991, 992] {
+            let entry = Entry {
+                path: vec![b'n'; length],
+                kind: Kind::Symlink,
+                link: vec![b'l'; length],
+                uid: u32::MAX - 1,
+                modified: -5,
+                xattrs: vec![(b"user.a".into(), b"b\n=\0".into())],
+                ..Entry::default()
+            };
+            let mut archive = Vec::new();
+            write(&mut archive, &entry, &mut io::empty()).expect("it is in memory");
+            archive.extend(END);
+            assert_eq!(Tar::new(&archive[..]).next_entry().expect("it is whole"), Some(entry));
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! How a short-lived process sends files to the daemon for `disco cp`, and gets files from it.
+
+use disco_model::{
+    services::runner::ExecInput,
+    volumes::files::{FilesAction, FilesOutput, ListedFile},
+};
+use disco_os::{
+    archive::{
+        pack::{self, END, Visitor},
+        tar::{Entry, Kind},
+    },
+    frame::blocking::{receive, send},
+};
+use std::{
+    io::{self, BufWriter, Cursor, ErrorKind, Read, Write},
+    os::unix::net::UnixStream,
+};
+
+/// Bytes of the archive in one message.
+const PIECE: usize = 64 << 10;
+
+/// Sends what `walk` finds: as a list if `action` asks for one, and else as an archive.
+///
+/// # Errors
+/// `walk` has failed, or the daemon is gone.
+pub fn send_files(
+    mut daemon: &UnixStream,
+    action: FilesAction,
+    walk: impl FnOnce(Visitor) -> io::Result<u64>,
+) -> io::Result<u64> {
+    send(&mut daemon, &FilesOutput::Ready)?;
+    if action == FilesAction::List {
+        return walk(&mut |entry, _| send(&mut daemon, &FilesOutput::Listed(listed(entry))));
+    }
+    let mut archive = BufWriter::with_capacity(PIECE, Outgoing(daemon));
+    let left_out = walk(&mut |entry, content| pack::write(&mut archive, entry, content))?;
+    archive.write_all(&END).and_then(|()| archive.flush()).map(|()| left_out)
+}
+
+/// Asks for the archive, and returns it. Reading fails if it breaks off.
+pub(crate) fn receive_files(mut daemon: &UnixStream) -> io::Result<impl Read> {
+    send(&mut daemon, &FilesOutput::Ready)?;
+    Ok(Incoming { daemon, piece: Cursor::default(), is_over: false })
+}
+
+/// Sends the last message. `done`: how many files were left out.
+pub fn finish(mut daemon: &UnixStream, done: io::Result<u64>) {
+    let last = match done {
+        Ok(left_out) => FilesOutput::Done { left_out },
+        Err(error) => FilesOutput::Failed {
+            is_missing: error.kind() == ErrorKind::NotFound,
+            why: error.to_string(),
+        },
+    };
+    // If this fails, nobody waits for the answer.
+    let _ = send(&mut daemon, &last);
+}
+
+fn listed(entry: &Entry) -> ListedFile {
+    let kind = match entry.kind {
+        Kind::File | Kind::HardLink => "file",
+        Kind::Folder => "folder",
+        Kind::Symlink => "link",
+        Kind::Fifo | Kind::Device => "other",
+    };
+    ListedFile {
+        path: String::from_utf8_lossy(&entry.path).into_owned(),
+        kind: kind.into(),
+        bytes: entry.size,
+        modified_ms: u64::try_from(entry.modified).unwrap_or(0).saturating_mul(1000),
+        link: String::from_utf8_lossy(&entry.link).into_owned(),
+    }
+}
+
+struct Outgoing<'a>(&'a UnixStream);
+
+impl Write for Outgoing<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let piece = &bytes[..bytes.len().min(PIECE)];
+        send(&mut self.0, &FilesOutput::Piece(piece.to_vec())).map(|()| piece.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+struct Incoming<'a> {
+    daemon: &'a UnixStream,
+    piece: Cursor<Vec<u8>>,
+    is_over: bool,
+}
+
+impl Read for Incoming<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while !self.is_over && self.piece.position() == self.piece.get_ref().len() as u64 {
+            match receive(&mut self.daemon)? {
+                Some(ExecInput::Data(piece)) => self.piece = Cursor::new(piece),
+                Some(ExecInput::End) => self.is_over = true,
+                _ => return Err(io::Error::other("the data ended early")),
+            }
+        }
+        self.piece.read(into)
+    }
+}

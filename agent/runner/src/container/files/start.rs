@@ -1,0 +1,189 @@
+//! The runner's side: finds out where the files are, and hands the connection to a child.
+
+use super::order::{FilesOrder, FilesRoot, HAS_ENDED};
+use crate::{
+    archives::transfer,
+    container::{
+        channel::{self, ChildCommand},
+        helper,
+        plan::RootPlan,
+        planned_mounts::{MountOrigin, VolumeContent},
+        rootfs::root::UPPER,
+        start::places,
+        volumes::folders,
+    },
+    error::{RunnerError, cannot},
+    record::{FILES_LOCK, TaskFile},
+    setup::context::RunnerContext,
+    storage::{COPY_LOCK, beside, device},
+};
+use disco_model::{
+    services::{
+        docker::is_socket,
+        runner::{NodeInfo, VOLUMES},
+    },
+    volumes::files::{FilesPlace, FilesWork},
+};
+use disco_os::{
+    helpers,
+    syscall::{self, ChildStatus, HeldChild, ProcessHandle},
+    user_namespace::{self, NEW_USER},
+};
+use smol::Async;
+use std::{
+    fs::File,
+    io,
+    os::{fd::OwnedFd, unix::net::UnixStream},
+    path::{Path, PathBuf},
+};
+
+/// Carries out one request. `has_begun`: the task's program runs, so its root is its image.
+pub(crate) async fn serve(
+    stream: &Async<UnixStream>,
+    (means, mut has_begun): (RunnerContext, bool),
+    request: (NodeInfo, FilesPlace, FilesWork),
+) -> io::Result<()> {
+    // The child reads with blocking calls, and this process does not use the connection any more.
+    stream.get_ref().set_nonblocking(false)?;
+    loop {
+        let (daemon, means, request) =
+            (stream.get_ref().try_clone()?, means.clone(), request.clone());
+        let started = helpers::unblock(move || {
+            let (node, place, work) = request;
+            start(&daemon, &means, has_begun, &node, place, work)
+                .map_err(|why| transfer::finish(&daemon, Err(io::Error::other(String::from(why)))))
+        });
+        let Ok(pid) = started.await else { return Ok(()) };
+        Async::new_nonblocking(ProcessHandle::of_child(pid)?)?.readable().await?;
+        if syscall::collect(pid) != Some(ChildStatus::Code(HAS_ENDED)) || !has_begun {
+            return Ok(());
+        }
+        has_begun = false;
+    }
+}
+
+/// Returns the child's process id.
+fn start(
+    daemon: &UnixStream,
+    means: &RunnerContext,
+    has_begun: bool,
+    node: &NodeInfo,
+    place: FilesPlace,
+    mut work: FilesWork,
+) -> Result<u32, RunnerError> {
+    let runner = means.tasks.top();
+    let own_uid = syscall::effective_uid();
+    // Without root, a backup has other numbers for the owners than a container sees.
+    work.keeps_owners &= own_uid == 0;
+    let mut identity = None;
+    let (root, lock, task) = match place {
+        FilesPlace::Volume { name, number } => {
+            device::provide(&runner.join(VOLUMES), node.volumes_device.as_deref())?;
+            let path = folders::path_of(runner, node.cluster, &name, number)?;
+            // A backup, a move or a new size must not miss what is written.
+            let lock = Some(beside(&path, COPY_LOCK)).filter(|_| path.symlink_metadata().is_ok());
+            (FilesRoot::Volume(text(path)), lock, None)
+        }
+        FilesPlace::Task { number, volumes } => {
+            let task = means.tasks.read(number)?.ok_or_else(|| never_started("the task"))?;
+            let root = if task.image.is_none() {
+                let user = means.users.user_of(&task.order)?;
+                identity = user.and_then(|user| user.to_become(own_uid));
+                FilesRoot::Node
+            } else if has_begun {
+                FilesRoot::Running { pid: task.pid, started: task.started }
+            } else {
+                FilesRoot::Stopped(Box::new(stopped(means, node, &task, &volumes)?))
+            };
+            let lock = task.image.as_ref().map(|_| means.tasks.folder(number).join(FILES_LOCK));
+            (root, lock, Some(task))
+        }
+    };
+    let process = task.as_ref().map(|TaskFile { order, image, .. }| {
+        let [user, cwd] = image.as_ref().map_or(["", ""], |image| [&image.user, &image.cwd]);
+        let cwd = order.spec.cwd.as_deref().unwrap_or(cwd).trim_start_matches('/');
+        (order.spec.user.as_deref().unwrap_or(user).to_owned(), format!("/{cwd}"))
+    });
+    let makes_mounts = matches!(root, FilesRoot::Volume(_) | FilesRoot::Stopped(_));
+    let needs_ids = makes_mounts && own_uid != 0;
+    let namespaces =
+        if makes_mounts { libc::CLONE_NEWNS } else { 0 } | if needs_ids { NEW_USER } else { 0 };
+    let (mut program, control) = match root {
+        FilesRoot::Node => helper::beside()?,
+        _ => helper::program(namespaces.cast_unsigned(), false)?,
+    };
+    program.identity = identity;
+    let input = File::from(OwnedFd::from(daemon.try_clone()?));
+    let null = File::options().write(true).open("/dev/null").map_err(cannot("open /dev/null"))?;
+    let child = HeldChild::fork(&program, [&input, &null, &null], None)
+        .map_err(cannot("start a process"))?;
+    let pid = child.pid;
+    if needs_ids {
+        user_namespace::map(pid)?;
+    }
+    child.release().map_err(|failure| cannot("start a process")(failure.source))?;
+    drop(program);
+    let lock = lock.map(text);
+    let order = ChildCommand::Files(Box::new(FilesOrder { root, work, lock, process }));
+    channel::send(&control, &order).map(|()| pid).map_err(|error| {
+        drop(control);
+        syscall::wait_for(pid);
+        cannot("start a process")(error)
+    })
+}
+
+/// The files of a container that does not run. Unlike a start, this makes no volume or folder that
+/// is missing, and delivers nothing into a volume. `current`: see `FilesPlace::Task`.
+fn stopped(
+    means: &RunnerContext,
+    node: &NodeInfo,
+    task: &TaskFile,
+    current: &[u64],
+) -> Result<RootPlan, RunnerError> {
+    let (runner, order) = (means.tasks.top(), &task.order);
+    let folder = means.tasks.folder(order.number);
+    let (Some(container), Some(image), true) =
+        (&order.spec.container, &task.image, folder.join(UPPER).exists())
+    else {
+        return Err(never_started("its container"));
+    };
+    let volumes = order.spec.data().zip(&order.volumes);
+    for (name, number) in volumes.filter(|(name, _)| !name.starts_with('/')) {
+        device::provide(&runner.join(VOLUMES), node.volumes_device.as_deref())?;
+        let path = folders::path_of(runner, node.cluster, name, *number)?;
+        if !current.contains(number) || path.symlink_metadata().is_err() {
+            return Err(format!(
+                "its volume {name} is moving, or is not the one that it had: name the volume \
+                 itself, as {name}@volume:PATH"
+            )
+            .into());
+        }
+    }
+    let mut root = RootPlan::of_files(image, order, container)?;
+    root.places = places(means, &folder, node);
+    root.is_rootless = syscall::effective_uid() != 0;
+    root.mounts.retain(|mount| match &mount.source {
+        MountOrigin::Node(path) => !is_socket(path),
+        source => !matches!(source, MountOrigin::KeySocket(_)),
+    });
+    for mount in &mut root.mounts {
+        mount.merges.clear();
+        if let VolumeContent::Part { layer, .. } = &mut mount.content {
+            *layer = None;
+        }
+        if let MountOrigin::Node(path) = &mount.source
+            && !Path::new(path).exists()
+        {
+            return Err(format!("its bind mount {path} is missing on the node").into());
+        }
+    }
+    Ok(root)
+}
+
+fn never_started(what: &str) -> RunnerError {
+    format!("{what} has no files yet; those of a volume are at NAME@volume:PATH").into()
+}
+
+fn text(path: PathBuf) -> String {
+    path.to_string_lossy().into_owned()
+}

@@ -1,0 +1,223 @@
+//! `disco cp`: reads and writes the files of a task or a volume on its node, and reads those of a
+//! backup.
+//!
+//! The code `invalid` tells `disco` that a node or its runner is too old for this, so a request
+//! that is well-formed never fails with it otherwise.
+
+use super::{
+    Api,
+    copies::{self, CopyEndpoint, KEEP, RequestStream, VolumeReplies},
+    pruning,
+};
+use crate::drivers::runtime::exec::VolumeConnection;
+use disco_model::{
+    base::codec,
+    query::{Answer, Principal, Request},
+    services::{runner::ExecInput, task::TaskNumber},
+    volumes::files::{FilesAction, FilesOutput, FilesPlace, FilesWork, ListedFile},
+};
+use futures_lite::{FutureExt, StreamExt, future, stream};
+use proto::{
+    v1::{self, volume_input::Input as In, volume_output::Output as Out},
+    wire::{
+        from_proto,
+        refusal::{into_status, invalid, refuse},
+    },
+};
+use smol::Async;
+use std::{cmp::Reverse, io, os::unix::net::UnixStream, sync::Arc};
+use tonic::Status;
+
+/// The value of `VolumeAsk.work`.
+pub(super) const FILES: &str = "files";
+
+/// Serves a user's request.
+///
+/// # Errors
+/// There is no such task, volume or backup, or its node cannot be reached.
+pub(super) async fn anywhere(
+    api: &Arc<Api>,
+    principal: Principal,
+    mut ask: v1::VolumeAsk,
+    pieces: RequestStream,
+) -> Result<VolumeReplies, Status> {
+    let (mut files, work) = work_of(&mut ask)?;
+    if let Some(repository) = files.repository {
+        return of_backup(api, repository, files.snapshot, work).await;
+    }
+    let status = api.leaders_status(principal).await?;
+    // What is written during a move might stay behind.
+    let is_usable = |volume: &&v1::Volume| !work.action.writes() || volume.moves_to.is_empty();
+    let node = if files.task.is_empty() {
+        let mut all = status.volumes.iter().chain(&status.given_up_volumes);
+        let volume = all.find(|volume| volume.number == ask.number && volume.name == ask.name);
+        let volume = volume
+            .ok_or_else(|| refuse("not_found", format!("there is no volume `{}`", ask.name)))?;
+        if !is_usable(&volume) {
+            return Err(refuse("busy", "the volume is moving to another node; try again then"));
+        }
+        &volume.node
+    } else {
+        let task = task_named(&status, &files.task)?;
+        files.task = task.id.clone();
+        let here = status.volumes.iter().filter(|volume| volume.node == task.node);
+        files.volumes = here.filter(is_usable).map(|volume| volume.number).collect();
+        &task.node
+    };
+    let node = status.nodes.iter().find(|known| known.id == *node);
+    let node = node.ok_or_else(|| refuse("not_found", "its node is not in the cluster"))?;
+    let id = from_proto::node_id(&node.id)?;
+    ask.files = Some(files);
+    if id == api.node {
+        return here(api, ask, pieces).await;
+    }
+    let input = stream::once(v1::VolumeInput { input: Some(In::Ask(ask)) }).chain(pieces);
+    Ok(Box::pin(api.peers.volume_stream(id, &node.address, input).await?))
+}
+
+/// `wanted` names a task or a service. Of a service's tasks, one that runs is the best, and then
+/// the newest one that has run.
+fn task_named<'a>(status: &'a v1::Status, wanted: &str) -> Result<&'a v1::Task, Status> {
+    let tasks = status.services.iter().flat_map(|service| {
+        service.tasks.iter().filter(move |task| task.id == wanted || service.name == wanted)
+    });
+    let rank = |task: &&v1::Task| {
+        let newness = Reverse(number_of(&task.id).filter(|_| task.pid == 0));
+        (
+            task.pid == 0,
+            task.state == "pending",
+            task.pid != 0 && task.healthy == Some(false),
+            newness,
+        )
+    };
+    tasks.min_by_key(rank).ok_or_else(|| {
+        let why = format!("`{wanted}` has no task; the files of a volume are at NAME@volume:PATH");
+        refuse("not_found", why)
+    })
+}
+
+fn number_of(task: &str) -> Option<u64> {
+    task.rsplit('.').next()?.parse().ok()
+}
+
+fn work_of(ask: &mut v1::VolumeAsk) -> Result<(v1::FilesAsk, FilesWork), Status> {
+    let files = ask.files.take().ok_or_else(|| refuse("invalid", "`files` is missing"))?;
+    let action = FilesAction::parse(&files.action)
+        .filter(|action| !action.writes() || files.repository.is_none())
+        .ok_or_else(|| invalid("action", &files.action))?;
+    let work = FilesWork {
+        action,
+        path: files.path.clone(),
+        follows_link: files.follow_link,
+        keeps_owners: files.keep_owners,
+    };
+    Ok((files, work))
+}
+
+/// Serves a manager's request. The task or the volume must be on this node.
+///
+/// # Errors
+/// The runner does not answer.
+pub(super) async fn here(
+    api: &Arc<Api>,
+    mut ask: v1::VolumeAsk,
+    pieces: RequestStream,
+) -> Result<VolumeReplies, Status> {
+    let (files, work) = work_of(&mut ask)?;
+    let place = match number_of(&files.task) {
+        Some(number) => FilesPlace::Task { number: TaskNumber(number), volumes: files.volumes },
+        None => FilesPlace::Volume { name: ask.name, number: ask.number },
+    };
+    let child = Arc::new(api.runner.files(place, work).await.map_err(|error| {
+        let why = format!("the runner (the process that runs tasks) does not answer: {error}");
+        refuse("unavailable", why)
+    })?);
+    let writer = child.clone();
+    let pass = async move {
+        while let Ok(v1::VolumeInput { input: Some(input) }) = pieces.recv().await {
+            let input = match input {
+                In::Data(data) => ExecInput::Data(data),
+                In::End(_) => ExecInput::End,
+                In::Ask(_) => break,
+            };
+            // If this fails, the child's answer says why.
+            if writer.write_message(&codec::encode(&input)).await.is_err() {
+                return future::pending().await;
+            }
+        }
+        writer.close();
+        future::pending().await
+    };
+    // An older runner closes the connection when it gets a request that it does not know.
+    let silent = refuse("invalid", "the node's runner is too old; `disco upgrade` replaces it");
+    Ok(replies(child, api.peers.spawner().0.spawn(pass), silent))
+}
+
+async fn of_backup(
+    api: &Arc<Api>,
+    repository: u64,
+    snapshot: String,
+    work: FilesWork,
+) -> Result<VolumeReplies, Status> {
+    let answer = api.replica.ask(Principal::Admin, Request::CopiesAccess(repository)).await;
+    let Answer::CopiesAccess(access) = answer else { return Err(into_status(answer)) };
+    let (secret, access) = *access.map_err(|why| refuse("not_found", why))?;
+    let keeper = CopyEndpoint::of_keeper(api, &access, repository, KEEP).await?;
+    let failed = |error: io::Error| {
+        refuse("unavailable", format!("cannot start the process that reads backups: {error}"))
+    };
+    let (output, theirs) = UnixStream::pair().map_err(failed)?;
+    let output = Async::new(output).map_err(failed)?;
+    let stream = pruning::start("__browse", Some(theirs.into())).await.map_err(failed)?;
+    let mut child = CopyEndpoint::new("the process that reads backups", |pieces| {
+        copies::talk_to_child(api, stream.into(), pieces)
+    });
+    child.send(codec::encode(&(secret, snapshot, work))).await?;
+    let relay = async move {
+        match copies::relay(child, keeper, None, |_| {}).await {
+            Ok(_) => future::pending().await,
+            Err(status) => status,
+        }
+    };
+    Ok(replies(Arc::new(output.into()), api.peers.spawner().0.spawn(relay), broken_off()))
+}
+
+fn broken_off() -> Status {
+    refuse("unavailable", "the process that copies the files has ended early")
+}
+
+/// Forwards the child's messages. `beside` runs as long as the result lives, and ends only with a
+/// failure. `silent`: the failure if the child sends nothing at all.
+fn replies(
+    child: Arc<VolumeConnection>,
+    beside: smol::Task<Status>,
+    silent: Status,
+) -> VolumeReplies {
+    Box::pin(stream::unfold(Some((child, beside, Some(silent))), |state| async move {
+        let (child, mut beside, silent) = state?;
+        let next = async {
+            match child.read_message().await {
+                Ok(Some(message)) => codec::decode(&message).map_err(|_| broken_off()),
+                _ => Err(silent.unwrap_or_else(broken_off)),
+            }
+        };
+        let output = async { Err((&mut beside).await) }.or(next).await.and_then(output_of);
+        let goes_on = matches!(output, Ok(Out::Ready(_) | Out::Piece(_) | Out::Entry(_)));
+        let reply = output.map(|output| v1::VolumeOutput { output: Some(output) });
+        Some((reply, goes_on.then_some((child, beside, None))))
+    }))
+}
+
+fn output_of(output: FilesOutput) -> Result<Out, Status> {
+    match output {
+        FilesOutput::Ready => Ok(Out::Ready(v1::Done {})),
+        FilesOutput::Piece(piece) => Ok(Out::Piece(piece)),
+        FilesOutput::Listed(ListedFile { path, kind, bytes, modified_ms, link }) => {
+            Ok(Out::Entry(v1::FileEntry { path, kind, bytes, modified_ms, link }))
+        }
+        FilesOutput::Done { left_out } => Ok(Out::LeftOut(left_out)),
+        FilesOutput::Failed { why, is_missing } => {
+            Err(refuse(if is_missing { "not_found" } else { "unavailable" }, why))
+        }
+    }
+}

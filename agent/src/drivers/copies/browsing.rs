@@ -1,0 +1,89 @@
+//! The hidden command `discod __browse`, which reads files from a backup for `disco cp`. Standard
+//! input is a socket over which it reaches the repository's files, and the result goes to
+//! descriptor 3. A manager runs it, without privileges, so it needs neither the volume nor its
+//! node.
+
+use disco_copies::{Error, RepositorySecret, Selection, StoredFile, StoredKind};
+use disco_model::{
+    base::error_chain::with_causes,
+    projects::secret::SecretValue,
+    volumes::{
+        copies::CopyOutcome,
+        files::{FilesAction, FilesWork},
+    },
+};
+use disco_os::{
+    archive::{
+        name_of,
+        tar::{Entry, Kind},
+    },
+    frame::blocking::{receive, send},
+    syscall,
+};
+use disco_runner::{
+    archives::transfer,
+    copies::{
+        files::{FOLDER, RemoteRepository},
+        message::FromChild,
+    },
+};
+use std::{
+    io,
+    os::{fd::AsFd, unix::net::UnixStream},
+    process::ExitCode,
+};
+
+/// If memory runs out, this process goes first.
+const OOM_SCORE: i32 = 1000;
+
+pub(crate) fn main() -> ExitCode {
+    syscall::tune_memory();
+    let _ = syscall::set_oom_score(OOM_SCORE);
+    let (Some(daemon), Ok(mut keeper)) = (
+        syscall::take_descriptor_3().map(UnixStream::from),
+        io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from),
+    ) else {
+        return ExitCode::FAILURE;
+    };
+    let Ok(Some((secret, snapshot, work))) =
+        receive::<(SecretValue, String, FilesWork)>(&mut keeper)
+    else {
+        return ExitCode::FAILURE;
+    };
+    let Ok(secret) = secret.as_bytes().try_into().map(RepositorySecret) else {
+        return ExitCode::FAILURE;
+    };
+    let mut files = RemoteRepository::new(keeper, false);
+    let path = work.path.as_bytes();
+    let selection =
+        Selection { snapshot: &snapshot, folder: FOLDER, path, follows_link: work.follows_link };
+    let done = transfer::send_files(&daemon, work.action, |visit| {
+        let read = disco_copies::browse(&mut files, &secret, selection, &mut |file, content| {
+            visit(&entry_of(file, name_of(path), work.action), content)
+        });
+        read.map(|()| 0).map_err(|error| match &error {
+            Error::File { source, .. } => io::Error::new(source.kind(), with_causes(&error)),
+            _ => io::Error::other(with_causes(&error)),
+        })
+    });
+    // This lets go of the repository.
+    let _ = send(&mut files.stream, &FromChild::Over(CopyOutcome::Ready));
+    transfer::finish(&daemon, done);
+    ExitCode::SUCCESS
+}
+
+/// `top`: the name of the selected file or folder.
+fn entry_of(file: StoredFile, top: &[u8], action: FilesAction) -> Entry {
+    let StoredFile { path, kind, mode, owner: (uid, gid), modified, bytes, attributes } = file;
+    let (kind, link, size) = match kind {
+        StoredKind::SameAs(first) if action == FilesAction::Read => {
+            (Kind::HardLink, [top, &first].concat(), 0)
+        }
+        StoredKind::File | StoredKind::SameAs(_) => (Kind::File, Vec::new(), bytes),
+        StoredKind::Folder => (Kind::Folder, Vec::new(), 0),
+        StoredKind::Link(target) => (Kind::Symlink, target, 0),
+        StoredKind::Fifo => (Kind::Fifo, Vec::new(), 0),
+    };
+    let path = [top, &path].concat();
+    Entry { path, kind, link, mode, uid, gid, modified, size, xattrs: attributes }
+}

@@ -1,0 +1,182 @@
+//! `disco cp` with a node of an earlier release, which only runs programs beside a running task.
+//!
+//! `tar` packs the data on one side and unpacks it on the other, so both sides need `tar`. As in
+//! `exec`, whatever may block runs on another thread.
+
+use crate::{
+    commands::{services::exec::send_all, session::ClusterSession},
+    terminal::{
+        message::{Exit, Failure, ProgramError},
+        meter::ProgressBar,
+    },
+};
+use async_channel::Sender;
+use futures_lite::{AsyncWriteExt as _, future::zip};
+use proto::v1::{self, exec_input::Input, exec_output::Output};
+use smol::Unblock;
+use std::{
+    io::{Write as _, stderr},
+    path::Path,
+    process::{Child, ChildStdin, Command, Stdio},
+};
+
+const AHEAD: usize = 4;
+/// How much of an archive may wait for the program that unpacks it.
+const WAITING_BYTES: usize = 256 * 1024;
+
+/// A shell script that extracts the entry `$2` from the archive on standard input. If `$1` is a
+/// folder, the entry goes into that folder. Otherwise it is saved under the name `$1`.
+///
+/// The script first unpacks the archive into an empty folder, because a hostile sender could add
+/// files that were not requested.
+const UNPACK: &str = r#"set -eu
+if [ "$2" = . ]; then mkdir -p "$1"; exec tar -xf - --no-same-owner --no-same-permissions -C "$1"; fi
+if [ -d "$1" ]; then folder=$1 to=$1/$2; else folder=$(dirname "$1") to=$1; fi
+new=$(mktemp -d "$folder/.disco-cp.XXXXXX")
+trap 'rm -rf "$new"' EXIT
+tar -xf - --no-same-owner --no-same-permissions -C "$new"
+# If the file is missing, the program that packs it has already said why.
+[ -e "$new/$2" ] || exit 1
+mv -fT "$new/$2" "$to""#;
+
+/// `what`: the first line of a failure.
+pub(super) async fn upload(
+    mut session: ClusterSession,
+    file: &Path,
+    task: &str,
+    path: &Path,
+    what: &str,
+) -> Result<Exit, Failure> {
+    let failed = |error: ProgramError| Failure::negative(what).because(error);
+    let (folder, name) = parts(file).map_err(|why| failed(why.into()))?;
+    let packed = pack(&folder, &name);
+    let local = spawn("tar", &packed[1..], Stdio::null(), Stdio::piped()).map_err(failed)?;
+    let start = start(session.service_name(task).await?, unpack(path, &name));
+    let (input, inputs) = async_channel::bounded(AHEAD);
+    let outputs = session.client.exec(start, inputs).await.map_err(|error| error.failure(what))?;
+    // The request stays open until `input` is dropped.
+    let to = input.clone();
+    let received = async {
+        let received = ProgressBar::default().during("copying", receive(outputs, None)).await;
+        // After a failure, nothing takes the rest of the archive.
+        input.close();
+        received
+    };
+    let (sent, received) = zip(smol::unblock(move || send(local, &to)), received).await;
+    received.map_err(ProgramError::Other).and(sent).map(|()| Exit::Done).map_err(failed)
+}
+
+pub(super) async fn download(
+    mut session: ClusterSession,
+    task: &str,
+    path: &Path,
+    file: &Path,
+    what: &str,
+) -> Result<Exit, Failure> {
+    let failed = |error: ProgramError| Failure::negative(what).because(error);
+    let (folder, name) = parts(path).map_err(|why| failed(why.into()))?;
+    let unpacked = unpack(file, &name);
+    let mut local =
+        spawn(&unpacked[0], &unpacked[1..], Stdio::piped(), Stdio::null()).map_err(failed)?;
+    // The request stays open until `_input` is dropped.
+    let (_input, inputs) = async_channel::bounded(AHEAD);
+    let start = start(session.service_name(task).await?, pack(&folder, &name));
+    let outputs = session.client.exec(start, inputs).await.map_err(|error| error.failure(what))?;
+    let archive = local.stdin.take().map(|input| Unblock::with_capacity(WAITING_BYTES, input));
+    let received = ProgressBar::default().during("copying", receive(outputs, archive)).await;
+    received.map_err(ProgramError::Other).and(end(&mut local)).map(|()| Exit::Done).map_err(failed)
+}
+
+fn start(task: String, command: Vec<String>) -> Input {
+    Input::Start(v1::ExecStart { task, command, ..Default::default() })
+}
+
+/// Splits a path into its parent folder and its last component. `folder/.` means the content of the
+/// folder.
+fn parts(path: &Path) -> Result<(String, String), String> {
+    if path.to_string_lossy().ends_with("/.") {
+        return Ok((path.to_string_lossy().into_owned(), ".".into()));
+    }
+    let name = path.file_name().ok_or_else(|| {
+        format!("{} does not end with the name of a file or folder", path.display())
+    })?;
+    let folder =
+        path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    Ok((folder.to_string_lossy().into_owned(), name.to_string_lossy().into_owned()))
+}
+
+fn pack(folder: &str, name: &str) -> Vec<String> {
+    ["tar", "-cf", "-", "-C", folder, "--", name].map(str::to_owned).into()
+}
+
+fn unpack(at: &Path, name: &str) -> Vec<String> {
+    ["/bin/sh", "-c", UNPACK, "sh", &at.to_string_lossy(), name].map(str::to_owned).into()
+}
+
+fn spawn(
+    program: &str,
+    arguments: &[String],
+    input: Stdio,
+    output: Stdio,
+) -> Result<Child, ProgramError> {
+    Command::new(program)
+        .args(arguments)
+        .stdin(input)
+        .stdout(output)
+        .spawn()
+        .map_err(|source| ProgramError::Start { program: program.into(), source })
+}
+
+/// Sends the output of the local program.
+fn send(mut local: Child, to: &Sender<Input>) -> Result<(), ProgramError> {
+    let output = local.stdout.take().ok_or_else(|| "it has no output".to_owned())?;
+    let sent = send_all(output, to).map_err(ProgramError::Archive);
+    if sent.is_err() {
+        // This ends the request, and so the program that waits for the rest.
+        to.close();
+    }
+    sent.and(end(&mut local))
+}
+
+fn end(local: &mut Child) -> Result<(), ProgramError> {
+    match local.wait() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(format!("the program on this machine ended with {status}").into()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Receives output from the program in the task's environment until that program exits.
+async fn receive(
+    mut outputs: tonic::Streaming<v1::ExecOutput>,
+    mut archive: Option<Unblock<ChildStdin>>,
+) -> Result<(), String> {
+    let unwritten = |_| "`tar` on this machine has stopped reading the archive".to_owned();
+    while let Some(v1::ExecOutput { output: Some(output) }) =
+        outputs.message().await.map_err(|status| status.message().to_owned())?
+    {
+        match output {
+            Output::Out(data) => {
+                if let Some(archive) = &mut archive {
+                    archive.write_all(&data).await.map_err(unwritten)?;
+                }
+            }
+            Output::Err(data) => drop(smol::unblock(move || stderr().write_all(&data)).await),
+            Output::ExitCode(0) => {
+                if let Some(archive) = &mut archive {
+                    archive.flush().await.map_err(unwritten)?;
+                }
+                return Ok(());
+            }
+            Output::ExitCode(code) => {
+                return Err(format!("`tar` in the task's environment ended with exit code {code}"));
+            }
+            Output::ExitSignal(signal) => {
+                return Err(format!(
+                    "`tar` in the task's environment was ended by signal {signal}"
+                ));
+            }
+        }
+    }
+    Err("`tar` in the task's environment ended with an unknown exit code".into())
+}

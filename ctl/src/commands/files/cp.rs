@@ -1,0 +1,331 @@
+//! `disco cp FROM TO` and `disco volume export`: copy files between this machine, tasks and
+//! volumes, and out of backups.
+//!
+//! One side packs a tar archive, and the other unpacks it by the rules of `docker cp`. The archive
+//! always passes through this process. As in `exec`, whatever may block runs on another thread.
+
+use super::{
+    compat,
+    remote::{Holder, Remote, Replies, too_old},
+};
+use crate::{
+    args::table::{BackupChoice, CopyOptions},
+    commands::session::ClusterSession,
+    terminal::{
+        message::{Exit, Failure},
+        meter::ProgressBar,
+    },
+};
+use async_channel::{Receiver, Sender};
+use disco_model::volumes::files::FilesAction;
+use disco_os::archive::{
+    pack,
+    place::{Owners, Shape, place},
+};
+use futures_lite::{FutureExt as _, future};
+use proto::v1::{self, volume_input::Input, volume_output::Output};
+use std::{
+    fs,
+    io::{self, BufRead as _, BufWriter, Cursor, ErrorKind, IsTerminal as _, Read, Write},
+    path::{Path, PathBuf},
+};
+
+/// Bytes of the archive in one message.
+const PIECE: usize = 64 << 10;
+/// How many messages may be queued.
+const AHEAD: usize = 4;
+const GZIP: [u8; 2] = [0x1f, 0x8b];
+
+/// One side of a copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Operand {
+    Here(PathBuf),
+    /// `-`: a tar archive on standard input or output.
+    Stream,
+    There(Holder, String),
+}
+
+impl Operand {
+    /// A text that begins with `.` or `/` is a path on this machine, unless it names a bind mount.
+    fn parse(text: &str) -> Operand {
+        let Some((name, path)) = text.split_once(':') else {
+            return if text == "-" { Operand::Stream } else { Operand::Here(text.into()) };
+        };
+        let holder = match name.rsplit_once('@') {
+            _ if name.is_empty() || name.starts_with('.') => None,
+            Some((volume, "volume")) => Some(Holder::Volume(volume.into())),
+            Some((volume, "backup")) => Some(Holder::Backup(volume.into())),
+            _ if name.starts_with('/') || path.is_empty() => None,
+            _ => Some(Holder::Task(name.into())),
+        };
+        holder.map_or(Operand::Here(text.into()), |holder| Operand::There(holder, path.into()))
+    }
+}
+
+pub async fn run(
+    session: ClusterSession,
+    from: &str,
+    to: &str,
+    options: CopyOptions,
+) -> Result<Exit, Failure> {
+    let what = format!("cannot copy `{from}` to `{to}`");
+    let (from, to) = (Operand::parse(from), Operand::parse(to));
+    let wrong = |why: &str, hint: &str| Err(Failure::error(why).hint(hint));
+    let is_backup = matches!(from, Operand::There(Holder::Backup(_), _));
+    match (&from, &to) {
+        (Operand::Here(_) | Operand::Stream, Operand::Here(_) | Operand::Stream) => wrong(
+            "neither side is a task, a volume or a backup",
+            "write one of them as web:/srv/file, data@volume:/file or data@backup:/file",
+        ),
+        (Operand::There(Holder::Task(_), _), Operand::There(Holder::Task(_), _)) => {
+            wrong("both sides are tasks", "copy it to this machine first")
+        }
+        (_, Operand::There(Holder::Backup(name), _)) => {
+            wrong("a backup cannot be changed", &format!("{name}@volume:PATH is the volume itself"))
+        }
+        _ if !is_backup && options.backup != BackupChoice::default() => wrong(
+            "--at and --snapshot choose a backup, but FROM is none",
+            "write it as NAME@backup:PATH, where NAME is a volume",
+        ),
+        _ => copy(session, (from, to), options, Shape::One, &what).await,
+    }
+}
+
+pub async fn into_task(
+    session: ClusterSession,
+    file: &Path,
+    task: &str,
+    path: &Path,
+) -> Result<Exit, Failure> {
+    let what = format!("cannot copy `{}` to `{task}`", file.display());
+    let to = Operand::There(Holder::Task(task.into()), path.to_string_lossy().into_owned());
+    copy(session, (Operand::Here(file.into()), to), CopyOptions::default(), Shape::One, &what).await
+}
+
+/// `backup`: `None` for the volume itself.
+pub async fn export(
+    session: ClusterSession,
+    name: String,
+    to: &str,
+    backup: Option<BackupChoice>,
+) -> Result<Exit, Failure> {
+    let what = format!("cannot export volume `{name}` to {to}");
+    if to != "-" && fs::read_dir(to).is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(Failure::negative(what)
+            .because("the folder is not empty")
+            .hint(format!("name a new one; `disco cp {name}@volume:/ {to}` adds to this one")));
+    }
+    let holder = if backup.is_some() { Holder::Backup(name) } else { Holder::Volume(name) };
+    let target = if to == "-" { Operand::Stream } else { Operand::Here(to.into()) };
+    let options =
+        CopyOptions { archive: true, follow_link: false, backup: backup.unwrap_or_default() };
+    copy(session, (Operand::There(holder, "/".into()), target), options, Shape::Whole, &what).await
+}
+
+async fn copy(
+    mut session: ClusterSession,
+    (from, to): (Operand, Operand),
+    options: CopyOptions,
+    shape: Shape,
+    what: &str,
+) -> Result<Exit, Failure> {
+    if to == Operand::Stream && io::stdout().is_terminal() {
+        return Err(Failure::error("`-` writes a tar archive, but this is a terminal")
+            .hint("add `> FILE.tar`, or `| tar -xO` to see the content"));
+    }
+    let action = if from == Operand::Stream { FilesAction::Extract } else { FilesAction::Write };
+    let mut source = remote(&mut session, &from, &options, FilesAction::Read, what).await?;
+    let mut target = remote(&mut session, &to, &options, action, what).await?;
+    if let (Some(source), Some(target)) = (&mut source, &mut target) {
+        // A folder that is copied into itself would grow without end.
+        if source.is_part_of(target) || target.is_part_of(source) {
+            return Err(Failure::error("both sides have the same volume")
+                .hint("copy it to this machine first"));
+        }
+        target.files.keep_owners = true;
+    }
+    let (_reading, nothing) = async_channel::bounded(1);
+    let (pieces, arriving) = async_channel::bounded(AHEAD);
+    let mut opened = [None, None];
+    for (side, (remote, inputs)) in
+        [(&source, nothing), (&target, arriving.clone())].into_iter().enumerate()
+    {
+        let Some(remote) = remote else { continue };
+        opened[side] = remote.open(&mut session, inputs, what).await?;
+        if opened[side].is_none() {
+            return with_older_node(session, (from, to), &options, what).await;
+        }
+    }
+    let [reading, writing] = opened;
+    let keeps_owners = options.archive && rustix::process::geteuid().is_root();
+    if options.archive && !keeps_owners && matches!(to, Operand::Here(_)) {
+        session.out.say(
+            "warning: the files will belong to you; to keep their owners, run this as root, or \
+             write an archive with `-`",
+        );
+    }
+    let owners = if keeps_owners { Owners::Kept } else { Owners::Own };
+    let failed = |error: io::Error| Failure::negative(what).because(error.to_string());
+    let mut sent = Ok(0);
+    let sending = async {
+        let (to, follows_link) = (pieces.clone(), options.follow_link);
+        let done = match reading {
+            Some(replies) => receive(replies, &to).await,
+            None => smol::unblock(move || send(&from, follows_link, to)).await.map_err(failed),
+        };
+        sent = done;
+        // Without `End`, the other side does not take a part for the whole.
+        if sent.is_err() || pieces.send(Input::End(v1::Done {})).await.is_err() {
+            pieces.close();
+        }
+        future::pending().await
+    };
+    let placing = async {
+        match writing {
+            Some(replies) => receive(replies, &pieces).await,
+            None => {
+                let archive = Incoming { arriving, piece: Cursor::default(), is_over: false };
+                smol::unblock(move || keep(archive, &to, shape, owners)).await.map_err(failed)
+            }
+        }
+    };
+    let placed = ProgressBar::default().during("copying", placing.or(sending)).await;
+    pieces.close();
+    let left_out = sent? + placed?;
+    if left_out > 0 {
+        session.out.say(format!("warning: sockets and devices are left out ({left_out})"));
+    }
+    Ok(Exit::Done)
+}
+
+async fn remote(
+    session: &mut ClusterSession,
+    operand: &Operand,
+    options: &CopyOptions,
+    action: FilesAction,
+    what: &str,
+) -> Result<Option<Remote>, Failure> {
+    let Operand::There(holder, path) = operand else { return Ok(None) };
+    let mut remote = Remote::find(session, (holder, path), &options.backup, action, what).await?;
+    remote.files.follow_link = options.follow_link;
+    remote.files.keep_owners = options.archive;
+    Ok(Some(remote))
+}
+
+async fn with_older_node(
+    session: ClusterSession,
+    operands: (Operand, Operand),
+    options: &CopyOptions,
+    what: &str,
+) -> Result<Exit, Failure> {
+    match operands {
+        _ if *options != CopyOptions::default() => Err(too_old(what)),
+        (Operand::Here(file), Operand::There(Holder::Task(task), path)) => {
+            compat::upload(session, &file, &task, Path::new(&path), what).await
+        }
+        (Operand::There(Holder::Task(task), path), Operand::Here(file)) => {
+            compat::download(session, &task, Path::new(&path), &file, what).await
+        }
+        _ => Err(too_old(what)),
+    }
+}
+
+/// Passes on what a node sends, until it is done. Like the functions below, returns how many files
+/// were left out.
+async fn receive(mut replies: Replies, to: &Sender<Input>) -> Result<u64, Failure> {
+    loop {
+        match replies.next().await? {
+            Output::LeftOut(files) => return Ok(files),
+            Output::Piece(piece) => {
+                if to.send(Input::Data(piece)).await.is_err() {
+                    // The other side has failed, and says why.
+                    return future::pending().await;
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn send(from: &Operand, follows_link: bool, to: Sender<Input>) -> io::Result<u64> {
+    let mut archive = BufWriter::with_capacity(PIECE, Outgoing(to));
+    let mut left_out = 0;
+    if let Operand::Here(path) = from {
+        left_out = pack::walk(path, follows_link, true, &mut |entry, content| {
+            pack::write(&mut archive, entry, content)
+        })?;
+        archive.write_all(&pack::END)?;
+    } else {
+        let mut input = io::stdin().lock();
+        match input.fill_buf()? {
+            [] => return Err(io::Error::other("standard input is empty")),
+            first if first.starts_with(&GZIP) => {
+                io::copy(&mut flate2::read::MultiGzDecoder::new(input), &mut archive)?
+            }
+            _ => io::copy(&mut input, &mut archive)?,
+        };
+    }
+    archive.flush().map(|()| left_out)
+}
+
+fn keep(mut archive: Incoming, to: &Operand, shape: Shape, owners: Owners) -> io::Result<u64> {
+    if let Operand::Here(path) = to {
+        return place(archive, path, shape, owners);
+    }
+    let mut output = io::stdout().lock();
+    io::copy(&mut archive, &mut output).and_then(|_| output.flush()).map(|()| 0)
+}
+
+struct Outgoing(Sender<Input>);
+
+impl Write for Outgoing {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let piece = &bytes[..bytes.len().min(PIECE)];
+        let sent = self.0.send_blocking(Input::Data(piece.to_vec()));
+        sent.map(|()| piece.len()).map_err(|_| ErrorKind::BrokenPipe.into())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+struct Incoming {
+    arriving: Receiver<Input>,
+    piece: Cursor<Vec<u8>>,
+    is_over: bool,
+}
+
+impl Read for Incoming {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while !self.is_over && self.piece.position() == self.piece.get_ref().len() as u64 {
+            match self.arriving.recv_blocking() {
+                Ok(Input::Data(piece)) => self.piece = Cursor::new(piece),
+                Ok(Input::End(_)) => self.is_over = true,
+                _ => return Err(io::Error::other("the data ended early")),
+            }
+        }
+        self.piece.read(into)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_in_the_cluster_begins_with_a_name() {
+        for (text, holder, path) in [
+            ("web.3:/srv/file", Holder::Task("web.3".into()), "/srv/file"),
+            ("blog/web:notes", Holder::Task("blog/web".into()), "notes"),
+            ("backup:/at-03:00", Holder::Task("backup".into()), "/at-03:00"),
+            ("data@volume:", Holder::Volume("data".into()), ""),
+            ("/mnt/photos@backup:a:b", Holder::Backup("/mnt/photos".into()), "a:b"),
+        ] {
+            assert_eq!(Operand::parse(text), Operand::There(holder, path.into()));
+        }
+        for here in ["file", "./a:b", "/a:b", "../x", ":x", "a:", "./a@volume:b", "./-"] {
+            assert_eq!(Operand::parse(here), Operand::Here(here.into()), "{here}");
+        }
+    }
+}

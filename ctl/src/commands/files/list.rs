@@ -1,0 +1,77 @@
+//! `disco volume files NAME [PATH]`: lists what a volume or one of its backups has.
+
+use super::remote::{Holder, Remote, too_old};
+use crate::{
+    args::table::BackupChoice,
+    commands::session::ClusterSession,
+    terminal::{
+        local_time,
+        message::{Exit, Failure},
+        text::size,
+    },
+};
+use disco_model::volumes::files::FilesAction;
+use proto::v1::{self, volume_output::Output};
+
+/// How much text is printed at once. A volume may have millions of files.
+const PRINTED_BYTES: usize = 16 << 10;
+/// The end of the year 9999. A file may have any time.
+const LAST_MS: u64 = 253_402_128_000_000;
+
+/// `backup`: `None` for the volume itself.
+pub async fn run(
+    mut session: ClusterSession,
+    name: String,
+    path: &str,
+    backup: Option<BackupChoice>,
+) -> Result<Exit, Failure> {
+    let what = format!("cannot list the files of volume `{name}`");
+    let holder = if backup.is_some() { Holder::Backup(name) } else { Holder::Volume(name) };
+    let choice = backup.unwrap_or_default();
+    let remote =
+        Remote::find(&mut session, (&holder, path), &choice, FilesAction::List, &what).await?;
+    let (_open, inputs) = async_channel::bounded(1);
+    let mut replies =
+        remote.open(&mut session, inputs, &what).await?.ok_or_else(|| too_old(&what))?;
+    let out = session.out;
+    let mut text = String::new();
+    while let Output::Entry(entry) = replies.next().await? {
+        let path = whole_path(path, &entry.path);
+        text += &if out.json { json(&path, &entry) } else { line(&path, &entry) };
+        if text.len() > PRINTED_BYTES {
+            // A slow reader must not keep this thread from answering the node's pings.
+            let part = std::mem::take(&mut text);
+            smol::unblock(move || out.data(part)).await?;
+        }
+    }
+    out.data(text).map(|()| Exit::Done)
+}
+
+/// An entry's path begins with the last name of the path that was asked for.
+fn whole_path(asked: &str, entry: &str) -> String {
+    let below = entry.split('/').skip(1);
+    let parts = asked.split('/').chain(below).filter(|part| !matches!(*part, "" | "."));
+    format!("/{}", parts.collect::<Vec<_>>().join("/"))
+}
+
+fn json(path: &str, entry: &v1::FileEntry) -> String {
+    let v1::FileEntry { kind, bytes, modified_ms, link, .. } = entry;
+    let link = Some(link).filter(|link| !link.is_empty());
+    let object = serde_json::json!({
+        "path": path, "kind": kind, "bytes": bytes, "modified_ms": modified_ms, "link": link,
+    });
+    format!("{object}\n")
+}
+
+fn line(path: &str, entry: &v1::FileEntry) -> String {
+    let at_ms = entry.modified_ms.min(LAST_MS);
+    let time = local_time::written(at_ms, local_time::zone(at_ms));
+    let time = time.split('.').next().unwrap_or_default();
+    let (bytes, name) = match entry.kind.as_str() {
+        "file" => (size(entry.bytes), path.to_owned()),
+        "folder" => (String::new(), format!("{}/", path.trim_end_matches('/'))),
+        "link" => (String::new(), format!("{path} -> {}", entry.link)),
+        _ => (String::new(), path.to_owned()),
+    };
+    format!("{time}  {bytes:>9}  {}\n", name.replace(char::is_control, "?"))
+}

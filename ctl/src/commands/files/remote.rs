@@ -1,0 +1,167 @@
+//! Finds a task, a volume or a backup, and opens a request about its files.
+
+use crate::{
+    args::table::BackupChoice,
+    cluster::client::CallError,
+    commands::{
+        session::ClusterSession,
+        volumes::{backup, volume},
+    },
+    render::volumes::doubt,
+    terminal::{message::Failure, out::now_ms},
+};
+use async_channel::Receiver;
+use disco_model::volumes::files::FilesAction;
+use proto::v1::{self, volume_input::Input, volume_output::Output};
+use tonic::{Code, Streaming};
+
+/// What has the files, by the name that was typed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Holder {
+    Task(String),
+    Volume(String),
+    Backup(String),
+}
+
+/// A path in the cluster.
+pub(super) struct Remote {
+    ask: v1::VolumeAsk,
+    pub files: v1::FilesAsk,
+    /// The services that use the volume, if it is one.
+    pub used_by: Vec<String>,
+    /// What to do if the path does not exist.
+    hint: Option<String>,
+}
+
+impl Remote {
+    /// `what`: the first line of a failure.
+    pub(super) async fn find(
+        session: &mut ClusterSession,
+        (holder, path): (&Holder, &str),
+        choice: &BackupChoice,
+        action: FilesAction,
+        what: &str,
+    ) -> Result<Remote, Failure> {
+        let mut remote = Remote {
+            ask: v1::VolumeAsk { work: "files".into(), ..Default::default() },
+            files: v1::FilesAsk {
+                action: action.as_str().into(),
+                path: if path.is_empty() { "/" } else { path }.into(),
+                ..Default::default()
+            },
+            used_by: Vec::new(),
+            hint: None,
+        };
+        let name = match holder {
+            Holder::Task(task) => {
+                remote.files.task = session.service_name(task).await?;
+                return Ok(remote);
+            }
+            Holder::Volume(name) | Holder::Backup(name) => name,
+        };
+        let status = session.client.status(false).await.map_err(|error| error.failure(what))?;
+        let project = session.project()?;
+        if let Holder::Backup(_) = holder {
+            let volume = volume::with_copies(&status, &project, name)?;
+            let at_ms = choice.at.map(|at| at.at_ms(now_ms()));
+            let wanted = (at_ms, choice.snapshot.as_deref());
+            let (copy, is_chosen) = backup::choose(volume, &status, wanted, what)?;
+            if let Some(warning) = doubt(volume).filter(|_| !is_chosen) {
+                session.out.say(warning);
+            }
+            session.out.say(format!("reading {}", copy.describe()));
+            remote.files.repository = Some(copy.place.repository);
+            remote.files.snapshot = copy.snapshot.into();
+            remote.hint = Some(format!(
+                "`disco volume files {name} --backup` lists its files, and `--at TIME` takes an \
+                 earlier backup"
+            ));
+            return Ok(remote);
+        }
+        let volume = volume::find(&status.volumes, &project, name)
+            .or_else(|| volume::find_given_up(&status.given_up_volumes, &project, name))
+            .ok_or_else(|| volume::unknown(&status, name))?;
+        if volume.name.starts_with('/') {
+            return Err(Failure::negative(what)
+                .because("it is a bind mount")
+                .hint("name a task that has it, as in `disco cp SERVICE:PATH .`"));
+        }
+        if action.writes() && !status.volumes.contains(volume) {
+            return Err(Failure::negative(what)
+                .because("the volume is in the trash")
+                .hint(format!("`disco volume restore {name}` brings it back")));
+        }
+        (remote.ask.name, remote.ask.number) = (volume.name.clone(), volume.number);
+        remote.used_by = volume.used_by.clone();
+        remote.hint = Some(format!(
+            "paths begin at the top of the volume; `disco volume files {name}` lists them"
+        ));
+        Ok(remote)
+    }
+
+    /// Whether this is a volume, and `other` is the same one or a task that has it.
+    pub(super) fn is_part_of(&self, other: &Remote) -> bool {
+        let task = &other.files.task;
+        let service = task.rsplit_once('.').map_or(&**task, |(service, _)| service);
+        !self.ask.name.is_empty() && self.ask == other.ask
+            || self.used_by.iter().any(|user| user == service)
+    }
+
+    /// Returns when the node is ready; `None` if it is too old. Nothing may be in `inputs` before,
+    /// because the request may be repeated. It ends when `inputs` closes.
+    pub(super) async fn open(
+        &self,
+        session: &mut ClusterSession,
+        inputs: Receiver<Input>,
+        what: &str,
+    ) -> Result<Option<Replies>, Failure> {
+        let ask = v1::VolumeAsk { files: Some(self.files.clone()), ..self.ask.clone() };
+        let mut stream = match session.client.volume(ask, inputs).await {
+            Err(CallError::Refused { code: Code::InvalidArgument, .. }) => return Ok(None),
+            stream => stream.map_err(|error| error.failure(what))?,
+        };
+        let first = stream.message().await;
+        let replies = Replies { stream, what: what.into(), hint: self.hint.clone() };
+        match first {
+            Err(status) if status.code() == Code::InvalidArgument => Ok(None),
+            first => replies.output_of(first).map(|_| Some(replies)),
+        }
+    }
+}
+
+pub(super) struct Replies {
+    stream: Streaming<v1::VolumeOutput>,
+    what: String,
+    hint: Option<String>,
+}
+
+impl Replies {
+    /// The last one is `Output::LeftOut`.
+    pub(super) async fn next(&mut self) -> Result<Output, Failure> {
+        let next = self.stream.message().await;
+        self.output_of(next)
+    }
+
+    fn output_of(
+        &self,
+        reply: Result<Option<v1::VolumeOutput>, tonic::Status>,
+    ) -> Result<Output, Failure> {
+        let failure = || Failure::negative(self.what.as_str());
+        match reply {
+            Ok(reply) => (reply.and_then(|reply| reply.output))
+                .ok_or_else(|| failure().because("the node has ended the connection")),
+            Err(status) => Err(match &self.hint {
+                Some(hint) if status.code() == Code::NotFound => {
+                    failure().because_of(&status).hint(hint)
+                }
+                _ => failure().because_of(&status),
+            }),
+        }
+    }
+}
+
+pub(super) fn too_old(what: &str) -> Failure {
+    Failure::negative(what)
+        .because("a node's release is too old for this")
+        .hint("`disco upgrade` replaces it")
+}
