@@ -32,7 +32,7 @@ WITH_IMAGES = ["build", "tools:busybox", "tools:images", "tools:stacks"]
 ROOTLESS = ["iproute2", "procps", "subuids", "uidmap"]
 DOCKER = ["docker.io", "iptables"]
 PACKAGES = [*DOCKER, "man-db", "skopeo"]
-SHIP = ["docker-registry", "fcgiwrap", "git", "nginx-light", "openssh-client"]
+SHIP = ["chromium", "chromium-driver", "docker-registry", "fcgiwrap", "git", "nginx-light", "openssh-client"]
 
 
 def sample(program: str, *after: str, needs: Sequence[str] = ("iproute2", "procps")) -> Job:

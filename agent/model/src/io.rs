@@ -42,7 +42,9 @@ use super::{
     },
     volumes::{
         backup_options::PlainBackup,
-        copies::{BucketAccess, CopyOrder, CopyOutcome, MoveStep, PruneError, PruneOrder},
+        copies::{
+            BucketAccess, CopyOrder, CopyOutcome, MoveStep, PruneError, PruneOrder, TransferOrder,
+        },
         copy_progress::CopyProgress,
         disk::{DiskAnswer, DiskCall, DiskOrder},
     },
@@ -172,6 +174,13 @@ pub enum Input {
         volume: u64,
         step: Option<(u64, MoveStep)>,
         outcome: CopyOutcome,
+    },
+    /// Answer to `Effect::Transfer`, with the numbers of its repositories.
+    Transferred {
+        from: u64,
+        to: u64,
+        /// A message for the user.
+        problem: Option<String>,
     },
     /// Answer to `Effect::Prune`.
     Pruned {
@@ -388,12 +397,17 @@ pub enum Effect {
         /// The volume's full name. `None`: `number` identifies a repository, not a volume.
         name: Option<String>,
         number: u64,
+        /// See `Repository::path`.
+        folder: Option<String>,
     },
     /// Copy a volume into its repository, or restore the volume from there; answered by
     /// `VolumeCopied`.
     CopyVolume(Box<CopyOrder>),
     /// Delete old copies from a repository; answered by `Pruned`.
     Prune(Box<PruneOrder>),
+    /// Move a repository; answered by `Transferred`. It takes turns with `Prune`, and what stops
+    /// one stops the other.
+    Transfer(Box<TransferOrder>),
     /// Interrupt `Prune`, which then has no answer.
     StopPruning,
     /// This node no longer leads, so it must stop pruning and writing to buckets, which have no

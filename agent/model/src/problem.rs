@@ -116,8 +116,7 @@ coded! {
 
 use Problem::*;
 
-const GIVE_UP: &str = "`disco volume move` takes a volume to another node, and `disco volume rm` \
-                       puts it into the trash";
+const MOVE_AWAY: &str = "`disco node drain NODE --volumes` moves a node's volumes and backups away";
 
 /// The way out for a node whose store or keys are damaged.
 pub const JOIN_AGAIN: &str = "move the data dir aside and keep it, because it may have volumes. \
@@ -567,7 +566,7 @@ impl fmt::Display for Problem {
             MachinesKeepData { wanted, reasons } => {
                 write!(
                     f,
-                    "{} machines stay, although {wanted} are wanted: {}; {GIVE_UP}",
+                    "{} machines stay, although {wanted} are wanted: {}; {MOVE_AWAY}",
                     reasons.len(),
                     reasons.join("; ")
                 )

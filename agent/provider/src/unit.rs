@@ -89,6 +89,8 @@ NoNewPrivileges=yes
 CapabilityBoundingSet=
 ProtectSystem=strict
 ReadWritePaths=/var/lib/disco /tmp /var/tmp
+# For backups on a second disk. The daemon can write only where the user disco may.
+ReadWritePaths=-/mnt -/media
 # An upgrade puts its program there, also if /var is mounted with noexec.
 ExecPaths=/var/lib/disco
 ProtectHome=yes

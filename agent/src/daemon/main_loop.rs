@@ -12,7 +12,7 @@ use crate::drivers::{
     acme,
     api::{
         Api, KeySockets, activity::ActivityKind, backup, copies, disk_use, pruning, tasks::load,
-        volumes,
+        transfer, volumes,
     },
     dns,
     drains::Drains,
@@ -171,14 +171,14 @@ impl MainLoop {
             Effect::Invite { node, address, to } => self.peers.invite(node, &address, to),
             Effect::Test { node, address } => self.peers.test(node, address),
             Effect::Measure { id, nodes } => load::measure(&self.api, id, nodes),
-            Effect::DeleteVolume { node, address, name, number } => {
-                volumes::delete(&self.api, node, address, name, number)
+            Effect::DeleteVolume { node, address, name, number, folder } => {
+                volumes::delete(&self.api, (node, address), name, number, folder)
             }
             Effect::OrderDisk { id, to, order } => volumes::order_disk(&self.api, id, to, *order),
             Effect::DeleteFromBucket(number, access) => {
                 copies::delete_from_bucket(&self.api, number, *access)
             }
-            Effect::CopyVolume(order) if matches!(order.keeper, RepositoryAccess::Node(_)) => {
+            Effect::CopyVolume(order) if matches!(order.keeper, RepositoryAccess::Node(..)) => {
                 copies::carry_out(&self.api, *order).detach()
             }
             Effect::CopyVolume(order) => {
@@ -186,6 +186,7 @@ impl MainLoop {
                 self.bucket_copies.push(copies::carry_out(&self.api, *order));
             }
             Effect::Prune(order) => self.pruning = Some(pruning::carry_out(&self.api, *order)),
+            Effect::Transfer(order) => self.pruning = Some(transfer::carry_out(&self.api, *order)),
             Effect::StopPruning => self.pruning = None,
             Effect::LeaveRepositories => (self.bucket_copies, self.pruning) = Default::default(),
             Effect::LookAtPaths { node, address, paths } => {

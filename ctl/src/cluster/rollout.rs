@@ -7,7 +7,7 @@ use crate::{
         status_watch::StatusWatch,
     },
     compat::status::is_healthy,
-    render::services::tasks_on,
+    render::{services::tasks_on, volumes},
     terminal::{
         message::{Exit, Failure},
         meter::ProgressBar,
@@ -317,7 +317,13 @@ pub async fn until_drained(
             let failure = Failure::negative(format!("node `{}` still runs tasks", node.name))
                 .because(format!("{last_line}; no progress for {} s", limit.as_secs()));
             let ends = format!("`disco node drain {} --off` lets it take tasks again", node.name);
-            let hint = format!("the node stays drained, and the cluster keeps trying; {ends}");
+            let goes_on = match volumes::on(status, &node.id).next() {
+                Some(_) => {
+                    format!("`disco node drain {} --volumes` moves its volumes too", node.name)
+                }
+                None => "the node stays drained, and the cluster keeps trying".into(),
+            };
+            let hint = format!("{goes_on}; {ends}");
             return Err(unplaced.into_iter().take(3).fold(failure, Failure::because).hint(hint));
         }
     }

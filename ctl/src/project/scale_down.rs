@@ -84,5 +84,5 @@ pub async fn confirm(
         return Ok(());
     }
     Err(Failure::negative("the number of nodes was not changed")
-        .hint("keep the backups in a bucket (docs/backups.md), or delete them with --yes"))
+        .hint("`disco node drain NODE --volumes` moves the backups away, and --yes deletes them"))
 }

@@ -34,8 +34,11 @@ pub fn show_progress(meter: &ProgressBar, status: &v1::Status, verb: &str, names
 pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     let mut table =
         Table::new(&["VOLUME", "NODE", "USED BY", "AGE", "NEWEST COPY", "PROVED", "NOTE"]);
-    let copy = |volume| {
-        newest(volume).map_or("-".into(), |copies| {
+    let copy = |volume: &v1::Volume| {
+        let is_there =
+            status.nodes.iter().any(|node| node.id == volume.node && node.state != "lost");
+        let shown = if is_there { latest(volume) } else { newest(volume) };
+        shown.map_or("-".into(), |copies| {
             format!("{} ago on {}", age(now_ms, copies.at_ms), keeper_of(copies, status))
         })
     };
@@ -64,11 +67,14 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
             Some(_) if !volume.moves_to.is_empty() => moves(volume, status),
             Some(_) => shrunk(volume)
                 .or_else(|| problem(volume).map(|why| format!("no new backup: {why}")))
-                .unwrap_or_else(|| match newest(volume) {
+                .unwrap_or_else(|| match latest(volume) {
                     _ if volume.left_out => "not backed up, except by `disco volume backup`".into(),
                     None => "its data has no backup yet".into(),
                     Some(copies) if copies.of_other_data => {
                         "its data was replaced after this backup".into()
+                    }
+                    Some(copies) if is_on_own_disk(volume, copies) => {
+                        "this backup does not survive the volume's disk".into()
                     }
                     Some(_) => standby(volume, status)
                         .map(|standby| format!("standby {standby}"))
@@ -168,7 +174,7 @@ pub fn held(volume: &v1::Volume) -> Option<ListedCopy<'_>> {
 /// The rest of a sentence about a volume that has lost most of its data.
 pub fn shrunk(volume: &v1::Volume) -> Option<String> {
     let held = held(volume).filter(|held| {
-        newest(volume).is_some_and(|newest| !newest.of_other_data && newest.at_ms > held.at_ms)
+        latest(volume).is_some_and(|newest| !newest.of_other_data && newest.at_ms > held.at_ms)
     })?;
     Some(format!(
         "has lost most of its data: {} brings it back",
@@ -182,13 +188,13 @@ pub fn doubt(volume: &v1::Volume) -> Option<String> {
         "has data that was replaced since: `disco volume copies {}` lists the others",
         volume.name
     );
-    let doubt = shrunk(volume).or(newest(volume)?.of_other_data.then_some(replaced))?;
+    let doubt = shrunk(volume).or(latest(volume)?.of_other_data.then_some(replaced))?;
     Some(format!("warning: the newest backup of {} {doubt}", volume.name))
 }
 
 /// How long the newest copy has paused the services.
 pub fn pause(volume: &v1::Volume) -> Option<String> {
-    newest(volume)?.paused_ms.map(duration)
+    latest(volume)?.paused_ms.map(duration)
 }
 
 /// `n3 is ready`
@@ -253,16 +259,35 @@ pub fn copies_table(volume: &v1::Volume, status: &v1::Status, now_ms: u64, paint
         table.row(&[
             &local_time::written(at_ms, local_time::zone(at_ms)),
             &age(now_ms, at_ms),
-            keeper_of(place, status),
+            &keeper_of(place, status),
             &snapshot,
         ]);
     }
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
 }
 
-/// Returns where the copies are stored: the name of a node, like `n3`, or `S3` for a bucket.
-pub fn keeper_of<'a>(copies: &'a v1::VolumeCopies, status: &'a v1::Status) -> &'a str {
-    if copies.node.is_empty() { "S3" } else { name_of(&copies.node, &status.nodes) }
+/// Returns where the copies are stored: `n3`, `n3:/mnt/usb/disco`, or `S3` for a bucket.
+pub fn keeper_of(copies: &v1::VolumeCopies, status: &v1::Status) -> String {
+    let node = name_of(&copies.node, &status.nodes);
+    // The path ends with the cluster's id and the repository's number.
+    match copies.folder.rsplitn(3, '/').nth(2) {
+        Some(folder) => format!("{node}:{folder}"),
+        None if copies.node.is_empty() => "S3".into(),
+        None => node.into(),
+    }
+}
+
+pub fn is_on_own_disk(volume: &v1::Volume, copies: &v1::VolumeCopies) -> bool {
+    !copies.node.is_empty() && copies.node == volume.node && copies.folder.is_empty()
+}
+
+/// Why the last move of the volume, or of its copies, has failed.
+pub fn why_not_moved<'a>(status: &'a v1::Status, name: &str) -> &'a str {
+    let ends = status
+        .events
+        .iter()
+        .filter(|event| event.name == "volume.not_moved" && event.subject == name);
+    ends.max_by_key(|event| event.id).map_or("`disco events` shows the reason", |event| &event.text)
 }
 
 /// Describes the progress of the volume's move.
@@ -276,7 +301,13 @@ pub fn moves(volume: &v1::Volume, status: &v1::Status) -> String {
     format!("moves to {}: {step}", name_of(&volume.moves_to, &status.nodes))
 }
 
-/// Where the newest copy is.
+/// Where the newest copy is, also if that is the volume's own node.
+fn latest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
+    let made = volume.copies.iter().filter(|copies| copies.at_ms > 0);
+    made.max_by_key(|copies| (!copies.of_other_data, copies.at_ms))
+}
+
+/// Where the newest copy is that survives the volume's node.
 pub fn newest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
     // Ignore copies on the volume's own node, because they would be lost together with the volume.
     volume
@@ -289,7 +320,7 @@ pub fn newest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
 /// Why the last attempt to copy the volume failed.
 pub fn problem(volume: &v1::Volume) -> Option<&str> {
     // The problem of a repository that a later one has followed is that of a restore.
-    let newest_ms = newest(volume).map_or(0, |copies| copies.at_ms);
+    let newest_ms = latest(volume).map_or(0, |copies| copies.at_ms);
     let last = volume
         .copies
         .iter()
@@ -346,7 +377,7 @@ pub fn details(
         "used by",
         if volume.used_by.is_empty() { "-".into() } else { volume.used_by.join(" ") },
     ));
-    if let Some(copies) = newest(volume) {
+    if let Some(copies) = latest(volume) {
         let age = age(now_ms, copies.at_ms);
         let node = keeper_of(copies, status);
         lines.push((
@@ -354,7 +385,7 @@ pub fn details(
             format!("{age} ago on {node}, {}; snapshot {}", size(copies.bytes), copies.snapshot),
         ));
     }
-    let grows = if newest(volume).is_some_and(|copies| copies.cloned) {
+    let grows = if latest(volume).is_some_and(|copies| copies.cloned) {
         "with clones"
     } else {
         "without clones, so it grows with the data"

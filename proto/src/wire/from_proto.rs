@@ -105,6 +105,9 @@ pub fn write(
         Wire::VolumeMove(v1::VolumeMove { name, node }) => {
             volume(VolumeChange::Move { name, node: node_id(&node)? })
         }
+        Wire::CopiesMove(v1::CopiesMove { repository, node }) => {
+            volume(VolumeChange::MoveCopies { repository, node: node_id(&node)? })
+        }
         Wire::VolumeRename(v1::VolumeRename { name, to, replace }) => {
             volume(VolumeChange::Rename { name, to, replace })
         }

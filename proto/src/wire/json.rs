@@ -128,7 +128,7 @@ pub fn volume(volume: &v1::Volume) -> Value {
     let v1::Volume { name, node, made_ms, used_by, number, copies, .. } = volume;
     let copies = copies.iter().map(|copies| {
         json!({
-            "node": some(&copies.node), "bucket": some(&copies.bucket),
+            "node": some(&copies.node), "bucket": some(&copies.bucket), "folder": some(&copies.folder),
             "at_ms": (copies.at_ms > 0).then_some(copies.at_ms), "bytes": copies.bytes, "snapshot": some(&copies.snapshot),
             "proved_ms": (copies.proved_ms > 0).then_some(copies.proved_ms),
             "due": copies.due, "problem": some(&copies.problem), "damaged": copies.damaged,

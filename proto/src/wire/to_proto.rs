@@ -331,6 +331,9 @@ fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::Vo
         .folder(cluster, repository)
         .map(|folder| format!("s3:{}/{}", folder.endpoint, folder.path))
         .unwrap_or_default();
+    let folder =
+        copies.path(cluster).map(|path| format!("{path}/{repository}")).unwrap_or_default();
+    let moving = copies.moves_to.is_some();
     let earlier = copies
         .earlier
         .iter()
@@ -356,6 +359,8 @@ fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::Vo
         repository,
         node,
         bucket,
+        folder,
+        moving,
         at_ms,
         bytes,
         snapshot,

@@ -92,6 +92,8 @@ pub(crate) const BUILDS: u32 = 8;
 pub(crate) const PRUNING: u32 = 9;
 /// Older events are kept for each service.
 pub(crate) const OLDER_EVENTS: u32 = 9;
+/// A volume's own node may keep its copies. Repositories can move, and a move fetches images first.
+pub(crate) const LOCAL_COPIES: u32 = 9;
 /// The state records the writes that `on_loss` has dropped.
 pub(crate) const DROPPED_WRITES: u32 = 9;
 /// Data that waits for its deletion counts the time across restarts.

@@ -37,7 +37,7 @@ coded! {
         SourceChanged = "source_changed" { image: String },
         KeyAdded = "key_added" { key: String, value: String },
         KeyChanged = "key_changed" { key: String, from: String, to: String },
-        CopiesChanged = "copies_changed" { bucket: Option<String>, endpoint: Option<String>, rate: u64, kept_ms: u64 },
+        CopiesChanged = "copies_changed" { bucket: Option<String>, endpoint: Option<String>, folder: Option<String>, rate: u64, kept_ms: u64 },
         VolumeCopiesChanged = "volume_copies_changed" { volume: String, options: String },
         /// The service has data in `volume`, and would begin on `new`: a volume that does not exist
         /// yet, or a path of its node.
@@ -171,11 +171,14 @@ impl PlannedChange {
             FilesHeld { files, .. } => format!("held back, because they would replace {files}"),
             SourceChanged { .. } => "its source has changed".into(),
             KeyChanged { from, to, .. } => format!("{from} -> {to}"),
-            CopiesChanged { bucket, endpoint, rate, kept_ms } => {
+            CopiesChanged { bucket, endpoint, folder, rate, kept_ms } => {
+                let on_node = folder.as_ref().map_or("another node".into(), |folder| {
+                    format!("{folder} on each volume's own node")
+                });
                 let to = bucket
                     .as_ref()
                     .zip(endpoint.as_ref())
-                    .map_or("another node".into(), |(path, at)| format!("s3://{path} at {at}"));
+                    .map_or(on_node, |(path, at)| format!("s3://{path} at {at}"));
                 format!("to {to}, at most {} a second, kept for {}", size(*rate), rough(*kept_ms))
             }
             VolumeLeft { service, new, .. } if new.starts_with('/') => format!(

@@ -254,9 +254,11 @@ impl Declaration {
             .iter()
             .filter(|backups| backups.has_volumes_of_kind_8() || backups.own_bucket().is_some())
             .map(|_| 8);
-        let of_rest = [self.builds.as_ref().map(|_| 8), self.untouched.as_ref().map(|_| 9)]
-            .into_iter()
-            .flatten();
+        let of_folder = self.backups_folder().map(|_| 9);
+        let of_rest =
+            [self.builds.as_ref().map(|_| 8), self.untouched.as_ref().map(|_| 9), of_folder]
+                .into_iter()
+                .flatten();
         self.services
             .values()
             .map(ServiceSpec::kind)
@@ -267,6 +269,11 @@ impl Declaration {
 
     pub fn leaves(&self, service: &str) -> bool {
         self.untouched.as_ref().is_some_and(|names| names.contains(service))
+    }
+
+    /// See [`BackupOptions::folder`].
+    pub fn backups_folder(&self) -> Option<&String> {
+        self.backups.as_ref()?.folder.as_ref()
     }
 
     /// See [`BackupOptions::own_bucket`].

@@ -24,8 +24,8 @@ pub const FILE: &str = "cluster.age";
 pub const DAY_MS: u64 = 24 * 3_600_000;
 /// How long a bucket that `disco` has made keeps what was deleted or replaced.
 pub const OLD_VERSIONS_DAYS: u32 = 30;
-/// The texts in a `Bucket` must be short, because the record of each repository in the bucket
-/// repeats them.
+/// The texts in a `Bucket`, and a folder's path, must be short, because the record of each
+/// repository there repeats them.
 const BUCKET_TEXT_BYTES_MAX: usize = 128;
 
 /// The options of `cluster.backups()` and `cluster.volume()`.
@@ -34,7 +34,7 @@ pub struct BackupOptions {
     /// How each volume is copied, by the volume's name.
     #[n(0)]
     pub volumes: BTreeMap<String, VolumeBackupOptions>,
-    /// Where the copies go; `None`: to another node.
+    /// Where the copies go; `None`: to `folder`, or else to another node.
     #[n(1)]
     pub bucket: Option<Bucket>,
     /// The maximum transfer rate of one copy, in bytes per second; `None`: `limits::COPY_RATE`.
@@ -51,6 +51,9 @@ pub struct BackupOptions {
     #[n(12)]
     #[cbor(default)]
     pub disks: BTreeMap<String, u32>,
+    /// The copies go into this folder of each volume's own node (kind 9).
+    #[n(13)]
+    pub folder: Option<String>,
 }
 
 /// How one volume is copied.
@@ -195,6 +198,21 @@ impl BackupOptions {
                 return Err(BackupsError::Pause);
             }
         }
+        if let Some(folder) = &self.folder {
+            let is_plain =
+                |path: &str| path.split('/').all(|part| !["", ".", ".."].contains(&part));
+            if !folder.strip_prefix('/').is_some_and(is_plain)
+                || folder.len() > BUCKET_TEXT_BYTES_MAX
+                || folder.contains(char::is_control)
+            {
+                return Err(BackupsError::Folder);
+            }
+            if let Some((name, _)) =
+                self.volumes.iter().find(|(_, how)| how.restore_after_ms.is_some())
+            {
+                return Err(BackupsError::FolderWithOnLoss(name.clone()));
+            }
+        }
         self.bucket.as_ref().map_or(Ok(()), Bucket::check)
     }
 }
@@ -275,6 +293,8 @@ pub enum BackupsError {
     RestoreAfter,
     Every,
     Pause,
+    Folder,
+    FolderWithOnLoss(String),
     BucketPath,
     BucketRegion,
     BucketEndpoint,
@@ -316,6 +336,16 @@ impl fmt::Display for BackupsError {
             Self::Pause => {
                 write!(f, "`backup.pause` must be at most {}", duration(COPY_PAUSE_MS_MAX))
             }
+            Self::Folder => write!(
+                f,
+                "`to` must be like \"/mnt/usb/disco\", without `..`, and with at most \
+                 {BUCKET_TEXT_BYTES_MAX} characters"
+            ),
+            Self::FolderWithOnLoss(name) => write!(
+                f,
+                "volume `{name}`: backups in a folder are lost with their node, so `on_loss` needs \
+                 `to: \"node\"` or a bucket"
+            ),
             Self::BucketPath => {
                 write!(
                     f,

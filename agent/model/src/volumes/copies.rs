@@ -6,6 +6,7 @@ pub use super::copy_record::{CopyFacts, CopyRecord, EarlierCopy, restore_command
 use crate::{
     base::ids::{ClusterId, NodeId},
     projects::secret::SecretValue,
+    services::container::Image,
 };
 use alloc::{boxed::Box, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -102,6 +103,10 @@ pub struct Repository {
     /// For how long leaders have seen that no volume has its name. See `VolumeChange::Waited`.
     #[n(26)]
     pub waited_ms: Option<u64>,
+    /// Set while its files go to another node: the number of the repository there (kind 9). That
+    /// one has neither a name nor a volume until it takes this one's place.
+    #[n(27)]
+    pub moves_to: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -122,6 +127,13 @@ pub struct PruneOrder {
     pub keeper: RepositoryAccess,
     pub secret: SecretValue,
     pub retention: Retention,
+}
+
+/// An order to give the files of a repository to an empty one. Each comes with its number.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TransferOrder {
+    pub from: (u64, RepositoryAccess),
+    pub to: (u64, RepositoryAccess),
 }
 
 /// Which snapshots go: `up_to` and all older ones, unless they are `kept` or not newer than `held`.
@@ -153,6 +165,9 @@ pub enum RepositoryLocation {
     Node(#[n(0)] NodeId),
     #[n(1)]
     Bucket(#[n(0)] Box<Bucket>),
+    /// A folder of this node that cluster.js has named (kind 9).
+    #[n(2)]
+    Folder(#[n(0)] NodeId, #[n(1)] String),
 }
 
 impl Repository {
@@ -182,6 +197,7 @@ impl Repository {
             is_displaced: None,
             pruning: None,
             waited_ms: None,
+            moves_to: None,
         }
     }
 
@@ -203,9 +219,20 @@ impl Repository {
     /// The node that has the repository; `None`: it is in a bucket.
     pub fn node(&self) -> Option<NodeId> {
         match self.keeper {
-            RepositoryLocation::Node(node) => Some(node),
+            RepositoryLocation::Node(node) | RepositoryLocation::Folder(node, _) => Some(node),
             RepositoryLocation::Bucket(_) => None,
         }
+    }
+
+    pub fn is_in_folder(&self) -> bool {
+        matches!(self.keeper, RepositoryLocation::Folder(..))
+    }
+
+    /// The folder with this cluster's repositories, unless that is in the node's data folder. A
+    /// disk may serve several clusters.
+    pub fn path(&self, cluster: ClusterId) -> Option<String> {
+        let RepositoryLocation::Folder(_, folder) = &self.keeper else { return None };
+        Some(format!("{folder}/{cluster}"))
     }
 
     /// The repository's own folder in its bucket. Several clusters may share a bucket. `None`: it
@@ -322,8 +349,8 @@ pub struct MovePart {
 /// How the leader reaches the files of a repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RepositoryAccess {
-    /// A node and its address.
-    Node((NodeId, String)),
+    /// A node and its address, and [`Repository::path`].
+    Node((NodeId, String), Option<String>),
     Bucket(BucketAccess),
 }
 
@@ -405,6 +432,9 @@ pub struct CopyOrder {
     pub rate: Option<u64>,
     /// If the work belongs to a move: [`MovePart::new`], and the step.
     pub step: Option<(u64, MoveStep)>,
+    /// The node of the keeper gets these before the services stop for a move, each with the login
+    /// for its registry.
+    pub images: Vec<(Image, Option<SecretValue>)>,
 }
 
 /// How the work of a [`CopyOrder`] has ended.

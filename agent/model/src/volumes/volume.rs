@@ -437,6 +437,24 @@ pub enum VolumeChange {
     /// them up, because no monotonic clock survives a reboot, and a wall clock may be wrong.
     #[n(27)]
     Waited(#[n(0)] u64),
+    /// Moves a repository with all its copies to `node`.
+    #[n(45)]
+    MoveCopies {
+        #[n(0)]
+        repository: u64,
+        #[n(1)]
+        node: NodeId,
+    },
+    /// The repository with this number has got all files of the one that moves there, unless there
+    /// is a `problem`.
+    #[n(46)]
+    CopiesMoved {
+        #[n(0)]
+        to: u64,
+        /// A message for the user.
+        #[n(1)]
+        problem: Option<String>,
+    },
 }
 
 impl VolumeChange {
@@ -444,7 +462,7 @@ impl VolumeChange {
     pub(crate) fn kind(&self) -> u32 {
         use self::VolumeChange::*;
         match self {
-            Pruned { .. } | Waited(_) => 9,
+            Pruned { .. } | Waited(_) | MoveCopies { .. } | CopiesMoved { .. } => 9,
             Damaged { .. } | Rename { .. } | Accept(_) | Standby { .. } | Unpacked { .. } => 8,
             Copied { copy, .. } if copy.facts.is_some() => 8,
             Remove { .. }
@@ -476,7 +494,7 @@ impl VolumeChange {
             | Copy { .. }
             | FromCopy { .. }
             | Move { .. } => CommandTopic::Cluster,
-            Rename { .. } | Accept(_) => CommandTopic::Cluster,
+            Rename { .. } | Accept(_) | MoveCopies { .. } => CommandTopic::Cluster,
             // The leader proposes these changes when a node reports the result of its work.
             Forget(_)
             | Copied { .. }
@@ -491,7 +509,7 @@ impl VolumeChange {
             | Damaged { .. }
             | Standby { .. }
             | Unpacked { .. } => CommandTopic::Leader,
-            Pruned { .. } | Waited(_) => CommandTopic::Leader,
+            Pruned { .. } | Waited(_) | CopiesMoved { .. } => CommandTopic::Leader,
         }
     }
 }

@@ -222,8 +222,8 @@ fn size_refusal(
     if data.bytes > room / 2 {
         return Some((
             format!(
-                "it has {has}, more than half of the {free} that the other node has for backups \
-                 (`disco node df`)"
+                "it has {has}, more than half of the {free} that is free for backups (`disco node \
+                 df`)"
             ),
             true,
         ));

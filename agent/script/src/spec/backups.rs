@@ -121,9 +121,13 @@ fn backup(volume: &Fields) -> Result<VolumeBackupOptions, String> {
 fn target(options: &Value) -> Result<BackupOptions, String> {
     let fields =
         Fields::of(options, "", &["to", "endpoint", "region", "key", "rate", "keep"], &[])?;
-    let bucket = fields
-        .read("to", text)?
-        .filter(|to| to != "node" && to != OWN)
+    let to = fields.read("to", text)?;
+    let folder = to
+        .as_deref()
+        .filter(|to| to.starts_with('/'))
+        .map(|to| to.trim_end_matches('/').to_owned());
+    let bucket = to
+        .filter(|to| to != "node" && to != OWN && folder.is_none())
         .map(|to| bucket(&to, &fields))
         .transpose()?;
     match ["endpoint", "region", "key"]
@@ -133,6 +137,7 @@ fn target(options: &Value) -> Result<BackupOptions, String> {
         Some(field) => Err(format!("`{field}` needs a bucket in `to`, like \"s3://bucket\"")),
         None => Ok(BackupOptions {
             bucket,
+            folder,
             rate: fields.read("rate", size)?,
             keep_ms: fields.read("keep", duration)?,
             ..BackupOptions::default()
@@ -141,9 +146,9 @@ fn target(options: &Value) -> Result<BackupOptions, String> {
 }
 
 fn bucket(to: &str, fields: &Fields) -> Result<Bucket, String> {
-    let path = to
-        .strip_prefix("s3://")
-        .ok_or("`to` must be \"node\", \"s3\" or like \"s3://bucket/folder\"")?;
+    let path = to.strip_prefix("s3://").ok_or(
+        "`to` must be \"node\", \"s3\", or like \"s3://bucket/folder\" or \"/mnt/usb/disco\"",
+    )?;
     let region = fields.read("region", text)?.unwrap_or_else(|| REGION.into());
     let endpoint = fields
         .read("endpoint", text)?
@@ -220,6 +225,13 @@ mod tests {
             (backups(json!({ "rate": 5 })), "`rate` must be at least"),
             (backups(json!({ "to": "bucket" })), "`to` must be"),
             (backups(json!({ "to": "s3://a/../b" })), "`to` must be"),
+            (backups(json!({ "to": "/mnt/../etc" })), "`to` must be like \"/mnt"),
+            (backups(json!({ "to": "/" })), "`to` must be like \"/mnt"),
+            (backups(json!({ "to": "/mnt/usb", "region": "r" })), "`region` needs a bucket"),
+            (
+                json!({ "backups": { "to": "/mnt/usb" }, "volumes": { "data": { "on_loss": { "restore": "1h" } } } }),
+                "backups in a folder are lost with their node",
+            ),
             (backups(json!({ "endpoint": "https://s3.example.com" })), "`endpoint` needs a bucket"),
             (
                 backups(json!({ "to": "s3://a", "endpoint": "s3.example.com" })),

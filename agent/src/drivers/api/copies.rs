@@ -15,14 +15,19 @@ use crate::drivers::{
         keeper,
         keeper::{NodeFiles, RepositoryStore},
     },
+    images::RegistryLogin,
     runtime::exec::VolumeConnection,
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
     base::{codec, ids::NodeId, limits::COPY_MS_MAX},
     io::Input,
+    projects::secret::SecretValue,
     query::{Answer, Principal, Request},
-    services::runner::{VolumeAnswer, VolumeWork},
+    services::{
+        container::Image,
+        runner::{VolumeAnswer, VolumeWork},
+    },
     volumes::{
         copies::{BucketAccess, CopyOrder, CopyOutcome, CopyRecord, RepositoryAccess},
         copy_progress::CopyProgress,
@@ -49,10 +54,12 @@ pub type VolumeReplies = Replies<v1::VolumeOutput>;
 pub(super) type RequestStream = Receiver<v1::VolumeInput>;
 
 /// Values of `VolumeAsk.work`: `COPY` for the node with the volume, and `KEEP` for the node that
-/// keeps the copies. `PRUNE` is like `KEEP`, but lets files be deleted.
+/// keeps the copies. `PRUNE` is like `KEEP`, but lets files be deleted. `FETCH` is for the node
+/// to which a volume moves.
 pub(super) const COPY: &str = "copy";
 pub(super) const KEEP: &str = "keep";
 pub(super) const PRUNE: &str = "prune";
+pub(super) const FETCH: &str = "fetch";
 /// How many messages may be queued in a channel. Each message has at most `PIECE_BYTES` of data.
 const AHEAD: usize = 4;
 /// How often an idle node sends a keepalive message, and how long a node may be silent before the
@@ -100,8 +107,48 @@ pub(super) async fn here(
     if ask.work == COPY {
         return copy(api, ask, pieces).await.map(with_signs);
     }
-    let files = NodeFiles::new(keeper::folder_of(&api.copies, ask.number), api.images.room.clone());
-    Ok(with_signs(keep(api, Box::new(files), ask.work == PRUNE, pieces)))
+    if ask.work == FETCH {
+        let fetched = Box::pin(fetch_here(api.clone(), ask.images));
+        return Ok(with_signs(Box::pin(stream::once_future(fetched))));
+    }
+    let own = api.copies.clone();
+    let folder = helpers::unblock(move || {
+        keeper::folder_of(&own, &ask.folder, ask.number).map(|path| (path, ask.folder.is_empty()))
+    });
+    let (path, is_own) = folder.await.map_err(|error| refuse("invalid", error.to_string()))?;
+    // The node's own disk cannot make room on another one.
+    let room = if is_own { api.images.room.clone() } else { Arc::default() };
+    Ok(with_signs(keep(api, Box::new(NodeFiles::new(path, room)), ask.work == PRUNE, pieces)))
+}
+
+/// Fetches and unpacks `CopyOrder::images`. The answer is any piece that is not empty.
+async fn fetch_here(api: Arc<Api>, images: Vec<u8>) -> Result<v1::VolumeOutput, Status> {
+    let images: Vec<(Image, Option<SecretValue>)> =
+        codec::decode(&images).map_err(|_| refuse("invalid", "`images` cannot be read"))?;
+    for (image, login) in images {
+        let failed = |why: String| {
+            refuse("unavailable", format!("the new node cannot fetch {}: {why}", image.name))
+        };
+        let Some(digest) = image.digest else { continue };
+        let login = login.as_ref().and_then(RegistryLogin::of);
+        api.images.fetch(&image, login, |_| {}).await.map_err(|why| failed(why.into()))?;
+        let _runner = api.runner.wake().await.map_err(|error| failed(error.to_string()))?;
+        let unpacked = api.images.unpack(digest, api.runner.socket(), |_| {}).await;
+        unpacked.map_err(|why| failed(why.into()))?;
+    }
+    Ok(output(vec![1]))
+}
+
+/// Returns when the node of the keeper has the order's images.
+async fn fetch(api: &Arc<Api>, order: &CopyOrder) -> Result<(), Status> {
+    if let RepositoryAccess::Node(node, _) = &order.keeper
+        && !order.images.is_empty()
+    {
+        let images = codec::encode(&order.images);
+        let ask = v1::VolumeAsk { work: FETCH.into(), images, ..Default::default() };
+        CopyEndpoint::open(api, node, ask).await?.answer().await?;
+    }
+    Ok(())
 }
 
 /// Adds an empty keepalive message whenever the stream has been idle for `SIGN_EVERY`.
@@ -137,9 +184,9 @@ pub(super) async fn password(api: &Api, repository: u64) -> Result<String, Statu
 ///
 /// # Errors
 /// A disk error occurred.
-pub(super) async fn delete(api: &Api, repository: u64) -> std::io::Result<()> {
-    let folder = keeper::folder_of(&api.copies, repository);
-    helpers::unblock(move || folder::delete(&folder)).await
+pub(super) async fn delete(api: &Api, repository: u64, named: String) -> std::io::Result<()> {
+    let own = api.copies.clone();
+    helpers::unblock(move || folder::delete(&keeper::folder_of(&own, &named, repository)?)).await
 }
 
 /// Deletes a repository from its bucket, and reports the result to the replica as `VolumeDeleted`.
@@ -259,10 +306,10 @@ impl CopyEndpoint {
         (node, address): &(NodeId, String),
         ask: v1::VolumeAsk,
     ) -> Result<CopyEndpoint, Status> {
-        let what = if ask.work == COPY {
-            "the node of the volume"
-        } else {
-            "the node that keeps the backups"
+        let what = match ask.work.as_str() {
+            COPY => "the node of the volume",
+            FETCH => "the new node",
+            _ => "the node that keeps the backups",
         };
         let (input, pieces) = async_channel::bounded(AHEAD);
         let outputs = if *node == api.node {
@@ -291,11 +338,12 @@ impl CopyEndpoint {
         work: &str,
     ) -> Result<CopyEndpoint, Status> {
         match access {
-            RepositoryAccess::Node(node) => {
+            RepositoryAccess::Node(node, folder) => {
+                let folder = folder.clone().unwrap_or_default();
                 CopyEndpoint::open(
                     api,
                     node,
-                    v1::VolumeAsk { number, work: work.into(), ..Default::default() },
+                    v1::VolumeAsk { number, work: work.into(), folder, ..Default::default() },
                 )
                 .await
             }
@@ -331,6 +379,17 @@ impl CopyEndpoint {
             Some(Ok(v1::VolumeOutput { output: Some(Out::Piece(piece)) })) => Ok(piece),
             Some(Err(status)) => Err(status),
             _ => Err(gone(self.what, "has ended the connection")),
+        }
+    }
+
+    /// The next message that is no keepalive.
+    pub(super) async fn answer(&mut self) -> Result<Vec<u8>, Status> {
+        loop {
+            let piece = proto::with_timeout(SILENCE_MAX, self.next()).await;
+            let piece = piece.ok_or_else(|| gone(self.what, "does not answer any more"))??;
+            if !piece.is_empty() {
+                return Ok(piece);
+            }
         }
     }
 
@@ -372,6 +431,7 @@ async fn pace(free_at: &mut Instant, bytes: usize, rate: u64) {
 
 async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Status> {
     prepare(api, order).await?;
+    fetch(api, order).await?;
     let keeper = CopyEndpoint::of_keeper(api, &order.keeper, order.repository, KEEP).await?;
     let ask = v1::VolumeAsk {
         name: order.name.clone(),
@@ -387,7 +447,10 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
             progress,
         })
     };
-    Ok(match (relay(holder, keeper, order.rate, advance).await?, order.fill_from.is_some()) {
+    let outcome = relay(holder, keeper, order.rate, advance).await?;
+    // During a long copy, the node may have deleted the images as unused.
+    fetch(api, order).await?;
+    Ok(match (outcome, order.fill_from.is_some()) {
         // The copy's timestamp must not be earlier than the order's. Otherwise a compromised node
         // could report an old timestamp and make the leader order new copies endlessly.
         (CopyOutcome::Copied(copy), false) => {

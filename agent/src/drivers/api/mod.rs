@@ -24,6 +24,7 @@ mod push;
 mod services;
 pub(crate) mod tasks;
 mod throttle;
+pub(crate) mod transfer;
 pub mod volumes;
 mod watch;
 

@@ -115,7 +115,7 @@ pub(super) async fn here(
 ) -> Result<VolumeReplies, Status> {
     let ask = ask_of(&mut input).await?;
     let pieces = pass_on(api, input);
-    if [copies::COPY, copies::KEEP, copies::PRUNE].contains(&ask.work.as_str()) {
+    if [copies::COPY, copies::KEEP, copies::PRUNE, copies::FETCH].contains(&ask.work.as_str()) {
         return copies::here(api, ask, pieces).await;
     }
     if ask.work == FILES {
@@ -127,17 +127,24 @@ pub(super) async fn here(
 
 /// Deletes the data of a removed volume. If `name` is `None`, deletes a backup repository instead.
 /// Reports the result to the replica as `VolumeDeleted`.
-pub fn delete(api: &Arc<Api>, node: NodeId, address: String, name: Option<String>, number: u64) {
+pub fn delete(
+    api: &Arc<Api>,
+    on: (NodeId, String),
+    name: Option<String>,
+    number: u64,
+    folder: Option<String>,
+) {
     let api = api.clone();
     let spawner = api.peers.spawner().clone();
     let work = async move {
         let ask = v1::VolumeAsk {
             name: name.unwrap_or_default(),
+            folder: folder.unwrap_or_default(),
             number,
             work: DELETE.into(),
             ..Default::default()
         };
-        let done = on_node(api.clone(), (node, address), ask, nothing()).await;
+        let done = on_node(api.clone(), on, ask, nothing()).await;
         if let Err(why) = &done {
             log::warn!(
                 "cannot delete the data or the backups of a volume in the trash: {}",
@@ -230,7 +237,7 @@ fn on_node(
 fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: RequestStream) -> Answer {
     Box::pin(async move {
         if ask.work == DELETE && ask.name.is_empty() {
-            let deleted = copies::delete(&api, ask.number).await;
+            let deleted = copies::delete(&api, ask.number, ask.folder).await;
             return deleted
                 .map(|()| v1::VolumeData::default())
                 .map_err(|error| refuse("unavailable", error.to_string()));

@@ -1,5 +1,6 @@
-//! Stores backup repositories on this node, each in the folder `copies/NUMBER` of the data dir. The
-//! files are encrypted, and this node does not need the key to store them.
+//! Stores backup repositories on this node, each in the folder `copies/NUMBER` of the data dir, or
+//! on a disk that cluster.js names. The files are encrypted, and this node does not need the key to
+//! store them.
 
 use crate::drivers::disk_space::SpaceRequests;
 use async_channel::{Receiver, Sender};
@@ -8,16 +9,53 @@ use disco_model::base::codec;
 use disco_os::free_space;
 use disco_runner::copies::message::{FileAnswer, FileRequest, FromChild, NAMES_MAX, PIECE_BYTES};
 use std::{
-    fs::{DirBuilder, File},
+    fs::{self, DirBuilder, File},
     io::{self, ErrorKind, Read},
-    os::unix::fs::DirBuilderExt,
+    os::unix::fs::{DirBuilderExt, MetadataExt},
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-/// The folder of one repository.
-pub(crate) fn folder_of(copies: &Path, repository: u64) -> PathBuf {
-    copies.join(repository.to_string())
+/// The folder of one repository. It is in `own`, unless `named` has a `Repository::path`.
+///
+/// # Errors
+/// The named folder cannot be used. The message says what to do.
+pub(crate) fn folder_of(own: &Path, named: &str, repository: u64) -> io::Result<PathBuf> {
+    let all = match Path::new(named).parent() {
+        Some(declared) => check_disk(declared, Path::new(named), own).map(|()| Path::new(named))?,
+        None => own,
+    };
+    Ok(all.join(repository.to_string()))
+}
+
+/// Makes the folder `of_cluster` in `declared`. That one is never made, and must be on a disk of
+/// its own: the mount point of a missing disk would take the backups, and look as if all were well.
+fn check_disk(declared: &Path, of_cluster: &Path, own: &Path) -> io::Result<()> {
+    let shown = declared.display();
+    let explain = |error: io::Error| {
+        io::Error::other(match error.kind() {
+            ErrorKind::NotFound => format!(
+                "the node has no folder {shown}: mount its disk, or make it with `install -d -o \
+                 disco {shown}`"
+            ),
+            ErrorKind::PermissionDenied => {
+                format!("discod may not write to {shown}: `chown disco {shown}` allows it")
+            }
+            ErrorKind::ReadOnlyFilesystem => format!(
+                "{shown} is read-only: check its disk, or add `ReadWritePaths=-{shown}` to \
+                 disco.service"
+            ),
+            _ => format!("cannot use {shown}: {error}"),
+        })
+    };
+    let disk = fs::metadata(declared).map_err(explain)?.dev();
+    let mut others = own.parent().into_iter().chain([Path::new("/")]).flat_map(fs::metadata);
+    if others.any(|other| other.dev() == disk) {
+        return Err(io::Error::other(format!(
+            "{shown} is on the node's own disk: mount the disk for backups there"
+        )));
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(of_cluster).map_err(explain)
 }
 
 /// The storage that holds the files of a repository: a local folder or a bucket.

@@ -162,6 +162,11 @@ impl RunnerHandle {
         ask(&connect(&self.place, self.node.node).await?, &Request::DiskUse).await
     }
 
+    /// The runner does not rest while this connection is open.
+    pub(crate) async fn wake(&self) -> io::Result<Async<UnixStream>> {
+        connect(&self.place, self.node.node).await
+    }
+
     pub(crate) async fn is_filled(&self, path: &str) -> io::Result<bool> {
         ask(&connect(&self.place, self.node.node).await?, &Request::IsFilled(path.into())).await
     }

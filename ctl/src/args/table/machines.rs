@@ -37,6 +37,12 @@ pub enum NodeCommand {
         off: bool,
         wait: bool,
     },
+    /// `drain --volumes`. `to`: the node for the volumes.
+    Retire {
+        node: String,
+        to: Option<String>,
+        yes: bool,
+    },
     /// Make the node a manager or a worker, and keep it in this role.
     Prefer {
         node: String,
@@ -198,11 +204,30 @@ pub const SPECS: &[Spec] = &[
     Spec {
         words: &["node", "drain"],
         operands: &[needs("NODE")],
-        flags: &[switch("off", "let the node take tasks again"), super::folder::NO_WAIT],
+        flags: &[
+            switch("volumes", "also move its volumes, and the backups that it keeps"),
+            valued("to", "NODE", "with --volumes: the node that gets the volumes"),
+            switch("off", "let the node take tasks again"),
+            super::folder::NO_WAIT,
+            YES,
+        ],
         summary: "move a node's tasks to other nodes, and give it no new ones",
         about: "The node stays in the cluster. Waits until its last task has ended.
-A task with a volume stays, because its data is on the node.",
+A task with a volume stays, because its data is on the node.
+With --volumes, everything moves, and the command ends when the services run.",
         parse: |w| {
+            let to = w.value("to").map(str::to_owned);
+            if w.switch("volumes") && (w.switch("off") || w.switch("no-wait")) {
+                return Err(Failure::error("--volumes goes with neither --off nor --no-wait")
+                    .hint("leave out one of them"));
+            }
+            if w.switch("volumes") {
+                let yes = w.switch("yes");
+                return Ok(Command::Node(NodeCommand::Retire { node: w.required(0), to, yes }));
+            }
+            if to.is_some() {
+                return Err(Failure::error("--to names the node for volumes").hint("add --volumes"));
+            }
             Ok(Command::Node(NodeCommand::Drain {
                 node: w.required(0),
                 off: w.switch("off"),
@@ -675,6 +700,14 @@ mod tests {
             (
                 "node demote n1",
                 Command::Node(NodeCommand::Prefer { node: "n1".into(), role: Role::Worker }),
+            ),
+            (
+                "node drain n1 --volumes --to n2",
+                Command::Node(NodeCommand::Retire {
+                    node: "n1".into(),
+                    to: Some("n2".into()),
+                    yes: false,
+                }),
             ),
             (
                 "node drain n1 --off",

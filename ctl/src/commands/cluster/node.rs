@@ -4,7 +4,10 @@ use super::node_df;
 use crate::{
     args::{GlobalFlags, table::NodeCommand},
     cluster::rollout,
-    commands::{session::ClusterSession, volumes::volume::give_up},
+    commands::{
+        session::ClusterSession,
+        volumes::{retire, volume::give_up},
+    },
     render::{json, status as screen, volumes},
     terminal::{
         message::{Exit, Failure},
@@ -29,6 +32,7 @@ pub async fn run(session: ClusterSession, command: NodeCommand) -> Result<Exit, 
         NodeCommand::Df { node } => df(session, node.as_deref()).await,
         NodeCommand::Inspect { node, stale } => inspect(session, &node, stale).await,
         NodeCommand::Drain { node, off, wait } => drain(session, &node, off, wait).await,
+        NodeCommand::Retire { node, to, yes } => retire(session, &node, to.as_deref(), yes).await,
         NodeCommand::Prefer { node, role } => prefer(session, &node, role).await,
         NodeCommand::Rm { node, yes } => remove(session, &node, yes).await,
     }
@@ -114,6 +118,19 @@ pub async fn id(
         .map(|()| Exit::Done)
 }
 
+/// `disco node drain --volumes`.
+async fn retire(
+    mut session: ClusterSession,
+    wanted: &str,
+    to: Option<&str>,
+    yes: bool,
+) -> Result<Exit, Failure> {
+    let what = format!("cannot drain node `{wanted}`");
+    let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
+    let to = to.map(|to| find(&status.nodes, to)).transpose()?;
+    retire::run(session, &status, find(&status.nodes, wanted)?, to, yes).await
+}
+
 /// Moves the node's tasks to other nodes; with `off`, lets the node take tasks again.
 async fn drain(
     mut session: ClusterSession,
@@ -129,17 +146,7 @@ async fn drain(
     if off {
         return session.changed(&reply, format!("node {} takes tasks again", node.name));
     }
-    for service in
-        status.services.iter().filter(|service| service.stopped && !service.image.is_empty())
-    {
-        for task in service.tasks.iter().filter(|task| task.wanted && task.node == node.id) {
-            session.out.say(format!(
-                "warning: the stopped container {} loses its files outside of volumes when it \
-                 moves",
-                plain(&task.id)
-            ));
-        }
-    }
+    retire::warn_of_stopped(session.out, &status, &node);
     let ends = format!("`disco node drain {} --off` lets it take tasks again", node.name);
     if !wait {
         return session.changed(
@@ -254,6 +261,15 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         .chain(aside)
         .chain(volumes::copies_on(&status, &node.id))
         .collect();
+    let can_move = !is_away
+        && (volumes::on(&status, &node.id).next().is_some()
+            || volumes::copies_on(&status, &node.id).next().is_some());
+    if can_move {
+        session.out.say(format!(
+            "`disco node drain {} --volumes` first moves its volumes and backups to other nodes",
+            node.name
+        ));
+    }
     let data =
         if data.is_empty() { String::new() } else { format!(" This deletes {}.", data.join(", ")) };
     if !ask(

@@ -7,7 +7,7 @@ use crate::{
     cluster::{node_count, rollout},
     commands::{
         session::ClusterSession,
-        volumes::{backup, volume},
+        volumes::{backup, retire, volume},
     },
     provider::site_of,
     render::{status::is_ready, volumes, volumes::copies_on},
@@ -49,7 +49,8 @@ pub(in crate::commands) async fn run(
         old.iter().flat_map(|(_, node)| copies_on(&status, &node.id)).collect();
     if !copies.is_empty() {
         question += &format!(
-            " This deletes {}; each volume gets a new backup on another node, if there is one.",
+            " Backups move too. If that fails, this deletes {}; each volume then gets a new backup \
+             on another node, if there is one.",
             copies.join(", ")
         );
     }
@@ -194,6 +195,10 @@ async fn replace(
     let drain = Op::NodeDrain(v1::NodeDrain { node: old.id.clone(), drain: true });
     session.client.write(drain).await.map_err(|e| e.failure(CANNOT))?;
     rollout::until_drained(&mut session.client, old, |words| progress.line(words)).await?;
+    if let Err(failure) = retire::move_backups(session, old).await {
+        session.out.say(format!("warning: {}", failure.in_one_line()));
+    }
+    let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
     let has_copies = |volume: &&v1::Volume| {
         volume.copies.iter().any(|copies| copies.node == old.id && copies.at_ms > 0)
     };

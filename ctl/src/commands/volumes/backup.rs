@@ -145,8 +145,13 @@ pub async fn make(
                 .say(format!("warning: {full} {shrunk}, and --accept says that it is meant")),
             None => {}
         }
+        let own = if volume.is_some_and(|volume| volumes::is_on_own_disk(volume, done)) {
+            "; that is its own node, so this backup does not survive the disk"
+        } else {
+            ""
+        };
         let words = format!(
-            "volume {full} is backed up to {} ({})",
+            "volume {full} is backed up to {} ({}){own}",
             keeper_of(done, status),
             size(done.bytes)
         );
@@ -372,13 +377,12 @@ pub async fn restore(
             let old = age(now_ms(), taken.at_ms);
             let which = taken.describe();
             drop(meter);
-            return session.changed(
-                &reply,
-                format!(
-                    "volume {name} is on {} now, with data that is {old} old ({which})",
-                    node.name
-                ),
+            let words = format!(
+                "volume {name} is on {} now, with data that is {old} old ({which})",
+                node.name
             );
+            super::users::until_used(&mut session, &name, &words).await?;
+            return session.changed(&reply, words);
         }
         // The last attempt may have been with another repository.
         let failed = now

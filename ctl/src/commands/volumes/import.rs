@@ -108,12 +108,16 @@ pub async fn run(
             }
         }
     };
-    drop(meter);
+    drop((meter, replies));
+    let words = format!("volume {name} has {} now", volumes::amount(&data));
+    if replace {
+        super::users::until_used(&mut session, &name, &words).await?;
+    }
     if session.out.json {
         let document = serde_json::json!({ "name": name, "path": data.path, "bytes": data.bytes, "files": data.files });
         session.out.document(&document)?;
     } else {
-        session.out.say(format!("volume {name} has {} now", volumes::amount(&data)));
+        session.out.say(words);
     }
     Ok(Exit::Done)
 }

@@ -2,4 +2,6 @@
 
 pub(super) mod backup;
 pub(super) mod import;
+pub(super) mod retire;
+mod users;
 pub mod volume;

@@ -2,7 +2,7 @@
 //! To "give up" a volume means to remove it from the cluster. Its node keeps the data for a time
 //! (normally 7 days), so that the user can bring the volume back.
 
-use super::{backup, backup::RestoreTarget, import};
+use super::{backup, backup::RestoreTarget, import, users::until_used};
 use crate::{
     args::table::VolumeCommand,
     cluster::{client::CallError, status_watch::StatusWatch},
@@ -126,9 +126,9 @@ async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
     let volume = with_copies(&status, &session.project()?, name)?;
     if session.out.json {
         let one = |copy: screen::ListedCopy| {
-            let [node, bucket] = [&copy.place.node, &copy.place.bucket]
+            let [node, bucket, folder] = [&copy.place.node, &copy.place.bucket, &copy.place.folder]
                 .map(|text| Some(text).filter(|text| !text.is_empty()));
-            serde_json::json!({ "at_ms": copy.at_ms, "node": node, "bucket": bucket, "snapshot": copy.snapshot, "damaged": copy.place.damaged })
+            serde_json::json!({ "at_ms": copy.at_ms, "node": node, "bucket": bucket, "folder": folder, "snapshot": copy.snapshot, "damaged": copy.place.damaged })
         };
         session.out.document(&screen::copies(volume).into_iter().map(one).collect())?;
     } else {
@@ -169,13 +169,18 @@ async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failu
     }
     if session.out.json {
         let one = |(copies, password): &(&v1::VolumeCopies, String)| {
-            let [node, bucket] = [&copies.node, &copies.bucket]
+            let [node, bucket, folder] = [&copies.node, &copies.bucket, &copies.folder]
                 .map(|text| Some(text).filter(|text| !text.is_empty()));
-            serde_json::json!({ "node": node, "bucket": bucket, "repository": copies.repository, "password": password })
+            serde_json::json!({ "node": node, "bucket": bucket, "folder": folder, "repository": copies.repository, "password": password })
         };
         session.out.document(&found.iter().map(one).collect())?;
     } else {
         let line = |(copies, password): &(&v1::VolumeCopies, String)| match copies.bucket.as_str() {
+            "" if !copies.folder.is_empty() => format!(
+                "{password}  {} on {}\n",
+                copies.folder,
+                name_of(&copies.node, &status.nodes)
+            ),
             "" => format!(
                 "{password}  copies/{} on {}\n",
                 copies.repository,
@@ -343,10 +348,10 @@ async fn restore(
         import: None,
     });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what))?;
-    session.changed(
-        &reply,
-        format!("volume {} has the data of {} again", volume.name, screen::numbered(volume)),
-    )
+    let words =
+        format!("volume {} has the data of {} again", volume.name, screen::numbered(volume));
+    until_used(&mut session, &volume.name, &words).await?;
+    session.changed(&reply, words)
 }
 
 /// Replaces the data of a volume with the files of a folder.
@@ -450,15 +455,16 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let volume = with_copies(&status, &session.project()?, name)?;
     let is_removed = volume.node.is_empty();
-    let is_safe = |id: &str| {
-        id.is_empty()
-            || (id != volume.node
-                && status.nodes.iter().any(|node| node.id == id && backup::is_alive(node)))
+    // A copy on the volume's own disk does not make up for one elsewhere.
+    let is_safe = |copies: &v1::VolumeCopies| {
+        copies.node.is_empty()
+            || ((!screen::is_on_own_disk(volume, copies) || screen::newest(volume).is_none())
+                && status.nodes.iter().any(|node| node.id == copies.node && backup::is_alive(node)))
     };
     let sound = volume
         .copies
         .iter()
-        .filter(|copies| !copies.damaged && !copies.of_other_data && is_safe(&copies.node));
+        .filter(|copies| !copies.damaged && !copies.of_other_data && is_safe(copies));
     // Only what is older than a sound copy goes. If the volume has lost data, that must be the copy
     // that still has it.
     let is_held = screen::held(volume).is_some();
@@ -520,6 +526,7 @@ async fn relocate(
         return Err(Failure::negative("nothing was moved"));
     }
     let (reply, words) = move_to(&mut session, name, to).await?;
+    until_used(&mut session, name, &words).await?;
     session.changed(&reply, words)
 }
 
@@ -552,15 +559,8 @@ pub(in crate::commands) async fn move_to(
             return Ok((reply, format!("volume {name} is on {}", to.name)));
         }
         if volume.moves_to != to.id {
-            let ends = status
-                .events
-                .iter()
-                .filter(|event| event.name == "volume.not_moved" && event.subject == *name);
-            let why = ends
-                .max_by_key(|event| event.id)
-                .map_or("`disco events` shows the reason", |event| &event.text);
             return Err(Failure::negative(what)
-                .because(why)
+                .because(screen::why_not_moved(status, name))
                 .hint(format!("the volume stays on {}", screen::node_of(volume, status))));
         }
         // Stop waiting if the disk is stuck: the user may have to act, and the problem's text says

@@ -11,7 +11,8 @@ use crate::logic::{
 /// A part of a sentence, and how these releases word it.
 const FORMER: [(&str, &str); 25] = [
     (
-        "machines have volumes, and end only after `disco volume rm` has put them into the trash",
+        "machines have volumes, and end only after `disco node drain NODE --volumes` has moved \
+         them",
         "machines have volumes, and end only after `disco volume rm` has given up their data",
     ),
     (
@@ -61,7 +62,7 @@ const FORMER: [(&str, &str); 25] = [
     (" (may be newer than its backup)", " (may be newer than its copy)"),
     (" has the newest backup of the volume ", " has the newest copy of the volume "),
     (
-        "; `disco volume rm` puts a volume and its data into the trash",
+        "; `disco node drain NODE --volumes` moves volumes and backups away",
         "; `disco volume rm` gives up a volume and its data",
     ),
     (", which would go into the trash", ", which would be given up"),

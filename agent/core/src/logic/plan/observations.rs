@@ -553,9 +553,9 @@ impl LeaderObservations {
             }
             CallKey::AddMember(member) | CallKey::RemoveMember(member) => has_seat(member),
             CallKey::Test(node) | CallKey::LookAtPaths(node) => state.nodes.contains_key(node),
-            CallKey::Prune(number) => {
-                state.repository(*number).is_some_and(|copies| copies.pruning.is_some())
-            }
+            CallKey::Prune(number) => state
+                .repository(*number)
+                .is_some_and(|copies| copies.pruning.is_some() || copies.moves_to.is_some()),
             CallKey::DeleteVolume(number) | CallKey::CopyVolume(number) => {
                 let is_it = |volume: u64| volume == *number;
                 state.given_up_volumes().any(|volume| is_it(volume.record.number))
@@ -599,7 +599,9 @@ impl LeaderObservations {
         });
         let is_busy = |node| {
             state.repositories().any(|(_, copies)| {
-                copies.node() == Some(node) && (copies.is_over || copies.pruning.is_some())
+                copies.node() == Some(node)
+                    && !copies.is_in_folder()
+                    && (copies.is_over || copies.pruning.is_some())
             })
         };
         self.room_steps.watch(state, |node| disk_space::wanted(self.conditions.of(node)), is_busy);

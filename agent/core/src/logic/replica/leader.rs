@@ -522,6 +522,10 @@ impl Replica {
                     address,
                     name: name.clone(),
                     number: *number,
+                    folder: self
+                        .state
+                        .repository(*number)
+                        .and_then(|copies| copies.path(self.state.cluster)),
                 });
             }
             PlannedCall::CopyVolume { repository, volume } => {
@@ -627,6 +631,12 @@ impl Replica {
             return;
         }
         leading.plan_soon = true;
+        // Such a folder may not exist, and its record must not stay for ever.
+        let never_worked = |number| {
+            self.state
+                .repository(number)
+                .is_some_and(|copies| copies.is_in_folder() && copies.newest.is_none())
+        };
         match key {
             CallKey::AddMember(member) if ok => {
                 leading.observed.succeeded(key);
@@ -634,7 +644,7 @@ impl Replica {
                 self.handle_keys_stored(member);
             }
             CallKey::RemoveMember(member) if ok => leading.observed.member_removed(member),
-            CallKey::DeleteVolume(number) if ok => {
+            CallKey::DeleteVolume(number) if ok || never_worked(number) => {
                 leading.observed.succeeded(key);
                 self.propose_soon(Command::Volume(VolumeChange::Forget(number)));
             }

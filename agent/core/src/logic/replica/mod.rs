@@ -298,6 +298,7 @@ impl Replica {
             Input::VolumeCopied { repository, volume, step, outcome } => {
                 self.handle_copied(repository, volume, step, outcome)
             }
+            Input::Transferred { from, to, problem } => self.handle_transferred(from, to, problem),
             Input::Pruned { repository, round, outcome } => {
                 self.handle_pruned(repository, round, outcome)
             }

@@ -308,8 +308,8 @@ impl State {
         }
         let keeping: Vec<String> = self.machines_with_data().collect();
         if nodes < self.desired_nodes && keeping.len() > nodes as usize {
-            let why = "machines have volumes, and end only after `disco volume rm` has put them \
-                       into the trash";
+            let why = "machines have volumes, and end only after `disco node drain NODE \
+                       --volumes` has moved them";
             return CommandOutcome::refused(
                 "has_volumes",
                 format!("{} {why}: {}", keeping.len(), keeping.join("; ")),

@@ -46,6 +46,7 @@ const ADMINS_MAY: &[&str] = &[
     "Volume Copy",
     "Volume FromCopy",
     "Volume Move",
+    "Volume MoveCopies",
     "Volume Rename",
     "Volume Accept",
     "ImageSet",

@@ -21,7 +21,7 @@ use disco_model::{
 use std::{collections::BTreeSet, fmt::Write, fs};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/logs");
-const LENGTH: usize = 2_000;
+const LENGTH: usize = 3_000;
 
 /// Returns the text of a recorded log. The first line is the initial state. Each further line
 /// describes one entry: its term, its content, and the digest of the state after the entry.

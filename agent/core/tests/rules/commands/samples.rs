@@ -371,7 +371,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 27] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 25] {
+fn volume_changes() -> [(&'static str, VolumeChange); 27] {
     use VolumeChange::*;
     let facts = CopyFacts {
         files: 3,
@@ -437,6 +437,8 @@ fn volume_changes() -> [(&'static str, VolumeChange); 25] {
         Unpacked { number: 3, snapshot: "ab".into(), problem: "the disk is full".into() },
         Pruned { repository: 3, round: 1 },
         Waited(1_800_000),
+        MoveCopies { repository: 3, node: NodeId(1) },
+        CopiesMoved { to: 4, problem: Some("the disk is full".into()) },
     ];
     changes.map(|change| {
         let name = match change {
@@ -463,6 +465,8 @@ fn volume_changes() -> [(&'static str, VolumeChange); 25] {
             Standby { .. } => "VolumeChange::Standby",
             Pruned { .. } => "VolumeChange::Pruned",
             Waited(_) => "VolumeChange::Waited",
+            MoveCopies { .. } => "VolumeChange::MoveCopies",
+            CopiesMoved { .. } => "VolumeChange::CopiesMoved",
             Unpacked { .. } => "VolumeChange::Unpacked",
         };
         (name, change)
@@ -633,6 +637,7 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         keep_ms: Some(1 << 30),
         sizes,
         disks,
+        folder: (spec.kind() >= 9).then(|| "/mnt/usb".into()),
     }));
     let builds = (spec.kind() >= 8).then(|| build_options().into());
     let untouched = (spec.kind() >= 9).then(|| ["web".into()].into());

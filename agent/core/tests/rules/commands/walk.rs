@@ -329,6 +329,7 @@ impl Walker {
             Command::ServiceScale { name, replicas } => {
                 (*name, *replicas) = (self.service(), number as u32 % 6)
             }
+            Command::NodeVisitors { node, .. } => *node = self.node(),
             Command::ServiceRollback(name) => {
                 let changed = self
                     .state
@@ -483,6 +484,15 @@ impl Walker {
                     | VolumeChange::Accept(name) => *name = self.pick(names, "none".into()),
                     VolumeChange::Standby { name, node } => {
                         (*name, *node) = (self.pick(names, "none".into()), Some(self.node()))
+                    }
+                    VolumeChange::MoveCopies { repository, node } => {
+                        let numbers = self.state.repositories().map(|(number, _)| number).collect();
+                        (*repository, *node) = (self.pick(numbers, 99), self.node())
+                    }
+                    VolumeChange::CopiesMoved { to, problem } => {
+                        let moves = self.state.repositories().filter_map(|(_, one)| one.moves_to);
+                        *to = self.pick(moves.collect(), 99);
+                        problem.take_if(|_| to.is_multiple_of(2));
                     }
                     VolumeChange::Pruned { repository, .. } => {
                         *repository = self

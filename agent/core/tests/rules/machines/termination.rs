@@ -86,8 +86,8 @@ fn a_cluster_cannot_have_fewer_nodes_than_machines_with_volumes() {
         };
         play.state.apply(99, 1, proposal).1
     };
-    let why = "2 machines have volumes, and end only after `disco volume rm` has put them into \
-               the trash: n2 has the volume v2 (not used); n3 has the volume v3 (not used)";
+    let why = "2 machines have volumes, and end only after `disco node drain NODE --volumes` has \
+               moved them: n2 has the volume v2 (not used); n3 has the volume v3 (not used)";
     assert_eq!(
         scale(1),
         CommandOutcome::Refused { code: "has_volumes", why: why.into(), reason: None }

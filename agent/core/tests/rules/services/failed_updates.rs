@@ -15,7 +15,10 @@ use disco_model::{
         service_record::Rollout,
         task::{TaskReport, TaskState},
     },
-    volumes::volume::VolumeChange,
+    volumes::{
+        backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions},
+        volume::VolumeChange,
+    },
 };
 use std::collections::BTreeMap;
 
@@ -24,11 +27,12 @@ use std::collections::BTreeMap;
 struct Site {
     cluster: Cluster,
     versions: Vec<Declaration>,
+    backups: Option<Box<BackupOptions>>,
 }
 
 impl Site {
     fn new(nodes: u64) -> Site {
-        Site { cluster: Cluster::new(nodes), versions: Vec::new() }
+        Site { cluster: Cluster::new(nodes), versions: Vec::new(), backups: None }
     }
 
     fn change(&mut self, change: ProjectChange) {
@@ -42,7 +46,8 @@ impl Site {
     fn begin(&mut self, services: &[(&str, &ServiceSpec)]) {
         let services =
             services.iter().map(|(name, spec)| ((*name).to_owned(), (*spec).clone())).collect();
-        self.versions.push(Declaration { services, ..Declaration::default() });
+        let backups = self.backups.clone();
+        self.versions.push(Declaration { services, backups, ..Declaration::default() });
         let files = BTreeMap::from([("cluster.js".into(), self.versions.len().to_string())]);
         self.change(ProjectChange::Apply(Box::new(ProjectVersion {
             files,
@@ -249,8 +254,10 @@ fn no_worker_starts_new_code_before_its_migration_has_succeeded() {
 
 #[test]
 fn old_code_starts_on_changed_data_only_if_a_person_says_so() {
-    let failed = |nodes, written_rollback| {
-        let mut site = Site::new(nodes);
+    let failed = |every_ms, written_rollback| {
+        let mut site = Site::new(1);
+        let volumes = [("data".into(), VolumeBackupOptions { every_ms, ..NIGHTLY.clone() })].into();
+        site.backups = Some(Box::new(BackupOptions { volumes, ..BackupOptions::default() }));
         let mut broken = database("broken");
         (broken.update.written_rollback, broken.update.rollback) =
             (written_rollback, written_rollback == Some(true));
@@ -258,10 +265,10 @@ fn old_code_starts_on_changed_data_only_if_a_person_says_so() {
         site.apply(&[("db", &broken)]);
         site
     };
-    assert_eq!(failed(1, Some(true)).programs(), "a");
-    assert_eq!(failed(1, Some(false)).programs(), "broken");
+    assert_eq!(failed(None, Some(true)).programs(), "a");
+    assert_eq!(failed(None, Some(false)).programs(), "broken");
 
-    let mut alone = failed(1, None);
+    let mut alone = failed(None, None);
     let problem = alone.problem("does not go back").expect("it is a problem");
     assert!(
         problem.contains("no backup")
@@ -279,7 +286,7 @@ fn old_code_starts_on_changed_data_only_if_a_person_says_so() {
     alone.apply(&[("db", &same_image)]);
     assert_eq!(alone.programs(), "a", "the person has accepted the data for this image");
 
-    let mut copied = failed(2, None);
+    let mut copied = failed(NIGHTLY.every_ms, None);
     let problem = copied.problem("goes back with the backup").expect("it is a problem");
     copied.restore("data", &problem);
     copied.settle();

@@ -29,10 +29,11 @@ fn a_volunteer_gets_no_copies_no_deploy_certificate_and_no_links_to_its_docker()
             node: None,
             is_planned: false,
         }));
+        let keepers: Vec<_> =
+            cluster.state.repositories().map(|(_, copies)| copies.node()).collect();
         assert_eq!(
-            matches!(copied, CommandOutcome::Refused { code: "no_place", .. }),
-            !is_trusted,
-            "{copied:?}"
+            (copied, keepers),
+            (CommandOutcome::Done, vec![Some(NodeId(1 + u64::from(is_trusted)))])
         );
         let seen =
             DockerObservation { socket: "/run/docker.sock".into(), ..DockerObservation::default() };

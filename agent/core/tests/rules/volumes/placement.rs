@@ -174,8 +174,8 @@ fn commands_that_would_lose_data_are_refused_with_a_hint() {
         (
             Command::NodeRemove(NodeId(1)),
             "has_volumes",
-            "n1 has the volume data (used by db); `disco volume rm` puts a volume and its data \
-             into the trash",
+            "n1 has the volume data (used by db); `disco node drain NODE --volumes` moves volumes \
+             and backups away",
         ),
         (
             Command::ServiceScale { name: "db".into(), replicas: 2 },

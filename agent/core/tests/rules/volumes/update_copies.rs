@@ -118,20 +118,34 @@ fn a_promised_copy_that_fails_stops_the_update_once() {
 
 #[test]
 fn without_a_copy_the_plan_says_why_and_the_update_goes_on() {
-    let mut alone = with_db();
     let mut large = with_db();
-    [2, 3].into_iter().for_each(|node| alone.mark_lost(node));
     copy_of(&mut large, 11 << 30);
     large.mark_lost(2);
-    for (mut cluster, why) in [
-        (alone, "there is no other node"),
-        (every(None), "its `backup` is off"),
-        (large, "a large first backup"),
-    ] {
+    for (mut cluster, why) in
+        [(every(None), "its `backup` is off"), (large, "a large first backup")]
+    {
         let said = update(&mut cluster, "b");
         assert!(said.contains(&format!("volume `data` is not backed up first: {why}")), "{said}");
         assert_eq!(cluster.tasks("db"), ["1:b"]);
     }
+}
+
+#[test]
+fn without_another_place_the_copy_is_on_the_own_disk_and_never_stops_the_update() {
+    let mut cluster = Cluster::new(1);
+    cluster.run("db", with("a", &["data"]));
+    assert!(update(&mut cluster, "b").contains("is backed up first on its own disk"));
+    assert_eq!(
+        (cluster.tasks("db"), complete(&mut cluster)),
+        (vec!["1:a".into()], vec!["data".into()])
+    );
+    go_on(&mut cluster);
+    assert!(cluster.service("db").copies().0[0].copy.is_some());
+    update(&mut cluster, "c");
+    fail(&mut cluster, 2, true);
+    go_on(&mut cluster);
+    assert_eq!((cluster.tasks("db"), cluster.problems()), (vec!["1:c".into()], vec![]));
+    assert!(cluster.notes()[0].contains("do not survive their own disk"), "{:?}", cluster.notes());
 }
 
 #[test]

@@ -544,7 +544,7 @@ impl World {
                 world.machines[host].identity.node == *node && world.is_up(host)
             })
         };
-        let RepositoryAccess::Node(keeper) = &order.keeper else {
+        let RepositoryAccess::Node(keeper, _) = &order.keeper else {
             unreachable!("no simulated script names a bucket")
         };
         // Once the faults have ended, the steps of a move no longer fail at random, because

@@ -185,6 +185,11 @@ impl World {
                 };
                 self.later((1, 3_000), Event::Tell { host, life: Some(life), input });
             }
+            Effect::Transfer(order) => {
+                let input =
+                    Input::Transferred { from: order.from.0, to: order.to.0, problem: None };
+                self.later((1, 3_000), Event::Tell { host, life: Some(life), input });
+            }
             Effect::LeaveRepositories | Effect::StopPruning => {}
             Effect::LookAtPaths { node, address, paths } => {
                 let filled =

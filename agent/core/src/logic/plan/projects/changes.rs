@@ -174,8 +174,8 @@ pub fn changes(
     {
         changes.push(PlannedChange::BucketAdded { bucket: bucket.path.clone() });
     }
-    if (&before.bucket, before.rate, before.kept_ms())
-        != (&after.bucket, after.rate, after.kept_ms())
+    if (&before.bucket, &before.folder, before.rate, before.kept_ms())
+        != (&after.bucket, &after.folder, after.rate, after.kept_ms())
     {
         let (bucket, endpoint) = after
             .bucket
@@ -185,6 +185,7 @@ pub fn changes(
         changes.push(PlannedChange::CopiesChanged {
             bucket,
             endpoint,
+            folder: after.folder.clone(),
             rate: after.rate.unwrap_or(COPY_RATE),
             kept_ms: after.kept_ms(),
         });

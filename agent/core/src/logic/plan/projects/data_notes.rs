@@ -248,6 +248,12 @@ impl<'a> KeptData<'a> {
                      backup fails or is above {large}"
                 );
             }
+            UpdateCopyPlan::OwnDisk => {
+                return format!(
+                    "volume `{volume}` is backed up first on its own disk{pause}, but the update \
+                     goes on if that fails or lacks room"
+                );
+            }
             UpdateCopyPlan::Off => "its `backup` is off",
             UpdateCopyPlan::NoPlace => "there is no other node or bucket for a backup",
             UpdateCopyPlan::NodeAway => "its node or disk is away",

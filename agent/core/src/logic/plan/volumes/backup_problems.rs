@@ -24,17 +24,28 @@ const LONG_PAUSE_MS: u64 = 2_000;
 
 /// If the volume's next copy is overdue, returns the age of its newest copy, if it has one. A delay
 /// of half a period is tolerated, but the tolerance is at least 1 hour and at most 12 hours.
-fn overdue(input: &PlanInput, volume: &VolumeRecord, every_ms: u64) -> Option<Option<u64>> {
+/// A failure in a folder is not: its disk is most likely missing, and needs a person.
+fn overdue(
+    input: &PlanInput,
+    name: &str,
+    volume: &VolumeRecord,
+    every_ms: u64,
+) -> Option<Option<u64>> {
     let newest = input
         .state
-        .copies_elsewhere(volume)
+        .regular_copies(name, volume)
         .filter_map(Repository::current)
         .map(|copy| copy.at_ms)
         .max();
     // Do not use `waited_ms` here. It begins again at zero when the leader restarts, which would
     // hide the problem.
     let age = input.stamp_ms().saturating_sub(newest.unwrap_or(volume.made_ms));
-    (age >= every_ms.saturating_add((every_ms / 2).clamp(HOUR_MS, 12 * HOUR_MS)))
+    let folder_fails = input.state.folder_for(name).is_some()
+        && input
+            .state
+            .last_tried(volume)
+            .is_some_and(|last| last.is_in_folder() && last.failures > 0);
+    (folder_fails || age >= every_ms.saturating_add((every_ms / 2).clamp(HOUR_MS, 12 * HOUR_MS)))
         .then(|| newest.map(|_| age))
 }
 
@@ -72,10 +83,11 @@ fn damage(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<String
     })
 }
 
-/// Whether the cluster has a second node or a bucket for the volume's copies, even if that node or
-/// bucket cannot accept copies now.
+/// Whether the cluster has a second node, a folder or a bucket for the volume's copies, even if
+/// that cannot accept copies now.
 fn has_second_disk(input: &PlanInput, name: &str) -> bool {
     input.state.nodes.len() > 1
+        || input.state.folder_for(name).is_some()
         || input.state.backups_of(name).is_some_and(|backups| backups.bucket.is_some())
 }
 
@@ -85,7 +97,7 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
     let state = input.state;
     for (name, volume, every_ms) in wanted(input).filter(|(name, ..)| has_second_disk(input, name))
     {
-        let Some(age_ms) = overdue(input, volume, every_ms) else { continue };
+        let Some(age_ms) = overdue(input, name, volume, every_ms) else { continue };
         let why = match state.keeper_for(name, volume) {
             Some(keeper) if state.has_repository_for(volume, &keeper) => {
                 last_failure(input, volume)
@@ -154,7 +166,9 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     let (copied, alone): (Vec<_>, Vec<_>) =
         wanted(input).partition(|(name, ..)| has_second_disk(input, name));
     let recent = || {
-        copied.iter().filter(|(_, volume, every_ms)| overdue(input, volume, *every_ms).is_none())
+        copied
+            .iter()
+            .filter(|(name, volume, every_ms)| overdue(input, name, volume, *every_ms).is_none())
     };
     let failed = recent().filter_map(|(name, volume, _)| {
         Some(format!("volume {name} was not backed up: {}", last_failure(input, volume)?))
@@ -175,10 +189,21 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     name(
         alone,
         "there is no second disk for backups of volumes",
-        "add a node, or name a bucket with `cluster.backups()`",
+        "those before updates and by `disco volume backup` do not survive their own disk; add a \
+         node, or name a folder or a bucket with `cluster.backups()`",
     );
-    let new = recent().filter(|(_, volume, _)| {
-        state.copy_for_loss(volume).is_none() && last_failure(input, volume).is_none()
+    let in_folder = copied
+        .iter()
+        .map(|(name, ..)| *name)
+        .filter(|name| state.nodes.len() > 1 && state.folder_for(name).is_some());
+    name(
+        in_folder.collect(),
+        "some volumes are backed up only on their own node",
+        "without `to` in `cluster.backups()`, their backups survive the loss of that node",
+    );
+    let new = recent().filter(|(name, volume, _)| {
+        state.regular_copies(name, volume).all(|copies| copies.current().is_none())
+            && last_failure(input, volume).is_none()
     });
     let new = new.map(|(name, ..)| *name).collect();
     name(

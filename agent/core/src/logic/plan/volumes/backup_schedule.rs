@@ -54,7 +54,7 @@ fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Comma
             let from_usual = state.nodes.range(usual..).chain(&state.nodes).map(|(_, node)| node);
             from_usual.filter(fits).map(|node| node.id).next().filter(|node| *node != usual)
         }
-        RepositoryLocation::Bucket(_) => None,
+        RepositoryLocation::Bucket(_) | RepositoryLocation::Folder(..) => None,
     };
     let copy =
         Command::Volume(VolumeChange::Copy { name: name.to_owned(), node, is_planned: true });
@@ -108,12 +108,13 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
     let is_coming = |copies: &Repository| {
         copies.is_due && copies.node().is_none_or(|node| input.has_alive(node))
     };
-    let mut sound = state.copies_elsewhere(volume).filter(|copies| copies.damaged_ms.is_none());
+    let mut sound = state.regular_copies(name, volume).filter(|copies| copies.damaged_ms.is_none());
     let is_done = sound.any(|copies| {
         is_coming(copies) || copies.current().is_some_and(|copy| copy.at_ms >= begin)
     });
     let failed = state
-        .last_tried(volume)
+        .regular_copies(name, volume)
+        .max_by_key(|copies| (copies.is_due, copies.changed_ms))
         .filter(|last| !last.problem.is_empty() && last.changed_ms >= begin);
     // Damage that a restore has found is no reason to wait.
     let failed = failed.filter(|last| last.failures > 0 || last.damaged_ms.is_none());

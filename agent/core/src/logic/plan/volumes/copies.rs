@@ -85,7 +85,10 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         }
     }
     for (number, repository) in input.state.repositories().filter(|(number, repository)| {
-        repository.is_over && !is_going(repository.volume) && pruned != Some(*number)
+        // One without a name may still get files of a move that has been cancelled.
+        let is_written =
+            pruned.is_some_and(|pruned| pruned == *number || repository.name.is_empty());
+        repository.is_over && !is_going(repository.volume) && !is_written
     }) {
         let call = match repository.node() {
             Some(node) if input.has_alive(node) => {
@@ -133,7 +136,7 @@ fn all(input: &PlanInput) -> Vec<Work> {
     });
     let mut copied: Vec<_> = state
         .repositories()
-        .filter(|(_, repository)| repository.is_due && !repository.is_over)
+        .filter(|(_, copies)| copies.is_due && !copies.is_over && copies.moves_to.is_none())
         .collect();
     // The data that had the name before may still be on its way into the repository, which takes
     // one writer.

@@ -12,6 +12,7 @@ use disco_model::{
     base::ids::NodeId,
     cluster::condition::{DiskCleanupStep, NodeCondition},
     command::Command,
+    volumes::copies::RepositoryLocation,
 };
 use std::collections::BTreeMap;
 
@@ -67,5 +68,7 @@ pub(crate) fn next_step(state: &State, node: NodeId) -> Option<DiskCleanupStep> 
     let has_all_images = state.nodes.get(&node)?.member.is_some();
     let version =
         (has_all_images && state.spare_version().is_some()).then_some(DiskCleanupStep::Version);
-    version.or_else(|| state.spare_copies(node).map(|_| DiskCleanupStep::Copies))
+    version.or_else(|| {
+        state.spare_copies(&RepositoryLocation::Node(node)).map(|_| DiskCleanupStep::Copies)
+    })
 }

@@ -1,8 +1,11 @@
 //! Starts the jobs that delete old copies from their repositories. `state/volumes/retention.rs`
-//! says which copies go.
+//! says which copies go. The move of a repository also needs it for itself, so it is such a job.
 
 use crate::logic::plan::{Decision, PlanInput, PlannedCall, observations::CallKey};
-use disco_model::volumes::copies::Repository;
+use disco_model::{
+    command::Command,
+    volumes::{copies::Repository, volume::VolumeChange},
+};
 
 /// A bucket has no lock, so a new leader gives the one before it this long to notice.
 const BUCKETS_AFTER_MS: u64 = 120_000;
@@ -16,6 +19,18 @@ pub(in crate::logic::plan) fn decide(
 ) -> Option<u64> {
     let observed = input.observed;
     let now = input.now.mono;
+    // A repository gets no copies while it moves, so the move does not wait for a node.
+    for (_, copies, to) in input.state.moving_copies() {
+        let nodes = [Some(copies), input.state.repository(to)].into_iter().flatten();
+        if let Some(node) = nodes.filter_map(Repository::node).find(|node| !input.has_alive(*node))
+        {
+            let problem = Some(format!("the move needs {}", input.state.why_not_there(node)));
+            decisions.push(Decision::Propose(Command::Volume(VolumeChange::CopiesMoved {
+                to,
+                problem,
+            })));
+        }
+    }
     let mut all = input.state.repositories().map(|(number, _)| number);
     if let Some(number) = all.find(|number| observed.is_under_way(CallKey::Prune(*number))) {
         // A restore does not wait.
@@ -28,7 +43,7 @@ pub(in crate::logic::plan) fn decide(
         copies.node().map_or(observed.since + BUCKETS_AFTER_MS <= now, |node| input.has_alive(node))
     };
     let (repository, _) = input.state.repositories().find(|(number, copies)| {
-        copies.pruning.is_some()
+        (copies.pruning.is_some() || copies.moves_to.is_some())
             && !copies.is_over
             && copies.origin.is_none()
             && is_reachable(copies)

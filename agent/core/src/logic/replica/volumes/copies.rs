@@ -16,17 +16,18 @@ use disco_model::{
     },
     command::Command,
     io::Effect,
+    machines::node_image::is_volunteer,
     projects::{
         project::ProjectName,
-        secret::{SecretName, SecretValue},
+        secret::{self, SecretName, SecretValue},
     },
     query::Answer,
-    services::task::TaskState,
+    services::{container::Image, task::TaskState},
     volumes::{
         backup_options::{NIGHTLY, VolumeBackupOptions},
         copies::{
             BucketAccess, CopyFacts, CopyOrder, CopyOutcome, CopyRecord, MoveStep, Repository,
-            RepositoryAccess, RepositoryLocation,
+            RepositoryAccess, RepositoryLocation, VolumeMove,
         },
         copy_progress::CopyProgress,
         volume::VolumeChange,
@@ -98,9 +99,13 @@ impl Replica {
         &self,
         repository: u64,
     ) -> Option<Result<RepositoryAccess, String>> {
-        Some(match self.state.repository(repository)?.keeper {
-            RepositoryLocation::Node(node) => {
-                Ok(RepositoryAccess::Node(with_address(node, &self.state)?))
+        let copies = self.state.repository(repository)?;
+        Some(match copies.keeper {
+            RepositoryLocation::Node(node) | RepositoryLocation::Folder(node, _) => {
+                Ok(RepositoryAccess::Node(
+                    with_address(node, &self.state)?,
+                    copies.path(self.state.cluster),
+                ))
             }
             RepositoryLocation::Bucket(_) => {
                 bucket_access(repository, &self.state, &self.config)?.map(RepositoryAccess::Bucket)
@@ -114,7 +119,7 @@ impl Replica {
         let Some(node) = self
             .state
             .repository(repository)
-            .filter(|copies| copies.newest.is_some())
+            .filter(|copies| copies.newest.is_some() && !copies.is_in_folder())
             .and_then(Repository::node)
         else {
             return false;
@@ -388,6 +393,7 @@ fn copy_order(
         task: None,
         rate: None,
         step: None,
+        images: Vec::new(),
     };
     if let Some(moving) = state.moving()
         && let Some(part) = moving.next_part().filter(|part| part.new == volume)
@@ -398,6 +404,7 @@ fn copy_order(
                 step,
                 volume: part.old,
                 holder: with_address(moving.from, state)?,
+                images: images_for(moving, state, config),
                 ..plain
             },
             MoveStep::Fill => CopyOrder { step, fill_from: Some(part.snapshot.clone()), ..plain },
@@ -461,6 +468,36 @@ fn copy_order(
         how,
         ..plain
     })
+}
+
+/// What the new node needs to start the tasks that the move is about to stop.
+fn images_for(
+    moving: &VolumeMove,
+    state: &State,
+    config: &Config,
+) -> Vec<(Image, Option<SecretValue>)> {
+    let mut images = Vec::new();
+    if moving.step != MoveStep::Early || !state.allows(kinds::LOCAL_COPIES) {
+        return images;
+    }
+    // The plan may be about to cancel a move to a node that must not get secrets.
+    let is_trusted = state.nodes.get(&moving.to).is_some_and(|node| !is_volunteer(node));
+    let users = state.services.values().filter(|service| {
+        service.spec().data().any(|name| moving.has(name))
+            && state.tasks_of(&service.name).any(|task| task.wanted)
+    });
+    for service in users {
+        let Some(container) = &service.spec().container else { continue };
+        let secrets = state.secrets.as_ref().filter(|_| is_trusted);
+        let login = secrets
+            .and_then(|all| {
+                secret::login(all, &ProjectName::of(&service.name), container.image.registry())
+            })
+            .and_then(|(name, _)| open_named(name, state, config));
+        images.push((container.image.clone(), login));
+        images.extend(container.file_images().map(|image| (image, None)));
+    }
+    images
 }
 
 /// Every manager can derive the secret of each repository, so no log entry contains it.

@@ -1,4 +1,4 @@
-//! Runs on the leader: orders the pruning of a repository, and records the result.
+//! Runs on the leader: orders the pruning or the move of a repository, and records the result.
 
 use super::copies::secret_of_copies;
 use crate::logic::{plan::CallKey, replica::Replica, state::bounded};
@@ -7,7 +7,7 @@ use disco_model::{
     command::Command,
     io::Effect,
     volumes::{
-        copies::{PruneError, PruneOrder},
+        copies::{PruneError, PruneOrder, TransferOrder},
         volume::VolumeChange,
     },
 };
@@ -15,6 +15,13 @@ use disco_model::{
 impl Replica {
     pub(in crate::logic::replica) fn prune(&mut self, repository: u64) -> Option<()> {
         let copies = self.state.repository(repository)?;
+        if let Some(to) = copies.moves_to {
+            let access = |number| Some((number, self.keeper_access(number)?.ok()?));
+            let order = TransferOrder { from: access(repository)?, to: access(to)? };
+            self.leading.as_mut()?.observed.begin(CallKey::Prune(repository), self.now.mono);
+            self.outbox.push(Effect::Transfer(Box::new(order)));
+            return Some(());
+        }
         let round = copies.pruning?.round;
         let retention = self.state.retention(copies);
         let keeper = self.keeper_access(repository)?;
@@ -33,6 +40,19 @@ impl Replica {
             }
         }
         Some(())
+    }
+
+    pub(in crate::logic::replica) fn handle_transferred(
+        &mut self,
+        from: u64,
+        to: u64,
+        problem: Option<String>,
+    ) {
+        let now = self.now.mono;
+        if self.leading.as_mut().is_some_and(|leading| leading.observed.pruned(from, None, now)) {
+            let problem = problem.map(|why| bounded(&why, EVENT_TEXT_BYTES_MAX));
+            self.propose_soon(Command::Volume(VolumeChange::CopiesMoved { to, problem }));
+        }
     }
 
     pub(in crate::logic::replica) fn handle_pruned(

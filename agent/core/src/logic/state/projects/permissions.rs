@@ -47,6 +47,13 @@ impl State {
                 "cluster.backups() changes where the cluster's backup goes".into()
             })?;
         }
+        let folder =
+            self.script_of(project).and_then(|script| script.backups.as_ref()?.folder.as_ref());
+        if declaration.backups_folder().is_some_and(|new| Some(new) != folder) {
+            rights.need(Permission::Node, || {
+                "cluster.backups() writes to a folder of the nodes".into()
+            })?;
+        }
         self.check_adds_no_disk(declaration)
     }
 

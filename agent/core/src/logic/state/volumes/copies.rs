@@ -1,9 +1,9 @@
 //! Copies of volumes: where they are stored, and which copies are due.
 //!
 //! A repository holds the copies of one volume, and refers to that volume by its number. The
-//! repository's *keeper*, which stores it, is another node or a bucket. `copy_history.rs` and
-//! `retention.rs` say how long its copies stay, and `copy_restore.rs` how a volume is restored from
-//! it.
+//! repository's *keeper*, which stores it, is another node, a bucket, or a folder of the volume's
+//! own node. `copy_history.rs` and `retention.rs` say how long its copies stay, and
+//! `copy_restore.rs` how a volume is restored from it.
 
 use super::retention::ask_for_pruning;
 use crate::logic::{
@@ -102,7 +102,7 @@ impl State {
             Some(node) => {
                 return CommandOutcome::refused("stale", format!("node {node} is not ready"));
             }
-            None => match self.keeper_for(name, &volume) {
+            None => match self.any_keeper(self.backups_of(name), &volume) {
                 Some(keeper) => keeper,
                 None => {
                     return CommandOutcome::refused(
@@ -127,7 +127,7 @@ impl State {
                 .repositories_of(record.number)
                 .any(|(_, copies)| copies.is_due && !copies.is_planned);
             if let Some(keeper) = self
-                .keeper_for(other, record)
+                .any_keeper(self.backups_of(other), record)
                 .filter(|keeper| !is_asked_for && self.has_repository_for(record, keeper))
             {
                 self.make_due(other, record, keeper, true, (first, place));
@@ -230,14 +230,50 @@ impl State {
             .filter(|copies| copies.node() != Some(volume.node))
     }
 
-    /// The repository that was used in the most recent attempt to copy the volume.
-    pub(crate) fn last_tried(&self, volume: &VolumeRecord) -> Option<&Repository> {
-        self.copies_elsewhere(volume).max_by_key(|copies| (copies.is_due, copies.changed_ms))
+    /// The folder that cluster.js names for this volume's copies.
+    pub(crate) fn folder_for(&self, name: &str) -> Option<&String> {
+        self.backups_of(name)?.folder.as_ref()
     }
 
-    /// Where the next copy goes. If the project has a bucket, the copy goes there. Otherwise it
-    /// goes to the same node as last time, because then only changes are copied. If that node is
-    /// full, it goes to the next node. The first copy goes to the node with the fewest
+    /// The repositories whose copies count for the schedule: never those on the volume's own disk.
+    pub(crate) fn regular_copies(
+        &self,
+        name: &str,
+        volume: &VolumeRecord,
+    ) -> impl Iterator<Item = &Repository> {
+        let has_folder = self.folder_for(name).is_some();
+        let own = Some(volume.node);
+        self.repositories_of(volume.number)
+            .map(|(_, copies)| copies)
+            .filter(move |copies| copies.node() != own || (has_folder && copies.is_in_folder()))
+    }
+
+    /// The repository that was used in the most recent attempt to copy the volume.
+    pub(crate) fn last_tried(&self, volume: &VolumeRecord) -> Option<&Repository> {
+        self.repositories_of(volume.number)
+            .map(|(_, copies)| copies)
+            .filter(|copies| self.allows(kinds::LOCAL_COPIES) || copies.node() != Some(volume.node))
+            .max_by_key(|copies| (copies.is_due, copies.changed_ms))
+    }
+
+    /// Like `keeper_with`, but without another place the copy stays on the volume's own disk. That
+    /// helps against a bad update and a deleted file, so the schedule makes no such copies.
+    pub(super) fn any_keeper(
+        &self,
+        options: Option<&BackupOptions>,
+        volume: &VolumeRecord,
+    ) -> Option<RepositoryLocation> {
+        self.keeper_with(options, volume).or_else(|| {
+            let own = self.nodes.get(&volume.node)?;
+            let has_room = self.is_present(own.id) && own.offer().lent.disk.is_none();
+            (self.allows(kinds::LOCAL_COPIES) && has_room)
+                .then_some(RepositoryLocation::Node(own.id))
+        })
+    }
+
+    /// Where the next copy goes. If the project has a bucket or a folder, the copy goes there.
+    /// Otherwise it goes to the same node as last time, because then only changes are copied. If
+    /// that node is full, it goes to the next node. The first copy goes to the node with the fewest
     /// repositories.
     pub(crate) fn keeper_for(
         &self,
@@ -255,13 +291,19 @@ impl State {
     }
 
     /// Like `keeper_for`, with these options in force.
-    pub(super) fn keeper_with(
+    fn keeper_with(
         &self,
         options: Option<&BackupOptions>,
         volume: &VolumeRecord,
     ) -> Option<RepositoryLocation> {
         if let Some(bucket) = options.and_then(|backups| backups.bucket.clone()) {
             return Some(RepositoryLocation::Bucket(Box::new(bucket)));
+        }
+        if let Some(folder) = options.and_then(|backups| backups.folder.clone()) {
+            return self
+                .nodes
+                .contains_key(&volume.node)
+                .then_some(RepositoryLocation::Folder(volume.node, folder));
         }
         let nodes = || {
             self.nodes
@@ -407,6 +449,15 @@ impl State {
                 ask_for_pruning(repository, None);
             }
             let of = repository.volume;
+            // No node watches the disk of a folder, so make room for the next attempt here.
+            if is_full
+                && volume.is_none()
+                && repository.newest.is_some()
+                && repository.is_in_folder()
+            {
+                let keeper = repository.keeper.clone();
+                self.delete_copies_for_room(&keeper);
+            }
             name = name.or_else(|| Some(self.volume_by_number(of)?.0.to_owned()));
         }
         let event = if volume.is_some() { "volume.not_restored" } else { "volume.not_copied" };
@@ -416,14 +467,19 @@ impl State {
 
     /// The volumes on lost nodes whose newest copy is stored on `node`.
     pub(super) fn last_copies_on(&self, node: NodeId) -> impl Iterator<Item = &str> {
-        let newest = |volume: u64| {
-            let copied = self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
+        let newest = |volume: &VolumeRecord| {
+            let is_lost = |copies: &Repository| {
+                self.allows(kinds::LOCAL_COPIES) && copies.node() == Some(volume.node)
+            };
+            let copied = self
+                .repositories_of(volume.number)
+                .filter(|(_, copies)| copies.newest.is_some() && !is_lost(copies));
             copied.max_by_key(|(_, copies)| copies.at_ms()).and_then(|(_, copies)| copies.node())
         };
         let lost = self
             .volumes()
             .filter(move |(_, volume)| volume.node != node && !self.is_present(volume.node));
-        lost.filter(move |(_, volume)| newest(volume.number) == Some(node)).map(|(name, _)| name)
+        lost.filter(move |(_, volume)| newest(volume) == Some(node)).map(|(name, _)| name)
     }
 
     /// Marks a volume's repositories for deletion.

@@ -9,7 +9,7 @@ use disco_model::{
         script::{ModuleSet, ScriptRecord},
     },
     services::image::full_name,
-    volumes::local_files::FileList,
+    volumes::{copies::RepositoryLocation, local_files::FileList},
 };
 use std::collections::BTreeSet;
 
@@ -24,7 +24,9 @@ impl State {
         };
         let what = match step {
             DiskCleanupStep::Freed(bytes) => format!("{} of unused images and layers", size(bytes)),
-            DiskCleanupStep::Copies => return self.delete_copies_for_room(id),
+            DiskCleanupStep::Copies => {
+                return self.delete_copies_for_room(&RepositoryLocation::Node(id));
+            }
             DiskCleanupStep::Version => {
                 let Some((project, number)) = self.spare_version() else {
                     return CommandOutcome::refused("stale", "no version may be deleted".into());

@@ -5,6 +5,7 @@ pub(super) mod bucket;
 pub(super) mod content;
 pub(super) mod copies;
 pub(super) mod copy_history;
+pub(super) mod copy_moves;
 pub(super) mod copy_restore;
 pub(super) mod disk_space;
 pub(super) mod disks;

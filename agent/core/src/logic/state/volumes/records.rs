@@ -6,7 +6,10 @@
 //! no plan, script or older leader can lose data by mistake. A user gives up a volume with
 //! `VolumeChange::Remove`.
 
-use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
+use crate::logic::{
+    kinds,
+    state::{State, apply::CommandOutcome, events::bounded},
+};
 use disco_model::{
     base::{
         ids::NodeId,
@@ -160,7 +163,15 @@ impl State {
                 "{name} has the newest backup of the volume {copied}, whose node is lost"
             ));
         }
-        Some(format!("{name} has {are} {}", bounded(&volumes.join(", "), EVENT_TEXT_BYTES_MAX)))
+        let all = volumes.join(", ");
+        let mut list = bounded(&all, EVENT_TEXT_BYTES_MAX);
+        if list != all
+            && self.allows(kinds::CODES)
+            && let Some((whole, _)) = list.rsplit_once("), ")
+        {
+            list = format!("{whole}), and more");
+        }
+        Some(format!("{name} has {are} {list}"))
     }
 
     /// The result of `keeps_data` for each machine that has volumes.
@@ -184,7 +195,7 @@ impl State {
         match self.keeps_data(node).filter(|_| !self.destroying) {
             Some(why) => Err(CommandOutcome::refused(
                 "has_volumes",
-                format!("{why}; `disco volume rm` puts a volume and its data into the trash"),
+                format!("{why}; `disco node drain NODE --volumes` moves volumes and backups away"),
             )),
             None => Ok(()),
         }

@@ -6,8 +6,8 @@
 
 use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
-    base::{ids::NodeId, units::utc},
-    volumes::copies::{EarlierCopy, PruneState, Repository, Retention},
+    base::units::utc,
+    volumes::copies::{EarlierCopy, PruneState, Repository, RepositoryLocation, Retention},
 };
 use std::collections::BTreeSet;
 
@@ -62,10 +62,20 @@ impl State {
         let unpacked = all()
             .flat_map(Repository::listed)
             .find(|copy| unpacked.is_some_and(|id| id.starts_with(&copy.snapshot())));
-        let own =
-            [newest, sound, current, self.verified_ms(volume), unpacked.map(|copy| copy.at_ms)]
-                .into_iter()
-                .flatten();
+        // Newer copies on the volume's own disk do not replace this one.
+        let regular = self.volume_by_number(volume).and_then(|(name, volume)| {
+            self.regular_copies(name, volume).filter_map(Repository::at_ms).max()
+        });
+        let own = [
+            newest,
+            sound,
+            current,
+            regular,
+            self.verified_ms(volume),
+            unpacked.map(|copy| copy.at_ms),
+        ]
+        .into_iter()
+        .flatten();
         Protected {
             named: own.chain(self.update_copy_times()).collect(),
             held_ms: self.held_copy(volume).map(|held| held.at_ms),
@@ -126,11 +136,14 @@ impl State {
         }
     }
 
-    /// The repository on this node with the oldest copy that may go for room, and the copies that
+    /// The repository in this place with the oldest copy that may go for room, and the copies that
     /// go in one step.
-    pub(crate) fn spare_copies(&self, node: NodeId) -> Option<(u64, Vec<EarlierCopy>)> {
+    pub(crate) fn spare_copies(
+        &self,
+        keeper: &RepositoryLocation,
+    ) -> Option<(u64, Vec<EarlierCopy>)> {
         // The newest copy of a displaced repository is the last one of its data.
-        let there = self.repositories().filter(|(_, copies)| copies.node() == Some(node));
+        let there = self.repositories().filter(|(_, copies)| copies.keeper == *keeper);
         let steps = there.filter_map(|(number, copies)| {
             let mut spare = self.unprotected(number, copies);
             spare
@@ -144,17 +157,21 @@ impl State {
         steps.min_by_key(|(_, spare)| spare[0].at_ms)
     }
 
-    pub(super) fn delete_copies_for_room(&mut self, node: NodeId) -> CommandOutcome {
-        let Some((number, spare)) = self.spare_copies(node) else {
+    pub(super) fn delete_copies_for_room(&mut self, keeper: &RepositoryLocation) -> CommandOutcome {
+        let Some((number, spare)) = self.spare_copies(keeper) else {
             return CommandOutcome::refused("stale", "no backup may be deleted".into());
         };
         let name = self
             .repository(number)
             .map(|copies| copies.volume_name().to_owned())
             .unwrap_or_default();
-        let node = self.nodes.get(&node).map_or("", |node| &node.name);
+        let place: &str = match keeper {
+            RepositoryLocation::Node(node) => self.nodes.get(node).map_or("", |node| &node.name),
+            RepositoryLocation::Folder(_, path) => path,
+            RepositoryLocation::Bucket(bucket) => &bucket.path,
+        };
         let newest = utc(spare[spare.len() - 1].at_ms);
-        let text = format!("those up to {newest}, because the disk of {node} is short of room");
+        let text = format!("those up to {newest}, because the disk of {place} is short of room");
         self.unlist(number, &spare);
         self.event("volume.copies_deleted", &name, &text);
         CommandOutcome::Done

@@ -71,6 +71,8 @@ impl State {
             VolumeChange::Rename { name, to, replace } => self.volume_rename(&name, to, replace),
             VolumeChange::Pruned { repository, round } => self.pruned(repository, round),
             VolumeChange::Waited(ms) => self.waited(ms),
+            VolumeChange::MoveCopies { repository, node } => self.move_copies(repository, node),
+            VolumeChange::CopiesMoved { to, problem } => self.copies_moved(to, problem.as_deref()),
             VolumeChange::Accept(name) => self.accept_loss(&name),
             VolumeChange::Standby { name, node } => self.set_standby(&name, node),
             VolumeChange::Unpacked { number, snapshot, problem } => {
@@ -79,6 +81,7 @@ impl State {
         };
         self.check_losses();
         self.check_move();
+        self.check_copy_moves();
         self.check_standbys();
         self.check_update_copies();
         self.forget_unused_copies();
@@ -350,6 +353,7 @@ impl State {
             self.event("volume.deleted", &names, "its node was removed");
         }
         self.check_move();
+        self.check_copy_moves();
         self.check_standbys();
         self.check_update_copies();
     }

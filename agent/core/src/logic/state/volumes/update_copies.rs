@@ -14,7 +14,7 @@ use disco_model::{
     },
     volumes::{
         backup_options::{BackupOptions, VolumeBackupOptions},
-        copies::{EarlierCopy, Repository},
+        copies::{EarlierCopy, Repository, RepositoryLocation},
         update_copy::{UpdateCopy, UpdateCopyStep},
     },
 };
@@ -30,6 +30,8 @@ pub(crate) enum UpdateCopyPlan {
     /// A copy is tried, but the update does not depend on it: the last one has failed, or no older
     /// version could run instead.
     Tried,
+    /// A copy is tried on the volume's own disk, which may lack the room.
+    OwnDisk,
     Off,
     NoPlace,
     NodeAway,
@@ -91,7 +93,7 @@ impl State {
             return Some(UpdateCopyPlan::NodeAway);
         }
         let keeper = self
-            .keeper_with(options, volume)
+            .any_keeper(options, volume)
             .filter(|keeper| self.has_repository_for(volume, keeper));
         let Some(keeper) = keeper else { return Some(UpdateCopyPlan::NoPlace) };
         let open = self.open_repository(volume, &keeper).and_then(|number| self.repository(number));
@@ -103,8 +105,9 @@ impl State {
             None if open.is_some_and(|copies| copies.is_due && !copies.is_planned) => {
                 UpdateCopyPlan::Large
             }
-            None => UpdateCopyPlan::First,
             Some(copy) if is_whole && copy.bytes > COPY_UNASKED_BYTES_MAX => UpdateCopyPlan::Large,
+            _ if keeper == RepositoryLocation::Node(volume.node) => UpdateCopyPlan::OwnDisk,
+            None => UpdateCopyPlan::First,
             Some(_) if self.last_tried(volume).is_some_and(|last| last.failures > 0) => {
                 UpdateCopyPlan::Tried
             }
@@ -131,7 +134,10 @@ impl State {
         for (volume, prospect) in self.prospects(name, spec, self.backups_of(name)) {
             if matches!(
                 prospect,
-                UpdateCopyPlan::Promised | UpdateCopyPlan::First | UpdateCopyPlan::Tried
+                UpdateCopyPlan::Promised
+                    | UpdateCopyPlan::First
+                    | UpdateCopyPlan::Tried
+                    | UpdateCopyPlan::OwnDisk
             ) {
                 self.volume_copy(volume, None, true);
                 let earlier = before.iter().find(|copy| copy.volume == volume).and_then(|copy| {

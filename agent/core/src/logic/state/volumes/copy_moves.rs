@@ -1,0 +1,91 @@
+//! Moves a repository to another node, so that a volume's history outlives the node that has kept
+//! it.
+//!
+//! The files go into a new repository without a name. Meanwhile the old one gets no copies. One log
+//! entry then gives its record to the new one, so a failed move needs no rollback.
+
+use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
+use disco_model::{
+    base::{ids::NodeId, limits::EVENT_TEXT_BYTES_MAX},
+    volumes::copies::{Repository, RepositoryLocation},
+};
+
+impl State {
+    /// The repositories that move, each with its number and that of its successor.
+    pub(crate) fn moving_copies(&self) -> impl Iterator<Item = (u64, &Repository, u64)> {
+        self.repositories().filter_map(|(number, copies)| Some((number, copies, copies.moves_to?)))
+    }
+
+    pub(super) fn move_copies(&mut self, number: u64, to: NodeId) -> CommandOutcome {
+        let there =
+            self.repository(number).filter(|copies| !copies.is_over && copies.newest.is_some());
+        let Some((copies, from)) = there.and_then(|copies| Some((copies, copies.node()?))) else {
+            return CommandOutcome::refused(
+                "not_found",
+                format!("no node has backups with the number {number}"),
+            );
+        };
+        if from == to || copies.moves_to.is_some() {
+            return CommandOutcome::Done;
+        }
+        if !self.nodes.get(&to).is_some_and(|node| self.takes_copies(node)) {
+            return CommandOutcome::refused("no_place", format!("node {to} takes no backups"));
+        }
+        if self.repositories().count() >= self.capacity().repositories {
+            let why = "the cluster has as many repositories as it can keep; `disco volume forget` \
+                       deletes old ones";
+            return CommandOutcome::refused("limit", why.into());
+        }
+        let keeper = match self.folder_for(copies.volume_name()).filter(|_| copies.is_in_folder()) {
+            Some(folder) => RepositoryLocation::Folder(to, folder.clone()),
+            None => RepositoryLocation::Node(to),
+        };
+        let volumes = self.volumes.get_or_insert_default();
+        volumes.last += 1;
+        let new = volumes.last;
+        volumes.repositories.insert(new, Repository::new(0, "", keeper, self.stamp_ms));
+        volumes.repositories.entry(number).and_modify(|copies| copies.moves_to = Some(new));
+        CommandOutcome::Done
+    }
+
+    pub(super) fn copies_moved(&mut self, to: u64, problem: Option<&str>) -> CommandOutcome {
+        let source = self.moving_copies().find(|(.., new)| *new == to);
+        let Some((number, old)) = source.map(|(number, old, _)| (number, old.clone())) else {
+            return CommandOutcome::Done;
+        };
+        match (problem, self.repository(to).map(|new| new.keeper.clone())) {
+            (Some(why), _) => self.end_copy_move(number, why),
+            // If a restore has begun to read the old one, the move is completed after it.
+            (None, Some(keeper)) if !self.is_read(number) => {
+                let repositories = &mut self.volumes.get_or_insert_default().repositories;
+                let moved = Repository { moves_to: None, ..old };
+                repositories.insert(to, Repository { keeper, ..moved.clone() });
+                repositories.insert(number, Repository { is_over: true, held: None, ..moved });
+            }
+            (None, _) => {}
+        }
+        CommandOutcome::Done
+    }
+
+    /// Cancels the moves that have lost one of their repositories.
+    pub(super) fn check_copy_moves(&mut self) {
+        let broken = self
+            .moving_copies()
+            .filter(|(_, old, new)| old.is_over || self.repository(*new).is_none());
+        for number in broken.map(|(number, ..)| number).collect::<Vec<_>>() {
+            self.end_copy_move(number, "they were deleted, or the new node was removed");
+        }
+        let awaited: Vec<u64> = self.moving_copies().map(|(.., new)| new).collect();
+        for (number, copies) in self.volumes.iter_mut().flat_map(|all| &mut all.repositories) {
+            copies.is_over |= copies.name.is_empty() && !awaited.contains(number);
+        }
+    }
+
+    fn end_copy_move(&mut self, number: u64, why: &str) {
+        let Some(copies) = self.change_repository(number) else { return };
+        copies.moves_to = None;
+        let name = copies.volume_name().to_owned();
+        let why = bounded(&format!("its backups have not moved: {why}"), EVENT_TEXT_BYTES_MAX);
+        self.event("volume.not_moved", &name, &why);
+    }
+}

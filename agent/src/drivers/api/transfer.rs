@@ -1,0 +1,129 @@
+//! Moves a repository: the leader reads its files from one node, and gives them to another. They
+//! stay encrypted, and an interrupted transfer goes on with those that are missing.
+
+use super::{
+    Api,
+    copies::{CopyEndpoint, KEEP},
+};
+use disco_model::{
+    base::{codec, units::size},
+    io::Input,
+    volumes::copies::TransferOrder,
+};
+use disco_runner::copies::message::{FileAnswer, FileRequest, FromChild, PIECE_BYTES};
+use proto::wire::refusal::{refuse, wrong_reply};
+use std::{collections::BTreeMap, sync::Arc};
+use tonic::Status;
+
+/// The keeper has this much of a file in memory.
+const PART_BYTES: u64 = 8 * PIECE_BYTES as u64;
+/// Enough to list a million files.
+const ANSWERS_MAX: usize = 1024;
+const CONFIG: &str = "config";
+
+/// Carries out the order, and reports the result to the replica as `Transferred`. Dropping the task
+/// stops the work.
+pub(crate) fn carry_out(api: &Arc<Api>, order: TransferOrder) -> smol::Task<()> {
+    let (api, spawner) = (api.clone(), api.peers.spawner().clone());
+    spawner.0.spawn(async move {
+        let problem = Box::pin(transfer(&api, &order)).await.err();
+        let problem = problem.map(|status| status.message().to_owned());
+        api.replica.report(Input::Transferred { from: order.from.0, to: order.to.0, problem });
+    })
+}
+
+async fn transfer(api: &Arc<Api>, order: &TransferOrder) -> Result<(), Status> {
+    let mut from = Keeper(CopyEndpoint::of_keeper(api, &order.from.1, order.from.0, KEEP).await?);
+    let mut to = Keeper(CopyEndpoint::of_keeper(api, &order.to.1, order.to.0, KEEP).await?);
+    let mut files = from.files().await?;
+    if files.is_empty() {
+        return Err(refuse("not_found", "their folder is gone"));
+    }
+    for name in to.files().await?.keys() {
+        files.remove(name);
+    }
+    let bytes: u64 = files.values().sum();
+    let [FileAnswer::Room(room)] = to.call(FileRequest::Room).await?[..] else {
+        return Err(wrong_reply());
+    };
+    if bytes > room {
+        let why =
+            format!("they have {}, and the new node has room for {}", size(bytes), size(room));
+        return Err(refuse("unavailable", why));
+    }
+    let config = from.read(CONFIG, 0).await?;
+    to.send(FileRequest::Put { name: CONFIG.into(), length: bytes_of(&config) }).await?;
+    to.write(config).await?;
+    to.answers().await?;
+    for (name, length) in files {
+        to.send(FileRequest::Put { name: name.clone(), length }).await?;
+        for at in (0..length).step_by(PART_BYTES as usize) {
+            let part = from.read(&name, at).await?;
+            if bytes_of(&part) != PART_BYTES.min(length - at) {
+                return Err(refuse("unavailable", format!("the file {name} has changed")));
+            }
+            to.write(part).await?;
+        }
+        to.answers().await?;
+    }
+    Ok(())
+}
+
+fn bytes_of(pieces: &[Vec<u8>]) -> u64 {
+    pieces.iter().map(|piece| piece.len() as u64).sum()
+}
+
+/// Talks to a keeper as the process that makes a copy does.
+struct Keeper(CopyEndpoint);
+
+impl Keeper {
+    async fn send(&mut self, request: FileRequest) -> Result<(), Status> {
+        self.0.send(codec::encode(&FromChild::Ask(request))).await
+    }
+
+    /// All answers to the last request, without `Done`.
+    async fn answers(&mut self) -> Result<Vec<FileAnswer>, Status> {
+        let mut answers = Vec::new();
+        loop {
+            match codec::decode(&self.0.answer().await?).map_err(|_| wrong_reply())? {
+                FileAnswer::Done => return Ok(answers),
+                FileAnswer::Failed { why, .. } => return Err(refuse("unavailable", why)),
+                answer if answers.len() < ANSWERS_MAX => answers.push(answer),
+                _ => return Err(wrong_reply()),
+            }
+        }
+    }
+
+    async fn call(&mut self, request: FileRequest) -> Result<Vec<FileAnswer>, Status> {
+        self.send(request).await?;
+        self.answers().await
+    }
+
+    /// The lengths of all files but `config`, by their names.
+    async fn files(&mut self) -> Result<BTreeMap<String, u64>, Status> {
+        let mut files = BTreeMap::new();
+        for folder in ["data", "index", "keys", "snapshots"] {
+            for answer in self.call(FileRequest::List(folder.into())).await? {
+                let FileAnswer::Files(some) = answer else { return Err(wrong_reply()) };
+                files.extend(some);
+            }
+        }
+        Ok(files)
+    }
+
+    async fn read(&mut self, name: &str, from: u64) -> Result<Vec<Vec<u8>>, Status> {
+        let get = FileRequest::Get { name: name.into(), from, length: PART_BYTES };
+        let piece = |answer| match answer {
+            FileAnswer::Data(piece) => Ok(piece),
+            _ => Err(wrong_reply()),
+        };
+        self.call(get).await?.into_iter().map(piece).collect()
+    }
+
+    async fn write(&mut self, pieces: Vec<Vec<u8>>) -> Result<(), Status> {
+        for piece in pieces {
+            self.send(FileRequest::Data(piece)).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,249 @@
+//! `disco node drain --volumes`: takes everything off a node, so that it can be removed.
+//!
+//! The volumes go first: if a move fails, its services must be able to start on the old node again.
+//! The backups go last, when the node gets no new ones. Each step looks at what is left, so the
+//! command can be interrupted and repeated.
+
+use super::{backup::is_alive, volume::move_to};
+use crate::{
+    cluster::{rollout, status_watch::StatusWatch},
+    commands::session::ClusterSession,
+    render::volumes,
+    terminal::{
+        message::{Exit, Failure},
+        meter::ProgressBar,
+        out::Out,
+        progress::Progress,
+        prompt::ask,
+        text::plain,
+    },
+};
+use disco_model::machines::node_image::{LABEL, VOLUNTEER};
+use proto::v1::{self, write_request::Op};
+
+pub(in crate::commands) async fn run(
+    mut session: ClusterSession,
+    before: &v1::Status,
+    node: &v1::Node,
+    to: Option<&v1::Node>,
+    yes: bool,
+) -> Result<Exit, Failure> {
+    let name = &node.name;
+    let what = format!("cannot drain node `{name}`");
+    check(before, node, to).map_err(|failure| failure.inside(what.as_str()))?;
+    let moved: Vec<&str> =
+        volumes::on(before, &node.id).map(|volume| volume.name.as_str()).collect();
+    let question = format!(
+        "Move the volumes of {name} ({})? Their services stop until the data is there.",
+        moved.join(", ")
+    );
+    if !moved.is_empty() && !ask(session.out, yes, &question).await? {
+        return Err(Failure::negative("nothing was moved"));
+    }
+    warn_of_stopped(session.out, before, node);
+    let progress = Progress::new(session.out);
+    move_volumes(&mut session, node, to).await?;
+    let drain = Op::NodeDrain(v1::NodeDrain { node: node.id.clone(), drain: true });
+    let reply = session.client.write(drain).await.map_err(|e| e.failure(what.as_str()))?;
+    // Until now, a new service could have made one.
+    move_volumes(&mut session, node, to).await?;
+    rollout::until_drained(&mut session.client, node, |words| progress.line(words)).await?;
+    move_backups(&mut session, node).await?;
+    let was_here = |service: &&v1::Service| {
+        service.tasks.iter().any(|task| task.wanted && task.node == node.id)
+    };
+    let services: Vec<String> =
+        before.services.iter().filter(was_here).map(|service| service.name.clone()).collect();
+    let status =
+        rollout::until_rolled(&mut session.client, &services, |words| progress.line(words))
+            .await
+            .map_err(|failure| {
+            failure.inside(format!("node {name} is drained, but not all services run"))
+        })?;
+    // What a move has left behind is outdated, but not what a restore has set aside.
+    let is_left = |old: &&v1::Volume| {
+        old.node == node.id
+            && old.disk.is_none()
+            && old.import.is_none()
+            && (!old.replaced || old.deleted_ms == 0)
+    };
+    for old in status.given_up_volumes.iter().filter(is_left).map(volumes::numbered) {
+        session.out.say(format!(
+            "warning: {old} in the trash stays on {name}, and is deleted with that node"
+        ));
+    }
+    session.changed(
+        &reply,
+        format!("node {name} is drained, with its volumes and backups: it can be removed"),
+    )
+}
+
+/// Refuses before anything has moved.
+fn check(status: &v1::Status, node: &v1::Node, to: Option<&v1::Node>) -> Result<(), Failure> {
+    let refuse = |why: String, hint: &str| Err(Failure::negative(why).hint(hint));
+    let has_data = volumes::on(status, &node.id).next().is_some()
+        || volumes::copies_on(status, &node.id).next().is_some();
+    if has_data && !is_alive(node) {
+        let hint =
+            "wait for it, or go on with a backup of each volume: `disco volume restore NAME`";
+        return refuse(format!("it is {}, so its data cannot move", node.state), hint);
+    }
+    if let Some(folder) = volumes::on(status, &node.id).find(|one| one.name.starts_with('/')) {
+        let hint = format!(
+            "keep that data in a volume: `disco volume backup {0}` and `disco volume restore {0} \
+             --as NAME` make one. When no service uses the folder, run `disco volume rm {0}`",
+            folder.name
+        );
+        return refuse(format!("{} is a bind mount, which cannot move", folder.name), &hint);
+    }
+    match to {
+        Some(to) if to.id == node.id || to.state != "ready" => refuse(
+            format!("{} cannot take its volumes", to.name),
+            "--to needs another node that is ready",
+        ),
+        None if has_data && targets(status, node).is_empty() => {
+            refuse("no other node is ready to take its data".into(), "add a node first")
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(in crate::commands) fn warn_of_stopped(out: Out, status: &v1::Status, node: &v1::Node) {
+    for service in
+        status.services.iter().filter(|service| service.stopped && !service.image.is_empty())
+    {
+        for task in service.tasks.iter().filter(|task| task.wanted && task.node == node.id) {
+            out.say(format!(
+                "warning: the stopped container {} loses its files outside of volumes when it \
+                 moves",
+                plain(&task.id)
+            ));
+        }
+    }
+}
+
+/// The nodes that may get data, those with the fewest volumes first.
+fn targets<'a>(status: &'a v1::Status, from: &v1::Node) -> Vec<&'a v1::Node> {
+    let is_lent = |node: &v1::Node| node.labels.get(LABEL).is_some_and(|kind| kind == VOLUNTEER);
+    let mut nodes: Vec<_> = status
+        .nodes
+        .iter()
+        .filter(|node| node.id != from.id && node.state == "ready" && !is_lent(node))
+        .collect();
+    nodes.sort_by_cached_key(|node| volumes::on(status, &node.id).count());
+    nodes
+}
+
+async fn status_of(session: &mut ClusterSession) -> Result<v1::Status, Failure> {
+    session.client.status(false).await.map_err(|e| e.failure("cannot look at the volumes"))
+}
+
+/// Only the cluster knows where a service or the data fits, so this tries one node after the other.
+async fn try_each(
+    out: Out,
+    nodes: &[&v1::Node],
+    mut attempt: impl AsyncFnMut(&v1::Node) -> Result<String, Failure>,
+) -> Result<(), Failure> {
+    for (done, node) in nodes.iter().enumerate() {
+        match attempt(node).await {
+            Ok(words) => {
+                Progress::new(out).line(words);
+                return Ok(());
+            }
+            Err(failure) if done + 1 < nodes.len() => {
+                out.say(format!("{}; trying another node", failure.in_one_line()))
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
+    Err(Failure::negative("no other node is ready").hint("add a node, and try again"))
+}
+
+/// Volumes that a service uses together move together, so this looks again after each.
+async fn move_volumes(
+    session: &mut ClusterSession,
+    from: &v1::Node,
+    to: Option<&v1::Node>,
+) -> Result<(), Failure> {
+    loop {
+        let status = status_of(session).await?;
+        let here = volumes::on(&status, &from.id);
+        let Some(volume) = here.min_by_key(|volume| volume.moves_to.is_empty()) else {
+            return Ok(());
+        };
+        let mut nodes = to.map_or_else(|| targets(&status, from), |to| vec![to]);
+        // Go on with an interrupted move. Else keep the volume apart from its backups.
+        nodes.sort_by_key(|node| {
+            (node.id != volume.moves_to, volume.copies.iter().any(|copies| copies.node == node.id))
+        });
+        let moved = try_each(session.out, &nodes, async |node| {
+            Ok(move_to(session, &volume.name, node).await?.1)
+        })
+        .await;
+        moved.map_err(|failure| match from.state.as_str() {
+            "draining" => failure.hint(format!(
+                "`disco node drain {} --off` lets its services run there again",
+                from.name
+            )),
+            _ => failure,
+        })?;
+    }
+}
+
+/// Moves all repositories of the node, also those of removed volumes.
+pub(in crate::commands) async fn move_backups(
+    session: &mut ClusterSession,
+    from: &v1::Node,
+) -> Result<(), Failure> {
+    loop {
+        let status = status_of(session).await?;
+        let Some((volume, copies)) =
+            repositories(&status).find(|(_, copies)| copies.node == from.id && copies.at_ms > 0)
+        else {
+            return Ok(());
+        };
+        let mut nodes = targets(&status, from);
+        // A folder's next backups are made on the volume's node, and all others apart from it.
+        nodes.sort_by_cached_key(|node| {
+            let kept = repositories(&status).filter(|(_, copies)| copies.node == node.id).count();
+            ((node.id == volume.node) == copies.folder.is_empty(), kept)
+        });
+        try_each(session.out, &nodes, async |node| {
+            move_repository(session, &volume.name, copies.repository, node).await
+        })
+        .await?;
+    }
+}
+
+fn repositories(status: &v1::Status) -> impl Iterator<Item = (&v1::Volume, &v1::VolumeCopies)> {
+    let volumes = status.volumes.iter().chain(&status.left_copies);
+    volumes.flat_map(|volume| volume.copies.iter().map(move |copies| (volume, copies)))
+}
+
+async fn move_repository(
+    session: &mut ClusterSession,
+    volume: &str,
+    repository: u64,
+    to: &v1::Node,
+) -> Result<String, Failure> {
+    let what = format!("cannot move the backups of volume `{volume}` to {}", to.name);
+    let op = Op::CopiesMove(v1::CopiesMove { repository, node: to.id.clone() });
+    session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
+    let mut watch = StatusWatch::default();
+    let meter = ProgressBar::default().unless(session.out.json);
+    loop {
+        let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
+        match repositories(status).find(|(_, copies)| copies.repository == repository) {
+            None => return Ok(format!("the backups of volume {volume} have moved")),
+            Some((_, copies)) if copies.moving => {
+                meter.show(&format!("moving the backups of {volume}"), None)
+            }
+            Some(_) => {
+                let hint = "they stay where they are; make room on another node, and try again";
+                return Err(Failure::negative(what)
+                    .because(volumes::why_not_moved(status, volume))
+                    .hint(hint));
+            }
+        }
+    }
+}

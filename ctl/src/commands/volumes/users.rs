@@ -1,0 +1,63 @@
+//! Waits for the services of a volume that has moved, or has got other data.
+
+use crate::{
+    cluster::rollout,
+    commands::session::ClusterSession,
+    terminal::{message::Failure, progress::Progress},
+};
+use disco_model::problem::Problem;
+use proto::v1;
+
+/// `done` says what has happened to the volume with this full name.
+///
+/// # Errors
+/// One of its services does not run.
+pub(super) async fn until_used(
+    session: &mut ClusterSession,
+    name: &str,
+    done: &str,
+) -> Result<(), Failure> {
+    let what = format!("{done}, but not all its services run");
+    let status = session.client.status(false).await.map_err(|e| e.failure(done))?;
+    let Some(volume) = status.volumes.iter().find(|volume| volume.name == name) else {
+        return Ok(());
+    };
+    let mut awaited = Vec::new();
+    for service in &volume.used_by {
+        match next_restore(&status, volume, service) {
+            Some(other) => session
+                .out
+                .say(format!("warning: {service} waits until volume {other} is restored too")),
+            None => awaited.push(service.clone()),
+        }
+    }
+    // Services that share another volume with these have moved along.
+    let along = status.volumes.iter().filter(|other| {
+        other.node == volume.node && other.used_by.iter().any(|user| awaited.contains(user))
+    });
+    let along: Vec<&String> = along.flat_map(|other| &other.used_by).collect();
+    for service in along {
+        if !awaited.contains(service) && next_restore(&status, volume, service).is_none() {
+            awaited.push(service.clone());
+        }
+    }
+    let progress = Progress::new(session.out);
+    let rolled = rollout::until_rolled(&mut session.client, &awaited, |words| progress.line(words));
+    rolled.await.map(drop).map_err(|failure| failure.inside(what))
+}
+
+/// A service's volumes are restored one by one, so it cannot run before the last one.
+fn next_restore(status: &v1::Status, volume: &v1::Volume, user: &String) -> Option<String> {
+    let apart = status.volumes.iter().find(|other| {
+        other.node != volume.node && other.disk.is_none() && other.used_by.contains(user)
+    });
+    let mut problems = status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
+    apart.map(|other| other.name.clone()).or_else(|| {
+        problems.find_map(|problem| match problem {
+            Problem::RollbackWaits { service, volumes, .. } if service == *user => {
+                volumes.into_iter().find(|other| *other != volume.name)
+            }
+            _ => None,
+        })
+    })
+}
