@@ -161,6 +161,7 @@ GATE = [
     scenes("scenes:scripting", "scripting", needs=["rsyslog", "rsyslog-gnutls"]),
     scenes("scenes:sockets", "sockets", after=["tools:visitors"]),
     scenes("scenes:habits", "habits"),
+    scenes("scenes:files", "files"),
     scenes("scenes:folders", "folders", after=["tools:traefik"], needs=["docker.io"]),
     # Full and broken disks, hung processes, reboots and losses on small servers, while a witness calls the site and reads the status.
     scenes("trouble", needs=["e2fsprogs", "restic", "xfsprogs"]),
