@@ -317,6 +317,12 @@ pub fn newest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
         .max_by_key(|copies| (!copies.of_other_data, copies.at_ms))
 }
 
+/// Whether the volume has copies, but all of them on its own disk.
+pub fn has_only_own_disk(volume: &v1::Volume) -> bool {
+    let is_beside = |one: &v1::VolumeCopies| one.node == volume.node && one.folder.is_empty();
+    !volume.copies.is_empty() && volume.copies.iter().all(is_beside)
+}
+
 /// Why the last attempt to copy the volume failed.
 pub fn problem(volume: &v1::Volume) -> Option<&str> {
     // The problem of a repository that a later one has followed is that of a restore.

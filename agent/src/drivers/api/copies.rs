@@ -115,7 +115,7 @@ pub(super) async fn here(
     let folder = helpers::unblock(move || {
         keeper::folder_of(&own, &ask.folder, ask.number).map(|path| (path, ask.folder.is_empty()))
     });
-    let (path, is_own) = folder.await.map_err(|error| refuse("invalid", error.to_string()))?;
+    let (path, is_own) = folder.await.map_err(|error| refuse("unavailable", error.to_string()))?;
     // The node's own disk cannot make room on another one.
     let room = if is_own { api.images.room.clone() } else { Arc::default() };
     Ok(with_signs(keep(api, Box::new(NodeFiles::new(path, room)), ask.work == PRUNE, pieces)))

@@ -234,15 +234,14 @@ async fn with_older_node(
 /// were left out.
 async fn receive(mut replies: Replies, to: &Sender<Input>) -> Result<u64, Failure> {
     loop {
-        match replies.next().await? {
+        let piece = match replies.next().await? {
             Output::LeftOut(files) => return Ok(files),
-            Output::Piece(piece) => {
-                if to.send(Input::Data(piece)).await.is_err() {
-                    // The other side has failed, and says why.
-                    return future::pending().await;
-                }
-            }
-            _ => {}
+            Output::Piece(piece) => piece,
+            _ => continue,
+        };
+        if to.send(Input::Data(piece)).await.is_err() {
+            // The other side has failed, and says why.
+            return future::pending().await;
         }
     }
 }

@@ -201,6 +201,7 @@ async fn replace(
     let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
     let has_copies = |volume: &&v1::Volume| {
         volume.copies.iter().any(|copies| copies.node == old.id && copies.at_ms > 0)
+            || volumes::has_only_own_disk(volume)
     };
     for volume in status.volumes.iter().filter(has_copies) {
         let keeper = status

@@ -86,6 +86,7 @@ pub async fn settle(
     let index = version::send(&mut session.client, project, modules, planned)
         .await
         .map_err(|e| e.failure("cannot replace the files"))?;
+    version::note_seen(&mut session.client, &session.context, session.out, project, None).await;
     let status = rollout::until_loaded(&mut session.client, project, index).await?;
     let changed = status
         .services

@@ -4,7 +4,7 @@
 //! The backups go last, when the node gets no new ones. Each step looks at what is left, so the
 //! command can be interrupted and repeated.
 
-use super::{backup::is_alive, volume::move_to};
+use super::{backup::is_alive, users::until_running, volume::move_to};
 use crate::{
     cluster::{rollout, status_watch::StatusWatch},
     commands::session::ClusterSession,
@@ -49,17 +49,7 @@ pub(in crate::commands) async fn run(
     move_volumes(&mut session, node, to).await?;
     rollout::until_drained(&mut session.client, node, |words| progress.line(words)).await?;
     move_backups(&mut session, node).await?;
-    let was_here = |service: &&v1::Service| {
-        service.tasks.iter().any(|task| task.wanted && task.node == node.id)
-    };
-    let services: Vec<String> =
-        before.services.iter().filter(was_here).map(|service| service.name.clone()).collect();
-    let status =
-        rollout::until_rolled(&mut session.client, &services, |words| progress.line(words))
-            .await
-            .map_err(|failure| {
-            failure.inside(format!("node {name} is drained, but not all services run"))
-        })?;
+    let status = status_of(&mut session).await?;
     // What a move has left behind is outdated, but not what a restore has set aside.
     let is_left = |old: &&v1::Volume| {
         old.node == node.id
@@ -72,6 +62,28 @@ pub(in crate::commands) async fn run(
             "warning: {old} in the trash stays on {name}, and is deleted with that node"
         ));
     }
+    for volume in status.volumes.iter().filter(|volume| volumes::has_only_own_disk(volume)) {
+        session.out.say(format!(
+            "warning: the backups of volume {} do not survive its disk: add a node or a bucket",
+            volume.name
+        ));
+    }
+    // After an interrupted run, only the trash shows which volumes have been here.
+    let was_moved = |volume: &&v1::Volume| {
+        status.given_up_volumes.iter().any(|old| old.node == node.id && old.name == volume.name)
+    };
+    let was_here = |service: &&v1::Service| {
+        service.tasks.iter().any(|task| task.wanted && task.node == node.id)
+            || status
+                .volumes
+                .iter()
+                .filter(was_moved)
+                .any(|one| one.used_by.contains(&service.name))
+    };
+    let services = before.services.iter().filter(was_here).map(|service| service.name.clone());
+    until_running(&mut session, before, services.collect()).await.map_err(|failure| {
+        failure.inside(format!("node {name} is drained, but not all services run"))
+    })?;
     session.changed(
         &reply,
         format!("node {name} is drained, with its volumes and backups: it can be removed"),
@@ -239,7 +251,8 @@ async fn move_repository(
                 meter.show(&format!("moving the backups of {volume}"), None)
             }
             Some(_) => {
-                let hint = "they stay where they are; make room on another node, and try again";
+                let hint = "they stay where they are: make room on another node, or mount their disk, \
+                            and try again; `disco volume forget` deletes old ones";
                 return Err(Failure::negative(what)
                     .because(volumes::why_not_moved(status, volume))
                     .hint(hint));

@@ -41,9 +41,27 @@ pub(super) async fn until_used(
             awaited.push(service.clone());
         }
     }
+    until_running(session, &status, awaited).await.map_err(|failure| failure.inside(what))
+}
+
+/// An update that had stopped before says nothing about the move or the restore, and never ends.
+pub(super) async fn until_running(
+    session: &mut ClusterSession,
+    status: &v1::Status,
+    mut services: Vec<String>,
+) -> Result<(), Failure> {
+    for service in status.services.iter().filter(|service| service.roll == "stopped") {
+        if let Some(index) = services.iter().position(|name| *name == service.name) {
+            let name = services.remove(index);
+            session.out.say(format!(
+                "warning: the update of {name} has stopped, so it may not run: `disco status`"
+            ));
+        }
+    }
     let progress = Progress::new(session.out);
-    let rolled = rollout::until_rolled(&mut session.client, &awaited, |words| progress.line(words));
-    rolled.await.map(drop).map_err(|failure| failure.inside(what))
+    let rolled =
+        rollout::until_rolled(&mut session.client, &services, |words| progress.line(words));
+    rolled.await.map(drop)
 }
 
 /// A service's volumes are restored one by one, so it cannot run before the last one.

@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn a_sentence_keeps_its_former_words_until_the_upgrade_is_finished() {
-        let mut state = State::default();
+        let mut state = State::without_nodes();
         state.kinds_allowed = Some(kinds::CODES - 1);
         assert_eq!(state.stored_sentence("2 of 3 replicas run"), "2 of 3 copies run");
         state.kinds_allowed = Some(kinds::CODES);
