@@ -25,6 +25,14 @@ const HINTS: &[(&str, &str)] = &[
     ("network", "`disco link ls` shows which services may call each other"),
     ("inspect", "`disco service inspect SERVICE` shows a service"),
     ("attach", "`disco logs -f` follows the output, and `disco exec` opens a shell"),
+    (
+        "node add",
+        "`disco scale N` adds machines; a host goes into hosts.js, then `disco bootstrap`",
+    ),
+    (
+        "events --since",
+        "`disco events` shows all that are kept, and `disco logs --since` the output",
+    ),
     ("info", "`disco status` shows the cluster"),
     ("rollback", "`disco apply --rollback` brings back the previous version"),
     (

@@ -270,6 +270,14 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
             node.name
         ));
     }
+    let nodes = status.nodes.iter().filter(|node| node.state != "left").count() as u32;
+    let launches = session.context.cluster()?.is_some_and(|cluster| cluster.provider != "hosts");
+    if launches && node.instance.is_some() && (2..=status.desired_nodes).contains(&nodes) {
+        session.out.say(format!(
+            "a new machine takes its place; `disco scale {}` ends a drained one without that",
+            status.desired_nodes - 1
+        ));
+    }
     let data =
         if data.is_empty() { String::new() } else { format!(" This deletes {}.", data.join(", ")) };
     if !ask(

@@ -237,6 +237,21 @@ pub fn choose<'a>(
         .map_or((newest, false), |held| (held, true)))
 }
 
+/// The services of the volume whose task has ended with an error, and stays ended.
+fn failed_jobs<'a>(
+    volume: &'a v1::Volume,
+    status: &'a v1::Status,
+) -> impl Iterator<Item = &'a str> {
+    let has_failed = |task: &v1::Task| {
+        task.wanted
+            && ["exited", "failed"].contains(&task.state.as_str())
+            && task.exit_code.is_some_and(|code| code != 0)
+    };
+    let users = status.services.iter().filter(|service| volume.used_by.contains(&service.name));
+    let jobs = users.filter(|service| !service.stopped && service.schedule.is_empty());
+    jobs.filter(move |job| job.tasks.iter().any(has_failed)).map(|job| job.name.as_str())
+}
+
 /// Creates a volume from a copy. Unless `target` gives a different name, the new volume replaces
 /// the existing one.
 pub async fn restore(
@@ -290,6 +305,12 @@ pub async fn restore(
             "Later writes to {name} are not in the backup; they stay on {}",
             volumes::place_of(volume, status)
         );
+        for job in failed_jobs(volume, status) {
+            session.out.say(format!(
+                "warning: the job {job} has failed, and runs again on the restored data; if it did \
+                 the damage, first apply a version without it"
+            ));
+        }
         let older = if is_chosen { "" } else { " (if it is damaged, an older one is taken)" };
         let question = format!(
             "The backup is {old} old{older}. {lost}. Continue with the backup on {}?",
