@@ -5,6 +5,7 @@
 //! number of each acknowledged batch.
 
 use agent::drivers::store::{OpenMode, Store, StoreError, spawn};
+use disco_model::base::error_chain::with_causes;
 use disco_model::{
     base::ids::MemberId,
     io::{LogRecord, RaftSeat, SnapshotRecord, StorageBatch, StoredState},
@@ -89,7 +90,7 @@ fn child(path: &Path) {
         store.persist(number, batch(number));
         match told.recv().expect("each batch is answered") {
             Ok(persisted) => say(&format!("acknowledged {persisted}")),
-            Err(why) => return say(&format!("failed {why}")),
+            Err(why) => return say(&format!("failed {}", with_causes(&why))),
         }
     }
 }

@@ -125,7 +125,7 @@ fn of_command(spec: &Spec) -> String {
     text
 }
 
-/// One line for each first word.
+/// Each first word, with its summary or its second words.
 fn overview() -> String {
     let mut text = format!("disco {PURPOSE}.\n\nusage: disco COMMAND\n");
     for (title, specs) in groups() {
@@ -135,7 +135,9 @@ fn overview() -> String {
                 .iter()
                 .map(|spec| spec.words.get(1).copied().unwrap_or(spec.summary))
                 .collect();
-            let _ = writeln!(text, "  {:11}  {}", family[0].words[0], parts.join("|"));
+            let lines: Vec<String> = parts.chunks(10).map(|words| words.join("|")).collect();
+            let parts = lines.join(&format!("|\n{:15}", ""));
+            let _ = writeln!(text, "  {:11}  {parts}", family[0].words[0]);
         }
     }
     text

@@ -250,19 +250,8 @@ impl ComposeInvocation {
 
     /// The text that stands for cluster.js, if any.
     pub fn script(&self, project: &ProjectName) -> Option<String> {
-        self.project.as_ref().map(|_| script_for(project, &format!("\"./{IMPORT}\"")))
+        self.project.as_ref().map(|_| modules::script_for(project, &format!("\"./{IMPORT}\"")))
     }
-}
-
-/// A cluster.js that runs one stack. `import`: what follows `from`.
-pub(super) fn script_for(project: &ProjectName, import: &str) -> String {
-    let export = if project.is_first() {
-        String::new()
-    } else {
-        format!("export const project = \"{project}\";\n")
-    };
-    let configure = "export function configure(cluster) {\n  cluster.stack(stack);\n}\n";
-    format!("import stack from {import};\n{export}{configure}")
 }
 
 fn directory(context: &Context, file: &str) -> PathBuf {

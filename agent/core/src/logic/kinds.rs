@@ -90,6 +90,8 @@ pub(crate) const BUILDS: u32 = 8;
 
 /// Copies are deleted one by one, by age and for room. So are old versions for room.
 pub(crate) const PRUNING: u32 = 9;
+/// Events and refusals say "backup", "replica" and "trash".
+pub(crate) const USUAL_WORDS: u32 = 9;
 /// Older events are kept for each service.
 pub(crate) const OLDER_EVENTS: u32 = 9;
 /// A volume's own node may keep its copies. Repositories can move, and a move fetches images first.

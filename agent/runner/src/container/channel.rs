@@ -8,7 +8,7 @@
 //! which closes its end of the connection.
 
 use super::{
-    files::order::FilesOrder,
+    files_order::FilesOrder,
     plan::{ContainerPlan, ProcessPlan},
 };
 use crate::error::RunnerError;

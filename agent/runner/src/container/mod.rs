@@ -18,6 +18,7 @@ mod child;
 mod confinement;
 mod enter;
 pub(crate) mod files;
+mod files_order;
 mod helper;
 mod netlink;
 pub(crate) mod network;

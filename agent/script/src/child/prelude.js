@@ -701,7 +701,7 @@
       return host(`service.${verb}`, { ...this.#args, ...args });
     }
     async scale(replicas) {
-      return this.#change("scale", { replicas: integer("scale()'s number of copies", replicas, 0, native.tasks_max) });
+      return this.#change("scale", { replicas: integer("scale()'s number of replicas", replicas, 0, native.tasks_max) });
     }
     restart() {
       return this.#change("restart");

@@ -518,6 +518,17 @@ fn check(modules: &BTreeMap<String, String>) -> Result<(), Failure> {
     .hint("store data for scripts in keys instead: `disco kv set`"))
 }
 
+/// A cluster.js that runs one stack. `import`: what follows `from`.
+pub(super) fn script_for(project: &ProjectName, import: &str) -> String {
+    let export = if project.is_first() {
+        String::new()
+    } else {
+        format!("export const project = \"{project}\";\n")
+    };
+    let configure = "export function configure(cluster) {\n  cluster.stack(stack);\n}\n";
+    format!("import stack from {import};\n{export}{configure}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

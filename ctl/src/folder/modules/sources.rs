@@ -9,7 +9,7 @@ use crate::{
         Stack,
         read_options::{Naming, ReadOptions, stack_name},
     },
-    folder::{call::script_for, context::Context},
+    folder::{context::Context, modules::script_for},
 };
 use disco_model::base::limits::SECRET_BYTES_MAX;
 use flate2::{Compression, read::ZlibDecoder, write::ZlibEncoder};

@@ -1,7 +1,7 @@
 //! Before kind 8, the sentences of events and refusals count in the state's digest, so all members
 //! must store the same ones.
 //!
-//! For 69c97c8 and f15b0fb3.
+//! For 69c97c8 and f15b0fb3, and for 4d8bea39, whose log must give the events that it gave.
 
 use crate::logic::{
     kinds,
@@ -71,7 +71,7 @@ const FORMER: [(&str, &str); 25] = [
 
 impl State {
     pub(in crate::logic) fn stored_sentence(&self, sentence: &str) -> String {
-        let parts = FORMER.iter().filter(|_| !self.allows(kinds::CODES));
+        let parts = FORMER.iter().filter(|_| !self.allows(kinds::USUAL_WORDS));
         parts.fold(sentence.to_owned(), |sentence, (now, then)| sentence.replace(now, then))
     }
 
@@ -91,9 +91,9 @@ mod tests {
     #[test]
     fn a_sentence_keeps_its_former_words_until_the_upgrade_is_finished() {
         let mut state = State::without_nodes();
-        state.kinds_allowed = Some(kinds::CODES - 1);
+        state.kinds_allowed = Some(kinds::USUAL_WORDS - 1);
         assert_eq!(state.stored_sentence("2 of 3 replicas run"), "2 of 3 copies run");
-        state.kinds_allowed = Some(kinds::CODES);
+        state.kinds_allowed = Some(kinds::USUAL_WORDS);
         assert_eq!(state.stored_sentence("2 of 3 replicas run"), "2 of 3 replicas run");
     }
 }

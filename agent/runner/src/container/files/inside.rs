@@ -1,7 +1,7 @@
 //! The child's side: it changes its root, gives up its rights, and only then looks at a path.
 //! Standard input is its connection to the daemon.
 
-use super::order::{FilesOrder, FilesRoot, HAS_ENDED};
+use crate::container::files_order::{FilesOrder, FilesRoot, HAS_ENDED};
 use crate::{
     archives::{transfer, unpack},
     container::{rootfs::root, users::ProcessUser},

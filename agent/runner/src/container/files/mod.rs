@@ -6,7 +6,6 @@
 //! over files. For a task that is no container, the child has the rights of the task's user.
 
 pub(super) mod inside;
-pub(super) mod order;
 mod start;
 
 pub(crate) use start::serve;

@@ -1,6 +1,6 @@
 //! The runner's side: finds out where the files are, and hands the connection to a child.
 
-use super::order::{FilesOrder, FilesRoot, HAS_ENDED};
+use crate::container::files_order::{FilesOrder, FilesRoot, HAS_ENDED};
 use crate::{
     archives::transfer,
     container::{

@@ -8,7 +8,7 @@ use minicbor::{Decode, Encode};
 pub(super) const HAS_ENDED: i32 = 75;
 
 #[derive(Debug, Encode, Decode)]
-pub(in crate::container) struct FilesOrder {
+pub(super) struct FilesOrder {
     #[n(0)]
     pub(super) root: FilesRoot,
     #[n(1)]
