@@ -210,7 +210,8 @@ mod tests {
 
     #[test]
     fn every_command_has_a_help_text_and_is_in_the_list() {
-        let all = text(&[]);
+        // A long line continues below.
+        let all = text(&[]).replace("|\n", "|");
         for spec in table::commands() {
             let words: Vec<String> = spec.words.iter().map(|w| (*w).to_owned()).collect();
             let line = all.lines().find(|line| line.starts_with(&format!("  {} ", words[0])));
