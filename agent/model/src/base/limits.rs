@@ -424,7 +424,9 @@ pub const TASK_LOGS_KEPT_MS: u64 = 30 * 86_400_000;
 /// The logs of deleted tasks may take 1/`TASK_LOGS_DISK_PART` of a node's disk. That amount is
 /// clamped to the two bounds below.
 pub const TASK_LOGS_DISK_PART: u64 = 50;
+/// The logs of deleted tasks may take 2 % of the disk together, but at least this much.
 pub const TASK_LOGS_BYTES_MIN: u64 = 64 * 1024 * 1024;
+/// The most that these logs may take, however large the disk is.
 pub const TASK_LOGS_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 /// A longer line in a task's log is shown as several lines.
 pub const TASK_LOG_LINE_BYTES_MAX: usize = 16 * 1024;
