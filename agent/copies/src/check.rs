@@ -4,18 +4,15 @@
 use crate::{
     CheckSummary, Error, RepositorySecret, RepositoryStorage,
     format::{BlobKind, Id, NodeKind},
-    index::Blob,
-    repository::{Repository, damaged, pack_name, place_error, read_error},
-    seal::sha256,
+    repository::{Nearby, Repository, damaged, fetch, pack_name, place_error},
+    unpack::{Buffers, Sink, Unpacker},
     walk::DEPTH_MAX,
 };
 use ring::digest;
-use std::{collections::BTreeMap, ops::Range};
+use std::collections::BTreeMap;
 
 /// How much of a file one request fetches.
 const PIECE_BYTES: u64 = 2 << 20;
-/// Restic's chunks have at most 8 MiB, and ours less.
-const CHUNK_BYTES_MAX: u32 = 9 << 20;
 
 /// Packs, index files and snapshots, chosen by the first 16 bits of their ids. Shares that follow
 /// each other cover the whole repository in turn.
@@ -92,7 +89,7 @@ pub fn read_back(
         check.chunks(&mut files)?;
     }
     for (name, length) in files {
-        SequentialReader::new(&name, length).finish(place)?;
+        read_whole(place, &name, length, &mut |_| ())?;
         checked.bytes += length;
     }
     Ok(checked)
@@ -135,6 +132,7 @@ impl Check<'_, '_> {
     /// there.
     fn chunks(self, files: &mut BTreeMap<String, u64>) -> Result<(), Error> {
         let Check { mut repository, needed, checked } = self;
+        repository.release_buffers();
         // In the order in which they are stored, most requests fetch several chunks.
         let mut order: Vec<u32> = (0..)
             .zip(needed)
@@ -143,111 +141,69 @@ impl Check<'_, '_> {
         order.sort_unstable_by_key(|position| repository.index.order(*position as usize));
         for position in &order {
             let (pack, blob) = repository.locate(*position as usize)?;
+            checked.bytes += blob.plain_length();
             if !files.contains_key(&pack_name(&pack)) {
                 repository.place.will_process(blob.length.into());
             }
         }
-        let mut current = None;
-        let mut whole = None::<SequentialReader>;
-        for position in order {
-            let (pack, blob) = repository.locate(position as usize)?;
-            if current.replace(pack) != Some(pack) {
-                whole.map_or(Ok(()), |whole| whole.finish(repository.place))?;
-                whole = files
-                    .remove_entry(&pack_name(&pack))
-                    .map(|(name, length)| SequentialReader::new(&name, length));
+        let mut rest = &order[..];
+        while let Some(first) = rest.first() {
+            let (pack, _) = repository.locate(*first as usize)?;
+            let is_in_pack = |position: &&u32| {
+                repository.index.at(**position as usize).is_some_and(|(other, _)| other == pack)
+            };
+            let positions;
+            (positions, rest) = rest.split_at(rest.iter().take_while(is_in_pack).count());
+            if let Some((name, length)) = files.remove_entry(&pack_name(&pack)) {
+                repository.release_buffers();
+                read_pack(&mut repository, &name, length, positions)?;
+                continue;
             }
-            match &mut whole {
-                Some(whole) => whole.verify(&mut repository, &blob)?,
-                None => {
-                    repository.blob(position as usize, BlobKind::Data)?;
-                    repository.place.has_processed(blob.length.into());
-                }
+            for position in positions.iter().map(|position| *position as usize) {
+                let (_, blob) = repository.locate(position)?;
+                repository.stream(pack, &[blob], Nearby::Chunks, &mut |_| ())?;
+                repository.place.has_processed(blob.length.into());
             }
-            checked.bytes += blob.plain_length();
         }
-        whole.map_or(Ok(()), |whole| whole.finish(repository.place))
+        Ok(())
     }
 }
 
-/// Reads a file once from its beginning to its end.
-struct SequentialReader {
-    name: String,
+/// Like [`read_whole`], and also verifies some of the pack's blobs, which are sorted by offset.
+fn read_pack(
+    repository: &mut Repository<'_>,
+    name: &str,
     length: u64,
-    digest: digest::Context,
-    /// The last piece, and its offset.
-    piece: Vec<u8>,
-    from: u64,
+    positions: &[u32],
+) -> Result<(), Error> {
+    let Repository { place, key, index, .. } = repository;
+    let blobs = positions.iter().filter_map(|position| Some(index.at(*position as usize)?.1));
+    let mut buffers = Buffers::default();
+    let mut unpacker = Unpacker::new(key, &mut buffers, blobs, 0);
+    read_whole(*place, name, length, &mut |bytes| unpacker.push(bytes, &mut |_| ()))?;
+    unpacker.finish().map_err(|why| damaged(name, why))
 }
 
-impl SequentialReader {
-    fn new(name: &str, length: u64) -> SequentialReader {
-        SequentialReader {
-            name: name.to_owned(),
-            length,
-            digest: digest::Context::new(&digest::SHA256),
-            piece: Vec::new(),
-            from: 0,
-        }
+/// Reads a file once from its beginning to its end, and compares it with the digest in its name.
+fn read_whole(
+    place: &mut dyn RepositoryStorage,
+    name: &str,
+    length: u64,
+    sink: Sink<'_>,
+) -> Result<(), Error> {
+    let mut digest = digest::Context::new(&digest::SHA256);
+    for from in (0..length).step_by(PIECE_BYTES as usize) {
+        let piece = PIECE_BYTES.min(length - from);
+        fetch(place, name, from, piece..=piece, &mut |bytes| {
+            digest.update(bytes);
+            sink(bytes);
+        })?;
+        place.has_processed(piece);
     }
-
-    /// Call it in the order of the offsets.
-    fn verify(&mut self, repository: &mut Repository<'_>, blob: &Blob) -> Result<(), Error> {
-        if blob.length.max(blob.plain) > CHUNK_BYTES_MAX {
-            return Err(damaged(&self.name, "a blob in it is too long"));
-        }
-        let mut sealed = self.read(
-            repository.place,
-            u64::from(blob.offset)..u64::from(blob.offset) + u64::from(blob.length),
-        )?;
-        let digest = repository.key.open(&mut sealed).and_then(|text| match blob.plain {
-            0 => Some(sha256(text)),
-            length => {
-                zstd::bulk::decompress(text, length as usize).ok().map(|plain| sha256(&plain))
-            }
-        });
-        if digest.is_some_and(|digest| blob.is(&digest)) {
-            Ok(())
-        } else {
-            Err(damaged(&self.name, "a blob in it was changed"))
-        }
-    }
-
-    fn finish(mut self, place: &mut dyn RepositoryStorage) -> Result<(), Error> {
-        self.read(place, self.length..self.length)?;
-        let is_sound = id_of(&self.name).is_some_and(|id| id.0 == self.digest.finish().as_ref());
-        if is_sound {
-            Ok(())
-        } else {
-            Err(damaged(&self.name, "its content does not match its name"))
-        }
-    }
-
-    fn read(
-        &mut self,
-        place: &mut dyn RepositoryStorage,
-        part: Range<u64>,
-    ) -> Result<Vec<u8>, Error> {
-        let mut bytes = Vec::with_capacity((part.end - part.start) as usize);
-        loop {
-            let end = self.from + self.piece.len() as u64;
-            let within = |offset: u64| (offset.clamp(self.from, end) - self.from) as usize;
-            bytes.extend_from_slice(&self.piece[within(part.start)..within(part.end)]);
-            if end >= part.end {
-                return Ok(bytes);
-            }
-            (self.from, self.piece) = (end, Vec::new());
-            // S3 refuses a range that begins after the end.
-            if end < self.length {
-                self.piece =
-                    place.get(&self.name, end, PIECE_BYTES).map_err(read_error(&self.name))?;
-            }
-            if self.piece.is_empty() {
-                return Err(damaged(&self.name, "it is too short"));
-            }
-            place.has_processed(self.piece.len() as u64);
-            self.digest.update(&self.piece);
-        }
+    if id_of(name).is_some_and(|id| id.0 == digest.finish().as_ref()) {
+        Ok(())
+    } else {
+        Err(damaged(name, "its content does not match its name"))
     }
 }
 

@@ -1,13 +1,17 @@
 //! Cuts files into chunks at positions that depend on the content, so that an insertion does not
 //! change the chunks that follow it.
+//!
+//! A long chunk is read twice, in parts: first for its end and its id, and then, if the repository
+//! lacks it, to store it. Its fingerprint shows whether both reads have seen the same bytes.
 
 use crate::{
     Error,
     format::Id,
-    pieces::{FilePiece, Fingerprints},
+    pieces::{FilePiece, Fingerprints, PART_BYTES},
 };
-use fastcdc::v2020::{Normalization, cut_gear, get_gear_with_seed, select_masks};
-use std::{borrow::Cow, fs::File, io, ops::Range, os::unix::fs::FileExt};
+use fastcdc::v2020::{Normalization, get_gear_with_seed, select_masks};
+use ring::digest::{Context, SHA256};
+use std::{fs::File, io, ops::Range, os::unix::fs::FileExt};
 
 /// Average lengths of chunks. Databases need short chunks: if 1% of a database's pages change, and
 /// these pages are scattered, three quarters of all large chunks change.
@@ -23,8 +27,8 @@ const SMALL_CHUNKS_MAX: usize = 200_000;
 const FILE_CHUNKS: u64 = 100_000;
 
 pub(crate) struct Chunker {
-    gear: (Cow<'static, [u64]>, Cow<'static, [u64]>),
-    /// Holds two chunks of the maximum length.
+    gear: [u64; 256],
+    /// Holds one part of a chunk.
     buffer: Vec<u8>,
     pub fingerprints: Fingerprints,
 }
@@ -32,8 +36,8 @@ pub(crate) struct Chunker {
 impl Chunker {
     pub(crate) fn new(seed: u64) -> Chunker {
         Chunker {
-            gear: get_gear_with_seed(seed),
-            buffer: vec![0; 4 * LARGE],
+            gear: (*get_gear_with_seed(seed).0).try_into().expect("it has a number for each byte"),
+            buffer: vec![0; PART_BYTES],
             fingerprints: Fingerprints::new(),
         }
     }
@@ -87,7 +91,7 @@ impl Chunker {
         file: &File,
         average: usize,
         pieces: &[FilePiece],
-        store: &mut dyn FnMut(&[u8]) -> Result<Id, Error>,
+        store: &mut dyn FnMut(&mut Chunk<'_>) -> Result<(), Error>,
         failed: &dyn Fn(io::Error) -> Error,
     ) -> Result<Vec<FilePiece>, Error> {
         let mut content = Vec::new();
@@ -96,71 +100,171 @@ impl Chunker {
                 content.push(*piece);
                 continue;
             };
-            if !self.read_part(file, average, from..to, &mut content, store, failed)? {
-                break;
+            let mut start = from;
+            while start < to {
+                let mut chunk = self.cut(file, average, start..to, failed)?;
+                if chunk.length > 0 {
+                    store(&mut chunk)?;
+                }
+                // The file has become shorter.
+                if chunk.length == 0 {
+                    return Ok(content);
+                }
+                start += chunk.length as u64;
+                content.push(chunk.into_piece());
             }
         }
         Ok(content)
     }
 
-    /// Returns false if the file has become shorter than `end`.
-    fn read_part(
-        &mut self,
-        file: &File,
+    /// Reads the first chunk of this range. It ends where `fastcdc::v2020::cut_gear` would end it,
+    /// which needs the whole chunk in memory.
+    fn cut<'a>(
+        &'a mut self,
+        file: &'a File,
         average: usize,
-        Range { start: mut position, end }: Range<u64>,
-        content: &mut Vec<FilePiece>,
-        store: &mut dyn FnMut(&[u8]) -> Result<Id, Error>,
-        failed: &dyn Fn(io::Error) -> Error,
-    ) -> Result<bool, Error> {
-        let (mask_s, mask_l) = select_masks(average, Normalization::Level1);
-        let longest = 2 * average;
-        let buffer = &mut self.buffer[..2 * longest];
-        let mut held = 0;
-        let mut is_whole = true;
+        Range { start, end }: Range<u64>,
+        failed: &'a dyn Fn(io::Error) -> Error,
+    ) -> Result<Chunk<'a>, Error> {
+        let Chunker { gear, buffer, fingerprints } = self;
+        let (strict, loose) = select_masks(average, Normalization::Level1);
+        let longest = (end - start).min(2 * average as u64) as usize;
+        // FastCDC tests bytes in pairs, and so never an odd last one.
+        let tested = longest & !1;
+        let zones = [(average / 2, average.min(tested), strict), (average, tested, loose)];
+        let mut digest = Context::new(&SHA256);
+        let mut fingerprint = [0; 16];
+        let (mut length, mut hash) = (0, 0);
         loop {
-            while held < buffer.len() && position < end && is_whole {
-                let wanted = (buffer.len() - held)
-                    .min(usize::try_from(end - position).unwrap_or(usize::MAX));
-                match file.read_at(&mut buffer[held..held + wanted], position) {
-                    Ok(0) => is_whole = false,
-                    Ok(length) => (held, position) = (held + length, position + length as u64),
-                    Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                    Err(error) => return Err(failed(error)),
-                }
+            let wanted = &mut buffer[..PART_BYTES.min(longest - length)];
+            let part = read_part(file, start + length as u64, wanted).map_err(failed)?;
+            let cut = zones.iter().find_map(|(from, to, mask)| {
+                let [from, to] = [from, to].map(|at| at.saturating_sub(length).min(part.len()));
+                Some(from + find_cut(gear, &mut hash, *mask, part.get(from..to)?)?)
+            });
+            let count = cut.unwrap_or(part.len());
+            digest.update(&part[..count]);
+            length += count;
+            let is_last = count < PART_BYTES || length == longest;
+            let is_held = is_last && length == count;
+            if !is_held && count > 0 {
+                fingerprints.add(&mut fingerprint, &mut part[..count]);
             }
-            let is_end = position >= end || !is_whole;
-            let mut start = 0;
-            while held - start >= longest || (is_end && start < held) {
-                let rest = &mut buffer[start..held];
-                let (gear, gear_ls) = &self.gear;
-                let (_, length) = cut_gear(
-                    rest,
-                    average / 2,
-                    average,
-                    longest,
-                    mask_s,
-                    mask_l,
-                    mask_s << 1,
-                    mask_l << 1,
-                    gear,
-                    gear_ls,
-                );
-                let Id(id) = store(&rest[..length])?;
-                content.push(FilePiece::Chunk {
+            if is_last {
+                let id = digest.into();
+                return Ok(Chunk {
                     id,
-                    length: length as u32,
-                    fingerprint: Some(self.fingerprints.of(&mut rest[..length])),
+                    length,
+                    file,
+                    start,
+                    is_held,
+                    buffer,
+                    fingerprint,
+                    fingerprints,
+                    failed,
                 });
-                start += length;
             }
-            if is_end {
-                return Ok(is_whole);
-            }
-            buffer.copy_within(start..held, 0);
-            held -= start;
         }
     }
+}
+
+/// A chunk that was just read.
+pub(crate) struct Chunk<'a> {
+    pub id: Id,
+    pub length: usize,
+    file: &'a File,
+    start: u64,
+    /// All of it is in `buffer`, and `fingerprint` is not made yet.
+    is_held: bool,
+    buffer: &'a mut [u8],
+    fingerprint: [u8; 16],
+    fingerprints: &'a Fingerprints,
+    failed: &'a dyn Fn(io::Error) -> Error,
+}
+
+impl Chunk<'_> {
+    /// Its bytes, unless it is too long for the memory.
+    pub(crate) fn held(&self) -> Option<&[u8]> {
+        self.is_held.then(|| &self.buffer[..self.length])
+    }
+
+    /// Passes the parts of a chunk that is not held to `visit`. Returns whether `id` is theirs,
+    /// which it is not if the file has changed. With `renews`, the chunk becomes whatever is read
+    /// now, even nothing, which takes longer.
+    pub(crate) fn read_again(
+        &mut self,
+        renews: bool,
+        visit: &mut dyn FnMut(&[u8]) -> Result<(), Error>,
+    ) -> Result<bool, Error> {
+        let mut digest = renews.then(|| Context::new(&SHA256));
+        let mut fingerprint = [0; 16];
+        let mut length = 0;
+        while length < self.length && length.is_multiple_of(PART_BYTES) {
+            let wanted = &mut self.buffer[..PART_BYTES.min(self.length - length)];
+            let part =
+                read_part(self.file, self.start + length as u64, wanted).map_err(self.failed)?;
+            if part.is_empty() {
+                break;
+            }
+            visit(part)?;
+            digest.iter_mut().for_each(|digest| digest.update(part));
+            self.fingerprints.add(&mut fingerprint, part);
+            length += part.len();
+        }
+        if let Some(digest) = digest {
+            (self.id, self.length, self.fingerprint) = (digest.into(), length, fingerprint);
+        }
+        Ok(fingerprint == self.fingerprint)
+    }
+
+    fn into_piece(mut self) -> FilePiece {
+        if self.is_held {
+            self.fingerprints.add(&mut self.fingerprint, &mut self.buffer[..self.length]);
+        }
+        FilePiece::Chunk {
+            id: self.id.0,
+            length: self.length as u32,
+            fingerprint: Some(self.fingerprint),
+        }
+    }
+}
+
+/// Rolls `hash` over the bytes, and returns the position of the first one that matches the mask.
+fn find_cut(gear: &[u64; 256], hash: &mut u64, mask: u64, bytes: &[u8]) -> Option<usize> {
+    let mut rolled = *hash;
+    let mut is_cut = |byte: u8| {
+        rolled = (rolled << 1).wrapping_add(gear[usize::from(byte)]);
+        rolled & mask == 0
+    };
+    // The compiler unrolls no loops in a release that is built for size.
+    let (fours, rest) = bytes.as_chunks();
+    for (number, [a, b, c, d]) in fours.iter().enumerate() {
+        let within = match () {
+            () if is_cut(*a) => 0,
+            () if is_cut(*b) => 1,
+            () if is_cut(*c) => 2,
+            () if is_cut(*d) => 3,
+            () => continue,
+        };
+        return Some(4 * number + within);
+    }
+    let within = rest.iter().position(|byte| is_cut(*byte));
+    *hash = rolled;
+    Some(4 * fours.len() + within?)
+}
+
+/// Fills `buffer`, or as much of it as the file still has.
+fn read_part<'a>(file: &File, from: u64, buffer: &'a mut [u8]) -> io::Result<&'a mut [u8]> {
+    let mut held = 0;
+    while held < buffer.len() {
+        match file.read_at(&mut buffer[held..], from + held as u64) {
+            Ok(0) => break,
+            Ok(length) => held += length,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(&mut buffer[..held])
 }
 
 /// Whether the first bytes of a file identify it as a database file. Databases change their files
@@ -186,11 +290,16 @@ mod tests {
     /// Reads a file in chunks, and puts it together again.
     fn read(file: &File, average: usize) -> (Vec<Vec<u8>>, Vec<u8>, usize) {
         let mut stored = HashMap::new();
-        let mut store = |chunk: &[u8]| {
-            assert!(chunk.len() <= 2 * average);
-            let id = Id(sha256(chunk));
-            stored.insert(id, chunk.to_vec());
-            Ok(id)
+        let mut store = |chunk: &mut Chunk<'_>| {
+            let mut bytes = chunk.held().unwrap_or_default().to_vec();
+            let mut keep = |part: &[u8]| {
+                bytes.extend_from_slice(part);
+                Ok(())
+            };
+            assert!(chunk.held().is_some() || chunk.read_again(false, &mut keep)?);
+            assert!(bytes.len() <= 2 * average && chunk.id == Id(sha256(&bytes)));
+            stored.insert(chunk.id, bytes);
+            Ok(())
         };
         let failed = |source| Error::Pause { action: "test", source };
         let mut chunker = Chunker::new(5);
@@ -234,6 +343,37 @@ mod tests {
             let (after, ..) = read(&file, SMALL);
             let new = after.iter().filter(|chunk| !before.contains(chunk)).count();
             assert!(new <= 2, "{new} of {} chunks are new", after.len());
+        }
+    }
+
+    #[test]
+    fn chunks_end_where_fastcdc_ends_them() {
+        let (gear, shifted) = get_gear_with_seed(5);
+        let mut bytes = noise(14 * LARGE + 1);
+        bytes[3 * LARGE..6 * LARGE].fill(7);
+        let mut file = tempfile::tempfile().expect("a file");
+        file.write_all(&bytes).expect("room");
+        for average in [SMALL, MEDIUM, LARGE] {
+            let (s, l) = select_masks(average, Normalization::Level1);
+            let (least, most) = (average / 2, 2 * average);
+            let mut rest = &bytes[..];
+            for chunk in read(&file, average).0 {
+                let (_, length) = fastcdc::v2020::cut_gear(
+                    rest,
+                    least,
+                    average,
+                    most,
+                    s,
+                    l,
+                    s << 1,
+                    l << 1,
+                    &gear,
+                    &shifted,
+                );
+                assert!(chunk == rest[..length], "{} bytes instead of {length}", chunk.len());
+                rest = &rest[length..];
+            }
+            assert!(rest.is_empty());
         }
     }
 

@@ -67,6 +67,7 @@ pub fn copy(
     let mut since = Time::default();
     if let Some((_, parent)) = &parent {
         parent::import(&mut repository, &parent.tree, 0, &mut draft)?;
+        repository.release_buffers();
         // Inodes and timestamps of other folders, or from another clock, say nothing about these
         // files.
         if parent.origins == origins && parent.time <= now() {

@@ -3,7 +3,7 @@
 
 use crate::{
     Error,
-    chunks::Chunker,
+    chunks::{Chunk, Chunker},
     draft::{Draft, DraftEntry, FileMetadata},
     format::{Base64, BlobKind, Id, Node, NodeKind, Time, go_mode, quote},
     packs::Packs,
@@ -63,7 +63,10 @@ impl SnapshotFinisher<'_, '_> {
         if entry.about.size / ZEROS > CHUNKS_MAX {
             return Err(failed(tree::too_long()));
         }
-        let mut store = |chunk: &[u8]| self.packs.store(self.repository, BlobKind::Data, chunk);
+        let mut store = |chunk: &mut Chunk<'_>| {
+            self.packs.add(&mut self.repository.index, chunk)?;
+            self.packs.upload(self.repository.place)
+        };
         let mut pieces = entry.pieces;
         if entry.is_cloned {
             let clone = self.held.clones.pop_front().expect("each cloned entry has its clone");
@@ -83,7 +86,10 @@ impl SnapshotFinisher<'_, '_> {
             match piece {
                 FilePiece::Chunk { id, .. } => content.push(Id(id)),
                 FilePiece::Zeros(count) => {
-                    let zeros = self.zeros.map_or_else(|| store(&vec![0; ZEROS as usize]), Ok)?;
+                    let store = || {
+                        self.packs.store(self.repository, BlobKind::Data, &vec![0; ZEROS as usize])
+                    };
+                    let zeros = self.zeros.map_or_else(store, Ok)?;
                     content.extend(iter::repeat_n(*self.zeros.insert(zeros), count as usize));
                 }
                 FilePiece::Unread { .. } => unreachable!("all pieces were just read"),

@@ -7,7 +7,9 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
-/// New entries stay in `fresh` until there are this many. Then they move to `sorted`.
+/// New entries stay in `fresh` until they are a sixteenth of `sorted`, within these bounds. Then
+/// they move to `sorted`.
+const FRESH_MIN: usize = 1024;
 const FRESH_MAX: usize = 16_384;
 
 /// The first half of an id. These 128 bits are enough: the chance that two given chunks share them
@@ -27,6 +29,19 @@ pub(crate) struct Blob {
 }
 
 impl Blob {
+    pub(crate) fn start(&self) -> u64 {
+        self.offset.into()
+    }
+
+    pub(crate) fn end(&self) -> u64 {
+        self.start() + u64::from(self.length)
+    }
+
+    /// Whether it begins in the same pack where `other` ends.
+    pub(crate) fn follows(&self, other: &Blob) -> bool {
+        self.pack == other.pack && self.start() == other.end()
+    }
+
     /// The length of the chunk or tree itself.
     pub(crate) fn plain_length(&self) -> u64 {
         if self.plain > 0 {
@@ -77,7 +92,7 @@ impl Index {
     /// Only the index file records the location.
     pub(crate) fn add(&mut self, id: &Id) {
         self.fresh.insert(half(id));
-        if self.fresh.len() < FRESH_MAX {
+        if self.fresh.len() < (self.sorted.len() / 16).clamp(FRESH_MIN, FRESH_MAX) {
             return;
         }
         let blob = |half| Blob { half, pack: u32::MAX, offset: 0, length: 0, plain: 0 };
@@ -120,7 +135,7 @@ impl Index {
         let mut packs: Vec<(Id, u64)> = self.packs.iter().map(|id| (*id, 0)).collect();
         for blob in &self.sorted {
             if let Some((_, end)) = packs.get_mut(blob.pack as usize) {
-                *end = (*end).max(u64::from(blob.offset) + u64::from(blob.length));
+                *end = (*end).max(blob.end());
             }
         }
         packs.retain(|(_, end)| *end > 0);

@@ -11,8 +11,8 @@
 //! caller must ensure that only one process writes to a repository at a time. A process that is
 //! killed leaves a valid repository. At worst, the repository contains data that no snapshot uses.
 //!
-//! All calls block. Disco runs them in a separate, short-lived process, because they need up to 24
-//! MB of memory, and more for very large volumes (docs/figures.md).
+//! All calls block. Disco runs them in a separate, short-lived process, because their memory grows
+//! with the number of chunks in the repository (docs/figures.md).
 
 #![warn(unreachable_pub)]
 #![forbid(unsafe_code)]
@@ -39,6 +39,7 @@ mod seal;
 mod skip;
 mod spool;
 mod tree;
+mod unpack;
 mod walk;
 
 use format::{Config, Id};

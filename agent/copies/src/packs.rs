@@ -7,11 +7,13 @@
 
 use crate::{
     Error, RepositoryStorage,
+    chunks::Chunk,
     format::{BlobKind, Id, IndexBlob, IndexFile, IndexPack},
     index::Index,
     merge,
+    pieces::PART_BYTES,
     repository::{Repository, pack_name, place_error},
-    seal::{Key, NONCE_BYTES, sha256},
+    seal::{Cipher, Key, NONCE_BYTES, TAG_BYTES, random, sha256},
     spool::Spool,
     tree::BuiltTree,
 };
@@ -19,9 +21,10 @@ use ring::digest;
 use serde::Serialize;
 use std::{
     fs::File,
-    io::{self, BufWriter, Seek, Write},
+    io::{self, BufWriter, Write},
+    os::unix::fs::FileExt,
 };
-use zstd::bulk::Compressor;
+use zstd::{bulk::Compressor, zstd_safe::compress_bound};
 
 /// A pack is finished when it reaches this size, or has `INDEX_BLOBS` blobs.
 const PACK_BYTES: u64 = 16 << 20;
@@ -30,16 +33,21 @@ const PACK_BYTES: u64 = 16 << 20;
 /// file.
 const INDEX_BLOBS: usize = 16_384;
 const INDEX_PACKS: usize = 32;
+/// The places in `Packs::open`.
+const CHUNKS: usize = 0;
+const TREES: usize = 1;
+const OTHER: usize = 2;
+const JSON_PART_BYTES: usize = 64 << 10;
 
 pub(crate) struct Packs<'a> {
     spool: Spool<'a>,
     key: Key,
     compressor: Compressor<'static>,
-    /// Holds one encrypted blob. The buffer is reused, so that memory does not become fragmented.
+    /// Holds one encrypted part of a blob.
     buffer: Vec<u8>,
     /// The open packs. Chunks and trees go into separate packs, because restic reads them
-    /// differently.
-    open: [Option<Pack>; 2],
+    /// differently. The third is an index or a snapshot, which is written like a pack's only blob.
+    open: [Option<Pack>; 3],
     /// Finished packs that are not in the repository yet.
     waiting: Vec<(File, u64, IndexPack)>,
     /// Packs that are uploaded, but not listed in an index file yet.
@@ -55,11 +63,35 @@ struct Pack {
     blobs: Vec<IndexBlob>,
 }
 
+/// A blob that is being written behind the end of its pack. It becomes a part of the pack only by
+/// [`Packs::commit`]. Otherwise the next blob overwrites it.
+struct NewBlob {
+    /// Its place in `Packs::open`.
+    pack: usize,
+    cipher: Cipher,
+    /// The digest and the length of the pack, with what is written of this blob.
+    digest: digest::Context,
+    end: u64,
+    /// How much of `Packs::buffer` is still to be written.
+    buffered: usize,
+    /// Length before compression, 0 if it is not compressed.
+    plain: u32,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Compression {
+    /// Each part becomes a frame of its own. Zstd reads a row of frames as one text.
+    Always,
+    /// For a blob that has only one part.
+    IfItPays,
+    Never,
+}
+
 impl<'a> Packs<'a> {
     pub(crate) fn new(spool: Spool<'a>, key: Key) -> Result<Packs<'a>, Error> {
         let compressor = Compressor::new(1).map_err(|error| spool.failed(error))?;
-        let buffer = Vec::new();
-        let open = [None, None];
+        let buffer = vec![0; NONCE_BYTES + compress_bound(PART_BYTES) + TAG_BYTES];
+        let open = [None, None, None];
         let waiting = Vec::new();
         Ok(Packs {
             spool,
@@ -73,15 +105,19 @@ impl<'a> Packs<'a> {
         })
     }
 
-    /// Like [`Packs::add`], but uploads a finished pack at once.
+    /// Adds a chunk or a tree, unless the repository already has it. Uploads a finished pack.
     pub(crate) fn store(
         &mut self,
         repository: &mut Repository<'_>,
         kind: BlobKind,
         bytes: &[u8],
     ) -> Result<Id, Error> {
-        let id = self.add(&mut repository.index, kind, bytes)?;
-        self.upload(repository.place).map(|()| id)
+        let id = Id(sha256(bytes));
+        if !repository.index.has(&id) {
+            self.store_again(repository.place, kind, id, bytes)?;
+            repository.index.add(&id);
+        }
+        Ok(id)
     }
 
     pub(crate) fn store_tree(
@@ -92,38 +128,40 @@ impl<'a> Packs<'a> {
         match tree {
             BuiltTree::Plain(json) => self.store(repository, BlobKind::Tree, &json),
             BuiltTree::Compressed { id, .. } if repository.index.has(&id) => Ok(id),
-            BuiltTree::Compressed { id, plain_length, mut bytes } => {
-                bytes.splice(..0, [0; NONCE_BYTES]);
-                let usual = std::mem::replace(&mut self.buffer, bytes);
-                self.append(BlobKind::Tree, id, plain_length)?;
+            BuiltTree::Compressed { id, plain_length, bytes } => {
+                let mut blob = self.begin(TREES)?;
+                bytes
+                    .chunks(PART_BYTES)
+                    .try_for_each(|part| self.push(&mut blob, part, Compression::Never))?;
+                self.commit(NewBlob { plain: plain_length, ..blob }, id)?;
                 repository.index.add(&id);
-                self.buffer = usual;
                 self.upload(repository.place).map(|()| id)
             }
         }
     }
 
-    /// Adds a chunk or a tree, unless the repository already has it. Does not use the network.
-    pub(crate) fn add(
-        &mut self,
-        index: &mut Index,
-        kind: BlobKind,
-        bytes: &[u8],
-    ) -> Result<Id, Error> {
-        let id = Id(sha256(bytes));
-        if index.has(&id) {
-            return Ok(id);
+    /// Adds a chunk, unless the repository already has it. Does not use the network.
+    pub(crate) fn add(&mut self, index: &mut Index, chunk: &mut Chunk<'_>) -> Result<(), Error> {
+        if index.has(&chunk.id) {
+            return Ok(());
         }
         if self.waiting.iter().map(|(_, length, _)| length).sum::<u64>() > self.spool.bytes_max() {
             return Err(self.spool.overflow());
         }
-        let plain = self.fill_buffer(bytes).map_err(self.spool_error())?;
-        self.append(kind, id, plain)?;
-        index.add(&id);
-        Ok(id)
+        if let Some(bytes) = chunk.held() {
+            return self.append(BlobKind::Data, chunk.id, bytes).map(|()| index.add(&chunk.id));
+        }
+        for renews in [false, true] {
+            let mut blob = self.begin(CHUNKS)?;
+            let mut push = |part: &[u8]| self.push(&mut blob, part, Compression::Always);
+            if chunk.read_again(renews, &mut push)? && chunk.length > 0 && !index.has(&chunk.id) {
+                return self.commit(blob, chunk.id).map(|()| index.add(&chunk.id));
+            }
+        }
+        Ok(())
     }
 
-    /// Stores a blob whose present pack is to be deleted.
+    /// Stores a blob even if the repository has it, as when its present pack is to be deleted.
     pub(crate) fn store_again(
         &mut self,
         place: &mut dyn RepositoryStorage,
@@ -131,8 +169,7 @@ impl<'a> Packs<'a> {
         id: Id,
         bytes: &[u8],
     ) -> Result<(), Error> {
-        let plain = self.fill_buffer(bytes).map_err(self.spool_error())?;
-        self.append(kind, id, plain)?;
+        self.append(kind, id, bytes)?;
         self.upload(place)
     }
 
@@ -149,39 +186,100 @@ impl<'a> Packs<'a> {
         self.list(place)
     }
 
-    /// Encrypts the blob in `buffer`, and appends it to a pack.
-    fn append(&mut self, kind: BlobKind, id: Id, plain: u32) -> Result<(), Error> {
-        self.key.seal_in_place(&mut self.buffer);
-        let is_tree = kind == BlobKind::Tree;
-        if self.open[usize::from(is_tree)].is_none() {
-            let file = self.spool.file()?;
-            self.open[usize::from(is_tree)] = Some(Pack {
-                file,
+    fn append(&mut self, kind: BlobKind, id: Id, bytes: &[u8]) -> Result<(), Error> {
+        let how =
+            if bytes.len() > PART_BYTES { Compression::Always } else { Compression::IfItPays };
+        let mut blob = self.begin(if kind == BlobKind::Tree { TREES } else { CHUNKS })?;
+        bytes.chunks(PART_BYTES).try_for_each(|part| self.push(&mut blob, part, how))?;
+        self.commit(blob, id)
+    }
+
+    fn begin(&mut self, number: usize) -> Result<NewBlob, Error> {
+        let pack = match &mut self.open[number] {
+            Some(pack) => pack,
+            none => none.insert(Pack {
+                file: self.spool.file()?,
                 digest: digest::Context::new(&digest::SHA256),
                 length: 0,
                 blobs: Vec::new(),
-            });
+            }),
+        };
+        let nonce = self.buffer.first_chunk_mut().expect("the buffer has room for a nonce");
+        random(nonce);
+        let cipher = self.key.cipher(nonce);
+        let digest = pack.digest.clone();
+        Ok(NewBlob {
+            pack: number,
+            cipher,
+            digest,
+            end: pack.length,
+            buffered: NONCE_BYTES,
+            plain: 0,
+        })
+    }
+
+    /// Compresses and encrypts the next part of a blob.
+    fn push(&mut self, blob: &mut NewBlob, part: &[u8], how: Compression) -> Result<(), Error> {
+        if blob.buffered > NONCE_BYTES {
+            self.write_buffer(blob)?;
         }
-        let pack = self.open[usize::from(is_tree)].as_mut().expect("it was just opened");
-        let offset = pack.length.try_into().expect("a pack is far below 4 GiB");
-        let result = pack.append(&self.buffer);
+        let failed = self.spool_error();
+        let room = &mut self.buffer[blob.buffered..];
+        let mut length = part.len();
+        if how != Compression::Never {
+            length = self.compressor.compress_to_buffer(part, room).map_err(failed)?;
+        }
+        // Photos and archives barely compress, and are faster to read if stored uncompressed.
+        if how == Compression::Always || length < part.len() - part.len() / 32 {
+            blob.plain += part.len() as u32;
+        } else {
+            length = part.len();
+            room[..length].copy_from_slice(part);
+        }
+        blob.cipher.encrypt(&mut room[..length]);
+        blob.buffered += length;
+        Ok(())
+    }
+
+    fn write_buffer(&self, blob: &mut NewBlob) -> Result<(), Error> {
+        let pack = self.open[blob.pack].as_ref();
+        let bytes = &self.buffer[..std::mem::take(&mut blob.buffered)];
+        let written = pack.expect("`begin` has opened it").file.write_all_at(bytes, blob.end);
+        blob.digest.update(bytes);
+        blob.end += bytes.len() as u64;
+        written.map_err(self.spool_error())
+    }
+
+    fn write_end(&mut self, blob: &mut NewBlob) -> Result<(), Error> {
+        self.buffer[blob.buffered..][..TAG_BYTES].copy_from_slice(&blob.cipher.tag());
+        blob.buffered += TAG_BYTES;
+        self.write_buffer(blob)
+    }
+
+    fn commit(&mut self, mut blob: NewBlob, id: Id) -> Result<(), Error> {
+        self.write_end(&mut blob)?;
+        let is_tree = blob.pack == TREES;
+        let pack = self.open[blob.pack].as_mut().expect("`begin` has opened it");
+        let length = blob.end - pack.length;
         pack.blobs.push(IndexBlob {
             id,
-            kind,
-            offset,
-            length: self.buffer.len() as u32,
-            uncompressed_length: plain,
+            kind: if is_tree { BlobKind::Tree } else { BlobKind::Data },
+            offset: pack.length.try_into().expect("a pack is far below 4 GiB"),
+            length: length as u32,
+            uncompressed_length: blob.plain,
         });
+        (pack.digest, pack.length) = (blob.digest, blob.end);
+        self.new_bytes += length;
         let is_full = pack.length >= PACK_BYTES || pack.blobs.len() >= INDEX_BLOBS;
-        result.map_err(self.spool_error())?;
-        self.new_bytes += self.buffer.len() as u64;
         if is_full { self.finish(is_tree) } else { Ok(()) }
     }
 
     /// Finishes a pack by appending the list of its blobs.
     fn finish(&mut self, is_tree: bool) -> Result<(), Error> {
-        let Some(mut pack) = self.open[usize::from(is_tree)].take() else { return Ok(()) };
-        let mut header = Vec::with_capacity(pack.blobs.len() * 41);
+        let open = self.open[usize::from(is_tree)].take();
+        let Some(mut pack) = open.filter(|pack| !pack.blobs.is_empty()) else { return Ok(()) };
+        let mut header = Vec::with_capacity(NONCE_BYTES + pack.blobs.len() * 41 + TAG_BYTES + 4);
+        header.resize(NONCE_BYTES, 0);
         for blob in &pack.blobs {
             let is_compressed = blob.uncompressed_length > 0;
             header.push(u8::from(is_tree) + if is_compressed { 2 } else { 0 });
@@ -191,12 +289,14 @@ impl<'a> Packs<'a> {
             }
             header.extend(blob.id.0);
         }
-        let sealed = self.key.seal(&header);
-        let written = pack
-            .append(&sealed)
-            .and_then(|()| pack.append(&(sealed.len() as u32).to_le_bytes()))
-            .and_then(|()| pack.file.rewind());
-        written.map_err(self.spool_error())?;
+        self.key.seal_in_place(&mut header);
+        header.extend((header.len() as u32).to_le_bytes());
+        pack.file.write_all_at(&header, pack.length).map_err(self.spool_error())?;
+        pack.digest.update(&header);
+        pack.length += header.len() as u64;
+        // A blob that was not committed may have reached further.
+        pack.file.set_len(pack.length).map_err(self.spool_error())?;
+        pack.blobs.shrink_to_fit();
         self.waiting.push((
             pack.file,
             pack.length,
@@ -245,21 +345,22 @@ impl<'a> Packs<'a> {
         folder: &str,
         content: &impl Serialize,
     ) -> Result<Id, Error> {
-        let compress = || {
-            // A first byte of 2 means that the rest is compressed.
-            let mut json =
-                BufWriter::new(zstd::Encoder::new([&[0; NONCE_BYTES][..], &[2]].concat(), 1)?);
-            serde_json::to_writer(&mut json, content)?;
-            json.into_inner()?.finish()
-        };
-        let mut sealed = compress().map_err(self.spool_error())?;
-        self.key.seal_in_place(&mut sealed);
-        let id = Id(sha256(&sealed));
+        let mut blob = self.begin(OTHER)?;
+        // A first byte of 2 means that the rest is compressed.
+        self.push(&mut blob, &[2], Compression::Never)?;
+        let failed = self.spool_error();
+        let mut json = BufWriter::with_capacity(JSON_PART_BYTES, Frames(self, &mut blob));
+        let written = serde_json::to_writer(&mut json, content).map_err(io::Error::from);
+        written
+            .and_then(|()| json.flush())
+            .map_err(|error| error.downcast().unwrap_or_else(failed))?;
+        drop(json);
+        self.write_end(&mut blob)?;
+        let mut file = self.open[OTHER].take().expect("`begin` has opened it").file;
+        let id = Id::from(blob.digest);
         let name = format!("{folder}/{id}");
-        place
-            .put(&name, sealed.len() as u64, &mut &*sealed)
-            .map_err(place_error("write", &name))?;
-        self.new_bytes += sealed.len() as u64;
+        place.put(&name, blob.end, &mut file).map_err(place_error("write", &name))?;
+        self.new_bytes += blob.end;
         Ok(id)
     }
 
@@ -267,28 +368,19 @@ impl<'a> Packs<'a> {
         let spool = self.spool;
         move |source| spool.failed(source)
     }
-
-    /// Compresses `bytes` into `buffer`, leaving room for the nonce at the start. Returns the
-    /// uncompressed length, or 0 if the bytes are stored without compression.
-    fn fill_buffer(&mut self, bytes: &[u8]) -> io::Result<u32> {
-        self.buffer.clear();
-        self.buffer.resize(NONCE_BYTES + zstd::zstd_safe::compress_bound(bytes.len()), 0);
-        let length = self.compressor.compress_to_buffer(bytes, &mut self.buffer[NONCE_BYTES..])?;
-        // Photos and archives barely compress, and are faster to read if stored uncompressed.
-        if length < bytes.len() - bytes.len() / 32 {
-            self.buffer.truncate(NONCE_BYTES + length);
-            return Ok(bytes.len() as u32);
-        }
-        self.buffer.truncate(NONCE_BYTES);
-        self.buffer.extend_from_slice(bytes);
-        Ok(0)
-    }
 }
 
-impl Pack {
-    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.digest.update(bytes);
-        self.length += bytes.len() as u64;
-        self.file.write_all(bytes)
+/// Compresses a text into a blob.
+struct Frames<'r, 'a>(&'r mut Packs<'a>, &'r mut NewBlob);
+
+impl Write for Frames<'_, '_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let part = &bytes[..bytes.len().min(PART_BYTES)];
+        self.0.push(self.1, part, Compression::Always).map_err(io::Error::other)?;
+        Ok(part.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }

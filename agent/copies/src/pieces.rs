@@ -1,7 +1,10 @@
 //! Describes a file's content as a row of pieces, and finds out quickly which of them have changed.
 
-use crate::seal::{random, sha256};
-use ring::aead::{self, Aad, LessSafeKey, Nonce, UnboundKey};
+use crate::{format::Id, seal::random};
+use ring::{
+    aead::{self, Aad, LessSafeKey, Nonce, UnboundKey},
+    digest,
+};
 use rustix::{
     fs::{SeekFrom, seek},
     io::Errno,
@@ -11,6 +14,9 @@ use std::{fs::File, io, ops::Range, os::unix::fs::FileExt};
 /// Holes in sparse files become chunks of this length. The holes are not read, and the chunk of
 /// zeros is stored only once.
 pub(crate) const ZEROS: u64 = 1 << 20;
+/// A longer chunk is never in memory as a whole. It is read, fingerprinted and compressed in parts
+/// of this length.
+pub(crate) const PART_BYTES: usize = 256 << 10;
 
 #[derive(Clone, Copy)]
 pub(crate) enum FilePiece {
@@ -53,17 +59,18 @@ impl Fingerprints {
         ))
     }
 
-    /// Overwrites `chunk`.
-    pub(crate) fn of(&self, chunk: &mut [u8]) -> [u8; 16] {
+    /// Adds the next part of a chunk to its fingerprint, which begins as zeros. Overwrites `part`.
+    pub(crate) fn add(&self, fingerprint: &mut [u8; 16], part: &mut [u8]) {
         let tag = self.0.seal_in_place_separate_tag(
             Nonce::assume_unique_for_key([0; 12]),
-            Aad::empty(),
-            chunk,
+            Aad::from(*fingerprint),
+            part,
         );
-        tag.expect("a chunk is far below the cipher's limit")
+        *fingerprint = tag
+            .expect("a part is far below the cipher's limit")
             .as_ref()
             .try_into()
-            .expect("a tag has 16 bytes")
+            .expect("a tag has 16 bytes");
     }
 
     /// Describes the first `size` bytes of a file. The chunks of `old` that are still in their
@@ -88,15 +95,20 @@ impl Fingerprints {
             }
             let FilePiece::Chunk { id, length, fingerprint } = *piece else { continue };
             tick();
-            buffer.resize(buffer.len().max(length as usize), 0);
-            let chunk = &mut buffer[..length as usize];
-            match file.read_exact_at(chunk, start) {
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
-                read => read?,
-            }
+            let length = length as usize;
+            buffer.resize(buffer.len().max(length.min(PART_BYTES)), 0);
             let is_same = match fingerprint {
-                Some(fingerprint) => self.of(chunk) == fingerprint,
-                None => sha256(chunk) == id,
+                Some(fingerprint) => {
+                    let mut found = [0; 16];
+                    let mut add = |part: &mut [u8]| self.add(&mut found, part);
+                    each_part(file, start, length, &mut buffer, &mut add)
+                        .map(|()| found == fingerprint)
+                }
+                None => digest_at(file, start, length, &mut buffer).map(|found| found.0 == id),
+            };
+            let is_same = match is_same {
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
+                is_same => is_same?,
             };
             if is_same {
                 add_unread(file, described..start, &mut pieces)?;
@@ -107,6 +119,31 @@ impl Fingerprints {
         add_unread(file, described..size, &mut pieces)?;
         Ok(pieces)
     }
+}
+
+/// The id that these bytes of a file have as a chunk. `buffer` must hold one part of them.
+pub(crate) fn digest_at(
+    file: &File,
+    start: u64,
+    length: usize,
+    buffer: &mut [u8],
+) -> io::Result<Id> {
+    let mut digest = digest::Context::new(&digest::SHA256);
+    each_part(file, start, length, buffer, &mut |part| digest.update(part))?;
+    Ok(digest.into())
+}
+
+fn each_part(
+    file: &File,
+    start: u64,
+    length: usize,
+    buffer: &mut [u8],
+    visit: &mut dyn FnMut(&mut [u8]),
+) -> io::Result<()> {
+    (0..length).step_by(PART_BYTES).try_for_each(|done| {
+        let part = &mut buffer[..PART_BYTES.min(length - done)];
+        file.read_exact_at(part, start + done as u64).map(|()| visit(part))
+    })
 }
 
 /// Describes a part of a file as zeros and unread data.

@@ -24,6 +24,21 @@ pub trait RepositoryStorage {
     /// `NotFound` if there is no such file.
     fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>>;
 
+    /// Like [`RepositoryStorage::get`], but passes the bytes to `sink` in parts. A place that can
+    /// should do so as they arrive, and not hold them all.
+    ///
+    /// # Errors
+    /// As `get`. `sink` may have got some parts by then.
+    fn stream(
+        &mut self,
+        name: &str,
+        from: u64,
+        length: u64,
+        sink: &mut dyn FnMut(&[u8]),
+    ) -> io::Result<()> {
+        self.get(name, from, length).map(|bytes| sink(&bytes))
+    }
+
     /// Lists the files in `index`, `keys`, `snapshots` or `data/XX`, each with its full name (like
     /// `index/…`) and its length. A folder that does not exist is treated as empty. For `data`,
     /// lists the files of all its subfolders, or none if the place cannot do that.
@@ -64,6 +79,7 @@ pub fn is_name(name: &str) -> bool {
 }
 
 const UNFINISHED: &str = ".new-";
+const READ_BYTES: usize = 32 << 10;
 
 /// A repository in a folder of this machine. `restic -r FOLDER` opens it.
 #[derive(Clone, Debug)]
@@ -80,6 +96,13 @@ impl FolderStorage {
             .flatten()
             .filter(|entry| entry.file_name().to_string_lossy().starts_with(UNFINISHED));
         left.try_for_each(|entry| fs::remove_file(entry.path()))
+    }
+
+    fn part(&self, name: &str, from: u64, length: u64) -> io::Result<io::Take<File>> {
+        let mut file = File::open(self.path(name)?)?;
+        file.seek(SeekFrom::Start(from))?;
+        let left = file.metadata()?.len().saturating_sub(from);
+        Ok(file.take(if length == 0 { left } else { length.min(left) }))
     }
 
     fn path(&self, name: &str) -> io::Result<PathBuf> {
@@ -117,13 +140,25 @@ impl RepositoryStorage for FolderStorage {
     }
 
     fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>> {
-        let mut file = File::open(self.path(name)?)?;
-        file.seek(SeekFrom::Start(from))?;
-        let left = file.metadata()?.len().saturating_sub(from);
-        let length = if length == 0 { left } else { length.min(left) };
-        let mut bytes = Vec::with_capacity(length.try_into().map_err(io::Error::other)?);
-        file.take(length).read_to_end(&mut bytes)?;
+        let mut part = self.part(name, from, length)?;
+        let mut bytes = Vec::with_capacity(part.limit().try_into().map_err(io::Error::other)?);
+        part.read_to_end(&mut bytes)?;
         Ok(bytes)
+    }
+
+    fn stream(
+        &mut self,
+        name: &str,
+        from: u64,
+        length: u64,
+        sink: &mut dyn FnMut(&[u8]),
+    ) -> io::Result<()> {
+        let mut part = self.part(name, from, length)?;
+        let mut buffer = vec![0; READ_BYTES];
+        while let count @ 1.. = part.read(&mut buffer)? {
+            sink(&buffer[..count]);
+        }
+        Ok(())
     }
 
     fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {

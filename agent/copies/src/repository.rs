@@ -6,7 +6,8 @@ use crate::{
     format::{BlobKind, Config, Id, IndexFile, SnapshotFile},
     index::{Blob, Index},
     seal::{Key, NONCE_BYTES, sha256},
-    tree::TreeNodes,
+    tree::{PLAIN_BYTES_MAX, TreeNodes},
+    unpack::{Buffers, SHORT_BYTES, Sink, Unpacker},
 };
 use ring::digest;
 use serde::de::DeserializeOwned;
@@ -14,12 +15,12 @@ use std::{
     cmp::Reverse,
     collections::BTreeSet,
     io::{self, BufRead, BufReader, Cursor, ErrorKind, Read},
+    ops::{Range, RangeInclusive},
 };
 
 /// The maximum size of a blob that is unpacked into memory as a whole.
 const BLOB_BYTES_MAX: u64 = 64 << 20;
-/// A longer blob is fetched in parts of this length, and a longer tree is unpacked while it is
-/// read.
+/// A longer blob is fetched in parts of this length.
 const PART_BYTES: u64 = 4 << 20;
 /// With more packs than this, they are listed one subfolder at a time, because the node that
 /// answers holds a list in memory.
@@ -36,12 +37,25 @@ pub(crate) struct Repository<'a> {
     pub index: Index,
     /// The files from which the index was loaded, with their lengths.
     pub index_files: Vec<(Id, u64)>,
-    /// The byte ranges that were last read from packs: one range for chunks and one for trees.
-    windows: [Option<Window>; 2],
+    /// One for chunks and one for trees.
+    windows: [Window; 2],
+    buffers: Buffers,
+    /// Whether `buffers` have grown for a long blob.
+    has_grown: bool,
 }
 
+/// What a request for a short blob fetches as well.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Nearby {
+    Trees,
+    Chunks,
+    Nothing,
+}
+
+/// The bytes that were last read from a pack.
+#[derive(Default)]
 struct Window {
-    pack: Id,
+    pack: Option<Id>,
     from: u64,
     bytes: Vec<u8>,
 }
@@ -74,7 +88,9 @@ impl<'a> Repository<'a> {
             key: secret.key(),
             index: Index::default(),
             index_files: Vec::new(),
-            windows: [None, None],
+            windows: Default::default(),
+            buffers: Buffers::default(),
+            has_grown: false,
         }
     }
 
@@ -204,9 +220,9 @@ impl<'a> Repository<'a> {
         let read = match text.split_first() {
             // A first byte of 2 means that the rest is compressed.
             Some((2, compressed)) => {
-                zstd::Decoder::new(compressed).map_err(serde_json::Error::io).and_then(|decoder| {
-                    serde_json::from_reader(BufReader::new(decoder.take(FILE_BYTES_MAX)))
-                })
+                zstd::Decoder::with_buffer(compressed).map_err(serde_json::Error::io).and_then(
+                    |decoder| serde_json::from_reader(BufReader::new(decoder.take(FILE_BYTES_MAX))),
+                )
             }
             _ => serde_json::from_slice(text),
         };
@@ -217,7 +233,7 @@ impl<'a> Repository<'a> {
     pub(crate) fn nodes(&mut self, id: &Id) -> Result<TreeNodes, Error> {
         let position = self.position(id)?;
         let (pack, blob) = self.locate(position)?;
-        if u64::from(blob.plain) <= PART_BYTES {
+        if blob.plain as usize <= PLAIN_BYTES_MAX {
             return TreeNodes::new(
                 *id,
                 Box::new(Cursor::new(self.blob(position, BlobKind::Tree)?)),
@@ -240,21 +256,41 @@ impl<'a> Repository<'a> {
     /// Reads a chunk or a tree, and checks it against its digest.
     pub(crate) fn blob(&mut self, position: usize, kind: BlobKind) -> Result<Vec<u8>, Error> {
         let (pack, blob) = self.locate(position)?;
-        let name = pack_name(&pack);
         if blob.plain_length() > BLOB_BYTES_MAX {
-            return Err(damaged(&name, "a blob in it is too long"));
+            return Err(damaged(&pack_name(&pack), "a blob in it is too long"));
         }
-        let text = self.decrypted(pack, &name, &blob, kind)?;
-        let plain = match blob.plain {
-            0 => text,
-            length => zstd::bulk::decompress(&text, length as usize)
-                .map_err(|error| damaged(&name, &error.to_string()))?,
-        };
-        if blob.is(&sha256(&plain)) {
-            Ok(plain)
-        } else {
-            Err(damaged(&name, "a blob in it does not match its digest"))
+        let mut plain = Vec::with_capacity(blob.plain_length() as usize);
+        let nearby = if kind == BlobKind::Tree { Nearby::Trees } else { Nearby::Chunks };
+        self.stream(pack, &[blob], nearby, &mut |part| plain.extend_from_slice(part))?;
+        Ok(plain)
+    }
+
+    /// Reads blobs that follow each other in a pack, and passes them to `sink` in parts. These are
+    /// verified only when this call has succeeded.
+    pub(crate) fn stream(
+        &mut self,
+        pack: Id,
+        row: &[Blob],
+        nearby: Nearby,
+        sink: Sink<'_>,
+    ) -> Result<(), Error> {
+        let (Some(first), Some(last)) = (row.first(), row.last()) else { return Ok(()) };
+        let Repository { place, key, windows, buffers, has_grown, .. } = self;
+        // Short blobs need a window, and long ones need large buffers. Keep only one of the two.
+        let is_long = nearby == Nearby::Nothing || first.length as usize > SHORT_BYTES;
+        if std::mem::replace(has_grown, is_long) && !is_long {
+            *buffers = Buffers::default();
         }
+        let mut unpacker = Unpacker::new(key, buffers, row.iter().copied(), first.start());
+        let mut push = |bytes: &[u8]| unpacker.push(bytes, sink);
+        let window = &mut windows[usize::from(nearby == Nearby::Trees)];
+        window.read(*place, pack, first.start()..last.end(), nearby, &mut push)?;
+        unpacker.finish().map_err(|why| damaged(&pack_name(&pack), why))
+    }
+
+    /// Frees the memory that reading has used. Call it when no tree will be read for a while.
+    pub(crate) fn release_buffers(&mut self) {
+        (self.windows, self.buffers) = Default::default();
     }
 
     /// Whether [`Repository::blob`] can read these blobs.
@@ -271,7 +307,19 @@ impl<'a> Repository<'a> {
     /// Reads a compressed blob and checks it against its digest, but leaves it compressed.
     fn compressed(&mut self, pack: Id, blob: &Blob) -> Result<Vec<u8>, Error> {
         let name = pack_name(&pack);
-        let text = self.decrypted(pack, &name, blob, BlobKind::Tree)?;
+        let mut text = Vec::new();
+        let mut keep = |bytes: &[u8]| text.extend_from_slice(bytes);
+        self.windows[1].read(
+            self.place,
+            pack,
+            blob.start()..blob.end(),
+            Nearby::Trees,
+            &mut keep,
+        )?;
+        let opened = self.key.open(&mut text);
+        let length = opened.ok_or_else(|| damaged(&name, "a blob in it was changed"))?.len();
+        text.drain(..NONCE_BYTES);
+        text.truncate(length);
         let id =
             unpacked_id(&text, blob.plain).map_err(|error| damaged(&name, &error.to_string()))?;
         if blob.is(&id.0) {
@@ -280,81 +328,64 @@ impl<'a> Repository<'a> {
             Err(damaged(&name, "a blob in it does not match its digest"))
         }
     }
+}
 
-    fn decrypted(
-        &mut self,
-        pack: Id,
-        name: &str,
-        blob: &Blob,
-        kind: BlobKind,
-    ) -> Result<Vec<u8>, Error> {
-        let mut bytes = if u64::from(blob.length) <= PART_BYTES {
-            self.window(pack, name, blob, kind)?
-        } else {
-            self.parts(name, blob)?
-        };
-        let length = self
-            .key
-            .open(&mut bytes)
-            .ok_or_else(|| damaged(name, "a blob in it was changed"))?
-            .len();
-        bytes.drain(..NONCE_BYTES);
-        bytes.truncate(length);
-        Ok(bytes)
-    }
-
-    fn parts(&mut self, name: &str, blob: &Blob) -> Result<Vec<u8>, Error> {
-        let mut bytes = Vec::new();
-        let end = u64::from(blob.offset) + u64::from(blob.length);
-        for from in (blob.offset.into()..end).step_by(PART_BYTES as usize) {
-            let length = PART_BYTES.min(end - from);
-            let part = self.place.get(name, from, length).map_err(read_error(name))?;
-            if (part.len() as u64) < length {
-                return Err(damaged(name, "it is too short"));
-            }
-            bytes.extend(part);
-        }
-        Ok(bytes)
-    }
-
+impl Window {
     /// Reads the stored bytes of a blob from its pack. The same request also fetches the
-    /// neighbouring blobs if they are probably needed next, because each request takes time.
-    fn window(
+    /// neighbours of a short blob if they are probably needed next, because each request takes
+    /// time.
+    fn read(
         &mut self,
+        place: &mut dyn RepositoryStorage,
         pack: Id,
-        name: &str,
-        blob: &Blob,
-        kind: BlobKind,
-    ) -> Result<Vec<u8>, Error> {
-        let window = &mut self.windows[usize::from(kind == BlobKind::Tree)];
-        let start = u64::from(blob.offset);
-        let end = u64::from(blob.offset) + u64::from(blob.length);
-        let last_end = window
-            .as_ref()
-            .filter(|last| last.pack == pack)
-            .map(|last| last.from + last.bytes.len() as u64);
-        let is_there = window.as_ref().is_some_and(|last| last.from <= start)
-            && last_end.is_some_and(|last| end <= last);
-        if !is_there {
-            let is_next = last_end.is_some_and(|last| (start..=end).contains(&last))
-                && end - start < NEAR / 2;
-            let (before, after) = match kind {
-                BlobKind::Tree => (NEAR, NEAR),
-                BlobKind::Data => (0, if is_next { 4 * NEAR } else { 0 }),
-            };
-            // Free the old bytes before fetching the new ones.
-            *window = None;
-            let from = start.saturating_sub(before);
-            let bytes = self.place.get(name, from, end + after - from).map_err(read_error(name))?;
-            if from + (bytes.len() as u64) < end {
-                return Err(damaged(name, "it is too short"));
+        Range { start, end }: Range<u64>,
+        nearby: Nearby,
+        sink: Sink<'_>,
+    ) -> Result<(), Error> {
+        let last_end = (self.pack == Some(pack)).then_some(self.from + self.bytes.len() as u64);
+        if start < self.from || last_end.is_none_or(|last| last < end) {
+            let name = pack_name(&pack);
+            if nearby == Nearby::Nothing || end - start > SHORT_BYTES as u64 {
+                *self = Window { pack: Some(pack), from: end, bytes: Vec::new() };
+                return (start..end).step_by(PART_BYTES as usize).try_for_each(|from| {
+                    let length = PART_BYTES.min(end - from);
+                    fetch(place, &name, from, length..=length, sink)
+                });
             }
-            *window = Some(Window { pack, from, bytes });
+            let is_next = last_end.is_some_and(|last| (start..=end).contains(&last));
+            let (from, to) = match nearby {
+                Nearby::Trees => (start.saturating_sub(NEAR), end + NEAR),
+                Nearby::Chunks if is_next => (start, end + 4 * NEAR),
+                _ => (start, end),
+            };
+            (self.pack, self.from) = (None, from);
+            self.bytes.clear();
+            self.bytes.reserve_exact((to - from) as usize);
+            let mut keep = |bytes: &[u8]| self.bytes.extend_from_slice(bytes);
+            fetch(place, &name, from, end - from..=to - from, &mut keep)?;
+            self.pack = Some(pack);
         }
-        let window = window.as_ref().expect("it was just read");
-        let offset = (start - window.from) as usize;
-        Ok(window.bytes[offset..offset + blob.length as usize].to_vec())
+        sink(&self.bytes[(start - self.from) as usize..(end - self.from) as usize]);
+        Ok(())
     }
+}
+
+/// Reads a part of a file with one request. Asks for the most of `lengths`, and needs the least.
+pub(crate) fn fetch(
+    place: &mut dyn RepositoryStorage,
+    name: &str,
+    from: u64,
+    lengths: RangeInclusive<u64>,
+    sink: Sink<'_>,
+) -> Result<(), Error> {
+    let mut count = 0;
+    let mut counting = |bytes: &[u8]| {
+        let bytes = &bytes[..bytes.len().min((lengths.end() - count) as usize)];
+        count += bytes.len() as u64;
+        sink(bytes);
+    };
+    place.stream(name, from, *lengths.end(), &mut counting).map_err(read_error(name))?;
+    if lengths.contains(&count) { Ok(()) } else { Err(damaged(name, "it is too short")) }
 }
 
 fn unpacked_id(compressed: &[u8], length: u32) -> io::Result<Id> {

@@ -11,7 +11,7 @@ use aes::{
     cipher::{BlockCipherEncrypt, KeyInit, KeyIvInit, StreamCipher},
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
-use poly1305::Poly1305;
+use poly1305::{Poly1305, universal_hash::UniversalHash};
 use ring::{
     digest::{SHA256, digest},
     hmac,
@@ -150,9 +150,9 @@ impl Key {
         let (nonce, text) =
             buffer.split_first_chunk_mut().expect("the caller leaves room for the nonce");
         random(nonce);
-        self.apply(nonce, text);
-        let tag = self.tag(nonce, text);
-        buffer.extend_from_slice(&tag);
+        let mut cipher = self.cipher(nonce);
+        cipher.encrypt(text);
+        buffer.extend_from_slice(&cipher.tag());
     }
 
     /// Decrypts in place. Returns `None` unless `sealed` is an unchanged result of [`Key::seal`]
@@ -160,25 +160,68 @@ impl Key {
     pub(crate) fn open<'a>(&self, sealed: &'a mut [u8]) -> Option<&'a mut [u8]> {
         let (nonce, rest) = sealed.split_first_chunk_mut::<NONCE_BYTES>()?;
         let (text, tag) = rest.split_last_chunk_mut::<TAG_BYTES>()?;
-        // Compare all bytes, so that the duration of the comparison does not reveal how many bytes
-        // match.
-        let difference =
-            self.tag(nonce, text).iter().zip(&*tag).fold(0, |all, (a, b)| all | (a ^ b));
-        (difference == 0).then(|| self.apply(nonce, text))?;
-        Some(text)
+        self.cipher(nonce).decrypt_last(text, tag).then_some(text)
     }
 
-    fn apply(&self, nonce: &[u8; NONCE_BYTES], text: &mut [u8]) {
-        ctr::Ctr128BE::<Aes256>::new(&self.encrypt.into(), &(*nonce).into()).apply_keystream(text);
-    }
-
-    fn tag(&self, nonce: &[u8; NONCE_BYTES], text: &[u8]) -> [u8; TAG_BYTES] {
+    pub(crate) fn cipher(&self, nonce: &[u8; NONCE_BYTES]) -> Cipher {
         let mut pad = (*nonce).into();
         Aes128::new(&self.mac.into()).encrypt_block(&mut pad);
         let mut key = [0; 32];
         key[..16].copy_from_slice(&self.mac_r);
         key[16..].copy_from_slice(&pad);
-        Poly1305::new(&key.into()).compute_unpadded(text).into()
+        Cipher {
+            stream: ctr::Ctr128BE::new(&self.encrypt.into(), &(*nonce).into()),
+            mac: Poly1305::new(&key.into()),
+            rest: Vec::new(),
+        }
+    }
+}
+
+/// Encrypts or decrypts one text, in parts of any length.
+pub(crate) struct Cipher {
+    stream: ctr::Ctr128BE<Aes256>,
+    mac: Poly1305,
+    /// The end of the ciphertext, which `mac` has not got yet.
+    rest: Vec<u8>,
+}
+
+impl Cipher {
+    pub(crate) fn encrypt(&mut self, part: &mut [u8]) {
+        self.stream.apply_keystream(part);
+        self.authenticate(part);
+    }
+
+    /// The result is not to be trusted before [`Cipher::decrypt_last`] has returned true.
+    pub(crate) fn decrypt(&mut self, part: &mut [u8]) {
+        self.authenticate(part);
+        self.stream.apply_keystream(part);
+    }
+
+    /// Returns whether `tag` is that of the whole text.
+    pub(crate) fn decrypt_last(mut self, part: &mut [u8], tag: &[u8; TAG_BYTES]) -> bool {
+        self.decrypt(part);
+        // Compare all bytes, so that the duration of the comparison does not reveal how many bytes
+        // match.
+        self.tag().iter().zip(tag).fold(0, |all, (a, b)| all | (a ^ b)) == 0
+    }
+
+    pub(crate) fn tag(&self) -> [u8; TAG_BYTES] {
+        self.mac.clone().compute_unpadded(&self.rest).into()
+    }
+
+    fn authenticate(&mut self, part: &[u8]) {
+        // Poly1305 is fast only as long as it gets four blocks at a time.
+        const STEP: usize = 64;
+        let lacking = self.rest.len().next_multiple_of(STEP) - self.rest.len();
+        let (first, part) = part.split_at(lacking.min(part.len()));
+        self.rest.extend_from_slice(first);
+        if self.rest.len() == STEP {
+            self.mac.update_padded(&self.rest);
+            self.rest.clear();
+        }
+        let (steps, rest) = part.split_at(part.len() / STEP * STEP);
+        self.mac.update_padded(steps);
+        self.rest.extend_from_slice(rest);
     }
 }
 
@@ -194,6 +237,20 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_parts_of_a_text_may_have_any_length() {
+        let key = RepositorySecret([7; 32]).key();
+        let text = Vec::from_iter((0..=255).cycle().take(777));
+        let sealed = key.seal(&text);
+        for length in 1..200 {
+            let mut cipher = key.cipher(sealed.first_chunk().expect("a nonce"));
+            let mut again = text.clone();
+            again.chunks_mut(length).for_each(|part| cipher.encrypt(part));
+            again.extend(cipher.tag());
+            assert_eq!(again, sealed[NONCE_BYTES..], "parts of {length} bytes");
+        }
+    }
 
     #[test]
     fn a_changed_byte_anywhere_is_found() {

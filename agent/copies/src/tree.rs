@@ -11,8 +11,8 @@ use ring::digest;
 use std::io::{self, BufWriter, ErrorKind, Read, Write};
 
 const START: &[u8] = br#"{"nodes":["#;
-/// A longer tree is compressed while it is written.
-const PLAIN_BYTES_MAX: usize = 1 << 20;
+/// A longer tree is compressed while it is written, and decompressed while it is read.
+pub(crate) const PLAIN_BYTES_MAX: usize = 128 << 10;
 const READ_BYTES: usize = 32 << 10;
 /// The header of a pack has 32 bits for the length of a blob.
 const BYTES_MAX: u64 = u32::MAX as u64;
@@ -49,6 +49,11 @@ impl TreeNodes {
             let error = match nodes.next() {
                 Some(Ok(node)) => {
                     self.parsed += nodes.byte_offset();
+                    // The node of a large file has made the buffer grow.
+                    if self.parsed > self.buffer.len() / 2 && self.buffer.len() > 4 * READ_BYTES {
+                        self.buffer.drain(..std::mem::take(&mut self.parsed));
+                        self.buffer.shrink_to_fit();
+                    }
                     return Ok(Some(node));
                 }
                 Some(Err(error)) => error.into(),
@@ -134,13 +139,15 @@ impl Write for Json {
         }
         self.plain.extend_from_slice(bytes);
         if self.compressed.is_none() && self.plain.len() > PLAIN_BYTES_MAX {
-            self.compressed =
-                Some((digest::Context::new(&digest::SHA256), zstd::Encoder::new(Vec::new(), 1)?));
+            let mut encoder = zstd::Encoder::new(Vec::new(), 1)?;
+            // Nodes resemble their neighbours, so a small window is enough. Readers need it too.
+            encoder.window_log(15)?;
+            self.compressed = Some((digest::Context::new(&digest::SHA256), encoder));
         }
         if let Some((digest, encoder)) = &mut self.compressed {
             digest.update(&self.plain);
             encoder.write_all(&self.plain)?;
-            self.plain.clear();
+            self.plain = Vec::new();
         }
         Ok(bytes.len())
     }

@@ -7,9 +7,9 @@
 
 use crate::{
     Error,
-    chunks::Chunker,
+    chunks::{Chunk, Chunker},
     draft::{Draft, DraftEntry, DraftWriter, FileMetadata},
-    format::{Attribute, Base64, BlobKind, NodeKind, Time},
+    format::{Attribute, Base64, NodeKind, Time},
     packs::Packs,
     pause::{HeldChanges, Pause},
     pieces::FilePiece,
@@ -206,9 +206,10 @@ impl Walk<'_, '_> {
                 .fingerprints
                 .compare(file, entry.about.size, &old, &mut || ())
                 .map_err(failed)?;
-            let mut store = |chunk: &[u8]| {
-                repository.place.has_processed(chunk.len() as u64);
-                packs.store(repository, BlobKind::Data, chunk)
+            let mut store = |chunk: &mut Chunk<'_>| {
+                repository.place.has_processed(chunk.length as u64);
+                packs.add(&mut repository.index, chunk)?;
+                packs.upload(repository.place)
             };
             return chunker.read(file, entry.average, &pieces, &mut store, &failed);
         };
@@ -225,9 +226,9 @@ impl Walk<'_, '_> {
         }
         // This is slower, but needs less room: it compresses, and it finds data that has only
         // moved.
-        let mut add = |chunk: &[u8]| {
+        let mut add = |chunk: &mut Chunk<'_>| {
             pause.tick();
-            packs.add(&mut repository.index, BlobKind::Data, chunk)
+            packs.add(&mut repository.index, chunk)
         };
         chunker.read(file, entry.average, &pieces, &mut add, &failed)
     }

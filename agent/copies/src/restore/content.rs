@@ -1,20 +1,25 @@
 //! Writes the chunks that a file lacks. Each block that has only zeros becomes a hole.
 
-use super::list::Entry;
+use super::list::{Chunk, Entry};
 use crate::{
     Error,
-    format::{BlobKind, Id},
-    repository::{Repository, damaged},
-    seal::sha256,
+    format::Id,
+    index::Blob,
+    pieces::{PART_BYTES, digest_at},
+    repository::{Nearby, Repository, damaged},
 };
 use rustix::{
-    fs::{FallocateFlags, SeekFrom, fallocate, seek},
+    fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek},
     io::Errno,
 };
-use std::{collections::HashSet, fs::File, io, ops::Range, os::unix::fs::FileExt};
+use std::{collections::HashSet, fs::File, io, num::NonZeroU64, ops::Range, os::unix::fs::FileExt};
 
 /// The shortest hole on common file systems, in bytes.
 pub(super) const BLOCK: u64 = 4096;
+/// How much of a file is written before the disk is set to work on it.
+const FLUSH_BYTES: u64 = 8 << 20;
+/// One request fetches about this much of a longer file, if its chunks are stored in a row.
+const ROW_BYTES: u64 = 1 << 20;
 static ZEROS: [u8; BLOCK as usize] = [0; BLOCK as usize];
 
 /// `zeros`: the chunks that are known to have only zeros. Sparse files repeat them many times.
@@ -32,42 +37,115 @@ pub(super) fn write(
     if before != size {
         file.set_len(size).map_err(failed)?;
     }
-    for (offset, chunk) in
-        entry.placed().filter(|(offset, chunk)| !chunk.is_there || offset + chunk.length > before)
-    {
-        let old =
-            if offset < before { read(file, offset, chunk.length).map_err(failed)? } else { None };
+    let mut flushed = 0;
+    let mut chunks = entry
+        .placed()
+        .filter(|(offset, chunk)| !chunk.is_there || offset + chunk.length > before)
+        .peekable();
+    while let Some((offset, chunk)) = chunks.next() {
+        let mut end = offset + chunk.length;
+        let has_old = offset < before && has_data(file, offset, chunk.length);
         // An interrupted call may have written it.
-        if !old.as_ref().map_or_else(|| zeros.contains(&chunk.id), |old| sha256(old) == chunk.id.0)
-        {
-            let new = repository.blob(repository.position(&chunk.id)?, BlobKind::Data)?;
-            if new.len() as u64 != chunk.length {
-                return Err(damaged(
-                    &format!("blob {}", chunk.id),
-                    "the index has another length for it",
-                ));
+        let is_there = if has_old {
+            let mut buffer = vec![0; PART_BYTES.min(chunk.length as usize)];
+            digest_at(file, offset, chunk.length as usize, &mut buffer).map_err(failed)? == chunk.id
+        } else {
+            zeros.contains(&chunk.id)
+        };
+        if !is_there {
+            let (pack, first) = locate(repository, chunk)?;
+            let mut row = vec![first];
+            // The neighbours of a short file are other files. Those of a long one are known.
+            let is_known = size > ROW_BYTES && offset >= before;
+            while is_known
+                && let Some((_, next)) = chunks.peek()
+                && let (_, blob) = locate(repository, next)?
+                && blob.follows(&row[row.len() - 1])
+                && blob.start() - first.start() < ROW_BYTES
+                && blob.end() - first.start() < 2 * ROW_BYTES
+            {
+                row.push(blob);
+                end += next.length;
+                chunks.next();
             }
-            if is_zero(&new) {
+            let nearby = if is_known { Nearby::Nothing } else { Nearby::Chunks };
+            let mut writer = Writer {
+                file,
+                offset,
+                old_size: has_old.then_some(size),
+                is_zero: true,
+                result: Ok(()),
+            };
+            let fetched = repository.stream(pack, &row, nearby, &mut |part| writer.push(part));
+            // The chunks are not marked, so no later call relies on these bytes. Nor shall a
+            // person.
+            fetched.inspect_err(|_| drop(punch(file, offset, end - offset)))?;
+            writer.result.map_err(failed)?;
+            if writer.is_zero {
                 zeros.insert(chunk.id);
             }
-            replace(file, offset, old.as_deref(), &new).map_err(failed)?;
         }
-        repository.place.has_processed(chunk.length);
-        if old.is_some() {
-            [offset, offset + chunk.length]
+        repository.place.has_processed(end - offset);
+        if has_old {
+            [offset, end]
                 .into_iter()
                 .try_for_each(|edge| free_edge(file, edge, size))
                 .map_err(failed)?;
+        }
+        if end - flushed >= FLUSH_BYTES || end == size && size >= FLUSH_BYTES / 16 {
+            // This starts to write the pages to the disk and does not wait, so that little is left
+            // for the sync at the end.
+            let _ = fadvise(file, flushed, NonZeroU64::new(end - flushed), Advice::DontNeed);
+            flushed = end;
         }
     }
     if size < before { free_edge(file, size, size).map_err(failed) } else { Ok(()) }
 }
 
+fn locate(repository: &Repository<'_>, chunk: &Chunk) -> Result<(Id, Blob), Error> {
+    let (pack, blob) = repository.locate(repository.position(&chunk.id)?)?;
+    if blob.plain_length() != chunk.length {
+        return Err(damaged(&format!("blob {}", chunk.id), "the index has another length for it"));
+    }
+    Ok((pack, blob))
+}
+
+/// Writes chunks while they arrive.
+struct Writer<'a> {
+    file: &'a File,
+    offset: u64,
+    /// The file's size, unless the place of the chunks is a hole.
+    old_size: Option<u64>,
+    /// All parts so far have only zeros.
+    is_zero: bool,
+    result: io::Result<()>,
+}
+
+impl Writer<'_> {
+    fn push(&mut self, part: &[u8]) {
+        if self.result.is_ok() {
+            self.result = self.write(part);
+        }
+        self.is_zero = self.is_zero && is_zero(part);
+        self.offset += part.len() as u64;
+    }
+
+    fn write(&self, new: &[u8]) -> io::Result<()> {
+        let Writer { file, offset, .. } = *self;
+        let Some(size) = self.old_size else { return replace(file, offset, None, new) };
+        replace(file, offset, read(file, offset, new.len() as u64)?.as_deref(), new)?;
+        free_edge(file, offset, size)
+    }
+}
+
+fn has_data(file: &File, offset: u64, length: u64) -> bool {
+    seek(file, SeekFrom::Data(offset))
+        .map_or_else(|error| error != Errno::NXIO, |data| data < offset + length)
+}
+
 /// `None`: all of it is a hole.
 fn read(file: &File, offset: u64, length: u64) -> io::Result<Option<Vec<u8>>> {
-    if seek(file, SeekFrom::Data(offset))
-        .map_or_else(|error| error == Errno::NXIO, |data| data >= offset + length)
-    {
+    if !has_data(file, offset, length) {
         return Ok(None);
     }
     let mut bytes = vec![0; length as usize];

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::{
     ffi::OsStr,
     fs::{self, File},
-    io::{self, BufRead, BufReader, BufWriter, ErrorKind, Seek, Write},
+    io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Seek, Write},
     os::unix::ffi::OsStrExt,
     path::Path,
 };
@@ -24,6 +24,8 @@ const WANTED: &str = "wanted";
 const REACHED: &str = "reached";
 /// Change the number together with [`Entry`]. A list with another heading is ignored.
 const HEADING: &str = "list 1 of ";
+/// A longer line is parsed while it is read, which is slower.
+const LINE_BYTES: u64 = 32 << 10;
 
 /// A file, link or folder.
 #[derive(Serialize, Deserialize)]
@@ -175,7 +177,7 @@ pub(super) struct Reader {
 impl Reader {
     fn new(mut file: File, is_reached: bool) -> io::Result<Reader> {
         file.rewind()?;
-        let mut lines = BufReader::new(zstd::Decoder::new(file)?);
+        let mut lines = BufReader::new(zstd::Decoder::with_buffer(BufReader::new(file))?);
         let mut heading = String::new();
         lines.read_line(&mut heading)?;
         let snapshot =
@@ -208,16 +210,29 @@ impl Reader {
         &mut self,
         is_wanted: impl Fn(&Entry) -> bool,
     ) -> Result<Option<Entry>, Error> {
-        let mut line = Vec::new();
-        if self.next.is_none() && self.lines.read_until(b'\n', &mut line).map_err(failed)? > 0 {
-            let entry = self
-                .next
-                .insert(serde_json::from_slice(&line).map_err(|error| failed(error.into()))?);
-            if self.is_reached {
-                entry.mark(true);
-            }
+        if self.next.is_none() {
+            self.next = self.entry().map_err(failed)?;
         }
         Ok(self.next.take_if(|entry| is_wanted(entry)))
+    }
+
+    fn entry(&mut self) -> io::Result<Option<Entry>> {
+        let mut line = Vec::new();
+        if self.lines.by_ref().take(LINE_BYTES).read_until(b'\n', &mut line)? == 0 {
+            return Ok(None);
+        }
+        let mut entry: Entry = if line.ends_with(b"\n") {
+            serde_json::from_slice(&line)?
+        } else {
+            let json = line.as_slice().chain(&mut self.lines);
+            let entry = Entry::deserialize(&mut serde_json::Deserializer::from_reader(json))?;
+            self.lines.skip_until(b'\n')?;
+            entry
+        };
+        if self.is_reached {
+            entry.mark(true);
+        }
+        Ok(Some(entry))
     }
 }
 

@@ -110,6 +110,7 @@ impl UnfinishedRestore<'_> {
         let earlier = if is_new { None } else { lists.earlier() };
         let (list, unmarked) =
             plan::plan(repository, top, earlier, lists.begin(snapshot)?, &mut lost)?;
+        repository.release_buffers();
         if unmarked > self.room {
             free_space::check(repository, &list, self.data, self.room)?;
         }

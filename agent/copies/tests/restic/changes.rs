@@ -6,7 +6,7 @@ use crate::{
     files::{assert_same, describe, noise},
     folder, options, prepared, restic,
 };
-use disco_copies::{CopyOptions, Error, copy, restore};
+use disco_copies::{CopyOptions, Error, FolderStorage, RepositoryStorage, copy, restore};
 use std::{
     fs::{self, File},
     io,
@@ -114,5 +114,62 @@ fn a_replaced_folder_is_read_again_but_not_stored_again() {
         restore(&mut place, &SECRET, &copied.snapshot, "data", &into).expect("a restored folder");
         assert_same(folder, &into);
         fs::remove_dir_all(&into).expect("it was restored");
+    }
+}
+
+/// Progress is reported between the two reads of a long chunk. This place changes a file just then.
+struct Meddling<'a>(FolderStorage, &'a mut dyn FnMut());
+
+impl RepositoryStorage for Meddling<'_> {
+    fn put(&mut self, name: &str, length: u64, content: &mut dyn io::Read) -> io::Result<()> {
+        self.0.put(name, length, content)
+    }
+    fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>> {
+        self.0.get(name, from, length)
+    }
+    fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {
+        self.0.list(folder)
+    }
+    fn delete(&mut self, name: &str) -> io::Result<()> {
+        self.0.delete(name)
+    }
+    fn has_processed(&mut self, _: u64) {
+        self.1();
+    }
+}
+
+#[test]
+fn a_chunk_that_changes_between_its_two_reads_is_stored_under_its_true_digest() {
+    let first = noise(1, 500_000);
+    // The last one is the content of `a`, which is stored by then.
+    let seconds = [
+        noise(2, 500_000),
+        first[..300_000].into(),
+        first[..256 << 10].into(),
+        Vec::new(),
+        noise(3, 9),
+    ];
+    for second in seconds {
+        let around = folder();
+        let (data, folder) = prepared(around.path());
+        fs::write(data.join("a"), noise(3, 9))
+            .and_then(|()| fs::write(data.join("b"), &first))
+            .expect("files");
+        let mut chunks = 0;
+        let mut change = || {
+            chunks += 1;
+            if chunks == 2 {
+                fs::write(data.join("b"), &second).expect("the disk works");
+            }
+        };
+        let mut place = Meddling(folder, &mut change);
+        let options =
+            CopyOptions { pause_max: std::time::Duration::ZERO, ..options(around.path()) };
+        let copied = copy(&mut place, &SECRET, &[("data", &data)], &options, &mut |_| Ok(()))
+            .expect("a copy");
+        let into = around.path().join("restored");
+        restore(&mut place.0, &SECRET, &copied.snapshot, "data", &into).expect("a restored folder");
+        assert!(fs::read(into.join("b")).expect("a file") == second, "{} bytes", second.len());
+        restic(&place.0.0, &["check", "--read-data"]);
     }
 }

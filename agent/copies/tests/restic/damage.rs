@@ -126,3 +126,21 @@ fn a_damaged_copy_gives_back_its_readable_files_and_names_the_others() {
             == [Some(noise(1, 100_000)), None, Some(noise(3, 100_000))]
     );
 }
+
+#[test]
+fn nothing_of_a_long_chunk_stays_in_a_file_if_its_end_is_damaged() {
+    let around = folder();
+    let (data, mut place) = prepared(around.path());
+    fs::write(data.join("a"), noise(1, 500_000)).expect("a file");
+    let snapshot = copy_now(&mut place, &data, around.path()).snapshot;
+    let packs = place.list("data").expect("a list");
+    let (pack, _) = packs.into_iter().max_by_key(|(_, length)| *length).expect("a pack");
+    let pack = fs::File::options().write(true).open(place.0.join(pack)).expect("a pack");
+    pack.write_all_at(&[0; 16], 490_000).expect("the disk works");
+    let into = around.path().join("restored");
+    let unfinished = UnfinishedRestore { data: &into, notes: around.path(), room: u64::MAX };
+    let result = unfinished.catch_up(&mut place, &SECRET, (&snapshot, "data"), None);
+    assert!(matches!(result, Err(Error::Damaged { .. })), "{result:?}");
+    assert_eq!(unfinished.snapshot(), None);
+    assert!(fs::read(into.join("a")).expect("a file").iter().all(|byte| *byte == 0));
+}

@@ -1,0 +1,174 @@
+//! Decrypts, decompresses and verifies a blob while its bytes arrive, so that a long chunk is never
+//! in memory as a whole.
+//!
+//! The tag and the digest cover the whole blob. So whoever gets its first parts must not rely on
+//! them before [`Unpacker::finish`] has succeeded.
+
+use crate::{
+    index::Blob,
+    seal::{Cipher, Key, NONCE_BYTES, TAG_BYTES},
+};
+use ring::digest::{Context, SHA256};
+use std::iter::Peekable;
+use zstd::zstd_safe::{DCtx, InBuffer, OutBuffer, ResetDirective};
+
+/// How much is decrypted or decompressed at a time.
+const STEP_BYTES: usize = 128 << 10;
+/// A blob up to this stored length is authenticated before any of it is used.
+pub(crate) const SHORT_BYTES: usize = NONCE_BYTES + STEP_BYTES + TAG_BYTES;
+const CHANGED: &str = "a blob in it was changed";
+
+/// Gets the parts of a blob or of a file, in their order.
+pub(crate) type Sink<'a> = &'a mut dyn FnMut(&[u8]);
+
+/// What unpackers use in turn. New memory for each blob would cost a fault for each page.
+#[derive(Default)]
+pub(crate) struct Buffers {
+    sealed: Vec<u8>,
+    plain: Vec<u8>,
+    decoder: DCtx<'static>,
+}
+
+/// Unpacks several blobs of one pack from a stream of its bytes.
+pub(crate) struct Unpacker<'a, I: Iterator<Item = Blob>> {
+    key: &'a Key,
+    buffers: &'a mut Buffers,
+    blobs: Peekable<I>,
+    current: Option<OpenBlob>,
+    /// The offset of the next byte in the pack.
+    offset: u64,
+    result: Result<(), &'static str>,
+}
+
+impl<'a, I: Iterator<Item = Blob>> Unpacker<'a, I> {
+    /// `blobs` are sorted by offset. The stream begins at `offset`, and may have other bytes
+    /// between them.
+    pub(crate) fn new(key: &'a Key, buffers: &'a mut Buffers, blobs: I, offset: u64) -> Self {
+        Unpacker { key, buffers, blobs: blobs.peekable(), current: None, offset, result: Ok(()) }
+    }
+
+    /// Takes the next bytes of the pack. Of each blob, `sink` gets at most its length in the index.
+    /// It gets nothing more after an error.
+    pub(crate) fn push(&mut self, bytes: &[u8], sink: Sink<'_>) {
+        let from = self.offset;
+        self.offset += bytes.len() as u64;
+        while self.result.is_ok()
+            && let Some(blob) = self.blobs.peek().filter(|blob| blob.start() < self.offset)
+        {
+            let mut open =
+                self.current.take().unwrap_or_else(|| OpenBlob::new(*blob, self.buffers));
+            let skipped = blob.start().saturating_sub(from) as usize;
+            self.result = open.push(self.key, self.buffers, &bytes[skipped..], sink);
+            if blob.end() > self.offset {
+                self.current = Some(open);
+                return;
+            }
+            self.result = self.result.and(open.finish());
+            self.blobs.next();
+        }
+    }
+
+    /// The error says what is wrong with the pack.
+    pub(crate) fn finish(mut self) -> Result<(), &'static str> {
+        self.result.and(self.blobs.next().map_or(Ok(()), |_| Err("it is too short")))
+    }
+}
+
+struct OpenBlob {
+    blob: Blob,
+    /// `None` until the nonce has arrived.
+    cipher: Option<Cipher>,
+    digest: Context,
+    /// How many stored bytes are not decrypted yet.
+    sealed_left: usize,
+    plain_left: u64,
+}
+
+impl OpenBlob {
+    fn new(blob: Blob, buffers: &mut Buffers) -> OpenBlob {
+        buffers.sealed.clear();
+        buffers.decoder.reset(ResetDirective::SessionOnly).expect("a session can always be reset");
+        OpenBlob {
+            blob,
+            cipher: None,
+            digest: Context::new(&SHA256),
+            sealed_left: blob.length as usize,
+            plain_left: blob.plain_length(),
+        }
+    }
+
+    /// Ignores the bytes behind the end of the blob.
+    fn push(
+        &mut self,
+        key: &Key,
+        buffers: &mut Buffers,
+        mut bytes: &[u8],
+        sink: Sink<'_>,
+    ) -> Result<(), &'static str> {
+        while !bytes.is_empty() && self.sealed_left > 0 {
+            let due = if self.sealed_left <= SHORT_BYTES { self.sealed_left } else { STEP_BYTES };
+            let (now, later) = bytes.split_at(bytes.len().min(due - buffers.sealed.len()));
+            buffers.sealed.extend_from_slice(now);
+            bytes = later;
+            if buffers.sealed.len() == due {
+                self.sealed_left -= due;
+                self.step(key, buffers, sink)?;
+                buffers.sealed.clear();
+            }
+        }
+        Ok(())
+    }
+
+    fn finish(self) -> Result<(), &'static str> {
+        let digest = self.digest.finish().as_ref().try_into().expect("SHA-256 has 32 bytes");
+        let is_sound = self.sealed_left == 0 && self.plain_left == 0 && self.blob.is(&digest);
+        is_sound.then_some(()).ok_or("a blob in it does not match its digest")
+    }
+
+    fn step(
+        &mut self,
+        key: &Key,
+        buffers: &mut Buffers,
+        sink: Sink<'_>,
+    ) -> Result<(), &'static str> {
+        let Buffers { sealed, plain, decoder } = buffers;
+        let (mut cipher, mut text) = match self.cipher.take() {
+            Some(cipher) => (cipher, &mut sealed[..]),
+            None => {
+                let (nonce, text) = sealed.split_first_chunk_mut().ok_or(CHANGED)?;
+                (key.cipher(nonce), text)
+            }
+        };
+        if self.sealed_left > 0 {
+            cipher.decrypt(text);
+            self.cipher = Some(cipher);
+        } else {
+            let tag;
+            (text, tag) = text.split_last_chunk_mut().ok_or(CHANGED)?;
+            cipher.decrypt_last(text, tag).then_some(()).ok_or(CHANGED)?;
+        }
+        if self.blob.plain == 0 {
+            return self.pass_on(text, sink);
+        }
+        plain.reserve_exact(STEP_BYTES - plain.len());
+        let mut input = InBuffer::around(text);
+        loop {
+            plain.clear();
+            let mut output = OutBuffer::around(&mut *plain);
+            decoder.decompress_stream(&mut output, &mut input).map_err(|_| CHANGED)?;
+            self.pass_on(plain, sink)?;
+            if input.pos() == text.len() && plain.len() < STEP_BYTES {
+                return Ok(());
+            }
+        }
+    }
+
+    fn pass_on(&mut self, plain: &[u8], sink: Sink<'_>) -> Result<(), &'static str> {
+        self.plain_left = self.plain_left.checked_sub(plain.len() as u64).ok_or(CHANGED)?;
+        if !plain.is_empty() {
+            self.digest.update(plain);
+            sink(plain);
+        }
+        Ok(())
+    }
+}
