@@ -145,15 +145,28 @@ impl RepositoryStorage for RemoteRepository {
     }
 
     fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>> {
-        self.ask(FileRequest::Get { name: name.into(), from, length })?;
         let mut bytes = Vec::with_capacity(length.min(GET_BYTES_MAX) as usize);
+        self.stream(name, from, length, &mut |piece| bytes.extend_from_slice(piece))?;
+        Ok(bytes)
+    }
+
+    fn stream(
+        &mut self,
+        name: &str,
+        from: u64,
+        length: u64,
+        sink: &mut dyn FnMut(&[u8]),
+    ) -> io::Result<()> {
+        self.ask(FileRequest::Get { name: name.into(), from, length })?;
+        let mut received = 0;
         while let Some(part) = self.next()? {
             if let FileAnswer::Data(piece) = part {
-                bytes.extend(piece);
-                check_length(bytes.len() as u64, GET_BYTES_MAX)?;
+                received += piece.len() as u64;
+                check_length(received, GET_BYTES_MAX)?;
+                sink(&piece);
             }
         }
-        Ok(bytes)
+        Ok(())
     }
 
     fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {

@@ -120,6 +120,16 @@ impl RepositoryStorage for NodeFiles {
         self.folder.get(name, from, length)
     }
 
+    fn stream(
+        &mut self,
+        name: &str,
+        from: u64,
+        length: u64,
+        sink: &mut dyn FnMut(&[u8]),
+    ) -> io::Result<()> {
+        self.folder.stream(name, from, length, sink)
+    }
+
     fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {
         self.folder.list(folder)
     }
@@ -226,14 +236,8 @@ fn answer(
         }
         FileRequest::Get { name, from, length } => {
             // A `length` of 0 means: read to the end of the file.
-            let bytes = files.get(
-                &name,
-                from,
-                if length == 0 { GET_BYTES_MAX } else { length.min(GET_BYTES_MAX) },
-            )?;
-            bytes
-                .chunks(PIECE_BYTES)
-                .try_for_each(|piece| send(answers, &FileAnswer::Data(piece.to_vec())))
+            let length = if length == 0 { GET_BYTES_MAX } else { length.min(GET_BYTES_MAX) };
+            send_part(files, &name, from, length, answers)
         }
         FileRequest::List(folder) => {
             let found = files.list(&folder)?;
@@ -251,6 +255,31 @@ fn answer(
             Err(io::Error::new(ErrorKind::InvalidData, "data that belongs to no file"))
         }
     }
+}
+
+/// Sends a part of a file while it is read.
+fn send_part(
+    files: &mut dyn RepositoryStore,
+    name: &str,
+    from: u64,
+    length: u64,
+    answers: &Sender<Vec<u8>>,
+) -> io::Result<()> {
+    let mut piece = Vec::with_capacity(PIECE_BYTES.min(length as usize));
+    let mut sent = Ok(());
+    files.stream(name, from, length, &mut |mut bytes| {
+        while !bytes.is_empty() && sent.is_ok() {
+            if piece.len() == PIECE_BYTES {
+                let full = std::mem::replace(&mut piece, Vec::with_capacity(PIECE_BYTES));
+                sent = send(answers, &FileAnswer::Data(full));
+            }
+            let (now, later) = bytes.split_at(bytes.len().min(PIECE_BYTES - piece.len()));
+            piece.extend_from_slice(now);
+            bytes = later;
+        }
+    })?;
+    sent?;
+    if piece.is_empty() { Ok(()) } else { send(answers, &FileAnswer::Data(piece)) }
 }
 
 fn send(answers: &Sender<Vec<u8>>, answer: &FileAnswer) -> io::Result<()> {
