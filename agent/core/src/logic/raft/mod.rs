@@ -124,6 +124,9 @@ pub struct RaftNode {
     random_for: (u64, StateRole),
     outstanding: Option<Outstanding>,
     number: u64,
+    /// Entries were proposed since the last batch. They go to a follower together, whereas
+    /// `RawNode::propose` would send a message for each.
+    has_unsent: bool,
     /// A locally made snapshot that the next batch must store.
     compaction: Option<SnapshotRecord>,
     /// Holds an incoming snapshot (index, term and data) until raft-rs has processed the
@@ -229,6 +232,7 @@ impl RaftNode {
             random_for: (u64::MAX, StateRole::Follower),
             outstanding: None,
             number: last_batch,
+            has_unsent: false,
             compaction: None,
             incoming: None,
             unsaved_commit: false,
@@ -298,7 +302,10 @@ impl RaftNode {
             return Err(NotProposed::Full);
         }
         for data in entries {
-            self.node.propose(Vec::new(), data).map_err(|_| NotProposed::Full)?;
+            if !self.node.raft.append_entry(&mut [Entry { data, ..Entry::default() }]) {
+                return Err(NotProposed::Full);
+            }
+            self.has_unsent = true;
         }
         Ok((self.node.raft.term, self.node.raft.raft_log.last_index()))
     }
@@ -384,6 +391,9 @@ impl RaftNode {
     pub fn poll(&mut self) -> Result<Option<RaftOutput>, RaftError> {
         if self.outstanding.is_some() {
             return Ok(None);
+        }
+        if std::mem::take(&mut self.has_unsent) && self.is_leader() {
+            self.node.raft.bcast_append();
         }
         if !self.node.has_ready() {
             return Ok(self.compaction.take().map(|snapshot| self.save_compaction(snapshot)));
