@@ -35,6 +35,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::write(out.join("streaming.rs"), streaming)?;
     tonic_prost_build::configure()
         .build_transport(false)
+        .codec_path("crate::codec::SmallCodec")
         .skip_debug(WITH_SECRETS)
         .compile_fds(files)?;
     let health = protox::compile(["proto/health.proto"], ["proto"])?;

@@ -13,6 +13,7 @@
 mod admission;
 mod callback;
 mod channel;
+mod codec;
 pub mod compat;
 mod connection;
 mod dial;

@@ -19,7 +19,10 @@ use disco_model::{
     query::Principal,
 };
 use proto::Caller;
-use std::sync::Arc;
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex},
+};
 
 /// Checks callers against the newest lists that this node has.
 pub struct CallerVerifier {
@@ -28,7 +31,12 @@ pub struct CallerVerifier {
     trust: Arc<TlsTrust>,
     /// The only user besides root who may use `control.sock`.
     own_uid: u32,
+    /// The certificates of the last callers, with what they say. Each request is checked, and
+    /// parsing would take a tenth of its time.
+    parsed: Mutex<VecDeque<(Arc<[u8]>, Identity)>>,
 }
+
+const PARSED_KEPT: usize = 8;
 
 /// An accepted caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +83,7 @@ impl CallerVerifier {
     /// The node list is empty until the first call of `update`. Until then, the only accepted
     /// callers are administrators, joining nodes and, on `control.sock`, root and `own_uid`.
     pub fn new(cluster: ClusterId, trust: Arc<TlsTrust>, own_uid: u32) -> CallerVerifier {
-        CallerVerifier { cluster, trust, own_uid }
+        CallerVerifier { cluster, trust, own_uid, parsed: Mutex::default() }
     }
 
     /// Replaces the lists (`Effect::Changed`).
@@ -102,7 +110,7 @@ impl CallerVerifier {
         let Some(certificate) = &caller.certificate else {
             return Ok(AdmittedCaller { principal: Principal::Joiner, manager: false });
         };
-        let identity = Identity::read(certificate)?;
+        let identity = self.identity(certificate)?;
         if identity.cluster != self.cluster {
             return Err(super::PkiError::OtherCluster {
                 found: identity.cluster,
@@ -120,6 +128,17 @@ impl CallerVerifier {
         };
         self.trust.check_admin_again(certificate, wall_ms())?;
         self.check_admin(&id, &identity.public_key, principal)
+    }
+
+    fn identity(&self, certificate: &Arc<[u8]>) -> Result<Identity, Refusal> {
+        let mut parsed = self.parsed.lock().expect("no holder of the lock panics");
+        if let Some((_, identity)) = parsed.iter().find(|(known, _)| known == certificate) {
+            return Ok(identity.clone());
+        }
+        let identity = Identity::read(certificate)?;
+        parsed.truncate(PARSED_KEPT - 1);
+        parsed.push_front((certificate.clone(), identity.clone()));
+        Ok(identity)
     }
 
     /// Checks a key against the list of administrators. The list covers both full administrators

@@ -33,13 +33,13 @@ impl Disco for DiscoService {
         let principal =
             self.0.authorizer.admin_manager_or_deployer(&request, "change the cluster")?;
         self.0.activity.note(ActivityKind::Asked);
-        let sender = self.0.authorizer.key_of_person(&request);
-        let mut write = request.into_inner();
+        let (caller, mut write) = split_caller(request);
         if let Some(v1::write_request::Op::Project(v1::ProjectWrite {
             change: Some(v1::project_write::Change::Apply(apply)),
             ..
         })) = &mut write.op
         {
+            let sender = self.0.authorizer.key_of_person(&caller);
             // A manager that passes a request on has filled it in.
             apply.sender = sender.unwrap_or(std::mem::take(&mut apply.sender));
         }
@@ -55,8 +55,7 @@ impl Disco for DiscoService {
     ) -> Result<Response<v1::ReadReply>, Status> {
         let principal =
             self.0.authorizer.listed_or_manager(&request, "read the cluster's state")?;
-        // The task of a deploy asks every second, which would keep the node from ever giving back
-        // memory.
+        // The tasks of deploys keep asking, which would keep the node from ever giving back memory.
         let is_routine =
             |read: &v1::ProjectRead| matches!(read.query, Some(v1::project_read::Query::Deploy(_)));
         if !matches!(&request.get_ref().query, Some(v1::read_request::Query::Project(read)) if is_routine(read))
