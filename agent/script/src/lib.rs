@@ -10,7 +10,7 @@
 //!
 //! ```text
 //!   host/   the parent's side: calls, spawning, time limits, errors ── frames on a socketpair (frame.rs) ──
-//!   child/  the child's side, and the only one that knows Boa: memory limits, the engine, what scripts see (prelude.js)
+//!   child/  the child's side, and the only one that knows Boa: memory limits, the engine, what scripts see (prelude/)
 //!   spec/   parses service declarations; both sides validate them
 //! ```
 //!

@@ -1,4 +1,4 @@
-//! The native functions from which `prelude.js` builds the objects that scripts see: for example
+//! The native functions from which the prelude builds the objects that scripts see: for example
 //! timers, `fetch`, `run`, and requests to the host. The host is the parent process, which started
 //! this process to run the script. Boa is the JavaScript engine.
 //!
@@ -182,7 +182,7 @@ fn bridge(context: &Context) -> Rc<BindingState> {
         .clone()
 }
 
-/// Creates the object `native` for `prelude.js`.
+/// Creates the object `native` for the prelude.
 pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
     let native = JsObject::with_object_proto(context.intrinsics());
     let functions: [(&str, Native); _] = [

@@ -24,14 +24,14 @@ use super::{
     bindings,
     bindings::BindingState,
     console,
-    exception::{EXPRESSION_NAME, PRELUDE_NAME, ScriptException, describe, shortened},
+    exception::{EXPRESSION_NAME, ScriptException, describe, shortened},
     jobs::Hooks,
     loader::Loader,
+    prelude::{self, object},
 };
 use crate::frame::{Arg, CallTarget, Modules, ScriptMode};
 use disco_model::base::limits::SCRIPT_PRINTED_BYTES_MAX;
 
-const PRELUDE: &str = include_str!("prelude.js");
 /// A script can give these functions to the object `disco`, instead of exporting them.
 const HOOKS: [&str; 6] = ["init", "configure", "leader", "follower", "bootstrap", "destroy"];
 
@@ -44,7 +44,7 @@ pub(super) struct Engine {
     cluster: Option<JsValue>,
 }
 
-/// The functions of `prelude.js` that this engine calls. Scripts do not use them.
+/// The functions of the prelude that this engine calls. Scripts do not use them.
 struct Prelude {
     options_of: JsFunction,
     encode: JsFunction,
@@ -65,7 +65,7 @@ pub(super) enum Progress {
 
 impl Engine {
     /// # Errors
-    /// `prelude.js` has a bug (which the tests should catch).
+    /// The prelude has a bug (which the tests should catch).
     pub(super) fn new(bridge: Rc<BindingState>, modules: Modules) -> JsResult<Engine> {
         let loader = Rc::new(Loader::new(modules));
         let mut context = ContextBuilder::new()
@@ -76,11 +76,7 @@ impl Engine {
             .build()?;
         context.insert_data(Rc::clone(&bridge));
         let native = bindings::native(&mut context)?;
-        let prelude =
-            context.eval(Source::from_bytes(PRELUDE).with_path(Path::new(PRELUDE_NAME)))?;
-        let made =
-            function(&prelude)?.call(&JsValue::undefined(), &[native.into()], &mut context)?;
-        let made = object(&made)?;
+        let made = prelude::run(native, &mut context)?;
         let modules = object(&made.get(js_string!("modules"), &mut context)?)?;
         for key in modules.own_property_keys(&mut context)? {
             let exports = object(&modules.get(key.clone(), &mut context)?)?;
@@ -436,16 +432,10 @@ fn misspelt(trouble: ScriptException, text: &str) -> ScriptException {
     }
 }
 
-fn object(value: &JsValue) -> JsResult<JsObject> {
-    value.as_object().ok_or_else(|| {
-        JsNativeError::typ().with_message("prelude.js: an object was expected").into()
-    })
-}
-
 fn function(value: &JsValue) -> JsResult<JsFunction> {
     object(value).and_then(|f| {
         JsFunction::from_object(f).ok_or_else(|| {
-            JsNativeError::typ().with_message("prelude.js: a function was expected").into()
+            JsNativeError::typ().with_message("the prelude: a function was expected").into()
         })
     })
 }

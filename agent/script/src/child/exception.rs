@@ -4,7 +4,7 @@ use boa_engine::{Context, JsError, JsObject, js_string};
 
 use super::{console, loader::Loader};
 
-/// The file name of `prelude.js` in stack traces. We use it to tell the prelude's lines from the
+/// The file name of the prelude in stack traces. We use it to tell the prelude's lines from the
 /// user's.
 pub(crate) const PRELUDE_NAME: &str = "disco:prelude";
 /// The file name of an expression that `disco eval` runs.

@@ -26,7 +26,7 @@ use disco_model::{
     projects::permissions::{Permission, is_of_node},
 };
 
-/// A request, as `prelude.js` describes it.
+/// A request, as the prelude describes it.
 #[derive(Deserialize)]
 pub(super) struct Request {
     url: String,

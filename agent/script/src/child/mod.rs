@@ -15,6 +15,7 @@ mod fetch;
 mod job_queue;
 mod jobs;
 mod loader;
+mod prelude;
 mod run;
 
 use std::{

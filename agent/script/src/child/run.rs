@@ -47,7 +47,7 @@ struct Request {
     timeout_ms: Option<u64>,
 }
 
-/// Starts the program that `prelude.js` described. `done` gets
+/// Starts the program that the prelude described. `done` gets
 /// `{ status, signal, stdout, stderr }`, or the reason why there is no result.
 pub(super) fn start(
     request: Value,

@@ -137,7 +137,7 @@ fn certificates(value: &Value) -> Option<CertificateAuthority> {
 }
 
 /// Reads the cluster's settings from the options. The result contains only the settings that the
-/// script has set. `prelude.js` has already checked their types. The cluster's state checks later
+/// script has set. The prelude has already checked their types. The cluster's state checks later
 /// whether the numbers are allowed.
 fn settings(options: &Value) -> Result<SettingsChange, String> {
     let number =

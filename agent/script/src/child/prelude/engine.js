@@ -1,0 +1,52 @@
+// Makes the globals and modules, and returns what engine.rs calls.
+(function ({
+  native, ask, AwsProvider, clearTimeout, Cluster, console, delay, disco, every, fetch, FileStorage, hook, HostsProvider, inner,
+  join_old_stacks, Key, LocalProvider, named, optionsOf, prefer_own_stacks, Provider, recorded, run, ScriptProvider, secret, Service,
+  setTimeout, started,
+}) {
+  "use strict";
+
+  /** Converts a value to the text that `disco eval` prints. */
+  function print(value) {
+    if (typeof value === "function") return `[function ${value.name || "without a name"}]`;
+    if (typeof value === "bigint") return `${value}n`;
+    if (typeof value !== "object" || value === null) return typeof value === "string" ? JSON.stringify(value) : String(value);
+    if (value instanceof Error) return String(value);
+    if (value instanceof Cluster || value instanceof Service || value instanceof Key) return `${value.constructor.name} ${JSON.stringify(value.name)}`;
+    try {
+      return JSON.stringify(value, null, 2);
+    } catch {
+      return native.display(value);
+    }
+  }
+
+  const ENV = Object.freeze(native.env());
+  const names = { Cluster, Provider, LocalProvider, AwsProvider, HostsProvider, ScriptProvider, FileStorage, console, delay, ask, ENV, fetch, run, setTimeout, clearTimeout, every, disco, secret };
+  for (const name of Object.keys(names)) Object.defineProperty(globalThis, name, { value: names[name], writable: true, configurable: true });
+
+  return {
+    modules: { disco: names, "@disco/provider": { Provider, LocalProvider, AwsProvider, HostsProvider, ScriptProvider }, "@disco/storage": { FileStorage }, "@disco/cluster": { Cluster } },
+    options_of: (value) => { const options = optionsOf(value); started.cluster = value; return options && JSON.stringify(options); },
+    encode: (value) => JSON.stringify(value),
+    declared: () => {
+      join_old_stacks();
+      prefer_own_stacks();
+      return JSON.stringify({
+        services: Object.fromEntries([...recorded.services].map(([name, { spec }]) => [name, spec])),
+        keys: Object.fromEntries(recorded.keys),
+        deploys: Object.fromEntries(recorded.deploys),
+        volumes: Object.fromEntries(recorded.volumes),
+        builds: recorded.builds,
+        backups: recorded.backups,
+        registrations: recorded.registrations,
+        warnings: recorded.warnings,
+      });
+    },
+    registered: (number) => recorded.bodies[number],
+    plain_cluster: (name) => (started.cluster = new Cluster(Object.freeze({ name }), inner)),
+    hook,
+    print,
+    /** Prepares an argument for a hook, so that converting a node object to a string gives the node's name. */
+    named: (value) => (value !== null && typeof value === "object" ? named(value) : value),
+  };
+});
