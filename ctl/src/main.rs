@@ -20,16 +20,21 @@ mod script;
 mod terminal;
 mod web;
 
-use std::{process::ExitCode, sync::Arc};
+use commands::projects::deploy;
+use std::{convert::Infallible, ffi::OsStr, process::ExitCode, sync::Arc};
 use terminal::message::{ErrorCode, Failure};
 
 fn main() -> ExitCode {
     // A small, short-lived process needs only one malloc arena.
     disco_os::syscall::tune_memory();
     let mut arguments = std::env::args_os().skip(1);
-    // To run a script, `disco` re-executes itself as a child process with this argument.
-    if std::env::args_os().nth(1).is_some_and(|word| word == "__script") {
-        disco_script::child_main();
+    match std::env::args_os().nth(1).as_deref().and_then(OsStr::to_str) {
+        // To run a script, `disco` re-executes itself as a child process with this argument.
+        Some("__script") => disco_script::child_main(),
+        // These run on nodes, where the stack of `commands::run` would be too much memory.
+        Some("__deploy") => return end_with(deploy::wait::run()),
+        Some("__follow") => return end_with(deploy::task::run()),
+        _ => {}
     }
     // For a command line that cannot be parsed.
     let mut json = std::env::args_os().take_while(|word| word != "--").any(|word| word == "--json");
@@ -47,4 +52,9 @@ fn main() -> ExitCode {
         failure.exit()
     });
     ExitCode::from(exit.code())
+}
+
+fn end_with(Err(failure): Result<Infallible, Failure>) -> ExitCode {
+    terminal::out::Out::new(false).complain(&failure);
+    ExitCode::from(failure.exit().code())
 }

@@ -243,6 +243,7 @@ LONG = [
     longer("network", "network", "network half_close full_table runner_is_replaced"),
     longer("visitors", "visitors", "visitors a_minute"),
     longer("ship", "ship", "ship --soak"),
+    longer("repositories", "ship", "ship --nodes 1 ten_repositories", "static"),
     replace(longer("year", "trouble", "trouble year", "static"), patient=True),
     replace(fetch("django", "scripts/tools django"), name="long:django-image"),
     replace(longer("updates", "updates", "updates real", "tools:images", "long:django-image"), patient=True),

@@ -484,6 +484,8 @@ pub enum Effect {
         node: String,
         orders: DrainOrders,
     },
+    /// The tasks of `cluster.deploy` that must be told to poll. Replaces the previous ones.
+    AskForPolls(Vec<TaskNumber>),
     /// The public names that this node must serve. Replaces the previous table.
     Ingress(IngressTable),
     /// The pushed images that this node must have. The driver gets missing ones from other nodes.

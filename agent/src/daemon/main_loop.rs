@@ -11,7 +11,10 @@ use super::{
 use crate::drivers::{
     acme,
     api::{
-        Api, KeySockets, activity::ActivityKind, backup, copies, disk_use, pruning, tasks::load,
+        Api, KeySockets,
+        activity::ActivityKind,
+        backup, copies, disk_use, pruning,
+        tasks::{load, polls},
         transfer, volumes,
     },
     dns,
@@ -61,6 +64,8 @@ pub(crate) struct MainLoop {
     /// See `Effect::LeaveRepositories`.
     pub bucket_copies: Vec<smol::Task<()>>,
     pub pruning: Option<smol::Task<()>>,
+    /// See `Effect::AskForPolls`.
+    pub polls: Option<smol::Task<()>>,
     pub provider: Option<Provider>,
     pub runtime: TaskRuntime,
     pub links: Links,
@@ -281,6 +286,7 @@ impl MainLoop {
             }
             Effect::Ingress(table) => self.ingress.set(table),
             Effect::Drains { node, orders } => self.drains.set(&node, orders),
+            Effect::AskForPolls(tasks) => self.polls = Some(polls::ask_for(&self.api, tasks)),
             Effect::Images(images) => self.runtime.images.have(images),
             Effect::Notify { id, notice } => {
                 let replica = self.handle.clone();

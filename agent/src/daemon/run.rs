@@ -225,11 +225,7 @@ fn live(config: Config, build: BuildFeatures) -> Result<(), RunError> {
             Detached::Done | Detached::StarterGone => return Ok(()),
         }
     }
-    // Split the memory mapping of our binary into small parts, so that each page fault maps fewer
-    // pages. Call it early, before most of the code has run.
-    if let Err(error) = syscall::split_code_finely() {
-        log::debug!("cannot split the mapping of the code: {error}");
-    }
+    // Early, because it also makes later page faults map less.
     syscall::give_back_memory();
     data_dir.write_pid()?;
     telemetry::start(config.log.clone());
@@ -588,8 +584,9 @@ fn begin(
     let applied = async {
         applied.await;
         std::future::pending().await
-    };
-    let served = server.serve(spawner);
+    }
+    .boxed_local();
+    let served = server.serve(spawner).boxed_local();
     let service_manager = ServiceManager::find(clock.now().mono);
     let pump = MainLoop {
         sleep: None,
@@ -607,6 +604,7 @@ fn begin(
         keeps_tasks: config.on_stop == OnStop::Keep,
         bucket_copies: Vec::new(),
         pruning: None,
+        polls: None,
         provider,
         runtime,
         links,
@@ -618,12 +616,16 @@ fn begin(
         key_sockets,
         service_manager,
     };
-    let pumped = pump.run();
-    // These futures hold values that must stay on one thread, so we combine them instead of
-    // spawning them on the executor.
-    let ended =
-        or(or(pumped.boxed_local(), served.boxed_local()), or(scripted.boxed_local(), applied))
-            .boxed_local();
+    let (pumped, scripted) = (pump.run().boxed_local(), scripted.boxed_local());
+    // These futures hold values that must stay on one thread. If they were combined, each event
+    // would poll all of them, and try to accept a connection.
+    let ended = async move {
+        let local = smol::LocalExecutor::new();
+        let parts = [pumped, served, scripted, applied].map(|part| local.spawn(part));
+        let [pumped, served, scripted, applied] = parts;
+        local.run(or(or(pumped, served), or(scripted, applied))).await
+    }
+    .boxed_local();
     Ok(RunningNode { ended, background })
 }
 

@@ -108,7 +108,6 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Deploy { wish, wait } => {
             projects::deploy::command::run(session()?, wish, wait).await
         }
-        Command::DeployTask => projects::deploy::task::run(out, spawner).await,
         Command::Link(command) => network::link::run(session()?, command).await,
         Command::List { name, stale } => {
             services::list::run(session()?, name.as_deref(), stale).await

@@ -136,7 +136,7 @@ pub async fn check_pair(
 }
 
 /// Reads a private key. The error says why `disco` cannot use it, in a few words.
-fn load(path: &Path) -> Result<PrivateKey, String> {
+pub fn load(path: &Path) -> Result<PrivateKey, String> {
     let rsa = "an RSA key";
     match load_secret_key(path, None) {
         Ok(key) if matches!(key.algorithm(), Algorithm::Rsa { .. }) => Err(rsa.into()),

@@ -86,11 +86,26 @@ impl Session {
         stdin: Vec<u8>,
         limit: Duration,
     ) -> Result<Output, SshError> {
+        let output = self.exec(what, shell::command_line(command), None, stdin, limit).await?;
+        Ok(Output { stdout: shell::without_greeting(&output.stdout).to_owned(), ..output })
+    }
+
+    /// Like [`Session::run`], for a server that may have no shell. It may drop the `variable`.
+    ///
+    /// # Errors
+    /// As [`Session::run`].
+    pub async fn exec(
+        &self,
+        what: &str,
+        command: String,
+        variable: Option<(&'static str, &'static str)>,
+        stdin: Vec<u8>,
+        limit: Duration,
+    ) -> Result<Output, SshError> {
         let session = self.clone();
-        let command = command.to_owned();
         let what = what.to_owned();
         on_tokio(async move {
-            let ran = timeout(limit, session.run_here(&command, stdin)).await;
+            let ran = timeout(limit, session.run_here(command, variable, stdin)).await;
             ran.map_err(|_| SshError::Slow {
                 machine: session.machine.clone(),
                 what,
@@ -101,9 +116,17 @@ impl Session {
         .await
     }
 
-    async fn run_here(&self, command: &str, stdin: Vec<u8>) -> Result<Output, russh::Error> {
+    async fn run_here(
+        &self,
+        command: String,
+        variable: Option<(&str, &str)>,
+        stdin: Vec<u8>,
+    ) -> Result<Output, russh::Error> {
         let channel = self.handle.channel_open_session().await?;
-        channel.exec(true, shell::command_line(command)).await?;
+        if let Some((name, value)) = variable {
+            channel.set_env(false, name, value).await?;
+        }
+        channel.exec(true, command).await?;
         let (mut read, write) = channel.split();
         let writing = async {
             // A command may end before it has read all of its input. In that case, its exit status
@@ -137,11 +160,7 @@ impl Session {
             return Err(russh::Error::Disconnect);
         }
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-        Ok(Output {
-            code,
-            stdout: shell::without_greeting(&text(stdout)).to_owned(),
-            stderr: text(stderr),
-        })
+        Ok(Output { code, stdout: text(stdout), stderr: text(stderr) })
     }
 
     pub(super) fn handle(&self) -> &Handle<impl client::Handler + use<>> {

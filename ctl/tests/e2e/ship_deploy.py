@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 
 from scene import LONG_PATIENCE, becomes, not_run, report, same, says
 from shipyard import BASE, LOGIN, Repo, Ship
@@ -52,12 +54,28 @@ def build_waits(s: Ship) -> None:
 
 
 def polled_twice(s: Ship, repo: Repo) -> None:
+    """Without git, which names its version as the user agent."""
+
     def polls() -> int:
         lines = (s.cluster.forge.folder / "git.log").read_text().splitlines()
-        return sum(f"/{repo.bare.name}/info/refs" in line and '" 200 ' in line for line in lines)
+        return sum(f"/{repo.bare.name}/" in line and '" 200 ' in line and "git/disco" in line for line in lines)
 
     before = polls()
     becomes("further polls", lambda: polls() > before + 2)
+
+
+def followers(s: Ship) -> dict[int, str]:
+    """All processes of this project's task, with their first arguments."""
+    found = {}
+    for entry in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if f"DISCO_SERVICE=deploy-{s.project}".encode() in (entry / "environ").read_bytes().split(b"\0"):
+                found[int(entry.name)] = (entry / "cmdline").read_text().split("\0")[1]
+    return found
+
+
+def only_waits(s: Ship) -> None:
+    becomes("the processes between commits", lambda: list(followers(s).values()), ["__deploy"])
 
 
 def a_failed_commit_and_a_rollback_both_outlast_polls(s: Ship) -> None:
@@ -161,6 +179,11 @@ def of_two_pushes_during_a_build_the_newer_wins_and_no_step_sees_a_secret(s: Shi
         repo.git("push", "origin", "HEAD:go")
         reaches(s, "deployed", last)
     same("what was deployed", (s.page(), commits(s)), ("last", [first, slow, last]))
+    only_waits(s)
+    # The next poll is due in an hour.
+    asked = repo.push(site(s, "asked"))
+    says(s.disco("deploy", "--retry"), f"deployed  {asked}")
+    only_waits(s)
     seen += s.disco("logs", "--build") + s.disco("logs", "--build", "--requests") + s.disco("events", "--all")
     for secret in (LOGIN.split(":")[1], HOOK, "DEPLOY_", "PRIVATE KEY", "admin.key", "/www/.git"):
         same(f"{secret} in a step, the image or a log", secret in seen, False)

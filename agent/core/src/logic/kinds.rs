@@ -116,3 +116,5 @@ pub(crate) const SOURCES: u32 = 9;
 pub(crate) const OWN_CHALLENGES: u32 = 9;
 /// A version may leave services as they are, and a service may use a volume of another project.
 pub(crate) const SCOPES: u32 = 9;
+/// A node tells the task of `cluster.deploy` when it must poll.
+pub(crate) const POLL_SIGNALS: u32 = 9;

@@ -24,6 +24,8 @@ pub const LOGIN_VARIABLE: &str = "DEPLOY_LOGIN";
 pub const WEBHOOK_VARIABLE: &str = "DEPLOY_WEBHOOK";
 /// `disco apply` gets the task's variables that begin with this, without it.
 pub const APPLY_PREFIX: &str = "APPLY_";
+/// SIGWINCH, which tells the waiting task to poll. The tasks of earlier releases ignore it.
+pub const POLL_SIGNAL: u8 = 28;
 /// How much of the log of a failed commit the state keeps.
 pub const LOG_BYTES_KEPT: usize = 4096;
 
@@ -109,6 +111,10 @@ pub struct DeployOrder {
     /// PKCS#8 DER.
     #[n(5)]
     pub key: SecretValue,
+    /// Whether each node sends [`POLL_SIGNAL`].
+    #[n(6)]
+    #[cbor(default)]
+    pub is_signalled: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -271,6 +271,10 @@ pub struct TaskOrder {
     /// A task without a health check counts as running only once these ports accept.
     #[n(37)]
     pub awaited_ports: Option<AwaitedPorts>,
+    /// The task of `cluster.deploy` has work, of which it may not know.
+    #[n(38)]
+    #[cbor(default)]
+    pub awaits_poll: bool,
 }
 
 /// Declared TCP ports.

@@ -143,6 +143,15 @@ pub fn close_descriptors_from(first: u32) -> io::Result<()> {
     Ok(())
 }
 
+/// Only the task of `cluster.deploy` waits for signals, and that runs on Linux.
+pub fn signals(_numbers: &[i32]) -> io::Result<std::os::fd::OwnedFd> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+pub fn next_signal(_fd: &std::fs::File) -> io::Result<i32> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 // The rest saves or limits the memory of a node. On a person's Mac it does nothing, so client.js
 // has no memory limit there.
 

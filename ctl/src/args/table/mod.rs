@@ -128,7 +128,6 @@ pub enum Command {
         wish: Option<DeployRequest>,
         wait: bool,
     },
-    DeployTask,
     Top,
     Link(LinkCommand),
     List {
@@ -344,24 +343,14 @@ pub fn commands() -> impl Iterator<Item = &'static Spec> {
 }
 
 /// Commands that only programs run. `--help` does not list them.
-const HIDDEN: &[Spec] = &[
-    Spec {
-        words: &["__names"],
-        operands: &[needs("KIND")],
-        flags: &[],
-        summary: "",
-        about: "",
-        parse: |w| Ok(Command::Names(w.required(0))),
-    },
-    Spec {
-        words: &["__deploy"],
-        operands: &[],
-        flags: &[],
-        summary: "",
-        about: "",
-        parse: |_| Ok(Command::DeployTask),
-    },
-];
+const HIDDEN: &[Spec] = &[Spec {
+    words: &["__names"],
+    operands: &[needs("KIND")],
+    flags: &[],
+    summary: "",
+    about: "",
+    parse: |w| Ok(Command::Names(w.required(0))),
+}];
 
 /// The command with exactly these words.
 pub fn find(words: &[String]) -> Option<&'static Spec> {

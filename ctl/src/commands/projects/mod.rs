@@ -2,7 +2,7 @@
 
 pub mod add;
 pub mod apply;
-pub(super) mod deploy;
+pub mod deploy;
 pub(super) mod destroy_projects;
 pub mod eval;
 pub(super) mod everyday;

@@ -79,6 +79,7 @@ impl World {
             | Effect::Assignment(_)
             | Effect::Links(_)
             | Effect::Drains { .. }
+            | Effect::AskForPolls(_)
             | Effect::Supply(_)
             | Effect::CopyVolume(_)
             | Effect::DeleteVolume { .. }
@@ -230,7 +231,7 @@ impl World {
             // The simulated nodes have no files, and no visitors.
             Effect::Images(_) | Effect::Ingress(_) => {}
             // Simulated tasks have no output.
-            Effect::Drains { .. } => {}
+            Effect::Drains { .. } | Effect::AskForPolls(_) => {}
             Effect::Supply(supply) => self.supplied(host, life, supply),
             Effect::Links(table) => self.links_ordered(host, table),
             Effect::Task(call) => self.task_called(host, life, call),

@@ -6,6 +6,7 @@ mod key_requests;
 pub(super) mod key_sockets;
 pub(crate) mod load;
 pub(super) mod logs;
+pub(crate) mod polls;
 mod requests;
 pub(crate) mod script_queries;
 pub(super) mod tunnel;

@@ -5,4 +5,6 @@ pub mod command;
 mod programs;
 pub mod requests;
 pub mod task;
+mod unchanged;
+pub mod wait;
 mod webhook;

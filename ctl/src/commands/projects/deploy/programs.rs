@@ -14,6 +14,8 @@ use std::{
 
 /// The task's own folder, which only root can read.
 pub const HOME: &str = "/var/lib/deploy";
+/// `disco-git head` leaves the key of an SSH login here.
+pub const SSH_KEY: &str = "/var/lib/deploy/head/key";
 const POLL_MAX: Duration = Duration::from_secs(30);
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 

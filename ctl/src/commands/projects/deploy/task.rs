@@ -1,37 +1,43 @@
-//! `disco __deploy`: the program of the service that `cluster.deploy` declares.
+//! `disco __follow`: polls a repository, and deploys its new commits. It ends when nothing is left
+//! to do, and `wait` starts it again.
 //!
-//! It remembers nothing that the cluster does not know. So it ends on any trouble with the cluster,
-//! and starts again with a new briefing.
+//! It remembers nothing that the cluster does not know. So it fails on any trouble with the cluster,
+//! and the task starts again with a new briefing.
 
 use super::{
     attempt,
     programs::{self, HOME},
     requests::{read, send},
-    webhook,
+    unchanged,
+    webhook::Webhook,
 };
 use crate::{
     args::GlobalFlags,
     cluster::{access::Access, client::CallError},
     commands::session::ClusterSession,
     folder::context::Context,
-    terminal::{
-        message::{Exit, Failure},
-        out::Out,
-    },
+    terminal::{message::Failure, out::Out},
 };
 use async_io::Timer;
 use disco_model::{
     base::codec,
     projects::deploy::{BRIEFING_VARIABLE, DeployOrder, DeploySource},
 };
-use futures_lite::{FutureExt as _, future::pending};
+use disco_os::syscall;
+use futures_lite::{
+    FutureExt as _,
+    future::{block_on, pending},
+};
 use proto::{
     Spawner,
     v1::{self, deploy_change::Step},
 };
 use std::{
+    convert::Infallible,
     env, fs,
     os::unix::fs::DirBuilderExt as _,
+    process,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -39,14 +45,62 @@ use std::{
 /// finds the log of a commit by them, also in logs that earlier releases have written.
 pub const BEGINS: &str = "deploying commit ";
 pub const ENDS: &str = "commit ";
-const CANNOT: &str = "cannot go on deploying";
-/// How often a manager is asked for the wishes of people. A node serves too few `Watch` streams to
-/// give each project one.
+pub(super) const CANNOT: &str = "cannot go on deploying";
+/// How often a manager is asked for the wishes of people during an attempt. A node serves too few
+/// `Watch` streams to give each project one.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// However often the webhook is called.
-const POLL_GAP: Duration = Duration::from_secs(1);
+pub(super) const POLL_GAP: Duration = Duration::from_secs(1);
 /// After a failed poll, even if `every` is longer.
 const POLL_AGAIN: Duration = Duration::from_secs(30);
+
+/// The newest commit that the cluster knows.
+const REPORTED: &str = "/var/lib/deploy/reported";
+/// How long a connection to the webhook gets until the next look at whether it has ended.
+const CALLER_WAIT: Duration = Duration::from_millis(50);
+
+/// What the last poll has come to. The values are exit codes that mean nothing else.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Polled {
+    Not = 10,
+    Worked = 11,
+    Failed = 12,
+}
+
+impl Polled {
+    pub(super) fn of_exit_code(code: i32) -> Option<Polled> {
+        [Polled::Not, Polled::Worked, Polled::Failed].into_iter().find(|one| *one as i32 == code)
+    }
+
+    pub(super) fn pause(self, every: Duration) -> Duration {
+        if self == Polled::Worked { every } else { every.min(POLL_AGAIN) }
+    }
+}
+
+/// What this process gets to know of the earlier ones.
+#[derive(Clone, Copy)]
+pub(super) struct Wake {
+    pub poll_in: Duration,
+    pub last: Polled,
+    /// Only the time has come, and the cluster has asked for nothing.
+    pub is_routine: bool,
+}
+
+impl Wake {
+    pub(super) fn arguments(self) -> [String; 3] {
+        let Wake { poll_in, last, is_routine } = self;
+        [poll_in.as_millis().to_string(), (last as i32).to_string(), is_routine.to_string()]
+    }
+
+    fn of_arguments(arguments: &[String]) -> Option<Wake> {
+        let [poll_in, last, is_routine] = arguments else { return None };
+        Some(Wake {
+            poll_in: Duration::from_millis(poll_in.parse().ok()?),
+            last: Polled::of_exit_code(last.parse().ok()?)?,
+            is_routine: is_routine.parse().ok()?,
+        })
+    }
+}
 
 struct Follower {
     session: ClusterSession,
@@ -54,6 +108,7 @@ struct Follower {
     known: v1::Deploy,
     /// What the last poll has found.
     head: Option<String>,
+    last: Polled,
     running: Option<Running>,
 }
 
@@ -69,68 +124,133 @@ enum Woken {
     Ended(Option<v1::DeployFault>),
 }
 
-pub async fn run(out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
-    let mut follower = Follower::new(out, spawner)?;
-    let (caller, calls) = async_channel::bounded(1);
-    webhook::serve(&follower.source.project(), spawner, caller.clone())?;
-    follower.refresh().await?;
-    let every = Duration::from_millis(follower.source.every_ms);
-    let mut polled = Instant::now();
-    let mut pause = Duration::ZERO;
+/// Writes the keys of the briefing for the task's processes.
+pub(super) fn prepare() -> Result<DeployOrder, Failure> {
+    let briefing = briefing()?;
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(HOME)
+        .map_err(|e| Failure::error(CANNOT).caused_by(&e))?;
+    Access::of_briefing(&briefing).write(&Context::new(&at_home())?)?;
+    Ok(briefing)
+}
+
+fn briefing() -> Result<DeployOrder, Failure> {
+    let text = env::var(BRIEFING_VARIABLE).ok();
+    text.and_then(|text| codec::decode(&hex::decode(text).ok()?).ok()).ok_or_else(not_for_people)
+}
+
+fn not_for_people() -> Failure {
+    Failure::error("only the service of a cluster.deploy() can run this command")
+}
+
+fn at_home() -> GlobalFlags {
+    GlobalFlags { dir: Some(HOME.into()), ..GlobalFlags::default() }
+}
+
+/// Ends the process with the code of a [`Polled`].
+///
+/// # Errors
+/// The cluster does not answer, or refuses the task.
+pub fn run() -> Result<Infallible, Failure> {
+    syscall::give_back_memory();
+    let arguments: Vec<String> = env::args().skip(2).collect();
+    let wake = Wake::of_arguments(&arguments).ok_or_else(not_for_people)?;
+    let source = briefing()?.source;
+    let is_routine = wake.is_routine && wake.last == Polled::Worked;
+    let reported = fs::read_to_string(REPORTED).ok().filter(|_| is_routine);
+    if reported.as_ref().is_some_and(|head| block_on(unchanged::is_at(&source, head))) {
+        process::exit(Polled::Worked as i32);
+    }
+    let spawner = Spawner(Arc::new(smol::Executor::new()));
+    let work = until_idle(source, &spawner, wake, reported.is_some());
+    process::exit(block_on(spawner.0.run(Box::pin(work)))? as i32)
+}
+
+/// `expects_news`: the next poll goes to git at once.
+async fn until_idle(
+    source: DeploySource,
+    spawner: &Spawner,
+    wake: Wake,
+    mut expects_news: bool,
+) -> Result<Polled, Failure> {
+    let out = Out::new(false);
+    let webhook = Webhook::serve(&source.project(), spawner)?;
+    let every = Duration::from_millis(source.every_ms);
+    let mut follower = Follower {
+        session: ClusterSession::open(&at_home(), out, spawner)?,
+        source,
+        known: v1::Deploy::default(),
+        head: None,
+        last: wake.last,
+        running: None,
+    };
+    // Without news, no leader is needed.
+    match follower.stale().await {
+        Some(seen) => follower.known = seen,
+        None => follower.refresh().await?,
+    }
+    let mut looked = Instant::now();
+    let mut polled: Option<Instant> = None;
+    let mut due = looked + wake.poll_in;
     loop {
-        if polled.elapsed() >= pause || follower.known.awaits_poll {
-            follower.poll().await?;
-            (polled, pause) = (
-                Instant::now(),
-                if follower.head.is_none() { every.min(POLL_AGAIN) } else { every },
-            );
+        if Instant::now() >= due || follower.known.awaits_poll {
+            follower.poll(std::mem::take(&mut expects_news)).await?;
+            (polled, due) = (Some(Instant::now()), Instant::now() + follower.last.pause(every));
         }
         follower.follow(spawner).await?;
+        let is_idle = !expects_news && !follower.has_work();
+        if is_idle && webhook.is_idle() {
+            // Without the file, the next poll only asks the cluster too.
+            let _ =
+                match follower.known.head.as_ref().filter(|_| follower.known.git_error.is_none()) {
+                    Some(head) => fs::write(REPORTED, head),
+                    None => fs::remove_file(REPORTED),
+                };
+            return Ok(polled.map_or(Polled::Not, |_| follower.last));
+        }
         let time = async {
-            Timer::after(pause.saturating_sub(polled.elapsed()).min(LOOK_EVERY)).await;
+            let next = if is_idle { Instant::now() + CALLER_WAIT } else { looked + LOOK_EVERY };
+            Timer::at(next.min(due)).await;
             Woken::Time
         };
-        let called = async { calls.recv().await.map(|()| Woken::Webhook).expect("`caller` lives") };
+        let called = async {
+            webhook.called().await;
+            Woken::Webhook
+        };
         let ended = async {
             let Some(running) = &mut follower.running else { return pending().await };
             Woken::Ended((&mut running.work).await)
         };
         match ended.or(time).or(called).await {
-            Woken::Time => follower.look().await?,
-            Woken::Webhook => pause = pause.min(POLL_GAP),
+            Woken::Time if looked.elapsed() < LOOK_EVERY => {}
+            Woken::Time => {
+                follower.look().await?;
+                looked = Instant::now();
+            }
+            Woken::Webhook => {
+                due = due.min(polled.map_or(Instant::now(), |last| last + POLL_GAP));
+                expects_news = true;
+            }
             Woken::Ended(fault) => {
                 follower.end(fault).await?;
-                // The next attempt shall have the newest commit, and a server that answers.
-                if follower.known.next.is_some() {
-                    pause = Duration::ZERO;
-                }
+                // The next attempt shall have the newest commit, and a server that answers. And
+                // `wait` counts the next pause from the end of this process.
+                due = Instant::now();
             }
         }
     }
 }
 
 impl Follower {
-    fn new(out: Out, spawner: &Spawner) -> Result<Follower, Failure> {
-        let briefing = env::var(BRIEFING_VARIABLE)
-            .ok()
-            .and_then(|text| codec::decode::<DeployOrder>(&hex::decode(text).ok()?).ok());
-        let briefing = briefing.ok_or_else(|| {
-            Failure::error("only the service of a cluster.deploy() can run this command")
-        })?;
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(HOME)
-            .map_err(|e| Failure::error(CANNOT).caused_by(&e))?;
-        let global = GlobalFlags { dir: Some(HOME.into()), ..GlobalFlags::default() };
-        Access::of_briefing(&briefing).write(&Context::new(&global)?)?;
-        Ok(Follower {
-            session: ClusterSession::open(&global, out, spawner)?,
-            source: briefing.source,
-            known: v1::Deploy::default(),
-            head: None,
-            running: None,
-        })
+    fn has_work(&self) -> bool {
+        self.running.is_some() || self.known.awaits_poll || self.next().is_some()
+    }
+
+    fn next(&self) -> Option<&String> {
+        // Another deploy certificate could report a commit that is not on the branch.
+        self.known.next.as_ref().filter(|_| self.known.is_pinned || self.known.next == self.head)
     }
 
     async fn refresh(&mut self) -> Result<(), Failure> {
@@ -140,10 +260,14 @@ impl Follower {
         Ok(())
     }
 
+    async fn stale(&mut self) -> Option<v1::Deploy> {
+        read(&mut self.session.client, &self.source.project(), true).await.ok()
+    }
+
     /// Troubles the leader only if something seems to have changed.
     async fn look(&mut self) -> Result<(), Failure> {
-        let seen = read(&mut self.session.client, &self.source.project(), true).await;
-        if seen.is_ok_and(|seen| seen == self.known) { Ok(()) } else { self.refresh().await }
+        let seen = self.stale().await;
+        if seen.is_some_and(|seen| seen == self.known) { Ok(()) } else { self.refresh().await }
     }
 
     /// Returns the log index. `None`: somebody has asked for something else meanwhile.
@@ -156,12 +280,17 @@ impl Follower {
     }
 
     /// Only news enter the log.
-    async fn poll(&mut self) -> Result<(), Failure> {
+    async fn poll(&mut self, expects_news: bool) -> Result<(), Failure> {
         // An error may say after how many milliseconds it came.
         let words = |text: &String| text.replace(|c: char| c.is_ascii_digit(), "");
         let known = &self.known;
-        let found = programs::head(&self.source).await.map_err(String::from);
-        let has_worked = std::mem::replace(&mut self.head, found.clone().ok()).is_some();
+        let has_worked = self.last == Polled::Worked;
+        let found = match known.head.as_ref().filter(|_| has_worked && !expects_news) {
+            Some(head) if unchanged::is_at(&self.source, head).await => Ok(head.clone()),
+            _ => programs::head(&self.source).await.map_err(String::from),
+        };
+        self.head = found.clone().ok();
+        self.last = if found.is_ok() { Polled::Worked } else { Polled::Failed };
         let step = match found {
             // One failure is no problem yet.
             Err(_) if has_worked && !known.awaits_poll => return Ok(()),
@@ -195,10 +324,7 @@ impl Follower {
             running.work.cancel().await;
             out.say(format!("{ENDS}{} is called off", running.commit));
         }
-        // Another deploy certificate could report a commit that is not on the branch.
-        let is_sure = self.known.is_pinned || self.known.next == self.head;
-        let Some(commit) = self.known.next.clone().filter(|_| is_sure && self.running.is_none())
-        else {
+        let Some(commit) = self.next().filter(|_| self.running.is_none()).cloned() else {
             return Ok(());
         };
         let status = self.session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;

@@ -2,7 +2,8 @@
 //! its body is not looked at.
 
 use crate::{terminal::message::Failure, web};
-use async_channel::Sender;
+use async_channel::{Receiver, Sender};
+use async_io::Async;
 use disco_model::{
     network::public::PublicName,
     projects::{deploy::WEBHOOK_VARIABLE, project::ProjectName},
@@ -13,46 +14,91 @@ use hyper::{Request, StatusCode, body::Incoming, server::conn::http1, service::s
 use proto::{HyperIo, SmolTimer, Spawner, with_timeout};
 use std::{
     convert::Infallible,
-    env,
+    env, io,
     net::{Ipv4Addr, TcpListener},
+    os::fd::AsFd as _,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 const CONNECTIONS_MAX: usize = 64;
 const CALL_MAX: Duration = Duration::from_secs(10);
 
-/// Does nothing if the deploy has no webhook.
+/// Opens the port. `None`: the deploy has no webhook.
 ///
 /// # Errors
 /// The port cannot be opened.
-pub fn serve(project: &ProjectName, spawner: &Spawner, calls: Sender<()>) -> Result<(), Failure> {
-    let Ok(secret) = env::var(WEBHOOK_VARIABLE) else { return Ok(()) };
-    // The time that it takes to compare digests says nothing about the secret.
-    let expected =
-        sha256(format!("{}/{}", PublicName::webhook(project).path, secret.trim()).as_bytes());
+pub fn listen() -> Result<Option<TcpListener>, Failure> {
+    if env::var_os(WEBHOOK_VARIABLE).is_none() {
+        return Ok(None);
+    }
     let host = env::var("DISCO_ADDRESS").unwrap_or_default();
     let port = env::var("PORT").ok().and_then(|port| port.parse().ok()).unwrap_or(0);
     // A node behind a router does not have the address by which others know it.
-    let listener = TcpListener::bind((host.trim_matches(['[', ']']), port))
-        .or_else(|_| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)));
-    let listener = listener
-        .and_then(async_io::Async::new)
-        .map_err(|e| Failure::error("cannot open the port of the webhook").caused_by(&e))?;
-    let carry = move |stream| {
-        let calls = calls.clone();
-        let service = service_fn(move |request| answer(request, expected, calls.clone()));
-        let served = http1::Builder::new()
-            .timer(SmolTimer)
-            .keep_alive(false)
-            .serve_connection(HyperIo(stream), service);
-        async move { drop(with_timeout(CALL_MAX, served).await) }
-    };
-    let own = spawner.clone();
-    spawner
-        .0
-        .spawn(async move { web::accept_each(listener, &own, CONNECTIONS_MAX, carry).await })
-        .detach();
-    Ok(())
+    TcpListener::bind((host.trim_matches(['[', ']']), port))
+        .or_else(|_| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))
+        .map(Some)
+        .map_err(no_port)
+}
+
+fn no_port(error: io::Error) -> Failure {
+    Failure::error("cannot open the port of the webhook").caused_by(&error)
+}
+
+pub struct Webhook {
+    caller: Sender<()>,
+    calls: Receiver<()>,
+    connections: Arc<AtomicUsize>,
+}
+
+impl Webhook {
+    /// Serves the socket of [`listen`], which is the standard input, if the deploy has a webhook.
+    ///
+    /// # Errors
+    /// The socket cannot be used.
+    pub fn serve(project: &ProjectName, spawner: &Spawner) -> Result<Webhook, Failure> {
+        let (caller, calls) = async_channel::bounded(1);
+        let webhook = Webhook { caller, calls, connections: Arc::default() };
+        let Ok(secret) = env::var(WEBHOOK_VARIABLE) else { return Ok(webhook) };
+        // The time that it takes to compare digests says nothing about the secret.
+        let expected =
+            sha256(format!("{}/{}", PublicName::webhook(project).path, secret.trim()).as_bytes());
+        let socket = io::stdin().as_fd().try_clone_to_owned();
+        let listener = socket.map(TcpListener::from).and_then(Async::new).map_err(no_port)?;
+        let (caller, connections) = (webhook.caller.clone(), webhook.connections.clone());
+        let carry = move |stream| {
+            let (caller, connections) = (caller.clone(), connections.clone());
+            connections.fetch_add(1, Relaxed);
+            let service = service_fn(move |request| answer(request, expected, caller.clone()));
+            let served = http1::Builder::new()
+                .timer(SmolTimer)
+                .keep_alive(false)
+                .serve_connection(HyperIo(stream), service);
+            async move {
+                drop(with_timeout(CALL_MAX, served).await);
+                connections.fetch_sub(1, Relaxed);
+            }
+        };
+        let own = spawner.clone();
+        spawner
+            .0
+            .spawn(async move { web::accept_each(listener, &own, CONNECTIONS_MAX, carry).await })
+            .detach();
+        Ok(webhook)
+    }
+
+    /// Waits for a call with the secret.
+    pub async fn called(&self) {
+        self.calls.recv().await.expect("`caller` lives");
+    }
+
+    /// Whether the process may end. Callers that it has not accepted yet wait in the socket.
+    pub fn is_idle(&self) -> bool {
+        self.calls.is_empty() && self.connections.load(Relaxed) == 0
+    }
 }
 
 async fn answer(

@@ -3,7 +3,7 @@
 //! The private key is stored nowhere: managers derive it from the key for tokens, which is in no
 //! backup and changes with the CA.
 
-use crate::logic::{replica::Config, seal::derived_key, state::State, token::key_of_hash};
+use crate::logic::{kinds, replica::Config, seal::derived_key, state::State, token::key_of_hash};
 use disco_model::{
     base::{codec, limits::ADMIN_CERTIFICATE_TTL_MS},
     cluster::authority::CaCertificate,
@@ -80,6 +80,7 @@ fn briefing(order: &TaskOrder, state: &State, config: &Config) -> Option<DeployO
         .filter(|(pass, _)| pass.task == order.number)?;
     Some(DeployOrder {
         source: order.spec.deploy.as_deref()?.clone(),
+        is_signalled: state.allows(kinds::POLL_SIGNALS),
         cluster: (state.cluster, state.name.clone()),
         managers: state
             .nodes

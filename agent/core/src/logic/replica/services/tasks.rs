@@ -68,6 +68,7 @@ pub(in crate::logic::replica) struct NodeTasks {
     ingress: Option<IngressTable>,
     supply: SleepStatus,
     drains: DrainOrders,
+    polls: Vec<TaskNumber>,
     /// The content and time of the last report.
     reported: Vec<TaskReport>,
     reported_at: u64,
@@ -219,6 +220,15 @@ impl NodeTasks {
         if drains != self.drains {
             self.drains = drains.clone();
             outbox.push(Effect::Drains { node: config.name.clone(), orders: drains });
+        }
+    }
+
+    fn set_polls(&mut self, orders: &NodeOrders, outbox: &mut Outbox) {
+        let asked = orders.tasks.iter().filter(|order| order.awaits_poll);
+        let polls: Vec<TaskNumber> = asked.map(|order| order.number).collect();
+        if polls != self.polls {
+            self.polls.clone_from(&polls);
+            outbox.push(Effect::AskForPolls(polls));
         }
     }
 
@@ -426,6 +436,7 @@ impl Replica {
             answered.clone()
         };
         self.tasks.set_drains(&orders, &self.config, &mut self.outbox);
+        self.tasks.set_polls(&orders, &mut self.outbox);
         self.tasks.follow(orders, &mut self.outbox);
     }
 }

@@ -62,7 +62,12 @@ impl State {
                 .services
                 .get(&service)
                 .and_then(|service| service.specs.get(&service.rollback_target()?));
+            let deploy = self.services.get(&service).and_then(|service| service.deploy.as_ref());
             TaskOrder {
+                awaits_poll: wanted
+                    && deploy.is_some_and(|record| {
+                        record.awaits_poll || record.building.is_none() && record.next().is_some()
+                    }),
                 awaited_ports: self.awaited_ports(task, &spec, as_auth),
                 number,
                 service,

@@ -1,0 +1,34 @@
+//! Tells the waiting tasks of `cluster.deploy` that somebody has asked for a poll.
+
+use crate::drivers::api::Api;
+use disco_model::{
+    projects::deploy::POLL_SIGNAL,
+    services::{runner::ExecOrder, task::TaskNumber},
+};
+use std::{sync::Arc, time::Duration};
+
+/// A task that is just starting, or a busy runner, may miss the signal.
+const SIGNAL_AGAIN: Duration = Duration::from_secs(1);
+
+/// Signals the tasks until the result is dropped.
+pub(crate) fn ask_for(api: &Arc<Api>, tasks: Vec<TaskNumber>) -> smol::Task<()> {
+    let own = api.clone();
+    api.peers.spawner().0.spawn(async move {
+        while !tasks.is_empty() {
+            for &task in &tasks {
+                let order = ExecOrder {
+                    task,
+                    command: Vec::new(),
+                    terminal: None,
+                    terminal_kind: String::new(),
+                    secrets: Default::default(),
+                    signal: Some(POLL_SIGNAL),
+                };
+                if let Ok(Some(connection)) = own.runner.start(order, None).await {
+                    let _ = connection.read().await;
+                }
+            }
+            async_io::Timer::after(SIGNAL_AGAIN).await;
+        }
+    })
+}

@@ -1,0 +1,149 @@
+//! Finds out without git that a branch is still at a commit.
+//!
+//! Most polls find nothing new, and git with curl or ssh takes more memory than a whole node. So
+//! they send just one request, `ls-refs` (gitprotocol-v2(5)). Whatever else than the known commit
+//! comes of it, git decides, and explains errors.
+
+use super::programs::SSH_KEY;
+use crate::install::{
+    login,
+    session::Session,
+    target::{Keys, SshTarget},
+    trust::HostKeySource,
+};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use disco_model::projects::deploy::{DeploySource, LOGIN_VARIABLE};
+use std::{env, path::Path, time::Duration};
+use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+
+const ANSWER_MAX: Duration = Duration::from_secs(10);
+const ANSWER_BYTES_MAX: u64 = 64 * 1024;
+const VERSION: &str = "version=2";
+
+pub async fn is_at(source: &DeploySource, commit: &str) -> bool {
+    let name = match source.branch.as_str() {
+        "" => "HEAD".to_owned(),
+        branch => format!("refs/heads/{branch}"),
+    };
+    let request = ls_refs(&name, commit);
+    let answer = if source.host_keys.is_empty() {
+        let source = source.clone();
+        smol::unblock(move || over_http(&source, &request)).await
+    } else {
+        over_ssh(source, request).await
+    };
+    answer.is_some_and(|answer| lists(&answer, &name, commit))
+}
+
+fn ls_refs(name: &str, commit: &str) -> String {
+    let line = |text: &str| format!("{:04x}{text}\n", text.len() + 5);
+    let format = if commit.len() == 40 { String::new() } else { line("object-format=sha256") };
+    format!("{}{format}0001{}0000", line("command=ls-refs"), line(&format!("ref-prefix {name}")))
+}
+
+/// An SSH server that drops our variable lists all references, the first one with capabilities.
+fn lists(answer: &str, name: &str, commit: &str) -> bool {
+    let wanted = format!("{commit} {name}");
+    answer.split(['\n', '\0']).any(|line| line.ends_with(&wanted))
+}
+
+fn over_http(source: &DeploySource, request: &str) -> Option<String> {
+    let roots: Vec<_> = parse_pem(source.ca.as_bytes())
+        .filter_map(
+            |item| if let Ok(PemItem::Certificate(root)) = item { Some(root) } else { None },
+        )
+        .collect();
+    let roots = if roots.is_empty() { RootCerts::WebPki } else { roots.into() };
+    let agent = ureq::Agent::config_builder()
+        .tls_config(TlsConfig::builder().root_certs(roots).build())
+        .timeout_global(Some(ANSWER_MAX))
+        .max_redirects(0)
+        .input_buffer_size(ANSWER_BYTES_MAX as usize)
+        .output_buffer_size(16 * 1024)
+        .user_agent("git/disco")
+        .build()
+        .new_agent();
+    let ask = |repository: &str| {
+        let mut call = agent
+            .post(format!("{repository}/git-upload-pack"))
+            .header("Git-Protocol", VERSION)
+            .content_type("application/x-git-upload-pack-request");
+        if let Ok(login) = env::var(LOGIN_VARIABLE) {
+            call = call.header("Authorization", format!("Basic {}", STANDARD.encode(login.trim())));
+        }
+        let mut answer = call.send(request).ok().filter(|answer| answer.status().is_success())?;
+        answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_string().ok()
+    };
+    // GitLab redirects git to the name with this ending.
+    let repository = source.git.trim_end_matches('/');
+    let with_ending = || (!repository.ends_with(".git")).then(|| format!("{repository}.git"));
+    ask(repository).or_else(|| ask(&with_ending()?))
+}
+
+async fn over_ssh(source: &DeploySource, request: String) -> Option<String> {
+    // sshd blocks an address that keeps connecting without a login.
+    login::load(Path::new(SSH_KEY)).ok()?;
+    let (user, host, port, path) = ssh_parts(&source.git)?;
+    let keys = source.host_keys.lines().filter(|key| !key.starts_with("ssh-rsa"));
+    let target = SshTarget {
+        host: host.into(),
+        port,
+        user: user.into(),
+        trust: HostKeySource::Given(
+            Some(Vec::from_iter(keys.map(String::from))).filter(|keys| !keys.is_empty())?,
+        ),
+        keys: Keys { file: Some(SSH_KEY.into()), ..Keys::default() },
+        through: None,
+    };
+    let command = format!("git-upload-pack '{path}'");
+    let session = Session::connect(target).await.ok()?;
+    let variable = Some(("GIT_PROTOCOL", VERSION));
+    let output = session.exec("poll", command, variable, request.into(), ANSWER_MAX).await;
+    Some(output.ok()?.stdout)
+}
+
+/// User, host, port and path. `None` for the rare forms that need git's own quoting.
+fn ssh_parts(url: &str) -> Option<(&str, &str, u16, &str)> {
+    let (server, port, path) = match url.strip_prefix("ssh://") {
+        Some(rest) => {
+            let (server, path) = rest.split_at(rest.find('/')?);
+            let (server, port) = server.split_once(':').unwrap_or((server, "22"));
+            (server, port.parse().ok()?, path.strip_prefix("/~").map_or(path, |_| &path[1..]))
+        }
+        None => url.split_once(':').map(|(server, path)| (server, 22, path))?,
+    };
+    let (user, host) = server.split_once('@').unwrap_or(("root", server));
+    (!url.contains(['\'', '!', '%', '['])).then_some((user, host, port, path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_whole_name_with_the_known_commit_counts() {
+        let commit = "a".repeat(40);
+        for (answer, expected) in [
+            (format!("003d{commit} refs/heads/main\n0000"), true),
+            (format!("0100{commit} refs/heads/main\0multi_ack thin-pack\n0000"), true),
+            (format!("003e{commit} refs/heads/main2\n0000"), false),
+            (format!("003d{} refs/heads/main\n0000", "b".repeat(40)), false),
+            ("0000".into(), false),
+        ] {
+            assert_eq!(lists(&answer, "refs/heads/main", &commit), expected, "{answer}");
+        }
+    }
+
+    #[test]
+    fn ssh_addresses_are_read_as_git_reads_them() {
+        for (url, expected) in [
+            ("git@a.org:me/b.git", Some(("git", "a.org", 22, "me/b.git"))),
+            ("ssh://git@a.org:2222/srv/b", Some(("git", "a.org", 2222, "/srv/b"))),
+            ("ssh://a.org/~me/b", Some(("root", "a.org", 22, "~me/b"))),
+            ("ssh://git@[::1]:22/b", None),
+            ("git@a.org:it's", None),
+        ] {
+            assert_eq!(ssh_parts(url), expected, "{url}");
+        }
+    }
+}
