@@ -17,6 +17,9 @@ const DIGITS: usize = 12;
 
 fn main() {
     println!("cargo::rerun-if-changed=../agent/build.rs");
+    // A release is linked in the order of these files.
+    println!("cargo::rerun-if-changed=../scripts/order");
+    println!("cargo::rerun-if-env-changed=DISCO_SYMBOLS");
     println!("cargo::rerun-if-env-changed=DISCO_COMMIT");
     let target = env::var("TARGET").expect("cargo sets it");
     let from_environment = env::var("DISCO_COMMIT").ok().filter(|commit| !commit.is_empty());

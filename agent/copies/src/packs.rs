@@ -229,7 +229,7 @@ impl<'a> Packs<'a> {
         if how != Compression::Never {
             length = self.compressor.compress_to_buffer(part, room).map_err(failed)?;
         }
-        // Photos and archives barely compress, and are faster to read if stored uncompressed.
+        // Photos and archives barely compress, and are faster to read as they are.
         if how == Compression::Always || length < part.len() - part.len() / 32 {
             blob.plain += part.len() as u32;
         } else {

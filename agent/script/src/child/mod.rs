@@ -112,6 +112,8 @@ struct Executor {
     idle: Duration,
     /// When memory was last released after a call.
     released: Instant,
+    /// Whether the last call was one of configure().
+    is_configuring: bool,
 }
 
 enum Task {
@@ -170,6 +172,7 @@ impl Executor {
             current: None,
             idle: Duration::from_millis(idle_ms),
             released: Instant::now(),
+            is_configuring: false,
         })
     }
 
@@ -196,6 +199,7 @@ impl Executor {
             }
             Event::Frame(ToChild::Call { target, args, mode }) => {
                 self.bridge.mode.set(mode);
+                self.is_configuring = matches!(target, CallTarget::Configure);
                 let begun = self.engine.call(&target, args, mode);
                 return self.begin(Task::Call { target, mode }, begun);
             }
@@ -265,6 +269,8 @@ impl Executor {
     /// Ends the current task and sends its answer. Also drops the task's remaining jobs and
     /// requests.
     fn finish(&mut self, answer: Result<ToHost, ScriptException>) {
+        // The node is about to carry out what the script has declared, and needs the memory.
+        let has_declared = matches!(answer, Ok(ToHost::Done { .. })) && self.is_configuring;
         self.current = None;
         self.bridge.jobs.clear();
         self.bridge.forget_requests();
@@ -286,7 +292,7 @@ impl Executor {
         // The host stops measuring the script's run time when it gets the answer, so it needs no
         // `Waiting` frame.
         self.bridge.line.note_busy(false);
-        if self.released.elapsed() >= CODE_KEPT {
+        if has_declared || self.released.elapsed() >= CODE_KEPT {
             self.released = Instant::now();
             rest();
         }

@@ -113,8 +113,11 @@ impl Executor {
         // Do this before the spawn. If it failed after the spawn, we would return without an
         // `Executor`, and nothing would end the new process.
         let socket = Async::new(own_end)?;
+        let child = command.spawn()?;
+        // The child is at its largest while it starts, and this process mostly waits for it.
+        let _ = syscall::release_code_pages();
         Ok(Executor {
-            child: command.spawn()?,
+            child,
             ended: None,
             socket,
             decoder: Decoder::default(),

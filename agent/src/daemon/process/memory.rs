@@ -8,6 +8,8 @@ use std::time::Duration;
 /// After a request, wait this long before returning free memory: more requests are likely to
 /// follow.
 const TRIM_AFTER: Duration = Duration::from_secs(10);
+/// How long code stays mapped after a request. The steps of a deploy run different code.
+const BUSY_KEPT: Duration = Duration::from_millis(250);
 /// Return memory at least this often, because some work that uses memory is not reported to
 /// `Activity`.
 const TRIM_AT_LEAST_EVERY: Duration = Duration::from_secs(60);
@@ -19,12 +21,12 @@ const TRIM_AT_LEAST_EVERY: Duration = Duration::from_secs(60);
 pub(crate) async fn give_back(activity: Activity) {
     let mut work = ActivityKind::Asked;
     loop {
-        let looks = match work {
-            ActivityKind::Asked => TRIM_AFTER.as_secs() / syscall::CODE_KEPT.as_secs(),
-            ActivityKind::Routine => 1,
+        let (looks, pause) = match work {
+            ActivityKind::Asked => (TRIM_AFTER.as_millis() / BUSY_KEPT.as_millis(), BUSY_KEPT),
+            ActivityKind::Routine => (1, syscall::CODE_KEPT),
         };
         for _ in 0..looks {
-            async_io::Timer::after(syscall::CODE_KEPT).await;
+            async_io::Timer::after(pause).await;
             if let Err(error) = syscall::release_code_pages() {
                 log::debug!("cannot unmap code pages: {error}");
             }

@@ -3,7 +3,8 @@
 
 use super::check;
 use crate::mappings;
-use std::{io, sync::Once, time::Duration};
+use rustix::param::page_size;
+use std::{io, ops::Range, sync::Once, time::Duration};
 
 /// Reduces the process's memory use. Call it first in `main`.
 ///
@@ -60,9 +61,7 @@ pub fn release_stack() -> io::Result<()> {
     let Some(stack) = mappings::of_stack()?.filter(|stack| stack.contains(&here)) else {
         return Ok(());
     };
-    // SAFETY: sysconf takes a number and returns one.
-    let page =
-        usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).map_err(io::Error::other)?;
+    let page = page_size();
     let end = here.saturating_sub(STACK_KEPT_BYTES) / page * page;
     if end <= stack.start {
         return Ok(());
@@ -85,10 +84,10 @@ pub fn give_back_memory() {
     }
 }
 
-/// Size of the blocks of code pages that are mapped again together; see [`release_code_pages`].
-const CODE_CHUNK_BYTES: usize = 16 * 1024;
+/// The blocks into which [`release_code_pages`] cuts the binary.
+const BLOCK_BYTES: usize = 32 * 1024;
 
-/// How often a busy node unmaps its code pages. Each time, a few hundred page faults bring back the
+/// How often a busy node unmaps its code pages. Each time, some dozen page faults bring back the
 /// code that is still in use.
 pub const CODE_KEPT: Duration = Duration::from_secs(1);
 
@@ -96,45 +95,25 @@ pub const CODE_KEPT: Duration = Duration::from_secs(1);
 /// pages stay in the kernel's page cache, and a page fault maps each one again when it is needed.
 /// So this call takes microseconds and loses no data.
 ///
-/// A page fault in a file maps the 64 KiB around it (`fault_around_bytes`), so a few scattered
-/// functions would bring back nearly everything. But one fault never maps pages beyond the end of
-/// the mapping in which it occurs. So we split the binary into small blocks and give neighbouring
-/// blocks different madvise(2) hints. The kernel then keeps each block as a separate mapping (about
-/// 200 bytes of kernel memory each).
+/// A page fault maps the 64 KiB around it (`fault_around_bytes`), or up to 2 MiB if the page cache
+/// holds them as one folio. But it never maps pages beyond the mapping in which it occurs. So the
+/// first call gives every other block a madvise(2) hint, which makes each block a mapping.
 ///
 /// # Errors
 /// `/proc/self/smaps` cannot be read, or madvise(2) failed.
 pub fn release_code_pages() -> io::Result<()> {
-    split_code(CODE_CHUNK_BYTES)?;
-    mappings::of_own_binary()?
-        .iter()
-        .try_for_each(|range| advise_code(range.start, range.len(), libc::MADV_DONTNEED))
-}
-
-/// Splits the binary into blocks of half the usual size. That pays only in the daemon, which uses
-/// much code in small, scattered pieces. Call it before [`release_code_pages`].
-///
-/// # Errors
-/// `/proc/self/smaps` cannot be read.
-pub fn split_code_finely() -> io::Result<()> {
-    split_code((CODE_CHUNK_BYTES / 2).max(rustix::param::page_size()))
-}
-
-/// Only the first call has an effect.
-fn split_code(block_bytes: usize) -> io::Result<()> {
     static CUT: Once = Once::new();
     let ranges = mappings::of_own_binary()?;
-    CUT.call_once(|| {
-        for range in ranges {
-            for (number, start) in range.clone().step_by(block_bytes).enumerate() {
-                let hint = if number % 2 == 0 { libc::MADV_RANDOM } else { libc::MADV_NORMAL };
-                // Ignore errors: if the split fails, the only effect is that each page fault maps
-                // more code.
-                let _ = advise_code(start, block_bytes.min(range.end - start), hint);
-            }
-        }
-    });
-    Ok(())
+    CUT.call_once(|| ranges.iter().for_each(cut));
+    ranges.iter().try_for_each(|range| advise_code(range.start, range.len(), libc::MADV_DONTNEED))
+}
+
+fn cut(range: &Range<usize>) {
+    let block = BLOCK_BYTES.max(page_size());
+    for start in range.clone().step_by(2 * block) {
+        // If this fails, a page fault only maps more.
+        let _ = advise_code(start, block.min(range.end - start), libc::MADV_RANDOM);
+    }
 }
 
 /// The range must be one of `mappings::of_own_binary`, or a part of one.

@@ -27,8 +27,7 @@ pub use fork_exec::{
 pub use init::become_init;
 pub use loop_device::{bind_loop_device, file_of_loop_device, free_loop_device};
 pub use memory::{
-    CODE_KEPT, give_back_memory, release_code_pages, release_stack, split_code_finely,
-    trim_allocator, tune_memory,
+    CODE_KEPT, give_back_memory, release_code_pages, release_stack, trim_allocator, tune_memory,
 };
 pub(crate) use namespaces::new_user_namespace;
 pub use namespaces::{leave_namespaces, new_network_namespace};

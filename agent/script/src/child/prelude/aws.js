@@ -1,7 +1,7 @@
 // The provider for AWS, and its storage.
-(function ({ inner, known, ranges, show, text }) {
-  "use strict";
+"use strict";
 
+(function ({ inner, known, ranges, show, text }) {
   let awsOf;
 
   class AwsProvider {

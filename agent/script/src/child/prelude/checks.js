@@ -1,7 +1,7 @@
 // Checks the values that a script passes. A wrong one is refused by name and with the caller's line, before anything is sent.
-(function ({ native }) {
-  "use strict";
+"use strict";
 
+(function ({ native }) {
   const show = (value) => (typeof value === "string" ? JSON.stringify(value) : String(value));
 
   /** Throws an error that names the field if `options` has an unknown one. */

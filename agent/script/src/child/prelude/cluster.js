@@ -1,10 +1,10 @@
 // The class `Cluster`.
+"use strict";
+
 (function ({
   native, body_of, changes, clearTimeout, clusterOptions, dns, host, inner, integer, Key, known, leave_networks, not_in_client, oneOf,
   only_in_client, recorded, register, Service, services_of, setTimeout, show, size, spec_text, text,
 }) {
-  "use strict";
-
   const events = native.events.split(" ");
 
   const named = (object) => Object.defineProperty(object, "toString", { value: () => object.name ?? object.id, configurable: true });

@@ -1,11 +1,11 @@
 // Makes the globals and modules, and returns what engine.rs calls.
+"use strict";
+
 (function ({
   native, ask, AwsProvider, clearTimeout, Cluster, console, delay, disco, every, fetch, FileStorage, hook, HostsProvider, inner,
   join_old_stacks, Key, LocalProvider, named, optionsOf, prefer_own_stacks, Provider, recorded, run, ScriptProvider, secret, Service,
   setTimeout, started,
 }) {
-  "use strict";
-
   /** Converts a value to the text that `disco eval` prints. */
   function print(value) {
     if (typeof value === "function") return `[function ${value.name || "without a name"}]`;

@@ -1,7 +1,7 @@
 // The global functions.
-(function ({ native, body_of, duration, host, is_secret, known, not_in_client, register, show, text }) {
-  "use strict";
+"use strict";
 
+(function ({ native, body_of, duration, host, is_secret, known, not_in_client, register, show, text }) {
   function ask(question) {
     return host("ask", { question: String(question) }).then((answer) => answer === true);
   }

@@ -1,7 +1,7 @@
 // What cluster.service() and cluster.key() return.
-(function ({ native, body_of, changes, duration, host, inner, integer, known, oneOf, recorded, register, show }) {
-  "use strict";
+"use strict";
 
+(function ({ native, body_of, changes, duration, host, inner, integer, known, oneOf, recorded, register, show }) {
   class Service {
     #args;
     #set;

@@ -1,7 +1,7 @@
 // The object `disco`: hooks without exports.
-(function ({ body_of, every, known, not_in_client, oneOf, only_in_client, optionsOf, show }) {
-  "use strict";
+"use strict";
 
+(function ({ body_of, every, known, not_in_client, oneOf, only_in_client, optionsOf, show }) {
   /** `hooks`: pairs of an export's name and a function that runs after that export. */
   const started = { cluster: undefined, hooks: [], is_loaded: false };
   const hookExports = { configure: "configure", start: "leader", stop: "follower", bootstrap: "bootstrap", teardown: "destroy" };

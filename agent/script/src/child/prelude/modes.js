@@ -1,7 +1,7 @@
 // What a script may do where it runs, and what it has declared.
-(function ({ native, show }) {
-  "use strict";
+"use strict";
 
+(function ({ native, show }) {
   /** Sends a request to the parent process. The error is created before the `await`, while the caller's line is still on the stack. */
   async function host(op, args) {
     const failure = new Error();

@@ -1,7 +1,7 @@
 // Gives the services of stacks the links that their networks stand for.
-(function ({ is_object, recorded }) {
-  "use strict";
+"use strict";
 
+(function ({ is_object, recorded }) {
   /** For the stacks that release f15b0fb3 has read: their services have no `networks`, so those that share one get links. */
   function join_old_stacks() {
     const stacks = [...recorded.stacks.values()].filter((stack) => stack.networks !== undefined);

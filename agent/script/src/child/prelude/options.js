@@ -1,10 +1,10 @@
 // Checks the options of `new Cluster`.
+"use strict";
+
 (function ({
   native, awsOf, AwsProvider, body_of, console, duration, FileStorage, hostsOf, HostsProvider, integer, known, LocalProvider, on_aws, oneOf,
   recorded, scriptOf, ScriptProvider, show, text,
 }) {
-  "use strict";
-
   const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns", "seeds", "role", "storage", "network_range", "trusted_proxies", "setup"];
 
   /** The functions of the option `dns`. */

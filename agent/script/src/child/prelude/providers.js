@@ -1,7 +1,7 @@
 // The other providers, and `Provider`.
-(function ({ native, AWS, inner, integer, is_object, known, ranges, show, text }) {
-  "use strict";
+"use strict";
 
+(function ({ native, AWS, inner, integer, is_object, known, ranges, show, text }) {
   class LocalProvider {
     #name;
     constructor(name, made) {

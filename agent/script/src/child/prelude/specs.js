@@ -1,7 +1,7 @@
 // Makes the specs of services from stacks and options.
-(function ({ native, is_object, is_secret, known, link_map, recorded, show }) {
-  "use strict";
+"use strict";
 
+(function ({ native, is_object, is_secret, known, link_map, recorded, show }) {
   /** Objects are merged, null removes an entry, and everything else replaces what was there. `is_map`: the user chooses the keys. */
   function merged(base, change, is_map) {
     if (!is_object(change) || (!is_map && is_secret(change))) return change;
