@@ -5,6 +5,7 @@ use lexopt::prelude::*;
 use memprof::{
     Budgets,
     load::Identity,
+    sampler::Process,
     scenarios::{self, Outcome, Scenario},
     trend::{self, Run},
     verdict::{BudgetError, megabytes},
@@ -44,6 +45,8 @@ memprof: measures how much memory Disco takes
       Measures plain TCP connections. `serve` is the server. `flood` sends as much as possible for three seconds and prints
       the number of bytes. `call` opens connections for three seconds and prints their number. `hold` opens 500 connections,
       prints `ready` and waits until standard input is closed. `scripts/bench proxy` uses this.
+  memprof sum PID...
+      Prints two figures in MB for these processes together: their PSS, and what the kernel cannot take back.
   memprof trend FILE [--svg FILE]
       Draws the recorded measurements in the terminal. With --svg, also writes them to a file as a picture.
   memprof touch BYTES
@@ -69,6 +72,7 @@ enum Command {
     Starts { bin_dir: PathBuf, image: Option<PathBuf>, count: usize },
     Puts { address: String, admin: Option<PathBuf> },
     Streams { action: String, address: String },
+    Sum(Vec<u32>),
     Touch(usize),
     Trend { file: PathBuf, svg: Option<PathBuf> },
     Run(Options),
@@ -85,6 +89,7 @@ fn main() -> ExitCode {
             default_scenarios().iter().for_each(|scenario| println!("{}", scenario.name));
             Ok(true)
         }
+        Ok(Command::Sum(pids)) => sum(&pids),
         Ok(Command::Touch(bytes)) => touch(bytes),
         Ok(Command::Starts { bin_dir, image, count }) => starts(&bin_dir, image.as_deref(), count),
         Ok(Command::Puts { address, admin }) => puts(&address, admin.as_deref()),
@@ -124,6 +129,10 @@ fn parse() -> Result<Command, Box<dyn Error>> {
         match arg {
             Short('h') | Long("help") => return Ok(Command::Help),
             Value(word) if word == "touch" => return Ok(Command::Touch(parser.value()?.parse()?)),
+            Value(word) if word == "sum" => {
+                let pids = parser.values()?.map(|pid| pid.parse());
+                return Ok(Command::Sum(pids.collect::<Result<_, _>>()?));
+            }
             Value(word) if word == "streams" => {
                 return Ok(Command::Streams {
                     action: parser.value()?.string()?,
@@ -206,6 +215,14 @@ fn puts(address: &str, admin: Option<&Path>) -> Result<bool, Box<dyn Error>> {
     Ok(report.refused == 0)
 }
 
+fn sum(pids: &[u32]) -> Result<bool, Box<dyn Error>> {
+    // One of them may have ended meanwhile.
+    let processes: Vec<Process> = pids.iter().filter_map(|pid| Process::read(*pid).ok()).collect();
+    let total = |of: fn(&Process) -> u64| processes.iter().map(of).sum::<u64>() as f64 / 1e6;
+    println!("{:.1} {:.1}", total(|one| one.pss), total(|one| one.unreclaimable));
+    Ok(!processes.is_empty())
+}
+
 fn streams(action: &str, address: &str) -> Result<bool, Box<dyn Error>> {
     match action {
         "serve" => memprof::streams::serve(address)?,
@@ -262,7 +279,7 @@ fn run(options: &Options) -> Result<bool, Box<dyn Error>> {
     Ok(failed == 0)
 }
 
-/// Messages about peaks above their budgets, and about budgets far above what was measured.
+/// Messages about budgets far above what was measured.
 fn budget_notes(budgets: &Budgets, outcomes: &[Outcome]) -> Result<Vec<String>, BudgetError> {
     let mut largest: BTreeMap<&str, u64> = BTreeMap::new();
     for outcome in outcomes {
@@ -276,13 +293,14 @@ fn budget_notes(budgets: &Budgets, outcomes: &[Outcome]) -> Result<Vec<String>, 
 fn show(outcome: &Outcome, within_budget: bool) {
     let measured = &outcome.measured;
     eprintln!(
-        "{} {:22} {:6} footprint {} (median {}), RSS {}, anonymous {} (median {}), peak {}, {} \
-         threads, {:.2} % CPU, {:.0} wake-ups/s, {} samples{}{}{}",
+        "{} {:22} {:6} footprint {} (median {}), unreclaimable {}, RSS {}, anonymous {} (median \
+         {}), peak {}, {} threads, {:.2} % CPU, {:.0} wake-ups/s, {} samples{}{}{}",
         if within_budget { "ok  " } else { "FAIL" },
         outcome.phase,
         outcome.who,
         megabytes(measured.footprint),
         megabytes(measured.footprint_median),
+        megabytes(measured.unreclaimable),
         megabytes(measured.rss),
         megabytes(measured.anonymous),
         megabytes(measured.anonymous_median),

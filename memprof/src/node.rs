@@ -135,6 +135,7 @@ fn helpers(root: u32) -> Vec<u32> {
             let session = Stat::read(pid).map(|stat| stat.session);
             let belongs = session
                 .is_ok_and(|session| session == root_stat.session && !is_other_node(root, pid))
+                && !is_before_exec(parent, pid)
                 || is_executor(pid);
             if belongs && found.len() < TREE_MAX {
                 found.push(pid);
@@ -143,6 +144,12 @@ fn helpers(root: u32) -> Vec<u32> {
         }
     }
     found
+}
+
+/// After vfork(2), a child shows all memory of its parent as its own.
+fn is_before_exec(parent: u32, pid: u32) -> bool {
+    let command = |pid: u32| fs::read(format!("/proc/{pid}/cmdline")).ok();
+    command(pid) == command(parent)
 }
 
 /// How to find the children of a process.

@@ -24,6 +24,9 @@ use std::{
 /// for peaks depend on this value.
 pub const INTERVAL: Duration = Duration::from_millis(100);
 
+/// What the kernel needs for one mapping: its `vm_area_struct`, and a place in the tree of them.
+const MAPPING_BYTES: u64 = 200;
+
 /// One process at one moment. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Process {
@@ -33,6 +36,9 @@ pub struct Process {
     pub rss: u64,
     /// Its anonymous pages, which are not backed by a file.
     pub anonymous: u64,
+    /// What the kernel cannot take back without swap: its share of anonymous memory, its
+    /// page tables, and its mappings. Pages of files can be dropped and read again.
+    pub unreclaimable: u64,
     /// Its largest resident set so far.
     pub high_water: u64,
     /// Number of threads.
@@ -48,6 +54,7 @@ impl Process {
     pub fn read(pid: u32) -> io::Result<Process> {
         let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+        let maps = fs::read(format!("/proc/{pid}/maps"))?;
         let stat = Stat::read(pid)?;
         // Check this last: if the process has not begun to end by now, it still had all its memory
         // when the values above were read.
@@ -69,6 +76,9 @@ impl Process {
             pss: bytes(&rollup, "Pss:")?,
             rss: bytes(&rollup, "Rss:")?,
             anonymous: bytes(&rollup, "Anonymous:")?,
+            unreclaimable: bytes(&rollup, "Pss_Anon:")?
+                + bytes(&status, "VmPTE:")?
+                + maps.split_inclusive(|byte| *byte == b'\n').count() as u64 * MAPPING_BYTES,
             high_water: bytes(&status, "VmHWM:")?,
             threads: field(&status, "Threads:").unwrap_or(0),
             cpu: cpu_time(pid)?,
@@ -103,6 +113,8 @@ pub struct Sample {
     pub footprint: u64,
     /// Anonymous pages of the node's processes, in bytes.
     pub anonymous: u64,
+    /// Sum of [`Process::unreclaimable`], in bytes.
+    pub unreclaimable: u64,
     /// The root process alone.
     pub root: Process,
     /// Number of processes of the node, the root included.
@@ -119,6 +131,7 @@ impl Sample {
             at,
             footprint: own.pss,
             anonymous: own.anonymous,
+            unreclaimable: own.unreclaimable,
             root: own,
             processes: 1,
             scripts: 0,
@@ -133,6 +146,7 @@ impl Sample {
             {
                 sample.footprint += process.pss;
                 sample.anonymous += process.anonymous;
+                sample.unreclaimable += process.unreclaimable;
                 sample.processes += 1;
                 sample.scripts += usize::from(is_executor(pid));
             }
@@ -179,6 +193,8 @@ pub struct Measured {
     /// Median sum of anonymous pages, in bytes. This figure varies least, so it shows even a small
     /// leak.
     pub anonymous_median: u64,
+    /// Largest sum of what the kernel cannot take back, in bytes.
+    pub unreclaimable: u64,
     /// VmHWM of the root, in bytes: its peak since it started, including peaks between two samples.
     pub peak: u64,
     /// Largest number of threads of the root.
@@ -212,6 +228,7 @@ impl Measured {
             rss: most(|sample| sample.root.rss),
             anonymous: most(|sample| sample.anonymous),
             anonymous_median: median(samples, |sample| sample.anonymous),
+            unreclaimable: most(|sample| sample.unreclaimable),
             peak: most(|sample| sample.root.high_water),
             threads: most(|sample| sample.root.threads),
             processes: most(|sample| sample.processes as u64) as usize,

@@ -13,12 +13,6 @@ use std::{collections::BTreeMap, fmt};
 const STATE_MAX: u64 = 10_000_000;
 /// The highest budget allowed for a short peak, in bytes.
 const PEAK_MAX: u64 = 18_000_000;
-/// The only peaks that may exceed `PEAK_MAX`, each with the highest budget allowed for it. The
-/// process that copies a volume keeps the index of the repository in memory.
-const LARGER_PEAKS: [(&str, u64); 1] = [("node-that-copies", 24_000_000)];
-/// A peak fails only above this multiple of its budget. What a sample finds depends on which
-/// processes happen to overlap at that moment.
-const PEAK_FAILS_AT: u64 = 2;
 /// The maximum growth of anonymous memory when work is repeated, in bytes. More growth than this is
 /// treated as a leak.
 const GROWTH_MAX: u64 = 262_144;
@@ -74,24 +68,22 @@ impl Budget {
         if measured.samples == 0 {
             return vec![breach("number of samples", "0".to_owned(), "at least 1".to_owned())];
         }
-        let footprint = if self.is_peak {
-            ("half of the peak", self.counted(measured) / PEAK_FAILS_AT, self.footprint_max)
-        } else {
-            ("footprint", self.counted(measured), self.footprint_max)
-        };
-        let limits = [footprint, ("growth", measured.growth, GROWTH_MAX)];
+        // scripts/order/profile makes the code of each process private, with its breakpoints.
+        if std::env::var_os("DISCO_NO_BUDGETS").is_some() {
+            return Vec::new();
+        }
+        let limits = [
+            ("footprint", self.counted(measured), self.footprint_max),
+            ("growth", measured.growth, GROWTH_MAX),
+        ];
         let exceeded = limits.into_iter().filter(|(_, is, max)| is > max);
         exceeded.map(|(what, is, max)| breach(what, megabytes(is), megabytes(max))).collect()
     }
 
-    /// Reports a peak above its budget, and a budget far above `largest`, the highest value
-    /// measured in this phase.
+    /// Reports a budget far above `largest`, the highest value measured in this phase.
     pub fn note(&self, phase: &str, largest: u64) -> Option<String> {
         let most = megabytes(largest);
         let budget = megabytes(self.footprint_max);
-        if self.is_peak && largest > self.footprint_max {
-            return Some(format!("{phase} reached {most}, which is above its budget of {budget}"));
-        }
         let note = || {
             format!(
                 "{phase} used at most {most}, but its budget is {budget}; lower the budget in \
@@ -161,18 +153,11 @@ impl Budgets {
         let budgets: Budgets = toml::from_str(text)?;
         for (architecture, lines) in &budgets.0 {
             for (all, max) in [(&lines.states, STATE_MAX), (&lines.peaks, PEAK_MAX)] {
-                let max_of = |name: &str| {
-                    LARGER_PEAKS
-                        .iter()
-                        .find(|peak| peak.0 == name && max == PEAK_MAX)
-                        .map_or(max, |peak| peak.1)
-                };
-                if let Some((name, bytes)) = all.iter().find(|(name, bytes)| **bytes > max_of(name))
-                {
+                if let Some((name, bytes)) = all.iter().find(|(_, bytes)| **bytes > max) {
                     return Err(BudgetError::TooMuch {
                         state: format!("{architecture}.{name}"),
                         bytes: *bytes,
-                        max: max_of(name),
+                        max,
                     });
                 }
             }
@@ -233,20 +218,12 @@ mod tests {
     }
 
     #[test]
-    fn a_peak_above_its_budget_is_reported_and_fails_at_twice_the_budget() {
-        let peak = Budget { is_peak: true, ..STATE };
-        assert_eq!(peak.breaches("p", &measured(20_000_000)), []);
+    fn a_peak_fails_at_its_budget() {
+        let peak = Budget { footprint_max: 10_500_000, is_peak: true };
+        assert_eq!(peak.breaches("p", &measured(10_500_000)), []);
         assert_eq!(
-            peak.note("p", 20_000_000).as_deref(),
-            Some("p reached 20.000 MB, which is above its budget of 10.000 MB")
-        );
-        assert_eq!(
-            peak.breaches("p", &measured(20_100_000))[0].to_string(),
-            "p: half of the peak is 10.050 MB, the budget is 10.000 MB"
-        );
-        assert_eq!(
-            peak.breaches("p", &Measured { growth: GROWTH_MAX + 1, ..measured(1) })[0].what,
-            "growth"
+            peak.breaches("p", &measured(10_600_000))[0].to_string(),
+            "p: footprint is 10.600 MB, the budget is 10.500 MB"
         );
     }
 

@@ -66,6 +66,10 @@ fn the_measurement_distinguishes_one_megabyte_from_eleven() {
         (9_900_000..=10_100_000).contains(&more),
         "expected a difference of ten million bytes, but measured {more}"
     );
+    // 10 MB need 20 kB of page tables, and the program's code does not count.
+    let kernel = |measured: &Measured| measured.unreclaimable - measured.anonymous;
+    assert!((10_000..100_000).contains(&(kernel(&large) - kernel(&small))), "{small:?} {large:?}");
+    assert!(small.unreclaimable < small.footprint, "{small:?}");
 }
 
 #[test]

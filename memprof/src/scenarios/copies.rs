@@ -21,7 +21,7 @@ pub(super) const AFTER: &str = "after-copies";
 /// The size of the two large files together. This fills several pack files of the backup
 /// repository.
 const MEGABYTES_IN_CI: usize = 100;
-const SMALL_FILES: usize = 5_000;
+const SMALL_FILES: usize = 10_000;
 
 pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let cluster = Cluster::bootstrap(bin_dir)?;
