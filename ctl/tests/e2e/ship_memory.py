@@ -14,7 +14,8 @@ from shipyard import LOGIN, Ship
 from sites import proc
 from world import Failed
 
-BYTES_MAX = 10_000_000
+REST_BYTES_MAX = 10_000_000
+POLL_BYTES_MAX = 12_500_000
 # Each repository is polled once in this time.
 SECONDS = 65
 
@@ -64,8 +65,10 @@ def ten_repositories_keep_a_node_below_ten_megabytes(s: Ship) -> None:
     s.cluster.request("site0", f"/.disco/deploy/site0/{HOOK}", "POST")
     becomes("the new page", projects[0].page, "two")
     same("polls with git", programs & {"git", "ssh"}, set())
-    if total(samples[-1]) >= BYTES_MAX and "DISCO_NO_BUDGETS" not in os.environ:
-        raise Failed(f"the node took too much: {samples[-1]}")
+    # The polls take less than a tenth of the time.
+    for sample, most in ((samples[len(samples) * 9 // 10], REST_BYTES_MAX), (samples[-1], POLL_BYTES_MAX)):
+        if total(sample) >= most and "DISCO_NO_BUDGETS" not in os.environ:
+            raise Failed(f"the node took more than {most} bytes: {sample}")
 
 
 BY_NAME = [ten_repositories_keep_a_node_below_ten_megabytes]

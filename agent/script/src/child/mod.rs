@@ -49,6 +49,9 @@ const REST_AFTER: Duration = Duration::from_millis(300);
 /// A script that is called frequently never waits as long as `REST_AFTER`. So the executor also
 /// releases memory after a call, but at most once in this interval.
 const CODE_KEPT: Duration = Duration::from_secs(1);
+/// Between two collections of garbage, calls may take this many times as long as the last one took.
+/// Boa by itself would wait for more than 2 MB of garbage.
+const WORK_PER_COLLECTION: u32 = 5;
 /// Scripts have a lower priority than normal processes (nice(2)).
 const NICE: i32 = 10;
 
@@ -112,6 +115,8 @@ struct Executor {
     idle: Duration,
     /// When memory was last released after a call.
     released: Instant,
+    /// The processor time at which the next call is followed by a collection of garbage.
+    collects_at: Duration,
     /// Whether the last call was one of configure().
     is_configuring: bool,
 }
@@ -172,6 +177,7 @@ impl Executor {
             current: None,
             idle: Duration::from_millis(idle_ms),
             released: Instant::now(),
+            collects_at: Duration::MAX,
             is_configuring: false,
         })
     }
@@ -292,10 +298,18 @@ impl Executor {
         // The host stops measuring the script's run time when it gets the answer, so it needs no
         // `Waiting` frame.
         self.bridge.line.note_busy(false);
+        let processor_time = || syscall::processor_time(process::id()).unwrap_or_default();
+        let before = processor_time();
         if has_declared || self.released.elapsed() >= CODE_KEPT {
             self.released = Instant::now();
             rest();
+        } else if before >= self.collects_at {
+            boa_gc::force_collect();
+        } else {
+            return;
         }
+        let after = processor_time();
+        self.collects_at = after + after.saturating_sub(before) * WORK_PER_COLLECTION;
     }
 
     /// Sleeps until an event arrives, and returns it. Returns `None` if a deadline comes first: a

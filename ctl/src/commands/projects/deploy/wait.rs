@@ -42,7 +42,6 @@ pub fn run() -> Result<Infallible, Failure> {
     let mut last = Polled::Not;
     let mut due = Instant::now();
     loop {
-        syscall::give_back_memory();
         let awaited = [Some(signals.as_fd()), listener.as_ref().map(TcpListener::as_fd)];
         let rest = due.saturating_duration_since(Instant::now()).min(rest_max);
         let woken = syscall::poll(awaited.map(|fd| Some((fd?, PollInterest::Read))), rest);
@@ -58,6 +57,7 @@ pub fn run() -> Result<Infallible, Failure> {
         if polled != Polled::Not {
             (last, due) = (polled, Instant::now() + spread(polled.pause(every)));
         }
+        syscall::give_back_memory();
         thread::sleep(POLL_GAP);
     }
 }
