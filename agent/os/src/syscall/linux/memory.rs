@@ -3,7 +3,6 @@
 
 use super::check;
 use crate::mappings;
-use rustix::param::page_size;
 use std::{io, ops::Range, sync::Once, time::Duration};
 
 /// Reduces the process's memory use. Call it first in `main`.
@@ -114,6 +113,12 @@ fn cut(range: &Range<usize>) {
         // If this fails, a page fault only maps more.
         let _ = advise_code(start, block.min(range.end - start), libc::MADV_RANDOM);
     }
+}
+
+/// rustix would ask the kernel, which a confined process may not.
+fn page_size() -> usize {
+    // SAFETY: sysconf takes a number and returns one.
+    usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("each system has pages")
 }
 
 /// The range must be one of `mappings::of_own_binary`, or a part of one.
