@@ -44,7 +44,7 @@ def builds(s: Ship) -> list[str]:
 
 
 def caches(s: Ship) -> list[Path]:
-    return [Path(line) for line in run("find", s.cluster.home, "-maxdepth", "8", "-name", "~builds", "-prune").splitlines()]
+    return list(s.cluster.home.glob(".disco/instances/*/data/tasks/volumes/*/~builds"))
 
 
 def begin(s: Ship, name: str, awaited: str) -> tuple[subprocess.Popen[bytes], Path]:
