@@ -36,6 +36,8 @@ use std::sync::Arc;
 
 /// A leader takes no further command while this much of its log is not committed.
 const UNCOMMITTED_BYTES_MAX: usize = 1 << 20;
+/// Of the entries in one message, unless it has only one.
+const MESSAGE_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RaftError {
@@ -124,6 +126,9 @@ pub struct RaftNode {
     random_for: (u64, StateRole),
     outstanding: Option<Outstanding>,
     number: u64,
+    /// Of the entries that were proposed, and wait to go to each follower together.
+    /// `RawNode::propose` would send a message for each.
+    unsent_bytes: usize,
     /// A locally made snapshot that the next batch must store.
     compaction: Option<SnapshotRecord>,
     /// Holds an incoming snapshot (index, term and data) until raft-rs has processed the
@@ -209,7 +214,7 @@ impl RaftNode {
             applied: memory.snapshot_index(),
             pre_vote: true,
             check_quorum: true,
-            max_size_per_msg: 64 * 1024,
+            max_size_per_msg: MESSAGE_BYTES_MAX as u64,
             max_inflight_msgs: 16,
             // `propose` has the limit, because it must not stop between the pieces of a command.
             // Without any, raft-rs does not count.
@@ -229,6 +234,7 @@ impl RaftNode {
             random_for: (u64::MAX, StateRole::Follower),
             outstanding: None,
             number: last_batch,
+            unsent_bytes: 0,
             compaction: None,
             incoming: None,
             unsaved_commit: false,
@@ -298,9 +304,21 @@ impl RaftNode {
             return Err(NotProposed::Full);
         }
         for data in entries {
-            self.node.propose(Vec::new(), data).map_err(|_| NotProposed::Full)?;
+            self.unsent_bytes += data.len();
+            if !self.node.raft.append_entry(&mut [Entry { data, ..Entry::default() }]) {
+                return Err(NotProposed::Full);
+            }
+            if self.unsent_bytes >= MESSAGE_BYTES_MAX / 2 {
+                self.send_proposed();
+            }
         }
         Ok((self.node.raft.term, self.node.raft.raft_log.last_index()))
+    }
+
+    fn send_proposed(&mut self) {
+        if std::mem::take(&mut self.unsent_bytes) > 0 && self.is_leader() {
+            self.node.raft.bcast_append();
+        }
     }
 
     pub(crate) fn propose_change(&mut self, change: &MembershipChange) -> Result<(), NotProposed> {
@@ -385,6 +403,7 @@ impl RaftNode {
         if self.outstanding.is_some() {
             return Ok(None);
         }
+        self.send_proposed();
         if !self.node.has_ready() {
             return Ok(self.compaction.take().map(|snapshot| self.save_compaction(snapshot)));
         }
