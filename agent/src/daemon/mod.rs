@@ -24,6 +24,7 @@ mod upgrade;
 use crate::drivers;
 use disco_core::logic::replica::BuildFeatures;
 use disco_model::services::runner::ResidentProcess;
+use disco_os::syscall;
 use disco_runner::{
     archives::{fill, unpack},
     container,
@@ -36,7 +37,13 @@ use std::process::ExitCode;
 /// its own binary.
 pub fn main(build: BuildFeatures) -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
-    match arguments.next() {
+    let process = arguments.next();
+    // The first call also limits how much code each later page fault maps. `__container` becomes
+    // the task's program at once.
+    if process.as_ref().is_some_and(|process| process != "__container") {
+        syscall::give_back_memory();
+    }
+    match process {
         Some(argument) if argument == "__script" => disco_script::child_main(),
         Some(argument) if argument == "__container" => container::main(arguments.next()),
         Some(argument) if argument == "__mover" => writer::main(),

@@ -49,7 +49,6 @@ const NICE: i32 = 5;
 /// the spool are beside the first path.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
-    syscall::give_back_memory();
     let (Ok(files), Some(runner), Some(path)) = (
         io::stdin().as_fd().try_clone_to_owned(),
         syscall::take_descriptor_3(),

@@ -133,7 +133,6 @@ impl LogWriter {
 
     /// Returns when the runner is gone.
     fn work(&mut self) -> io::Result<()> {
-        syscall::give_back_memory();
         loop {
             let pipes = self.sources.iter().map(|source| source.pipe.as_fd());
             let watched: Vec<_> = [self.runner.as_fd()].into_iter().chain(pipes).collect();
