@@ -8,6 +8,7 @@ use disco_model::{
     base::ids::NodeId,
     problem::Problem,
     services::{
+        service_record::{Rollout, ServiceRecord},
         task::{TaskNumber, TaskRecord},
         task_note::TaskNote,
     },
@@ -109,10 +110,12 @@ fn fails_to_start(task: &TaskRecord) -> bool {
 
 /// Whether the task's version is known to start.
 fn is_proven(state: &State, task: &TaskRecord) -> bool {
-    state
-        .services
-        .get(&task.service)
-        .is_some_and(|service| service.last_completed == Some(task.version))
+    // `last_completed` names only earlier versions, never the newest.
+    let is_rolled_out = |service: &ServiceRecord| {
+        (service.version == task.version && service.roll == Rollout::Done)
+            || service.last_completed == Some(task.version)
+    };
+    state.services.get(&task.service).is_some_and(is_rolled_out)
         || state
             .tasks_of(&task.service)
             .any(|other| other.version == task.version && other.node != task.node && other.started)
