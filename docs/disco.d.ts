@@ -277,8 +277,10 @@ declare class Cluster {
    * `on_loss`: what happens if the volume's node is lost; default "wait". With `restore` (at least "20s"), the newest backup replaces the
    * volume when the node has been silent for this long. To prevent two writers, the volume's services then stop if their node cannot reach
    * a leader for two thirds of this time.
+   * `mirrors`: keeps the volume on a second node, which takes over with every acknowledged write (docs/mirrors.md). It needs `size`,
+   * and excludes `on_loss`.
    */
-  volume(name: string, options: { size?: Size; disk?: Size; on_loss?: "wait" | { restore: Duration }; backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
+  volume(name: string, options: { size?: Size; disk?: Size; mirrors?: 2; on_loss?: "wait" | { restore: Duration }; backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
   /**
    * In configure() of the first project: how nodes build images. `disco apply` then no longer asks before such a build.
    * Defaults: half of the node's `memory`, a `deadline` of "30m", and a `cache` of "5GiB" on each node. `image`: a pushed builder image.
@@ -348,6 +350,7 @@ type EventName =
   | "volume.renamed" | "volume.copies_deleted" // the latter: before `keep` was over, or the last ones; `text` says why
   | "volume.created" | "volume.removed" | "volume.restored" | "volume.deleted" // a removed volume keeps its data until "volume.deleted"
   | "volume.moved" | "volume.not_moved" | "volume.not_copied" | "volume.not_restored" // `text` says where to, or why not
+  | "volume.alone" | "volume.in_step" // its mirror has fallen behind, or has caught up
   | "node.room" // a node that is short of room has deleted images; `text` says which
   | "managers.changed" // `text` names the nodes that vote now
   | "image.pushed" | "image.removed"

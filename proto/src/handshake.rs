@@ -1,7 +1,7 @@
 //! The server's side of a TLS handshake, with limits on the memory that an unknown client can use.
 //!
-//! The first byte of a connection must be the start of a TLS record, or else `LINK_GREETING` or
-//! `CALLBACK_GREETING`. If a client sends plain HTTP or random bytes, the server closes the
+//! The first byte of a connection must be the start of a TLS record, or else one of the
+//! greetings. If a client sends plain HTTP or random bytes, the server closes the
 //! connection before it allocates anything for TLS. The expensive part of the handshake begins only
 //! when the whole ClientHello has arrived, and only if the connection gets one of the limited slots
 //! (places) for handshakes.
@@ -28,6 +28,8 @@ const TLS_HANDSHAKE: u8 = 22;
 /// byte, but the daemon does not perform it: it passes the connection to another process. No TLS
 /// record begins with this byte.
 pub const LINK_GREETING: u8 = b'L';
+/// Like [`LINK_GREETING`], for the mirror of a volume. The volume's number comes before the handshake.
+pub const MIRROR_GREETING: u8 = b'M';
 /// How much a client may send during its handshake. A ClientHello takes 230 bytes, or 2 KiB with
 /// post-quantum keys; the certificate and signature of a node or an administrator take 1 KiB.
 const HANDSHAKE_BYTES_MAX: usize = 6 * 1024;
@@ -72,7 +74,7 @@ pub(crate) async fn purpose_of(socket: &Async<TcpStream>) -> io::Result<Connecti
     match socket.peek(&mut first).await? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
         _ if first[0] == TLS_HANDSHAKE => Ok(ConnectionPurpose::Requests),
-        _ if first[0] == LINK_GREETING => Ok(ConnectionPurpose::Link),
+        _ if [LINK_GREETING, MIRROR_GREETING].contains(&first[0]) => Ok(ConnectionPurpose::Link),
         _ if first[0] == CALLBACK_GREETING => Ok(ConnectionPurpose::Callback),
         _ => Err(io::Error::new(io::ErrorKind::InvalidData, "not TLS")),
     }

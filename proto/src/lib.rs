@@ -35,7 +35,7 @@ pub use admission::CallerStatusHandle;
 pub use callback::{CallbackId, Callbacks};
 pub use channel::{Channel, ChannelLimits};
 pub use explain::{ConnectionFailure, RejectedSide, TransportError};
-pub use handshake::LINK_GREETING;
+pub use handshake::{LINK_GREETING, MIRROR_GREETING};
 pub use io::{HyperIo, SmolTimer, Spawner, poll_read_scratch, with_timeout};
 pub use limits::{
     Caller, CheckFreeMemory, CountPeers, FreeMemory, IdentifyCaller, ServerLimits, TakeLink,

@@ -20,7 +20,7 @@ pub struct ServerLimits {
     pub unknown_callers_max: usize,
     /// Decides whether a caller is known.
     pub identify_caller: IdentifyCaller,
-    /// Takes the connections that begin with `LINK_GREETING`.
+    /// Takes the connections that begin with `LINK_GREETING` or `MIRROR_GREETING`.
     pub take_link: TakeLink,
     /// Used to request callbacks and to answer such requests. A callback is the way to reach a node
     /// that cannot accept incoming connections.
@@ -75,8 +75,8 @@ impl Default for IdentifyCaller {
     }
 }
 
-/// Takes over a connection that carries links (traffic between services) rather than requests. The
-/// byte `LINK_GREETING` has not been read from the socket yet.
+/// Takes over a connection that carries links (traffic between services) or a mirror, rather than
+/// requests. Its greeting has not been read from the socket yet.
 #[derive(Clone)]
 pub struct TakeLink(pub Arc<dyn Fn(TcpStream) + Send + Sync>);
 

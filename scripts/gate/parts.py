@@ -74,6 +74,7 @@ BUILDS = [
     fetch("clouds", "scripts/cloud/hetzner prepare", "python3-venv"),
     fetch("machines", "scripts/cloud/machine prepare"),
     fetch("pc"),
+    fetch("server"),
     fetch("network"),
     fetch("wordpress"),
     fetch("traefik", "", "micromamba"),
@@ -108,7 +109,8 @@ GATE = [
     Job("lint:workflow", shell("conda_tool actionlint; actionlint .github/workflows/*.yml"), needs=["micromamba"], patient=True),
     # A mutant is a deliberate bug. The simulator must find each mutant, and must find no bug in the unchanged code.
     # The time limit for a mutant is long, because the job may get little CPU time.
-    Job("sim", shell("sim --seeds 1000; sim --mutants --budget 3000"), ["build"], patient=True),
+    # `--mix` takes the faults of a mutant without its bug: here, those of mirrored volumes.
+    Job("sim", shell("sim --seeds 1000; sim --mix writer-does-not-freeze --seeds 100; sim --mutants --budget 3000"), ["build"], patient=True),
     cargo("clippy", "cargo clippy --workspace --all-targets --locked -- -D warnings", needs=["clippy"]),
     cargo("doc", "RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --locked; cargo test --workspace --locked --doc"),
     # Compares the pages of commands, settings and limits with the tables in the code.
@@ -181,6 +183,11 @@ GATE = [
     ),
     # What needs real systemd or control group controllers, in an emulated machine that has them.
     Job("machine", (), ["build", "static", "tools:pc"], ["iproute2", "passwd", "systemd", "util-linux"], env=STATIC, expand=whole()),
+    # PostgreSQL on a mirrored volume of two emulated machines must keep all transactions when the writer's machine is killed.
+    replace(
+        scenes("mirrors", "mirrors writer_killed", after=["static", "tools:pc", "tools:server", "tools:images"], needs=["e2fsprogs"]),
+        env=STATIC,
+    ),
     # The memory of a node in every state that has a budget.
     Job(
         "memprof",
@@ -258,6 +265,7 @@ LONG = [
         after=["static", "long:debian-image"],
         env=STATIC,
     ),
+    longer("mirrors", "mirrors", f"mirrors {os.environ.get('SCENES', '')}"),
     longer("old-volumes", "docker:kept", "kept upgrade"),
     longer("old-network", "network", "network upgrade"),
 ]

@@ -678,6 +678,7 @@ impl Command {
         use self::Command::*;
         match self {
             Configure(change) => change.kind(),
+            NodeOffer { offer, .. } if offer.mirrors.is_some() => 9,
             BuildStart(_)
             | NodeArchitecture { .. }
             | NodeOffer { .. }

@@ -47,6 +47,7 @@ use super::{
         },
         copy_progress::CopyProgress,
         disk::{DiskAnswer, DiskCall, DiskOrder},
+        mirror::{MirrorAnswer, MirrorOrder, MirrorSupport},
     },
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, sync::Arc, vec::Vec};
@@ -196,6 +197,13 @@ pub enum Input {
         asked: Vec<String>,
         filled: Option<Vec<String>>,
     },
+    /// Answer to `Effect::OrderMirror`. The error says why the node has not reported its status.
+    Mirrored {
+        id: u64,
+        answer: Result<MirrorAnswer, String>,
+    },
+    /// Sent soon after the start, and after each change.
+    MirrorSupport(MirrorSupport),
     /// Answer to `Effect::UploadBackup`. The error is a message for the user.
     BackupUploaded {
         id: u64,
@@ -441,6 +449,12 @@ pub enum Effect {
         id: u64,
         to: (NodeId, String),
         order: Box<DiskOrder>,
+    },
+    /// Give the node with this id and address an order about a mirror; answered by `Mirrored`.
+    OrderMirror {
+        id: u64,
+        to: (NodeId, String),
+        order: Box<MirrorOrder>,
     },
     /// One step towards a certificate; answered by one `CertificateResult { id }`.
     Certify {

@@ -101,6 +101,11 @@ coded! {
         /// `on_loss` has replaced the volume with a copy. `newer`: the given-up volume with the
         /// later writes, while its node is a member.
         VolumeWritesDropped = "volume_writes_dropped" { volume: String, copy_age_ms: u64, newer: Option<String> },
+        /// A volume with `mirrors` is whole on one node only.
+        VolumeAlone = "volume_alone" { volume: String, why: String },
+        /// No node may write to a volume with `mirrors`.
+        VolumeWaits = "volume_waits" { volume: String, why: String },
+        VolumeLacksFailover = "volume_lacks_failover" { volume: String, why: String },
         BucketKeyMissing = "bucket_key_missing" { bucket: String, why: String },
         BackupFails = "backup_fails" { bucket: String, why: String },
         CertificateFails = "certificate_fails" { name: String, why: String },
@@ -239,6 +244,9 @@ impl Problem {
             CopyOverdue { volume, .. } => format!("copies of {volume}"),
             VolumeShrunk { volume, .. } => format!("data of {volume}"),
             VolumeWritesDropped { volume, .. } => format!("writes to {volume}"),
+            VolumeAlone { volume, .. }
+            | VolumeWaits { volume, .. }
+            | VolumeLacksFailover { volume, .. } => format!("mirror of {volume}"),
             BucketKeyMissing { bucket, .. } => format!("copies to s3://{bucket}"),
             BackupFails { .. } => "backup".into(),
             CertificateFails { name, .. } => format!("certificate for {name}"),
@@ -773,6 +781,11 @@ impl fmt::Display for Problem {
                     write!(f, ". The later writes are in {newer}, which `disco volume ls` shows")?;
                 }
                 write!(f, "; `disco volume accept {volume}` says that you have seen this")
+            }
+            VolumeAlone { volume, why } => write!(f, "volume {volume} is on one node only: {why}"),
+            VolumeWaits { volume, why } => write!(f, "volume {volume} takes no writes: {why}"),
+            VolumeLacksFailover { volume, why } => {
+                write!(f, "the mirror of volume {volume} could not take over: {why}")
             }
             BucketKeyMissing { bucket, why } => {
                 write!(f, "backups to s3://{bucket} need a key: {why}")

@@ -272,7 +272,8 @@ impl PreparedRunner {
         );
         supervisor.adopt().await;
         // This ends at once on a node without root or nftables, which has no switch either.
-        let _watching = spawner.spawn(network::switch::watch_firewall(switch.clone(), folder));
+        let _watching =
+            spawner.spawn(network::switch::watch_firewall(switch.clone(), folder.clone()));
         // `adopt` has reopened the tasks' pipes, so the inherited descriptors can be closed.
         // Closing them also makes the old mover exit.
         drop(former_output);
@@ -286,6 +287,9 @@ impl PreparedRunner {
             match futures_lite::future::or(supervisor.run(&received), never).await {
                 StopCause::Idle => {
                     switch.with(Switch::remove_if_empty).await;
+                    if supervisor.is_shutting_down() {
+                        helpers::unblock(move || storage::mirror::stop_all(&folder, false)).await;
+                    }
                     return Ok(());
                 }
                 StopCause::Renew(wish) => {
@@ -424,6 +428,16 @@ async fn serve(
                 &messages,
             )
             .await;
+            let _ = messages.send(Message::ExecOver).await;
+            served
+        }
+        Ok(Some(Request::MirrorSupport)) => {
+            disco_os::frame::send(&mut &*stream, &storage::mirror::support()).await
+        }
+        Ok(Some(Request::Mirror { node, folder, order })) => {
+            let _ = messages.send(Message::Unpacking).await;
+            let served =
+                volume_data::serve_mirror(top(&layers).into(), &stream, node, folder, order).await;
             let _ = messages.send(Message::ExecOver).await;
             served
         }

@@ -9,6 +9,7 @@
 use super::{
     message::{Message, Shutdown},
     record::{self, TaskFile, TaskRecords},
+    storage::mirror,
 };
 use async_channel::Sender;
 use disco_model::services::task::SHUT_DOWN;
@@ -50,6 +51,7 @@ pub(crate) async fn watch(tasks: TaskRecords, is_service: bool, messages: Sender
         Err(error) => return log::warn!("the runner will not notice a shutdown: {error}"),
     };
     let _ = signal.readable().await;
+    let folder = tasks.top().to_owned();
     let doubt = helpers::unblock(move || {
         let all = record::all_in(tasks.top()).unwrap_or_default();
         all.iter()
@@ -62,6 +64,11 @@ pub(crate) async fn watch(tasks: TaskRecords, is_service: bool, messages: Sender
         && messages.send(Message::ShutDown(Shutdown::Stopping)).await.is_ok())
     {
         std::process::exit(0);
+    }
+    loop {
+        let folder = folder.clone();
+        helpers::unblock(move || mirror::stop_all(&folder, true)).await;
+        Timer::after(Duration::from_secs(1)).await;
     }
 }
 

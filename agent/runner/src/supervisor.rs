@@ -208,7 +208,9 @@ impl Supervisor {
                     let has_begun = running.is_some_and(|running| running.has_begun);
                     let _ = answer.try_send((self.means.clone(), has_begun));
                 }
-                Message::Unpacking => self.beside += 1,
+                Message::Unpacking => {
+                    (self.beside, self.starts) = (self.beside + 1, self.starts + 1)
+                }
                 Message::ExecOver => {
                     self.beside -= 1;
                     self.when_idle();
@@ -302,11 +304,10 @@ impl Supervisor {
                 }
                 Message::Idle { .. } => {}
             }
-            if self.shutdown == Some(Shutdown::Stopping) {
+            if self.is_shutting_down() {
                 self.stop_for_shutdown().await;
             }
-            if self.replaced && self.is_idle()
-                || self.shutdown == Some(Shutdown::Stopping) && self.running.is_empty()
+            if self.replaced && self.is_idle() || self.is_shutting_down() && self.running.is_empty()
             {
                 return StopCause::Idle;
             }
@@ -372,6 +373,10 @@ impl Supervisor {
 
     fn is_of(&self, connection: u64) -> bool {
         self.daemon.as_ref().is_some_and(|daemon| daemon.connection == connection)
+    }
+
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.shutdown == Some(Shutdown::Stopping)
     }
 
     fn is_idle(&self) -> bool {

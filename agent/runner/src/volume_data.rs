@@ -5,19 +5,21 @@ use super::{
     copies::process,
     layers,
     message::Message,
-    storage::{delete, device, disk, look},
+    storage::{delete, device, disk, look, mirror},
 };
 use async_channel::Sender;
 use disco_model::{
     base::ids::ClusterId,
-    services::runner::{VOLUMES, VolumeAnswer, VolumeData, VolumeWork},
+    services::runner::{NodeInfo, VOLUMES, VolumeAnswer, VolumeData, VolumeWork},
+    volumes::mirror::MirrorOrder,
 };
 use disco_os::{frame, helpers};
 use smol::Async;
 use std::{
     fs, io,
     os::unix::{fs::DirBuilderExt, net::UnixStream},
-    path::Path,
+    path::{Path, PathBuf},
+    thread,
 };
 
 /// The copy of a folder of the node has its lock and its spool where a volume of this name would.
@@ -91,4 +93,26 @@ pub(super) async fn serve(
         }
     };
     frame::send(&mut &*stream, &answer).await
+}
+
+/// `folder`: the daemon's data dir.
+///
+/// # Errors
+/// The connection broke.
+pub(super) async fn serve_mirror(
+    runner: PathBuf,
+    stream: &Async<UnixStream>,
+    node: NodeInfo,
+    folder: String,
+    order: MirrorOrder,
+) -> io::Result<()> {
+    let caller = rustix::net::sockopt::socket_peercred(stream)?;
+    let daemon = (folder, (caller.uid.as_raw(), caller.gid.as_raw()));
+    let (done, answer) = async_channel::bounded(1);
+    // Not a helper thread: all of those may be waiting for the frozen volume that this resumes.
+    thread::Builder::new().spawn(move || {
+        let answer = mirror::carry_out(&runner, &node, daemon, &order);
+        let _ = done.try_send(answer.map_err(|error| error.to_string()));
+    })?;
+    frame::send(&mut &*stream, &answer.recv().await.map_err(io::Error::other)?).await
 }

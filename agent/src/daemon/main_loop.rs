@@ -179,6 +179,9 @@ impl MainLoop {
             Effect::DeleteVolume { node, address, name, number, folder } => {
                 volumes::delete(&self.api, (node, address), name, number, folder)
             }
+            Effect::OrderMirror { id, to, order } => {
+                crate::drivers::api::mirrors::order(&self.api, id, to, *order)
+            }
             Effect::OrderDisk { id, to, order } => volumes::order_disk(&self.api, id, to, *order),
             Effect::DeleteFromBucket(number, access) => {
                 copies::delete_from_bucket(&self.api, number, *access)

@@ -9,6 +9,7 @@ mod forwarder;
 mod keys;
 mod load_shedding;
 mod main_loop;
+mod mirror_tunnel;
 pub mod process;
 mod provider_calls;
 pub mod relay;
@@ -51,6 +52,7 @@ pub fn main(build: BuildFeatures) -> ExitCode {
         Some(argument) if argument == "__unpack" => unpack::main(arguments),
         Some(argument) if argument == "__fill" => fill::main(arguments),
         Some(argument) if argument == "__copy" => child::main(arguments),
+        Some(argument) if argument == "__mirror" => mirror_tunnel::main(),
         Some(argument) if argument == "__prune" => drivers::copies::pruning::main(),
         Some(argument) if argument == "__browse" => drivers::copies::browsing::main(),
         Some(argument) if argument == "runner" => runner::main(arguments),

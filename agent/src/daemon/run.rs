@@ -439,6 +439,7 @@ fn begin(
         keys.trust.clone(),
         callers,
         crate::drivers::api::Drivers {
+            task_images: runtime.fetches.clone(),
             docker,
             logs: runtime.logs.clone(),
             runner: runtime.runner.clone(),

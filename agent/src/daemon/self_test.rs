@@ -34,6 +34,7 @@ const SOON: Duration = Duration::from_millis(300);
 const ANSWERS_WITHIN: Duration = Duration::from_secs(4);
 /// A disk that is silent for this long has failed. A busy one can take many seconds.
 const DISK_HANGS_AFTER: Duration = Duration::from_secs(60);
+const MIRRORS_EVERY_ROUNDS: u64 = 6;
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 /// Free space is reported in steps of this size, so that a quiet disk causes no reports.
 const STEP_BYTES: u64 = 1 << 20;
@@ -103,6 +104,7 @@ impl SelfTest {
         let mut tested_at = None::<Instant>;
         let mut freed = None::<(u64, Instant)>;
         let mut free_before = 0;
+        let mut mirrors = None;
         let began = Instant::now();
         loop {
             round += 1;
@@ -116,6 +118,15 @@ impl SelfTest {
                     .cloned()
                     .collect();
                 suspected = found;
+                // A person may install the module at any time.
+                if mirrors.is_none() || round % MIRRORS_EVERY_ROUNDS == 0 {
+                    let found =
+                        with_timeout(ANSWERS_WITHIN, self.runner.mirror_support()).await.flatten();
+                    if let Some(support) = found.filter(|_| found != mirrors) {
+                        self.replica.report(Input::MirrorSupport(support));
+                        mirrors = found;
+                    }
+                }
             }
             let mut disks =
                 own.results(|| self.test_data_dir(), &self.data_dir.display().to_string()).await;

@@ -14,6 +14,7 @@ pub mod docker_logins;
 pub mod identity;
 pub mod local_files;
 pub mod local_images;
+pub mod mirrors;
 mod node_builder;
 pub mod node_count;
 pub mod rollout;

@@ -292,6 +292,19 @@ pub async fn until_drained(
     node: &v1::Node,
     mut tell: impl FnMut(&str),
 ) -> Result<(), Failure> {
+    // A writer hands over only to a mirror that is in step, and must then catch up itself.
+    let counts =
+        |volume: &v1::Volume| node.state != "lost" && super::mirrors::is_on(volume, &node.id);
+    super::mirrors::until_in_step(client, counts, &mut tell).await?;
+    until_empty(client, node, &mut tell).await?;
+    super::mirrors::until_in_step(client, counts, tell).await
+}
+
+async fn until_empty(
+    client: &mut Client,
+    node: &v1::Node,
+    mut tell: impl FnMut(&str),
+) -> Result<(), Failure> {
     let mut last_line = String::new();
     let mut moved = Instant::now();
     let mut watch = StatusWatch::default();

@@ -72,6 +72,8 @@ pub struct Stack {
     /// See `Scope`.
     pub shared_networks: BTreeSet<String>,
     pub shared_volumes: BTreeSet<String>,
+    /// The options of `cluster.volume()` that volumes have in their `x-disco`, by their names.
+    pub volumes: Options<String, Json>,
     pub descriptions: BTreeMap<String, String>,
     pub watched: Vec<WatchRule>,
     /// Whether a service has a `restart` with which Docker starts it at boot.
@@ -230,6 +232,7 @@ pub fn read(
         declared.iter().flat_map(|service| service.shared_networks.clone()).collect();
     let shared_volumes =
         declared.iter().flat_map(|service| service.shared_volumes.clone()).collect();
+    let volumes = declared.iter().flat_map(|service| service.volume_options.clone()).collect();
     let watched = declared.iter().flat_map(|service| service.watched.clone()).collect();
     let descriptions = services
         .0
@@ -261,6 +264,7 @@ pub fn read(
         document,
         shared_networks,
         shared_volumes,
+        volumes,
         descriptions,
         watched,
         restarts,

@@ -119,7 +119,7 @@ pub fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
         match &*entry.name {
             OWN => notes.warn(
                 &entry.place,
-                "`x-disco` has no effect here: it belongs directly into a service, beside `image`",
+                "`x-disco` has no effect here: it belongs directly into a service or a volume",
             ),
             name if is_like && name.starts_with("x-dis") => {
                 notes.warn(&entry.place, format!("`{name}` has no effect; did you mean `x-disco`?"))
@@ -129,22 +129,22 @@ pub fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
             _ => below(&entry.value, notes),
         }
     }
-    let services = top
-        .get("services")
-        .and_then(|node| if let Value::Map(all) = &node.value { Some(&all.0) } else { None });
-    let fields = || {
-        services
-            .into_iter()
-            .flatten()
-            .filter_map(|service| {
-                if let Value::Map(own) = &service.value.value { Some(&own.0) } else { None }
-            })
-            .flatten()
-    };
+    fn entries(node: &Node) -> &[Entry] {
+        if let Value::Map(map) = &node.value { &map.0 } else { &[] }
+    }
+    let services = top.get("services").map(entries).unwrap_or_default();
+    let fields = || services.iter().flat_map(|service| entries(&service.value));
     let is_used = fields().any(|field| field.name == OWN);
-    let sections =
-        top.0.iter().filter(|entry| entry.name != "services" && !(entry.name == OWN && is_used));
+    let sections = top.0.iter().filter(|entry| {
+        !(["services", "volumes"].contains(&&*entry.name) || entry.name == OWN && is_used)
+    });
+    let volumes = top.get("volumes").into_iter().flat_map(entries);
+    let of_volumes = volumes.flat_map(|volume| match volume.name.starts_with("x-") {
+        true => vec![volume],
+        false => entries(&volume.value).iter().filter(|field| field.name != OWN).collect(),
+    });
     sections
+        .chain(of_volumes)
         .chain(fields().filter(|field| field.name != OWN))
         .for_each(|entry| check(entry, notes));
 }

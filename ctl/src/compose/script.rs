@@ -45,6 +45,9 @@ pub fn module(stack: &Stack) -> String {
     if !later.is_empty() {
         value["later"] = later.into();
     }
+    if !stack.volumes.is_empty() {
+        value["volumes"] = stack.volumes.clone().into();
+    }
     if !stack.exposed.is_empty() {
         value["exposed"] = json!(stack.exposed);
     }
@@ -58,6 +61,9 @@ pub fn module(stack: &Stack) -> String {
 /// The declarations of all services, as lines for the body of `configure(cluster)`.
 pub fn declarations(stack: &Stack) -> String {
     let mut text = String::new();
+    for (name, options) in &stack.volumes {
+        let _ = writeln!(text, "  cluster.volume({}, {});", text_of(name), one_line(options));
+    }
     for (name, options) in &stack.services {
         let value = object(
             &Value::Object(options.clone()),

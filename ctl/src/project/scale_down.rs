@@ -34,6 +34,8 @@ pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
         surplus > 0
             && machines.contains(&node.id.as_str())
             && volumes::on(status, &node.id).next().is_none()
+            && (node.state == "lost"
+                || !status.volumes.iter().any(|one| crate::cluster::mirrors::is_on(one, &node.id)))
     };
     status
         .nodes

@@ -1,7 +1,7 @@
 //! Writes the cluster's metrics in Prometheus' text format
 //! (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
 
-use disco_model::projects::project::ProjectName;
+use disco_model::{projects::project::ProjectName, volumes::mirror::MirrorState};
 use proto::v1;
 use std::fmt::{Display, Write as _};
 
@@ -16,6 +16,7 @@ pub fn text(status: &v1::Status, usage: &v1::UsageReply) -> String {
     of_cluster(&mut page, status);
     of_nodes(&mut page, status, usage);
     of_services(&mut page, status, usage);
+    of_mirrors(&mut page, status);
     of_links(&mut page, usage);
     of_visitors(&mut page, usage);
     of_certificates(&mut page, status);
@@ -82,6 +83,29 @@ fn of_nodes(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
     page.family("disco_node_disk_bytes", "Size of the disk with the node's data.", size);
     let free = disks().map(|node| ([("node", &*node.name)], node.disk_free));
     page.family("disco_node_disk_free_bytes", "Free space on the disk with the node's data.", free);
+}
+
+fn of_mirrors(page: &mut Page, status: &v1::Status) {
+    use MirrorState::{Alone, CatchingUp, InStep, Waiting};
+    let all = || status.volumes.iter().filter_map(|one| Some((&*one.name, one.mirror.as_ref()?)));
+    let states = all().flat_map(|(name, mirror)| {
+        [InStep, CatchingUp, Alone, Waiting]
+            .map(MirrorState::as_str)
+            .map(|state| ([("volume", name), ("state", state)], u8::from(mirror.state == state)))
+    });
+    page.family(
+        "disco_volume_mirror_state",
+        "1 for the state that the volume's mirror has.",
+        states,
+    );
+    let done = all().filter_map(|(name, mirror)| {
+        Some(([("volume", name)], f64::from(mirror.percent?) / 100.0))
+    });
+    page.family(
+        "disco_volume_mirror_synced_ratio",
+        "How far a mirror has caught up, while it does.",
+        done,
+    );
 }
 
 fn of_services(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {

@@ -10,7 +10,7 @@ use crate::terminal::{
 use disco_model::{
     base::units::duration,
     problem::Problem,
-    volumes::{copies::restore_command, disk::DiskStep},
+    volumes::{copies::restore_command, disk::DiskStep, mirror::MirrorState},
 };
 use proto::v1;
 
@@ -51,6 +51,11 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
             _ if volume.disk.is_some() => {
                 let failed = problem(volume).map(|why| format!("no new backup: {why}"));
                 disk(volume).into_iter().chain(failed).collect::<Vec<_>>().join("; ")
+            }
+            _ if volume.mirror.is_some() => {
+                let failed = problem(volume).map(|why| format!("no new backup: {why}"));
+                let notes = mirror(volume, status).into_iter().chain(shrunk(volume).or(failed));
+                notes.collect::<Vec<_>>().join("; ")
             }
             None if newest(volume).is_some() => format!(
                 "its node is gone; `disco volume restore {}` goes on with the backup",
@@ -141,9 +146,21 @@ fn disk(volume: &v1::Volume) -> Option<String> {
     Some(format!("disk{id} of {} in {zone}, {state}", size(*bytes)))
 }
 
+/// `in step with n2`; `None` if the volume has no `mirrors`.
+pub fn mirror(volume: &v1::Volume, status: &v1::Status) -> Option<String> {
+    let v1::Mirror { node, state, percent, why, .. } = volume.mirror.as_ref()?;
+    let node = name_of(node, &status.nodes);
+    Some(match percent {
+        _ if state == MirrorState::InStep.as_str() => format!("in step with {node}"),
+        Some(percent) => format!("{node} is catching up ({percent} %)"),
+        None => format!("{state}: {why}"),
+    })
+}
+
 /// Whether the volume can be read on its node. Does not check that the node answers.
 pub fn is_usable(volume: &v1::Volume) -> bool {
     volume.disk.as_ref().is_none_or(|disk| disk.state == DiskStep::Ready.as_str())
+        && volume.mirror.as_ref().is_none_or(|mirror| mirror.state != MirrorState::Waiting.as_str())
 }
 
 /// One copy of a volume.
@@ -294,6 +311,7 @@ pub fn why_not_moved<'a>(status: &'a v1::Status, name: &str) -> &'a str {
 pub fn moves(volume: &v1::Volume, status: &v1::Status) -> String {
     let step = match volume.move_step.as_str() {
         _ if volume.disk.is_some() => &disk(volume).unwrap_or_default(),
+        _ if volume.mirror.is_some() => "its services stop, and the nodes change roles",
         "early" => "copying while its services run",
         "last" => "its services stop, and the rest is copied",
         _ => "unpacking",
@@ -378,6 +396,7 @@ pub fn details(
     }
     lines.extend(volume.size.map(|bytes| ("size", size(bytes))));
     lines.extend(disk(volume).map(|text| ("stored on", text)));
+    lines.extend(mirror(volume, status).map(|text| ("mirror", text)));
     lines.push(("age", age(now_ms, volume.made_ms)));
     lines.push((
         "used by",

@@ -105,6 +105,12 @@ pub fn write(
         Wire::VolumeMove(v1::VolumeMove { name, node }) => {
             volume(VolumeChange::Move { name, node: node_id(&node)? })
         }
+        Wire::MirrorMove(v1::VolumeMove { name, node }) => {
+            volume(VolumeChange::MoveMirror { name, node: node_id(&node)? })
+        }
+        Wire::VolumePromote(v1::VolumeMove { name, node }) => {
+            volume(VolumeChange::Promote { name, node: node_id(&node)? })
+        }
         Wire::CopiesMove(v1::CopiesMove { repository, node }) => {
             volume(VolumeChange::MoveCopies { repository, node: node_id(&node)? })
         }

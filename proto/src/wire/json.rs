@@ -144,9 +144,12 @@ pub fn volume(volume: &v1::Volume) -> Value {
         .then(|| json!({ "node": volume.standby, "ready": volume.standby_ready }));
     let disk =
         volume.disk.as_ref().map(|disk| json!({ "id": some(&disk.id), "bytes": disk.bytes, "zone": disk.zone, "state": disk.state }));
+    let mirror = volume.mirror.as_ref().map(|mirror| {
+        json!({ "node": some(&mirror.node), "state": mirror.state, "percent": mirror.percent, "why": some(&mirror.why) })
+    });
     json!({
         "name": name, "node": node, "made_ms": made_ms, "used_by": used_by, "number": number, "deleted_ms": deleted_ms, "copies": copies,
-        "moves_to": some(&volume.moves_to), "size": volume.size, "disk": disk, "standby": standby,
+        "moves_to": some(&volume.moves_to), "size": volume.size, "disk": disk, "standby": standby, "mirror": mirror,
         "pause_ms": newest.and_then(|copies| copies.paused_ms), "cloned": newest.map(|copies| copies.cloned),
         "restored_ms": (volume.restored_ms > 0).then_some(volume.restored_ms),
     })

@@ -279,7 +279,9 @@ pub fn status(view: StatusView) -> v1::Status {
 fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
     let VolumeRecord { node, made_ms, number, restored_ms, former_names, .. } = view.record;
     let copies = view.copies.into_iter().map(|one| copies(one, cluster)).collect();
-    let moves_to = view.moves.map(|(to, _)| to.to_string()).unwrap_or_default();
+    let to_mirror = view.mirror.as_ref().and_then(|one| one.node.filter(|_| one.is_moving));
+    let moves_to =
+        view.moves.map(|(to, _)| to).or(to_mirror).map(|to| to.to_string()).unwrap_or_default();
     let move_step = view.moves.map_or("", |(_, step)| match step {
         MoveStep::Early => "early",
         MoveStep::Last => "last",
@@ -300,6 +302,13 @@ fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
         standby: view.standby.map(|(node, _)| node.to_string()).unwrap_or_default(),
         standby_ready: view.standby.is_some_and(|(_, is_ready)| is_ready),
         former_names: former_names.unwrap_or_default(),
+        mirror: view.mirror.map(|mirror| v1::Mirror {
+            node: mirror.node.map(|node| node.to_string()).unwrap_or_default(),
+            state: mirror.state.as_str().into(),
+            percent: mirror.percent.map(u32::from),
+            why: mirror.why,
+            behind_since_ms: mirror.behind_since_ms.unwrap_or_default(),
+        }),
         ..Default::default()
     }
 }

@@ -525,6 +525,13 @@ impl v1::peer_server::Peer for Echo {
         Err(Status::unimplemented("not in this test"))
     }
 
+    async fn node_mirror(
+        &self,
+        _: Request<v1::MirrorCall>,
+    ) -> Result<Response<v1::MirrorCall>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
+
     async fn node_usage(&self, _: Request<v1::Done>) -> Result<Response<v1::NodeUsage>, Status> {
         Err(Status::unimplemented("not in this test"))
     }

@@ -118,3 +118,5 @@ pub(crate) const OWN_CHALLENGES: u32 = 9;
 pub(crate) const SCOPES: u32 = 9;
 /// A node tells the task of `cluster.deploy` when it must poll.
 pub(crate) const POLL_SIGNALS: u32 = 9;
+/// Volumes can have mirrors, and nodes say whether they can keep them.
+pub(crate) const MIRRORS: u32 = 9;

@@ -153,6 +153,20 @@ mutants! {
     DetachedBySilence "detached-by-silence" |o| { ebs(o); (o.partition_every_ms, o.partition_ms) = (4_000, (6_000, 14_000)) },
     // A repeated call creates a second disk for a volume.
     DiskWithoutClientToken "disk-without-client-token" |o| { ebs(o); (o.cloud_lost, o.cloud_twice) = (200, 300) },
+    // One for each rule in `plan/volumes/mirrors`. A writer whose link is lost goes on at once.
+    WriterDoesNotFreeze "writer-does-not-freeze" mirrors,
+    // The mirror of a lost writer takes over, although it has fallen behind.
+    StaleMirrorTakesOver "stale-mirror-takes-over" mirrors,
+    // The permission to go on alone holds for later freezes too.
+    OneAloneForAllFreezes "one-alone-for-all-freezes" mirrors,
+    // A node takes a step whatever its turn and its stamp.
+    LateMirrorOrderCounts "late-mirror-order-counts" mirrors,
+    // The kernels connect again by themselves.
+    KernelConnectsAgain "kernel-connects-again" mirrors,
+    // A mirror keeps its attachment across a reboot.
+    RestartedMirrorCounts "restarted-mirror-counts" mirrors,
+    // After a reboot, a writer acts as if it had only lost its link.
+    RestartedWriterGoesOn "restarted-writer-goes-on" mirrors,
     // The runtime reports a program as healthy as soon as it runs.
     HealthyTooEarly "healthy-too-early" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
     // A service waits only for another service to start, although it should wait for that service
@@ -293,6 +307,12 @@ fn ebs(options: &mut Options) {
     group(options);
     containers(options);
     (options.ebs, options.safety_ms) = (true, 30_000);
+}
+
+fn mirrors(options: &mut Options) {
+    let Options { duplicate, call_loss, delay_ms, disk_ms, .. } = *options;
+    *options =
+        Options { mirrors: true, duplicate, call_loss, delay_ms, disk_ms, ..Options::calm() };
 }
 
 fn links(options: &mut Options) {

@@ -116,6 +116,8 @@ pub struct Options {
     pub forks: bool,
     /// Whether the history consists of tasks and nodes that follow the load (`machines/load.rs`).
     pub load: bool,
+    /// Whether the history consists of faults around mirrored volumes (`volumes/mirrors.rs`).
+    pub mirrors: bool,
     /// Whether removed members start again at the very end of the history.
     pub members_return: bool,
     /// Whether the history ends with a service that has a schedule.
@@ -298,6 +300,7 @@ impl Options {
             ending_is_doubled: false,
             forks: false,
             load: false,
+            mirrors: false,
             members_return: false,
             old_disk_every_ms: 0,
             double_every_ms: 0,

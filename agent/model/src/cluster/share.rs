@@ -28,6 +28,9 @@ pub struct ShareOffer {
     pub room: ResourceShare,
     #[n(2)]
     pub trouble: ShareProblem,
+    /// Kind 9. `None`: not known.
+    #[n(3)]
+    pub mirrors: Option<crate::volumes::mirror::MirrorSupport>,
 }
 
 /// What the runner finds when it enforces the settings.

@@ -254,9 +254,11 @@ impl Declaration {
             .iter()
             .filter(|backups| backups.has_volumes_of_kind_8() || backups.own_bucket().is_some())
             .map(|_| 8);
-        let of_folder = self.backups_folder().map(|_| 9);
+        let mut volumes = self.backups.iter().flat_map(|backups| backups.volumes.values());
+        let has_mirrors = volumes.any(|how| how.mirrors.is_some());
+        let of_storage = (has_mirrors || self.backups_folder().is_some()).then_some(9);
         let of_rest =
-            [self.builds.as_ref().map(|_| 8), self.untouched.as_ref().map(|_| 9), of_folder]
+            [self.builds.as_ref().map(|_| 8), self.untouched.as_ref().map(|_| 9), of_storage]
                 .into_iter()
                 .flatten();
         self.services
@@ -307,14 +309,14 @@ impl Declaration {
     }
 
     /// Converts the names in this declaration to full names, which include the name of `project`.
-    /// Also sets the lease of each service that has a volume with the `on_loss` option.
+    /// Also sets the lease of each service that has a volume with `on_loss` or `mirrors`.
     pub fn with_full_names(self, project: &ProjectName) -> Declaration {
         let services = self.services.into_iter().map(|(name, mut spec)| {
             if let (Some(container), Some(backups)) = (&mut spec.container, &self.backups) {
                 container.lease_ms = container
                     .mounts
                     .iter()
-                    .filter_map(|mount| backups.of(mount.source.volume()?).restore_after_ms)
+                    .filter_map(|mount| backups.of(mount.source.volume()?).lease_ms())
                     .min();
             }
             project.use_full_names(&mut spec);

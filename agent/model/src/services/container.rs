@@ -289,7 +289,7 @@ impl ContainerSpec {
             flag("privileged", privileged),
             option("devices", devices.clone()),
             option("pids", pids_max.map(|max| max.to_string())),
-            option("on_loss", lease_ms.map(units::duration)),
+            option("lease", lease_ms.map(units::duration)),
         ];
         if !surroundings.limits.contains_key("nofile") {
             options.push(option("limits.nofile", files_max.map(|max| max.to_string())));

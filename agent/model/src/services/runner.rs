@@ -255,6 +255,21 @@ pub enum Request {
     /// containers from the network.
     #[n(16)]
     NetworkTrouble,
+    /// The first and only request on a connection of its own. A `MirrorSupport` follows.
+    #[n(17)]
+    MirrorSupport,
+    /// The first and only request on a connection of its own. A `Result<MirrorAnswer, String>`
+    /// follows.
+    #[n(18)]
+    Mirror {
+        #[n(0)]
+        node: NodeInfo,
+        /// The daemon's data dir, which has the keys for the tunnel.
+        #[n(1)]
+        folder: String,
+        #[n(2)]
+        order: crate::volumes::mirror::MirrorOrder,
+    },
     /// For `disco cp`. The first and only request on a connection of its own. `FilesOutput`
     /// messages follow.
     #[n(40)]

@@ -1,7 +1,7 @@
 //! The options in cluster.js for a project's volumes and their copies. By default, each volume is
 //! copied to another node every night.
 
-use super::disk::DISK_GIB_MAX;
+use super::{disk::DISK_GIB_MAX, mirror::MIRROR_LEASE_MS};
 use crate::{
     base::{
         ids::ClusterId,
@@ -75,6 +75,9 @@ pub struct VolumeBackupOptions {
     /// `None`: only a user can start a restore.
     #[n(8)]
     pub restore_after_ms: Option<u64>,
+    /// On how many nodes the volume is, if on more than one (kind 9).
+    #[n(9)]
+    pub mirrors: Option<u8>,
 }
 
 /// The default options, used for volumes that have no options in cluster.js.
@@ -84,6 +87,7 @@ pub static NIGHTLY: VolumeBackupOptions = VolumeBackupOptions {
     pause_ms: COPY_PAUSE_MS,
     skip: Vec::new(),
     restore_after_ms: None,
+    mirrors: None,
 };
 
 /// The default for a folder of a node. It may be a whole disk, or be copied by other means.
@@ -93,12 +97,18 @@ static ON_REQUEST: VolumeBackupOptions = VolumeBackupOptions {
     pause_ms: COPY_PAUSE_MS,
     skip: Vec::new(),
     restore_after_ms: None,
+    mirrors: None,
 };
 
 impl VolumeBackupOptions {
     /// The options of a volume or a node's folder that cluster.js does not name.
     pub fn usual(volume: &str) -> &'static VolumeBackupOptions {
         if volume.starts_with('/') { &ON_REQUEST } else { &NIGHTLY }
+    }
+
+    /// The lease that the volume's tasks need, because it may go on without their node.
+    pub fn lease_ms(&self) -> Option<u64> {
+        self.mirrors.map(|_| MIRROR_LEASE_MS).or(self.restore_after_ms)
     }
 }
 
@@ -179,6 +189,17 @@ impl BackupOptions {
             }
             if self.of(name).restore_after_ms.is_some() {
                 return Err(BackupsError::DiskWithOnLoss(name.clone()));
+            }
+        }
+        for (name, how) in self.volumes.iter().filter(|(_, how)| how.mirrors.is_some()) {
+            if how.mirrors != Some(2) {
+                return Err(BackupsError::Mirrors(name.clone()));
+            }
+            if !self.sizes.contains_key(name) {
+                return Err(BackupsError::MirrorsWithoutSize(name.clone()));
+            }
+            if how.restore_after_ms.is_some() {
+                return Err(BackupsError::MirrorsWithOnLoss(name.clone()));
             }
         }
         if self.rate.is_some_and(|rate| rate < COPY_RATE_MIN) {
@@ -273,6 +294,9 @@ impl fmt::Display for VolumeBackupOptions {
         if let Some(after) = self.restore_after_ms {
             write!(f, ", restored if its node is lost for {}", duration(after))?;
         }
+        if self.mirrors.is_some() {
+            f.write_str(", a mirror on a second node")?;
+        }
         if !self.before.is_empty() {
             write!(f, ", after `{}`", self.before.join(" "))?;
         }
@@ -288,6 +312,9 @@ pub enum BackupsError {
     DiskSize(String),
     DiskWithSize(String),
     DiskWithOnLoss(String),
+    Mirrors(String),
+    MirrorsWithoutSize(String),
+    MirrorsWithOnLoss(String),
     Rate,
     Keep,
     RestoreAfter,
@@ -319,6 +346,18 @@ impl fmt::Display for BackupsError {
             }
             Self::DiskWithOnLoss(name) => {
                 write!(f, "volume `{name}`: a `disk` outlives its node, so leave out `on_loss`")
+            }
+            Self::Mirrors(name) => {
+                write!(f, "volume `{name}`: `mirrors` must be 2: the volume and one mirror")
+            }
+            Self::MirrorsWithoutSize(name) => {
+                write!(
+                    f,
+                    "volume `{name}`: `mirrors` needs a `size`, like \"10GiB\", and no `disk`"
+                )
+            }
+            Self::MirrorsWithOnLoss(name) => {
+                write!(f, "volume `{name}`: its mirror takes over, so leave out `on_loss`")
             }
             Self::Rate => write!(f, "`rate` must be at least {}", size(COPY_RATE_MIN)),
             Self::Keep => write!(

@@ -166,15 +166,14 @@ pub fn add(
     Ok(())
 }
 
-/// The services that leave a lost node, because a volume of theirs has a `disk` or `on_loss`. If
+/// The services that leave a lost node, because a volume of theirs has a `disk` or a lease. If
 /// the user has given such options to all volumes of the image too, the service is not among them.
 pub fn roaming<'a>(
     services: impl Iterator<Item = (&'a String, &'a ServiceSpec)>,
     backups: &BackupOptions,
 ) -> BTreeSet<String> {
-    let roams = |name: &str| {
-        backups.disks.contains_key(name) || backups.of(name).restore_after_ms.is_some()
-    };
+    let roams =
+        |name: &str| backups.disks.contains_key(name) || backups.of(name).lease_ms().is_some();
     let name_of = |mount: &Mount| match &mount.source {
         MountSource::Local(files) => local_files::volume_name(&files.path),
         source => source.as_declared().to_owned(),

@@ -1,6 +1,6 @@
-//! Leases for the volume option `on_loss`. A lease is a time-limited permission from the leader to
-//! run a task. If the cluster may restore a task's volumes on another node, the task runs only
-//! while its node has a lease.
+//! Leases for the volume options `on_loss` and `mirrors`. A lease is a time-limited permission from
+//! the leader to run a task. If a task's volumes may continue on another node, the task runs only while
+//! its node has a lease.
 //!
 //! The node measures the lease from the moment at which it sent its request. The leader measures it
 //! from a later moment: the last time it heard from the node. The lease therefore expires on the

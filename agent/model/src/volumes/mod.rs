@@ -12,6 +12,7 @@ pub mod lease;
 pub mod local_files;
 pub(super) mod local_part;
 pub mod local_volumes;
+pub mod mirror;
 pub mod nfs;
 pub mod update_copy;
 pub mod volume;

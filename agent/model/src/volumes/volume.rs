@@ -7,6 +7,7 @@
 use super::{
     copies::{CopyRecord, CopySource, MoveStep, Repository},
     disk::DiskChange,
+    mirror::{MirrorChange, MirrorView},
 };
 use crate::{
     base::{
@@ -24,7 +25,7 @@ use minicbor::{Decode, Encode};
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct VolumeRecord {
     /// The node that has the data. This changes only if the volume has a disk
-    /// (`model::volumes::disk`).
+    /// (`model::volumes::disk`) or a mirror (`model::volumes::mirror`).
     #[n(0)]
     pub node: NodeId,
     #[n(1)]
@@ -172,6 +173,7 @@ pub struct VolumeView {
     pub kept_ms: u64,
     /// The node that would take over, and whether it has unpacked the newest copy.
     pub standby: Option<(NodeId, bool)>,
+    pub mirror: Option<MirrorView>,
 }
 
 /// In the status: the copies that a removed volume has left.
@@ -455,6 +457,31 @@ pub enum VolumeChange {
         #[n(1)]
         problem: Option<String>,
     },
+    /// Changes the mirrors of all these volumes, or of none.
+    #[n(47)]
+    Mirror {
+        /// The number of each volume, and the turn for which the change is meant.
+        #[n(0)]
+        parts: Vec<(u64, u64)>,
+        #[n(1)]
+        change: MirrorChange,
+    },
+    /// Gives the volume's mirror to `node`.
+    #[n(48)]
+    MoveMirror {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        node: NodeId,
+    },
+    /// A person chooses the node of a mirrored volume that goes on, whatever it may lack.
+    #[n(49)]
+    Promote {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        node: NodeId,
+    },
 }
 
 impl VolumeChange {
@@ -463,6 +490,7 @@ impl VolumeChange {
         use self::VolumeChange::*;
         match self {
             Pruned { .. } | Waited(_) | MoveCopies { .. } | CopiesMoved { .. } => 9,
+            Mirror { .. } | MoveMirror { .. } | Promote { .. } => 9,
             Damaged { .. } | Rename { .. } | Accept(_) | Standby { .. } | Unpacked { .. } => 8,
             Copied { copy, .. } if copy.facts.is_some() => 8,
             Remove { .. }
@@ -495,6 +523,7 @@ impl VolumeChange {
             | FromCopy { .. }
             | Move { .. } => CommandTopic::Cluster,
             Rename { .. } | Accept(_) | MoveCopies { .. } => CommandTopic::Cluster,
+            MoveMirror { .. } | Promote { .. } => CommandTopic::Cluster,
             // The leader proposes these changes when a node reports the result of its work.
             Forget(_)
             | Copied { .. }
@@ -509,7 +538,7 @@ impl VolumeChange {
             | Damaged { .. }
             | Standby { .. }
             | Unpacked { .. } => CommandTopic::Leader,
-            Pruned { .. } | Waited(_) | CopiesMoved { .. } => CommandTopic::Leader,
+            Pruned { .. } | Waited(_) | CopiesMoved { .. } | Mirror { .. } => CommandTopic::Leader,
         }
     }
 }

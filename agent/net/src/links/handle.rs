@@ -5,6 +5,7 @@
 use super::{
     LinkStatistics,
     messages::{LinksSettings, Message},
+    mirror_tunnel,
 };
 use crate::{
     lifecycle,
@@ -23,12 +24,13 @@ use disco_model::{
     },
 };
 use disco_os::{descriptor, frame};
-use proto::Spawner;
+use proto::{MIRROR_GREETING, Spawner};
 use smol::Async;
 use std::{
     io::{self, ErrorKind},
     net::TcpStream,
     os::unix::net::UnixStream,
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -56,12 +58,22 @@ impl Links {
         self.keeper.set(table);
     }
 
-    /// Takes a connection that another node's `discod links` has made to the daemon's port, and
-    /// passes it to this node's `discod links`.
+    /// The daemon's data dir.
+    pub fn folder(&self) -> &Path {
+        &self.keeper.place.folder
+    }
+
+    /// Takes a connection that another node's `discod links` or `discod __mirror` has made to the
+    /// daemon's port, and passes it to the same process of this node.
     pub fn take(&self, connection: TcpStream) {
         let place = self.keeper.place.clone();
         let pass = async move {
             let passed = async {
+                let mut greeting = [0];
+                connection.peek(&mut greeting)?;
+                if greeting == [MIRROR_GREETING] {
+                    return mirror_tunnel::pass_on(&place.folder, connection).await;
+                }
                 let stream = place.connect(ResidentProcess::Links).await?;
                 frame::send(&mut &stream, &Message::Carrier).await?;
                 descriptor::send(&stream, connection).await

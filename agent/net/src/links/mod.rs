@@ -24,6 +24,7 @@ mod hand_over;
 mod handle;
 mod limits;
 mod messages;
+pub mod mirror_tunnel;
 mod name_server;
 pub mod process;
 mod proxy;

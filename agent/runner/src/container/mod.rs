@@ -20,7 +20,7 @@ mod enter;
 pub(crate) mod files;
 mod files_order;
 mod helper;
-mod netlink;
+pub(crate) mod netlink;
 pub(crate) mod network;
 mod plan;
 mod planned_mounts;

@@ -170,6 +170,13 @@ impl PendingContainer {
                     .await
                     .map_err(cannot(format!("use the volume {name}")))?;
             }
+            let mirrored = path.clone();
+            let is_mirrored =
+                helpers::unblock(move || storage::mirror::is_mirrored(&mirrored)).await;
+            if is_mirrored {
+                let prepared = storage::mirror::prepare(path.clone()).await;
+                prepared.map_err(cannot(format!("use the volume {name}")))?;
+            }
             if self.task.order.filled.contains(&number) {
                 storage::check_present(
                     name.clone(),
@@ -178,7 +185,7 @@ impl PendingContainer {
                 )
                 .await?;
             }
-            if has_disk {
+            if has_disk || is_mirrored {
                 continue;
             }
             let size = self.task.order.sizes.get(&number).copied();

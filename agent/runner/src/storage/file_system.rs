@@ -1,6 +1,7 @@
 //! Checks and mounts the file system of a volume or a device, whether it is ext4 or XFS.
 
 use super::{
+    loop_volume, mirror,
     tool::{self, INPUT},
     xfs,
 };
@@ -8,12 +9,7 @@ use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag,
     fsconfig_set_string, fsmount, fsopen,
 };
-use std::{
-    fs::{self, File},
-    io,
-    os::fd::{AsRawFd, OwnedFd},
-    path::Path,
-};
+use std::{fs::File, io, os::fd::OwnedFd, path::Path};
 
 /// Checks and repairs the ext4 file system in a file or on a device. Does nothing for XFS, which
 /// the kernel recovers when it mounts it.
@@ -31,7 +27,7 @@ pub(super) fn check(input: &File, flags: &str) -> io::Result<()> {
 /// Returns a mount that has no mount point. `path`: the volume or the device, for the error
 /// message.
 pub(super) fn mount(device: &File, path: &Path) -> io::Result<OwnedFd> {
-    let name = fs::read_link(format!("/proc/self/fd/{}", device.as_raw_fd()))?;
+    let name = loop_volume::name_of(device)?;
     let is_xfs = xfs::superblock(device)?.is_some();
     let failed = |error| {
         let hint = if is_xfs {
@@ -44,8 +40,11 @@ pub(super) fn mount(device: &File, path: &Path) -> io::Result<OwnedFd> {
     let context =
         fsopen(if is_xfs { "xfs" } else { "ext4" }, FsOpenFlags::FSOPEN_CLOEXEC).map_err(failed)?;
     fsconfig_set_string(&context, "source", &name)?;
-    // With `discard`, deleting files in the volume frees space on the node's disk.
-    fsconfig_set_flag(&context, "discard")?;
+    // With `discard`, deleting files in the volume frees space on the node's disk. A mirrored
+    // volume keeps all its space.
+    if !mirror::is_mirrored(path) {
+        fsconfig_set_flag(&context, "discard")?;
+    }
     // Without `nouuid`, XFS refuses the volume while an administrator has a copy of its file
     // mounted.
     if is_xfs {

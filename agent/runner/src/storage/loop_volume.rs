@@ -12,7 +12,7 @@
 
 use super::{
     disk::DiskOrderRecord,
-    file_system,
+    file_system, mirror,
     paths::{GROWS, MOUNT, SPARE, beside, remove},
     tool::{self, INPUT},
     xfs,
@@ -121,7 +121,7 @@ pub(super) fn try_lock(path: &Path) -> io::Result<Option<File>> {
 
 /// Opens the loop device to which this file is attached. The file stays attached as long as the
 /// device is open.
-fn device_of(file: &fs::Metadata) -> io::Result<Option<File>> {
+pub(super) fn device_of(file: &fs::Metadata) -> io::Result<Option<File>> {
     let is_loop = |entry: &fs::DirEntry| {
         entry
             .file_name()
@@ -144,6 +144,16 @@ fn device_for(path: &Path) -> io::Result<File> {
         Some(file) => try_bind(&file),
         None => device_of(&fs::metadata(path)?),
     })
+}
+
+/// Attaches a file that nothing uses to a loop device.
+pub(super) fn bind(path: &Path) -> io::Result<File> {
+    patiently(|| try_lock(path)?.map_or(Ok(None), |file| try_bind(&file)))
+}
+
+/// The path of an open device.
+pub(super) fn name_of(device: &File) -> io::Result<PathBuf> {
+    fs::read_link(format!("/proc/self/fd/{}", device.as_raw_fd()))
 }
 
 /// Attaches a locked file to a free loop device.
@@ -178,7 +188,7 @@ fn patiently(attempt: impl Fn() -> io::Result<Option<File>>) -> io::Result<File>
     }
     Err(io::Error::new(
         ErrorKind::ResourceBusy,
-        "its file system is being checked or enlarged: try again later",
+        "its file system is in use, or is being checked or enlarged: try again later",
     ))
 }
 
@@ -196,8 +206,13 @@ pub(crate) fn needs_mount(path: &Path) -> bool {
 pub fn mount(path: &Path) -> io::Result<DetachedMount> {
     need_root()?;
     let disk = path.is_symlink().then(|| DiskOrderRecord::of_open(path)).transpose()?;
-    let device =
-        disk.as_ref().map_or_else(|| device_for(path), |note| File::open(note.device()?))?;
+    let device = match &disk {
+        Some(note) => File::open(note.device()?),
+        None if mirror::is_mirrored(path) => {
+            mirror::device_of(path).and_then(|device| device.lock_shared().map(|()| device))
+        }
+        None => device_for(path),
+    }?;
     if beside(path, GROWS).exists() {
         return Err(io::Error::new(
             ErrorKind::ResourceBusy,

@@ -14,6 +14,7 @@ pub(super) mod disk_report;
 mod file_system;
 mod inspection;
 pub mod loop_volume;
+pub mod mirror;
 pub mod paths;
 mod resize;
 mod tool;

@@ -24,6 +24,8 @@ pub(super) const SPARE: &str = "spare";
 /// Extension of a marker file that exists while the volume is being enlarged. During that time, the
 /// volume's file may be larger than the file system in it.
 pub(super) const GROWS: &str = "grows";
+/// Extension of DRBD's metadata, for a volume with a mirror.
+pub(super) const MIRROR: &str = "mirror";
 /// Extension of the mount point for a volume that has a `size`.
 pub(super) const MOUNT: &str = "mount";
 
@@ -60,7 +62,7 @@ pub fn delete(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    ["old", "new", SPARE, GROWS, MOUNT, SIZE_LOCK, COPY_LOCK, LOST, NOTES]
+    ["old", "new", SPARE, GROWS, MOUNT, SIZE_LOCK, COPY_LOCK, LOST, NOTES, MIRROR]
         .iter()
         .try_for_each(|extension| remove(&beside(path, extension)))
 }
@@ -81,7 +83,7 @@ mod tests {
         for name in ["data.3/inner", ".data.3.new", ".data.3.mount", ".data.3.notes", "data.4"] {
             fs::create_dir_all(folder.path().join(name)).expect("the disk works");
         }
-        for extension in [COPY_LOCK, SIZE_LOCK, SPARE, GROWS, LOST] {
+        for extension in [COPY_LOCK, SIZE_LOCK, SPARE, GROWS, LOST, MIRROR] {
             fs::write(beside(&path, extension), []).expect("the disk works");
         }
         for _ in 0..2 {

@@ -70,7 +70,7 @@ pub async fn prepare(
     }
 }
 
-/// Like [`prepare`], for a volume that is being filled from a copy. It blocks.
+/// Like [`prepare`], for a volume that no task may use yet. It blocks.
 pub(crate) fn prepare_unfinished(path: &Path, size: Option<u64>) -> io::Result<()> {
     let since = Instant::now();
     // The kernel frees a loop device a moment after its last use.

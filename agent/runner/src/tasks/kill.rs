@@ -72,6 +72,20 @@ pub fn sweep(task: &TaskFile, leader_held: bool) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::TimedOut, "some of its processes still run after SIGKILL"))
 }
 
+/// Sends SIGKILL to all processes of a task. They may be unable to end yet.
+///
+/// # Errors
+/// As [`living`].
+pub(crate) fn without_waiting(task: &TaskFile) -> io::Result<()> {
+    let first = task.process().hold()?;
+    group_of(task).into_iter().for_each(|group| drop(groups::kill(group)));
+    // The second search finds what was forked during the first.
+    for _ in 0..2 {
+        signal_each(&living(task, first.is_some())?, SIGKILL, None);
+    }
+    Ok(())
+}
+
 /// Kills what is left of the task's previous run, before the task starts again. Otherwise two
 /// copies would write to the same files. If the first process has ended and the cgroup is empty,
 /// there is no further search. This function blocks the calling thread.

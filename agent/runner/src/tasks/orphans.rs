@@ -2,7 +2,7 @@
 //! on disk.
 
 use super::kill;
-use crate::{cgroups::groups, container, record};
+use crate::{cgroups::groups, container, record, storage::mirror};
 use disco_model::services::runner::RUNNER_PID;
 use disco_os::{
     process::ProcessRecord,
@@ -44,6 +44,7 @@ pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
     while Instant::now() < deadline && ending.iter().filter(|task| task.runs()).count() > 0 {
         thread::sleep(LOOK_AGAIN);
     }
+    mirror::stop_all(folder, true);
     let mut failed = Ok(());
     for ended in ending {
         let runs = ended.first_runs();
@@ -63,6 +64,7 @@ pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
         runner.end(RUNNER_ENDS_WITHIN)?;
     }
     container::network::switch::remove(folder);
+    mirror::stop_all(folder, false);
     failed
 }
 

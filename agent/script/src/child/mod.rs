@@ -70,9 +70,6 @@ pub fn child_main() -> ! {
     // Use only one malloc arena. A separate arena for the second thread would reserve 64 MiB of the
     // address space that we are about to limit.
     syscall::tune_memory();
-    // Split the memory mapping of the binary into small blocks, so that each page fault maps fewer
-    // pages. This step only saves memory, and scripts also work without it.
-    syscall::give_back_memory();
     panic::set_hook(Box::new(|info| {
         // The host reads this text after this process has died.
         eprintln!("panic: {info}");

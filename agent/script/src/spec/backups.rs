@@ -37,7 +37,7 @@ pub(crate) fn read(declared: &Value) -> Result<Option<Box<BackupOptions>>, Strin
         }
         let named = |why| format!("volume `{name}`: {why}");
         let known: &[&str] =
-            if is_folder { &["backup"] } else { &["backup", "size", "disk", "on_loss"] };
+            if is_folder { &["backup"] } else { &["backup", "size", "disk", "on_loss", "mirrors"] };
         let fields = Fields::of(options, "", known, &[]).map_err(named)?;
         backups
             .volumes
@@ -75,6 +75,10 @@ pub(crate) fn with_storage(
 fn volume(fields: &Fields) -> Result<VolumeBackupOptions, String> {
     Ok(VolumeBackupOptions {
         restore_after_ms: fields.read("on_loss", on_loss)?.flatten(),
+        // `BackupOptions::check` refuses all but 2.
+        mirrors: fields
+            .get("mirrors")
+            .map(|count| count.as_u64().and_then(|n| n.try_into().ok()).unwrap_or(0)),
         ..backup(fields)?
     })
 }
@@ -208,6 +212,13 @@ mod tests {
             (
                 volume(json!({ "disk": "1GiB", "on_loss": { "restore": "1h" } })),
                 "leave out `on_loss`",
+            ),
+            (volume(json!({ "size": "1GiB", "mirrors": true })), "`mirrors` must be 2"),
+            (volume(json!({ "size": "1GiB", "mirrors": 3 })), "`mirrors` must be 2"),
+            (volume(json!({ "disk": "1GiB", "mirrors": 2 })), "`mirrors` needs a `size`"),
+            (
+                volume(json!({ "size": "1GiB", "mirrors": 2, "on_loss": { "restore": "1h" } })),
+                "its mirror takes over, so leave out `on_loss`",
             ),
             (volume(json!({ "size": "1MiB" })), "`size` must be between 16 MiB and"),
             (volume(json!({ "size": "large" })), "volume `data`: `size` must be a size like"),

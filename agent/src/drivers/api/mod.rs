@@ -18,6 +18,7 @@ mod image_lookup;
 mod images;
 mod leader_forwarding;
 mod machine;
+pub(crate) mod mirrors;
 mod programs;
 pub(crate) mod pruning;
 mod push;
@@ -38,6 +39,7 @@ use self::{
     services::{disco, join, peer},
     throttle::Throttle,
 };
+use super::runtime::Fetches;
 use crate::drivers::{
     artifacts::Artifacts,
     docker::DockerWatch,
@@ -73,6 +75,7 @@ pub struct Api {
     pub logs: Arc<Logs>,
     runner: Arc<RunnerHandle>,
     images: Arc<Images>,
+    task_images: Arc<Fetches>,
     links: Links,
     ingress: Ingress,
     pub(crate) docker: Option<Arc<DockerWatch>>,
@@ -98,6 +101,7 @@ pub struct Drivers {
     pub logs: Arc<Logs>,
     pub runner: Arc<RunnerHandle>,
     pub images: Arc<Images>,
+    pub(crate) task_images: Arc<Fetches>,
     pub links: Links,
     pub ingress: Ingress,
     pub docker: Option<Arc<DockerWatch>>,
@@ -115,7 +119,8 @@ impl Api {
         callers: CallerVerifier,
         drivers: Drivers,
     ) -> Arc<Api> {
-        let Drivers { logs, runner, images, links, ingress, docker, programs, copies } = drivers;
+        let Drivers { logs, runner, images, task_images, links, ingress, docker, programs, copies } =
+            drivers;
         Arc::new(Api {
             node,
             replica,
@@ -128,6 +133,7 @@ impl Api {
             logs,
             runner,
             images,
+            task_images,
             renewals: Arc::new(Renewals::new(ResidentProcesses::new(
                 links.clone(),
                 ingress.clone(),

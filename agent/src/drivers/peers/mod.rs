@@ -321,6 +321,18 @@ impl Peers {
         Ok(self.request_client(node, address).node_machine(asked).await?.into_inner())
     }
 
+    pub(crate) async fn mirror(
+        &self,
+        node: NodeId,
+        address: &str,
+        call: v1::MirrorCall,
+        within: Duration,
+    ) -> Result<v1::MirrorCall, Status> {
+        let mut request = tonic::Request::new(call);
+        request.set_timeout(within);
+        Ok(self.request_client(node, address).node_mirror(request).await?.into_inner())
+    }
+
     /// Asks another node for its resource usage and that of its tasks.
     ///
     /// # Errors

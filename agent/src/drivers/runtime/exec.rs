@@ -11,6 +11,7 @@ use disco_model::{
         VolumeWork,
     },
     volumes::files::{FilesPlace, FilesWork},
+    volumes::mirror::{MirrorAnswer, MirrorOrder, MirrorSupport},
 };
 use disco_os::{frame, resident};
 use futures_lite::AsyncWriteExt;
@@ -156,6 +157,28 @@ impl RunnerHandle {
             .ok()
             .filter(|_| self.skipped.load(Relaxed) == 0)?;
         ask(&stream, &Request::NetworkTrouble).await.ok()?
+    }
+
+    /// `None` if the runner is too old, or does not answer.
+    pub(crate) async fn mirror_support(&self) -> Option<MirrorSupport> {
+        if !self.is_service {
+            // It has the rights of this process, and may rest.
+            return Some(disco_runner::storage::mirror::support());
+        }
+        let stream = resident::connect(&self.runner).await.ok();
+        ask(&stream.filter(|_| self.skipped.load(Relaxed) == 0)?, &Request::MirrorSupport)
+            .await
+            .ok()
+    }
+
+    /// `folder`: the daemon's data dir.
+    pub(crate) async fn mirror(
+        &self,
+        folder: String,
+        order: MirrorOrder,
+    ) -> io::Result<Result<MirrorAnswer, String>> {
+        let request = Request::Mirror { node: self.node.clone(), folder, order };
+        ask(&connect(&self.place, self.node.node).await?, &request).await
     }
 
     pub(crate) async fn disk_use(&self) -> io::Result<Vec<DiskUse>> {

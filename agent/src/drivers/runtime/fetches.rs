@@ -130,6 +130,21 @@ impl Fetches {
         self.begun().insert((number, version.is_some()), fetch);
     }
 
+    /// Fetches images that no task needs yet. Each call keeps them for one more clean-up.
+    pub(crate) fn prefetch(self: &Arc<Fetches>, images: Vec<(Image, Option<SecretValue>)>) {
+        for (image, login) in images {
+            self.used().recent.extend(image.digest);
+            let fetches = self.clone();
+            let fetch = async move {
+                let login = login.as_ref().and_then(RegistryLogin::of);
+                if let Err(why) = fetches.fetch(&image, login, |_| {}).await {
+                    log::warn!("cannot fetch {} for a mirror: {}", image.name, String::from(why));
+                }
+            };
+            self.spawner.0.spawn(fetch).detach();
+        }
+    }
+
     async fn fetch(
         &self,
         image: &Image,

@@ -34,7 +34,8 @@ fn configure_only_collects_declarations() {
         export function configure(cluster) {
           cluster.service("web", { command: ["/bin/web"], replicas: 3 });
           cluster.service("web", { replicas: 3.0, command: ["/bin/web"] });
-          const stack = { stack: "blog", file: "blog.yaml", services: { "blog-db": { command: ["/bin/db"] } }, networks: {} };
+          const stack = { stack: "blog", file: "blog.yaml", services: { "blog-db": { command: ["/bin/db"] } }, networks: {},
+            volumes: { cache: { size: "1GiB", mirrors: 2, backup: true } } };
           cluster.stack(stack);
           cluster.stack(stack);
           cluster.volume("cache", { backup: false });
@@ -61,6 +62,7 @@ fn configure_only_collects_declarations() {
     let db = ServiceSpec { command: vec!["/bin/db".into()], ..ServiceSpec::default() };
     let backups = declared.declaration.backups.as_ref().expect("the script names volumes");
     assert_eq!(["cache", "data"].map(|name| backups.of(name).every_ms), [None, Some(86_400_000)]);
+    assert_eq!((backups.of("cache").mirrors, backups.sizes["cache"]), (Some(2), 1 << 30));
     assert_eq!(backups.bucket.as_ref().map(|bucket| bucket.key.as_str()), Some("mine"));
     let services: Vec<_> = declared.declaration.services.into_iter().collect();
     assert_eq!(services, [("blog-db".to_owned(), db), ("web".to_owned(), web)]);

@@ -33,6 +33,11 @@ pub enum VolumeCommand {
         to: Option<String>,
         accept: bool,
     },
+    Promote {
+        name: String,
+        node: String,
+        yes: bool,
+    },
     Rename {
         name: String,
         to: String,
@@ -255,9 +260,25 @@ A volume with `disk` does not keep its machine from ending. AWS charges for the 
         about: "The services stop until the new node has all data, so no write is lost. Their other volumes move too.
 The cluster completes the move even if you interrupt this command. To cancel the move, give the volume's current node as NODE.
 If the move fails, the services continue on the old node. If it succeeds, the old data is deleted after 7 days.
-A volume with `disk` is not transferred: its disk is attached to the new node, which must be in the same zone.",
+A volume with `disk` is not transferred: its disk is attached to the new node, which must be in the same zone.
+A volume with `mirrors` first gets its mirror on NODE, while its services run. Then the two nodes change roles.",
         parse: |w| {
             Ok(Command::Volume(VolumeCommand::Move {
+                name: w.required(0),
+                node: w.required(1),
+                yes: w.switch("yes"),
+            }))
+        },
+    },
+    Spec {
+        words: &["volume", "promote"],
+        operands: &[needs("NAME"), needs("NODE")],
+        flags: &[YES],
+        summary: "choose the node that goes on with a mirrored volume",
+        about: "For a volume that waits because no node is known to have all its writes. NODE is the volume's node or its mirror's.
+Writes that only the other node has are lost. To lose nothing, bring both nodes back instead.",
+        parse: |w| {
+            Ok(Command::Volume(VolumeCommand::Promote {
                 name: w.required(0),
                 node: w.required(1),
                 yes: w.switch("yes"),

@@ -3,7 +3,7 @@
 use super::node_df;
 use crate::{
     args::{GlobalFlags, table::NodeCommand},
-    cluster::rollout,
+    cluster::{mirrors, rollout},
     commands::{
         session::ClusterSession,
         volumes::{retire, volume::give_up},
@@ -17,7 +17,7 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::{cluster::node::Role, refusal::RefusalReason};
+use disco_model::{cluster::node::Role, refusal::RefusalReason, volumes::mirror::MirrorState};
 use disco_provider::unit::DATA_DIR;
 use proto::{
     Spawner,
@@ -181,6 +181,26 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
     let node = find(&status.nodes, wanted)?;
     let is_there = crate::commands::volumes::backup::is_alive;
     let is_away = !is_there(node);
+    // The mirror on a lost node is needless once the volume's own node has gone on without it.
+    let needs_it = |volume: &&v1::Volume| {
+        mirrors::is_on(volume, &node.id)
+            && (!is_away || volume.node == node.id || !mirrors::is_in(volume, MirrorState::Alone))
+    };
+    if let Some(volume) = status.volumes.iter().find(needs_it) {
+        let state = volumes::mirror(volume, &status).unwrap_or_default();
+        let hint = match is_away {
+            true => format!(
+                "`disco status` says how it goes on, and `disco volume rm {}` puts it into the trash",
+                volume.name
+            ),
+            false => format!(
+                "`disco node drain {} --volumes` moves it, and waits until it is in step",
+                node.name
+            ),
+        };
+        let because = format!("it is one of the two nodes of volume {} ({state})", volume.name);
+        return Err(Failure::negative(what).because(because).hint(hint));
+    }
     if let Some((volume, copies)) = volumes::on(&status, &node.id)
         .filter(|_| is_away)
         .find_map(|v| Some((v, volumes::newest(v)?)))

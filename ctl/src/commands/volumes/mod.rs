@@ -2,6 +2,7 @@
 
 pub(super) mod backup;
 pub(super) mod import;
+mod mirror;
 pub(super) mod retire;
 mod users;
 pub mod volume;

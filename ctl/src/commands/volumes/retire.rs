@@ -6,7 +6,7 @@
 
 use super::{backup::is_alive, users::until_running, volume::move_to};
 use crate::{
-    cluster::{rollout, status_watch::StatusWatch},
+    cluster::{mirrors, rollout, status_watch::StatusWatch},
     commands::session::ClusterSession,
     render::volumes,
     terminal::{
@@ -48,6 +48,7 @@ pub(in crate::commands) async fn run(
     // Until now, a new service could have made one.
     move_volumes(&mut session, node, to).await?;
     rollout::until_drained(&mut session.client, node, |words| progress.line(words)).await?;
+    move_mirrors(&mut session, node).await?;
     move_backups(&mut session, node).await?;
     let status = status_of(&mut session).await?;
     // What a move has left behind is outdated, but not what a restore has set aside.
@@ -184,9 +185,13 @@ async fn move_volumes(
             return Ok(());
         };
         let mut nodes = to.map_or_else(|| targets(&status, from), |to| vec![to]);
-        // Go on with an interrupted move. Else keep the volume apart from its backups.
+        // Go on with an interrupted move. Else prefer its mirror, and keep it apart from its backups.
         nodes.sort_by_key(|node| {
-            (node.id != volume.moves_to, volume.copies.iter().any(|copies| copies.node == node.id))
+            (
+                node.id != volume.moves_to,
+                !mirrors::is_on(volume, &node.id),
+                volume.copies.iter().any(|copies| copies.node == node.id),
+            )
         });
         let moved = try_each(session.out, &nodes, async |node| {
             Ok(move_to(session, &volume.name, node).await?.1)
@@ -199,6 +204,34 @@ async fn move_volumes(
             )),
             _ => failure,
         })?;
+    }
+}
+
+/// Gives each mirror on this node to another one, and waits until that is in step.
+pub(in crate::commands) async fn move_mirrors(
+    session: &mut ClusterSession,
+    from: &v1::Node,
+) -> Result<(), Failure> {
+    loop {
+        let status = status_of(session).await?;
+        let is_here = |one: &&v1::Volume| one.node != from.id && mirrors::is_on(one, &from.id);
+        let Some(volume) = status.volumes.iter().find(is_here) else { return Ok(()) };
+        let name = &volume.name;
+        let mut nodes = targets(&status, from);
+        nodes.retain(|node| node.id != volume.node);
+        let progress = Progress::new(session.out);
+        try_each(session.out, &nodes, async |node| {
+            let op = Op::MirrorMove(v1::VolumeMove { name: name.clone(), node: node.id.clone() });
+            let written = session.client.write(op).await;
+            written.map_err(|e| {
+                e.failure(format!("cannot mirror volume `{name}` on {}", node.name))
+            })?;
+            let counts = |one: &v1::Volume| mirrors::is_on(one, &node.id);
+            mirrors::until_in_step(&mut session.client, counts, |words| progress.line(words))
+                .await?;
+            Ok(format!("the mirror of volume {name} is on {}", node.name))
+        })
+        .await?;
     }
 }
 

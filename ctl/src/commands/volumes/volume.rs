@@ -2,10 +2,10 @@
 //! To "give up" a volume means to remove it from the cluster. Its node keeps the data for a time
 //! (normally 7 days), so that the user can bring the volume back.
 
-use super::{backup, backup::RestoreTarget, import, users::until_used};
+use super::{backup, backup::RestoreTarget, import, mirror, users::until_used};
 use crate::{
     args::table::VolumeCommand,
-    cluster::{client::CallError, status_watch::StatusWatch},
+    cluster::{client::CallError, mirrors, status_watch::StatusWatch},
     commands::session::ClusterSession,
     render::{json, services::name_of, volumes as screen},
     terminal::{
@@ -21,7 +21,7 @@ use disco_model::{
     base::spelling::nearest, projects::project::ProjectName, refusal::RefusalReason,
 };
 use proto::v1::{self, volume_output::Output, write_request};
-use std::path::Path;
+use std::{path::Path, time::Instant};
 
 pub async fn run(session: ClusterSession, command: VolumeCommand) -> Result<Exit, Failure> {
     match command {
@@ -33,6 +33,9 @@ pub async fn run(session: ClusterSession, command: VolumeCommand) -> Result<Exit
         VolumeCommand::Move { name, node, yes } => relocate(session, &name, &node, yes).await,
         VolumeCommand::Refill { name, from, to, yes } => {
             refill(session, &name, &from, to.as_deref(), yes).await
+        }
+        VolumeCommand::Promote { name, node, yes } => {
+            mirror::promote(session, &name, &node, yes).await
         }
         VolumeCommand::Rm { name, yes } => remove(session, &name, yes).await,
         VolumeCommand::Accept { name } => accept(session, &name).await,
@@ -542,6 +545,9 @@ pub(in crate::commands) async fn move_to(
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
     let mut watch = StatusWatch::default();
     let progress = Progress::new(session.out);
+    let is_coming = |volume: &v1::Volume| volume.name == name && volume.node != to.id;
+    mirrors::until_in_step(&mut session.client, is_coming, |words| progress.line(words)).await?;
+    let in_step_at = Instant::now();
     let mut told = String::new();
     let meter = ProgressBar::default().unless(session.out.json);
     loop {
@@ -558,14 +564,16 @@ pub(in crate::commands) async fn move_to(
         if volume.node == to.id && screen::is_usable(volume) {
             return Ok((reply, format!("volume {name} is on {}", to.name)));
         }
-        if volume.moves_to != to.id {
+        if volume.moves_to != to.id && (volume.node != to.id || volume.mirror.is_none()) {
             return Err(Failure::negative(what)
                 .because(screen::why_not_moved(status, name))
                 .hint(format!("the volume stays on {}", screen::node_of(volume, status))));
         }
         // Stop waiting if the disk is stuck: the user may have to act, and the problem's text says
         // how.
-        if let Some(problem) = screen::disk_problem(status, name) {
+        let is_stuck = volume.mirror.is_some() && in_step_at.elapsed() > mirrors::STILL_MAX;
+        let stuck = is_stuck.then(|| status.problems.join("; "));
+        if let Some(problem) = screen::disk_problem(status, name).cloned().or(stuck) {
             return Err(Failure::negative(format!("volume `{name}` has not moved yet"))
                 .because(problem)
                 .hint("the cluster continues the move"));

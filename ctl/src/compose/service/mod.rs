@@ -192,6 +192,8 @@ pub struct Service<'a> {
     /// See `Scope`.
     pub shared_networks: Vec<String>,
     pub shared_volumes: Vec<String>,
+    /// See `Stack::volumes`.
+    pub volume_options: Vec<(String, serde_json::Value)>,
     /// One of its networks that is `external` or has a `name`.
     named_network: Option<String>,
     pub watched: Vec<WatchRule>,
@@ -234,6 +236,7 @@ pub fn declare<'a>(shared: &'a StackContext<'a>, entry: &'a Entry) -> Result<Ser
         build_values: Default::default(),
         shared_networks: Vec::new(),
         shared_volumes: Vec::new(),
+        volume_options: Vec::new(),
         named_network: None,
         watched: Vec::new(),
         at_port_of_image: false,

@@ -101,9 +101,13 @@ pub fn read(service: &mut Service) -> Result<(), String> {
                     binds.extend((!mount.no_copy && !mount.read_only).then_some(BindOption::Copy));
                     path
                 }
-                Named::Volume(name, is_shared) => {
-                    service.shared_volumes.extend(is_shared.then(|| fitting(name.clone())));
-                    fitting(name)
+                Named::Volume(full, is_shared) => {
+                    let full = fitting(full);
+                    let node = service.defined("volumes", name, &item.place)?;
+                    let options = super::x_disco::of_volume(service, node)?;
+                    service.volume_options.extend(options.map(|options| (full.clone(), options)));
+                    service.shared_volumes.extend(is_shared.then(|| full.clone()));
+                    full
                 }
                 Named::Nfs(share) => {
                     volumes
@@ -359,6 +363,11 @@ fn volume(service: &Service, name: &str, place: &FilePosition) -> Result<Named, 
     let full = named.unwrap_or_else(|| if is_external { plain_name(name) } else { own });
     let option = |name: &str| options.get(name).and_then(Json::as_str).unwrap_or_default();
     match (option("type"), option("device")) {
+        (kind, device) if (kind, device) != ("", "") && node.field("x-disco").is_some() => {
+            Err(node.place.error(format!(
+                "the volume `{name}` has `driver_opts`, so `x-disco` cannot apply to it"
+            )))
+        }
         ("", "") => Ok(Named::Volume(full, is_shared)),
         // Unlike `tmpfs`, such a volume may hold programs.
         ("tmpfs", _) => {

@@ -1,5 +1,5 @@
 //! `x-disco`: options of `cluster.service()` inside the Compose file. They are merged as the second
-//! argument of `cluster.stack()` is.
+//! argument of `cluster.stack()` is. In a volume, it has the options of `cluster.volume()`.
 
 use super::{Service, full_name, public};
 use crate::compose::{
@@ -60,6 +60,15 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         public::put_first(service, port);
     }
     Ok(())
+}
+
+/// `volume`: an entry of the section `volumes`.
+pub fn of_volume(service: &Service, volume: &Node) -> Result<Option<Json>, String> {
+    let Some(node) = volume.field("x-disco") else { return Ok(None) };
+    let Value::Map(_) = &node.value else {
+        return Err(node.place.error("`x-disco` must have options, like `size: 10GiB`"));
+    };
+    Ok(Some(json_of(service, node, "volume", "volume", false)))
 }
 
 fn scalars(name: &str) -> Option<ScalarKind> {

@@ -120,6 +120,10 @@ impl<'a> Case<'a> {
         };
         let mut lines: Vec<String> =
             stack.services.iter().map(|(name, options)| self.declaration(name, options)).collect();
+        let volumes = stack.volumes.iter();
+        lines.extend(
+            volumes.map(|(name, options)| format!("=> volume {name}: {}", one_line(options))),
+        );
         lines.extend(stack.secrets.iter().map(|(name, value)| {
             format!("$$ {name} = {}", String::from_utf8_lossy(value).escape_debug())
         }));

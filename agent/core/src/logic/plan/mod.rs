@@ -38,7 +38,10 @@ pub(crate) use projects::{
 pub(crate) use services::rebalance::notes as spreading_notes;
 pub use services::rollout::{UnplacedReplicas, unplaced};
 pub use volumes::{backup_problems::notes as copies_notes, disks::DISK_SLOW_MS};
-pub(crate) use volumes::{backup_schedule::period_begin, disk_space::next_step as next_room_step};
+pub(crate) use volumes::{
+    backup_schedule::period_begin, disk_space::next_step as next_room_step,
+    mirrors::report as mirrors,
+};
 
 use super::{
     clock::ClusterClock,
@@ -55,7 +58,10 @@ use disco_model::{
     command::Command,
     network::certificate::CertificateAuthority,
     problem::Problem,
-    volumes::disk::{DiskCall, DiskOrder},
+    volumes::{
+        disk::{DiskCall, DiskOrder},
+        mirror::MirrorOrder,
+    },
 };
 
 /// The leader's input for planning.
@@ -162,6 +168,7 @@ pub enum PlannedCall {
     Disk(CallKey, DiskCall),
     /// Tells a node to open or close a disk.
     OrderDisk(NodeId, DiskOrder),
+    OrderMirror(NodeId, MirrorOrder),
     Certificate(CertificateStep),
     /// Sets the DNS records of a public name to exactly these addresses.
     Dns {
@@ -194,6 +201,7 @@ impl PlannedCall {
             PlannedCall::LookAtPaths { node, .. } => CallKey::LookAtPaths(*node),
             PlannedCall::Disk(key, _) => *key,
             PlannedCall::OrderDisk(_, order) => CallKey::Disk(order.number, order.turn),
+            PlannedCall::OrderMirror(node, order) => CallKey::Mirror(order.number, *node),
             PlannedCall::Certificate(_) => CallKey::Certificate,
             PlannedCall::Dns { .. } => CallKey::Dns,
         }
@@ -238,6 +246,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
         machines::node_range::decide(input, &unplaced, &mut decisions);
     }
     volumes::disks::decide(input, &mut decisions);
+    volumes::mirrors::decide(input, &mut decisions);
     services::images::decide(input, &mut decisions);
     volumes::disk_space::decide(input, &mut decisions);
     volumes::trash::decide(input, &mut decisions);
@@ -294,6 +303,7 @@ pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> 
     services::replica_range::problems(input, &mut problems);
     problems.extend(machines::node_range::problem(input, unplaced));
     volumes::disks::problems(input, &mut problems);
+    mirrors::problems(input, &mut problems);
     volumes::backup_problems::problems(input, &mut problems);
     network::certificates::problems(input, &mut problems);
     network::dns::problems(input, &mut problems);

@@ -16,7 +16,7 @@ use crate::logic::{
         machines::{launches::Launches, provider_polling::ProviderPolling},
         network::{address_attachment::AddressAttachment, dns_records::DnsRecords},
         retries::RetryBackoff,
-        volumes::disk_calls::DiskCalls,
+        volumes::{disk_calls::DiskCalls, mirrors::MirrorAnswers},
     },
     state::State,
 };
@@ -74,6 +74,8 @@ pub enum CallKey {
     /// By the volume's number and the disk's turn.
     Disk(u64, u64),
     Disks,
+    /// By the volume's number.
+    Mirror(u64, NodeId),
     /// Only one step of a certificate order is under way at a time.
     Certificate,
     /// DNS records are set for only one name at a time.
@@ -199,6 +201,7 @@ pub struct LeaderObservations {
     pub(crate) departures: super::cluster::departures::Departures,
     pub dns: DnsRecords,
     pub disks: DiskCalls,
+    pub mirrors: MirrorAnswers,
     /// The newest kind of command that every node understands, and when this value last changed.
     kinds: Option<(u32, u64)>,
     next_call: u64,
@@ -534,6 +537,7 @@ impl LeaderObservations {
         self.reach.watch(state);
         self.launches.watch(state);
         self.gauges.watch(state);
+        self.mirrors.watch(state);
         self.machines_needed.watch(state, now);
         let has_seat = |member: &MemberId| state.node_of_member(*member).is_some();
         self.added_members.retain(has_seat);
@@ -552,7 +556,9 @@ impl LeaderObservations {
                 state.disk(*number).is_some_and(|disk| disk.turn == *turn)
             }
             CallKey::AddMember(member) | CallKey::RemoveMember(member) => has_seat(member),
-            CallKey::Test(node) | CallKey::LookAtPaths(node) => state.nodes.contains_key(node),
+            CallKey::Test(node) | CallKey::LookAtPaths(node) | CallKey::Mirror(_, node) => {
+                state.nodes.contains_key(node)
+            }
             CallKey::Prune(number) => state
                 .repository(*number)
                 .is_some_and(|copies| copies.pruning.is_some() || copies.moves_to.is_some()),

@@ -550,6 +550,9 @@ impl Replica {
                 return self.delete_from_bucket(*repository);
             }
             PlannedCall::OrderDisk(node, order) => return self.order_disk(*node, order.clone()),
+            PlannedCall::OrderMirror(node, order) => {
+                return self.order_mirror(*node, order.clone());
+            }
             PlannedCall::Disk(_, call) => ProviderCall::Disk(call.clone()),
             PlannedCall::Certificate(step) => return self.ask_authority(step),
             PlannedCall::Dns { name, addresses } => {

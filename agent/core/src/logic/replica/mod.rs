@@ -314,6 +314,8 @@ impl Replica {
                     );
                 }
             }
+            Input::Mirrored { id, answer } => self.handle_mirror_answer(id, answer),
+            Input::MirrorSupport(support) => self.config.offer.mirrors = Some(support),
             Input::Measured { id, nodes } => self.handle_measured(id, nodes),
             Input::Provided { id, outcome } => self.handle_provided(id, outcome),
             Input::Certified { id, name, outcome } => self.handle_certified(id, &name, outcome),

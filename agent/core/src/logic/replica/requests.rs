@@ -31,6 +31,7 @@ use disco_model::{
     query::{Answer, Principal, Query, Request, WriteOp, WriteResult},
     refusal::RefusalReason,
     topic::CommandTopic,
+    volumes::volume::VolumeChange,
 };
 use std::collections::BTreeMap;
 
@@ -297,7 +298,10 @@ impl Replica {
         let needs_state = names_node
             || matches!(
                 op,
-                WriteOp::TokenCreate { .. } | WriteOp::CaRotate(_) | WriteOp::UpgradeFinish
+                WriteOp::TokenCreate { .. }
+                    | WriteOp::CaRotate(_)
+                    | WriteOp::UpgradeFinish
+                    | WriteOp::Command(Command::Volume(VolumeChange::Promote { .. }))
             );
         if needs_state && !self.leads_settled() {
             return self.ask_again(ticket);
@@ -313,6 +317,14 @@ impl Replica {
                 if !self.state.allows(kinds::BUILDS) =>
             {
                 Command::ImageSet { name, digest, bytes, architectures: None }
+            }
+            WriteOp::Command(Command::Volume(VolumeChange::Promote { name, node })) => {
+                match self
+                    .with_plan_input(|input| plan::mirrors::check_promotion(input, &name, node))
+                {
+                    Some(Err(why)) => return self.outbox.refuse(ticket, "invalid", why),
+                    _ => Command::Volume(VolumeChange::Promote { name, node }),
+                }
             }
             WriteOp::Command(command) => command,
             WriteOp::TokenCreate { role, ttl_ms, uses, labels } => {

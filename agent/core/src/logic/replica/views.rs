@@ -226,7 +226,9 @@ impl Replica {
                 self.leading.is_some(),
                 self.now,
             ),
-            volumes: volumes(&self.state),
+            volumes: self
+                .with_plan_input(|input| volumes(input.state, Some(input)))
+                .unwrap_or_else(|| volumes(&self.state, None)),
             given_up_volumes: self.state.given_up_volumes().cloned().collect(),
             left_copies: left_copies(&self.state),
             volume_sizes: self.state.volume_sizes(),
@@ -372,7 +374,7 @@ fn services(state: &State) -> Vec<ServiceView> {
     state.services.values().map(view).collect()
 }
 
-fn volumes(state: &State) -> Vec<VolumeView> {
+fn volumes(state: &State, input: Option<&plan::PlanInput>) -> Vec<VolumeView> {
     let view = |(name, record): (&str, &VolumeRecord)| VolumeView {
         name: name.to_owned(),
         record: record.clone(),
@@ -390,6 +392,7 @@ fn volumes(state: &State) -> Vec<VolumeView> {
         standby: state
             .standby_of(record.number)
             .map(|one| (one.node, one.snapshot.is_some() && state.standby_lacks(one).is_none())),
+        mirror: plan::mirrors::view(state, input, name, record),
     };
     state.volumes().map(view).collect()
 }

@@ -123,6 +123,7 @@ impl State {
                     );
                 let outcome = self.carry_out(index, command);
                 if !is_frequent && !matches!(outcome, CommandOutcome::Refused { .. }) {
+                    self.update_mirrors();
                     self.update_addresses();
                 }
                 if !is_frequent {

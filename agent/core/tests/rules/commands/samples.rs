@@ -43,6 +43,7 @@ use disco_model::{
         service_record::Rollout,
         task::{HeldFiles, ProcessExit, TaskNumber, TaskReport, TaskState},
     },
+    volumes::mirror::{MirrorChange, MirrorSupport},
     volumes::{
         backup_options::{BackupOptions, Bucket, VolumeBackupOptions},
         copies::{CopyFacts, CopyRecord, MoveStep},
@@ -128,7 +129,7 @@ samples! {
     ImageSet: [Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1 << 20, architectures: None }, Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1, architectures: Some(["x86_64".into()].into()) }],
     NodeRoom: [Command::NodeRoom { node: NodeId(1), step: DiskCleanupStep::Freed(1 << 20) }],
     NodePortInUse: [Command::NodePortInUse { node: NodeId(1), found: disco_model::network::link::PortInUse { port: disco_model::network::link::PublishedPort { public: 8080, target: "web".into(), port: 80, udp: false, at: Some("127.0.0.1".into()) }, only_ipv6: false, holder: "sshd".into() } }],
-    NodeOffer: [Command::NodeOffer { node: NodeId(1), offer: offer().into() }],
+    NodeOffer: [Command::NodeOffer { node: NodeId(1), offer: offer(None).into() }, Command::NodeOffer { node: NodeId(1), offer: offer(Some(MirrorSupport::Ready)).into() }],
     NodeArchitecture: [Command::NodeArchitecture { node: NodeId(1), architecture: "x86_64".into() }],
     NodeDocker: [Command::NodeDocker { node: NodeId(1), docker: Some(Box::new(disco_model::services::docker::DockerObservation { socket: "/run/docker.sock".into(), trouble: Some("late".into()), containers: [("pg".into(), Default::default())].into() })) }],
     BuildStart: [Command::BuildStart(BuildOrder { project: Default::default(), architecture: "x86_64".into(), secrets: Vec::new(), options: Some(build_options()) }.into())],
@@ -371,7 +372,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 27] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 27] {
+fn volume_changes() -> [(&'static str, VolumeChange); 30] {
     use VolumeChange::*;
     let facts = CopyFacts {
         files: 3,
@@ -439,6 +440,9 @@ fn volume_changes() -> [(&'static str, VolumeChange); 27] {
         Waited(1_800_000),
         MoveCopies { repository: 3, node: NodeId(1) },
         CopiesMoved { to: 4, problem: Some("the disk is full".into()) },
+        Mirror { parts: vec![(3, 7)], change: MirrorChange::Alone(9) },
+        MoveMirror { name: "data".into(), node: NodeId(1) },
+        Promote { name: "data".into(), node: NodeId(1) },
     ];
     changes.map(|change| {
         let name = match change {
@@ -467,6 +471,9 @@ fn volume_changes() -> [(&'static str, VolumeChange); 27] {
             Waited(_) => "VolumeChange::Waited",
             MoveCopies { .. } => "VolumeChange::MoveCopies",
             CopiesMoved { .. } => "VolumeChange::CopiesMoved",
+            Mirror { .. } => "VolumeChange::Mirror",
+            MoveMirror { .. } => "VolumeChange::MoveMirror",
+            Promote { .. } => "VolumeChange::Promote",
             Unpacked { .. } => "VolumeChange::Unpacked",
         };
         (name, change)
@@ -621,6 +628,7 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         pause_ms: 5,
         skip: vec!["tmp".into()],
         restore_after_ms: Some(60_000),
+        mirrors: (spec.kind() >= 9).then_some(2),
     };
     let bucket = Some(Bucket {
         path: "b/f".into(),
@@ -697,7 +705,7 @@ fn admin_issue(by: CertificateRequester, scope: Option<AdminScope>) -> Command {
     Command::AdminIssue { name: "anna".into(), key: PublicKey(vec![4; 32]), by, scope }
 }
 
-fn offer() -> disco_model::cluster::share::ShareOffer {
+fn offer(mirrors: Option<MirrorSupport>) -> disco_model::cluster::share::ShareOffer {
     use disco_model::cluster::share::{ResourceShare, ShareOffer, ShareProblem};
     let share =
         ResourceShare { memory: Some(1 << 30), cpus_milli: Some(1500), disk: Some(1 << 34) };
@@ -705,5 +713,6 @@ fn offer() -> disco_model::cluster::share::ShareOffer {
         lent: share,
         room: share,
         trouble: ShareProblem { is_uncapped: true, is_full: true },
+        mirrors,
     }
 }

@@ -482,6 +482,11 @@ impl Walker {
                     VolumeChange::Remove { name, .. }
                     | VolumeChange::Rename { name, .. }
                     | VolumeChange::Accept(name) => *name = self.pick(names, "none".into()),
+                    VolumeChange::Mirror { .. } => {}
+                    VolumeChange::MoveMirror { name, node }
+                    | VolumeChange::Promote { name, node } => {
+                        (*name, *node) = (self.pick(names, "none".into()), self.node())
+                    }
                     VolumeChange::Standby { name, node } => {
                         (*name, *node) = (self.pick(names, "none".into()), Some(self.node()))
                     }

@@ -7,6 +7,7 @@ pub mod copy_history_property;
 pub mod copy_places;
 mod disks;
 pub mod folders;
+mod mirrors;
 pub mod moves;
 pub mod on_loss;
 pub mod placement;

@@ -230,6 +230,7 @@ impl World {
                     if self.options.on_loss {
                         crate::volumes::leases::declare(&mut declared);
                     }
+                    crate::volumes::mirrors::declare(&text, &mut declared);
                     if self.options.ebs {
                         crate::volumes::ebs::declare(&mut declared);
                     }

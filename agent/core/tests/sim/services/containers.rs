@@ -243,8 +243,10 @@ impl Volumes {
                 .collect();
             // A stopped machine does not report the end of its tasks. `volumes/ebs.rs` checks that
             // they do not write to a detached disk.
-            let has_left =
-                |volume: u64| state.disk(volume).is_some() && state.tasks[number].node != new.node;
+            let has_left = |volume: u64| {
+                (state.disk(volume).is_some() || state.mirrors().any(|(of, _)| of == volume))
+                    && state.tasks[number].node != new.node
+            };
             let taken = volumes.iter().find(|volume| {
                 used.contains(volume) && !declared.contains(volume) && !has_left(**volume)
             });
@@ -487,8 +489,10 @@ impl World {
             "violation: task {} uses volume {lost:?}, whose data was deleted",
             order.number.0
         );
-        // `volumes/ebs.rs` checks the volumes with disks.
-        let folders = || order.volumes.iter().filter(|number| !order.disks.contains(number));
+        // `volumes/ebs.rs` checks the volumes with disks, and `volumes/drbd.rs` those with mirrors.
+        let has_mirrors = self.options.mirrors;
+        let folders =
+            || order.volumes.iter().filter(|number| !order.disks.contains(number) && !has_mirrors);
         runtime.stock.volumes.extend(folders());
         for number in folders() {
             *self.checkers.machines.volumes.writers.entry(*number).or_default() += 1;

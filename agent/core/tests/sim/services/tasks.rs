@@ -24,6 +24,7 @@ use disco_model::{
         sleep::ASLEEP,
         task::{NodeOrders, ProcessExit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
+    volumes::mirror::MirrorSupport,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -103,6 +104,10 @@ impl World {
             return;
         }
         let life = Some(self.machines[host].life);
+        if self.options.mirrors {
+            let input = Input::MirrorSupport(MirrorSupport::Ready);
+            self.at(self.now, Event::Tell { host, life, input });
+        }
         let runtime = &self.machines[host].runtime;
         let mut inputs = Vec::new();
         let mut passed = Vec::new();
@@ -343,6 +348,7 @@ impl World {
                 }
                 if self.rng.chance(self.options.task_trouble / 10)
                     || !self.mount_disks(host, &order)
+                    || !self.mount_mirrors(host, &order)
                 {
                     let event = TaskEvent::NotStarted { why: "no such file".into() };
                     return self.input(host, Input::Task { number: order.number, event });

@@ -205,6 +205,9 @@ impl World {
                 );
             }
             Effect::CopyVolume(order) => self.copy_volume(host, life, *order),
+            Effect::OrderMirror { id, to, order } => {
+                self.order_mirror(host, life, id, to.0, *order)
+            }
             Effect::OrderDisk { id, to, order } => self.order_disk(host, life, id, to, *order),
             Effect::Provide { id, call, .. } => {
                 self.note(8, host as u64, || format!("n{host} asks the cloud: {call:?}"));

@@ -31,7 +31,10 @@ use crate::{
     rng::Rng,
     services::tasks::{Runtime, TaskStep},
     trace::{Lines, Trace, brief},
-    volumes::ebs::Ebs,
+    volumes::{
+        drbd::{Devices, MirrorEvent},
+        ebs::Ebs,
+    },
     workload::Workload,
 };
 use calls::Call;
@@ -64,6 +67,7 @@ pub struct World {
     pub network: Network,
     pub cloud: Cloud,
     pub ebs: Ebs,
+    pub drbd: Devices,
     pub old_disks: OldDisks,
     pub forks: Forks,
     pub visitors: crate::machines::load::Visitors,
@@ -174,6 +178,7 @@ pub enum Event {
         host: usize,
         life: u64,
     },
+    Mirror(MirrorEvent),
     Fault(Fault),
     Client(usize),
     Admin,
@@ -199,6 +204,7 @@ impl World {
             network: Network::default(),
             cloud: Cloud::default(),
             ebs: Ebs::new(seed),
+            drbd: Devices::new(),
             old_disks: OldDisks::default(),
             forks: Forks::default(),
             visitors: Default::default(),
@@ -376,6 +382,7 @@ impl World {
             | Event::Cloud { .. }
             | Event::Authority(..)
             | Event::Boot { .. }
+            | Event::Mirror(_)
             | Event::Fault(_)
             | Event::Client(_)
             | Event::Admin => None,
@@ -424,6 +431,7 @@ impl World {
             }
             Event::FencedWrite { host, term, project } => self.fenced_write(host, term, project),
             Event::Renew { host, life } => self.renew(host, life),
+            Event::Mirror(event) => self.mirror_event(event),
             Event::Fault(fault) => self.strike(fault),
             Event::Client(client) => self.client_acts(client),
             Event::Admin => self.admin_acts(),

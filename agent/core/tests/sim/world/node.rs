@@ -15,6 +15,7 @@ use crate::{
     mutants::Mutant,
     network::authority::{Authority, ORDER_WAITS_MS, apply_and_forget_certificates},
     services::{schedules::JOB, tasks::Runtime},
+    volumes::mirrors::apply_wrongly,
     world::{clock::Clock, disk::Disk, network::Endpoint},
 };
 use disco_core::logic::{
@@ -379,6 +380,8 @@ impl Machine {
             Some(Mutant::CeilingIgnored) if self.kinds_known == KINDS_KNOWN => {
                 apply_without_ceiling
             }
+            Some(Mutant::StaleMirrorTakesOver) => apply_wrongly::<false>,
+            Some(Mutant::OneAloneForAllFreezes) => apply_wrongly::<true>,
             Some(Mutant::RunForgotten) => apply_and_forget_run,
             Some(Mutant::RestartLosesFiles) => crate::services::own_files::apply_and_forget_files,
             Some(Mutant::NoBrake) => apply_and_forget_certificates,

@@ -12,6 +12,7 @@ mod network;
 mod sockets_only;
 mod termination;
 mod watchdog;
+mod writeback;
 mod xfs;
 
 pub use containers::{
@@ -35,6 +36,7 @@ pub use network::{mark_socket, open_tun, waits_for_reader};
 pub use sockets_only::confine_to_sockets;
 pub use termination::catch_termination;
 pub use watchdog::Watchdog;
+pub use writeback::{become_io_flusher, lock_used_memory};
 pub use xfs::grow_xfs;
 
 use super::{Resource, check, pid_of, set_soft_limit, signal_of};

@@ -4,4 +4,4 @@ pub(super) mod expressions;
 pub(super) mod namespace;
 pub(super) mod routes;
 pub(super) mod sets;
-pub(super) mod socket;
+pub(crate) mod socket;

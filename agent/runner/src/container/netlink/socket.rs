@@ -22,15 +22,15 @@ const HEADER_BYTES: usize = 16;
 
 /// Attributes in the order in which they were added.
 #[derive(Clone, Debug, Default)]
-pub(in crate::container) struct Attributes(Vec<u8>);
+pub(crate) struct Attributes(Vec<u8>);
 
 impl Attributes {
     /// Starts a list of attributes that is preceded by the fixed-size structure `fixed`.
-    pub(in crate::container) fn after(fixed: &[u8]) -> Attributes {
+    pub(crate) fn after(fixed: &[u8]) -> Attributes {
         Attributes(fixed.to_vec())
     }
 
-    pub(in crate::container) fn with(mut self, kind: u16, value: &[u8]) -> Attributes {
+    pub(crate) fn with(mut self, kind: u16, value: &[u8]) -> Attributes {
         let length = u16::try_from(value.len() + 4).expect("attributes are small");
         self.0.extend(length.to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
@@ -39,7 +39,7 @@ impl Attributes {
         self
     }
 
-    pub(in crate::container) fn text(self, kind: u16, value: &str) -> Attributes {
+    pub(crate) fn text(self, kind: u16, value: &str) -> Attributes {
         self.with(kind, &[value.as_bytes(), &[0]].concat())
     }
 
@@ -55,7 +55,7 @@ impl Attributes {
 
 /// One request.
 #[derive(Clone, Debug)]
-pub(in crate::container) struct Message {
+pub(crate) struct Message {
     kind: u16,
     flags: u16,
     attributes: Attributes,
@@ -63,7 +63,7 @@ pub(in crate::container) struct Message {
 
 impl Message {
     /// `attributes` must begin with the fixed-size structure for this kind of message.
-    pub(in crate::container) fn new(kind: u16, flags: u16, attributes: Attributes) -> Message {
+    pub(crate) fn new(kind: u16, flags: u16, attributes: Attributes) -> Message {
         Message { kind, flags, attributes }
     }
 
@@ -152,12 +152,38 @@ pub(super) fn list(protocol: Protocol, message: Message) -> io::Result<Vec<Vec<u
 ///
 /// # Errors
 /// As netlink(7).
-pub(in crate::container) fn each(
+pub(crate) fn each(
     protocol: Protocol,
     mut message: Message,
     mut take: impl FnMut(&[u8]),
 ) -> io::Result<()> {
     const ALL: u16 = 0x300;
+    message.flags |= ALL;
+    exchange(protocol, &message, &mut |answer| {
+        take(answer);
+        true
+    })
+}
+
+/// Sends a request that gets one answer. Returns that without its header.
+///
+/// # Errors
+/// As netlink(7).
+pub(crate) fn call(protocol: Protocol, message: Message) -> io::Result<Vec<u8>> {
+    let mut found = Vec::new();
+    let mut take = |answer: &[u8]| {
+        found = answer.to_vec();
+        false
+    };
+    exchange(protocol, &message, &mut take).map(|()| found)
+}
+
+/// `take` returns whether more answers may follow.
+fn exchange(
+    protocol: Protocol,
+    message: &Message,
+    take: &mut dyn FnMut(&[u8]) -> bool,
+) -> io::Result<()> {
     const DONE: u16 = 3;
     let socket = net::socket_with(
         AddressFamily::NETLINK,
@@ -166,7 +192,6 @@ pub(in crate::container) fn each(
         Some(protocol),
     )?;
     let mut bytes = Vec::new();
-    message.flags |= ALL;
     message.encode(false, &mut bytes);
     net::sendto(&socket, &bytes, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
     let mut buffer = vec![0; 64 * 1024];
@@ -177,7 +202,8 @@ pub(in crate::container) fn each(
             match kind {
                 DONE => return Ok(()),
                 ANSWER => return Err(io::Error::from_raw_os_error(-error)),
-                _ => take(&rest[HEADER_BYTES..rest.len() - next.len()]),
+                _ if take(&rest[HEADER_BYTES..rest.len() - next.len()]) => {}
+                _ => return Ok(()),
             }
             rest = next;
         }
@@ -198,7 +224,7 @@ pub(in crate::container) fn attributes(mut bytes: &[u8]) -> Vec<(u16, &[u8])> {
 }
 
 /// The value of a nested attribute. `path` has the types, the outermost first.
-pub(in crate::container) fn find<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
+pub(crate) fn find<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
     path.iter().try_fold(bytes, |bytes, wanted| {
         Some(attributes(bytes).into_iter().find(|(kind, _)| kind == wanted)?.1)
     })

@@ -129,12 +129,15 @@
       if (other !== undefined && other !== stack) throw new Error(`${other.file} and ${stack.file} are both the stack \`${stack.stack}\`: give one of them another \`name\``);
       recorded.stacks.set(stack.stack, stack);
       for (const [name, spec] of leave_networks(services_of(stack, options))) this.service(name, spec);
+      for (const name of Object.keys(stack.volumes ?? {})) this.volume(name, recorded.volumes.get(name) ?? {});
     }
     volume(name, options) {
       not_in_client("cluster.volume()");
       if (native.mode() === "live") throw new Error("cluster.volume() works in configure(), not later");
       text("the volume's name", name);
-      const json = JSON.stringify(options ?? null);
+      // These options are merged into the volume's `x-disco`, before or after cluster.stack().
+      const own = [...recorded.stacks.values()].find((stack) => stack.volumes?.[name])?.volumes[name];
+      const json = JSON.stringify((own && options ? { ...own, ...options } : options) ?? null);
       native.check_backups(JSON.stringify({ volumes: { [name]: JSON.parse(json) } }));
       recorded.volumes.set(name, JSON.parse(json));
     }

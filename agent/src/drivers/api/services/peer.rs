@@ -279,6 +279,14 @@ impl Peer for PeerService {
         usage::here(&self.0).await.map(Response::new)
     }
 
+    async fn node_mirror(
+        &self,
+        request: Request<v1::MirrorCall>,
+    ) -> Result<Response<v1::MirrorCall>, Status> {
+        self.0.authorizer.manager(&request, "change the mirrors of volumes")?;
+        crate::drivers::api::mirrors::here(&self.0, request.get_ref()).await.map(Response::new)
+    }
+
     type NodeVolumeStream = volumes::VolumeReplies;
 
     async fn node_volume(

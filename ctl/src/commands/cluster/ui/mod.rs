@@ -160,7 +160,7 @@ fn newest_copy(volume: &v1::Volume, status: &v1::Status) -> Value {
     let problem =
         volumes::problem(volume).or(damaged).map(str::to_owned).or(volumes::doubt(volume));
     let place = newest.map(|copies| volumes::keeper_of(copies, status));
-    json!({ "at_ms": newest.map(|copies| copies.at_ms), "place": place, "problem": problem, "off": volume.left_out })
+    json!({ "at_ms": newest.map(|copies| copies.at_ms), "place": place, "problem": problem, "off": volume.left_out, "mirror": volumes::mirror(volume, status) })
 }
 
 struct Ui {

@@ -122,6 +122,12 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
     let mut not_compared = None;
     let mut done = 0;
     for step in &steps {
+        // The way back stays open, because the new program may be why a mirror is behind.
+        let counts = |_: &v1::Volume| !wish.back;
+        crate::cluster::mirrors::until_in_step(&mut session.client, counts, |words| {
+            progress.line(words)
+        })
+        .await?;
         match replace(&mut session.client, &progress, &step.node, &step.target, within).await {
             Ok(why) => (not_compared, done) = (why.or(not_compared), done + 1),
             Err(failure) if step.node.cannot_be_called => skip(&step.node, failure),

@@ -467,6 +467,15 @@ impl<'a> FreeCapacity<'a> {
             disks == 0
                 || self.state.check_takes_disks(s.node.id, disks).map_err(|why| lack = why).is_ok()
         });
+        let is_new = |name: &&str| !self.volumes.contains_key(name);
+        if spec.data().filter(is_new).any(|name| self.state.declared_mirror(name).is_some()) {
+            fit.retain(|s| {
+                self.state
+                    .check_mirrors_on(s.node)
+                    .map_err(|why| lack = format!("its volume has `mirrors`, but {why}"))
+                    .is_ok()
+            });
+        }
         if fit.is_empty() {
             return Err(lack);
         }

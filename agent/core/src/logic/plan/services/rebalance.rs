@@ -44,7 +44,7 @@ impl NodeStability {
             .filter(|task| !task.wanted && !task.started && state.is_present(task.node))
         {
             if state.services.get(&task.service).is_some_and(|service| {
-                service.last_completed == Some(task.version) && service.version == task.version
+                service.roll == Rollout::Done && service.version == task.version
             }) {
                 self.failed_at.insert(task.service.clone(), now);
             }

@@ -50,20 +50,21 @@ pub(in crate::logic::plan) fn notes(input: &PlanInput) -> impl Iterator<Item = S
         .take(NOTES_MAX)
 }
 
-/// A note if the loss of one manager leaves no leader. Without a leader nothing is restored, and
-/// the tasks lose their leases.
-fn lacks_majority(input: &PlanInput, name: &str, holder: NodeId) -> Option<String> {
+/// A manager whose loss would leave no leader: `holder`, if that is one.
+pub(super) fn needed_manager<'a>(input: &PlanInput<'a>, holder: NodeId) -> Option<&'a NodeRecord> {
     let voters = &input.membership.voters;
     let alive: Vec<_> = voters
         .iter()
         .filter_map(|member| input.state.node_of_member(*member))
         .filter(|node| input.is_alive(node))
         .collect();
-    let needed = alive
-        .iter()
-        .find(|node| node.id == holder)
-        .or(alive.first())
-        .filter(|_| alive.len() - 1 <= voters.len() / 2)?;
+    let needed = alive.iter().find(|node| node.id == holder).or(alive.first());
+    needed.copied().filter(|_| alive.len() - 1 <= voters.len() / 2)
+}
+
+/// Without a leader nothing is restored, and the tasks lose their leases.
+fn lacks_majority(input: &PlanInput, name: &str, holder: NodeId) -> Option<String> {
+    let needed = needed_manager(input, holder)?;
     let harm = if needed.id == holder { "could not restore" } else { "would stop the services of" };
     let why = "no majority of the managers would be left; it needs three that are ready";
     Some(format!("`on_loss` {harm} volume {name} if {} were lost: {why}", needed.name))
@@ -75,7 +76,8 @@ pub(in crate::logic::plan) fn way_out(input: &PlanInput, node: NodeId) -> Option
     let mut lost = input
         .state
         .volumes()
-        .filter(|(_, volume)| volume.node == node && input.state.disk(volume.number).is_none());
+        .filter(|(_, volume)| volume.node == node && input.state.disk(volume.number).is_none())
+        .filter(|(_, volume)| input.state.mirror(volume.number).is_none());
     lost.find_map(|(name, volume)| {
         let reachable = input
             .state

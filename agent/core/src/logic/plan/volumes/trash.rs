@@ -51,6 +51,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             }
         } else if input.has_alive(node)
             && input.state.disk(number).is_none()
+            && input.state.mirrors().all(|(of, one)| of != number || !one.former.contains(&node))
             && !is_in_use(input, &volume.name, node)
             && !input.observed.is_under_way(CallKey::CopyVolume(number))
             && input.observed.may_call(CallKey::DeleteVolume(number), input.now.mono)

@@ -27,7 +27,7 @@ use disco_model::{
         backup_options::{NIGHTLY, VolumeBackupOptions},
         copies::{
             BucketAccess, CopyFacts, CopyOrder, CopyOutcome, CopyRecord, MoveStep, Repository,
-            RepositoryAccess, RepositoryLocation, VolumeMove,
+            RepositoryAccess, RepositoryLocation,
         },
         copy_progress::CopyProgress,
         volume::VolumeChange,
@@ -404,7 +404,10 @@ fn copy_order(
                 step,
                 volume: part.old,
                 holder: with_address(moving.from, state)?,
-                images: images_for(moving, state, config),
+                images: match moving.step == MoveStep::Early && state.allows(kinds::LOCAL_COPIES) {
+                    true => images_for(moving.to, |name| moving.has(name), state, config),
+                    false => Vec::new(),
+                },
                 ..plain
             },
             MoveStep::Fill => CopyOrder { step, fill_from: Some(part.snapshot.clone()), ..plain },
@@ -470,21 +473,18 @@ fn copy_order(
     })
 }
 
-/// What the new node needs to start the tasks that the move is about to stop.
-fn images_for(
-    moving: &VolumeMove,
+/// What this node needs to start the services whose volumes `comes` names.
+pub(super) fn images_for(
+    node: NodeId,
+    comes: impl Fn(&str) -> bool,
     state: &State,
     config: &Config,
 ) -> Vec<(Image, Option<SecretValue>)> {
     let mut images = Vec::new();
-    if moving.step != MoveStep::Early || !state.allows(kinds::LOCAL_COPIES) {
-        return images;
-    }
     // The plan may be about to cancel a move to a node that must not get secrets.
-    let is_trusted = state.nodes.get(&moving.to).is_some_and(|node| !is_volunteer(node));
+    let is_trusted = state.nodes.get(&node).is_some_and(|node| !is_volunteer(node));
     let users = state.services.values().filter(|service| {
-        service.spec().data().any(|name| moving.has(name))
-            && state.tasks_of(&service.name).any(|task| task.wanted)
+        service.spec().data().any(&comes) && state.tasks_of(&service.name).any(|task| task.wanted)
     });
     for service in users {
         let Some(container) = &service.spec().container else { continue };

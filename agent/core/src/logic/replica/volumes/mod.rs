@@ -3,4 +3,5 @@
 pub(super) mod copies;
 pub(super) mod disks;
 pub(super) mod leases;
+pub(super) mod mirrors;
 pub(super) mod prune;

@@ -31,6 +31,7 @@ impl State {
             self.recover_move();
             self.recover_standbys();
             self.recover_disks(NUMBERS_JUMP);
+            self.recover_mirrors(NUMBERS_JUMP);
         }
         for node in self.nodes.values_mut() {
             (node.member, node.seated) = (None, false);

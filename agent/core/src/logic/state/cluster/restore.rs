@@ -366,6 +366,7 @@ impl State {
         // The disks belong to the old cluster, which may still use them.
         (volumes.given_up, volumes.zones, volumes.moving, volumes.disks, volumes.standbys) =
             Default::default();
+        volumes.mirrors = None;
         volumes.repositories.retain(|_, copies| outlives_cluster(copies));
         for copies in volumes.repositories.values_mut() {
             copies.origin.get_or_insert(from);

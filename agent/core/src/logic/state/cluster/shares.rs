@@ -12,9 +12,12 @@ use std::collections::BTreeMap;
 impl State {
     /// The command to propose if a node reports another offer than its record has.
     pub(crate) fn offer_change(&self, node: NodeId, offer: &ShareOffer) -> Option<Command> {
-        let is_new = self.nodes.get(&node)?.offer() != *offer;
-        (is_new && self.allows(kinds::SHARES))
-            .then(|| Command::NodeOffer { node, offer: Box::new(*offer) })
+        let known = self.nodes.get(&node)?.offer();
+        // A daemon that has just started does not know yet whether it can mirror.
+        let mirrors = offer.mirrors.filter(|_| self.allows(kinds::MIRRORS)).or(known.mirrors);
+        let offer = ShareOffer { mirrors, ..*offer };
+        (offer != known && self.allows(kinds::SHARES))
+            .then(|| Command::NodeOffer { node, offer: Box::new(offer) })
     }
 
     pub(in crate::logic::state) fn node_offer(

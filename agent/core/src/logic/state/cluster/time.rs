@@ -111,6 +111,8 @@ impl State {
                 volumes.by_name.values_mut().flat_map(|volume| volume.writers.iter_mut().flatten());
             writers.for_each(|writer| by.correct(&mut writer.since_ms));
             volumes.disks.values_mut().for_each(|disk| by.correct(&mut disk.since_ms));
+            let mirrors = volumes.mirrors.iter_mut().flat_map(|all| all.values_mut());
+            mirrors.filter_map(|one| one.behind_since_ms.as_mut()).for_each(|at| by.correct(at));
             for TrashedVolume { record, since_ms, .. } in volumes.given_up.values_mut() {
                 by.correct(&mut record.made_ms);
                 record.restored_ms.iter_mut().for_each(|at| by.correct(at));

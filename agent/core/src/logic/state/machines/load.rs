@@ -83,6 +83,7 @@ impl State {
             self.volumes()
                 .find(|(_, volume)| volume.node == node)
                 .map(|(name, _)| format!("volume {name}"))
+                .or_else(|| Some(format!("the mirror of volume {}", self.mirrors_on(node).next()?)))
         };
         let copies = || {
             let (_, copies) = self

@@ -225,6 +225,7 @@ impl State {
         self.check_public(project, &declaration.services)?;
         self.check_ports(project, &declaration.services)?;
         self.check_disks(project, declaration)?;
+        self.check_mirrors(declaration)?;
         if set.commit.is_some() && set.was_in_force.is_none() {
             self.check_keeps_volumes(project, declaration)?;
         }

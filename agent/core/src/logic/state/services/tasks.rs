@@ -94,9 +94,9 @@ impl State {
                 earlier_image: earlier.and_then(|spec| spec.container.as_ref()?.image.digest),
             }
         };
-        // A new task waits for its disks.
+        // A new task waits for its disks and mirrors.
         let is_due = |order: &TaskOrder| {
-            !order.wanted || order.disks.iter().all(|number| self.is_usable(*number))
+            !order.wanted || order.volumes.iter().all(|number| self.is_usable(*number))
         };
         self.tasks.on(node).map(order).filter(is_due).collect()
     }

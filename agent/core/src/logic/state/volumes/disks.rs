@@ -19,6 +19,7 @@ use disco_model::{
             DEVICES_MAX, DISKS_PER_NODE_MAX, DiskAttachment, DiskChange, DiskRecord, DiskSite,
             DiskStep, device_name,
         },
+        mirror::MirrorStage,
         volume::{TrashedVolume, VolumeRecord},
     },
 };
@@ -74,6 +75,9 @@ impl State {
     /// Whether the volume with this number can be read and written on its node now.
     pub fn is_usable(&self, number: u64) -> bool {
         self.disk(number).is_none_or(|disk| disk.step == DiskStep::Ready)
+            && self
+                .mirror(number)
+                .is_none_or(|one| one.stage == MirrorStage::Active && !one.is_yielding)
     }
 
     /// The disk size in GiB that cluster.js declares for the volume with this full name; `None`: it
@@ -285,24 +289,9 @@ impl State {
         }
         (disk.turn, disk.since_ms, disk.moves_to) =
             (turn + 1, self.stamp_ms, disk.moves_to.filter(|_| is_named));
-        self.store_disk(number, disk, node);
+        self.volumes.get_or_insert_default().disks.insert(number, disk);
+        self.set_node_of_volume(number, node);
         CommandOutcome::Done
-    }
-
-    fn store_disk(&mut self, number: u64, disk: DiskRecord, node: NodeId) {
-        let volumes = self.volumes.get_or_insert_default();
-        volumes.disks.insert(number, disk);
-        let records = volumes
-            .by_name
-            .values_mut()
-            .chain(volumes.given_up.values_mut().map(|old| &mut old.record));
-        records.filter(|volume| volume.number == number).for_each(|volume| volume.node = node);
-        // A copy must be on another node than its volume.
-        let beside = volumes
-            .repositories
-            .values_mut()
-            .filter(|copies| copies.volume == number && copies.node() == Some(node));
-        beside.for_each(|copies| copies.is_due = false);
     }
 
     /// Checks that the node takes tasks and is in the disk's zone.

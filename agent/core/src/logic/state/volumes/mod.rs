@@ -11,6 +11,7 @@ pub(super) mod disk_space;
 pub(super) mod disks;
 pub(super) mod image_history;
 pub(super) mod local_volumes;
+pub(super) mod mirrors;
 pub(super) mod moves;
 pub(super) mod on_loss;
 pub(super) mod records;

@@ -33,7 +33,10 @@ impl State {
         let moving = self.moving().filter(|moving| moving.step != MoveStep::Early);
         let moves = moving.and_then(|moving| spec.data().find(|name| moving.has(name)));
         let moves = moves.map(|name| format!("its volume {name} is moving to another node"));
-        moves.or_else(|| self.waits_for_disk(spec)).or_else(|| self.waits_for_rename(spec))
+        moves
+            .or_else(|| self.waits_for_disk(spec))
+            .or_else(|| self.waits_for_mirror(spec))
+            .or_else(|| self.waits_for_rename(spec))
     }
 
     /// Returns this volume, and all other volumes on the same node that are tied to it because
@@ -59,6 +62,9 @@ impl State {
         };
         if self.used_together(name).iter().any(|other| self.disk_of(other).is_some()) {
             return self.disk_move(name, to);
+        }
+        if self.mirrored_by_name(name).is_ok() {
+            return self.move_mirror(name, to, true);
         }
         match self.moving() {
             Some(moving) if moving.has(name) && to == moving.to => return CommandOutcome::Done,

@@ -21,6 +21,7 @@ use disco_model::{
         copies::{Repository, StandbyCopy, VolumeMove},
         disk::DiskRecord,
         local_volumes::VolumeMerge,
+        mirror::MirrorRecord,
         volume::{TrashedVolume, VolumeRecord},
     },
 };
@@ -63,6 +64,9 @@ pub struct Volumes {
     /// By the numbers of the volumes for which they stand by (kind 8).
     #[n(21)]
     pub standbys: Option<BTreeMap<u64, StandbyCopy>>,
+    /// By the volumes' numbers (kind 9).
+    #[n(22)]
+    pub mirrors: Option<BTreeMap<u64, MirrorRecord>>,
 }
 
 impl State {
@@ -117,11 +121,12 @@ impl State {
     }
 
     /// Whether this node and its machine must not be removed, because they hold needed data. Needed
-    /// data is a volume, an old volume that was replaced by a restored copy, or the last copy of
+    /// data is a volume, a mirror, an old volume that was replaced by a restored copy, or the last copy of
     /// data that is on a lost node, has vanished or was removed.
     pub(crate) fn holds_data(&self, node: NodeId) -> bool {
         let mut names = self
             .volumes_on(node)
+            .chain(self.mirrors_on(node))
             .chain(self.last_copies_on(node))
             .chain(self.last_data_on(node).map(Repository::volume_name));
         names.next().is_some() || self.kept_aside_on(node).next().is_some()
@@ -146,6 +151,9 @@ impl State {
         let name = self.nodes.get(&node).map_or("the node", |node| node.name.as_str());
         let are = if volumes.len() == 1 { "the volume" } else { "the volumes" };
         if volumes.is_empty() {
+            if let Some(volume) = self.mirrors_on(node).next() {
+                return Some(format!("{name} has the mirror of the volume {volume}"));
+            }
             if let Some(copies) = self.last_data_on(node).next() {
                 let volume = copies.volume_name();
                 return Some(match copies.held {
@@ -254,6 +262,23 @@ impl State {
         self.add_disk(name, number, node);
         let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
         self.event("volume.created", name, &format!("on {on}"));
+        self.update_mirrors();
+    }
+
+    /// Records that the data of the volume with this number is on another node now.
+    pub(super) fn set_node_of_volume(&mut self, number: u64, node: NodeId) {
+        let volumes = self.volumes.get_or_insert_default();
+        let records = volumes
+            .by_name
+            .values_mut()
+            .chain(volumes.given_up.values_mut().map(|old| &mut old.record));
+        records.filter(|volume| volume.number == number).for_each(|volume| volume.node = node);
+        // A copy must be on another node than its volume.
+        let beside = volumes
+            .repositories
+            .values_mut()
+            .filter(|copies| copies.volume == number && copies.node() == Some(node));
+        beside.for_each(|copies| copies.is_due = false);
     }
 
     /// Gives up a volume at a user's request. If `used` is set, does so even if services use the

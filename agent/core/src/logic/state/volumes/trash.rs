@@ -73,6 +73,9 @@ impl State {
             VolumeChange::Waited(ms) => self.waited(ms),
             VolumeChange::MoveCopies { repository, node } => self.move_copies(repository, node),
             VolumeChange::CopiesMoved { to, problem } => self.copies_moved(to, problem.as_deref()),
+            VolumeChange::Mirror { parts, change } => self.change_mirrors(&parts, change),
+            VolumeChange::MoveMirror { name, node } => self.move_mirror(&name, node, false),
+            VolumeChange::Promote { name, node } => self.promote_mirror(&name, node),
             VolumeChange::Accept(name) => self.accept_loss(&name),
             VolumeChange::Standby { name, node } => self.set_standby(&name, node),
             VolumeChange::Unpacked { number, snapshot, problem } => {

@@ -278,6 +278,7 @@ impl Replica {
                 report.warnings,
                 plan::dead_links(state, project, &declared),
                 plan::on_volunteers(state, project, &declared),
+                plan::mirrors::warnings(state, project, &declared),
                 plan::unprotected_ports(project, &declared),
                 plan::interruptions(state, project, &declared, &secrets),
                 state.unshared(project, set),

@@ -1,0 +1,170 @@
+//! What the nodes have told this leader about their mirrored volumes.
+
+use crate::logic::{plan::retries::RetryBackoff, state::State};
+use disco_model::{
+    base::ids::NodeId,
+    volumes::mirror::{MIRROR_LISTENS_MS, MirrorAnswer, MirrorLink, MirrorStatus, MirrorStep},
+};
+use std::collections::BTreeMap;
+
+const LOOK_EVERY_MS: u64 = 900;
+/// Nothing is decided on an older status.
+const STATUS_COUNTS_MS: u64 = 4_000;
+const IMAGES_EVERY_MS: u64 = 60_000;
+const BACKOFF_MAX_MS: u64 = 30_000;
+/// A connection that lasts this long was no failed attempt.
+const STEADY_AFTER_MS: u64 = 60_000;
+
+/// By the volume's number and the node.
+#[derive(Clone, Debug, Default)]
+pub struct MirrorAnswers(BTreeMap<(u64, NodeId), NodeAnswers>);
+
+#[derive(Clone, Debug, Default)]
+struct NodeAnswers {
+    /// The step and the turn of the newest order, and when it was sent.
+    asked: Option<(MirrorStep, u64, u64)>,
+    /// `None`: the newest order has got no answer.
+    status: Option<MirrorStatus>,
+    status_turn: u64,
+    /// When the node last answered, or else was first asked.
+    answered_at: u64,
+    /// When it last had a connection, or else was first asked.
+    linked_at: u64,
+    /// The turn in which the node has begun to listen, and when.
+    listens: Option<(u64, u64)>,
+    failure: Option<(MirrorStep, String)>,
+    retries: RetryBackoff,
+    /// The pause between two connections, also if the last one came about.
+    connects: RetryBackoff,
+    images_due_at: u64,
+}
+
+impl MirrorAnswers {
+    pub fn asked(&mut self, number: u64, node: NodeId, step: MirrorStep, turn: u64, now: u64) {
+        let new = || NodeAnswers { answered_at: now, linked_at: now, ..NodeAnswers::default() };
+        self.0.entry((number, node)).or_insert_with(new).asked = Some((step, turn, now));
+        if step == MirrorStep::Connect {
+            self.0
+                .iter_mut()
+                .filter(|(key, _)| key.0 == number)
+                .for_each(|(_, n)| n.listens = None);
+        }
+    }
+
+    /// Whether the order that was just `asked` should name the images.
+    pub fn take_images_turn(&mut self, number: u64, node: NodeId, now: u64) -> bool {
+        let due = self.0.get_mut(&(number, node)).filter(|known| known.images_due_at <= now);
+        due.map(|known| known.images_due_at = now + IMAGES_EVERY_MS).is_some()
+    }
+
+    /// Returns whether the plan has news.
+    pub fn answered(
+        &mut self,
+        number: u64,
+        node: NodeId,
+        answer: Result<MirrorAnswer, String>,
+        now: u64,
+    ) -> bool {
+        let Some(known) = self.0.get_mut(&(number, node)) else { return false };
+        let Some((step, turn, _)) = known.asked else { return false };
+        let before = (known.status, known.status_turn);
+        let (status, failure) =
+            answer.map_or_else(|why| (None, Some(why)), |one| (Some(one.status), one.failure));
+        (known.status, known.status_turn) = (status, turn);
+        if let Some(status) = status {
+            known.answered_at = now;
+            if matches!(status.link, MirrorLink::Syncing | MirrorLink::Connected) {
+                known.linked_at = now;
+                if now > known.connects.not_before + STEADY_AFTER_MS {
+                    known.connects = RetryBackoff::default();
+                }
+            }
+        }
+        match step {
+            MirrorStep::Listen if failure.is_none() => known.listens = Some((turn, now)),
+            MirrorStep::Connect => {
+                known.connects.not_before = now + known.connects.fail(BACKOFF_MAX_MS)
+            }
+            _ => {}
+        }
+        let has_failed = |known: &NodeAnswers| known.failure.as_ref().map(|(failed, _)| *failed);
+        match failure {
+            // A step says more than the looks that follow it.
+            Some(_) if step == MirrorStep::Look && has_failed(known).is_some_and(|s| s != step) => {
+            }
+            Some(why) => {
+                if has_failed(known) != Some(step) {
+                    known.retries = RetryBackoff::default();
+                }
+                known.retries.not_before = now + known.retries.fail(BACKOFF_MAX_MS);
+                known.failure = Some((step, why));
+            }
+            None if has_failed(known) == Some(step) => known.failure = None,
+            None => {}
+        }
+        step != MirrorStep::Look || before != (status, turn)
+    }
+
+    pub(in crate::logic::plan) fn watch(&mut self, state: &State) {
+        self.0.retain(|(number, node), _| {
+            let is_writer = || state.mirrored_volume(*number).is_some_and(|one| one.node == *node);
+            state.mirrors().any(|(other, record)| {
+                other == *number && (record.mirror == Some(*node) || record.former.contains(node))
+            }) || state.mirror(*number).is_some() && is_writer()
+        });
+    }
+
+    /// The status that a node has reported a moment ago, for an order of this turn.
+    pub(super) fn status(
+        &self,
+        number: u64,
+        node: NodeId,
+        turn: u64,
+        now: u64,
+    ) -> Option<&MirrorStatus> {
+        let known = self.0.get(&(number, node)).filter(|known| known.status_turn == turn)?;
+        known.status.as_ref().filter(|_| now < known.answered_at + STATUS_COUNTS_MS)
+    }
+
+    /// Like `status`, of any turn. It also counts while a step takes its time.
+    pub(super) fn last_status(&self, number: u64, node: NodeId, now: u64) -> Option<&MirrorStatus> {
+        let known = self.0.get(&(number, node))?;
+        let works = known.asked.is_some_and(|(step, ..)| step != MirrorStep::Look);
+        known.status.as_ref().filter(|_| works || now < known.answered_at + STATUS_COUNTS_MS)
+    }
+
+    pub(super) fn silent_since(&self, number: u64, node: NodeId) -> Option<u64> {
+        Some(self.0.get(&(number, node))?.answered_at)
+    }
+
+    pub(super) fn unlinked_ms(&self, number: u64, node: NodeId, now: u64) -> u64 {
+        self.0.get(&(number, node)).map_or(0, |known| now - known.linked_at)
+    }
+
+    pub(super) fn listens(&self, number: u64, node: NodeId, now: u64) -> bool {
+        self.0.get(&(number, node)).is_some_and(|known| {
+            let is_fresh =
+                |(turn, at)| turn == known.status_turn && now < at + MIRROR_LISTENS_MS / 2;
+            known.listens.is_some_and(is_fresh)
+        })
+    }
+
+    pub(super) fn is_look_due(&self, number: u64, node: NodeId, turn: u64, now: u64) -> bool {
+        let asked = self.0.get(&(number, node)).and_then(|known| known.asked);
+        asked.is_none_or(|(_, asked_turn, at)| asked_turn != turn || now >= at + LOOK_EVERY_MS)
+    }
+
+    pub(super) fn may_try(&self, number: u64, node: NodeId, step: MirrorStep, now: u64) -> bool {
+        self.0.get(&(number, node)).is_none_or(|known| match step {
+            MirrorStep::Connect => now >= known.connects.not_before,
+            _ => now >= known.retries.not_before || known.failure.iter().all(|one| one.0 != step),
+        })
+    }
+
+    /// Why a recent order has failed.
+    pub(super) fn failure(&self, number: u64, node: NodeId, now: u64) -> Option<&str> {
+        let known = self.0.get(&(number, node))?;
+        let (_, why) = known.failure.as_ref()?;
+        (now < known.retries.not_before + BACKOFF_MAX_MS).then_some(why)
+    }
+}

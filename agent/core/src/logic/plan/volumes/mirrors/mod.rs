@@ -1,0 +1,297 @@
+//! Plans the mirrors of volumes (`model::volumes::mirror`). The kernel freezes a writer whose link
+//! is lost, and these rules decide who goes on:
+//!
+//! 1. A frozen writer resumes only after its `Alone` is in the log.
+//! 2. Only a mirror that is in step takes over, and it cuts the writer off first.
+//! 3. Each freeze needs its own `Alone`, so that a late `InStep` cannot follow it.
+//! 4. Changes and steps of an earlier turn fail.
+//! 5. Nodes connect only while the mirror is not in step, because a resync spoils it meanwhile.
+//! 6. A mirror that has attached its file again is not in step, whatever DRBD says.
+//! 7. A writer that has restarted or lost its disk yields to a mirror that may be in step.
+//!
+//! So the writer has every acknowledged write, or else the mirror has them and may take over.
+
+mod answers;
+mod nodes;
+pub(crate) mod report;
+
+pub(in crate::logic::plan) use answers::MirrorAnswers;
+
+use crate::logic::plan::{CallKey, Decision, PlanInput, PlannedCall};
+use disco_model::{
+    base::ids::NodeId,
+    command::Command,
+    services::task::TaskRecord,
+    volumes::{
+        mirror::{
+            MIRROR_LEASE_MS, MirrorChange, MirrorDisk, MirrorLink, MirrorOrder, MirrorRecord,
+            MirrorStage, MirrorStatus, MirrorStep,
+        },
+        volume::{VolumeChange, VolumeRecord},
+    },
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A mirrored volume, and what its two nodes have said in this turn.
+#[derive(Clone, Copy)]
+struct Pair<'a> {
+    number: u64,
+    volume: &'a VolumeRecord,
+    record: &'a MirrorRecord,
+    writer: Option<&'a MirrorStatus>,
+    mirror: Option<&'a MirrorStatus>,
+}
+
+enum Next {
+    Step(MirrorStep),
+    Change(MirrorChange),
+}
+
+/// The steps of one plan, by volume and node.
+type Steps = BTreeMap<(u64, NodeId), MirrorStep>;
+
+impl<'a> Pair<'a> {
+    fn of(input: &PlanInput<'a>, number: u64) -> Option<Pair<'a>> {
+        let (record, volume) =
+            input.state.mirror(number).zip(input.state.mirrored_volume(number))?;
+        let status =
+            |node| input.observed.mirrors.status(number, node, record.turn, input.now.mono);
+        let (writer, mirror) = (status(volume.node), record.mirror.and_then(status));
+        Some(Pair { number, volume, record, writer, mirror })
+    }
+
+    /// This volume and those that change roles together with it.
+    fn group(input: &PlanInput<'a>, number: u64) -> Vec<Pair<'a>> {
+        let numbers = input.state.mirrored_with(number).into_iter();
+        numbers.filter_map(|number| Pair::of(input, number)).collect()
+    }
+
+    /// Rules 2 and 6. A mirror that has not answered may be eligible.
+    fn may_be_eligible(&self) -> bool {
+        let is_it = |mirror: &MirrorStatus| {
+            mirror.attachment == self.record.in_step && mirror.disk == MirrorDisk::UpToDate
+        };
+        self.record.in_step.is_some() && self.mirror.is_none_or(is_it)
+    }
+
+    /// The mirror's attachment, if it has all that the writer has acknowledged.
+    fn caught_up(&self) -> Option<u64> {
+        let is_connected = |one: &&MirrorStatus| {
+            one.link == MirrorLink::Connected && one.pairing == self.record.pairing
+        };
+        self.writer.filter(is_connected).filter(|writer| writer.is_peer_up_to_date)?;
+        self.mirror.filter(is_connected).filter(|one| one.disk == MirrorDisk::UpToDate)?.attachment
+    }
+
+    /// Whether a task on the writer may still use the volume.
+    fn is_in_use(&self, input: &PlanInput) -> bool {
+        let state = input.state;
+        let name = state.volume_by_number(self.number).map_or(&*self.record.name, |(name, _)| name);
+        let uses = |task: &TaskRecord| {
+            state.spec_of(task).is_some_and(|spec| spec.data().any(|used| used == name))
+        };
+        // Wanted tasks are new, and wait for their orders.
+        state.tasks.on(self.volume.node).any(|t| !t.wanted && !t.seen.state.ended() && uses(t))
+    }
+}
+
+pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
+    let mut steps = Steps::new();
+    let mut planned = BTreeSet::new();
+    for (number, record) in input.state.mirrors() {
+        if input.state.mirror(number).is_some() && !planned.contains(&number) {
+            let group = Pair::group(input, number);
+            planned.extend(group.iter().map(|pair| pair.number));
+            plan_group(input, &group, &mut steps, decisions);
+        }
+        let is_replaced = record.in_step.is_some() || record.stage == MirrorStage::Off;
+        for node in record.former.iter().copied().filter(|node| input.has_alive(*node)) {
+            let step =
+                match input.observed.mirrors.status(number, node, record.turn, input.now.mono) {
+                    Some(old) if old.attachment.is_some() => MirrorStep::Detach,
+                    Some(old) if old.disk == MirrorDisk::Missing => {
+                        decisions.push(propose(
+                            vec![(number, record.turn)],
+                            MirrorChange::Deleted(node),
+                        ));
+                        continue;
+                    }
+                    // Until then, its old data is better than none.
+                    Some(_) if is_replaced => MirrorStep::Delete,
+                    _ => MirrorStep::Look,
+                };
+            steps.insert((number, node), step);
+        }
+    }
+    let calls =
+        steps.into_iter().filter_map(|((number, node), step)| call(input, number, node, step));
+    decisions.extend(calls.map(Decision::Call));
+}
+
+fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &mut Vec<Decision>) {
+    let parts = |pairs: &[Pair]| pairs.iter().map(|pair| (pair.number, pair.record.turn)).collect();
+    for pair in group {
+        let nodes = [pair.volume.node].into_iter().chain(pair.record.mirror);
+        steps.extend(nodes.map(|node| ((pair.number, node), MirrorStep::Look)));
+    }
+    let may_take_over = may_take_over(group);
+    if may_take_over && group.iter().all(|pair| pair.mirror.is_some()) {
+        if must_take_over(input, group) {
+            let is_linked = |pair: &&Pair| {
+                pair.mirror.is_some_and(|mirror| mirror.link != MirrorLink::StandAlone)
+            };
+            let linked = group.iter().filter(is_linked);
+            let cuts: Vec<_> = linked.flat_map(|p| Some((p.number, p.record.mirror?))).collect();
+            decisions
+                .extend(cuts.is_empty().then(|| propose(parts(group), MirrorChange::Takeover)));
+            return steps.extend(cuts.into_iter().map(|key| (key, MirrorStep::Disconnect)));
+        }
+        if nodes::is_time_to_yield(input, group) {
+            return decisions.push(propose(parts(group), MirrorChange::Yield));
+        }
+    }
+    if let Some((pairs, node)) = nodes::new_mirror(input, group) {
+        return decisions.push(propose(parts(&pairs), MirrorChange::Assign(node)));
+    }
+    for pair in group {
+        match pair.writer.and_then(|writer| for_writer(input, pair, writer, may_take_over)) {
+            Some(Next::Change(change)) => decisions.push(propose(parts(&[*pair]), change)),
+            Some(Next::Step(step)) => _ = steps.insert((pair.number, pair.volume.node), step),
+            None => {}
+        }
+        if let (Some(node), Some(step)) = (pair.record.mirror, for_mirror(input, pair)) {
+            steps.insert((pair.number, node), step);
+        }
+    }
+}
+
+fn may_take_over(group: &[Pair]) -> bool {
+    group.iter().all(|pair| pair.may_be_eligible() && pair.record.mirror == group[0].record.mirror)
+}
+
+fn must_take_over(input: &PlanInput, group: &[Pair]) -> bool {
+    let is_down = |pair: &Pair| pair.writer.is_some_and(|writer| !writer.is_primary);
+    // In a planned move, each file system is unmounted first.
+    let has_yielded = match group.iter().any(|pair| pair.record.is_yielding) {
+        true => group.iter().all(is_down),
+        false => group.iter().any(is_down),
+    };
+    has_yielded || group.iter().any(|pair| takes_over_in_ms(input, pair) == Some(0))
+}
+
+/// How long the mirror still waits for a writer that does not answer. The data needs no clock, but
+/// the writer's tasks must have lost their lease. `None`: the writer seems to work.
+fn takes_over_in_ms(input: &PlanInput, pair: &Pair) -> Option<u64> {
+    let node = pair.volume.node;
+    let since = if input.state.is_lost(node) {
+        input.observed.heard_at(node)
+    } else {
+        // Its daemon runs and stops the tasks when it is told, but nothing resumes its writes.
+        pair.mirror.filter(|mirror| mirror.link != MirrorLink::Connected)?;
+        0
+    };
+    let silent_since = input.observed.mirrors.silent_since(pair.number, node)?;
+    Some((since.max(silent_since) + MIRROR_LEASE_MS).saturating_sub(input.now.mono))
+}
+
+fn for_writer(
+    input: &PlanInput,
+    pair: &Pair,
+    writer: &MirrorStatus,
+    may_take_over: bool,
+) -> Option<Next> {
+    use {MirrorChange::*, MirrorStep::*, Next::*};
+    let record = pair.record;
+    let in_step = pair.caught_up().filter(|id| record.in_step != Some(*id)).map(InStep);
+    if writer.disk == MirrorDisk::Failed {
+        // It has gone on through the mirror's disk, which alone has those writes.
+        return Some(match in_step {
+            Some(change) => Change(change),
+            None if writer.is_primary && !record.is_doubted => Change(Doubt),
+            None => Step(Detach),
+        });
+    }
+    let is_linked = writer.link != MirrorLink::StandAlone;
+    let has_mirror = writer.link == MirrorLink::Syncing
+        || writer.link == MirrorLink::Connected && writer.is_peer_up_to_date;
+    if is_linked && !(has_mirror && writer.may_write() && writer.pairing == record.pairing) {
+        return Some(Step(Disconnect));
+    }
+    if record.is_doubted {
+        // At most one node can write, so one that does is the writer.
+        return writer.may_write().then_some(Change(Alone(writer.stamp)));
+    }
+    // After a person's choice, the old writer may have to stop first.
+    let last = |node| input.observed.mirrors.last_status(pair.number, node, input.now.mono);
+    let other_writes = record.mirror.and_then(last).is_some_and(MirrorStatus::may_write);
+    if !writer.is_primary && (may_take_over || other_writes) {
+        return None;
+    }
+    let is_ending = record.stage == MirrorStage::Ending;
+    if is_ending && record.in_step.is_none() && !writer.is_frozen && !is_linked {
+        let is_released = writer.disk == MirrorDisk::Missing && writer.attachment.is_none();
+        return if is_released {
+            Some(Change(Ended))
+        } else {
+            (!pair.is_in_use(input)).then_some(Step(Release))
+        };
+    }
+    if !writer.may_write() || !is_linked && record.in_step.is_some() {
+        return Some(match record.stage {
+            _ if record.released != Some(writer.stamp) => Change(Alone(writer.stamp)),
+            MirrorStage::Starting if pair.volume.is_filled == Some(true) => Step(Adopt),
+            MirrorStage::Starting => Step(Create),
+            _ => Step(Write),
+        });
+    }
+    let listens = |node| input.observed.mirrors.listens(pair.number, node, input.now.mono);
+    match record.stage {
+        MirrorStage::Starting => Some(Change(Started)),
+        _ if is_ending => (!pair.is_in_use(input)).then_some(Step(Disconnect)),
+        _ if record.is_yielding => (!pair.is_in_use(input)).then_some(Step(Demote)),
+        _ if is_linked => in_step.map(Change),
+        _ => pair.mirror.and(record.mirror).is_some_and(listens).then_some(Step(Connect)),
+    }
+}
+
+fn for_mirror(input: &PlanInput, pair: &Pair) -> Option<MirrorStep> {
+    let (record, answers, now) = (pair.record, &input.observed.mirrors, input.now.mono);
+    let (node, mirror) = record.mirror.zip(pair.mirror)?;
+    if mirror.is_primary || mirror.disk == MirrorDisk::Failed {
+        return Some(MirrorStep::Detach);
+    }
+    let is_alone = |one: &MirrorStatus| one.may_write() && one.link == MirrorLink::StandAlone;
+    let is_due = record.stage == MirrorStage::Active
+        && record.in_step.is_none()
+        && !record.is_doubted
+        && pair.writer.is_some_and(is_alone)
+        && !answers.listens(pair.number, node, now)
+        && !input.observed.is_under_way(CallKey::Mirror(pair.number, pair.volume.node))
+        && answers.may_try(pair.number, pair.volume.node, MirrorStep::Connect, now);
+    is_due.then_some(MirrorStep::Listen)
+}
+
+fn propose(parts: Vec<(u64, u64)>, change: MirrorChange) -> Decision {
+    Decision::Propose(Command::Volume(VolumeChange::Mirror { parts, change }))
+}
+
+/// A step that has just failed waits, but the leader keeps looking.
+fn call(input: &PlanInput, number: u64, node: NodeId, step: MirrorStep) -> Option<PlannedCall> {
+    let (answers, now) = (&input.observed.mirrors, input.now.mono);
+    let (_, record) = input.state.mirrors().find(|(other, _)| *other == number)?;
+    let step = if answers.may_try(number, node, step, now) { step } else { MirrorStep::Look };
+    let is_due = step != MirrorStep::Look || answers.is_look_due(number, node, record.turn, now);
+    let order = MirrorOrder {
+        name: record.name.clone(),
+        number,
+        turn: record.turn,
+        pairing: record.pairing,
+        bytes: record.bytes,
+        stamp: answers.status(number, node, record.turn, now).map_or(0, |status| status.stamp),
+        step,
+        peer: None,
+        images: Vec::new(),
+    };
+    (is_due && input.observed.may_call(CallKey::Mirror(number, node), now))
+        .then_some(PlannedCall::OrderMirror(node, order))
+}

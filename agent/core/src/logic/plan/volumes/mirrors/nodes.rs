@@ -1,0 +1,107 @@
+//! Chooses the node for a mirror, and the moment for a planned change of roles.
+
+use super::Pair;
+use crate::logic::{
+    plan::{PlanInput, services::placement::FreeCapacity},
+    state::State,
+};
+use disco_model::{
+    base::ids::NodeId,
+    cluster::node::{NodeRecord, NodeState},
+    services::service_record::ServiceRecord,
+    volumes::mirror::{MirrorStage, MirrorStatus},
+};
+
+/// Another node gets a mirror that has had no connection for this long.
+const REPLACED_AFTER_MS: u64 = 600_000;
+
+/// The volumes that need another mirror, and its node.
+pub(super) fn new_mirror<'a>(
+    input: &PlanInput,
+    group: &[Pair<'a>],
+) -> Option<(Vec<Pair<'a>>, NodeId)> {
+    let writes = |pair: &Pair| {
+        pair.record.stage == MirrorStage::Active
+            && !pair.record.is_doubted
+            && pair.writer.is_some_and(MirrorStatus::may_write)
+    };
+    let first =
+        group.iter().min_by_key(|p| (p.record.in_step.is_none(), p.record.mirror.is_none()));
+    let present = first.filter(|_| group.iter().all(writes))?.record.mirror;
+    let is_stalled = |pair: &Pair| {
+        let unlinked_ms =
+            |node| input.observed.mirrors.unlinked_ms(pair.number, node, input.now.mono);
+        pair.record.in_step.is_none()
+            && pair.record.mirror.map(unlinked_ms) >= Some(REPLACED_AFTER_MS)
+    };
+    let node = match present.filter(|_| !group.iter().any(is_stalled)) {
+        Some(node) => node,
+        None => choose(input, group, present).ok().or(present)?,
+    };
+    let pairs: Vec<_> = group.iter().filter(|p| p.record.mirror != Some(node)).copied().collect();
+    (!pairs.is_empty()).then_some((pairs, node))
+}
+
+/// The best node for the mirror, other than `except`.
+///
+/// # Errors
+/// Why there is none.
+pub(super) fn choose(
+    input: &PlanInput,
+    group: &[Pair],
+    except: Option<NodeId>,
+) -> Result<NodeId, String> {
+    let state = input.state;
+    let mut why = "no other node is ready".to_owned();
+    let bytes = group.iter().map(|pair| pair.record.bytes).sum();
+    let is_other = |node: &&NodeRecord| node.id != group[0].volume.node && Some(node.id) != except;
+    let fit = state.nodes.values().filter(is_other).filter(|node| {
+        state.takes_tasks(node)
+            && input.can_take_part(node)
+            && state
+                .check_mirrors_on(node)
+                .and_then(|()| state.check_room_for_mirror(node, bytes, |n| has(state, group, n)))
+                .and_then(|()| check_services(state, group, node))
+                .map_err(|lack| why = lack)
+                .is_ok()
+    });
+    // A former mirror has had its chance.
+    let best = fit.min_by_key(|node| {
+        let load = state.volumes_on(node.id).count() + state.mirrors_on(node.id).count();
+        (group[0].record.former.contains(&node.id), load)
+    });
+    best.map(|node| node.id).ok_or(why)
+}
+
+fn has(state: &State, group: &[Pair], name: &str) -> bool {
+    state.volume(name).is_some_and(|one| group.iter().any(|pair| pair.number == one.number))
+}
+
+/// # Errors
+/// A service of these volumes could not run on the node.
+pub(super) fn check_services(
+    state: &State,
+    group: &[Pair],
+    node: &NodeRecord,
+) -> Result<(), String> {
+    let mut room = FreeCapacity::new(state).after_ends();
+    let uses = |service: &&ServiceRecord| service.spec().data().any(|name| has(state, group, name));
+    state.services.values().filter(uses).try_for_each(|service| {
+        room.reserve(&service.name, service.version, service.spec(), node.id)
+            .map_err(|lack| format!("service {} cannot run on {}: {lack}", service.name, node.name))
+    })
+}
+
+/// A user has asked for the move, or has drained the writer's node. All mirrors are in step.
+pub(super) fn is_time_to_yield(input: &PlanInput, group: &[Pair]) -> bool {
+    let state = input.state;
+    let is_drained =
+        state.nodes.get(&group[0].volume.node).is_some_and(|n| n.state == NodeState::Draining);
+    let is_ready =
+        |pair: &Pair| pair.record.stage == MirrorStage::Active && pair.caught_up().is_some();
+    let mirror = group[0].record.mirror.and_then(|node| state.nodes.get(&node));
+    (is_drained || group.iter().any(|pair| pair.record.is_moving))
+        && group.iter().all(is_ready)
+        && group.iter().any(|pair| !pair.record.is_yielding)
+        && mirror.is_some_and(|n| state.takes_tasks(n) && check_services(state, group, n).is_ok())
+}

@@ -1,0 +1,240 @@
+//! What the status and `disco plan` say about mirrors, and whether a person may choose a writer.
+
+use super::{Pair, may_take_over, nodes, takes_over_in_ms};
+use crate::logic::{
+    plan::{PlanInput, volumes::on_loss::needed_manager},
+    state::{State, rough},
+};
+use disco_model::{
+    base::ids::NodeId,
+    cluster::node::NodeRecord,
+    problem::Problem,
+    projects::{project::ProjectName, script::Declaration},
+    volumes::{
+        mirror::{MIRROR_LEASE_MS, MirrorLink, MirrorStage, MirrorState, MirrorStatus, MirrorView},
+        volume::VolumeRecord,
+    },
+};
+
+/// `input`: `None` on a node that does not lead, which knows only the log.
+pub(crate) fn view(
+    state: &State,
+    input: Option<&PlanInput>,
+    name: &str,
+    volume: &VolumeRecord,
+) -> Option<MirrorView> {
+    let record = state.mirror(volume.number);
+    let (mirror_state, percent, why) = match (record, input) {
+        (None, _) => {
+            state.declared_mirror(name)?;
+            let lack = state.nodes.get(&volume.node).and_then(|n| state.check_mirrors_on(n).err());
+            (MirrorState::Alone, None, lack.unwrap_or_else(|| "its data is on its way".into()))
+        }
+        (Some(_), Some(input)) => judge(input, name, volume.number)?,
+        (Some(record), None) if record.in_step.is_some() => (MirrorState::InStep, None, "".into()),
+        (Some(_), None) => (MirrorState::Alone, None, "only the leader knows why".into()),
+    };
+    Some(MirrorView {
+        node: record.and_then(|record| record.mirror),
+        state: mirror_state,
+        percent,
+        why,
+        behind_since_ms: record.and_then(|record| record.behind_since_ms),
+        is_moving: record.is_some_and(|record| record.is_moving || record.is_yielding),
+    })
+}
+
+/// Like `Pair::of`. A new turn does not make the last answers wrong for the eye.
+fn last_seen<'a>(input: &PlanInput<'a>, number: u64) -> Option<Pair<'a>> {
+    let pair = Pair::of(input, number)?;
+    let status = |node| input.observed.mirrors.last_status(number, node, input.now.mono);
+    Some(Pair {
+        writer: status(pair.volume.node),
+        mirror: pair.record.mirror.and_then(status),
+        ..pair
+    })
+}
+
+fn group<'a>(input: &PlanInput<'a>, number: u64) -> Vec<Pair<'a>> {
+    input.state.mirrored_with(number).into_iter().filter_map(|one| last_seen(input, one)).collect()
+}
+
+fn name_of(state: &State, node: NodeId) -> &str {
+    state.nodes.get(&node).map_or("a removed node", |node| &node.name)
+}
+
+fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Option<u8>, String)> {
+    let (state, pair) = (input.state, last_seen(input, number)?);
+    let group = group(input, number);
+    let failure = |node| {
+        let why = input.observed.mirrors.failure(number, node, input.now.mono)?;
+        Some(format!("{}: {why}", name_of(state, node)))
+    };
+    if let Some(why) = why_waiting(input, name, &pair, &group) {
+        let failed = failure(pair.volume.node).filter(|_| state.is_present(pair.volume.node));
+        let why = failed.map_or(why.clone(), |failed| format!("{why} ({failed})"));
+        return Some((MirrorState::Waiting, None, why));
+    }
+    let Some(mirror) = pair.record.mirror else {
+        let why = nodes::choose(input, &group, None).err();
+        return Some((MirrorState::Alone, None, why.unwrap_or_else(|| "its mirror begins".into())));
+    };
+    let is_joined = pair.writer.is_none_or(|writer| writer.is_peer_up_to_date);
+    Some(match pair.writer {
+        _ if pair.may_be_eligible() && is_joined => (MirrorState::InStep, None, String::new()),
+        Some(writer) if writer.link == MirrorLink::Syncing || writer.is_peer_up_to_date => {
+            let percent = writer.percent.min(99);
+            let why =
+                format!("its mirror on {} is catching up ({percent} %)", name_of(state, mirror));
+            (MirrorState::CatchingUp, Some(percent), why)
+        }
+        _ if !state.is_present(mirror) => {
+            (MirrorState::Alone, None, format!("its mirror is on {}", state.why_not_there(mirror)))
+        }
+        _ => {
+            let why = failure(mirror).or_else(|| failure(pair.volume.node));
+            let connects = || format!("it connects to its mirror on {}", name_of(state, mirror));
+            (MirrorState::Alone, None, why.unwrap_or_else(connects))
+        }
+    })
+}
+
+/// Why no node may write now.
+fn why_waiting(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Option<String> {
+    let (state, record) = (input.state, pair.record);
+    let writer = name_of(state, pair.volume.node);
+    let mirror = record.mirror.map_or("no node", |node| name_of(state, node));
+    let promote = |node: &str| format!("`disco volume promote {name} {node}`");
+    let is_away = pair.writer.is_none() && takes_over_in_ms(input, pair).is_some();
+    let is_down = pair.writer.is_some_and(|writer| !writer.is_primary);
+    Some(if may_take_over(group) && (is_away || is_down && !record.is_yielding) {
+        match takes_over_in_ms(input, pair).filter(|_| is_away) {
+            Some(ms) if pair.mirror.is_some() => {
+                format!("{writer} does not answer, and {mirror} takes over in {}", rough(ms))
+            }
+            None if pair.mirror.is_some() => format!("{mirror} takes over"),
+            Some(_) => format!("neither {writer} nor its mirror on {mirror} answers"),
+            None => format!(
+                "{writer} has restarted, and its mirror on {mirror} may have newer data: bring \
+                 that node back, or run {}",
+                promote(writer)
+            ),
+        }
+    } else if is_away {
+        let way_out = match pair.mirror {
+            Some(one) if one.is_whole() => format!("{} goes on with that data", promote(mirror)),
+            _ => format!("`disco volume restore {name}` goes on with its backup"),
+        };
+        format!(
+            "{writer} does not answer, and no mirror is known to have all writes: bring it back, \
+             or {way_out}"
+        )
+    } else if record.is_doubted {
+        format!(
+            "{writer} may lack writes, because its disk has failed or the cluster was recovered: \
+             choose it or its mirror on {mirror} with {}",
+            promote("NODE")
+        )
+    } else if record.is_yielding {
+        format!("it is moving to {mirror}")
+    } else if record.stage != MirrorStage::Active {
+        let verb = if record.stage == MirrorStage::Starting { "gets" } else { "loses" };
+        format!("it {verb} its mirror, for which its services restart")
+    } else {
+        pair.writer.filter(|writer| !writer.may_write())?;
+        format!("{writer} is about to go on alone")
+    })
+}
+
+pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
+    for (name, record) in input.state.volumes() {
+        let Some(view) = view(input.state, Some(input), name, record) else { continue };
+        let (volume, why) = (name.to_owned(), view.why);
+        problems.extend(match view.state {
+            MirrorState::Waiting => Some(Problem::VolumeWaits { volume, why }),
+            MirrorState::Alone | MirrorState::CatchingUp => {
+                Some(Problem::VolumeAlone { volume, why })
+            }
+            MirrorState::InStep => (view.node.and_then(|node| input.state.nodes.get(&node)))
+                .and_then(|mirror| lacks_failover(input, record, mirror))
+                .map(|why| Problem::VolumeLacksFailover { volume, why }),
+        });
+    }
+}
+
+/// Why a mirror that is in step could not take over. A drain is the user's own doing.
+fn lacks_failover(input: &PlanInput, volume: &VolumeRecord, mirror: &NodeRecord) -> Option<String> {
+    if needed_manager(input, volume.node).is_some() {
+        return Some("the loss of a manager would leave no majority; it needs three".into());
+    }
+    let group = group(input, volume.number);
+    nodes::check_services(input.state, &group, mirror)
+        .err()
+        .filter(|_| input.state.takes_tasks(mirror))
+}
+
+/// # Errors
+/// Why a person may not make this node the writer now.
+pub(crate) fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), String> {
+    let (state, now) = (input.state, input.now.mono);
+    let group = state.volume(name).map(|volume| group(input, volume.number)).unwrap_or_default();
+    let works = group.iter().all(|pair| pair.writer.is_some_and(MirrorStatus::may_write));
+    for pair in group {
+        let writer = pair.volume.node;
+        let chosen = if node == writer { pair.writer } else { pair.mirror };
+        let silent_ms =
+            now - input.observed.mirrors.silent_since(pair.number, writer).unwrap_or(now);
+        let [writer_name, chosen_name] = [writer, node].map(|node| name_of(state, node));
+        let why = match (pair.writer, chosen) {
+            _ if node != writer && pair.record.mirror != Some(node) => {
+                format!("{chosen_name} has neither the volume nor its mirror")
+            }
+            _ if works => {
+                format!("{writer_name} writes to it; `disco volume move` changes its node")
+            }
+            (_, None) => format!("{chosen_name} does not answer"),
+            (_, Some(one)) if !one.is_whole() => format!(
+                "{chosen_name} has no whole copy of it; `disco volume restore {name}` goes on \
+                 with its backup"
+            ),
+            (None, _) if silent_ms < MIRROR_LEASE_MS => format!(
+                "{writer_name} may still write to it; try again in {}",
+                rough(MIRROR_LEASE_MS - silent_ms)
+            ),
+            _ => continue,
+        };
+        return Err(why);
+    }
+    Ok(())
+}
+
+/// What the cluster lacks for the mirrors of a declaration.
+pub(crate) fn warnings(
+    state: &State,
+    project: &ProjectName,
+    declared: &Declaration,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let Some(all) = &declared.backups else { return warnings };
+    for (name, bytes) in all.sizes.iter().filter(|(name, _)| all.of(name).mirrors.is_some()) {
+        let check = |node: &NodeRecord| {
+            state.check_mirrors_on(node)?;
+            state.check_room_for_mirror(node, *bytes, |other| other == name)
+        };
+        let writer = state.volume(name).and_then(|volume| state.nodes.get(&volume.node));
+        let mut lacks = Vec::from_iter(writer.and_then(|node| check(node).err()));
+        if lacks.is_empty() && state.nodes.values().filter(|node| check(node).is_ok()).count() < 2 {
+            lacks.push("it needs two nodes that can mirror".into());
+            lacks.extend(state.nodes.values().filter_map(|node| check(node).err()).take(3));
+        }
+        if state.nodes.values().filter(|node| node.member.is_some()).count() < 3 {
+            lacks.push("a takeover needs three managers".into());
+        }
+        if !lacks.is_empty() {
+            let name = project.short_name(name);
+            warnings
+                .push(format!("volume {name} lacks what `mirrors` needs: {}", lacks.join("; ")));
+        }
+    }
+    warnings
+}

@@ -1,0 +1,404 @@
+//! The mirrors of volumes (`model::volumes::mirror`): which node writes, and whether the other one
+//! may take over.
+//!
+//! Each change names the turn that its author saw, fails on another, and raises it. So of a writer
+//! that wants to go on alone and a mirror that wants to take over, only one succeeds.
+
+use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
+use disco_model::{
+    base::{ids::NodeId, limits::NAME_BYTES_MAX, units::size},
+    cluster::node::NodeRecord,
+    projects::script::Declaration,
+    refusal::RefusalReason,
+    services::service::ServiceSpec,
+    volumes::{
+        mirror::{MirrorChange, MirrorRecord, MirrorStage, MirrorSupport},
+        volume::VolumeRecord,
+    },
+};
+
+impl State {
+    /// All records, by the volumes' numbers.
+    pub fn mirrors(&self) -> impl Iterator<Item = (u64, &MirrorRecord)> {
+        let all = self.volumes.iter().flat_map(|volumes| volumes.mirrors.iter().flatten());
+        all.map(|(number, record)| (*number, record))
+    }
+
+    /// The mirror of the volume with this number, unless it is off.
+    pub fn mirror(&self, number: u64) -> Option<&MirrorRecord> {
+        let record = self.volumes.as_ref()?.mirrors.as_ref()?.get(&number);
+        record.filter(|record| record.stage != MirrorStage::Off)
+    }
+
+    /// The volume with this number. It may be a given-up one, unless its data is being deleted.
+    pub(crate) fn mirrored_volume(&self, number: u64) -> Option<&VolumeRecord> {
+        let named = self.volume_by_number(number).map(|(_, volume)| volume);
+        named.or_else(|| Some(&self.given_up_volume(number).ok()?.record))
+    }
+
+    /// The volume's size, if cluster.js declares a mirror for it.
+    pub fn declared_mirror(&self, name: &str) -> Option<u64> {
+        self.backup_of(name).mirrors.and_then(|_| self.size_of(name))
+    }
+
+    /// The numbers of this mirrored volume and of those that change roles together with it.
+    pub(crate) fn mirrored_with(&self, number: u64) -> Vec<u64> {
+        let Some((name, volume)) = self.volume_by_number(number) else { return vec![number] };
+        let all = self.used_with(name, volume.node).into_iter().map(|(_, other)| other.number);
+        all.filter(|number| self.mirror(*number).is_some()).collect()
+    }
+
+    /// The names of the volumes whose mirror keeps this node in the cluster. The mirror on a lost
+    /// node does not, once the writer has gone on without it.
+    pub(crate) fn mirrors_on(&self, node: NodeId) -> impl Iterator<Item = &str> {
+        let here = self.mirrors().filter(move |(_, record)| record.mirror == Some(node));
+        here.filter_map(move |(number, record)| {
+            let (name, volume) = self.volume_by_number(number)?;
+            let is_left = !self.is_present(node)
+                && self.is_present(volume.node)
+                && record.in_step.is_none()
+                && !record.is_doubted;
+            (!is_left).then_some(name)
+        })
+    }
+
+    /// # Errors
+    /// What the node lacks to be a writer or a mirror, for the user.
+    pub(crate) fn check_mirrors_on(&self, node: &NodeRecord) -> Result<(), String> {
+        let name = &node.name;
+        match node.offer().mirrors {
+            Some(MirrorSupport::Ready) => Ok(()),
+            Some(MirrorSupport::LacksRoot) => Err(format!("{name} runs without root")),
+            Some(MirrorSupport::LacksModule) => {
+                Err(format!("the kernel of {name} lacks the module `drbd`"))
+            }
+            None => Err(format!("{name} has not said yet whether it has the module `drbd`")),
+        }
+    }
+
+    /// # Errors
+    /// The node's disk is too small for `bytes` beside its other volumes and mirrors. `is_new` says
+    /// which names `bytes` stands for.
+    pub(crate) fn check_room_for_mirror(
+        &self,
+        node: &NodeRecord,
+        bytes: u64,
+        is_new: impl Fn(&str) -> bool,
+    ) -> Result<(), String> {
+        let others = self.volumes_on(node.id).chain(self.mirrors_on(node.id));
+        let booked: u64 = others.filter(|name| !is_new(name)).flat_map(|n| self.size_of(n)).sum();
+        match (booked + bytes).saturating_sub(node.offer().room.disk.unwrap_or(u64::MAX)) {
+            0 => Ok(()),
+            lack => Err(format!("the disk of {} lacks {}", node.name, size(lack))),
+        }
+    }
+
+    /// Why no task with this spec may be placed now.
+    pub(super) fn waits_for_mirror(&self, spec: &ServiceSpec) -> Option<String> {
+        let yields = |name: &&str| {
+            self.volume(name).and_then(|one| self.mirror(one.number)).is_some_and(|m| m.is_yielding)
+        };
+        spec.data().find(yields).map(|name| format!("its volume {name} is moving to its mirror"))
+    }
+
+    /// Checks a declaration whose volumes have their full names.
+    ///
+    /// # Errors
+    /// A service mixes volumes with and without a mirror.
+    pub(crate) fn check_mirrors(&self, declaration: &Declaration) -> Result<(), String> {
+        let Some(backups) = &declaration.backups else { return Ok(()) };
+        let has = |name: &&str| backups.of(name).mirrors.is_some();
+        for (service, spec) in &declaration.services {
+            if let (Some(with), Some(without)) =
+                (spec.data().find(has), spec.data().find(|name| !has(name)))
+            {
+                return Err(format!(
+                    "service `{service}` could not follow the mirror of volume `{with}`, because \
+                     `{without}` stays on its node: give all its volumes `mirrors`, and mount \
+                     folders read-only"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Changes a record, and raises its turn.
+    fn turn_mirror(&mut self, number: u64, change: impl FnOnce(&mut MirrorRecord)) {
+        let now_ms = self.stamp_ms;
+        let all = self.volumes.as_mut().and_then(|volumes| volumes.mirrors.as_mut());
+        let Some(record) = all.and_then(|all| all.get_mut(&number)) else { return };
+        let was_in_step = record.in_step.is_some();
+        (record.turn, record.released) = (record.turn + 1, None);
+        change(record);
+        if was_in_step != record.in_step.is_some() {
+            record.behind_since_ms = was_in_step.then_some(now_ms);
+        }
+        record.is_yielding &= record.in_step.is_some();
+    }
+
+    /// Begins and ends mirrors as the declarations, the volumes and the nodes demand.
+    pub(in crate::logic::state) fn update_mirrors(&mut self) {
+        for number in self.mirrors().map(|(number, _)| number).collect::<Vec<_>>() {
+            self.update_mirror(number);
+        }
+        let begins = |(name, volume): (&str, &VolumeRecord)| {
+            let bytes = self.declared_mirror(name)?;
+            let is_free = self.mirror(volume.number).is_none()
+                && !self.moving().is_some_and(|moving| moving.has(name));
+            self.check_mirrors_on(self.nodes.get(&volume.node).filter(|_| is_free)?).ok()?;
+            Some((name.to_owned(), volume.number, bytes))
+        };
+        for (name, number, bytes) in self.volumes().filter_map(begins).collect::<Vec<_>>() {
+            self.stop_users_of(&name);
+            let all = self.volumes.get_or_insert_default().mirrors.get_or_insert_default();
+            let (turn, former) =
+                all.remove(&number).map(|m| (m.turn, m.former)).unwrap_or_default();
+            let record = MirrorRecord {
+                name,
+                stage: MirrorStage::Starting,
+                turn: turn + 1,
+                bytes,
+                mirror: None,
+                pairing: turn + 1,
+                in_step: None,
+                released: None,
+                behind_since_ms: None,
+                is_moving: false,
+                is_yielding: false,
+                is_doubted: false,
+                former,
+            };
+            all.insert(number, record);
+        }
+    }
+
+    fn update_mirror(&mut self, number: u64) {
+        let Some((_, record)) = self.mirrors().find(|(other, _)| *other == number) else { return };
+        let is_gone = |node: &NodeId| !self.nodes.contains_key(node);
+        let former: Vec<NodeId> = record.former.iter().copied().filter(|n| !is_gone(n)).collect();
+        let name = self.volume_by_number(number).map(|(name, _)| name.to_owned());
+        let declared = name.as_ref().and_then(|name| self.declared_mirror(name));
+        let is_deleted = self.mirrored_volume(number).is_none();
+        if record.mirror.as_ref().is_some_and(is_gone) || former != record.former {
+            let mirror = record.mirror.filter(|node| !is_gone(node));
+            self.turn_mirror(number, |record| {
+                record.former = former;
+                if record.mirror != mirror {
+                    record.mirror = None;
+                    pair(record, None);
+                }
+            });
+        } else if is_deleted && record.stage != MirrorStage::Off {
+            let trashed = self.given_up_volumes().find(|old| old.record.number == number);
+            let writer = trashed.map(|old| old.record.node);
+            self.turn_mirror(number, |record| {
+                pair(record, None);
+                record.stage = MirrorStage::Off;
+                record.former.extend(writer);
+            });
+        } else if is_deleted && former.is_empty() {
+            let all = &mut self.volumes.get_or_insert_default().mirrors;
+            all.iter_mut().for_each(|all| _ = all.remove(&number));
+            all.take_if(|all| all.is_empty());
+            return;
+        } else if matches!(record.stage, MirrorStage::Starting | MirrorStage::Active)
+            && declared != Some(record.bytes)
+        {
+            // Another size ends the mirror too: the writer resizes its file, and begins again.
+            self.turn_mirror(number, |record| {
+                record.stage = MirrorStage::Ending;
+                (record.is_moving, record.is_yielding) = (false, false);
+            });
+            name.iter().for_each(|name| self.stop_users_of(name));
+        } else {
+            return;
+        }
+        self.update_mirror(number);
+    }
+
+    /// `parts`: the number and the turn of each volume.
+    pub(super) fn change_mirrors(
+        &mut self,
+        parts: &[(u64, u64)],
+        change: MirrorChange,
+    ) -> CommandOutcome {
+        let is_current = |(number, turn): &(u64, u64)| {
+            let is_whole = || self.mirrored_with(*number).iter().eq(parts.iter().map(|p| &p.0));
+            self.mirrors().any(|(other, record)| {
+                (other, record.turn) == (*number, *turn)
+                    && match change {
+                        MirrorChange::Takeover | MirrorChange::Yield => {
+                            record.in_step.is_some() && is_whole()
+                        }
+                        MirrorChange::InStep(_) => record.mirror.is_some(),
+                        MirrorChange::Started => record.stage == MirrorStage::Starting,
+                        MirrorChange::Ended => record.stage == MirrorStage::Ending,
+                        MirrorChange::Assign(node) => {
+                            self.nodes.contains_key(&node)
+                                && self.mirrored_volume(*number).is_some_and(|v| v.node != node)
+                        }
+                        MirrorChange::Alone(_) | MirrorChange::Doubt | MirrorChange::Deleted(_) => {
+                            true
+                        }
+                    }
+            })
+        };
+        if !parts.iter().all(is_current) {
+            return CommandOutcome::refused("stale", "the mirror is in another turn".into());
+        }
+        parts.iter().for_each(|(number, _)| self.change_mirror(*number, change));
+        CommandOutcome::Done
+    }
+
+    fn change_mirror(&mut self, number: u64, change: MirrorChange) {
+        let was_in_step = self.mirror(number).is_some_and(|record| record.in_step.is_some());
+        self.turn_mirror(number, |record| match change {
+            MirrorChange::Alone(stamp) => {
+                (record.in_step, record.released, record.is_doubted) = (None, Some(stamp), false)
+            }
+            MirrorChange::InStep(attachment) => record.in_step = Some(attachment),
+            MirrorChange::Takeover => {}
+            MirrorChange::Started => record.stage = MirrorStage::Active,
+            MirrorChange::Ended => {
+                pair(record, None);
+                record.stage = MirrorStage::Off;
+            }
+            MirrorChange::Assign(node) => pair(record, Some(node)),
+            MirrorChange::Yield => record.is_yielding = true,
+            MirrorChange::Doubt => record.is_doubted = true,
+            MirrorChange::Deleted(node) => record.former.retain(|former| *former != node),
+        });
+        let name = self.volume_by_number(number).map(|(name, _)| name.to_owned());
+        match (change, name) {
+            (MirrorChange::Takeover, _) => self.change_roles(number, "its mirror"),
+            (MirrorChange::Yield, Some(name)) => self.stop_users_of(&name),
+            (MirrorChange::Alone(_), Some(name)) if was_in_step => {
+                self.event("volume.alone", &name, "")
+            }
+            (MirrorChange::InStep(_), Some(name)) if !was_in_step => {
+                self.event("volume.in_step", &name, "")
+            }
+            _ => {}
+        }
+    }
+
+    /// `how`: for the event.
+    fn change_roles(&mut self, number: u64, how: &str) {
+        let mirror = self.mirror(number).and_then(|record| record.mirror);
+        let (Some(to), Some(from)) = (mirror, self.mirrored_volume(number).map(|one| one.node))
+        else {
+            return;
+        };
+        self.turn_mirror(number, |record| {
+            (record.mirror, record.in_step) = (Some(from), None);
+            (record.is_moving, record.is_doubted) = (false, false);
+        });
+        self.set_node_of_volume(number, to);
+        if let Some(name) = self.volume_by_number(number).map(|(name, _)| name.to_owned()) {
+            self.stop_users_of(&name);
+            let to = self.nodes.get(&to).map(|node| format!("to {}, {how}", node.name));
+            self.event("volume.moved", &name, &to.unwrap_or_default());
+        }
+    }
+
+    /// The numbers of the mirrored volume with this name, and of those that are used with it.
+    pub(crate) fn mirrored_by_name(&self, name: &str) -> Result<Vec<u64>, CommandOutcome> {
+        let volume = bounded(name, NAME_BYTES_MAX);
+        match self.volume(name).map(|volume| self.mirrored_with(volume.number)) {
+            None => Err(CommandOutcome::because(RefusalReason::NoVolume { volume })),
+            Some(all) if all.is_empty() => {
+                Err(CommandOutcome::refused("invalid", format!("volume {volume} has no mirror")))
+            }
+            Some(all) => Ok(all),
+        }
+    }
+
+    /// A person chooses the node that goes on. The leader has checked that no other node writes.
+    pub(super) fn promote_mirror(&mut self, name: &str, node: NodeId) -> CommandOutcome {
+        let all = match self.mirrored_by_name(name) {
+            Ok(all) => all,
+            Err(refused) => return refused,
+        };
+        let is_writer = self.volume(name).is_some_and(|volume| volume.node == node);
+        let has = |number: &u64| self.mirror(*number).is_some_and(|one| one.mirror == Some(node));
+        if !is_writer && !all.iter().all(has) {
+            return CommandOutcome::refused("invalid", "this node does not have its mirror".into());
+        }
+        for number in all {
+            if !is_writer {
+                self.change_roles(number, "by a person's choice");
+            }
+            // The other node may have writes of which DRBD knows nothing, so compare all blocks.
+            self.turn_mirror(number, |record| {
+                pair(record, record.mirror);
+                record.is_doubted = false;
+            });
+        }
+        CommandOutcome::Done
+    }
+
+    /// Gives the mirror to this node. With `writes`, that node becomes the writer when it is in
+    /// step, and the writer itself cancels a move.
+    pub(super) fn move_mirror(&mut self, name: &str, to: NodeId, writes: bool) -> CommandOutcome {
+        let all = match self.mirrored_by_name(name) {
+            Ok(all) => all,
+            Err(refused) => return refused,
+        };
+        let writer = self.volume(name).map_or(to, |volume| volume.node);
+        if writes && to == writer {
+            for number in all {
+                self.turn_mirror(number, |one| (one.is_moving, one.is_yielding) = (false, false));
+            }
+            return CommandOutcome::Done;
+        }
+        let records = || all.iter().filter_map(|number| self.mirror(*number));
+        let is_busy = |one: &MirrorRecord| {
+            one.stage != MirrorStage::Active
+                || one.is_doubted
+                || one.is_yielding && one.mirror != Some(to)
+        };
+        let checked = match self.nodes.get(&to).filter(|node| self.takes_tasks(node)) {
+            None => Err(format!("it cannot move to {}", self.why_not_there(to))),
+            Some(node) if to == writer => Err(format!("{} has the volume itself", node.name)),
+            Some(_) if !self.is_present(writer) || records().any(is_busy) => {
+                Err("no node writes to it now; `disco status` says why".into())
+            }
+            Some(node) => self.check_mirrors_on(node),
+        };
+        if let Err(why) = checked {
+            return CommandOutcome::refused("invalid", why);
+        }
+        for number in all {
+            self.turn_mirror(number, |record| {
+                if record.mirror != Some(to) {
+                    pair(record, Some(to));
+                }
+                record.is_moving = writes;
+            });
+        }
+        CommandOutcome::Done
+    }
+
+    /// The log entries that were lost in a recovery may have changed the roles.
+    pub(in crate::logic::state) fn recover_mirrors(&mut self, jump: u64) {
+        for number in self.mirrors().map(|(number, _)| number).collect::<Vec<_>>() {
+            self.turn_mirror(number, |record| {
+                record.turn += jump;
+                (record.in_step, record.is_doubted) = (None, record.mirror.is_some());
+                // One of them may have become the writer since.
+                record.former.clear();
+            });
+        }
+    }
+}
+
+/// Makes this node the mirror, which has yet to catch up.
+fn pair(record: &mut MirrorRecord, node: Option<NodeId>) {
+    if record.mirror != node {
+        record.former.extend(record.mirror);
+        record.former.retain(|former| Some(*former) != node);
+        record.behind_since_ms = None;
+    }
+    (record.mirror, record.pairing) = (node, record.turn);
+    (record.in_step, record.is_moving) = (None, false);
+}

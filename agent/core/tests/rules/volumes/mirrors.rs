@@ -1,0 +1,119 @@
+//! Tests what the state does with mirrors around declarations, people and recoveries. The
+//! simulator tests the rules for faults.
+
+use crate::{
+    support::{cluster::Cluster, log::code},
+    volumes::placement::{with, with_db},
+};
+use disco_core::logic::state::CommandOutcome;
+use disco_model::{
+    base::ids::NodeId,
+    cluster::share::ShareOffer,
+    command::Command,
+    projects::{project::ProjectName, script::Declaration},
+    volumes::{
+        backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions},
+        mirror::{MirrorChange, MirrorRecord, MirrorStage, MirrorSupport},
+        volume::VolumeChange,
+    },
+};
+
+fn offer(cluster: &mut Cluster, node: u64, support: MirrorSupport) {
+    let offer = Box::new(ShareOffer { mirrors: Some(support), ..ShareOffer::default() });
+    cluster.apply(Command::NodeOffer { node: NodeId(node), offer });
+}
+
+/// Declares `db` with these volumes, of which `data` has a mirror.
+fn declare(cluster: &mut Cluster, volumes: &[&str]) -> CommandOutcome {
+    cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into()));
+    let version = cluster.state.script_of(&ProjectName::FIRST).expect("it has modules").version;
+    let how = VolumeBackupOptions { mirrors: Some(2), ..NIGHTLY.clone() };
+    let declaration = Box::new(Declaration {
+        services: [("db".to_owned(), with("a", volumes))].into(),
+        backups: Some(Box::new(BackupOptions {
+            volumes: [("data".into(), how)].into(),
+            sizes: [("data".into(), 1 << 30)].into(),
+            ..BackupOptions::default()
+        })),
+        ..Declaration::default()
+    });
+    cluster.apply(Command::Declare { version, declaration })
+}
+
+fn record(cluster: &Cluster) -> (u64, &MirrorRecord) {
+    cluster.state.mirrors().next().expect("the volume has a mirror")
+}
+
+fn change(cluster: &mut Cluster, change: MirrorChange) -> CommandOutcome {
+    let (number, record) = record(cluster);
+    let parts = vec![(number, record.turn)];
+    cluster.apply(Command::Volume(VolumeChange::Mirror { parts, change }))
+}
+
+fn writer(cluster: &Cluster) -> u64 {
+    cluster.state.volume("data").expect("it exists").node.0
+}
+
+/// n1 writes, and n2 is in step.
+fn mirrored() -> Cluster {
+    let mut cluster = with_db();
+    (1..=3).for_each(|node| offer(&mut cluster, node, MirrorSupport::Ready));
+    assert_eq!(declare(&mut cluster, &["data"]), CommandOutcome::Done);
+    for step in [MirrorChange::Started, MirrorChange::Assign(NodeId(2)), MirrorChange::InStep(7)] {
+        assert_eq!(change(&mut cluster, step), CommandOutcome::Done);
+    }
+    cluster
+}
+
+#[test]
+fn a_volume_whose_node_cannot_mirror_works_and_is_a_problem() {
+    let mut cluster = with_db();
+    offer(&mut cluster, 1, MirrorSupport::LacksModule);
+    declare(&mut cluster, &["data"]);
+    cluster.settle();
+    assert_eq!((cluster.tasks("db"), cluster.state.mirrors().count()), (vec!["1:a".into()], 0));
+    let problem = "volume data is on one node only: the kernel of n1 lacks the module `drbd`";
+    assert!(cluster.problems().contains(&problem.into()), "{:?}", cluster.problems());
+    offer(&mut cluster, 1, MirrorSupport::Ready);
+    assert_eq!(record(&cluster).1.stage, MirrorStage::Starting);
+}
+
+#[test]
+fn a_service_cannot_leave_a_volume_or_a_folder_behind() {
+    for other in ["logs", "/srv/files"] {
+        let mut cluster = with_db();
+        let outcome = declare(&mut cluster, &["data", other]);
+        assert!(format!("{outcome:?}").contains(&format!("`{other}` stays")), "{outcome:?}");
+    }
+}
+
+#[test]
+fn of_two_changes_for_one_turn_only_the_first_counts() {
+    for (first, second, node) in [
+        (MirrorChange::Alone(1), MirrorChange::Takeover, 1),
+        (MirrorChange::Takeover, MirrorChange::Alone(1), 2),
+    ] {
+        let mut cluster = mirrored();
+        let (number, before) = record(&cluster);
+        let late = VolumeChange::Mirror { parts: vec![(number, before.turn)], change: second };
+        assert_eq!(change(&mut cluster, first), CommandOutcome::Done);
+        assert_eq!(code(&cluster.apply(Command::Volume(late))), "stale");
+        assert_eq!(code(&change(&mut cluster, MirrorChange::Takeover)), "stale");
+        assert_eq!(writer(&cluster), node);
+    }
+}
+
+#[test]
+fn after_a_recovery_a_person_chooses_one_of_the_two_nodes() {
+    let mut cluster = mirrored();
+    cluster.state.recover(NodeId(3), &[], cluster.index);
+    assert!(record(&cluster).1.is_doubted);
+    assert_eq!(code(&change(&mut cluster, MirrorChange::Takeover)), "stale");
+    let pairing = record(&cluster).1.pairing;
+    let promote = |node| Command::Volume(VolumeChange::Promote { name: "data".into(), node });
+    assert_eq!(code(&cluster.apply(promote(NodeId(3)))), "invalid");
+    assert_eq!(cluster.apply(promote(NodeId(2))), CommandOutcome::Done);
+    let (_, after) = record(&cluster);
+    assert_eq!((writer(&cluster), after.mirror, after.is_doubted), (2, Some(NodeId(1)), false));
+    assert!(after.pairing > pairing, "all blocks must be compared");
+}

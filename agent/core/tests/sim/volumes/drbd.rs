@@ -1,0 +1,401 @@
+//! The kernel's DRBD and the runner's steps, as a small model, and the checks on them.
+//!
+//! A node that may write acknowledges a write at any moment, so it must have all earlier ones, and
+//! no other node may write. Data is one bit for each node: whether it has every acknowledged write.
+
+use crate::{
+    mutants::Mutant,
+    services::tasks::TaskStep,
+    world::{
+        Event, World,
+        network::{Endpoint, Fate},
+    },
+};
+use disco_model::{
+    base::ids::NodeId,
+    io::Input,
+    services::task::{ProcessExit, TaskOrder},
+    volumes::mirror::{
+        MirrorAnswer, MirrorDisk, MirrorLink, MirrorOrder, MirrorRecord, MirrorStatus, MirrorStep,
+    },
+};
+use std::collections::BTreeMap;
+
+/// By the volume's number and the machine.
+pub type Devices = BTreeMap<(u64, usize), Device>;
+
+#[derive(Clone, Debug, Default)]
+pub struct Device {
+    pub status: MirrorStatus,
+    pub has_all: bool,
+    turn: u64,
+    steps: u64,
+    /// The secret with which it listens.
+    listens: Option<String>,
+    /// The other machine, while the tunnel is there.
+    pub peer: Option<usize>,
+    /// When the resync ends, and when the kernel notices that its link is gone.
+    synced_at: u64,
+    notices_at: Option<u64>,
+    /// Whether its file was whole before the disk failed.
+    was_whole: bool,
+    /// For a mutant: its first attachment as a mirror.
+    first: Option<u64>,
+}
+
+pub enum MirrorEvent {
+    Arrives {
+        to: usize,
+        order: MirrorOrder,
+        caller: Option<(usize, u64, u64)>,
+    },
+    /// Lets time pass in the kernels.
+    Tick,
+}
+
+impl Device {
+    /// With a link that is gone but not yet noticed, writes wait for the mirror.
+    fn acknowledges(&self) -> bool {
+        let status = &self.status;
+        let has_disk = status.disk != MirrorDisk::Failed || status.is_peer_up_to_date;
+        status.is_primary && !status.is_frozen && has_disk && self.notices_at.is_none()
+    }
+
+    fn lose_link(&mut self, link: MirrorLink, freezes: bool) {
+        let was_linked = matches!(self.status.link, MirrorLink::Connected | MirrorLink::Syncing);
+        // DRBD does not freeze for a mirror that it knows to be inconsistent.
+        let is_fenced = was_linked && self.status.link != MirrorLink::Syncing;
+        self.status.is_frozen |= self.status.is_primary && is_fenced && freezes;
+        (self.status.link, self.status.is_peer_up_to_date) = (link, false);
+        (self.peer, self.notices_at, self.listens) = (None, None, None);
+    }
+
+    fn detach(&mut self) {
+        let is_whole =
+            self.status.is_whole() || self.status.disk == MirrorDisk::Failed && self.was_whole;
+        let disk = match self.status.disk {
+            MirrorDisk::Missing => MirrorDisk::Missing,
+            _ if is_whole => MirrorDisk::Consistent,
+            _ => MirrorDisk::Inconsistent,
+        };
+        self.lose_link(MirrorLink::StandAlone, false);
+        self.status =
+            MirrorStatus { disk, pairing: self.status.pairing, ..MirrorStatus::default() };
+    }
+}
+
+impl World {
+    pub fn order_mirror(
+        &mut self,
+        host: usize,
+        life: u64,
+        id: u64,
+        node: NodeId,
+        order: MirrorOrder,
+    ) {
+        let to = self.host_of(node).expect("a node has a machine");
+        let caller = Some((host, life, id));
+        let loss = if to == host { 0 } else { self.options.call_loss / 4 };
+        match self.carry(Endpoint::Host(host), Endpoint::Host(to), loss) {
+            Fate::Lost { .. } => self.answer_mirror(caller, None),
+            Fate::Once(at) | Fate::Twice(at, _) => {
+                let order = order.clone();
+                self.at(at, Event::Mirror(MirrorEvent::Arrives { to, order, caller }))
+            }
+        }
+        // An order may also arrive again, much later.
+        if order.step != MirrorStep::Look && self.options.duplicate > 0 {
+            self.later(
+                (1, 40_000),
+                Event::Mirror(MirrorEvent::Arrives { to, order, caller: None }),
+            );
+        }
+    }
+
+    fn answer_mirror(&mut self, caller: Option<(usize, u64, u64)>, answer: Option<MirrorAnswer>) {
+        let Some((host, life, id)) = caller else { return };
+        let takes = if answer.is_some() { (1, 60) } else { (1, 4_000) };
+        let input = Input::Mirrored { id, answer: answer.ok_or("no answer".into()) };
+        self.later(takes, Event::Tell { host, life: Some(life), input });
+    }
+
+    pub fn mirror_event(&mut self, event: MirrorEvent) {
+        match event {
+            MirrorEvent::Tick => self.at(self.now + 100, Event::Mirror(MirrorEvent::Tick)),
+            MirrorEvent::Arrives { to, order, caller } => {
+                let works = self.is_up(to) && self.machines[to].paused_until <= self.now;
+                let answer = works.then(|| self.carry_out_mirror(to, &order));
+                let is_cut = |(host, ..): (usize, u64, u64)| {
+                    self.network.is_cut(Endpoint::Host(to), Endpoint::Host(host))
+                };
+                let answer = answer.filter(|_| !caller.is_some_and(is_cut));
+                self.answer_mirror(caller, answer);
+            }
+        }
+        self.run_kernels();
+    }
+
+    fn device(&mut self, number: u64, host: usize) -> &mut Device {
+        self.drbd.entry((number, host)).or_default()
+    }
+
+    fn reported(&mut self, number: u64, host: usize) -> MirrorStatus {
+        let mutant = self.mutant;
+        let device = self.device(number, host);
+        let mut status = device.status.stamped(device.steps);
+        match mutant {
+            Some(Mutant::OneAloneForAllFreezes) if status.is_frozen => status.stamp = 1,
+            Some(Mutant::RestartedMirrorCounts) if !status.is_primary && status.is_whole() => {
+                (status.attachment, status.disk) = (device.first, MirrorDisk::UpToDate)
+            }
+            _ => {}
+        }
+        status
+    }
+
+    /// Simulates `storage::mirror::carry_out`.
+    fn carry_out_mirror(&mut self, host: usize, order: &MirrorOrder) -> MirrorAnswer {
+        let number = order.number;
+        let before = self.reported(number, host);
+        let ignores_turns = self.mutant == Some(Mutant::LateMirrorOrderCounts);
+        let device = self.device(number, host);
+        let acts = order.step != MirrorStep::Look
+            && (order.is_current(device.turn, &before) || ignores_turns);
+        device.turn = device.turn.max(order.turn);
+        device.steps += u64::from(acts);
+        let failure = acts.then(|| self.take_mirror_step(host, order).err()).flatten();
+        let status = self.reported(number, host);
+        if acts {
+            let step = order.step;
+            self.note(58, step as u64, || {
+                format!("n{host} {step:?} of {number}: {failure:?} {status:?}")
+            });
+        }
+        MirrorAnswer { status, failure: failure.map(String::from) }
+    }
+
+    fn take_mirror_step(&mut self, host: usize, order: &MirrorOrder) -> Result<(), &'static str> {
+        use MirrorStep::*;
+        let number = order.number;
+        let is_mounted = self.writers_of(number).iter().any(|(writer, _)| *writer == host);
+        let attachment = self.id();
+        if matches!(order.step, Demote | Release | Adopt | Create) && is_mounted {
+            return Err("it is still mounted");
+        }
+        if matches!(order.step, Disconnect | Listen | Demote | Detach | Release | Delete) {
+            self.cut_link(number, host, MirrorLink::StandAlone);
+        }
+        if matches!(order.step, Detach | Delete) && self.device(number, host).status.is_primary {
+            self.kill_writers(number, host);
+        }
+        let device = self.device(number, host);
+        match order.step {
+            Look | Disconnect => {}
+            Adopt | Create | Write => {
+                if order.step != Write {
+                    (device.status.disk, device.has_all) = (MirrorDisk::Consistent, true);
+                }
+                if !device.status.is_whole() {
+                    return Err("its file is incomplete");
+                }
+                device.status.attachment.get_or_insert(attachment);
+                (device.status.is_primary, device.status.is_frozen) = (true, false);
+                device.status.disk = MirrorDisk::UpToDate;
+            }
+            Listen => {
+                if device.status.pairing != order.pairing
+                    || device.status.disk == MirrorDisk::Missing
+                {
+                    device.detach();
+                    (device.status.disk, device.has_all) = (MirrorDisk::Inconsistent, false);
+                }
+                device.status.attachment.get_or_insert(attachment);
+                device.first.get_or_insert(attachment);
+                (device.status.link, device.status.pairing) =
+                    (MirrorLink::Unconnected, order.pairing);
+                device.listens = order.peer.as_ref().map(|peer| peer.secret.clone());
+            }
+            Connect => return self.connect_mirror(host, order),
+            Demote | Detach => device.detach(),
+            Release | Delete => {
+                assert!(
+                    order.step == Delete
+                        || device.has_all
+                        || device.status.disk == MirrorDisk::Missing,
+                    "violation: n{host} keeps volume {number} without all writes"
+                );
+                device.detach();
+                (device.status.disk, device.has_all) = (MirrorDisk::Missing, false);
+            }
+        }
+        Ok(())
+    }
+
+    fn connect_mirror(&mut self, host: usize, order: &MirrorOrder) -> Result<(), &'static str> {
+        let (number, peer) = (order.number, order.peer.as_ref().ok_or("no mirror")?);
+        let to = self.host_of(peer.node).filter(|to| self.is_up(*to) && !self.is_apart(host, *to));
+        self.device(number, host).status.pairing = order.pairing;
+        let to = to.filter(|to| self.device(number, *to).listens.as_ref() == Some(&peer.secret));
+        let to = to.filter(|_| self.device(number, host).status.is_primary).ok_or("no tunnel")?;
+        self.begin_resync(number, host, to);
+        Ok(())
+    }
+
+    fn begin_resync(&mut self, number: u64, writer: usize, mirror: usize) {
+        let synced_at = self.now + self.rng.between(0, 3_000);
+        for (host, peer) in [(writer, mirror), (mirror, writer)] {
+            let device = self.device(number, host);
+            (device.peer, device.synced_at, device.notices_at) = (Some(peer), synced_at, None);
+            (device.status.link, device.status.is_frozen) = (MirrorLink::Syncing, false);
+            device.listens = None;
+        }
+        let target = self.device(number, mirror);
+        (target.status.disk, target.has_all) = (MirrorDisk::Inconsistent, false);
+    }
+
+    fn is_apart(&self, one: usize, other: usize) -> bool {
+        let [one, other] = [one, other].map(Endpoint::Host);
+        self.network.is_cut(one, other) || self.network.is_cut(other, one)
+    }
+
+    /// Ends the connection on this machine. The other one notices that later.
+    pub fn cut_link(&mut self, number: u64, host: usize, link: MirrorLink) {
+        let freezes = self.mutant != Some(Mutant::WriterDoesNotFreeze);
+        let notices_at = self.now + self.rng.between(0, 7_000);
+        if let Some(peer) = self.device(number, host).peer {
+            let other = self.device(number, peer);
+            (other.peer, other.notices_at) = (None, Some(notices_at));
+        }
+        self.device(number, host).lose_link(link, freezes);
+    }
+
+    fn kill_writers(&mut self, number: u64, host: usize) {
+        let runtime = &self.machines[host].runtime;
+        let uses =
+            |task| runtime.records.get(task).is_some_and(|one| one.volumes.contains(&number));
+        let tasks: Vec<_> = runtime.running.iter().filter(|(task, _)| uses(*task)).collect();
+        let ends: Vec<_> = tasks.iter().map(|(task, pid)| (**task, **pid)).collect();
+        for (task, pid) in ends {
+            self.task_steps(host, TaskStep::Ends(task, pid, ProcessExit::Signal(9)));
+        }
+    }
+
+    fn run_kernels(&mut self) {
+        for (number, host) in self.drbd.keys().copied().collect::<Vec<_>>() {
+            let device = self.device(number, host).clone();
+            if device.notices_at.is_some_and(|at| at <= self.now)
+                || device.peer.is_some_and(|peer| self.is_apart(host, peer))
+            {
+                self.cut_link(number, host, MirrorLink::Unconnected);
+            } else if let Some(peer) = device.peer.filter(|_| device.status.is_primary)
+                && device.status.link == MirrorLink::Syncing
+                && device.synced_at <= self.now
+                && [host, peer]
+                    .iter()
+                    .all(|one| self.drbd[&(number, *one)].status.disk != MirrorDisk::Failed)
+            {
+                for one in [host, peer] {
+                    let side = self.device(number, one);
+                    (side.status.link, side.status.disk) =
+                        (MirrorLink::Connected, MirrorDisk::UpToDate);
+                    (side.status.is_peer_up_to_date, side.has_all) = (true, device.has_all);
+                }
+            }
+            if self.mutant == Some(Mutant::KernelConnectsAgain) {
+                self.connect_again(number, host);
+            }
+            self.acknowledge(number, host);
+        }
+        self.check_mirrors();
+    }
+
+    fn connect_again(&mut self, number: u64, host: usize) {
+        let waits = |world: &World, one: usize, is_primary: bool| {
+            world.drbd.get(&(number, one)).is_some_and(|one| {
+                (one.status.link, one.status.is_primary) == (MirrorLink::Unconnected, is_primary)
+            })
+        };
+        let other = self
+            .hosts()
+            .into_iter()
+            .find(|one| waits(self, *one, false) && !self.is_apart(host, *one));
+        if let Some(other) = other.filter(|_| waits(self, host, true)) {
+            self.begin_resync(number, host, other);
+        }
+    }
+
+    /// A mirror that could take over according to the newest record must have all writes.
+    fn check_mirrors(&mut self) {
+        let states = self.hosts().into_iter().filter_map(|host| Some(self.replica(host)?.state()));
+        let in_step = |(number, record): (u64, &MirrorRecord)| {
+            Some((number, record.turn, self.host_of(record.mirror?)?, record.in_step?))
+        };
+        let records: Vec<_> =
+            states.flat_map(|state| state.mirrors()).filter_map(in_step).collect();
+        for (number, turn, host, attachment) in records {
+            let is_old = self.drbd.iter().any(|(key, one)| key.0 == number && one.turn > turn);
+            let status = self.reported(number, host);
+            let is_eligible =
+                status.attachment == Some(attachment) && status.disk != MirrorDisk::Failed;
+            assert!(
+                is_old || !is_eligible || self.device(number, host).has_all,
+                "violation: n{host} counts as in step with volume {number}, but lacks writes"
+            );
+        }
+    }
+
+    fn acknowledge(&mut self, number: u64, host: usize) {
+        let writer = self.device(number, host).clone();
+        if !writer.acknowledges() {
+            return;
+        }
+        let mirror = writer.peer.filter(|_| writer.status.is_peer_up_to_date);
+        let is_lost =
+            !writer.has_all && !mirror.is_some_and(|peer| self.device(number, peer).has_all);
+        assert!(!is_lost, "violation: n{host} goes on with volume {number} without all writes");
+        for ((_, other), device) in self.drbd.range_mut((number, 0)..=(number, usize::MAX)) {
+            assert!(
+                *other == host || !device.acknowledges(),
+                "violation: n{host} and n{other} both acknowledge writes to volume {number}"
+            );
+            device.has_all &= (*other == host || Some(*other) == mirror)
+                && device.status.disk != MirrorDisk::Failed;
+        }
+    }
+
+    /// Whether a starting task can mount its volumes.
+    pub fn mount_mirrors(&mut self, host: usize, order: &TaskOrder) -> bool {
+        let is_open = |number: &u64| {
+            let status = self.drbd.get(&(*number, host)).map(|device| device.status);
+            status.is_none_or(|status| status.disk == MirrorDisk::Missing || status.is_primary)
+        };
+        order.volumes.iter().all(is_open)
+    }
+
+    /// The machine loses its power. A mirror's disk may then lack the last writes, unless it has
+    /// been flushed at a `Disconnect`.
+    pub fn kernel_ends(&mut self, host: usize) {
+        for (number, _) in self.drbd.keys().copied().filter(|key| key.1 == host).collect::<Vec<_>>()
+        {
+            let before = self.device(number, host).status;
+            let keeps_role =
+                before.is_primary && self.mutant == Some(Mutant::RestartedWriterGoesOn);
+            self.cut_link(number, host, MirrorLink::StandAlone);
+            let device = self.device(number, host);
+            device.has_all &= before.is_primary || before.link == MirrorLink::StandAlone;
+            device.steps += 1;
+            device.detach();
+            (device.status.is_primary, device.status.is_frozen) = (keeps_role, keeps_role);
+        }
+    }
+
+    /// DRBD detaches the disk, and goes on with the other one without a freeze.
+    pub fn mirror_disk_fails(&mut self, number: u64, host: usize) {
+        let device = self.device(number, host);
+        device.was_whole = device.status.is_whole();
+        device.status.disk = MirrorDisk::Failed;
+        if let Some(peer) = device.peer {
+            self.device(number, peer).status.is_peer_up_to_date = false;
+        }
+    }
+}

@@ -1,0 +1,327 @@
+//! Mirrors: a volume whose blocks the kernel's DRBD keeps on a second node. The *writer* is the
+//! volume's node, and the *mirror* the other one. `docs/decisions/0033` has the reasons.
+//!
+//! The nodes decide nothing. The leader asks both for their [`MirrorStatus`] every second, and
+//! answers with a [`MirrorStep`] for one of them, or with a [`MirrorChange`] in the log. Both may
+//! arrive late, so a change names the turn that its author saw, and a step also the status.
+
+use crate::{
+    base::{codec, ids::NodeId},
+    projects::secret::SecretValue,
+    services::container::Image,
+};
+use alloc::{string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// The lease of a task with a mirrored volume: the mirror takes over after this long.
+pub const MIRROR_LEASE_MS: u64 = 30_000;
+/// How long the tunnel of a mirror waits for that of the writer.
+pub const MIRROR_LISTENS_MS: u64 = 20_000;
+
+/// Whether a node can mirror volumes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum MirrorSupport {
+    #[n(0)]
+    Ready,
+    #[n(1)]
+    LacksRoot,
+    #[n(2)]
+    LacksModule,
+}
+
+/// The mirror of a volume, in the replicated state.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct MirrorRecord {
+    /// A full name that the volume has or had. With the number, nodes find its files.
+    #[n(0)]
+    pub name: String,
+    #[n(1)]
+    pub stage: MirrorStage,
+    /// Rises with each change of this record.
+    #[n(2)]
+    pub turn: u64,
+    #[n(3)]
+    pub bytes: u64,
+    #[n(4)]
+    pub mirror: Option<NodeId>,
+    /// The turn at which the two nodes became a pair. What DRBD has noted before about the
+    /// differences between two disks does not hold for them.
+    #[n(5)]
+    pub pairing: u64,
+    /// Set while the mirror has every acknowledged write: its [`MirrorStatus::attachment`].
+    #[n(6)]
+    pub in_step: Option<u64>,
+    /// The [`MirrorStatus::stamp`] at which the writer may go on alone.
+    #[n(7)]
+    pub released: Option<u64>,
+    /// When the mirror fell behind. `None`: it is in step, or has never been.
+    #[n(8)]
+    pub behind_since_ms: Option<u64>,
+    /// The user wants the mirror to become the writer.
+    #[n(9)]
+    pub is_moving: bool,
+    /// The services stop, so that the two nodes can change roles.
+    #[n(10)]
+    pub is_yielding: bool,
+    /// The writer may lack acknowledged writes, so it does not go on without a person.
+    #[n(11)]
+    pub is_doubted: bool,
+    /// Nodes that may have files of an earlier mirror.
+    #[n(12)]
+    pub former: Vec<NodeId>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum MirrorStage {
+    /// The writer puts DRBD between its file and its tasks.
+    #[n(0)]
+    Starting,
+    #[n(1)]
+    Active,
+    /// The writer takes DRBD away again.
+    #[n(2)]
+    Ending,
+    /// The record stays for its turn, and for `former`.
+    #[n(3)]
+    Off,
+}
+
+/// A change of mirrors, in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum MirrorChange {
+    /// The writer may go on alone from the status with this stamp.
+    #[n(0)]
+    Alone(#[n(0)] u64),
+    /// The mirror with this attachment has caught up.
+    #[n(1)]
+    InStep(#[n(0)] u64),
+    /// The mirror has cut the writer off, and the two change roles.
+    #[n(2)]
+    Takeover,
+    #[n(3)]
+    Started,
+    #[n(4)]
+    Ended,
+    /// This node gets the mirror.
+    #[n(5)]
+    Assign(#[n(0)] NodeId),
+    /// See [`MirrorRecord::is_yielding`].
+    #[n(6)]
+    Yield,
+    /// The writer's disk has failed.
+    #[n(7)]
+    Doubt,
+    /// This former mirror has deleted its files.
+    #[n(8)]
+    Deleted(#[n(0)] NodeId),
+}
+
+/// What the leader asks of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct MirrorOrder {
+    #[n(0)]
+    pub name: String,
+    #[n(1)]
+    pub number: u64,
+    #[n(2)]
+    pub turn: u64,
+    #[n(3)]
+    pub pairing: u64,
+    #[n(4)]
+    pub bytes: u64,
+    /// The stamp of the status for which the step is meant.
+    #[n(5)]
+    pub stamp: u64,
+    #[n(6)]
+    pub step: MirrorStep,
+    /// For `Listen` and `Connect`.
+    #[n(7)]
+    pub peer: Option<MirrorPeer>,
+    /// Now and then, for the mirror: what the volume's services would need there, each with the
+    /// login for its registry.
+    #[n(8)]
+    pub images: Vec<(Image, Option<SecretValue>)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct MirrorPeer {
+    #[n(0)]
+    pub node: NodeId,
+    #[n(1)]
+    pub address: String,
+    /// DRBD's shared secret. Each turn has its own, so only nodes that know the same turn connect.
+    #[n(2)]
+    pub secret: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum MirrorStep {
+    /// Only report the status.
+    #[n(0)]
+    Look,
+    /// Like `Write`, for the first time: the node's file is the volume.
+    #[n(1)]
+    Adopt,
+    /// Like `Adopt`, and the node makes the file if it is missing.
+    #[n(2)]
+    Create,
+    /// Attach the file, become primary, and resume frozen writes.
+    #[n(3)]
+    Write,
+    /// Attach the file, making it if necessary, and accept one connection from the writer.
+    #[n(4)]
+    Listen,
+    /// Connect to the mirror, once.
+    #[n(5)]
+    Connect,
+    #[n(6)]
+    Disconnect,
+    /// Detach the file, unless it is mounted.
+    #[n(7)]
+    Demote,
+    /// Kill the volume's tasks, fail their writes, and detach the file.
+    #[n(8)]
+    Detach,
+    /// Like `Demote`. Afterwards the file is an ordinary volume.
+    #[n(9)]
+    Release,
+    /// Like `Detach`, and delete the file.
+    #[n(10)]
+    Delete,
+}
+
+impl MirrorOrder {
+    /// Whether a node may take this step. `turn`: the highest that the node has seen.
+    pub fn is_current(&self, turn: u64, status: &MirrorStatus) -> bool {
+        self.turn >= turn && self.stamp == status.stamp
+    }
+}
+
+/// A node's answer to an order.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct MirrorAnswer {
+    #[n(0)]
+    pub status: MirrorStatus,
+    /// Why the step has failed, as a message for the user.
+    #[n(1)]
+    pub failure: Option<String>,
+}
+
+/// What a node's kernel says about a mirrored volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct MirrorStatus {
+    /// See [`MirrorStatus::stamped`].
+    #[n(0)]
+    pub stamp: u64,
+    /// A random number that lasts as long as DRBD has the file. `None`: it does not have it.
+    #[n(1)]
+    pub attachment: Option<u64>,
+    /// The [`MirrorRecord::pairing`] of the last connection.
+    #[n(2)]
+    pub pairing: u64,
+    #[n(3)]
+    pub is_primary: bool,
+    /// The link is lost, and writes wait.
+    #[n(4)]
+    pub is_frozen: bool,
+    #[n(5)]
+    pub link: MirrorLink,
+    #[n(6)]
+    pub disk: MirrorDisk,
+    /// The other node's disk is `UpToDate`.
+    #[n(7)]
+    pub is_peer_up_to_date: bool,
+    /// How much of the volume is known to be the same on both nodes.
+    #[n(8)]
+    pub percent: u8,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum MirrorLink {
+    /// No connection can come about without an order.
+    #[default]
+    #[n(0)]
+    StandAlone,
+    /// The kernel waits for a connection.
+    #[n(1)]
+    Unconnected,
+    #[n(2)]
+    Syncing,
+    #[n(3)]
+    Connected,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum MirrorDisk {
+    /// The node has no metadata of DRBD for the volume.
+    #[default]
+    #[n(0)]
+    Missing,
+    #[n(1)]
+    Failed,
+    /// A resync has begun and not ended, so the file has no usable file system.
+    #[n(2)]
+    Inconsistent,
+    #[n(3)]
+    Consistent,
+    /// A stale mirror says this too, so it is no reason for a takeover by itself.
+    #[n(4)]
+    UpToDate,
+}
+
+impl MirrorStatus {
+    /// Sets a stamp that no other freeze has. `steps` must change with each step that the node
+    /// takes, and with each boot.
+    pub fn stamped(self, steps: u64) -> MirrorStatus {
+        let facts = (steps, self.attachment, self.is_frozen, self.link == MirrorLink::StandAlone);
+        MirrorStatus { stamp: codec::fingerprint_of(&facts), ..self }
+    }
+
+    pub fn may_write(&self) -> bool {
+        self.is_primary && !self.is_frozen && self.disk != MirrorDisk::Failed
+    }
+
+    /// Whether the node's file has a usable file system, however old.
+    pub fn is_whole(&self) -> bool {
+        matches!(self.disk, MirrorDisk::Consistent | MirrorDisk::UpToDate)
+    }
+}
+
+/// A volume's mirror in the status.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MirrorView {
+    pub node: Option<NodeId>,
+    pub state: MirrorState,
+    /// Set while it is catching up.
+    pub percent: Option<u8>,
+    /// Why it is not in step, for the user.
+    pub why: String,
+    pub behind_since_ms: Option<u64>,
+    pub is_moving: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MirrorState {
+    InStep,
+    CatchingUp,
+    Alone,
+    /// No node may write.
+    Waiting,
+}
+
+impl MirrorState {
+    /// The name in JSON output.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            MirrorState::InStep => "in_step",
+            MirrorState::CatchingUp => "catching_up",
+            MirrorState::Alone => "alone",
+            MirrorState::Waiting => "waiting",
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! `discod __mirror`: carries one DRBD connection of a mirrored volume between two nodes, over two
+//! carriers. The kernel on each node talks to its own end at a loopback address.
+//!
+//! The volume's writes wait for this process, so it shares nothing with `discod links`, writes no
+//! file, and keeps its memory locked. It ends with the connection. So the kernel cannot connect
+//! again by itself, which would begin a resync that the leader does not know of.
+
+use super::{
+    messages::FrameKind,
+    transport::{
+        buffers::Buffers,
+        carrier::{Carrier, dial, within, without_delay},
+        keys::Keys,
+        relay,
+    },
+};
+use disco_model::volumes::mirror::{MIRROR_LISTENS_MS, MirrorPeer};
+use disco_os::{descriptor, resident, syscall};
+use futures_lite::{AsyncWriteExt, FutureExt};
+use proto::MIRROR_GREETING;
+use smol::Async;
+use std::{
+    cell::RefCell,
+    fs,
+    io::{self, Read},
+    net::{SocketAddr, TcpListener, TcpStream},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+const BEGINS_WITHIN: Duration = Duration::from_millis(MIRROR_LISTENS_MS);
+
+/// How the tunnel reaches this node's kernel.
+pub enum KernelEnd {
+    /// On the writer, whose kernel connects.
+    Accepts(Async<TcpListener>),
+    /// On the mirror, whose kernel listens.
+    Dials(SocketAddr),
+}
+
+/// `folder`: the daemon's data dir. `ready` is called when the other side may go on.
+///
+/// # Errors
+/// The connection has not come about, or is broken.
+pub async fn run(
+    folder: &Path,
+    number: u64,
+    peer: &MirrorPeer,
+    kernel: KernelEnd,
+    ready: impl FnOnce(),
+) -> io::Result<()> {
+    let keys = Keys::new(folder);
+    let (first, second) = if let KernelEnd::Accepts(_) = kernel {
+        let both = (call(&keys, number, peer).await?, call(&keys, number, peer).await?);
+        ready();
+        both
+    } else {
+        let path = socket_of(folder, number);
+        let listener = Async::new(resident::listen(&path, None)?)?;
+        ready();
+        let answer = async || loop {
+            let socket = descriptor::receive(&listener.accept().await?.0).await?;
+            let carrier = Carrier::answer(&keys, Async::new(TcpStream::from(socket))?).await;
+            if let Some(carrier) = carrier.ok().filter(|carrier| carrier.node == peer.node) {
+                return io::Result::Ok(carrier);
+            }
+        };
+        let both = within(BEGINS_WITHIN, async { Ok((answer().await?, answer().await?)) }).await?;
+        // A later tunnel replaces a socket that stays.
+        let _ = fs::remove_file(path);
+        both
+    };
+    let buffers = RefCell::new(Buffers::default());
+    syscall::lock_used_memory()?;
+    let one = async |carrier: &Carrier| {
+        let socket = within(BEGINS_WITHIN, open(&kernel, &buffers, carrier)).await?;
+        relay::over_carrier(&buffers, &without_delay(socket)?, carrier).await
+    };
+    one(&first).or(one(&second)).await
+}
+
+async fn call(keys: &Keys, number: u64, peer: &MirrorPeer) -> io::Result<Carrier> {
+    let socket = dial(&peer.address).await?;
+    (&socket).write_all(&[&[MIRROR_GREETING], &number.to_be_bytes()[..]].concat()).await?;
+    Carrier::begin(keys, peer.node, socket).await
+}
+
+/// The mirror's kernel gets each socket when the writer's has opened it, as DRBD expects.
+async fn open(
+    kernel: &KernelEnd,
+    buffers: &RefCell<Buffers>,
+    carrier: &Carrier,
+) -> io::Result<Async<TcpStream>> {
+    match kernel {
+        KernelEnd::Accepts(listener) => {
+            let (socket, _) = listener.accept().await?;
+            carrier.tell(buffers, FrameKind::Open, &[]).await.map(|()| socket)
+        }
+        KernelEnd::Dials(address) => {
+            carrier.next(buffers).await?;
+            Async::<TcpStream>::connect(*address).await
+        }
+    }
+}
+
+fn socket_of(folder: &Path, number: u64) -> PathBuf {
+    folder.join(format!("mirror-{number}.sock"))
+}
+
+/// Passes a connection that has arrived at the daemon's port to the tunnel that waits for it.
+pub(super) async fn pass_on(folder: &Path, mut connection: TcpStream) -> io::Result<()> {
+    // The greeting and the volume's number come in one segment, so this need not wait.
+    let mut head = [0; 9];
+    connection.read_exact(&mut head)?;
+    let [_, number @ ..] = head;
+    let tunnel = resident::connect(&socket_of(folder, u64::from_be_bytes(number))).await?;
+    descriptor::send(&tunnel, connection).await
+}

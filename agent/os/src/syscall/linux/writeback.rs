@@ -1,0 +1,39 @@
+//! Settings for a process through which the kernel writes dirty pages. If it had to wait for free
+//! memory, it would wait for itself.
+
+use super::{check, give_back_memory, set_oom_score};
+use rustix::{
+    process::{Gid, Resource, Rlimit, Uid, setrlimit},
+    thread,
+};
+use std::io;
+
+/// linux/prctl.h
+const PR_SET_IO_FLUSHER: i32 = 57;
+
+/// Uses root's rights for these settings, and then becomes this user and group. Call it before the
+/// first thread starts.
+///
+/// # Errors
+/// This process is not root.
+pub fn become_io_flusher(user: u32, group: u32) -> io::Result<()> {
+    set_oom_score(-1000)?;
+    setrlimit(Resource::Memlock, Rlimit { current: None, maximum: None })?;
+    let [on, unused]: [libc::c_ulong; 2] = [1, 0];
+    // SAFETY: the call takes only numbers.
+    check(unsafe { libc::prctl(PR_SET_IO_FLUSHER, on, unused, unused, unused) })?;
+    thread::set_thread_groups(&[])?;
+    thread::set_thread_gid(Gid::from_raw(group))?;
+    Ok(thread::set_thread_uid(Uid::from_raw(user))?)
+}
+
+/// Keeps each page in memory that this process touches from now on.
+///
+/// # Errors
+/// As mlockall(2).
+pub fn lock_used_memory() -> io::Result<()> {
+    give_back_memory();
+    // SAFETY: the call takes only flags.
+    check(unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_FUTURE | libc::MCL_ONFAULT) })
+        .map(drop)
+}

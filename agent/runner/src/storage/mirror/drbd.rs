@@ -1,0 +1,264 @@
+//! Talks to the kernel's DRBD 8.4 through generic netlink. The numbers are those of
+//! `include/linux/drbd_genl.h` and `drbd.h`.
+
+use crate::{
+    container::netlink::socket::{self, Attributes, Message, find},
+    storage::tool,
+};
+use disco_model::volumes::mirror::{MirrorDisk, MirrorLink, MirrorStatus};
+use rustix::net::netlink::GENERIC;
+use std::{
+    fs::{self, File},
+    io::{self, ErrorKind},
+    net::SocketAddrV4,
+    path::Path,
+    sync::{Mutex, PoisonError},
+};
+
+const MODULE: &str = "/sys/module/drbd";
+/// DRBD asks this program to fence the other node. Its answer 0 leaves the writes frozen.
+const HELPER: &str = "/bin/true";
+
+const GET_STATUS: u8 = 2;
+const NEW_MINOR: u8 = 5;
+const NEW_RESOURCE: u8 = 7;
+const CONNECT: u8 = 10;
+const DISCONNECT: u8 = 11;
+const ATTACH: u8 = 12;
+const PRIMARY: u8 = 14;
+const SECONDARY: u8 = 15;
+const DETACH: u8 = 18;
+const RESUME_IO: u8 = 24;
+const DOWN: u8 = 27;
+
+const CONTEXT: u16 = 2;
+const RESOURCE_NAME: u16 = 2;
+const MY_ADDRESS: u16 = 3;
+const PEER_ADDRESS: u16 = 4;
+const DISK_CONF: u16 = 3;
+const NET_CONF: u16 = 5;
+const ROLE_PARAMETERS: u16 = 6;
+const STATE_INFO: u16 = 8;
+const DISCONNECT_PARAMETERS: u16 = 12;
+const DETACH_PARAMETERS: u16 = 13;
+/// `struct genlmsghdr` and `struct drbd_genlmsghdr`.
+const HEADERS_BYTES: usize = 12;
+const NO_MINOR: u32 = u32::MAX;
+
+/// A resource with at most one device.
+#[derive(Clone, Debug)]
+pub(super) struct Resource {
+    pub name: String,
+    pub minor: u32,
+    /// Without the fields that the kernel does not know.
+    pub status: MirrorStatus,
+    /// The two addresses of its connection, by which the kernel finds that.
+    addresses: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+pub(super) fn is_loaded() -> bool {
+    Path::new(MODULE).exists()
+}
+
+pub(super) fn load() -> io::Result<()> {
+    if !is_loaded() {
+        // With the default `minor_count`, the module reserves 37 MB.
+        let line = format!("modprobe drbd minor_count=1 usermode_helper={HELPER}");
+        tool::run(tool::command(&line), &File::open("/dev/null")?, 0)?;
+    }
+    match fs::read_to_string(format!("{MODULE}/parameters/usermode_helper"))?.trim() {
+        HELPER => Ok(()),
+        other => Err(io::Error::other(format!(
+            "the module `drbd` is loaded for {other}: if nothing else uses it, run `rmmod drbd`"
+        ))),
+    }
+}
+
+/// All resources of this machine.
+pub(super) fn resources() -> io::Result<Vec<Resource>> {
+    let mut found = Vec::new();
+    if is_loaded() {
+        let request = Message::new(family()?, 0, head(GET_STATUS, NO_MINOR));
+        socket::each(GENERIC, request, |answer| found.extend(Resource::read(answer)))?;
+    }
+    Ok(found)
+}
+
+impl Resource {
+    fn read(answer: &[u8]) -> Option<Resource> {
+        let (headers, attributes) = answer.split_at_checked(HEADERS_BYTES)?;
+        let context = |kind| find(attributes, &[CONTEXT, kind]).map(<[u8]>::to_vec);
+        let name = String::from_utf8(context(RESOURCE_NAME)?).ok()?.trim_end_matches('\0').into();
+        let info = |kind| find(attributes, &[STATE_INFO, kind]);
+        let bits = |kind| info(kind)?.first_chunk().copied().map(u64::from_ne_bytes);
+        let state = info(2).and_then(<[u8]>::first_chunk).copied().map_or(0, u32::from_ne_bytes);
+        let (total, out_of_sync) = (bits(9).unwrap_or(0).max(1), bits(10).unwrap_or(0));
+        Some(Resource {
+            name,
+            minor: u32::from_ne_bytes(*headers[4..].first_chunk()?),
+            status: MirrorStatus {
+                percent: (total.saturating_sub(out_of_sync) * 100 / total) as u8,
+                ..status_of(state)
+            },
+            addresses: context(MY_ADDRESS).zip(context(PEER_ADDRESS)),
+        })
+    }
+
+    /// Makes a secondary that has these loop devices. `bytes`: a multiple of 4096.
+    pub(super) fn attach(name: &str, data: &str, metadata: &str, bytes: u64) -> io::Result<()> {
+        static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+        let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        let taken: Vec<u32> = resources()?.iter().map(|resource| resource.minor).collect();
+        let minor = (0..NO_MINOR).find(|minor| !taken.contains(minor)).unwrap_or(0);
+        let numbers = [
+            (3, -2_i32 as u32), // meta_dev_idx: external, of any size
+            (6, 2),             // on_io_error: detach
+            (7, 2),             // fencing: resource-and-stonith, which freezes
+            (8, 20 << 10),      // resync_rate in KiB/s, at first
+            (11, 20),           // c_plan_ahead: then follow what the link carries,
+            (13, 2048), // c_fill_target: with 1 MiB on its way, which bounds the wait of writes
+            (14, 256 << 10), // c_max_rate
+            (15, 20 << 10), // c_min_rate: the limit while the service writes
+        ];
+        let disk = Attributes::default().text(1, data).text(2, metadata);
+        // Without `al_updates`, the metadata has no log to replay, and a crash costs a full check.
+        let disk =
+            with_numbers(disk, &numbers).with(4, &(bytes / 512).to_ne_bytes()).with(23, &[0]);
+        ask("make a resource", head(NEW_RESOURCE, NO_MINOR).nest(CONTEXT, named(name)))?;
+        let volume = with_numbers(named(name), &[(1, 0)]);
+        ask("make a device", head(NEW_MINOR, minor).nest(CONTEXT, volume))
+            .and_then(|()| ask("attach", head(ATTACH, minor).nest(DISK_CONF, disk)))
+            .inspect_err(|_| drop(down(name)))
+    }
+
+    /// Listens at `own`, and connects to `peer`. With `discards`, the other node's data wins.
+    pub(super) fn connect(
+        &self,
+        (own, peer): (SocketAddrV4, SocketAddrV4),
+        secret: &str,
+        discards: bool,
+    ) -> io::Result<()> {
+        let context =
+            named(&self.name).with(MY_ADDRESS, &address(own)).with(PEER_ADDRESS, &address(peer));
+        let numbers = [
+            (6, 3),   // wire_protocol C: a write ends when both disks have it
+            (7, 1),   // connect_int in seconds
+            (8, 20),  // timeout in tenths of a second
+            (9, 3),   // ping_int in seconds
+            (10, 30), // ping_timeo in tenths
+            (13, 7),  // ko_count: so many timeouts end the link to a mirror whose disk hangs
+        ];
+        // With `csums_alg` (5), a resync sends only the blocks that differ.
+        let net = Attributes::default().text(1, secret).text(2, "sha256").text(5, "sha256");
+        let net = with_numbers(net, &numbers).with(25, &[discards.into()]);
+        ask("connect", head(CONNECT, NO_MINOR).nest(CONTEXT, context).nest(NET_CONF, net))
+    }
+
+    /// Always by force. After an agreed end, the writer would go on alone without freezing.
+    pub(super) fn disconnect(&self) -> io::Result<()> {
+        let Some((own, peer)) = &self.addresses else { return Ok(()) };
+        let context = Attributes::default().with(MY_ADDRESS, own).with(PEER_ADDRESS, peer);
+        let request = head(DISCONNECT, NO_MINOR).nest(CONTEXT, context);
+        ask("disconnect", request.nest(DISCONNECT_PARAMETERS, forced()))
+    }
+
+    /// By force, because DRBD cannot know that the other node does not write. This would also
+    /// promote a half-synced disk.
+    pub(super) fn promote(&self) -> io::Result<()> {
+        ask("become primary", head(PRIMARY, self.minor).nest(ROLE_PARAMETERS, forced()))
+    }
+
+    /// Fails with `ResourceBusy` while the device is open.
+    pub(super) fn demote(&self) -> io::Result<()> {
+        let request = head(SECONDARY, self.minor).nest(ROLE_PARAMETERS, Attributes::default());
+        ask("become secondary", request)
+    }
+
+    pub(super) fn resume(&self) -> io::Result<()> {
+        ask("resume", head(RESUME_IO, self.minor))
+    }
+
+    pub(super) fn fail_disk(&self) -> io::Result<()> {
+        ask("detach", head(DETACH, self.minor).nest(DETACH_PARAMETERS, forced()))
+    }
+}
+
+/// Deletes a resource, which frees its loop devices.
+pub(super) fn down(name: &str) -> io::Result<()> {
+    ask("end", head(DOWN, NO_MINOR).nest(CONTEXT, named(name)))
+}
+
+/// `state`: a `union drbd_state`.
+fn status_of(state: u32) -> MirrorStatus {
+    const UP_TO_DATE: u32 = 8;
+    MirrorStatus {
+        is_primary: state & 3 == 1,
+        // By a user, for lack of data, or for fencing.
+        is_frozen: state & (1 << 17 | 1 << 21 | 1 << 22) != 0,
+        link: match state >> 4 & 31 {
+            0 => MirrorLink::StandAlone,
+            1..10 => MirrorLink::Unconnected,
+            10 => MirrorLink::Connected,
+            _ => MirrorLink::Syncing,
+        },
+        disk: match state >> 9 & 15 {
+            0..4 => MirrorDisk::Failed,
+            4 => MirrorDisk::Inconsistent,
+            UP_TO_DATE => MirrorDisk::UpToDate,
+            _ => MirrorDisk::Consistent,
+        },
+        is_peer_up_to_date: state >> 13 & 15 == UP_TO_DATE,
+        ..MirrorStatus::default()
+    }
+}
+
+fn family() -> io::Result<u16> {
+    const CONTROLLER: u16 = 16;
+    let request = Attributes::after(&[3, 1, 0, 0]).text(2, "drbd");
+    let answer = socket::call(GENERIC, Message::new(CONTROLLER, 0, request)).map_err(|error| {
+        io::Error::other(format!("DRBD does not answer ({error}): a node in a container has none"))
+    })?;
+    let field = |kind| find(answer.get(4..)?, &[kind]);
+    if field(3) != Some(&1_u32.to_ne_bytes()) {
+        return Err(io::Error::other("this kernel has DRBD 9 or later, and mirrors need its 8.4"));
+    }
+    let id = field(1).and_then(<[u8]>::first_chunk).ok_or(ErrorKind::InvalidData)?;
+    Ok(u16::from_ne_bytes(*id))
+}
+
+fn head(command: u8, minor: u32) -> Attributes {
+    const SET_DEFAULTS: u32 = 1;
+    Attributes::after(
+        &[[command, 1, 0, 0], minor.to_ne_bytes(), SET_DEFAULTS.to_ne_bytes()].concat(),
+    )
+}
+
+fn ask(what: &str, request: Attributes) -> io::Result<()> {
+    const NO_ERROR: i32 = 101;
+    const DEVICE_IN_USE: i32 = -12;
+    let answer = socket::call(GENERIC, Message::new(family()?, 0, request))?;
+    let code = answer.get(8..).and_then(<[u8]>::first_chunk).ok_or(ErrorKind::InvalidData)?;
+    match i32::from_ne_bytes(*code) {
+        NO_ERROR | 1..=4 => Ok(()),
+        DEVICE_IN_USE => Err(io::Error::new(ErrorKind::ResourceBusy, "it is still mounted")),
+        code => Err(io::Error::other(format!("DRBD cannot {what} (code {code}): see `dmesg`"))),
+    }
+}
+
+fn named(name: &str) -> Attributes {
+    Attributes::default().text(RESOURCE_NAME, name)
+}
+
+fn forced() -> Attributes {
+    Attributes::default().with(1, &[1])
+}
+
+fn with_numbers(attributes: Attributes, numbers: &[(u16, u32)]) -> Attributes {
+    numbers.iter().fold(attributes, |all, (kind, value)| all.with(*kind, &value.to_ne_bytes()))
+}
+
+/// A `struct sockaddr_in`.
+fn address(at: SocketAddrV4) -> Vec<u8> {
+    let family = (libc::AF_INET as u16).to_ne_bytes();
+    [&family[..], &at.port().to_be_bytes(), &at.ip().octets(), &[0; 8]].concat()
+}

@@ -1,0 +1,61 @@
+//! Starts `discod __mirror`, which carries DRBD's connection to the other node.
+
+use disco_model::{base::codec, volumes::mirror::MirrorPeer};
+use disco_os::syscall::{self, ChildSetup};
+use minicbor::{Decode, Encode};
+use std::{
+    io::{self, Read, Write},
+    net::{Ipv4Addr, Shutdown, SocketAddrV4},
+    os::unix::{net::UnixStream, process::CommandExt},
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+const READY_WITHIN: Duration = Duration::from_secs(20);
+
+#[derive(Debug, Encode, Decode)]
+pub struct TunnelOrder {
+    /// The daemon's data dir.
+    #[n(0)]
+    pub folder: String,
+    /// The daemon's user and group.
+    #[n(1)]
+    pub user: (u32, u32),
+    #[n(2)]
+    pub number: u64,
+    #[n(3)]
+    pub peer: MirrorPeer,
+    /// The address that the writer's kernel connects to, or at which the mirror's listens.
+    #[n(4)]
+    pub kernel: String,
+    #[n(5)]
+    pub is_writer: bool,
+}
+
+/// Where the kernel listens, and where it connects to. Only root may listen at these ports. Each
+/// attempt has its own address, which the tunnel of an earlier one cannot take or reach.
+pub(super) fn addresses(minor: u32, attempt: u64) -> (SocketAddrV4, SocketAddrV4) {
+    let [.., high, low] = minor.to_be_bytes();
+    let ip = Ipv4Addr::new(127, 128 + (attempt % 127) as u8, high, low);
+    (SocketAddrV4::new(ip, 788), SocketAddrV4::new(ip, 789))
+}
+
+/// Returns when the mirror's tunnel listens, or when the writer's has reached it.
+pub(super) fn start(order: &TunnelOrder) -> io::Result<()> {
+    let (mut ours, theirs) = UnixStream::pair()?;
+    ours.write_all(&codec::encode(order))?;
+    ours.shutdown(Shutdown::Write)?;
+    ours.set_read_timeout(Some(READY_WITHIN))?;
+    let mut command = Command::new(syscall::this_program());
+    command.arg0("discod").arg("__mirror").current_dir("/").stdin(Stdio::null());
+    command.stdout(Stdio::null());
+    let setup = ChildSetup { descriptor_3: Some(theirs.into()), own_session: false };
+    syscall::prepare_child(&mut command, setup);
+    command.status()?;
+    drop(command);
+    let mut why = String::new();
+    match ours.read_to_string(&mut why)? {
+        0 => Ok(()),
+        _ => Err(io::Error::other(format!("no tunnel to {}: {why}", order.peer.address))),
+    }
+}

@@ -1,0 +1,47 @@
+//! `discod __mirror`: the runner starts it as root, and it goes on in the background as the
+//! daemon's user.
+
+use super::process::detach::{Detached, detach};
+use disco_model::base::codec;
+use disco_net::links::mirror_tunnel::{self, KernelEnd};
+use disco_os::syscall;
+use disco_runner::storage::mirror::TunnelOrder;
+use smol::Async;
+use std::{
+    io::{self, Read, Write},
+    net::{SocketAddr, TcpListener},
+    os::unix::net::UnixStream,
+    process::ExitCode,
+};
+
+/// Descriptor 3 brings the order. It is closed when the tunnel is ready, or gets the error.
+pub(super) fn main() -> ExitCode {
+    syscall::tune_memory();
+    let mut runner = syscall::take_descriptor_3().map(UnixStream::from);
+    if let (Err(error), Some(mut runner)) = (run(&mut runner), runner) {
+        // The runner may be gone.
+        let _ = write!(runner, "{error}");
+    }
+    ExitCode::SUCCESS
+}
+
+fn run(runner: &mut Option<UnixStream>) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    runner.as_ref().ok_or(io::ErrorKind::NotConnected)?.read_to_end(&mut bytes)?;
+    let order: TunnelOrder = codec::decode(&bytes).map_err(io::Error::other)?;
+    if detach(false)? != Detached::Background {
+        return Ok(());
+    }
+    let address: SocketAddr = order.kernel.parse().map_err(io::Error::other)?;
+    let listener = order.is_writer.then(|| TcpListener::bind(address)).transpose()?;
+    syscall::become_io_flusher(order.user.0, order.user.1)?;
+    let kernel = match listener {
+        Some(listener) => KernelEnd::Accepts(Async::new(listener)?),
+        None => KernelEnd::Dials(address),
+    };
+    let ready = || drop(runner.take());
+    let tunnel =
+        mirror_tunnel::run(order.folder.as_ref(), order.number, &order.peer, kernel, ready);
+    // This waits for the sockets on the same thread.
+    async_io::block_on(tunnel)
+}

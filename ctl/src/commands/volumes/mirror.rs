@@ -1,0 +1,56 @@
+//! `disco volume promote`: a person chooses which node of a mirrored volume goes on.
+
+use super::{backup::node_named, users::until_used, volume};
+use crate::{
+    commands::session::ClusterSession,
+    render::services::name_of,
+    terminal::{
+        message::{Exit, Failure},
+        out::now_ms,
+        prompt::ask,
+        text::age,
+    },
+};
+use disco_model::volumes::mirror::MirrorState;
+use proto::v1::{self, write_request::Op};
+
+pub(super) async fn promote(
+    mut session: ClusterSession,
+    name: &str,
+    node: &str,
+    yes: bool,
+) -> Result<Exit, Failure> {
+    let what = format!("cannot let {node} go on with volume `{name}`");
+    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let volume = volume::find(&status.volumes, &session.project()?, name)
+        .ok_or_else(|| volume::unknown(&status, name))?;
+    let node = node_named(&status, node)?;
+    let Some(mirror) = &volume.mirror else {
+        return Err(Failure::negative(what).because("it has no `mirrors`"));
+    };
+    if mirror.state != MirrorState::Waiting.as_str() {
+        return Err(Failure::negative(what)
+            .because(format!("{} writes to it", name_of(&volume.node, &status.nodes)))
+            .hint(format!("`disco volume move {name} NODE` moves it without a loss")));
+    }
+    let is_writer = node.id == volume.node;
+    let lost = match mirror.behind_since_ms {
+        _ if is_writer => "Writes that only its mirror has".to_owned(),
+        0 => "The last writes".to_owned(),
+        since_ms => format!("The writes of the last {}", age(now_ms(), since_ms)),
+    };
+    let other = name_of(if is_writer { &mirror.node } else { &volume.node }, &status.nodes);
+    let question = format!(
+        "{lost} may be LOST, because the data on {other} is overwritten when that node is back. Go \
+         on with volume {} as it is on {}?",
+        volume.name, node.name
+    );
+    if !ask(session.out, yes, &question).await? {
+        return Err(Failure::negative("nothing was changed"));
+    }
+    let op = Op::VolumePromote(v1::VolumeMove { name: volume.name.clone(), node: node.id.clone() });
+    let reply = session.client.write(op).await.map_err(|e| e.failure(what))?;
+    let words = format!("volume {} goes on with its data on {}", volume.name, node.name);
+    until_used(&mut session, &volume.name, &words).await?;
+    session.changed(&reply, words)
+}
