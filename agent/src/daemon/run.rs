@@ -439,7 +439,10 @@ fn begin(
         keys.trust.clone(),
         callers,
         crate::drivers::api::Drivers {
-            task_images: runtime.fetches.clone(),
+            prefetch: {
+                let fetches = runtime.fetches.clone();
+                Arc::new(move |images| fetches.prefetch(images))
+            },
             docker,
             logs: runtime.logs.clone(),
             runner: runtime.runner.clone(),

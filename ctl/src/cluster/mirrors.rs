@@ -19,6 +19,15 @@ pub fn is_on(volume: &v1::Volume, node: &str) -> bool {
     volume.mirror.as_ref().is_some_and(|mirror| mirror.node == node || volume.node == node)
 }
 
+/// Why a mirrored volume of this service takes no writes.
+pub fn why_waiting(status: &v1::Status, service: &str) -> Option<String> {
+    let waits = |volume: &&v1::Volume| {
+        is_in(volume, MirrorState::Waiting) && volume.used_by.iter().any(|user| user == service)
+    };
+    let volume = status.volumes.iter().find(waits)?;
+    Some(format!("volume {}: {}", volume.name, volume.mirror.as_ref()?.why))
+}
+
 /// # Errors
 /// A mirror for which `counts` is true does not catch up.
 pub async fn until_in_step(

@@ -437,7 +437,7 @@ impl Reported {
                         if progress.is_settled(service) {
                             awaited.has_settled = true;
                         } else {
-                            awaited.explain(&mut seen, job.unwrap_or(service), now);
+                            awaited.explain(&mut seen, job.unwrap_or(service), status, now);
                             late.push((service, progress));
                         }
                     }
@@ -524,7 +524,13 @@ impl Awaited {
     }
 
     /// Says why the service is late.
-    fn explain(&mut self, seen: &mut RolloutProgress, service: &v1::Service, now: Instant) {
+    fn explain(
+        &mut self,
+        seen: &mut RolloutProgress,
+        service: &v1::Service,
+        status: &v1::Status,
+        now: Instant,
+    ) {
         let tasks = || service.tasks.iter().filter(|task| task.wanted);
         self.reached
             .extend(tasks().filter_map(|task| Some(format!("{} {}", task.node, task.fetched?))));
@@ -538,7 +544,9 @@ impl Awaited {
             tasks().filter(|task| !task.last_error.is_empty()).max_by_key(|task| task.version);
         let note = troubled.map(|task| format!("{}: {}", task.id, task.last_error));
         let unplaced = service.unplaced.first().map(|why| format!("{}: {why}", service.name));
-        let Some(reason) = download.or(note).or(unplaced).map(|reason| plain(&reason)) else {
+        let mirror = super::mirrors::why_waiting(status, &service.name);
+        let Some(reason) = download.or(mirror).or(note).or(unplaced).map(|reason| plain(&reason))
+        else {
             return;
         };
         if reason != self.reason.0 && now - self.reason.1 >= REASON_AFTER {

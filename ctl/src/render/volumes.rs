@@ -146,6 +146,11 @@ fn disk(volume: &v1::Volume) -> Option<String> {
     Some(format!("disk{id} of {} in {zone}, {state}", size(*bytes)))
 }
 
+/// False also for a volume with `mirrors` that no second node has, and that moves like any other.
+pub fn has_mirror(volume: &v1::Volume) -> bool {
+    volume.mirror.as_ref().is_some_and(|mirror| !mirror.node.is_empty())
+}
+
 /// `in step with n2`; `None` if the volume has no `mirrors`.
 pub fn mirror(volume: &v1::Volume, status: &v1::Status) -> Option<String> {
     let v1::Mirror { node, state, percent, why, .. } = volume.mirror.as_ref()?;
@@ -309,9 +314,11 @@ pub fn why_not_moved<'a>(status: &'a v1::Status, name: &str) -> &'a str {
 
 /// Describes the progress of the volume's move.
 pub fn moves(volume: &v1::Volume, status: &v1::Status) -> String {
+    if has_mirror(volume) {
+        return "changes roles with its mirror, for which its services restart".into();
+    }
     let step = match volume.move_step.as_str() {
         _ if volume.disk.is_some() => &disk(volume).unwrap_or_default(),
-        _ if volume.mirror.is_some() => "its services stop, and the nodes change roles",
         "early" => "copying while its services run",
         "last" => "its services stop, and the rest is copied",
         _ => "unpacking",

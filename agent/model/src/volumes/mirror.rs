@@ -28,6 +28,9 @@ pub enum MirrorSupport {
     LacksRoot,
     #[n(2)]
     LacksModule,
+    /// The module is loaded, but in another version, for other software, or outside a container.
+    #[n(3)]
+    Unusable,
 }
 
 /// The mirror of a volume, in the replicated state.
@@ -70,6 +73,13 @@ pub struct MirrorRecord {
     /// Nodes that may have files of an earlier mirror.
     #[n(12)]
     pub former: Vec<NodeId>,
+}
+
+impl MirrorRecord {
+    /// Whether this node is the mirror, or a former one.
+    pub fn has_file_on(&self, node: NodeId) -> bool {
+        self.mirror == Some(node) || self.former.contains(&node)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -237,6 +247,9 @@ pub struct MirrorStatus {
     /// How much of the volume is known to be the same on both nodes.
     #[n(8)]
     pub percent: u8,
+    /// The node has neither the volume's file nor a folder for it.
+    #[n(9)]
+    pub lacks_file: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]

@@ -70,11 +70,20 @@ pub async fn prepare(
     }
 }
 
-/// Like [`prepare`], for a volume that no task may use yet. It blocks.
+/// Like [`prepare`], for a volume that is being filled from a copy. It blocks.
 pub(crate) fn prepare_unfinished(path: &Path, size: Option<u64>) -> io::Result<()> {
+    prepare_now(path, size, None)
+}
+
+/// Like [`prepare`], but it blocks. `users`: as for [`attempt`].
+pub(super) fn prepare_now(
+    path: &Path,
+    size: Option<u64>,
+    users: Option<(&Path, u64)>,
+) -> io::Result<()> {
     let since = Instant::now();
     // The kernel frees a loop device a moment after its last use.
-    while !matches!(attempt(path, size, None)?, Attempt::Done) {
+    while !matches!(attempt(path, size, users)?, Attempt::Done) {
         if since.elapsed() > PATIENCE {
             return Err(ErrorKind::ResourceBusy.into());
         }

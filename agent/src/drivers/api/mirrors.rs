@@ -48,7 +48,7 @@ pub(crate) fn order(
 pub(super) async fn here(api: &Api, call: &v1::MirrorCall) -> Result<v1::MirrorCall, Status> {
     let mut order: MirrorOrder =
         codec::decode(&call.cbor).map_err(|error| refuse("invalid", error.to_string()))?;
-    api.task_images.prefetch(std::mem::take(&mut order.images));
+    (api.prefetch)(std::mem::take(&mut order.images));
     let folder = api.links.folder().to_string_lossy().into_owned();
     match api.runner.mirror(folder, order).await {
         Ok(Ok(answer)) => Ok(v1::MirrorCall { cbor: codec::encode(&answer) }),

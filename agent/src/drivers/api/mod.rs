@@ -39,7 +39,6 @@ use self::{
     services::{disco, join, peer},
     throttle::Throttle,
 };
-use super::runtime::Fetches;
 use crate::drivers::{
     artifacts::Artifacts,
     docker::DockerWatch,
@@ -53,6 +52,7 @@ use disco_model::base::{
     ids::NodeId,
     limits::{ARTIFACT_FETCHES_MAX, IMAGE_FILES_SENT_MAX, TUNNELS_MAX},
 };
+use disco_model::{projects::secret::SecretValue, services::container::Image};
 use disco_net::{ingress::Ingress, links::Links, renewal::ResidentProcesses};
 use disco_pki::{CallerVerifier, PkiError, TlsTrust};
 use disco_runner::task_logs::Logs;
@@ -75,7 +75,7 @@ pub struct Api {
     pub logs: Arc<Logs>,
     runner: Arc<RunnerHandle>,
     images: Arc<Images>,
-    task_images: Arc<Fetches>,
+    prefetch: Prefetch,
     links: Links,
     ingress: Ingress,
     pub(crate) docker: Option<Arc<DockerWatch>>,
@@ -96,12 +96,15 @@ pub struct Api {
     fetches: Arc<smol::lock::Semaphore>,
 }
 
+/// Fetches images that no task needs yet, each with the login for its registry.
+pub type Prefetch = Arc<dyn Fn(Vec<(Image, Option<SecretValue>)>) + Send + Sync>;
+
 /// The drivers and the folders with which the API carries out requests.
 pub struct Drivers {
     pub logs: Arc<Logs>,
     pub runner: Arc<RunnerHandle>,
     pub images: Arc<Images>,
-    pub(crate) task_images: Arc<Fetches>,
+    pub prefetch: Prefetch,
     pub links: Links,
     pub ingress: Ingress,
     pub docker: Option<Arc<DockerWatch>>,
@@ -119,7 +122,7 @@ impl Api {
         callers: CallerVerifier,
         drivers: Drivers,
     ) -> Arc<Api> {
-        let Drivers { logs, runner, images, task_images, links, ingress, docker, programs, copies } =
+        let Drivers { logs, runner, images, prefetch, links, ingress, docker, programs, copies } =
             drivers;
         Arc::new(Api {
             node,
@@ -133,7 +136,7 @@ impl Api {
             logs,
             runner,
             images,
-            task_images,
+            prefetch,
             renewals: Arc::new(Renewals::new(ResidentProcesses::new(
                 links.clone(),
                 ingress.clone(),

@@ -141,6 +141,7 @@ impl End {
             callers,
             agent::drivers::api::Drivers {
                 docker: None,
+                prefetch: Arc::new(drop),
                 logs,
                 runner,
                 images,

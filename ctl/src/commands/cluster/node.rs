@@ -190,7 +190,8 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         let state = volumes::mirror(volume, &status).unwrap_or_default();
         let hint = match is_away {
             true => format!(
-                "`disco status` says how it goes on, and `disco volume rm {}` puts it into the trash",
+                "wait for its other node to go on, or choose that with `disco volume promote {} \
+                 NODE`; `disco status` says more",
                 volume.name
             ),
             false => format!(

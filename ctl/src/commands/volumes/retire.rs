@@ -231,7 +231,14 @@ pub(in crate::commands) async fn move_mirrors(
                 .await?;
             Ok(format!("the mirror of volume {name} is on {}", node.name))
         })
-        .await?;
+        .await
+        .map_err(|failure| {
+            failure.hint(format!(
+                "add a node that can mirror, or remove `mirrors` from the volume; `disco node \
+                 drain {} --off` ends the drain",
+                from.name
+            ))
+        })?;
     }
 }
 

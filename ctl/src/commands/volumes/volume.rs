@@ -7,6 +7,7 @@ use crate::{
     args::table::VolumeCommand,
     cluster::{client::CallError, mirrors, status_watch::StatusWatch},
     commands::session::ClusterSession,
+    render::volumes::has_mirror,
     render::{json, services::name_of, volumes as screen},
     terminal::{
         message::{Exit, Failure},
@@ -520,9 +521,10 @@ async fn relocate(
     let name = &volume.name;
     let to = backup::node_named(&status, to)?;
     let question = format!(
-        "Move {} to {}? Its services stop until the data is there.",
+        "Move {} to {}? Its services {} the data is there.",
         screen::sentence(volume, &status),
-        to.name
+        to.name,
+        if has_mirror(volume) { "restart when" } else { "stop until" }
     );
     if to.id != volume.node && to.id != volume.moves_to && !ask(session.out, yes, &question).await?
     {
@@ -545,7 +547,7 @@ pub(in crate::commands) async fn move_to(
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
     let mut watch = StatusWatch::default();
     let progress = Progress::new(session.out);
-    let is_coming = |volume: &v1::Volume| volume.name == name && volume.node != to.id;
+    let is_coming = |one: &v1::Volume| one.name == name && one.node != to.id && has_mirror(one);
     mirrors::until_in_step(&mut session.client, is_coming, |words| progress.line(words)).await?;
     let in_step_at = Instant::now();
     let mut told = String::new();
@@ -571,7 +573,7 @@ pub(in crate::commands) async fn move_to(
         }
         // Stop waiting if the disk is stuck: the user may have to act, and the problem's text says
         // how.
-        let is_stuck = volume.mirror.is_some() && in_step_at.elapsed() > mirrors::STILL_MAX;
+        let is_stuck = has_mirror(volume) && in_step_at.elapsed() > mirrors::STILL_MAX;
         let stuck = is_stuck.then(|| status.problems.join("; "));
         if let Some(problem) = screen::disk_problem(status, name).cloned().or(stuck) {
             return Err(Failure::negative(format!("volume `{name}` has not moved yet"))

@@ -318,12 +318,10 @@ impl Replica {
             {
                 Command::ImageSet { name, digest, bytes, architectures: None }
             }
-            WriteOp::Command(Command::Volume(VolumeChange::Promote { name, node })) => {
-                match self
-                    .with_plan_input(|input| plan::mirrors::check_promotion(input, &name, node))
-                {
+            WriteOp::Command(Command::Volume(change)) => {
+                match self.with_plan_input(|input| plan::mirrors::check_request(input, &change)) {
                     Some(Err(why)) => return self.outbox.refuse(ticket, "invalid", why),
-                    _ => Command::Volume(VolumeChange::Promote { name, node }),
+                    _ => Command::Volume(change),
                 }
             }
             WriteOp::Command(command) => command,

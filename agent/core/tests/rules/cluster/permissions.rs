@@ -46,6 +46,8 @@ const ADMINS_MAY: &[&str] = &[
     "Volume Copy",
     "Volume FromCopy",
     "Volume Move",
+    "Volume MoveMirror",
+    "Volume Promote",
     "Volume MoveCopies",
     "Volume Rename",
     "Volume Accept",

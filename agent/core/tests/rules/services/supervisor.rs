@@ -720,7 +720,10 @@ fn a_task_with_a_lease_runs_only_while_the_node_has_one_whatever_its_restart_pol
             TaskEvent::Failed { exit: ProcessExit::Code(0), why: LAPSED.into() },
             since + 21_000,
         );
-        assert_eq!(supervisor.seen()[0].error, LAPSED);
+        assert_eq!(
+            supervisor.seen()[0].error,
+            LAPSED.replace("`on_loss`", "`on_loss` or `mirrors`")
+        );
     }
 }
 

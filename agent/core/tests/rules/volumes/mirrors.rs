@@ -11,6 +11,7 @@ use disco_model::{
     cluster::share::ShareOffer,
     command::Command,
     projects::{project::ProjectName, script::Declaration},
+    services::task::TaskState,
     volumes::{
         backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions},
         mirror::{MirrorChange, MirrorRecord, MirrorStage, MirrorSupport},
@@ -79,6 +80,51 @@ fn a_volume_whose_node_cannot_mirror_works_and_is_a_problem() {
 }
 
 #[test]
+fn a_new_volume_prefers_a_node_that_can_mirror_and_starts_also_without_one() {
+    for (third, node) in [(MirrorSupport::Ready, 3), (MirrorSupport::Unusable, 1)] {
+        let mut cluster = Cluster::new(3);
+        (1..=2).for_each(|node| offer(&mut cluster, node, MirrorSupport::LacksRoot));
+        offer(&mut cluster, 3, third);
+        declare(&mut cluster, &["data"]);
+        cluster.settle();
+        assert_eq!((cluster.newest("db").node.0, writer(&cluster)), (node, node));
+    }
+}
+
+#[test]
+fn a_finished_job_does_not_run_again_after_a_takeover() {
+    let mut cluster = mirrored();
+    cluster.settle();
+    let job = cluster.newest("db").number;
+    cluster.report(job, TaskState::Exited, 0, "");
+    change(&mut cluster, MirrorChange::Yield);
+    assert!(cluster.state.orders_of(NodeId(1)).iter().any(|order| order.number == job));
+    change(&mut cluster, MirrorChange::Takeover);
+    cluster.plan();
+    assert_eq!((writer(&cluster), cluster.newest("db").number), (2, job));
+}
+
+#[test]
+fn the_mirror_stays_through_a_rename_and_keeps_the_trash_of_a_removed_writer() {
+    let mut cluster = mirrored();
+    let rename = VolumeChange::Rename { name: "data".into(), to: "rows".into(), replace: false };
+    assert_eq!(cluster.apply(Command::Volume(rename)), CommandOutcome::Done);
+    let (number, renamed) = record(&cluster);
+    assert_eq!((renamed.stage, renamed.in_step), (MirrorStage::Active, Some(7)));
+    cluster.state.nodes.get_mut(&NodeId(1)).expect("it exists").member = None;
+    cluster.mark_lost(1);
+    for command in [
+        Command::Volume(VolumeChange::Remove { name: "rows".into(), used: true }),
+        Command::NodeRemove(NodeId(1)),
+    ] {
+        assert_eq!(cluster.apply(command), CommandOutcome::Done);
+    }
+    let trashed = cluster.state.given_up_volumes().find(|old| old.record.number == number);
+    assert_eq!(trashed.map(|old| old.record.node), Some(NodeId(2)));
+    assert!(record(&cluster).1.is_doubted);
+}
+
+#[test]
 fn a_service_cannot_leave_a_volume_or_a_folder_behind() {
     for other in ["logs", "/srv/files"] {
         let mut cluster = with_db();
@@ -116,4 +162,17 @@ fn after_a_recovery_a_person_chooses_one_of_the_two_nodes() {
     let (_, after) = record(&cluster);
     assert_eq!((writer(&cluster), after.mirror, after.is_doubted), (2, Some(NodeId(1)), false));
     assert!(after.pairing > pairing, "all blocks must be compared");
+}
+
+#[test]
+fn a_former_mirror_can_be_chosen_while_the_new_one_catches_up() {
+    let mut cluster = mirrored();
+    let name = || "data".to_owned();
+    for change in [
+        VolumeChange::Move { name: name(), node: NodeId(3) },
+        VolumeChange::Promote { name: name(), node: NodeId(2) },
+    ] {
+        assert_eq!(cluster.apply(Command::Volume(change)), CommandOutcome::Done);
+    }
+    assert_eq!((writer(&cluster), &record(&cluster).1.former), (2, &vec![NodeId(3)]));
 }

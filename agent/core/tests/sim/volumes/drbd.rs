@@ -39,6 +39,8 @@ pub struct Device {
     notices_at: Option<u64>,
     /// Whether its file was whole before the disk failed.
     was_whole: bool,
+    /// Its files were deleted behind the node's back.
+    is_wiped: bool,
     /// For a mutant: its first attachment as a mirror.
     first: Option<u64>,
 }
@@ -142,7 +144,8 @@ impl World {
     fn reported(&mut self, number: u64, host: usize) -> MirrorStatus {
         let mutant = self.mutant;
         let device = self.device(number, host);
-        let mut status = device.status.stamped(device.steps);
+        let mut status =
+            MirrorStatus { lacks_file: device.is_wiped, ..device.status }.stamped(device.steps);
         match mutant {
             Some(Mutant::OneAloneForAllFreezes) if status.is_frozen => status.stamp = 1,
             Some(Mutant::RestartedMirrorCounts) if !status.is_primary && status.is_whole() => {
@@ -211,6 +214,7 @@ impl World {
                 }
                 device.status.attachment.get_or_insert(attachment);
                 device.first.get_or_insert(attachment);
+                device.is_wiped = false;
                 (device.status.link, device.status.pairing) =
                     (MirrorLink::Unconnected, order.pairing);
                 device.listens = order.peer.as_ref().map(|peer| peer.secret.clone());
@@ -221,7 +225,7 @@ impl World {
                 assert!(
                     order.step == Delete
                         || device.has_all
-                        || device.status.disk == MirrorDisk::Missing,
+                        || device.status.disk == MirrorDisk::Missing && !device.is_wiped,
                     "violation: n{host} keeps volume {number} without all writes"
                 );
                 device.detach();
@@ -366,8 +370,9 @@ impl World {
     /// Whether a starting task can mount its volumes.
     pub fn mount_mirrors(&mut self, host: usize, order: &TaskOrder) -> bool {
         let is_open = |number: &u64| {
-            let status = self.drbd.get(&(*number, host)).map(|device| device.status);
-            status.is_none_or(|status| status.disk == MirrorDisk::Missing || status.is_primary)
+            self.drbd.get(&(*number, host)).is_none_or(|one| {
+                one.status.disk == MirrorDisk::Missing && !one.is_wiped || one.status.is_primary
+            })
         };
         order.volumes.iter().all(is_open)
     }
@@ -386,6 +391,13 @@ impl World {
             device.steps += 1;
             device.detach();
             (device.status.is_primary, device.status.is_frozen) = (keeps_role, keeps_role);
+        }
+    }
+
+    /// The machine is off, and will boot with an empty folder for volumes.
+    pub fn wipe_mirrors(&mut self, host: usize) {
+        for (_, device) in self.drbd.iter_mut().filter(|(key, _)| key.1 == host) {
+            *device = Device { is_wiped: true, ..Device::default() };
         }
     }
 

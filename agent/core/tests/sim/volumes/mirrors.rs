@@ -73,11 +73,12 @@ pub fn play_in(world: &mut World) {
     apply(world, 2, 1);
     for _ in 0..ROUNDS {
         let (writer, mirror) = at_rest(world);
-        match world.rng.below(10) {
+        match world.rng.below(11) {
             0 | 1 => one_fault(world, writer, mirror),
             2 => stale_mirror(world, writer, mirror),
             3 => disk_fails(world, writer, mirror),
             4 => lone_disk_fails(world, writer, mirror),
+            5 => writer_is_wiped(world, writer, mirror),
             _ => many_faults(world, writer, mirror),
         }
         heal(world);
@@ -258,10 +259,39 @@ fn lone_disk_fails(world: &mut World, writer: usize, mirror: usize) {
     until(world, "no node leads", |world| numbers(world).is_some());
     world.mirror_disk_fails(numbers(world).expect("a node leads")[0], writer);
     must_wait(world);
-    let node = world.machines[writer].identity.node;
+    promote(world, writer);
+}
+
+/// A stale mirror has the only copy. It must stay, also if a person removes `mirrors`.
+fn writer_is_wiped(world: &mut World, writer: usize, mirror: usize) {
+    isolate(world, mirror);
+    until_alone(world);
+    switch_off(world, writer);
+    world.wipe_mirrors(writer);
+    heal(world);
+    let mirrors = world.rng.between(1, 2) as u8;
+    until(world, "no node leads", |world| numbers(world).is_some());
+    let gib = state(world).and_then(|state| state.size_of(VOLUMES[0])).expect("it has one") >> 30;
+    apply(world, mirrors, gib);
+    must_wait(world);
+    // The person accepts the loss.
+    world
+        .drbd
+        .iter_mut()
+        .filter(|(key, _)| key.1 == mirror)
+        .for_each(|(_, one)| one.has_all = true);
+    promote(world, mirror);
+    apply(world, 2, gib);
+}
+
+fn promote(world: &mut World, host: usize) {
+    let node = world.machines[host].identity.node;
     let promote = Command::Volume(VolumeChange::Promote { name: VOLUMES[0].into(), node });
-    until(world, "a person cannot choose", |world| ask(world, WriteOp::Command(promote.clone())));
-    must_return(world, writer);
+    // The answer may be lost.
+    until(world, "a person cannot choose", |world| {
+        serves(world).is_some() || ask(world, WriteOp::Command(promote.clone()))
+    });
+    must_return(world, host);
 }
 
 fn many_faults(world: &mut World, writer: usize, mirror: usize) {

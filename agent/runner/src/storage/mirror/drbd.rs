@@ -67,7 +67,7 @@ pub(super) fn load() -> io::Result<()> {
         tool::run(tool::command(&line), &File::open("/dev/null")?, 0)?;
     }
     match fs::read_to_string(format!("{MODULE}/parameters/usermode_helper"))?.trim() {
-        HELPER => Ok(()),
+        HELPER => family().map(drop),
         other => Err(io::Error::other(format!(
             "the module `drbd` is loaded for {other}: if nothing else uses it, run `rmmod drbd`"
         ))),
@@ -77,9 +77,14 @@ pub(super) fn load() -> io::Result<()> {
 /// All resources of this machine.
 pub(super) fn resources() -> io::Result<Vec<Resource>> {
     let mut found = Vec::new();
-    if is_loaded() {
-        let request = Message::new(family()?, 0, head(GET_STATUS, NO_MINOR));
-        socket::each(GENERIC, request, |answer| found.extend(Resource::read(answer)))?;
+    // Asking for the family would load the module with its defaults.
+    match is_loaded().then(family) {
+        None => {}
+        Some(Err(error)) if error.kind() == ErrorKind::Unsupported => {}
+        Some(family) => {
+            let request = Message::new(family?, 0, head(GET_STATUS, NO_MINOR));
+            socket::each(GENERIC, request, |answer| found.extend(Resource::read(answer)))?;
+        }
     }
     Ok(found)
 }
@@ -215,12 +220,16 @@ fn status_of(state: u32) -> MirrorStatus {
 fn family() -> io::Result<u16> {
     const CONTROLLER: u16 = 16;
     let request = Attributes::after(&[3, 1, 0, 0]).text(2, "drbd");
-    let answer = socket::call(GENERIC, Message::new(CONTROLLER, 0, request)).map_err(|error| {
-        io::Error::other(format!("DRBD does not answer ({error}): a node in a container has none"))
-    })?;
+    let lacks = |why| Err(io::Error::new(ErrorKind::Unsupported, why));
+    let answer = match socket::call(GENERIC, Message::new(CONTROLLER, 0, request)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return lacks("DRBD does not answer: a node in a container has none");
+        }
+        answer => answer?,
+    };
     let field = |kind| find(answer.get(4..)?, &[kind]);
     if field(3) != Some(&1_u32.to_ne_bytes()) {
-        return Err(io::Error::other("this kernel has DRBD 9 or later, and mirrors need its 8.4"));
+        return lacks("this kernel has DRBD 9 or later, and mirrors need its 8.4");
     }
     let id = field(1).and_then(<[u8]>::first_chunk).ok_or(ErrorKind::InvalidData)?;
     Ok(u16::from_ne_bytes(*id))

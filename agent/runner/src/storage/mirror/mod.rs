@@ -47,6 +47,7 @@ pub fn support() -> MirrorSupport {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let folder = Path::new("/lib/modules").join(release).join("kernel/drivers/block/drbd");
     match (syscall::effective_uid(), drbd::is_loaded() || folder.exists()) {
+        (0, true) if drbd::is_loaded() && drbd::load().is_err() => MirrorSupport::Unusable,
         (0, true) => MirrorSupport::Ready,
         (0, false) => MirrorSupport::LacksModule,
         _ => MirrorSupport::LacksRoot,
@@ -153,7 +154,11 @@ impl Work<'_> {
             Some(Resource { name, status, .. }) => {
                 MirrorStatus { attachment: name[self.prefix.len()..].parse().ok(), ..status }
             }
-            None => MirrorStatus { disk: files::disk(&self.path)?, ..MirrorStatus::default() },
+            None => MirrorStatus {
+                disk: files::disk(&self.path)?,
+                lacks_file: !self.path.try_exists()?,
+                ..MirrorStatus::default()
+            },
         };
         Ok(MirrorStatus { pairing: self.note.pairing, ..status }.stamped(self.steps()?))
     }
@@ -231,7 +236,7 @@ impl Work<'_> {
                 drbd::load()?;
                 forget(path)?;
                 stop_copy(path)?;
-                resize::prepare_unfinished(path, Some(order.bytes))?;
+                resize::prepare_now(path, Some(order.bytes), Some((self.runner, order.number)))?;
                 files::reset_metadata(path, order.bytes)?;
             }
             self.attach()?;

@@ -202,6 +202,9 @@ pub fn changes(
         let options =
             match name.starts_with('/') && after.of(name).every_ms.is_some() && !is_written() {
                 true => "NO backups, because no service with one task writes to this folder".into(),
+                false if before.of(name).mirrors > after.of(name).mirrors => {
+                    format!("{}, NO mirror any more", after.of(name))
+                }
                 false => after.of(name).to_string(),
             };
         changes.push(PlannedChange::VolumeCopiesChanged {

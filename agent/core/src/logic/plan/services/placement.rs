@@ -430,7 +430,9 @@ impl<'a> FreeCapacity<'a> {
                 .filter(|(name, _)| self.volumes.get(*name) != Some(&node.id))
                 .map(|(_, bytes)| bytes)
                 .sum();
-            let bytes = (added + booked.get(&node.id).unwrap_or(&0))
+            let mirrors: u64 =
+                self.state.mirrors_on(node.id).flat_map(|n| self.state.size_of(n)).sum();
+            let bytes = (added + mirrors + booked.get(&node.id).unwrap_or(&0))
                 .saturating_sub(node.offer().room.disk?);
             (added > 0 && bytes > 0).then_some((node.id, bytes))
         };
@@ -467,15 +469,6 @@ impl<'a> FreeCapacity<'a> {
             disks == 0
                 || self.state.check_takes_disks(s.node.id, disks).map_err(|why| lack = why).is_ok()
         });
-        let is_new = |name: &&str| !self.volumes.contains_key(name);
-        if spec.data().filter(is_new).any(|name| self.state.declared_mirror(name).is_some()) {
-            fit.retain(|s| {
-                self.state
-                    .check_mirrors_on(s.node)
-                    .map_err(|why| lack = format!("its volume has `mirrors`, but {why}"))
-                    .is_ok()
-            });
-        }
         if fit.is_empty() {
             return Err(lack);
         }
@@ -614,6 +607,15 @@ impl<'a> FreeCapacity<'a> {
                     "port {} is in use on each suitable node",
                     port.public.unwrap_or(port.port)
                 ));
+            }
+        }
+        let is_new = |name: &&str| !self.volumes.contains_key(name);
+        if spec.data().filter(is_new).any(|name| self.state.declared_mirror(name).is_some()) {
+            let check = |s: &&Slot| self.state.check_mirrors_on(s.node);
+            if fit.iter().any(|s| check(s).is_ok()) {
+                fit.retain(|s| check(s).is_ok());
+            } else if let Some(unknown) = fit.iter().find(|s| s.node.offer().mirrors.is_none()) {
+                check(unknown)?;
             }
         }
         let fellows: BTreeSet<&str> =

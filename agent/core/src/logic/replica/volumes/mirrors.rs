@@ -22,7 +22,7 @@ impl Replica {
         };
         let (number, now) = (order.number, self.now.mono);
         let id = leading.observed.begin(CallKey::Mirror(number, node), now);
-        leading.observed.mirrors.asked(number, node, order.step, order.turn, now);
+        leading.observed.mirrors.asked(node, &order, now);
         let is_mirror = self.state.mirror(number).is_some_and(|one| one.mirror == Some(node));
         let uses = |name: &str| self.state.volume(name).is_some_and(|one| one.number == number);
         let images = match is_mirror && leading.observed.mirrors.take_images_turn(number, node, now)

@@ -95,10 +95,12 @@ impl State {
             }
         };
         // A new task waits for its disks and mirrors.
-        let is_due = |order: &TaskOrder| {
-            !order.wanted || order.volumes.iter().all(|number| self.is_usable(*number))
+        let if_due = |task: &TaskRecord| {
+            let is_new = task.wanted && task.seen.state != TaskState::Exited;
+            Some(order(task))
+                .filter(|order| !is_new || order.volumes.iter().all(|one| self.is_usable(*one)))
         };
-        self.tasks.on(node).map(order).filter(is_due).collect()
+        self.tasks.on(node).filter_map(if_due).collect()
     }
 
     /// The image that a task's node must have before an update stops the task. `None`: the update

@@ -10,7 +10,7 @@ use disco_model::{
     cluster::node::NodeRecord,
     projects::script::Declaration,
     refusal::RefusalReason,
-    services::service::ServiceSpec,
+    services::{service::ServiceSpec, task::TaskState},
     volumes::{
         mirror::{MirrorChange, MirrorRecord, MirrorStage, MirrorSupport},
         volume::VolumeRecord,
@@ -72,6 +72,10 @@ impl State {
             Some(MirrorSupport::LacksModule) => {
                 Err(format!("the kernel of {name} lacks the module `drbd`"))
             }
+            Some(MirrorSupport::Unusable) => Err(format!(
+                "{name} cannot use its module `drbd`: it is not version 8.4, other software has \
+                 loaded it, or the node is in a container"
+            )),
             None => Err(format!("{name} has not said yet whether it has the module `drbd`")),
         }
     }
@@ -122,6 +126,11 @@ impl State {
         Ok(())
     }
 
+    /// Replaces the tasks of a volume that stays the same, so a finished job does not run again.
+    fn restart_users_of(&mut self, name: &str) {
+        self.stop_users_if(name, |task| task.seen.state != TaskState::Exited);
+    }
+
     /// Changes a record, and raises its turn.
     fn turn_mirror(&mut self, number: u64, change: impl FnOnce(&mut MirrorRecord)) {
         let now_ms = self.stamp_ms;
@@ -149,7 +158,7 @@ impl State {
             Some((name.to_owned(), volume.number, bytes))
         };
         for (name, number, bytes) in self.volumes().filter_map(begins).collect::<Vec<_>>() {
-            self.stop_users_of(&name);
+            self.restart_users_of(&name);
             let all = self.volumes.get_or_insert_default().mirrors.get_or_insert_default();
             let (turn, former) =
                 all.remove(&number).map(|m| (m.turn, m.former)).unwrap_or_default();
@@ -177,7 +186,11 @@ impl State {
         let is_gone = |node: &NodeId| !self.nodes.contains_key(node);
         let former: Vec<NodeId> = record.former.iter().copied().filter(|n| !is_gone(n)).collect();
         let name = self.volume_by_number(number).map(|(name, _)| name.to_owned());
-        let declared = name.as_ref().and_then(|name| self.declared_mirror(name));
+        // After a rename, cluster.js may still have the old name.
+        let declared = self.volume_by_number(number).and_then(|(name, volume)| {
+            let former = volume.former_names.iter().flatten().map(String::as_str);
+            [name].into_iter().chain(former).find_map(|name| self.declared_mirror(name))
+        });
         let is_deleted = self.mirrored_volume(number).is_none();
         if record.mirror.as_ref().is_some_and(is_gone) || former != record.former {
             let mirror = record.mirror.filter(|node| !is_gone(node));
@@ -209,7 +222,7 @@ impl State {
                 record.stage = MirrorStage::Ending;
                 (record.is_moving, record.is_yielding) = (false, false);
             });
-            name.iter().for_each(|name| self.stop_users_of(name));
+            name.iter().for_each(|name| self.restart_users_of(name));
         } else {
             return;
         }
@@ -271,7 +284,7 @@ impl State {
         let name = self.volume_by_number(number).map(|(name, _)| name.to_owned());
         match (change, name) {
             (MirrorChange::Takeover, _) => self.change_roles(number, "its mirror"),
-            (MirrorChange::Yield, Some(name)) => self.stop_users_of(&name),
+            (MirrorChange::Yield, Some(name)) => self.restart_users_of(&name),
             (MirrorChange::Alone(_), Some(name)) if was_in_step => {
                 self.event("volume.alone", &name, "")
             }
@@ -295,7 +308,7 @@ impl State {
         });
         self.set_node_of_volume(number, to);
         if let Some(name) = self.volume_by_number(number).map(|(name, _)| name.to_owned()) {
-            self.stop_users_of(&name);
+            self.restart_users_of(&name);
             let to = self.nodes.get(&to).map(|node| format!("to {}, {how}", node.name));
             self.event("volume.moved", &name, &to.unwrap_or_default());
         }
@@ -320,12 +333,17 @@ impl State {
             Err(refused) => return refused,
         };
         let is_writer = self.volume(name).is_some_and(|volume| volume.node == node);
-        let has = |number: &u64| self.mirror(*number).is_some_and(|one| one.mirror == Some(node));
+        let has = |number: &u64| self.mirror(*number).is_some_and(|one| one.has_file_on(node));
         if !is_writer && !all.iter().all(has) {
             return CommandOutcome::refused("invalid", "this node does not have its mirror".into());
         }
         for number in all {
-            if !is_writer {
+            if is_writer {
+                // Their attempts to start have become rare meanwhile.
+                let name = self.volume_by_number(number).map(|(name, _)| name.to_owned());
+                name.iter().for_each(|name| self.restart_users_of(name));
+            } else {
+                self.turn_mirror(number, |record| pair(record, Some(node)));
                 self.change_roles(number, "by a person's choice");
             }
             // The other node may have writes of which DRBD knows nothing, so compare all blocks.
@@ -377,6 +395,15 @@ impl State {
             });
         }
         CommandOutcome::Done
+    }
+
+    /// A volume in the trash outlives its removed node on the mirror, which may lack writes.
+    pub(super) fn keep_trashed_mirrors(&mut self, removed: NodeId) {
+        let here = self.given_up_volumes().filter(|old| old.record.node == removed);
+        for number in here.map(|old| old.record.number).collect::<Vec<_>>() {
+            self.change_roles(number, "its mirror");
+            self.turn_mirror(number, |record| record.is_doubted = true);
+        }
     }
 
     /// The log entries that were lost in a recovery may have changed the roles.

@@ -18,6 +18,7 @@ use disco_model::{
     projects::project::ProjectName,
     refusal::RefusalReason,
     services::service::is_name,
+    services::task::TaskRecord,
     volumes::volume::{TrashedVolume, VolumeChange, VolumeRecord},
 };
 
@@ -136,7 +137,11 @@ impl State {
     }
 
     pub(super) fn stop_users_of(&mut self, name: &str) {
-        for task in self.tasks.values_mut() {
+        self.stop_users_if(name, |_| true);
+    }
+
+    pub(super) fn stop_users_if(&mut self, name: &str, counts: impl Fn(&TaskRecord) -> bool) {
+        for task in self.tasks.values_mut().filter(|task| counts(task)) {
             let spec = self
                 .services
                 .get(&task.service)
@@ -337,6 +342,7 @@ impl State {
     /// the node.
     pub(in crate::logic::state) fn forget_given_up_on(&mut self, node: NodeId) {
         self.end_copies_on(node);
+        self.keep_trashed_mirrors(node);
         let Some(volumes) = &mut self.volumes else { return };
         volumes.repositories.retain(|_, repository| repository.node() != Some(node));
         volumes.zones.remove(&node);

@@ -3,7 +3,9 @@
 use crate::logic::{plan::retries::RetryBackoff, state::State};
 use disco_model::{
     base::ids::NodeId,
-    volumes::mirror::{MIRROR_LISTENS_MS, MirrorAnswer, MirrorLink, MirrorStatus, MirrorStep},
+    volumes::mirror::{
+        MIRROR_LISTENS_MS, MirrorAnswer, MirrorLink, MirrorOrder, MirrorStatus, MirrorStep,
+    },
 };
 use std::collections::BTreeMap;
 
@@ -28,8 +30,9 @@ struct NodeAnswers {
     status_turn: u64,
     /// When the node last answered, or else was first asked.
     answered_at: u64,
-    /// When it last had a connection, or else was first asked.
-    linked_at: u64,
+    /// Since when it has been writing without a connection, in this pairing.
+    alone_since: u64,
+    pairing: u64,
     /// The turn in which the node has begun to listen, and when.
     listens: Option<(u64, u64)>,
     failure: Option<(MirrorStep, String)>,
@@ -40,9 +43,14 @@ struct NodeAnswers {
 }
 
 impl MirrorAnswers {
-    pub fn asked(&mut self, number: u64, node: NodeId, step: MirrorStep, turn: u64, now: u64) {
-        let new = || NodeAnswers { answered_at: now, linked_at: now, ..NodeAnswers::default() };
-        self.0.entry((number, node)).or_insert_with(new).asked = Some((step, turn, now));
+    pub fn asked(&mut self, node: NodeId, order: &MirrorOrder, now: u64) {
+        let MirrorOrder { number, step, turn, pairing, .. } = *order;
+        let new = || NodeAnswers { answered_at: now, ..NodeAnswers::default() };
+        let known = self.0.entry((number, node)).or_insert_with(new);
+        if known.pairing != pairing {
+            (known.pairing, known.alone_since) = (pairing, now);
+        }
+        known.asked = Some((step, turn, now));
         if step == MirrorStep::Connect {
             self.0
                 .iter_mut()
@@ -72,13 +80,14 @@ impl MirrorAnswers {
             answer.map_or_else(|why| (None, Some(why)), |one| (Some(one.status), one.failure));
         (known.status, known.status_turn) = (status, turn);
         if let Some(status) = status {
-            known.answered_at = now;
-            if matches!(status.link, MirrorLink::Syncing | MirrorLink::Connected) {
-                known.linked_at = now;
-                if now > known.connects.not_before + STEADY_AFTER_MS {
-                    known.connects = RetryBackoff::default();
-                }
+            let is_linked = matches!(status.link, MirrorLink::Syncing | MirrorLink::Connected);
+            if is_linked || !status.may_write() || now > known.answered_at + STEADY_AFTER_MS {
+                known.alone_since = now;
             }
+            if is_linked && now > known.connects.not_before + STEADY_AFTER_MS {
+                known.connects = RetryBackoff::default();
+            }
+            known.answered_at = now;
         }
         match step {
             MirrorStep::Listen if failure.is_none() => known.listens = Some((turn, now)),
@@ -108,9 +117,8 @@ impl MirrorAnswers {
     pub(in crate::logic::plan) fn watch(&mut self, state: &State) {
         self.0.retain(|(number, node), _| {
             let is_writer = || state.mirrored_volume(*number).is_some_and(|one| one.node == *node);
-            state.mirrors().any(|(other, record)| {
-                other == *number && (record.mirror == Some(*node) || record.former.contains(node))
-            }) || state.mirror(*number).is_some() && is_writer()
+            state.mirrors().any(|(other, record)| other == *number && record.has_file_on(*node))
+                || state.mirror(*number).is_some() && is_writer()
         });
     }
 
@@ -137,8 +145,8 @@ impl MirrorAnswers {
         Some(self.0.get(&(number, node))?.answered_at)
     }
 
-    pub(super) fn unlinked_ms(&self, number: u64, node: NodeId, now: u64) -> u64 {
-        self.0.get(&(number, node)).map_or(0, |known| now - known.linked_at)
+    pub(super) fn alone_ms(&self, number: u64, writer: NodeId, now: u64) -> u64 {
+        self.0.get(&(number, writer)).map_or(0, |known| now - known.alone_since)
     }
 
     pub(super) fn listens(&self, number: u64, node: NodeId, now: u64) -> bool {

@@ -87,9 +87,9 @@ impl<'a> Pair<'a> {
     fn is_in_use(&self, input: &PlanInput) -> bool {
         let state = input.state;
         let name = state.volume_by_number(self.number).map_or(&*self.record.name, |(name, _)| name);
-        let uses = |task: &TaskRecord| {
-            state.spec_of(task).is_some_and(|spec| spec.data().any(|used| used == name))
-        };
+        let is_it = |used: &str| used == name || self.volume.had_name(used);
+        let uses =
+            |task: &TaskRecord| state.spec_of(task).is_some_and(|spec| spec.data().any(is_it));
         // Wanted tasks are new, and wait for their orders.
         state.tasks.on(self.volume.node).any(|t| !t.wanted && !t.seen.state.ended() && uses(t))
     }
@@ -227,6 +227,10 @@ fn for_writer(
     if !writer.is_primary && (may_take_over || other_writes) {
         return None;
     }
+    if writer.lacks_file && record.mirror.is_some() {
+        // The mirror may have the only copy, so it must not end either.
+        return Some(Change(Doubt));
+    }
     let is_ending = record.stage == MirrorStage::Ending;
     if is_ending && record.in_step.is_none() && !writer.is_frozen && !is_linked {
         let is_released = writer.disk == MirrorDisk::Missing && writer.attachment.is_none();
@@ -238,6 +242,8 @@ fn for_writer(
     }
     if !writer.may_write() || !is_linked && record.in_step.is_some() {
         return Some(match record.stage {
+            // Giving a folder a `size` copies its files.
+            MirrorStage::Starting if pair.is_in_use(input) => return None,
             _ if record.released != Some(writer.stamp) => Change(Alone(writer.stamp)),
             MirrorStage::Starting if pair.volume.is_filled == Some(true) => Step(Adopt),
             MirrorStage::Starting => Step(Create),

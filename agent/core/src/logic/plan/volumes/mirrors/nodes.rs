@@ -29,10 +29,8 @@ pub(super) fn new_mirror<'a>(
         group.iter().min_by_key(|p| (p.record.in_step.is_none(), p.record.mirror.is_none()));
     let present = first.filter(|_| group.iter().all(writes))?.record.mirror;
     let is_stalled = |pair: &Pair| {
-        let unlinked_ms =
-            |node| input.observed.mirrors.unlinked_ms(pair.number, node, input.now.mono);
-        pair.record.in_step.is_none()
-            && pair.record.mirror.map(unlinked_ms) >= Some(REPLACED_AFTER_MS)
+        input.observed.mirrors.alone_ms(pair.number, pair.volume.node, input.now.mono)
+            >= REPLACED_AFTER_MS
     };
     let node = match present.filter(|_| !group.iter().any(is_stalled)) {
         Some(node) => node,
@@ -53,24 +51,27 @@ pub(super) fn choose(
 ) -> Result<NodeId, String> {
     let state = input.state;
     let mut why = "no other node is ready".to_owned();
-    let bytes = group.iter().map(|pair| pair.record.bytes).sum();
     let is_other = |node: &&NodeRecord| node.id != group[0].volume.node && Some(node.id) != except;
     let fit = state.nodes.values().filter(is_other).filter(|node| {
         state.takes_tasks(node)
             && input.can_take_part(node)
-            && state
-                .check_mirrors_on(node)
-                .and_then(|()| state.check_room_for_mirror(node, bytes, |n| has(state, group, n)))
-                .and_then(|()| check_services(state, group, node))
-                .map_err(|lack| why = lack)
-                .is_ok()
+            && check(state, group, node).map_err(|lack| why = lack).is_ok()
     });
-    // A former mirror has had its chance.
+    // A former mirror has most blocks already. If a mirror is replaced, it has had its chance.
     let best = fit.min_by_key(|node| {
         let load = state.volumes_on(node.id).count() + state.mirrors_on(node.id).count();
-        (group[0].record.former.contains(&node.id), load)
+        (group[0].record.former.contains(&node.id) == except.is_some(), load)
     });
     best.map(|node| node.id).ok_or(why)
+}
+
+/// # Errors
+/// Why the node cannot get the mirror.
+pub(super) fn check(state: &State, group: &[Pair], node: &NodeRecord) -> Result<(), String> {
+    let bytes = group.iter().map(|pair| pair.record.bytes).sum();
+    state.check_mirrors_on(node)?;
+    state.check_room_for_mirror(node, bytes, |name| has(state, group, name))?;
+    check_services(state, group, node)
 }
 
 fn has(state: &State, group: &[Pair], name: &str) -> bool {

@@ -7,12 +7,12 @@ use crate::logic::{
 };
 use disco_model::{
     base::ids::NodeId,
-    cluster::node::NodeRecord,
+    cluster::node::{NodeRecord, NodeState},
     problem::Problem,
     projects::{project::ProjectName, script::Declaration},
     volumes::{
         mirror::{MIRROR_LEASE_MS, MirrorLink, MirrorStage, MirrorState, MirrorStatus, MirrorView},
-        volume::VolumeRecord,
+        volume::{VolumeChange, VolumeRecord},
     },
 };
 
@@ -44,10 +44,14 @@ pub(crate) fn view(
     })
 }
 
+fn last_status<'a>(input: &PlanInput<'a>, pair: &Pair, node: NodeId) -> Option<&'a MirrorStatus> {
+    input.observed.mirrors.last_status(pair.number, node, input.now.mono)
+}
+
 /// Like `Pair::of`. A new turn does not make the last answers wrong for the eye.
 fn last_seen<'a>(input: &PlanInput<'a>, number: u64) -> Option<Pair<'a>> {
     let pair = Pair::of(input, number)?;
-    let status = |node| input.observed.mirrors.last_status(number, node, input.now.mono);
+    let status = |node| last_status(input, &pair, node);
     Some(Pair {
         writer: status(pair.volume.node),
         mirror: pair.record.mirror.and_then(status),
@@ -105,45 +109,55 @@ fn why_waiting(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Op
     let writer = name_of(state, pair.volume.node);
     let mirror = record.mirror.map_or("no node", |node| name_of(state, node));
     let promote = |node: &str| format!("`disco volume promote {name} {node}`");
+    let is_whole =
+        |node: &NodeId| last_status(input, pair, *node).is_some_and(|one| one.is_whole());
+    let way_out = match record.mirror.iter().chain(&record.former).copied().find(is_whole) {
+        Some(node) => format!("{} goes on with that data", promote(name_of(state, node))),
+        None => format!("`disco volume restore {name}` goes on with its backup"),
+    };
     let is_away = pair.writer.is_none() && takes_over_in_ms(input, pair).is_some();
     let is_down = pair.writer.is_some_and(|writer| !writer.is_primary);
-    Some(if may_take_over(group) && (is_away || is_down && !record.is_yielding) {
-        match takes_over_in_ms(input, pair).filter(|_| is_away) {
-            Some(ms) if pair.mirror.is_some() => {
-                format!("{writer} does not answer, and {mirror} takes over in {}", rough(ms))
-            }
-            None if pair.mirror.is_some() => format!("{mirror} takes over"),
-            Some(_) => format!("neither {writer} nor its mirror on {mirror} answers"),
-            None => format!(
-                "{writer} has restarted, and its mirror on {mirror} may have newer data: bring \
+    Some(
+        if may_take_over(group)
+            && (is_away || is_down && (!record.is_yielding || pair.mirror.is_none()))
+        {
+            match takes_over_in_ms(input, pair).filter(|_| is_away) {
+                Some(ms) if pair.mirror.is_some() => {
+                    format!("{writer} does not answer, and {mirror} takes over in {}", rough(ms))
+                }
+                None if pair.mirror.is_some() => format!("{mirror} takes over"),
+                Some(_) => format!("neither {writer} nor its mirror on {mirror} answers"),
+                None => format!(
+                    "{writer} has stopped writing, and its mirror on {mirror} may have newer data: bring \
                  that node back, or run {}",
-                promote(writer)
-            ),
-        }
-    } else if is_away {
-        let way_out = match pair.mirror {
-            Some(one) if one.is_whole() => format!("{} goes on with that data", promote(mirror)),
-            _ => format!("`disco volume restore {name}` goes on with its backup"),
-        };
-        format!(
-            "{writer} does not answer, and no mirror is known to have all writes: bring it back, \
+                    promote(writer)
+                ),
+            }
+        } else if is_away {
+            format!(
+                "{writer} does not answer, and no mirror is known to have all writes: bring it back, \
              or {way_out}"
-        )
-    } else if record.is_doubted {
-        format!(
-            "{writer} may lack writes, because its disk has failed or the cluster was recovered: \
+            )
+        } else if record.is_doubted && pair.writer.is_some_and(|writer| writer.lacks_file) {
+            format!("its file on {writer} is gone, and the mirror may lack writes: {way_out}")
+        } else if record.is_doubted && record.mirror.is_none() {
+            format!("{writer} may lack writes: {} goes on with its data", promote(writer))
+        } else if record.is_doubted {
+            format!(
+                "{writer} may lack writes, because its disk has failed or the cluster was recovered: \
              choose it or its mirror on {mirror} with {}",
-            promote("NODE")
-        )
-    } else if record.is_yielding {
-        format!("it is moving to {mirror}")
-    } else if record.stage != MirrorStage::Active {
-        let verb = if record.stage == MirrorStage::Starting { "gets" } else { "loses" };
-        format!("it {verb} its mirror, for which its services restart")
-    } else {
-        pair.writer.filter(|writer| !writer.may_write())?;
-        format!("{writer} is about to go on alone")
-    })
+                promote("NODE")
+            )
+        } else if record.is_yielding {
+            format!("it is moving to {mirror}")
+        } else if record.stage != MirrorStage::Active {
+            let verb = if record.stage == MirrorStage::Starting { "gets" } else { "loses" };
+            format!("it {verb} its mirror or changes its size, for which its services restart")
+        } else {
+            pair.writer.filter(|writer| !writer.may_write())?;
+            format!("{writer} is about to go on alone")
+        },
+    )
 }
 
 pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
@@ -162,31 +176,51 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
     }
 }
 
-/// Why a mirror that is in step could not take over. A drain is the user's own doing.
+/// Why a mirror that is in step could not take over.
 fn lacks_failover(input: &PlanInput, volume: &VolumeRecord, mirror: &NodeRecord) -> Option<String> {
     if needed_manager(input, volume.node).is_some() {
         return Some("the loss of a manager would leave no majority; it needs three".into());
     }
-    let group = group(input, volume.number);
-    nodes::check_services(input.state, &group, mirror)
-        .err()
-        .filter(|_| input.state.takes_tasks(mirror))
+    if mirror.state == NodeState::Draining {
+        let name = &mirror.name;
+        return Some(format!("{name} is draining, until `disco node drain {name} --off`"));
+    }
+    nodes::check_services(input.state, &group(input, volume.number), mirror).err()
 }
 
 /// # Errors
-/// Why a person may not make this node the writer now.
-pub(crate) fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), String> {
+/// Why a person may not make this change to a mirrored volume now.
+pub(crate) fn check_request(input: &PlanInput, change: &VolumeChange) -> Result<(), String> {
+    match change {
+        VolumeChange::Promote { name, node } => check_promotion(input, name, *node),
+        // The present mirror is given up for the new one.
+        VolumeChange::Move { name, node } | VolumeChange::MoveMirror { name, node } => {
+            let group = group_of(input, name);
+            let is_new =
+                |pair: &Pair| pair.volume.node != *node && pair.record.mirror != Some(*node);
+            let new = input.state.nodes.get(node).filter(|_| group.iter().any(is_new));
+            new.map_or(Ok(()), |node| nodes::check(input.state, &group, node))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn group_of<'a>(input: &PlanInput<'a>, name: &str) -> Vec<Pair<'a>> {
+    input.state.volume(name).map(|volume| group(input, volume.number)).unwrap_or_default()
+}
+
+fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), String> {
     let (state, now) = (input.state, input.now.mono);
-    let group = state.volume(name).map(|volume| group(input, volume.number)).unwrap_or_default();
+    let group = group_of(input, name);
     let works = group.iter().all(|pair| pair.writer.is_some_and(MirrorStatus::may_write));
     for pair in group {
         let writer = pair.volume.node;
-        let chosen = if node == writer { pair.writer } else { pair.mirror };
+        let chosen = last_status(input, &pair, node);
         let silent_ms =
             now - input.observed.mirrors.silent_since(pair.number, writer).unwrap_or(now);
         let [writer_name, chosen_name] = [writer, node].map(|node| name_of(state, node));
         let why = match (pair.writer, chosen) {
-            _ if node != writer && pair.record.mirror != Some(node) => {
+            _ if node != writer && !pair.record.has_file_on(node) => {
                 format!("{chosen_name} has neither the volume nor its mirror")
             }
             _ if works => {
@@ -219,7 +253,10 @@ pub(crate) fn warnings(
     for (name, bytes) in all.sizes.iter().filter(|(name, _)| all.of(name).mirrors.is_some()) {
         let check = |node: &NodeRecord| {
             state.check_mirrors_on(node)?;
-            state.check_room_for_mirror(node, *bytes, |other| other == name)
+            // The other volumes of this declaration may change their sizes too.
+            let others = state.volumes_on(node.id).chain(state.mirrors_on(node.id));
+            let theirs: u64 = others.filter(|n| n != name).filter_map(|n| all.sizes.get(n)).sum();
+            state.check_room_for_mirror(node, bytes + theirs, |n| all.sizes.contains_key(n))
         };
         let writer = state.volume(name).and_then(|volume| state.nodes.get(&volume.node));
         let mut lacks = Vec::from_iter(writer.and_then(|node| check(node).err()));
