@@ -48,8 +48,8 @@ class Trio:
             raise Failed(f"the witness says: {self.bench.findings[0]}")
         self.say(f"  {what}")
 
-    def declare(self, mirrors: bool, service: str = SERVICE) -> None:
-        volume = f'cluster.volume("db", {{ size: "{VOLUME_MIB}MiB"{", mirrors: 2" * mirrors} }});'
+    def declare(self, mirrors: bool, service: str = SERVICE, has_size: bool = True) -> None:
+        volume = f'cluster.volume("db", {{ size: "{VOLUME_MIB}MiB"{", mirrors: 2" * mirrors} }});' * has_size
         (self.lan.project / "cluster.js").write_text(f"{self.lan.init()}export function configure(cluster) {{\n{volume}\n{service}\n}}\n")
         self.bench.is_mirrored &= mirrors
         self.lan.disco("apply", "--yes", "--no-wait")
@@ -177,15 +177,16 @@ def mirror_full(trio: Trio) -> None:
         trio.postgres.ask(trio.writer, "psql", "-Xc", rows)
 
 
-def unmirror(trio: Trio) -> None:
-    trio.declare(mirrors=False)
+def unmirror(trio: Trio, has_size: bool = True) -> None:
+    trio.declare(mirrors=False, has_size=has_size)
     trio.wait("the mirror and its file are gone", lambda: trio.volume()["mirror"] is None and not trio.file_on(trio.mirror))
     trio.wait("the status has no problem", lambda: not trio.lan.problems())
     trio.bench.check(trio.serves())
 
 
 def new_mirror_full(trio: Trio) -> None:
-    unmirror(trio)
+    """The volume is a plain folder before, like most that get a mirror."""
+    unmirror(trio, has_size=False)
     with full_disk(trio, VOLUME_MIB // 2):
         try:
             trio.declare(mirrors=True)

@@ -397,7 +397,8 @@ impl World {
     /// The machine is off, and will boot with an empty folder for volumes.
     pub fn wipe_mirrors(&mut self, host: usize) {
         for (_, device) in self.drbd.iter_mut().filter(|(key, _)| key.1 == host) {
-            *device = Device { is_wiped: true, ..Device::default() };
+            let (turn, steps) = (device.turn, device.steps);
+            *device = Device { is_wiped: true, turn, steps, ..Device::default() };
         }
     }
 

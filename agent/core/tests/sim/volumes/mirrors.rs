@@ -146,7 +146,9 @@ fn at_rest(world: &mut World) -> (usize, usize) {
     until(world, "the nodes do not return", are_all_there);
     until(world, "the mirrors do not get in step", |world| pair(world).is_some());
     until(world, "a problem stays", |world| {
-        problems(world).is_some_and(|problems| problems.is_empty()) && pair(world).is_some()
+        let problems = problems(world);
+        world.note(63, 0, || format!("problems: {problems:?}"));
+        problems.is_some_and(|problems| problems.is_empty()) && pair(world).is_some()
     });
     pair(world).expect("it was just there")
 }

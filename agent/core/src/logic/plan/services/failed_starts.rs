@@ -8,6 +8,7 @@ use disco_model::{
     base::ids::NodeId,
     problem::Problem,
     services::{
+        service::ServiceSpec,
         service_record::{Rollout, ServiceRecord},
         task::{TaskNumber, TaskRecord},
         task_note::TaskNote,
@@ -37,7 +38,16 @@ impl FailedStarts {
         for task in state.tasks.values().filter(|task| fails_to_start(task)) {
             let since = *self.failing_since.entry(task.number).or_insert(now);
             let wait_ms = if task.started { OLD_MOVES_AFTER_MS } else { NEW_MOVES_AFTER_MS };
-            if since + wait_ms <= now && is_proven(state, task) {
+            // A task also fails while its mirrored volume waits, which is no fault of its node.
+            let has_mirror = |spec: &ServiceSpec| {
+                spec.data()
+                    .flat_map(|name| state.volume(name))
+                    .any(|v| state.mirror(v.number).is_some())
+            };
+            if since + wait_ms <= now
+                && is_proven(state, task)
+                && !state.spec_of(task).is_some_and(has_mirror)
+            {
                 self.failures
                     .entry(task.service.clone())
                     .or_default()
