@@ -110,7 +110,12 @@ GATE = [
     # A mutant is a deliberate bug. The simulator must find each mutant, and must find no bug in the unchanged code.
     # The time limit for a mutant is long, because the job may get little CPU time.
     # `--mix` takes the faults of a mutant without its bug: here, those of mirrored volumes.
-    Job("sim", shell("sim --seeds 1000; sim --mix writer-does-not-freeze --seeds 20; sim --mutants --budget 3000"), ["build"], patient=True),
+    Job(
+        "sim",
+        shell("sim --seeds 1000; sim --mix writer-does-not-freeze --seeds 20; sim --mutants --budget 3000"),
+        ["build"],
+        patient=True,
+    ),
     cargo("clippy", "cargo clippy --workspace --all-targets --locked -- -D warnings", needs=["clippy"]),
     cargo("doc", "RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --locked; cargo test --workspace --locked --doc"),
     # Compares the pages of commands, settings and limits with the tables in the code.
