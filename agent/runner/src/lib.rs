@@ -22,6 +22,7 @@ mod health;
 pub mod layers;
 pub mod lease;
 mod message;
+pub mod mirror;
 pub mod network;
 pub mod record;
 pub mod renewal;
@@ -288,7 +289,10 @@ impl PreparedRunner {
                 StopCause::Idle => {
                     switch.with(Switch::remove_if_empty).await;
                     if supervisor.is_shutting_down() {
-                        helpers::unblock(move || storage::mirror::stop_all(&folder, false)).await;
+                        helpers::unblock(move || {
+                            mirror::stop_all(&folder, false, tasks::kill::without_waiting)
+                        })
+                        .await;
                     }
                     return Ok(());
                 }
@@ -432,7 +436,7 @@ async fn serve(
             served
         }
         Ok(Some(Request::MirrorSupport)) => {
-            disco_os::frame::send(&mut &*stream, &storage::mirror::support()).await
+            disco_os::frame::send(&mut &*stream, &mirror::support()).await
         }
         Ok(Some(Request::Mirror { node, folder, order })) => {
             let _ = messages.send(Message::Unpacking).await;

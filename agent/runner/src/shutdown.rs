@@ -8,8 +8,8 @@
 
 use super::{
     message::{Message, Shutdown},
+    mirror,
     record::{self, TaskFile, TaskRecords},
-    storage::mirror,
 };
 use async_channel::Sender;
 use disco_model::services::task::SHUT_DOWN;
@@ -67,7 +67,10 @@ pub(crate) async fn watch(tasks: TaskRecords, is_service: bool, messages: Sender
     }
     loop {
         let folder = folder.clone();
-        helpers::unblock(move || mirror::stop_all(&folder, true)).await;
+        helpers::unblock(move || {
+            mirror::stop_all(&folder, true, crate::tasks::kill::without_waiting)
+        })
+        .await;
         Timer::after(Duration::from_secs(1)).await;
     }
 }

@@ -5,7 +5,8 @@ use super::{
     copies::process,
     layers,
     message::Message,
-    storage::{delete, device, disk, look, mirror},
+    mirror,
+    storage::{delete, device, disk, look},
 };
 use async_channel::Sender;
 use disco_model::{
@@ -111,7 +112,8 @@ pub(super) async fn serve_mirror(
     let (done, answer) = async_channel::bounded(1);
     // Not a helper thread: all of those may be waiting for the frozen volume that this resumes.
     thread::Builder::new().spawn(move || {
-        let answer = mirror::carry_out(&runner, &node, daemon, &order);
+        let answer =
+            mirror::carry_out(&runner, &node, daemon, &order, crate::tasks::kill::without_waiting);
         let _ = done.try_send(answer.map_err(|error| error.to_string()));
     })?;
     frame::send(&mut &*stream, &answer.recv().await.map_err(io::Error::other)?).await

@@ -5,7 +5,7 @@ use super::process::detach::{Detached, detach};
 use disco_model::base::codec;
 use disco_net::links::mirror_tunnel::{self, KernelEnd};
 use disco_os::syscall;
-use disco_runner::storage::mirror::TunnelOrder;
+use disco_runner::mirror::TunnelOrder;
 use smol::Async;
 use std::{
     io::{self, Read, Write},

@@ -21,7 +21,7 @@ const RESET_WITHIN: f64 = 16.0;
 const SLOWER: f64 = 4.0;
 
 /// The service `caller` calls the services `one` and `two` in a loop, and writes a timestamp for
-/// each call to a file. The timestamps are the machine's uptime, because busybox has no other
+/// each call to a file; `NAME.began` has the beginnings of those that failed. The timestamps are the machine's uptime, because busybox has no other
 /// precise clock. `caller` also keeps an idle connection to `one`, and records when this connection
 /// ends.
 const SERVICES: &str = r#"
@@ -29,7 +29,7 @@ const SERVICES: &str = r#"
   cluster.service("two", { ...server, replicas: 2 });
   cluster.service("one", server);
   const call = "printf 'GET / HTTP/1.0\\r\\n\\r\\n' | /busybox nc -w 30 $name 80 | /busybox grep -q page";
-  const forever = `while :; do ${call} && file=$name || file=$name.failed; read -r now _ </proc/uptime; echo $now >>/$file; /busybox usleep 20000; done`;
+  const forever = `while :; do read -r began _ </proc/uptime; ${call} && file=$name || { file=$name.failed; echo $began >>/$name.began; }; read -r now _ </proc/uptime; echo $now >>/$file; /busybox usleep 20000; done`;
   const idle = "/busybox mkfifo /silent; while :; do /busybox nc one 80 <>/silent; read -r now _ </proc/uptime; echo $now >>/idle.ended; /busybox usleep 200000; done";
   cluster.service("caller", { image: "app", stop: { signal: "SIGKILL" }, links: ["one", "two"], place: { avoid: ["one", "two"] },
     command: ["/busybox", "sh", "-c", `for name in one two; do (${forever}) & done; ${idle}`] });
@@ -162,6 +162,7 @@ fn a_silent_node_costs_no_new_connection(project: &Project) {
     wait_until(SOON, "the idle connection to be open for a second", is_open, || project.tell());
     let cut_at = now();
     let cable = PulledCable::of(&address, project.processes_of(&address));
+    let is_cut_at = now();
     wait_until(
         SOON,
         "the idle connection to end",
@@ -175,7 +176,8 @@ fn a_silent_node_costs_no_new_connection(project: &Project) {
         String::new,
     );
     let reset = after("idle.ended", cut_at).expect("it has ended");
-    let failed = after("two.failed", cut_at);
+    // A call that was in progress at the cut is no new connection.
+    let failed = after("two.began", is_cut_at);
     println!(
         "silent node: an idle connection ended after {reset:.2} s; `two` was not reached for \
          {:.2} s",

@@ -29,8 +29,8 @@ const FILES_MAX: usize = 16 * 3 + 32;
 
 pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let cluster = Cluster::bootstrap(bin_dir)?;
-    let cycles = repeated("DISCO_DEPLOYS", DEPLOYS_IN_CI).max(3 * DEPLOYS_BETWEEN);
-    let mark = FULL_AFTER.min(cycles / 3);
+    let cycles = repeated("DISCO_DEPLOYS", DEPLOYS_IN_CI).max(3);
+    let (mark, between) = (FULL_AFTER.min(cycles / 3), DEPLOYS_BETWEEN.min(cycles / 3));
     let nodes: Vec<(String, u32)> = cluster.processes();
     let began = Instant::now();
     let mut deployed = 0;
@@ -47,9 +47,9 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let lower = |one: Vec<u64>, other: Vec<u64>| {
         one.into_iter().zip(other).map(|(one, other)| one.min(other)).collect::<Vec<u64>>()
     };
-    let first = lower(until(mark)?, until(mark + DEPLOYS_BETWEEN)?);
+    let first = lower(until(mark)?, until(mark + between)?);
     let samplers: Vec<Sampler> = nodes.iter().map(|(_, pid)| Sampler::start(*pid)).collect();
-    let left = lower(until(cycles)?, until(cycles + DEPLOYS_BETWEEN)?);
+    let left = lower(until(cycles)?, until(cycles + between)?);
     let took = began.elapsed();
     let status = cluster.wait_for("the tasks of earlier versions to end", |status| {
         let running = status.services.iter().flat_map(|s| &s.tasks).count();

@@ -172,9 +172,9 @@ impl PendingContainer {
             }
             let mirrored = path.clone();
             let is_mirrored =
-                helpers::unblock(move || storage::mirror::is_mirrored(&mirrored)).await;
+                helpers::unblock(move || storage::paths::is_mirrored(&mirrored)).await;
             if is_mirrored {
-                let prepared = storage::mirror::prepare(path.clone()).await;
+                let prepared = storage::mirrored::prepare(path.clone()).await;
                 prepared.map_err(cannot(format!("use the volume {name}")))?;
             }
             if self.task.order.filled.contains(&number) {

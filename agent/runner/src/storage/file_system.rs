@@ -1,7 +1,7 @@
 //! Checks and mounts the file system of a volume or a device, whether it is ext4 or XFS.
 
 use super::{
-    loop_volume, mirror,
+    paths,
     tool::{self, INPUT},
     xfs,
 };
@@ -27,7 +27,7 @@ pub(super) fn check(input: &File, flags: &str) -> io::Result<()> {
 /// Returns a mount that has no mount point. `path`: the volume or the device, for the error
 /// message.
 pub(super) fn mount(device: &File, path: &Path) -> io::Result<OwnedFd> {
-    let name = loop_volume::name_of(device)?;
+    let name = paths::of_open(device)?;
     let is_xfs = xfs::superblock(device)?.is_some();
     let failed = |error| {
         let hint = if is_xfs {
@@ -42,7 +42,7 @@ pub(super) fn mount(device: &File, path: &Path) -> io::Result<OwnedFd> {
     fsconfig_set_string(&context, "source", &name)?;
     // With `discard`, deleting files in the volume frees space on the node's disk. A mirrored
     // volume keeps all its space.
-    if !mirror::is_mirrored(path) {
+    if !paths::is_mirrored(path) {
         fsconfig_set_flag(&context, "discard")?;
     }
     // Without `nouuid`, XFS refuses the volume while an administrator has a copy of its file

@@ -12,8 +12,8 @@
 
 use super::{
     disk::DiskOrderRecord,
-    file_system, mirror,
-    paths::{GROWS, MOUNT, SPARE, beside, remove},
+    file_system,
+    paths::{self, GROWS, MOUNT, SPARE, beside, remove},
     tool::{self, INPUT},
     xfs,
 };
@@ -121,7 +121,7 @@ pub(super) fn try_lock(path: &Path) -> io::Result<Option<File>> {
 
 /// Opens the loop device to which this file is attached. The file stays attached as long as the
 /// device is open.
-pub(super) fn device_of(file: &fs::Metadata) -> io::Result<Option<File>> {
+fn device_of(file: &fs::Metadata) -> io::Result<Option<File>> {
     let is_loop = |entry: &fs::DirEntry| {
         entry
             .file_name()
@@ -147,13 +147,26 @@ fn device_for(path: &Path) -> io::Result<File> {
 }
 
 /// Attaches a file that nothing uses to a loop device.
-pub(super) fn bind(path: &Path) -> io::Result<File> {
+pub(crate) fn bind(path: &Path) -> io::Result<File> {
     patiently(|| try_lock(path)?.map_or(Ok(None), |file| try_bind(&file)))
 }
 
-/// The path of an open device.
-pub(super) fn name_of(device: &File) -> io::Result<PathBuf> {
-    fs::read_link(format!("/proc/self/fd/{}", device.as_raw_fd()))
+/// Opens the device through which a mirrored volume is mounted.
+///
+/// # Errors
+/// This node is not its writer now.
+pub(super) fn mirror_device(path: &Path) -> io::Result<File> {
+    // Not through netlink, which a process with a network of its own cannot ask.
+    let open = || {
+        let name = paths::of_open(&device_of(&fs::metadata(path).ok()?).ok()??).ok()?;
+        let holders = Path::new("/sys/block").join(name.file_name()?).join("holders");
+        // DRBD refuses to open a secondary.
+        File::open(Path::new("/dev").join(fs::read_dir(holders).ok()?.next()?.ok()?.file_name()))
+            .ok()
+    };
+    open().ok_or_else(|| {
+        io::Error::other("it has a mirror, and the leader does not let this node write yet")
+    })
 }
 
 /// Attaches a locked file to a free loop device.
@@ -208,8 +221,8 @@ pub fn mount(path: &Path) -> io::Result<DetachedMount> {
     let disk = path.is_symlink().then(|| DiskOrderRecord::of_open(path)).transpose()?;
     let device = match &disk {
         Some(note) => File::open(note.device()?),
-        None if mirror::is_mirrored(path) => {
-            mirror::device_of(path).and_then(|device| device.lock_shared().map(|()| device))
+        None if paths::is_mirrored(path) => {
+            mirror_device(path).and_then(|device| device.lock_shared().map(|()| device))
         }
         None => device_for(path),
     }?;

@@ -14,10 +14,10 @@ pub(super) mod disk_report;
 mod file_system;
 mod inspection;
 pub mod loop_volume;
-pub mod mirror;
+pub(crate) mod mirrored;
 pub mod paths;
-mod resize;
-mod tool;
+pub(crate) mod resize;
+pub(crate) mod tool;
 mod xfs;
 
 pub(crate) use inspection::check_present;

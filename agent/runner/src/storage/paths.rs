@@ -5,6 +5,7 @@ use disco_os::folder;
 use std::{
     fs::{self, File, TryLockError},
     io::{self, ErrorKind},
+    os::fd::AsRawFd,
     path::{Path, PathBuf},
 };
 
@@ -20,12 +21,12 @@ pub(super) const SIZE_LOCK: &str = "size-lock";
 /// Extension of the second copy that exists while a volume is created or resized. The new volume is
 /// written under this name. After the two copies are swapped, the old volume has this name until it
 /// is deleted.
-pub(super) const SPARE: &str = "spare";
+pub(crate) const SPARE: &str = "spare";
 /// Extension of a marker file that exists while the volume is being enlarged. During that time, the
 /// volume's file may be larger than the file system in it.
 pub(super) const GROWS: &str = "grows";
 /// Extension of DRBD's metadata, for a volume with a mirror.
-pub(super) const MIRROR: &str = "mirror";
+pub(crate) const MIRROR: &str = "mirror";
 /// Extension of the mount point for a volume that has a `size`.
 pub(super) const MOUNT: &str = "mount";
 
@@ -40,7 +41,7 @@ pub fn beside(path: &Path, extension: &str) -> PathBuf {
 
 /// Opens a lock file and tries to lock it. The returned flag says whether this process got the
 /// lock.
-pub(super) fn try_lock(path: &Path) -> io::Result<(File, bool)> {
+pub(crate) fn try_lock(path: &Path) -> io::Result<(File, bool)> {
     let file = File::options().create(true).truncate(false).write(true).open(path)?;
     match file.try_lock() {
         Ok(()) => Ok((file, true)),
@@ -68,8 +69,17 @@ pub fn delete(path: &Path) -> io::Result<()> {
 }
 
 /// Deletes a file or a folder, if there is one.
-pub(super) fn remove(path: &Path) -> io::Result<()> {
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
     if path.is_file() { fs::remove_file(path) } else { folder::delete(path) }
+}
+
+pub(crate) fn is_mirrored(path: &Path) -> bool {
+    beside(path, MIRROR).exists()
+}
+
+/// The path of an open device.
+pub(crate) fn of_open(device: &File) -> io::Result<PathBuf> {
+    fs::read_link(format!("/proc/self/fd/{}", device.as_raw_fd()))
 }
 
 #[cfg(test)]

@@ -76,7 +76,7 @@ pub(crate) fn prepare_unfinished(path: &Path, size: Option<u64>) -> io::Result<(
 }
 
 /// Like [`prepare`], but it blocks. `users`: as for [`attempt`].
-pub(super) fn prepare_now(
+pub(crate) fn prepare_now(
     path: &Path,
     size: Option<u64>,
     users: Option<(&Path, u64)>,

@@ -14,7 +14,7 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 const SAID_BYTES_MAX: u64 = 300;
 
 /// `line`: a program and its arguments, with spaces between them.
-pub(super) fn command(line: &str) -> Command {
+pub(crate) fn command(line: &str) -> Command {
     let mut words = line.split(' ');
     let mut command = Command::new(words.next().unwrap_or_default());
     command.args(words).env_clear().env("PATH", PATH);
@@ -28,7 +28,7 @@ pub(super) fn command(line: &str) -> Command {
 /// # Errors
 /// The program is missing, or its exit code is greater than the argument `fine`. The message is
 /// meant for the user.
-pub(super) fn run(command: Command, input: &File, fine: i32) -> io::Result<()> {
+pub(crate) fn run(command: Command, input: &File, fine: i32) -> io::Result<()> {
     code(command, input, fine).map(drop)
 }
 

@@ -2,7 +2,7 @@
 //! on disk.
 
 use super::kill;
-use crate::{cgroups::groups, container, record, storage::mirror};
+use crate::{cgroups::groups, container, mirror, record};
 use disco_model::services::runner::RUNNER_PID;
 use disco_os::{
     process::ProcessRecord,
@@ -44,7 +44,7 @@ pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
     while Instant::now() < deadline && ending.iter().filter(|task| task.runs()).count() > 0 {
         thread::sleep(LOOK_AGAIN);
     }
-    mirror::stop_all(folder, true);
+    mirror::stop_all(folder, true, kill::without_waiting);
     let mut failed = Ok(());
     for ended in ending {
         let runs = ended.first_runs();
@@ -64,7 +64,7 @@ pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
         runner.end(RUNNER_ENDS_WITHIN)?;
     }
     container::network::switch::remove(folder);
-    mirror::stop_all(folder, false);
+    mirror::stop_all(folder, false, kill::without_waiting);
     failed
 }
 

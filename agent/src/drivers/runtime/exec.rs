@@ -163,7 +163,7 @@ impl RunnerHandle {
     pub(crate) async fn mirror_support(&self) -> Option<MirrorSupport> {
         if !self.is_service {
             // It has the rights of this process, and may rest.
-            return Some(disco_runner::storage::mirror::support());
+            return Some(disco_runner::mirror::support());
         }
         let stream = resident::connect(&self.runner).await.ok();
         ask(&stream.filter(|_| self.skipped.load(Relaxed) == 0)?, &Request::MirrorSupport)

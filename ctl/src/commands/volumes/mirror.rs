@@ -1,6 +1,6 @@
 //! `disco volume promote`: a person chooses which node of a mirrored volume goes on.
 
-use super::{backup::node_named, users::until_used, volume};
+use super::{backup::node_named, users::until_used};
 use crate::{
     commands::session::ClusterSession,
     render::services::name_of,
@@ -16,15 +16,14 @@ use proto::v1::{self, write_request::Op};
 
 pub(super) async fn promote(
     mut session: ClusterSession,
-    name: &str,
+    status: &v1::Status,
+    volume: &v1::Volume,
     node: &str,
     yes: bool,
 ) -> Result<Exit, Failure> {
+    let name = &volume.name;
     let what = format!("cannot let {node} go on with volume `{name}`");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
-    let volume = volume::find(&status.volumes, &session.project()?, name)
-        .ok_or_else(|| volume::unknown(&status, name))?;
-    let node = node_named(&status, node)?;
+    let node = node_named(status, node)?;
     let Some(mirror) = &volume.mirror else {
         return Err(Failure::negative(what).because("it has no `mirrors`"));
     };

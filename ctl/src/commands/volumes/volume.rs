@@ -24,7 +24,7 @@ use disco_model::{
 use proto::v1::{self, volume_output::Output, write_request};
 use std::{path::Path, time::Instant};
 
-pub async fn run(session: ClusterSession, command: VolumeCommand) -> Result<Exit, Failure> {
+pub async fn run(mut session: ClusterSession, command: VolumeCommand) -> Result<Exit, Failure> {
     match command {
         VolumeCommand::Ls { stale } => list(session, stale).await,
         VolumeCommand::Inspect { name } => inspect(session, &name).await,
@@ -36,7 +36,11 @@ pub async fn run(session: ClusterSession, command: VolumeCommand) -> Result<Exit
             refill(session, &name, &from, to.as_deref(), yes).await
         }
         VolumeCommand::Promote { name, node, yes } => {
-            mirror::promote(session, &name, &node, yes).await
+            let status = session.client.status(false).await;
+            let status = status.map_err(|e| e.failure("cannot look at the volumes"))?;
+            let volume = find(&status.volumes, &session.project()?, &name)
+                .ok_or_else(|| unknown(&status, &name))?;
+            mirror::promote(session, &status, volume, &node, yes).await
         }
         VolumeCommand::Rm { name, yes } => remove(session, &name, yes).await,
         VolumeCommand::Accept { name } => accept(session, &name).await,

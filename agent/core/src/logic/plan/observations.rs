@@ -16,7 +16,7 @@ use crate::logic::{
         machines::{launches::Launches, provider_polling::ProviderPolling},
         network::{address_attachment::AddressAttachment, dns_records::DnsRecords},
         retries::RetryBackoff,
-        volumes::{disk_calls::DiskCalls, mirrors::MirrorAnswers},
+        volumes::{disk_calls::DiskCalls, mirror_answers::MirrorAnswers},
     },
     state::State,
 };

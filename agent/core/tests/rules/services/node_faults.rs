@@ -125,21 +125,30 @@ fn a_task_that_does_not_start_moves_only_if_its_version_runs_elsewhere() {
 
 #[test]
 fn the_only_task_of_a_service_moves_if_it_no_longer_starts() {
-    let mut cluster = Cluster::new(2);
-    cluster.run("db", spec("a", 1));
-    let number = cluster.newest("db").number;
-    cluster.report_change(number, |seen| {
-        (seen.state, seen.pid, seen.note) = (TaskState::Starting, 0, Some(TaskNote::NotStarted));
-        seen.error = "read-only file system".into();
-    });
-    cluster.plan();
-    cluster.advance(29_000);
-    cluster.plan();
-    assert_eq!(cluster.spread("db"), [1, 0], "a task that has run gets 30 s");
-    cluster.advance(1_000);
-    cluster.plan();
-    cluster.settle();
-    assert_eq!(cluster.spread("db"), [0, 1]);
+    let fail = |cluster: &mut Cluster| {
+        cluster.report_change(cluster.newest("db").number, |seen| {
+            (seen.state, seen.pid) = (TaskState::Starting, 0);
+            (seen.note, seen.error) = (Some(TaskNote::NotStarted), "no such file".into());
+        });
+        cluster.plan();
+    };
+    for fails_everywhere in [false, true] {
+        let mut cluster = Cluster::new(2);
+        cluster.run("db", spec("a", 1));
+        fail(&mut cluster);
+        cluster.advance(29_000);
+        cluster.plan();
+        assert_eq!(cluster.spread("db"), [1, 0], "a task that has run gets 30 s");
+        cluster.advance(1_000);
+        cluster.plan();
+        cluster.plan();
+        if fails_everywhere {
+            fail(&mut cluster);
+        }
+        cluster.settle();
+        let is_named = cluster.problems().iter().any(|text| text.contains("n1 cannot start"));
+        assert_eq!((cluster.spread("db"), is_named), (vec![0, 1], !fails_everywhere));
+    }
 }
 
 #[test]

@@ -156,7 +156,7 @@ impl World {
         status
     }
 
-    /// Simulates `storage::mirror::carry_out`.
+    /// Simulates `disco_runner::mirror::carry_out`.
     fn carry_out_mirror(&mut self, host: usize, order: &MirrorOrder) -> MirrorAnswer {
         let number = order.number;
         let before = self.reported(number, host);

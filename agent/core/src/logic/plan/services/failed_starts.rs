@@ -28,8 +28,9 @@ const NAMED_MS: u64 = AVOIDED_MS + 120_000;
 #[derive(Clone, Debug, Default)]
 pub(in crate::logic::plan) struct FailedStarts {
     failing_since: BTreeMap<TaskNumber, u64>,
-    /// By service and node: when a start has last failed, and why.
-    failures: BTreeMap<String, BTreeMap<NodeId, (u64, String)>>,
+    /// By service and node: when a start has last failed, and why. There is no reason if the
+    /// service has then failed on the next node too, so that this one is not to blame.
+    failures: BTreeMap<String, BTreeMap<NodeId, (u64, Option<String>)>>,
 }
 
 impl FailedStarts {
@@ -51,7 +52,11 @@ impl FailedStarts {
                 self.failures
                     .entry(task.service.clone())
                     .or_default()
-                    .insert(task.node, (now, task.seen.error.clone()));
+                    .insert(task.node, (now, Some(task.seen.error.clone())));
+            }
+            if !runs(state, &task.service) {
+                let known = self.failures.get_mut(&task.service).into_iter().flatten();
+                known.filter(|(node, _)| **node != task.node).for_each(|(_, (_, why))| *why = None);
             }
         }
         self.failures.retain(|service, nodes| {
@@ -88,10 +93,7 @@ impl FailedStarts {
         &'a self,
         state: &'a State,
     ) -> impl Iterator<Item = Problem> + 'a {
-        let running = self
-            .failures
-            .iter()
-            .filter(|(service, _)| state.tasks_of(service).any(|task| task.wanted && task.is_up()));
+        let running = self.failures.iter().filter(|(service, _)| runs(state, service));
         running.flat_map(move |(service, nodes)| {
             let left = nodes.iter().filter(move |(node, _)| {
                 !state.tasks_of(service).any(|task| task.node == **node && fails_to_start(task))
@@ -100,11 +102,15 @@ impl FailedStarts {
                 Some(Problem::StartFails {
                     node: state.nodes.get(node)?.name.clone(),
                     service: service.clone(),
-                    why: why.clone(),
+                    why: why.clone()?,
                 })
             })
         })
     }
+}
+
+fn runs(state: &State, service: &str) -> bool {
+    state.tasks_of(service).any(|task| task.wanted && task.is_up())
 }
 
 /// A download that makes progress is no failure, although the note of the last attempt is still

@@ -7,6 +7,7 @@ pub(super) mod disk_calls;
 pub(super) mod disk_space;
 pub(super) mod disks;
 pub(super) mod host_paths;
+pub(super) mod mirror_answers;
 pub(super) mod mirrors;
 pub(super) mod moves;
 pub(super) mod on_loss;

@@ -11,11 +11,8 @@
 //!
 //! So the writer has every acknowledged write, or else the mirror has them and may take over.
 
-mod answers;
 mod nodes;
 pub(crate) mod report;
-
-pub(in crate::logic::plan) use answers::MirrorAnswers;
 
 use crate::logic::plan::{CallKey, Decision, PlanInput, PlannedCall};
 use disco_model::{

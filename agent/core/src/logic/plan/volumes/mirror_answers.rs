@@ -60,7 +60,7 @@ impl MirrorAnswers {
     }
 
     /// Whether the order that was just `asked` should name the images.
-    pub fn take_images_turn(&mut self, number: u64, node: NodeId, now: u64) -> bool {
+    pub(crate) fn take_images_turn(&mut self, number: u64, node: NodeId, now: u64) -> bool {
         let due = self.0.get_mut(&(number, node)).filter(|known| known.images_due_at <= now);
         due.map(|known| known.images_due_at = now + IMAGES_EVERY_MS).is_some()
     }

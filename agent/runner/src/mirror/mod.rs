@@ -10,13 +10,15 @@ mod tunnel;
 
 pub use tunnel::TunnelOrder;
 
-use super::{
-    device::{self, open_unused},
-    file_system, loop_volume,
-    paths::{self, COPY_LOCK, MIRROR, beside, try_lock},
-    resize,
+use crate::{
+    container::volumes::folders,
+    record,
+    storage::{
+        device, loop_volume,
+        paths::{self, COPY_LOCK, MIRROR, beside, try_lock},
+        resize,
+    },
 };
-use crate::{container::volumes::folders, record, tasks::kill};
 use disco_model::{
     base::codec,
     services::runner::{NodeInfo, VOLUMES},
@@ -24,7 +26,7 @@ use disco_model::{
         MirrorAnswer, MirrorDisk, MirrorLink, MirrorOrder, MirrorStatus, MirrorStep, MirrorSupport,
     },
 };
-use disco_os::{helpers, process, syscall};
+use disco_os::{process, syscall};
 use drbd::Resource;
 use files::Note;
 use std::{
@@ -38,9 +40,10 @@ use std::{
 
 /// How long a step waits for the last unmount, or for a connection.
 const PATIENCE: Duration = Duration::from_secs(8);
-/// How long a task that starts waits for its volume.
-const TASK_WAITS: Duration = Duration::from_secs(20);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
+
+/// Sends SIGKILL to all processes of a task, and does not wait.
+pub(crate) type Kill = fn(&record::TaskFile) -> io::Result<()>;
 
 /// Does not load the module.
 pub fn support() -> MirrorSupport {
@@ -54,54 +57,6 @@ pub fn support() -> MirrorSupport {
     }
 }
 
-pub(crate) fn is_mirrored(path: &Path) -> bool {
-    beside(path, MIRROR).exists()
-}
-
-/// Opens the device through which a mirrored volume is mounted.
-///
-/// # Errors
-/// This node is not its writer now.
-pub(super) fn device_of(path: &Path) -> io::Result<File> {
-    // Not through netlink, which a process with a network of its own cannot ask.
-    let open = || {
-        let name =
-            loop_volume::name_of(&loop_volume::device_of(&fs::metadata(path).ok()?).ok()??).ok()?;
-        let holders = Path::new("/sys/block").join(name.file_name()?).join("holders");
-        // DRBD refuses to open a secondary.
-        File::open(Path::new("/dev").join(fs::read_dir(holders).ok()?.next()?.ok()?.file_name()))
-            .ok()
-    };
-    open().ok_or_else(|| {
-        io::Error::other("it has a mirror, and the leader does not let this node write yet")
-    })
-}
-
-/// Waits until a task can mount the volume, and checks its file system.
-///
-/// # Errors
-/// As [`device_of`], or the file system is damaged.
-pub(crate) async fn prepare(path: PathBuf) -> io::Result<()> {
-    let began = Instant::now();
-    loop {
-        let path = path.clone();
-        match helpers::unblock(move || device_of(&path)).await {
-            Err(_) if began.elapsed() < TASK_WAITS => _ = async_io::Timer::after(LOOK_AGAIN).await,
-            device => {
-                let device = device?;
-                return helpers::unblock(move || check(&device)).await;
-            }
-        }
-    }
-}
-
-fn check(device: &File) -> io::Result<()> {
-    // Keeps mounts and other checks away meanwhile.
-    device.lock()?;
-    let is_mounted = open_unused(&loop_volume::name_of(device)?).is_err();
-    if is_mounted { Ok(()) } else { file_system::check(device, "-p") }
-}
-
 /// An order, with what this node knows of its volume.
 struct Work<'a> {
     runner: &'a Path,
@@ -110,6 +65,7 @@ struct Work<'a> {
     prefix: String,
     order: &'a MirrorOrder,
     note: Note,
+    kill: Kill,
 }
 
 /// Takes the step, unless the order is outdated, and reports the status. `daemon`: its data dir,
@@ -122,6 +78,7 @@ pub(crate) fn carry_out(
     node: &NodeInfo,
     daemon: (String, (u32, u32)),
     order: &MirrorOrder,
+    kill: Kill,
 ) -> io::Result<MirrorAnswer> {
     device::provide(&runner.join(VOLUMES), node.volumes_device.as_deref())
         .map_err(|error| io::Error::other(String::from(error)))?;
@@ -130,7 +87,7 @@ pub(crate) fn carry_out(
     DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&path))?;
     let note = Note::open(&path, order.number)?;
     let prefix = format!("{}{}-{}-", prefix_of(runner), node.cluster, order.number);
-    let mut work = Work { runner, path, prefix, order, note };
+    let mut work = Work { runner, path, prefix, order, note, kill };
     let done = work.take_step(daemon);
     Ok(MirrorAnswer { status: work.status()?, failure: done.err().map(|error| error.to_string()) })
 }
@@ -195,11 +152,11 @@ impl Work<'_> {
                 if status.is_primary { Ok(()) } else { File::open(path)?.sync_all() }
             }
             Demote => self.demote(),
-            Detach => resource.map_or(Ok(()), |one| detach(self.runner, &one)),
+            Detach => resource.map_or(Ok(()), |one| detach(self.runner, &one, self.kill)),
             Release => self.demote().and_then(|()| forget(path)),
             // The file goes first, because without its metadata it would look like a volume.
             Delete => {
-                resource.map_or(Ok(()), |one| detach(self.runner, &one))?;
+                resource.map_or(Ok(()), |one| detach(self.runner, &one, self.kill))?;
                 paths::delete(path).and_then(|()| process::sync_folder_of(path))
             }
         }
@@ -211,8 +168,7 @@ impl Work<'_> {
         files::clean_metadata(&self.path)?;
         let metadata = loop_volume::bind(&beside(&self.path, MIRROR))?;
         let name = format!("{}{}", self.prefix, self.steps()?);
-        let (data_name, metadata_name) =
-            (loop_volume::name_of(&data)?, loop_volume::name_of(&metadata)?);
+        let (data_name, metadata_name) = (paths::of_open(&data)?, paths::of_open(&metadata)?);
         let bytes = self.order.bytes / 4096 * 4096;
         Resource::attach(
             &name,
@@ -253,7 +209,7 @@ impl Work<'_> {
             self.note.pairing == self.order.pairing && status.disk != MirrorDisk::Missing;
         match self.resource()? {
             Some(resource) if is_known => return resource.disconnect(),
-            Some(resource) => detach(self.runner, &resource)?,
+            Some(resource) => detach(self.runner, &resource, self.kill)?,
             None => {}
         }
         // Metadata for a file that has gone would hide that all its blocks are missing.
@@ -314,13 +270,13 @@ fn demote(resource: &Resource) -> io::Result<()> {
 
 /// Ends a resource, whatever uses it. No task learns the result of a frozen write: a resume lets
 /// DRBD report success for what only this node has.
-fn detach(runner: &Path, resource: &Resource) -> io::Result<()> {
+fn detach(runner: &Path, resource: &Resource, kill: Kill) -> io::Result<()> {
     if resource.status.is_primary {
         let number = resource.name.rsplit('-').nth(1).and_then(|number| number.parse().ok());
         let uses = |task: &&record::TaskFile| {
             task.exit.is_none() && number.is_some_and(|number| task.order.volumes.contains(&number))
         };
-        record::all_in(runner)?.iter().filter(uses).try_for_each(kill::without_waiting)?;
+        record::all_in(runner)?.iter().filter(uses).try_for_each(kill)?;
         resource.disconnect()?;
         if resource.status.disk != MirrorDisk::Failed {
             resource.fail_disk()?;
@@ -335,11 +291,11 @@ fn detach(runner: &Path, resource: &Resource) -> io::Result<()> {
 
 /// Ends this node's resources when its daemon has gone for good. While `tasks_run`, only the frozen
 /// ones: nobody would resume them, so their tasks could never end.
-pub(crate) fn stop_all(runner: &Path, tasks_run: bool) {
+pub(crate) fn stop_all(runner: &Path, tasks_run: bool, kill: Kill) {
     let own = drbd::resources().unwrap_or_default().into_iter();
     for resource in own.filter(|one| one.name.starts_with(&prefix_of(runner))) {
         let stopped = match (resource.status.is_frozen, tasks_run) {
-            (true, _) => detach(runner, &resource),
+            (true, _) => detach(runner, &resource, kill),
             // This spares the next start a check of all blocks.
             (false, false) => demote(&resource),
             (false, true) => Ok(()),

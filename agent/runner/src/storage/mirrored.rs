@@ -1,0 +1,39 @@
+//! Makes a volume with a mirror ready for a task. `crate::mirror` attaches it.
+
+use super::{device::open_unused, file_system, loop_volume::mirror_device, paths};
+use disco_os::helpers;
+use std::{
+    fs::File,
+    io,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+/// How long a task that starts waits for its volume.
+const TASK_WAITS: Duration = Duration::from_secs(20);
+const LOOK_AGAIN: Duration = Duration::from_millis(100);
+
+/// Waits until a task can mount the volume, and checks its file system.
+///
+/// # Errors
+/// As [`mirror_device`], or the file system is damaged.
+pub(crate) async fn prepare(path: PathBuf) -> io::Result<()> {
+    let began = Instant::now();
+    loop {
+        let path = path.clone();
+        match helpers::unblock(move || mirror_device(&path)).await {
+            Err(_) if began.elapsed() < TASK_WAITS => _ = async_io::Timer::after(LOOK_AGAIN).await,
+            device => {
+                let device = device?;
+                return helpers::unblock(move || check(&device)).await;
+            }
+        }
+    }
+}
+
+fn check(device: &File) -> io::Result<()> {
+    // Keeps mounts and other checks away meanwhile.
+    device.lock()?;
+    let is_mounted = open_unused(&paths::of_open(device)?).is_err();
+    if is_mounted { Ok(()) } else { file_system::check(device, "-p") }
+}
