@@ -51,6 +51,7 @@ Peer/KeepProgram | unauthenticated | tls     | removed | denied | denied  | yes 
 Peer/NodeUsage   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/NodeMachine | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/NodeVolume  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/NodeMirror  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/TaskExec    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/TaskTunnel  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/ImageDocuments | unauthenticated | tls  | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
@@ -156,6 +157,7 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Peer/TaskLogs" => peer.task_logs(logs()).await.map(drop),
         "Peer/KeepProgram" => peer.keep_program(stream::empty()).await.map(drop),
         "Peer/NodeUsage" => peer.node_usage(v1::Done {}).await.map(drop),
+        "Peer/NodeMirror" => peer.node_mirror(v1::MirrorCall::default()).await.map(drop),
         "Peer/NodeMachine" => peer.node_machine(v1::MachineRequest::default()).await.map(drop),
         "Peer/NodeVolume" => peer.node_volume(stream::empty()).await.map(drop),
         "Peer/TaskExec" => peer.task_exec(stream::empty()).await.map(drop),

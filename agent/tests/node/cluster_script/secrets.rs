@@ -37,7 +37,12 @@ fn until_started_with(node: &Daemon, value: &str) {
 /// Searches this folder recursively for files that contain the secret in plain text.
 fn leaks(folder: &Path) -> Vec<String> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).expect("the folder exists").flatten() {
+    let entries = match fs::read_dir(folder) {
+        // The node has removed the folder of a task meanwhile.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return found,
+        entries => entries.expect("the disk works"),
+    };
+    for entry in entries.flatten() {
         let path = entry.path();
         let kind = entry.file_type().expect("the disk works");
         if kind.is_dir() {
