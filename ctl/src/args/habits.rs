@@ -1,6 +1,8 @@
-//! What to type instead of the commands and flags of Docker and Compose that `disco` does not have.
+//! What to type instead of the commands and flags of Docker, Compose, Heroku and Fly that `disco`
+//! does not have.
 
-/// The habits, separated by `,`, and their hint. A flag follows its command.
+/// The habits, separated by `,`, and their hint. A flag or operand follows its command. `a:*`
+/// stands for Heroku's other commands of the topic `a`.
 const HINTS: &[(&str, &str)] = &[
     ("compose,docker,stack,container", "leave this word out: `disco up`, `disco ps`, `disco down`"),
     (
@@ -33,8 +35,8 @@ const HINTS: &[(&str, &str)] = &[
         "events --since",
         "`disco events` shows all that are kept, and `disco logs --since` the output",
     ),
-    ("info", "`disco status` shows the cluster"),
-    ("rollback", "`disco apply --rollback` brings back the previous version"),
+    ("info,apps:info,checks", "`disco status` shows the cluster"),
+    ("rollback,releases:rollback", "`disco apply --rollback` brings back the previous version"),
     (
         "stop -t,stop --timeout,down -t,down --timeout,restart -t,restart --timeout",
         "set `stop_grace_period` in the Compose file",
@@ -43,11 +45,73 @@ const HINTS: &[(&str, &str)] = &[
         "exec -d,exec --detach",
         "a program in the background stays: `disco exec web sh -c 'PROGRAM >/dev/null 2>&1 &'`",
     ),
+    (
+        "releases,releases:*",
+        "`disco history` lists the versions, and `disco apply --rollback` brings one back",
+    ),
+    (
+        "config:set,config set,secrets,secrets:*",
+        "`disco secret set NAME` stores a value, and `env: { NAME: secret(\"NAME\") }` in \
+         cluster.js passes it on; beside a Dockerfile, write it into .env and run `disco up`",
+    ),
+    (
+        "config:unset,config unset",
+        "take it out of `env` in cluster.js, or out of .env, and run `disco apply`",
+    ),
+    (
+        "env,config:*,config get,config show,config env",
+        "`disco exec SERVICE env` shows a service's variables, `disco secret ls` the secrets",
+    ),
+    (
+        "console,shell,ssh,bash,ps:exec",
+        "`disco exec SERVICE` opens a shell in a task, and `disco run SERVICE sh` in a new one",
+    ),
+    ("open,apps:open", "`disco ps` shows the addresses of the services"),
+    (
+        "launch,apps:create",
+        "`disco up` runs a folder with a Dockerfile or a Compose file; `disco init` prepares a \
+         cluster for it",
+    ),
+    ("apps,apps:*", "`disco project ls` lists the projects, and `disco project rm` removes one"),
+    ("ps:scale,scale count", "`disco scale SERVICE=N` sets the number of tasks"),
+    ("ps:restart,dyno:restart", "`disco restart` restarts services"),
+    ("ps:stop,ps:kill", "`disco stop` stops services"),
+    ("logs:*", "`disco logs -f` follows the output"),
+    (
+        "domains,domains:*,certs,certs:*",
+        "`public: \"example.org\"` in a service gives it a name and a certificate; `disco status` \
+         shows them",
+    ),
+    ("proxy,ps:forward", "`disco forward` brings a port to this machine"),
+    ("dashboard", "`disco ui` shows the cluster in a browser"),
+    ("login,auth,auth:*", "`disco connect` gives this folder access to a cluster"),
 ];
 
 pub fn hint(typed: &str) -> Option<&'static str> {
-    HINTS
-        .iter()
-        .find(|(habits, _)| habits.split(',').any(|habit| habit == typed))
-        .map(|(_, hint)| *hint)
+    let find = |typed: &str| {
+        let found = HINTS.iter().find(|(habits, _)| habits.split(',').any(|habit| habit == typed));
+        found.map(|(_, hint)| *hint)
+    };
+    find(typed).or_else(|| find(&format!("{}:*", typed.split_once(':')?.0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::{parse, table};
+
+    #[test]
+    fn each_habit_gets_its_hint_and_each_hint_names_real_commands() {
+        for (habits, hint) in HINTS {
+            for habit in habits.split(',') {
+                let line = habit.replace('*', "other") + " A=b";
+                let failure = parse(line.split(' ').map(Into::into)).expect_err(habit);
+                assert!(format!("{failure:?}").contains(&format!("{hint:?}")), "{failure:?}");
+            }
+            for named in hint.split('`').filter_map(|part| part.strip_prefix("disco ")) {
+                let words: Vec<String> = named.split(' ').map(Into::into).collect();
+                assert!((1..=words.len()).any(|n| table::find(&words[..n]).is_some()), "{named}");
+            }
+        }
+    }
 }

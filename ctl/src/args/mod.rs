@@ -228,8 +228,9 @@ fn check_operands(spec: &Spec, words: &ParsedArguments) -> Result<(), Failure> {
         .get(spec.operands.len())
         .filter(|_| !spec.operands.iter().any(|o| o.takes_rest || o.name.ends_with("...")))
     {
+        let habit = habits::hint(&format!("{name} {}", words.operands[0]));
         return Err(Failure::error(format!("`disco {name}` does not take `{extra}`"))
-            .hint(format!("usage: {}", help::usage(spec))));
+            .hint(habit.map_or_else(|| format!("usage: {}", help::usage(spec)), str::to_owned)));
     }
     Ok(())
 }
