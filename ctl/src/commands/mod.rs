@@ -54,7 +54,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Init { compose: Some(files), provider, eject, .. } => {
             projects::add::init(&global, out, &provider, &files, eject)
         }
-        Command::Init { provider, .. } => projects::init::run(&global, out, &provider),
+        Command::Init { provider, .. } => projects::add::init_plain(&global, out, &provider),
         Command::Add { files, eject } => projects::add::run(&global, out, &files, eject),
         Command::Bootstrap { yes, .. } if Context::new(&global)?.node.is_some() => {
             projects::everyday::up::run(

@@ -2,10 +2,12 @@
 //! override file, and the files that `include` and `extends` refer to.
 
 use super::budget::{ENTRIES_MAX, SizeBudget};
+use super::dockerfile::{self, DOCKERFILE, is_dockerfile};
 use super::env_file::EnvFiles;
 use super::files::Files;
 use super::merge;
 use super::notes::Warnings;
+use super::read_options::ReadOptions;
 use super::variables::Variables;
 use super::yaml::{Entry, File, Map, Node, Value, parse};
 use std::collections::BTreeMap;
@@ -13,10 +15,10 @@ use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 use std::rc::Rc;
 
-/// The files that `docker compose` finds by itself, and the override files of which it merges the
-/// first one into them.
-pub const DEFAULTS: [&str; 4] =
-    ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+/// The files that `docker compose` finds by itself, and then the one that will do without them.
+pub const DEFAULTS: [&str; 5] =
+    ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml", DOCKERFILE];
+/// Compose merges the first of these into the file that it has found.
 const OVERRIDES: [&str; 4] = [
     "compose.override.yml",
     "compose.override.yaml",
@@ -30,13 +32,14 @@ const DEPTH_MAX: usize = 16;
 
 pub struct Loader<'a> {
     pub files: &'a Files<'a>,
+    pub reading: &'a ReadOptions,
 }
 
 /// The services of each file that `extends` has named.
 type Bases = BTreeMap<PathBuf, Rc<Map>>;
 
-/// Whether `docker compose` finds a file with this name by itself. If so, the stack is named after
-/// the folder that contains the file.
+/// Whether a file with this name is found without `-f`. If so, the stack is named after the folder
+/// that contains the file.
 pub fn is_default(path: &Path) -> bool {
     path.file_name().is_some_and(|name| DEFAULTS.iter().any(|default| name == *default))
 }
@@ -113,7 +116,7 @@ impl Loader<'_> {
         };
         OVERRIDES
             .iter()
-            .filter(|_| is_default(path))
+            .filter(|_| is_default(path) && !is_dockerfile(path))
             .map(|name| path.with_file_name(name))
             .filter(is_there)
             .collect()
@@ -127,10 +130,20 @@ impl Loader<'_> {
     pub fn documents(&self, paths: &[PathBuf], folder: &Path) -> Result<Vec<Node>, String> {
         let mut documents = Vec::new();
         for path in paths {
+            let folder = path.parent().filter(|_| is_dockerfile(path)).unwrap_or(folder);
             let file = Rc::new(File { name: self.files.name_of(path), folder: folder.to_owned() });
-            let text =
+            let mut text =
                 self.files.text(path).map_err(|e| format!("cannot read {}: {e}", file.name))?;
             self.files.keep(path, &text);
+            if is_dockerfile(path) {
+                let named = self.reading.env_files.iter();
+                let named: Vec<_> =
+                    named.map(|name| plain_path(&self.files.project.join(name))).collect();
+                // The service reads these files too, and reports their faults.
+                let given = self.with_env(&Variables::default(), &named, folder);
+                let given = given.unwrap_or_default();
+                text = dockerfile::as_compose(self.files, (path, &text), self.reading, &given)?;
+            }
             documents.extend(parse(&text, &file, self.files.budget)?);
         }
         Ok(documents)

@@ -8,6 +8,7 @@
 mod budget;
 mod compat;
 pub mod config;
+mod dockerfile;
 mod env_file;
 mod fields;
 mod files;
@@ -30,6 +31,7 @@ mod yaml;
 #[cfg(test)]
 mod tests;
 
+pub use dockerfile::{DOCKERFILE_SERVICE, is_dockerfile};
 pub use env_file::read_env_file;
 pub use files::ReadFile;
 pub use load::{DEFAULTS, PROJECT_NAME, plain_path};
@@ -150,9 +152,9 @@ pub fn words(line: &str) -> Vec<String> {
     )
 }
 
-/// Whether a module with this name is a Compose file.
+/// Whether a module with this name is a Compose file, or stands for one.
 pub fn is_compose(name: &str) -> bool {
-    [".yaml", ".yml"].iter().any(|end| name.ends_with(end))
+    is_dockerfile(name) || [".yaml", ".yml"].iter().any(|end| name.ends_with(end))
 }
 
 /// Reads the stack of a file. `project`: the absolute path of the project folder, to which `file`
@@ -173,7 +175,7 @@ pub fn read(
     let budget = SizeBudget::default();
     let files =
         Files { project, read, budget: &budget, notes: &notes, sources: Default::default() };
-    let loader = Loader { files: &files };
+    let loader = Loader { files: &files, reading };
     let (documents, names, variables) = open(&loader, file, reading, environment)?;
     let variables = variables.with(PROJECT_NAME, &names.variable);
     let mut top = loader.stack(documents, &variables)?;
@@ -301,7 +303,8 @@ pub fn wanted_name(
         notes: &Warnings::default(),
         sources: Default::default(),
     };
-    open(&Loader { files: &files }, file, reading, environment).map(|(_, names, _)| names.wanted)
+    open(&Loader { files: &files, reading }, file, reading, environment)
+        .map(|(_, names, _)| names.wanted)
 }
 
 /// Reads the documents, with their variables still in them.

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     args::{ComposeFlags, GlobalFlags},
     compose::{
-        DEFAULTS,
+        DEFAULTS, is_dockerfile,
         read_options::{Naming, ReadOptions, SEPARATOR, stack_name},
     },
     terminal::{message::Failure, text::plain},
@@ -123,7 +123,7 @@ fn folder_of(flags: &ComposeFlags) -> Option<PathBuf> {
         .then_some(directory)
 }
 
-/// The file that Compose would read without `-f`.
+/// The file that Compose would read without `-f`, or else the Dockerfile.
 pub fn default_file(folder: &Path) -> Option<String> {
     let listed = std::env::var("COMPOSE_FILE").unwrap_or_default();
     let found = listed
@@ -136,7 +136,7 @@ pub fn default_file(folder: &Path) -> Option<String> {
 }
 
 pub fn no_file(folder: &Path) -> Failure {
-    Failure::negative(format!("there is no compose.yaml in {}", folder.display()))
+    Failure::negative(format!("there is no compose.yaml or Dockerfile in {}", folder.display()))
         .hint("name the file with -f, or let `disco init` write an example")
 }
 
@@ -161,6 +161,7 @@ impl ComposeInvocation {
                     .map(|(file, _)| directory(context, file)),
                 ..plain
             }),
+            None if is_run_by_flags(&context.folder) => Ok(plain),
             None => Ok(plain.clone().chosen(context, None, false).unwrap_or(plain)),
         }
     }
@@ -252,6 +253,14 @@ impl ComposeInvocation {
     pub fn script(&self, project: &ProjectName) -> Option<String> {
         self.project.as_ref().map(|_| modules::script_for(project, &format!("\"./{IMPORT}\"")))
     }
+}
+
+/// Whether the folder has only a Dockerfile by default, but `-f` or `-p` has given it a project.
+/// Commands without these flags mean that project.
+fn is_run_by_flags(folder: &Path) -> bool {
+    default_file(folder).is_some_and(is_dockerfile)
+        && Machine::of_user()
+            .is_ok_and(|machine| machine.owners().values().any(|owner| owner.is(folder)))
 }
 
 fn directory(context: &Context, file: &str) -> PathBuf {

@@ -83,7 +83,8 @@ pub const SPECS: &[Spec] = &[
         ],
         summary: "write the files of a new project",
         about: "Writes client.js, cluster.js, the files that they import, disco.d.ts and .gitignore. Never overwrites a file. If you
-name a Compose file in this folder, cluster.js declares its services (docs/compose.md). With --image, writes a new CA, a token, a
+name a Compose file in this folder, cluster.js declares its services (docs/compose.md). In a folder with a Dockerfile and no
+Compose file, it builds and runs that. With --image, writes a new CA, a token, a
 disco.toml and this folder's project for the image of a node; a second call renews the project (docs/node-images.md).",
         parse: |w| {
             let image = w.switch("image");

@@ -50,8 +50,7 @@ pub async fn run(
         && DEFAULTS.iter().any(|name| context.folder.join(name).is_file())
     {
         out.say(format!(
-            "connected to cluster {}: `disco up --project NAME` runs this folder's Compose file \
-             there",
+            "connected to cluster {}: `disco up --project NAME` runs this folder there",
             access.cluster()
         ));
     } else {

@@ -5,12 +5,12 @@ use super::init;
 use crate::{
     args::{GlobalFlags, table::ComposeFiles},
     compose::{
-        Stack, is_compose,
+        DOCKERFILE_SERVICE, Stack, is_compose, is_dockerfile,
         read_options::{Naming, ReadOptions},
         script,
     },
     folder::{
-        call::{from_project, inside},
+        call::{default_file, from_project, inside},
         cluster_js::with_lines,
         context::Context,
         files::replace_file,
@@ -99,6 +99,19 @@ pub fn init(
     write_with_stack(global, out, files, next, given, eject)
 }
 
+/// `disco init` without a file: runs the folder's Dockerfile if that is all it has, and otherwise
+/// writes an example.
+pub fn init_plain(global: &GlobalFlags, out: Out, provider: &str) -> Result<Exit, Failure> {
+    // The folder need not exist yet.
+    let found = Context::new(global).ok().and_then(|context| default_file(&context.folder));
+    let Some(first) = found.filter(|file| is_dockerfile(file)) else {
+        return init::run(global, out, provider);
+    };
+    let at_localhost = provider == "local" && global.project.is_none();
+    let given = ComposeFiles { first, merge: None, env_files: Vec::new(), at_localhost };
+    init(global, out, provider, &given, false)
+}
+
 fn reading(context: &Context, given: &ComposeFiles) -> Result<ReadOptions, Failure> {
     let paths = |paths: &[String]| {
         paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>()
@@ -138,7 +151,13 @@ pub fn write_with_stack(
         *text = match eject {
             true => format!("{head}{CONFIGURE}{}}}\n", script::declarations(&addition.stack)),
             false => with_lines(&empty, &addition.import, &|cluster| {
-                format!("  {cluster}.stack({});", addition.name)
+                let name = &addition.name;
+                let call = format!("  {cluster}.stack({name});");
+                if !is_dockerfile(&addition.stack.file) {
+                    return call;
+                }
+                let site = format!("{{ {DOCKERFILE_SERVICE}: {{ public: \"example.org\" }} }}");
+                format!("{call} // as a site: {cluster}.stack({name}, {site})")
             })
             .unwrap_or(empty),
         };
@@ -160,7 +179,7 @@ impl Addition {
         let file = inside(context, &given.first)?;
         if !eject && !is_compose(&file) {
             return Err(Failure::negative(format!("cannot use {}", plain(&file)))
-                .because("its name must end with .yaml or .yml"));
+                .because("its name must end with .yaml or .yml, or be Dockerfile"));
         }
         let reading = reading(context, given)?;
         let stack = modules::stack(context, &file, &reading)?;
@@ -239,6 +258,36 @@ fn name_secrets(out: Out, addition: &Addition) {
 mod tests {
     use super::*;
     use crate::{folder::modules::Modules, terminal::text::Paint};
+
+    #[test]
+    fn init_runs_a_dockerfile_and_publishes_its_port_only_on_this_machine() {
+        let out = Out { json: false, paint: Paint::off() };
+        let init = |provider: &str, files: &[(&str, &str)]| {
+            let top = tempfile::tempdir().unwrap();
+            let folder = top.path().join("shop");
+            for (name, text) in [("Dockerfile", "FROM a\nEXPOSE 3000")].iter().chain(files) {
+                fs::create_dir_all(folder.join(name).parent().unwrap()).unwrap();
+                fs::write(folder.join(name), text).unwrap();
+            }
+            let global = GlobalFlags { dir: Some(folder), ..GlobalFlags::default() };
+            init_plain(&global, out, provider).unwrap();
+            Modules::collect(&Context::new(&global).unwrap()).unwrap()
+        };
+        let local = init("local", &[(".env", "TOKEN=a"), ("compose.override.yaml", "wrong")]);
+        let [(name, web)] = &local.stacks[0].services[..] else { panic!("{local:?}") };
+        assert_eq!(name, "shop-web");
+        assert_eq!(
+            ["build", "ports", "env"].map(|option| script::one_line(&web[option])),
+            [
+                r#""./""#,
+                r#"[{ at: "127.0.0.1", port: 3000, public: 3000 }]"#,
+                r#"{ TOKEN: secret("shop-TOKEN") }"#
+            ]
+        );
+        let server = init("hosts", &[(".env/bin/python", "")]).stacks.remove(0);
+        assert_eq!((server.services[0].1.get("ports"), server.exposed["shop-web"]), (None, 3000));
+        assert!(init("local", &[("compose.yaml", "")]).texts.contains_key("server.js"));
+    }
 
     #[test]
     fn later_commands_read_what_init_has_read_also_in_a_renamed_folder() {

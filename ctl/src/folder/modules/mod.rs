@@ -406,12 +406,15 @@ fn with_files<T>(
 ) -> Result<(T, BTreeSet<PathBuf>), Failure> {
     let others = RefCell::new(BTreeSet::new());
     let read = |path: &Path| {
-        if let Some(text) =
-            env::var(ENV_FILE_VARIABLE).ok().filter(|_| path.ends_with(".env") && !path.exists())
-        {
-            return Ok(text.into_bytes());
+        let given = env::var(ENV_FILE_VARIABLE).ok().filter(|_| path.ends_with(".env"));
+        if let Some(text) = given.as_ref().filter(|_| !path.exists()) {
+            return Ok(text.clone().into_bytes());
         }
-        let (bytes, outside) = guard::read(&context.folder, path, COMPOSE_BYTES_MAX)?;
+        let (mut bytes, outside) = guard::read(&context.folder, path, COMPOSE_BYTES_MAX)?;
+        // A Dockerfile has no `environment` through which they could reach the service.
+        if let Some(text) = given.filter(|_| compose::is_dockerfile(name)) {
+            bytes.extend(format!("\n{text}").bytes());
+        }
         others.borrow_mut().extend(outside);
         Ok(bytes)
     };

@@ -1,0 +1,208 @@
+//! Takes a Dockerfile as a stack with one service, so that all that reads a Compose file also runs
+//! a folder that has none.
+
+use super::{
+    budget::{SizeBudget, VALUE_BYTES},
+    files::Files,
+    read_options::ReadOptions,
+    variables::{Variables, expand},
+};
+use serde_json::json;
+use std::{collections::BTreeMap, io::ErrorKind, path::Path};
+
+pub const DOCKERFILE: &str = "Dockerfile";
+/// The name of the service.
+pub const DOCKERFILE_SERVICE: &str = "web";
+
+pub fn is_dockerfile(path: impl AsRef<Path>) -> bool {
+    path.as_ref().ends_with(DOCKERFILE)
+}
+
+/// The Compose file that stands for the Dockerfile at `path`. `given`: the variables that the
+/// service gets from its files.
+pub(super) fn as_compose(
+    files: &Files,
+    (path, text): (&Path, &str),
+    reading: &ReadOptions,
+    given: &Variables,
+) -> Result<String, String> {
+    let mut service = json!({ "build": ".", "restart": "unless-stopped" });
+    // A folder `.env` is usually Python's.
+    let has_env = !(files.read)(&path.with_file_name(".env"))
+        .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory));
+    let whole = |file: &String| files.project.join(file).to_string_lossy().replace('$', "$$");
+    match &reading.env_files[..] {
+        [] if has_env => service["env_file"] = json!([".env"]),
+        [] => {}
+        named => service["env_file"] = named.iter().map(whole).collect(),
+    }
+    let name = files.name_of(path);
+    // On a server, nobody has asked to open the port, and other apps may expose the same one.
+    match port(text, given, files.budget).map_err(|why| format!("{name}: {why}"))? {
+        Some(port) if reading.at_localhost => service["ports"] = json!([format!("{port}:{port}")]),
+        Some(port) => service["expose"] = json!([port]),
+        None if reading.at_localhost => files.notes.warn(
+            &name,
+            "no port is published, because its last stage names none: add a line like `EXPOSE \
+             8080`",
+        ),
+        None => {}
+    }
+    Ok(json!({ "services": { DOCKERFILE_SERVICE: service } }).to_string())
+}
+
+type Values = BTreeMap<String, String>;
+
+#[derive(Clone, Default)]
+struct Stage {
+    args: Values,
+    env: Values,
+    port: Option<u16>,
+}
+
+/// The first TCP port that the last stage exposes, or else that of the stage it is made from.
+fn port(text: &str, given: &Variables, budget: &SizeBudget) -> Result<Option<u16>, String> {
+    let mut named: BTreeMap<String, Stage> = BTreeMap::new();
+    // The arguments before the first FROM.
+    let mut global: Option<Values> = None;
+    let (mut stage, mut name, mut has_own_port) = (Stage::default(), None, false);
+    // A form that only the builder knows, like `${A#b}`, names no port for us.
+    let filled = |word: &str, value_of: &dyn Fn(&str) -> Option<String>| {
+        expand(word, value_of, budget, &mut Vec::new()).map(|text| text.text).unwrap_or_default()
+    };
+    for words in instructions(text) {
+        let Some((verb, words)) = words.split_first() else { continue };
+        let known = |name: &str| stage.env.get(name).or(stage.args.get(name)).cloned();
+        match verb.to_ascii_uppercase().as_str() {
+            "FROM" => {
+                let global = global.get_or_insert_with(|| stage.args.clone());
+                named.extend(name.take().map(|name| (name, std::mem::take(&mut stage))));
+                let mut words = words.iter().filter(|word| !word.starts_with("--"));
+                let base = words.next().map(|word| filled(word, &|name| global.get(name).cloned()));
+                let base = named.get(&base.unwrap_or_default().to_ascii_lowercase());
+                stage = base.cloned().unwrap_or_default();
+                let values = stage.args.iter().chain(&stage.env);
+                budget.spend(values.map(|(a, b)| VALUE_BYTES + a.len() + b.len()).sum())?;
+                (name, has_own_port) = (words.nth(1).map(|name| name.to_ascii_lowercase()), false);
+            }
+            "ARG" => {
+                let pair = |word: &String| match word.split_once('=') {
+                    Some((name, value)) => Some((name.to_owned(), filled(value, &known))),
+                    None => Some((word.clone(), global.as_ref()?.get(word)?.clone())),
+                };
+                let pairs: Values = words.iter().filter_map(pair).collect();
+                stage.args.extend(pairs);
+            }
+            "ENV" => {
+                let pairs = match words {
+                    [name, value @ ..] if !name.contains('=') => {
+                        Values::from([(name.clone(), filled(&value.join(" "), &known))])
+                    }
+                    _ => (words.iter().filter_map(|word| word.split_once('=')))
+                        .map(|(name, value)| (name.to_owned(), filled(value, &known)))
+                        .collect(),
+                };
+                stage.env.extend(pairs);
+            }
+            "EXPOSE" if !has_own_port => {
+                // The program listens where its variable says, and the service's replaces ENV.
+                let at_start = |name: &str| {
+                    let is_arg = stage.args.contains_key(name) && !stage.env.contains_key(name);
+                    given.get(name).filter(|_| !is_arg).map(str::to_owned).or_else(|| known(name))
+                };
+                let ports = filled(&words.join(" "), &at_start).to_ascii_lowercase();
+                let first = ports.split_whitespace().find_map(tcp_port);
+                (stage.port, has_own_port) = (first.or(stage.port), first.is_some());
+            }
+            _ => {}
+        }
+    }
+    Ok(stage.port)
+}
+
+/// Of `80`, `80/tcp` or `80-90`.
+fn tcp_port(word: &str) -> Option<u16> {
+    let ports = Some(word.trim_end_matches("/tcp")).filter(|ports| !ports.contains('/'))?;
+    ports.split('-').next()?.parse().ok().filter(|port| *port != 0)
+}
+
+/// The words of each instruction, without their quotes.
+fn instructions(text: &str) -> Vec<Vec<String>> {
+    let mut directives = text.lines().take_while(|line| line.starts_with('#'));
+    let is_backtick = |line: &str| line.replace(' ', "").eq_ignore_ascii_case("#escape=`");
+    let escape = if directives.any(is_backtick) { '`' } else { '\\' };
+    let (mut all, mut joined) = (Vec::new(), String::new());
+    let mut lines = text.lines().map(str::trim_end);
+    while let Some(line) = lines.next() {
+        if line.is_empty() || line.trim_start().starts_with('#') {
+            continue;
+        }
+        joined += line.strip_suffix(escape).unwrap_or(line);
+        if line.ends_with(escape) {
+            continue;
+        }
+        let words = words(&std::mem::take(&mut joined), escape);
+        // A script in a here-document may have lines like `from os import path`.
+        for end in words.iter().filter_map(|word| here_document(word)) {
+            lines.find(|line| line.trim_start() == end);
+        }
+        all.push(words);
+    }
+    all.push(words(&joined, escape));
+    all
+}
+
+/// The line that ends the here-document of a word like `<<EOF` or `<<-EOF`.
+fn here_document(word: &str) -> Option<&str> {
+    let end = word.trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix("<<")?;
+    Some(end.trim_start_matches('-')).filter(|end| !end.is_empty() && !end.contains(['<', ' ']))
+}
+
+fn words(line: &str, escape: char) -> Vec<String> {
+    let (mut words, mut word, mut quote) = (Vec::new(), String::new(), None);
+    let mut chars = line.chars();
+    while let Some(c) = chars.next() {
+        match quote {
+            Some(open) if c == open => quote = None,
+            None | Some('"') if c == escape => word.extend(chars.next()),
+            None if c == '"' || c == '\'' => quote = Some(c),
+            None if c.is_whitespace() => words.push(std::mem::take(&mut word)),
+            _ => word.push(c),
+        }
+    }
+    words.into_iter().chain([word]).filter(|word| !word.is_empty()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_port_is_the_first_that_the_last_stage_exposes() {
+        let given = Variables::default().or([("GIVEN".into(), "7000".into())].into());
+        for (text, expected) in [
+            ("FROM a\nEXPOSE 3000", Some(3000)),
+            ("from a\r\n  expose 3000/TCP\r\n", Some(3000)),
+            ("FROM a\nEXPOSE 53/udp 50-60/udp 9000-9005 80\nEXPOSE 22", Some(9000)),
+            ("FROM a\nEXPOSE \\ \r\n# 1\n\n  3000 \\", Some(3000)),
+            ("# escape=`\nFROM a\nWORKDIR c:\\\nEXPOSE `\n 3000", Some(3000)),
+            ("FROM a\n# EXPOSE 1\nRUN echo \\\n EXPOSE 2\nONBUILD EXPOSE 3", None),
+            ("FROM a\nEXPOSE 0 65536 http $NONE ${A#b}", None),
+            ("FROM a AS build\nEXPOSE 1\nFROM b", None),
+            ("FROM --platform=$P a as Base\nEXPOSE 1\nFROM b AS c\nEXPOSE 2\nFROM base", Some(1)),
+            ("FROM a AS base\nEXPOSE 1\nFROM base\nEXPOSE 2", Some(2)),
+            ("ARG B=base\nFROM a AS base\nENV PORT 4000\nFROM ${B}\nEXPOSE $PORT", Some(4000)),
+            ("FROM a\nENV A='b PORT=1' PORT=\"4000\"\nEXPOSE \"${PORT}/tcp\"", Some(4000)),
+            ("FROM a\nARG P=4000\nENV PORT=$P\nARG PORT=1\nEXPOSE $PORT", Some(4000)),
+            ("ARG PORT=4000\nFROM a\nARG PORT\nEXPOSE $PORT", Some(4000)),
+            ("ARG PORT=4000\nFROM a\nEXPOSE ${PORT:-5000}", Some(5000)),
+            ("FROM a\nENV GIVEN=1\nEXPOSE $GIVEN", Some(7000)),
+            ("FROM a\nARG GIVEN=1\nEXPOSE $GIVEN", Some(1)),
+            ("FROM a\nEXPOSE 1\nRUN python <<-'EOF'\nfrom os import path\n\tEOF", Some(1)),
+            ("FROM a\nCOPY <<A <<B /\nB\nA\nEXPOSE 1\nB\nRUN cat <<<a\nEXPOSE 2", Some(2)),
+            ("", None),
+        ] {
+            assert_eq!(port(text, &given, &SizeBudget::default()), Ok(expected), "{text}");
+        }
+    }
+}
