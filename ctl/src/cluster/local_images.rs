@@ -66,8 +66,24 @@ pub async fn send_changed(
     project: &ProjectName,
     modules: &Modules,
     plan: &v1::PlanReply,
-    mut yes: bool,
+    yes: bool,
 ) -> Result<bool, Failure> {
+    let may_build = async |_: &mut Client| Ok(yes || ask(out, false, "Build on a node?").await?);
+    send_changed_if(client, context, out, project, modules, plan, may_build).await
+}
+
+/// Like [`send_changed`]. `may_build` is called once, before the first build on a node that
+/// `cluster.builds()` has not allowed.
+pub async fn send_changed_if(
+    client: &mut Client,
+    context: &Context,
+    out: Out,
+    project: &ProjectName,
+    modules: &Modules,
+    plan: &v1::PlanReply,
+    may_build: impl AsyncFnOnce(&mut Client) -> Result<bool, Failure>,
+) -> Result<bool, Failure> {
+    let mut may_build = Some(may_build);
     let on_nodes = node_builds(plan);
     let mut is_any_new = false;
     // Deploy certificates cannot send the builder image, so it comes with the declarations that
@@ -148,10 +164,9 @@ pub async fn send_changed(
                         continue;
                     }
                     out.say(built_on_node(&recipe));
-                    yes = yes
-                        || planned.options.is_some()
-                        || ask(out, false, "Build on a node?").await?;
-                    if !yes {
+                    if let Some(may_build) = may_build.take().filter(|_| planned.options.is_none())
+                        && !may_build(client).await?
+                    {
                         return Err(Failure::negative("nothing was applied"));
                     }
                     if !std::mem::replace(&mut has_builder, true) && has_usual_builder(planned) {

@@ -10,7 +10,10 @@ import socket
 import subprocess
 import time
 from pathlib import Path
+from urllib.request import urlopen
 
+from forge import write_files
+from pages import type_in
 from scene import becomes, not_run, outcome, same, says
 from shipyard import BASE, LOGIN, PRIVATE_REGISTRY, Ship
 from world import MACHINE, Failed, run, start
@@ -63,17 +66,47 @@ def a_machine_without_a_builder_has_a_node_build(s: Ship) -> None:
     s.files({"cluster.js": s.script('cluster.service("web", { build: ".", command: ["serve"], stop: { signal: "SIGKILL" } });')})
     s.host("ln -s .disco/admin.key link; chmod 751 index.html")
     says(str(outcome(lambda: s.disco("plan", **bare))), "gives that node to the Dockerfile")
-    says(str(outcome(lambda: s.disco("apply", **bare))), "Build on a node? no")
-    says(s.disco("apply", "--yes", **bare), "step-42", "built image ./")
+    refused = str(outcome(lambda: s.disco("apply", **bare)))
+    says(refused, "+ service web", "Build on a node, and apply 1 to add, 0 to change, 0 to remove? no")
+    same("an image without consent", f"{s.project}/" in s.disco("image", "ls", "--json"), False)
+
+    def apply_at_a_terminal() -> str:
+        said = type_in(f"PATH=/nowhere {s.cluster.program} apply", s.folder)
+        same(f"the questions in {said}", said.count("[yes/no]"), 1)
+        return said
+
+    says(apply_at_a_terminal(), "step-42", "built image ./")
     found = inside(s, "cd /app; ls -A; stat -c %a index.html; cat link 2>&-; ls /checked")
     same("files", found, ".dockerignore index.html keep.log link 751 /checked")
     same("it builds again", "building on" in s.disco("apply", "--yes", **bare), False)
     s.host("rm .disco/images; touch -d 2020-01-01 . index.html")
     says(s.disco("apply", "--yes", **bare), "building on", "nothing to change")
     s.files({"index.html": "two"})
-    same("the cached step runs", "step-42" in s.disco("apply", "--yes", **bare), False)
+    same("the cached step runs", "step-42" in apply_at_a_terminal(), False)
     same("the page", inside(s, "cat /app/index.html"), "two")
     becomes("the builds", lambda: builds(s), [])
+
+
+def a_dockerfile_is_enough(s: Ship) -> None:
+    dockerfile = f'FROM {BASE}\nENV LISTEN=8080\nEXPOSE $LISTEN\nCMD ["serve"]\n'
+    on_node = {"DISCO_BUILD_ON": "cluster"}
+    s.files({"Dockerfile": dockerfile, ".env": "NAME=file\nLISTEN=7181"})
+    (s.folder / "cluster.js").unlink()
+    s.disco("up", "-d", "--yes", "--project", s.project, **on_node)
+    script = (s.folder / "cluster.js").read_text()
+    s.files({"cluster.js": re.sub(r"cluster.*// as a site: (.*)public: \S+", rf"\1{s.public()}", script)})
+    s.disco("apply", "--yes", **on_node)
+    same("the site", s.first_page("/cgi-bin/name"), "file\n")
+    # As `cluster.deploy` passes its `env`.
+    s.disco("apply", "--yes", DISCO_DEPLOY_ENV_FILE='NAME="caller"', **on_node)
+    becomes("the site", lambda: s.page("/cgi-bin/name"), "caller\n")
+
+    folder = s.cluster.work / f"{s.project}-alone"
+    write_files(folder, {"Dockerfile": dockerfile, ".env": "LISTEN=7182"})
+    here = ("env", f"HOME={folder}-home", "DISCO_BUILD_ON=cluster", s.cluster.program, "--dir", folder)
+    s.stack.callback(run, *here, "destroy", "--yes")
+    says(run(*here, "up", "-d", errors=True), f"{folder.name}-web", "127.0.0.1:7182")
+    becomes("the published port", lambda: urlopen("http://127.0.0.1:7182/cgi-bin/name", timeout=5).read(), b"hello\n")
 
 
 def a_build_gets_its_options_and_leaves_no_secret(s: Ship) -> None:
@@ -219,6 +252,7 @@ def a_build_outlasts_an_election(s: Ship) -> None:
 
 TOGETHER = [
     a_machine_without_a_builder_has_a_node_build,
+    a_dockerfile_is_enough,
     a_build_gets_its_options_and_leaves_no_secret,
     a_compose_file_builds_a_git_address,
     projects_share_no_build_cache,

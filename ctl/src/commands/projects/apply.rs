@@ -4,14 +4,18 @@
 use super::{history, overwritten_files, plan};
 use crate::{
     cluster::{
-        client::CallError, local_files::LocalFiles, local_images::send_changed, rollout, version,
+        client::{CallError, Client},
+        local_files::LocalFiles,
+        local_images::send_changed_if,
+        rollout, version,
     },
     commands::session::ClusterSession,
-    folder::modules::Modules,
+    folder::{context::Context, modules::Modules},
     provider,
     render::{json, plan as difference},
     terminal::{
         message::{Exit, Failure},
+        out::Out,
         progress::Progress,
         prompt::ask,
         text::Paint,
@@ -95,38 +99,36 @@ pub async fn run_with(
     let mut planned =
         plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
     let files = LocalFiles::pack(&session.context, session.out, &planned, &mut modules).await?;
-    if send_changed(
-        &mut session.client,
-        &session.context,
-        session.out,
-        &project,
-        &modules,
-        &planned,
-        yes,
-    )
-    .await?
+    let (context, out) = (&session.context, session.out);
+    // The plan to which the person has agreed along with a build.
+    let mut agreed = None;
+    let may_build = async |client: &mut Client| {
+        if yes {
+            return Ok(true);
+        }
+        let planned = plan::ask(client, &project, &modules).await?;
+        let (shown, _) = review(context, out, &modules, &planned)?;
+        let what = if shown.is_empty() {
+            "the new image".to_owned()
+        } else {
+            out.say(difference::lines(&shown, Paint::stderr()).trim_end());
+            difference::summary(&shown)
+        };
+        agreed = Some(shown);
+        ask(out, false, &format!("Build on a node, and apply {what}?")).await
+    };
+    let client = &mut session.client;
+    if send_changed_if(client, context, out, &project, &modules, &planned, may_build).await?
         || !planned.local_files.is_empty()
     {
-        planned = plan::ask(&mut session.client, &project, &modules).await?;
+        planned = plan::ask(client, &project, &modules).await?;
     }
-    let changes = std::mem::take(&mut planned.changes);
-    if is_step && changes.is_empty() {
+    if is_step && planned.changes.is_empty() {
         return Ok(Applied { index: 0, modules });
     }
-    plan::warn(session.out, &planned);
-    modules.check_protections(session.out, |service| !plan::is_added(&changes, service))?;
+    let (shown, role) = review(context, out, &modules, &planned)?;
+    let changes = std::mem::take(&mut planned.changes);
     let ports = planned.open_ports.as_ref();
-    let role = provider::disk_change_or_warning(&session.context, session.out, planned.disks);
-    let shown = [
-        &changes[..],
-        &provider::port_changes_or_warning(&session.context, session.out, ports),
-        role.as_slice(),
-    ]
-    .concat();
-    let drift = provider::drift_or_warning(&session.context, session.out);
-    drift.iter().for_each(|line| session.out.say(format!("drift: {line}")));
-    plan::say_reads(session.out, &modules);
-    provider::say_highest_price(&session.context, session.out, &planned);
     // An earlier release does not compare secrets.
     let has_unseen_secrets = !planned.knows_versions && !modules.secrets.is_empty();
     if has_unseen_secrets {
@@ -143,7 +145,8 @@ pub async fn run_with(
         session.out.say(difference::lines(&shown, Paint::stderr()).trim_end());
         format!("Apply {}?", difference::summary(&shown))
     };
-    let mut must_ask = shown.iter().any(asks) || shown.is_empty() && has_unseen_secrets;
+    let is_open = |change| asks(change) && !agreed.as_ref().is_some_and(|it| covers(it, change));
+    let mut must_ask = shown.iter().any(is_open) || shown.is_empty() && has_unseen_secrets;
     let has_changes = !changes.is_empty();
     if let Some(unseen) =
         version::unseen(&mut session.client, &session.context, &project, &modules, has_changes)
@@ -260,6 +263,31 @@ pub async fn run_with(
         done(session, &document, "applied")?;
     }
     Ok(Applied { index, modules })
+}
+
+/// Says what a person must know beside the lines of a plan. Returns those lines, and the one among
+/// them that changes the nodes' role.
+fn review(
+    context: &Context,
+    out: Out,
+    modules: &Modules,
+    planned: &v1::PlanReply,
+) -> Result<(Vec<v1::PlannedChange>, Option<v1::PlannedChange>), Failure> {
+    plan::warn(out, planned);
+    modules.check_protections(out, |service| !plan::is_added(&planned.changes, service))?;
+    let role = provider::disk_change_or_warning(context, out, planned.disks);
+    let ports = provider::port_changes_or_warning(context, out, planned.open_ports.as_ref());
+    let drift = provider::drift_or_warning(context, out);
+    drift.iter().for_each(|line| out.say(format!("drift: {line}")));
+    plan::say_reads(out, modules);
+    provider::say_highest_price(context, out, planned);
+    Ok(([&planned.changes[..], &ports, role.as_slice()].concat(), role))
+}
+
+/// Whether a yes to the plan before a build holds for this line of the plan after it. The new image
+/// changes the lines of its services, but it may also lose data, like that of a `VOLUME`.
+fn covers(agreed: &[v1::PlannedChange], change: &v1::PlannedChange) -> bool {
+    agreed.contains(change) || !difference::is_weighty(change)
 }
 
 fn ports_in_use(project: &ProjectName, status: &v1::Status) -> impl Iterator<Item = Problem> {
@@ -500,6 +528,22 @@ fn done(
 mod tests {
     use super::*;
     use crate::render::samples;
+
+    #[test]
+    fn a_yes_before_a_build_covers_its_image_but_no_loss_that_was_not_shown() {
+        let changed = |lost: Option<&str>| {
+            proto::wire::to_proto::planned(&PlannedChange::ServiceChanged {
+                service: "web".into(),
+                options: vec!["image".into()],
+                changes: Vec::new(),
+                notes: Vec::new(),
+                lost: lost.map(str::to_owned),
+            })
+        };
+        assert!(covers(&[], &changed(None)));
+        assert!(!covers(&[changed(None)], &changed(Some("/data"))));
+        assert!(covers(&[changed(Some("/data"))], &changed(Some("/data"))));
+    }
 
     #[test]
     fn a_failing_service_does_not_delay_the_apply_of_another_one() {
