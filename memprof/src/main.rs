@@ -225,7 +225,7 @@ fn sum(pids: &[u32]) -> Result<bool, Box<dyn Error>> {
 
 fn streams(action: &str, address: &str) -> Result<bool, Box<dyn Error>> {
     match action {
-        "serve" => memprof::streams::serve(address)?,
+        "serve" => memprof::streams::serve(&std::net::TcpListener::bind(address)?)?,
         "flood" => println!("{}", memprof::streams::flood(address, STREAMS_DURATION)?),
         "call" => println!("{}", memprof::streams::call(address, STREAMS_DURATION)?),
         "hold" => {

@@ -22,9 +22,8 @@ const ECHO: u8 = b'e';
 /// Serves connections until the process is ended.
 ///
 /// # Errors
-/// As bind(2) and accept(2).
-pub fn serve(address: &str) -> io::Result<()> {
-    let listener = TcpListener::bind(address)?;
+/// As accept(2).
+pub fn serve(listener: &TcpListener) -> io::Result<()> {
     loop {
         let (stream, _) = listener.accept()?;
         // Ignore errors: it does not matter to the server if a client disconnects early.
@@ -63,7 +62,7 @@ pub fn flood(address: &str, lasting: Duration) -> io::Result<u64> {
         stream.write_all(&[COUNT])?;
         let buffer = vec![7; PIECE];
         let mut sent = 0;
-        while began.elapsed() < lasting {
+        while sent == 0 || began.elapsed() < lasting {
             stream.write_all(&buffer)?;
             sent += buffer.len() as u64;
         }
@@ -93,7 +92,7 @@ pub fn call(address: &str, lasting: Duration) -> io::Result<u64> {
         let address = address.to_owned();
         Ok(thread::spawn(move || {
             let mut count = 0;
-            while began.elapsed() < lasting {
+            while count == 0 || began.elapsed() < lasting {
                 drop(silent(&address)?);
                 count += 1;
             }
@@ -135,16 +134,10 @@ mod tests {
 
     #[test]
     fn the_server_counts_and_echoes() {
-        let address = TcpListener::bind("127.0.0.1:0")
-            .and_then(|socket| socket.local_addr())
-            .expect("a free port")
-            .to_string();
-        let served = address.clone();
-        thread::spawn(move || serve(&served));
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = listener.local_addr().expect("it is bound").to_string();
+        thread::spawn(move || serve(&listener));
         let brief = Duration::from_millis(20);
-        while TcpStream::connect(&address).is_err() {
-            thread::yield_now();
-        }
         assert!(flood(&address, brief).expect("the server answers") >= PIECE as u64);
         assert!(call(&address, brief).expect("the server answers") > 0);
         assert_eq!(hold(&address, 3).expect("the server answers").len(), 3);
