@@ -32,9 +32,13 @@ declare function run(program: string, args?: string[], options?: { stdin?: strin
  * must register `body` again while it starts. (cluster.js)
  */
 declare function every(interval: Duration, body: () => unknown | Promise<unknown>): { stop(): void };
-/** Names a secret of the project, which users set with `disco secret set NAME`. Scripts never see its value. (cluster.js) */
-declare function secret(name: string): Secret;
-interface Secret { readonly secret: string }
+/**
+ * Names a secret of the project, which users set with `disco secret set NAME`. Scripts never see its value. (cluster.js)
+ * `generate`: if the secret has no value, the cluster makes one, of this many letters and digits (16 to 256).
+ */
+declare function secret(name: string, options?: { generate?: number }): Secret;
+/** `generate` is in the services of a Compose file */
+interface Secret { readonly secret: string; readonly generate?: number }
 /**
  * Environment variables, read-only. In client.js, these are the variables of your shell. In cluster.js, they are the variables of `discod`
  * on the leader. To use a variable of your shell in cluster.js, import it: `import { TAG } from "disco/env"`. `disco apply` then sends its

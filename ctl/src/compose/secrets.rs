@@ -107,6 +107,32 @@ impl Stack {
         let mut used = BTreeSet::new();
         self.each_secret(&mut |name| _ = used.insert(name.clone()));
         self.secrets.retain(|name, _| used.contains(name));
+        self.mark_generated_secrets();
+    }
+
+    /// Adds `generate` to each use of a secret that has `x-disco`. The script checks the number.
+    fn mark_generated_secrets(&mut self) {
+        let mut lengths = BTreeMap::new();
+        for (name, secret) in self.document["secrets"].as_object().into_iter().flatten() {
+            let Some(options) = secret.get("x-disco") else { continue };
+            if secret["external"] == true || secret["external"].is_object() {
+                let length = &options["generate"];
+                lengths.insert(name, length.as_i64().or_else(|| length.as_str()?.parse().ok()));
+            } else {
+                self.warnings.push(format!(
+                    "{}: `x-disco` of the secret `{name}` has no effect without `external: true`",
+                    self.file
+                ));
+            }
+        }
+        for option in self.services.iter_mut().flat_map(|(_, options)| options.values_mut()) {
+            uses_below(option, &mut |fields| {
+                let name = fields["secret"].as_str().unwrap_or_default().to_owned();
+                if let Some(length) = lengths.get(&name) {
+                    fields.insert("generate".into(), json!(length));
+                }
+            });
+        }
     }
 
     fn each_secret(&mut self, visit: &mut dyn FnMut(&mut String)) {
@@ -125,21 +151,28 @@ pub fn secrets_of(options: &serde_json::Map<String, Value>) -> BTreeSet<String> 
     names
 }
 
-/// An option itself is never a secret: `env: { secret: "a" }` sets the variable `secret`.
 fn secrets_below(value: &mut Value, visit: &mut dyn FnMut(&mut String)) {
+    uses_below(value, &mut |fields| {
+        if let Some(Value::String(name)) = fields.get_mut("secret") {
+            visit(name);
+        }
+    });
+}
+
+/// Visits each `{ secret: NAME }`. An option itself is never a secret: `env: { secret: "a" }` sets
+/// the variable `secret`.
+fn uses_below(value: &mut Value, visit: &mut dyn FnMut(&mut serde_json::Map<String, Value>)) {
     let inner: Vec<&mut Value> = match value {
         Value::Array(items) => items.iter_mut().collect(),
         Value::Object(fields) => fields.values_mut().collect(),
         _ => return,
     };
     for value in inner {
-        match value
-            .as_object_mut()
-            .filter(|fields| fields.len() == 1)
-            .and_then(|fields| fields.get_mut("secret"))
-        {
-            Some(Value::String(name)) => visit(name),
-            _ => secrets_below(value, visit),
+        let size = 1 + usize::from(value["generate"].is_number());
+        let has_name = value["secret"].is_string();
+        match value.as_object_mut().filter(|fields| has_name && fields.len() == size) {
+            Some(fields) => visit(fields),
+            None => uses_below(value, visit),
         }
     }
 }

@@ -127,6 +127,10 @@ pub const SECRET_BYTES_MAX: usize = 128 * 1024;
 /// Maximum size of all secrets together, encrypted. A node's orders may contain all of them, and
 /// must still fit into `LARGE_MESSAGE_BYTES_MAX` along with the node's tasks.
 pub const SECRETS_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// A generated secret has at least this many letters and digits, which is 95 bits.
+pub const GENERATED_SECRET_BYTES_MIN: usize = 16;
+/// A generated secret has at most this many letters and digits.
+pub const GENERATED_SECRET_BYTES_MAX: usize = 256;
 
 // # Requests and connections
 

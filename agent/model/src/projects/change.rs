@@ -112,6 +112,9 @@ pub enum ProjectChange {
     /// These services get new containers.
     #[n(27)]
     ServicesRecreate(#[n(0)] Vec<String>),
+    /// Encrypted values from the leader. Only a secret that has no value yet takes one.
+    #[n(30)]
+    SecretsGenerated(#[n(0)] BTreeMap<String, ByteVec>),
 }
 
 /// `disco run` with a declaration of its own.
@@ -160,6 +163,7 @@ impl ProjectChange {
             | ScriptLed(_)
             | SecretSet { .. }
             | SecretsSet(_)
+            | SecretsGenerated(_)
             | Apply(_)
             | LimitedReturn { .. }
             | Run(_) => CommandTopic::Leader,
@@ -184,6 +188,7 @@ impl ProjectChange {
             Apply(version) if version.author.is_some() || version.subject.is_some() => 9,
             Apply(version) if version.sources.is_some() => 9,
             Apply(_) | ReturnTo(_) | LimitedReturn { .. } => 8,
+            SecretsGenerated(_) => 9,
             PortsRetry | SecretsSet(_) | SecretsRollback(_) | Run(_) | ServicesRecreate(_) => 9,
         }
     }
@@ -198,7 +203,7 @@ impl ProjectChange {
             | SecretSet { .. }
             | Links { .. }
             | Apply(_) => true,
-            SecretsSet(_) | Run(_) => true,
+            SecretsSet(_) | SecretsGenerated(_) | Run(_) => true,
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => false,
             DeployReport(_) | DeployWish(_) | DeployPass(_) | PortsRetry | SecretsRollback(_) => {
                 false

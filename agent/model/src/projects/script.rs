@@ -7,6 +7,7 @@ use super::{
     rollback::FailedVersion,
     scope,
     scope::{UntouchedServices, VersionScope},
+    secret::GeneratedSecrets,
     version::SealedSecrets,
 };
 use crate::{
@@ -151,6 +152,9 @@ pub struct ScriptRecord {
     /// Set if the cluster itself has chosen `version` (kind 9).
     #[n(16)]
     pub failed: Option<Box<FailedVersion>>,
+    /// See [`Declaration::generated_secrets`].
+    #[n(17)]
+    pub generated_secrets: Option<GeneratedSecrets>,
 }
 
 impl ScriptRecord {
@@ -242,6 +246,9 @@ pub struct Declaration {
     /// kind 9).
     #[n(6)]
     pub untouched: Option<BTreeSet<String>>,
+    /// `secret(NAME, { generate })` (kind 9).
+    #[n(7)]
+    pub generated_secrets: Option<GeneratedSecrets>,
 }
 
 impl Declaration {
@@ -266,7 +273,12 @@ impl Declaration {
             .map(ServiceSpec::kind)
             .chain(of_volumes)
             .chain(of_rest)
+            .chain(self.generated_secrets.as_ref().map(|_| 9))
             .fold(of_settings, u32::max)
+    }
+
+    pub fn generates(&self, secret: &str) -> bool {
+        self.generated_secrets.as_ref().is_some_and(|all| all.contains_key(secret))
     }
 
     pub fn leaves(&self, service: &str) -> bool {

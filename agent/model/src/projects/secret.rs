@@ -7,7 +7,7 @@
 
 use super::project::ProjectName;
 use crate::{
-    base::limits::NAME_BYTES_MAX,
+    base::limits::{GENERATED_SECRET_BYTES_MAX, GENERATED_SECRET_BYTES_MIN, NAME_BYTES_MAX},
     services::{container::TextOrSecret, service::ServiceSpec},
 };
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
@@ -74,6 +74,27 @@ pub fn is_secret_name(name: &str) -> bool {
         && name.len() <= NAME_BYTES_MAX
         && !name.starts_with('-')
         && name.chars().all(plain)
+}
+
+/// The secrets that the cluster makes if they have no value: the length of each, by its name.
+pub type GeneratedSecrets = BTreeMap<String, u32>;
+
+/// The user whose password is a generated secret in a route's `password`.
+pub const GENERATED_USER: &str = "admin";
+
+/// # Errors
+/// Why the cluster generates no secret with this name and length.
+pub fn check_generated(name: &str, length: u32) -> Result<(), String> {
+    let (min, max) = (GENERATED_SECRET_BYTES_MIN, GENERATED_SECRET_BYTES_MAX);
+    if !is_secret_name(name) {
+        Err(format!("no secret can have the name `{name:.NAME_BYTES_MAX$}`"))
+    } else if name.starts_with(REGISTRY) {
+        Err(format!("`{name}` is the login for a registry, which cannot be generated"))
+    } else if !(min..=max).contains(&(length as usize)) {
+        Err(format!("secret `{name}`: `generate` must be from {min} to {max}, not {length}"))
+    } else {
+        Ok(())
+    }
 }
 
 /// A secret's value. `Debug` does not show it, so that it cannot get into a log or a message.

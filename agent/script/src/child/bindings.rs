@@ -45,8 +45,8 @@ use disco_model::{
     base::{
         duration::duration_ms,
         limits::{
-            EVERY_MS_MIN, FETCHES_MAX, NODES_MAX, REGISTRATIONS_MAX, SCRIPT_REQUESTS_MAX,
-            SCRIPT_VALUE_DEPTH_MAX, TASKS_MAX,
+            EVERY_MS_MIN, FETCHES_MAX, GENERATED_SECRET_BYTES_MAX, GENERATED_SECRET_BYTES_MIN,
+            NODES_MAX, REGISTRATIONS_MAX, SCRIPT_REQUESTS_MAX, SCRIPT_VALUE_DEPTH_MAX, TASKS_MAX,
         },
     },
     event,
@@ -214,6 +214,8 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
         ("nodes_max", NODES_MAX),
         ("tasks_max", TASKS_MAX),
         ("registrations_max", REGISTRATIONS_MAX),
+        ("generated_min", GENERATED_SECRET_BYTES_MIN),
+        ("generated_max", GENERATED_SECRET_BYTES_MAX),
     ] {
         native.set(
             js_string!(name),

@@ -15,7 +15,10 @@ use disco_model::{
     },
     machines::load::{NodeRange, NodeRangeChange},
     network::{certificate::CertificateAuthority, dns::DnsProvider, table::Ipv4Address},
-    projects::script::{Declaration, HookRegistration, RegistrationKind},
+    projects::{
+        script::{Declaration, HookRegistration, RegistrationKind},
+        secret::check_generated,
+    },
 };
 
 /// Everything that one load of cluster.js declared.
@@ -52,6 +55,11 @@ impl Declarations {
                 .as_str()
                 .ok_or_else(|| format!("the value of key `{key}` is not a string"))?;
             declaration.keys.insert(key.clone(), value.to_owned());
+        }
+        for (name, length) in value["generated_secrets"].as_object().into_iter().flatten() {
+            let length = length.as_u64().and_then(|length| length.try_into().ok()).unwrap_or(0);
+            check_generated(name, length)?;
+            declaration.generated_secrets.get_or_insert_default().insert(name.clone(), length);
         }
         declaration.backups = spec::backups::with_storage(value, &options["storage"])?;
         declaration.builds = value.get("builds").map(spec::builds::read).transpose()?.map(Box::new);

@@ -78,6 +78,7 @@ pub(crate) fn replica_config(
             .is_some_and(|all| !all.split_whitespace().any(|name| name == "memory")),
         architecture: std::env::consts::ARCH.into(),
         time_zone: wall_clock::zone_rule(),
+        random: disco_pki::random_bytes,
         sign_deploy: |ca_key, ca, key, source, stamp_ms| {
             disco_pki::Authority::open(ca_key, ca)
                 .ok()?

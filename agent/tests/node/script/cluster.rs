@@ -28,6 +28,38 @@ fn configure_fails(statements: &str) -> String {
 }
 
 #[test]
+fn generated_secrets_are_declared_wherever_they_are_named() {
+    let source = r#"
+        const top = secret("top", { generate: 16 });
+        export function configure(cluster) {
+          const env = { A: top, B: secret("db", { generate: 32 }), C: secret("db"), D: ["own"].map(secret)[0], E: secret("odd", 32) };
+          cluster.service("web", { command: ["/bin/web"], env });
+          const files = { "/a": { secret: "file", generate: 20 } };
+          cluster.stack({ stack: "s", file: "s.yaml", services: { "s-db": { image: "db", files } } });
+          cluster.deploy("blog", { git: "https://git.test/blog", webhook: secret("hook", { generate: 256 }) });
+        }"#;
+    let (_, declared) =
+        smol::block_on(host(source).configure(&Session::default())).expect("it is right");
+    let expected = [("db", 32), ("file", 20), ("hook", 256), ("top", 16)];
+    let expected = expected.map(|(name, length)| (name.to_owned(), length));
+    assert_eq!(declared.declaration.generated_secrets, Some(expected.into()));
+    assert_eq!(
+        declared.warnings,
+        ["secret(\"odd\") ignores 32: its options look like { generate: 32 }"]
+    );
+    for (statements, expected) in [
+        ("secret('a', { generate: 15 })", "must be a whole number from 16 to 256, not 15"),
+        ("secret('a', { generate: true })", "from 16 to 256, not true"),
+        ("secret('a', { length: 32 })", "has no option `length` (it knows generate)"),
+        ("secret('a', { generate: 32 }); secret('a', { generate: 16 })", "two lengths, 32 and 16"),
+        ("secret('a b', { generate: 32 })", "no secret can have the name `a b`"),
+    ] {
+        let error = configure_fails(statements);
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
 fn configure_only_collects_declarations() {
     let source = r#"
         every("1m", () => {});

@@ -84,6 +84,8 @@ pub struct Config {
     /// See `NodeRecord::architecture`.
     pub architecture: String,
     pub sign_deploy: SignDeploy,
+    /// Bytes that nobody can predict, for generated secrets.
+    pub random: fn() -> [u8; 32],
 }
 
 /// Makes a deploy certificate. The same arguments give the same bytes. `None`: the key is not that

@@ -358,6 +358,10 @@ impl Replica {
                     &self.state,
                     &self.config,
                 ))
+                .chain(super::projects::generated_secrets::generate_missing(
+                    &self.state,
+                    &self.config,
+                ))
                 .chain(self.state.offer_change(self.config.node, &self.config.offer))
                 .chain(own_update(&self.state, &self.config))
                 .chain(own_description(&self.state, &self.config).command)

@@ -262,11 +262,12 @@ fn in_project(change: ProjectChange) -> Command {
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
-fn project_changes() -> [(&'static str, ProjectChange); 27] {
+fn project_changes() -> [(&'static str, ProjectChange); 28] {
     use ProjectChange::*;
     let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
     let declaration = Declaration {
         untouched: None,
+        generated_secrets: None,
         services: BTreeMap::from([("blog/web".into(), spec())]),
         keys: texts("colour"),
         settings: SettingsChange::default(),
@@ -309,6 +310,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 27] {
             ..ProjectVersion::default()
         })),
         SecretsSet([("db".into(), vec![1, 3].into())].into()),
+        SecretsGenerated([("db".into(), vec![1, 4].into())].into()),
         SecretsRollback(vec!["db".into()]),
         ReturnTo(1),
         PortsRetry,
@@ -362,6 +364,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 27] {
             DeployPass(_) => "ProjectChange::DeployPass",
             ReturnTo(_) => "ProjectChange::ReturnTo",
             SecretsSet(_) => "ProjectChange::SecretsSet",
+            SecretsGenerated(_) => "ProjectChange::SecretsGenerated",
             SecretsRollback(_) => "ProjectChange::SecretsRollback",
             Run(_) => "ProjectChange::Run",
             ServicesRecreate(_) => "ProjectChange::ServicesRecreate",
@@ -617,6 +620,7 @@ fn declare(spec: ServiceSpec, settings: SettingsChange) -> Command {
         backups: None,
         builds: None,
         untouched: None,
+        generated_secrets: None,
     };
     Command::Declare { version: 7, declaration: Box::new(declaration) }
 }
@@ -648,10 +652,18 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         folder: (spec.kind() >= 9).then(|| "/mnt/usb".into()),
     }));
     let builds = (spec.kind() >= 8).then(|| build_options().into());
+    let generated_secrets = (spec.kind() >= 9).then(|| [("db".into(), 32)].into());
     let untouched = (spec.kind() >= 9).then(|| ["web".into()].into());
     let services = BTreeMap::from([("web".into(), spec)]);
-    let declaration =
-        Declaration { services, keys: texts("colour"), settings, backups, builds, untouched };
+    let declaration = Declaration {
+        services,
+        keys: texts("colour"),
+        settings,
+        backups,
+        builds,
+        untouched,
+        generated_secrets,
+    };
     Command::Declare { version: 7, declaration: Box::new(declaration) }
 }
 

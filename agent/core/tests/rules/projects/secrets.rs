@@ -1,20 +1,27 @@
 //! Tests secrets on a cluster of one node. `World` also checks that no secret appears on the disk
 //! or in the `Debug` output of an effect.
 
-use crate::support::single_node::{PLAIN, World, spec};
+use super::deploy_permissions::{apply, blog, deployer, ordinary, run_scripts, web};
+use crate::support::{
+    cluster::Cluster,
+    single_node::{PLAIN, World, spec},
+};
+use disco_core::logic::state::CommandOutcome;
 use disco_model::{
-    base::limits::SECRET_BYTES_MAX,
+    base::{ids::NodeId, limits::SECRET_BYTES_MAX},
     cluster::authority::{NextCaKeys, RotationStage},
     command::{Command, ProjectChange},
     io::Input,
+    network::public::{PublicName, PublicSpec},
     projects::{
         project::ProjectName,
+        script::{Declaration, ScriptReport},
         secret::{BACKUP_KEY, PROVIDER, SecretValue},
     },
     query::{Answer, Principal, Query, QueryResult, Request, WriteOp, WriteResult},
     services::{
         container::{ContainerSpec, Image},
-        service::ServiceSpec,
+        service::{PortSpec, ServiceSpec},
         service_record::Rollout,
         task::{ProcessExit, TaskEvent},
     },
@@ -272,4 +279,145 @@ fn a_script_gets_only_the_secrets_of_its_own_project_and_no_client_gets_any() {
     {
         assert!(matches!(ask(client, "token"), Answer::Refused { code: "denied", .. }));
     }
+}
+
+fn generating(spec: ServiceSpec, length: u32) -> Declaration {
+    Declaration { generated_secrets: Some([("db".into(), length)].into()), ..web(spec) }
+}
+
+/// Applies the declaration to the first project, and returns the secret of its two tasks.
+fn password_after(world: &mut World, declaration: &Declaration) -> String {
+    assert_eq!(apply(world, &Principal::Admin, &ProjectName::FIRST, declaration), "");
+    world.advance(10_000);
+    let [one, other] = passwords(world)[..] else { panic!("two tasks must run") };
+    assert_eq!(one, other);
+    one.to_owned()
+}
+
+#[test]
+fn a_generated_secret_is_made_once_and_only_a_person_replaces_it() {
+    let mut world = World::new();
+    let declaration = generating(with_secret("a"), 32);
+    let files = BTreeMap::from([("cluster.js".to_owned(), String::new())]);
+    let ticket = world.send(Request::Plan { project: ProjectName::FIRST, of: files.into() });
+    world.answer(Ok(ScriptReport { declared: Some(declaration.clone()), ..Default::default() }));
+    let plan = format!("{:?}", world.answers[&ticket]);
+    assert!(plan.contains("ServiceAdded") && !plan.contains("is not set"), "{plan}");
+
+    let value = password_after(&mut world, &declaration);
+    assert!(value.len() == 32 && value.bytes().all(|c| c.is_ascii_alphanumeric()), "{value}");
+    assert_eq!((world.started, world.status(Query::Status).problem_texts()), (2, vec![]));
+    assert!(
+        !world
+            .disk
+            .entries
+            .iter()
+            .any(|entry| { entry.bytes.windows(value.len()).any(|part| part == value.as_bytes()) })
+    );
+    assert_ne!(password_after(&mut World::new(), &declaration), value);
+
+    let stored = world.replica.state().secrets.clone();
+    assert_eq!(password_after(&mut world, &generating(with_secret("b"), 64)), value);
+    assert_eq!(password_after(&mut world, &web(with_secret("c"))), value);
+    change(&mut world, &ProjectName::FIRST, ProjectChange::ReturnTo(1));
+    run_scripts(&mut world, &declaration);
+    let mut world = world.restart();
+    world.advance(2_000);
+    run_scripts(&mut world, &declaration);
+    world.advance(10_000);
+    assert_eq!(world.replica.state().secrets, stored);
+
+    assert!(refusal(remove(&mut world, "db")).contains("still uses"));
+    set(&mut world, "db", PLAIN);
+    world.advance(10_000);
+    assert_eq!(password_after(&mut world, &declaration), PLAIN);
+
+    let mut world = World::new();
+    set(&mut world, "db", PLAIN);
+    assert_eq!(password_after(&mut world, &declaration), PLAIN);
+}
+
+#[test]
+fn a_late_value_of_another_leader_changes_nothing() {
+    let mut cluster = Cluster::new(1);
+    let first = |change| Command::Project { project: ProjectName::FIRST, change };
+    let drawn = |name: &str, byte| {
+        first(ProjectChange::SecretsGenerated([(name.into(), vec![byte].into())].into()))
+    };
+    cluster.state.script.generated_secrets = Some([("db".into(), 32)].into());
+    for command in [drawn("db", 1), drawn("db", 2), drawn("undeclared", 3)] {
+        assert_eq!(cluster.apply(command), CommandOutcome::Done);
+    }
+    let all = cluster.state.secrets.iter().flatten();
+    assert_eq!(all.map(|(_, record)| &record.sealed[..]).collect::<Vec<_>>(), [[1]]);
+}
+
+#[test]
+fn a_generated_secret_that_was_removed_gets_a_new_value() {
+    let mut world = World::new();
+    let value = password_after(&mut world, &generating(with_secret("a"), 32));
+    apply(&mut world, &Principal::Admin, &ProjectName::FIRST, &generating(spec("a", 2), 32));
+    world.advance(10_000);
+    assert!(matches!(remove(&mut world, "db"), Answer::Written { .. }));
+    assert_ne!(password_after(&mut world, &generating(with_secret("a"), 32)), value);
+}
+
+#[test]
+fn a_project_with_a_deploy_certificate_gets_a_value_of_its_own() {
+    let mut world = World::new();
+    let first = password_after(&mut world, &generating(with_secret("a"), 32));
+    let spec = ServiceSpec { env_secrets: with_secret("a").env_secrets, ..ordinary() };
+    let mut try_with =
+        |declaration: &Declaration| apply(&mut world, &deployer(&blog(), ""), &blog(), declaration);
+    for length in [15, 257] {
+        assert!(try_with(&generating(spec.clone(), length)).contains("from 16 to 256"));
+    }
+    for (name, why) in [("registry/ghcr.io", "cannot be generated"), (BACKUP_KEY, "no secret can")]
+    {
+        let generated_secrets = Some([(name.into(), 32)].into());
+        assert!(try_with(&Declaration { generated_secrets, ..web(ordinary()) }).contains(why));
+    }
+    let generated_secrets = Some((0..7_000).map(|n| (format!("s{n}"), 256)).collect());
+    let too_many = Declaration { generated_secrets, ..web(ordinary()) };
+    assert!(try_with(&too_many).contains("the most is 2097152"));
+    assert_eq!(try_with(&generating(spec, 16)), "");
+    world.advance(5_000);
+    let own: Vec<_> = passwords(&world).into_iter().filter(|value| *value != first).collect();
+    assert!(!own.is_empty() && own.iter().all(|value| value.len() == 16), "{own:?}");
+}
+
+#[test]
+fn a_generated_secret_comes_back_from_the_backup() {
+    let mut world = World::new();
+    let declaration = generating(with_secret("a"), 32);
+    let value = password_after(&mut world, &declaration);
+    set(&mut world, BACKUP_KEY, PLAIN);
+    let Answer::Backup(backup) = world.request(Principal::Admin, Request::Backup { index: 0 })
+    else {
+        panic!("the passphrase is set")
+    };
+    let mut world = World::new();
+    world.send(Request::Restore { content: backup.content, nodes: 1 });
+    world.advance(2_000);
+    run_scripts(&mut world, &declaration);
+    world.advance(5_000);
+    assert_eq!(passwords(&world), [&value, &value]);
+}
+
+#[test]
+fn a_generated_password_of_a_page_has_a_user() {
+    let mut world = World::new();
+    let names = vec![PublicName::of_nodes()];
+    let public = PublicSpec { names, password: Some("db".into()), ..PublicSpec::default() };
+    let ports = vec![PortSpec { port: 8080, public: None, udp: false, at: None, scope: None }];
+    let spec = ServiceSpec { public: Some(public.into()), ports, ..spec("a", 1) };
+    apply(&mut world, &Principal::Admin, &ProjectName::FIRST, &generating(spec, 32));
+    world.advance(2_000);
+    let logins = |world: &World| {
+        let open = |_: &_| Some(SecretValue::new(b"value".into()));
+        world.replica.state().ingress_of(NodeId(1), open).routes.remove(0).logins
+    };
+    assert_eq!(logins(&world), Some(SecretValue::new(b"admin:value".into())));
+    set(&mut world, "db", PLAIN);
+    assert_eq!(logins(&world), Some(SecretValue::new(b"value".into())));
 }

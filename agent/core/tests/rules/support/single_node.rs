@@ -32,7 +32,10 @@ use disco_model::{
         },
     },
 };
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    hash::{BuildHasher, RandomState},
+};
 
 /// The prefix of each secret in these tests. This text must never appear on the disk or in the
 /// `Debug` output of an effect.
@@ -116,6 +119,7 @@ pub fn config(originate: bool) -> Config {
         offer: Default::default(),
         time_zone: String::new(),
         architecture: String::new(),
+        random: || std::array::from_fn(|at| RandomState::new().hash_one(at) as u8),
         sign_deploy: |_, _, key, _, _| Some(key.to_vec()),
         clients_max: CLIENTS_MAX,
         piece_bytes: disco_model::base::limits::PIECE_BYTES,

@@ -444,6 +444,7 @@ impl Machine {
             offer: Default::default(),
             time_zone: String::new(),
             architecture: String::new(),
+            random: || [0; 32],
             sign_deploy: |_, _, key, _, _| Some(key.to_vec()),
         };
         let replica = Replica::new(config, self.disk.durable.clone(), seed, clock.read(world))

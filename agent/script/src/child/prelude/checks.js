@@ -45,7 +45,9 @@
   }
 
   const is_object = (value) => typeof value === "object" && value !== null && !Array.isArray(value);
-  const is_secret = (value) => is_object(value) && Object.keys(value).length === 1 && typeof value.secret === "string";
+  /** `{ secret, generate }` comes from a Compose file. Its `generate` is no text, so a map of texts never looks like it. */
+  const is_generated = (value) => is_object(value) && (typeof value.generate === "number" || value.generate === null) && Object.keys(value).length === 2 && typeof value.secret === "string";
+  const is_secret = (value) => (is_object(value) && Object.keys(value).length === 1 && typeof value.secret === "string") || is_generated(value);
 
   function ranges(what, given) {
     if (!Array.isArray(given) || given.length === 0 || given.length > 16) throw new TypeError(`${what} must be a list of 1 to 16 ranges like "203.0.113.7/32", not ${show(given)}`);
@@ -53,5 +55,5 @@
     return [...given];
   }
 
-  return { show, known, text, integer, oneOf, duration, size, is_object, is_secret, ranges };
+  return { show, known, text, integer, oneOf, duration, size, is_generated, is_object, is_secret, ranges };
 });

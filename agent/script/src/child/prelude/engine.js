@@ -34,6 +34,7 @@
       return JSON.stringify({
         services: Object.fromEntries([...recorded.services].map(([name, { spec }]) => [name, spec])),
         keys: Object.fromEntries(recorded.keys),
+        generated_secrets: Object.fromEntries(recorded.generated),
         deploys: Object.fromEntries(recorded.deploys),
         volumes: Object.fromEntries(recorded.volumes),
         builds: recorded.builds,

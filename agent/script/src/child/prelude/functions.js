@@ -6,11 +6,6 @@
     return host("ask", { question: String(question) }).then((answer) => answer === true);
   }
 
-  /** Names a secret of the project, as a value in `env`, `files` or a header of fetch(). Scripts never see the value of a secret. */
-  function secret(name) {
-    return Object.freeze({ secret: text("secret()'s name", name) });
-  }
-
   function setTimeout(body, ms = 0, ...args) {
     if (typeof body !== "function") throw new TypeError("setTimeout needs a function");
     return native.set_timer(() => { body(...args); }, Number(ms));
@@ -96,5 +91,5 @@
   const console = {};
   for (const level of ["log", "info", "warn", "error", "debug"]) console[level] = (...values) => native.console(level, ...values);
 
-  return { ask, secret, setTimeout, clearTimeout, delay, fetch, run, every, console };
+  return { ask, setTimeout, clearTimeout, delay, fetch, run, every, console };
 });

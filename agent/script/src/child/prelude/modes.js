@@ -36,7 +36,7 @@
   }
 
   /** What configure() declared. A function's number is its index in `bodies`; the parent process uses the same numbers. */
-  const recorded = { services: new Map(), stacks: new Map(), keys: new Map(), volumes: new Map(), deploys: new Map(), backups: undefined, registrations: [], bodies: [], warnings: [] };
+  const recorded = { services: new Map(), stacks: new Map(), keys: new Map(), generated: new Map(), volumes: new Map(), deploys: new Map(), backups: undefined, registrations: [], bodies: [], warnings: [] };
 
   function register(verb, registration, body) {
     if (native.mode() === "client") throw new Error(`${verb} works only in cluster.js`);

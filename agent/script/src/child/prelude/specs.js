@@ -1,7 +1,26 @@
 // Makes the specs of services from stacks and options.
 "use strict";
 
-(function ({ native, is_object, is_secret, known, link_map, recorded, show }) {
+(function ({ native, integer, is_generated, is_object, is_secret, known, link_map, recorded, show, text }) {
+  /** Names a secret of the project, as a value in `env`, `files` or a header of fetch(). Scripts never see the value of a secret. */
+  function secret(name, options, list) {
+    text("secret()'s name", name);
+    const what = `secret(${show(name)})`;
+    // Releases ignored further arguments, and `names.map(secret)` passes two.
+    if (is_object(options)) generate(what, name, known(what, options, ["generate"]).generate);
+    else if (options !== undefined && list === undefined && native.mode() === "recording") recorded.warnings.push(`${what} ignores ${show(options)}: its options look like { generate: 32 }`);
+    return Object.freeze({ secret: name });
+  }
+
+  function generate(what, name, length) {
+    if (length === undefined) return;
+    integer(`\`generate\` of ${what}`, length, native.generated_min, native.generated_max);
+    const before = recorded.generated.get(name);
+    if (before === undefined && native.mode() === "live") throw new Error(`\`generate\` of ${what} works while cluster.js loads, in init() and in configure(), not later`);
+    if (before !== undefined && before !== length) throw new Error(`${what} is generated with two lengths, ${before} and ${length}`);
+    recorded.generated.set(name, length);
+  }
+
   /** Objects are merged, null removes an entry, and everything else replaces what was there. `is_map`: the user chooses the keys. */
   function merged(base, change, is_map) {
     if (!is_object(change) || (!is_map && is_secret(change))) return change;
@@ -90,9 +109,10 @@
       if (typeof value === "number" && !Number.isFinite(value)) throw new TypeError(`\`${field}\` of a service cannot be ${value}`);
       if (typeof value === "function" && field !== "script") throw new TypeError(`\`${field}\` of a service cannot be a function`);
       if (typeof value === "bigint" || typeof value === "symbol") throw new TypeError(`\`${field}\` of a service cannot be a ${typeof value}`);
+      if (is_generated(value)) return secret(value.secret, { generate: value.generate });
       return typeof value === "function" ? {} : value;
     });
   }
 
-  return { services_of, spec_text };
+  return { secret, services_of, spec_text };
 });

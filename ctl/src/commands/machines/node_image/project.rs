@@ -165,8 +165,12 @@ fn check(out: Out, mut declaration: Declaration, modules: &Modules) -> Result<()
     let secrets = modules.request(&ProjectName::FIRST).secrets;
     list.resolve(&mut declaration.services, Some(&Default::default()), &BTreeSet::new())
         .map_err(|why| refused(why.into()))?;
-    let needed: BTreeSet<&str> =
-        declaration.services.values().flat_map(|spec| spec.secrets()).collect();
+    let needed: BTreeSet<&str> = declaration
+        .services
+        .values()
+        .flat_map(|spec| spec.secrets())
+        .filter(|name| !declaration.generates(name))
+        .collect();
     for name in needed.into_iter().filter(|name| secrets.iter().all(|secret| secret.name != *name))
     {
         out.say(format!(

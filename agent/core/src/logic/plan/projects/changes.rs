@@ -78,7 +78,9 @@ pub fn changes(
         let empty = earlier_data(state, project, &new);
         left.extend(kept.left_volumes(name, &new));
         let missing = spec.secrets().find(|secret| {
-            !secrets.set.contains_key(*secret) && state.secret(project, secret).is_none()
+            !secrets.set.contains_key(*secret)
+                && !declaration.generates(secret)
+                && state.secret(project, secret).is_none()
         });
         let waits = missing.map(|secret| {
             format!("it waits, because {}", SecretName::new(project.clone(), secret).missing())

@@ -1,7 +1,7 @@
 //! Public names: which service has which name, and what a node must know to serve these names
 //! (`agent/model/src/network/ingress.rs`).
 
-use crate::logic::state::{State, apply::CommandOutcome};
+use crate::logic::state::{SecretOrigin, State, apply::CommandOutcome};
 use disco_model::{
     base::{address_range::AddressRange, ids::NodeId},
     network::{
@@ -12,7 +12,7 @@ use disco_model::{
     },
     projects::{
         project::ProjectName,
-        secret::{SecretName, SecretValue},
+        secret::{GENERATED_USER, SecretName, SecretValue},
     },
     services::{
         docker::NO_TASK,
@@ -75,8 +75,8 @@ impl State {
                 // If the password's secret is not set, use an empty list of logins. An empty list
                 // refuses every visitor, whereas no list would admit everybody.
                 let logins = |name: &String| {
-                    open(&SecretName::new(ProjectName::of(service), name))
-                        .unwrap_or_else(|| SecretValue::new(Vec::new()))
+                    let key = SecretName::new(ProjectName::of(service), name);
+                    open(&key).map_or(SecretValue::new(Vec::new()), |it| self.as_logins(&key, it))
                 };
                 let logins = route.password.as_ref().map(logins);
                 let port = route.port.or_else(|| self.first_port(spec)).unwrap_or_default();
@@ -117,6 +117,16 @@ impl State {
             request_logs,
             held: held.into_iter().collect(),
             ..IngressTable::default()
+        }
+    }
+
+    /// A generated value names no user.
+    fn as_logins(&self, key: &SecretName, value: SecretValue) -> SecretValue {
+        match self.secret(&key.project, &key.name).and_then(|record| record.set_by.as_ref()) {
+            Some(SecretOrigin::Generated) => {
+                SecretValue::new([GENERATED_USER.as_bytes(), b":", value.as_bytes()].concat())
+            }
+            _ => value,
         }
     }
 

@@ -183,6 +183,7 @@ impl State {
                 project,
                 sealed.into_iter().map(|(name, value)| (name, value.into())).collect(),
             ),
+            ProjectChange::SecretsGenerated(sealed) => self.secrets_generated(project, sealed),
             ProjectChange::SecretsRollback(names) => self.secrets_rollback(project, &names),
             ProjectChange::SecretRemove(name) => self.secret_remove(project, &name),
         }

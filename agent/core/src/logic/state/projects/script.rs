@@ -151,6 +151,7 @@ impl State {
         if let Some(script) = self.script_mut(project) {
             script.images = images;
             script.keys = declaration.keys;
+            script.generated_secrets = declaration.generated_secrets;
             (script.applied, script.digest) = (version, digest);
         }
         self.replace_resized(&sizes);
@@ -257,6 +258,7 @@ impl State {
                  {KEYS_MAX} of {KV_BYTES_MAX}"
             ));
         }
+        self.check_generated_secrets(project, declaration)?;
         self.check_secrets_fit(project, secrets)
     }
 

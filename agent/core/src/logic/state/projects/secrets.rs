@@ -9,6 +9,7 @@ use disco_model::{
     projects::{
         project::ProjectName,
         rollback::UpdateOrigin,
+        script::Declaration,
         secret,
         secret::{SecretName, is_secret_name},
     },
@@ -18,7 +19,7 @@ use disco_model::{
         task::{NextImage, TaskOrder},
     },
 };
-use minicbor::{Decode, Encode};
+use minicbor::{Decode, Encode, bytes::ByteVec};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -45,6 +46,9 @@ pub enum SecretOrigin {
     /// It ends with the service of `disco run` that has this name (kind 9).
     #[n(2)]
     Run(#[n(0)] String),
+    /// The leader has drawn it (kind 9).
+    #[n(3)]
+    Generated,
 }
 
 impl SecretRecord {
@@ -143,6 +147,57 @@ impl State {
             ));
         }
         self.check_secret_bytes(bytes).map_err(|why| CommandOutcome::refused("limit", why))
+    }
+
+    /// The names and lengths of the project's generated secrets that have no value.
+    pub(crate) fn secrets_to_generate(
+        &self,
+        project: &ProjectName,
+    ) -> impl Iterator<Item = (&String, usize)> {
+        let declared = self.script_of(project).and_then(|script| script.generated_secrets.as_ref());
+        let missing =
+            declared.into_iter().flatten().filter(|(name, _)| self.secret(project, name).is_none());
+        missing.map(|(name, length)| (name, *length as usize))
+    }
+
+    /// No task is replaced, because none has started without its secrets.
+    pub(super) fn secrets_generated(
+        &mut self,
+        project: &ProjectName,
+        mut values: BTreeMap<String, ByteVec>,
+    ) -> CommandOutcome {
+        let due: BTreeSet<_> = self.secrets_to_generate(project).map(|(name, _)| name).collect();
+        values.retain(|name, _| due.contains(name));
+        if let Err(why) = self.check_room_for_secrets(values.values().map(|one| one.len()).sum()) {
+            return CommandOutcome::refused("limit", why);
+        }
+        for (name, sealed) in values {
+            let record = SecretRecord {
+                sealed: sealed.into(),
+                changed_ms: self.stamp_ms,
+                set_by: Some(SecretOrigin::Generated),
+                previous: None,
+            };
+            self.store_secret(SecretName::new(project.clone(), &name), record);
+        }
+        CommandOutcome::Done
+    }
+
+    pub(super) fn check_generated_secrets(
+        &self,
+        project: &ProjectName,
+        declaration: &Declaration,
+    ) -> Result<(), String> {
+        let Some(all) = &declaration.generated_secrets else { return Ok(()) };
+        all.iter().try_for_each(|(name, length)| secret::check_generated(name, *length))?;
+        let new = all.iter().filter(|(name, _)| self.secret(project, name).is_none());
+        self.check_room_for_secrets(new.map(|(_, length)| *length as usize + SEAL_BYTES).sum())
+    }
+
+    /// `bytes`: the size of further secrets, encrypted.
+    pub(crate) fn check_room_for_secrets(&self, bytes: usize) -> Result<(), String> {
+        let stored = self.secrets.iter().flatten().map(|(_, record)| record.sealed.len());
+        self.check_secret_bytes(stored.sum::<usize>() + bytes)
     }
 
     /// `disco secret rollback`.
@@ -365,7 +420,16 @@ impl State {
         let keys = spec.secrets().map(|name| SecretName::new(ProjectName::of(service), name));
         keys.into_iter()
             .find(|key| self.secrets.as_ref().is_none_or(|secrets| !secrets.contains_key(key)))
-            .map(|key| key.missing())
+            .map(|key| {
+                let mut due = self.secrets_to_generate(&key.project);
+                match due.find(|(name, _)| **name == key.name) {
+                    Some((name, length)) => self
+                        .check_room_for_secrets(length + SEAL_BYTES)
+                        .err()
+                        .unwrap_or_else(|| format!("the secret `{name}` is being generated")),
+                    None => key.missing(),
+                }
+            })
     }
 
     /// The secrets that these tasks need, plus the registry logins for pulling the tasks' images

@@ -1,0 +1,39 @@
+//! Draws the values of `secret(NAME, { generate })`.
+//!
+//! Two leaders may each draw one. The state keeps the first (`State::secrets_generated`), and no
+//! task gets a value before the state has it.
+
+use super::secret_encryption::seal_all;
+use crate::logic::{replica::Config, state::State};
+use disco_model::{
+    command::{Command, ProjectChange},
+    projects::secret::SecretValue,
+};
+
+/// They need no quotes in a URL, a shell or SQL.
+const ALPHABET: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
+/// Keeps a command small. The next plan draws the rest.
+const SECRETS_AT_ONCE: usize = 64;
+
+pub(in crate::logic::replica) fn generate_missing(
+    state: &State,
+    config: &Config,
+) -> impl Iterator<Item = Command> {
+    state.projects().filter_map(|project| {
+        let mut due = state.secrets_to_generate(project).take(SECRETS_AT_ONCE).peekable();
+        due.peek()?;
+        let values = due.map(|(name, length)| (name.clone(), draw(length, config.random)));
+        let sealed = seal_all(config.keyring.as_ref()?, project, values.collect()).ok()?;
+        // A command that the state refuses would be proposed again and again.
+        state.check_room_for_secrets(sealed.values().map(|value| value.len()).sum()).ok()?;
+        let change = ProjectChange::SecretsGenerated(sealed);
+        Some(Command::Project { project: project.clone(), change })
+    })
+}
+
+fn draw(length: usize, random: fn() -> [u8; 32]) -> SecretValue {
+    // Two of the 64 numbers are left out. A remainder would favour the first letters.
+    let letter = |byte: u8| ALPHABET.get(usize::from(byte % 64)).copied();
+    let letters = std::iter::repeat_with(random).flatten().filter_map(letter);
+    SecretValue::new(letters.take(length).collect())
+}
