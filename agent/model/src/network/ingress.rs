@@ -89,6 +89,23 @@ pub struct IngressRoute {
     #[n(9)]
     #[cbor(default)]
     pub has_default_timeout: bool,
+    /// The version of each of `tasks`, while they have more than one.
+    #[n(10)]
+    pub versions: Option<BTreeMap<TaskNumber, u64>>,
+}
+
+impl IngressRoute {
+    /// The tasks that may have a file which `task` lacks: those of the newest other version.
+    pub fn tasks_of_other_version(&self, task: TaskNumber) -> Vec<TaskNumber> {
+        let Some(versions) = &self.versions else { return Vec::new() };
+        let own = versions.get(&task);
+        let other = versions.values().filter(|version| Some(*version) != own).max();
+        versions
+            .iter()
+            .filter(|(_, version)| Some(*version) == other)
+            .map(|(task, _)| *task)
+            .collect()
+    }
 }
 
 /// A certificate with its key.

@@ -258,6 +258,7 @@ mod tests {
             ),
             auth_tasks: None,
             has_default_timeout: false,
+            versions: None,
         };
         let table = |logins| IngressTable {
             routes: vec![route(""), IngressRoute { logins, ..route("::1") }],

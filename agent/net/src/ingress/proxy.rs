@@ -22,10 +22,11 @@ use super::{
 };
 use disco_model::{
     network::{
-        ingress::VisitorLimit,
+        ingress::{IngressRoute, VisitorLimit},
         route_options::{ForwardAuth, TaskProtocol},
     },
     projects::secret::SecretValue,
+    services::task::TaskNumber,
 };
 use http::{Method, StatusCode, Version};
 use std::{
@@ -168,6 +169,31 @@ impl RoutedRequest<'_> {
             &mut self.record.task,
         )
         .await;
+        // A visitor stays with this task, even if another one has the file.
+        let first_task = self.record.task;
+        let begun = match begun {
+            Ok(first)
+                if first.0.status == StatusCode::NOT_FOUND
+                    && route.versions.is_some()
+                    && matches!(request.method, Method::GET | Method::HEAD)
+                    && !request.has_body()
+                    && upgrade.is_none() =>
+            {
+                // Boxed, so that other requests stay small.
+                let (shared, task) = (&self.front.shared, &mut self.record.task);
+                Box::pin(ask_other_version(
+                    shared,
+                    &route,
+                    &goal,
+                    request,
+                    self.visitor,
+                    task,
+                    first,
+                ))
+                .await
+            }
+            begun => begun,
+        };
         let (answer, call) = begun.map_err(|failure| self.explain(failure, "the service"))?;
         if answer.status == StatusCode::SWITCHING_PROTOCOLS && upgrade.is_none() {
             return Err(Reply::text(
@@ -175,10 +201,9 @@ impl RoutedRequest<'_> {
                 "the service changed the protocol without being asked",
             ));
         }
-        if let (Some(name), Some(task)) = (
-            &self.routed.options().sticky,
-            self.record.task.filter(|task| remembered != Some(*task)),
-        ) {
+        if let (Some(name), Some(task)) =
+            (&self.routed.options().sticky, first_task.filter(|task| remembered != Some(*task)))
+        {
             self.added.add("set-cookie", self.routed.cookie(name, task.0));
         }
         Ok((answer, call))
@@ -369,5 +394,34 @@ impl RoutedRequest<'_> {
         self.record.bytes = download.sent_bytes;
         self.visitor.stays &= download.stage == BodyStage::Done;
         call.end();
+    }
+}
+
+/// Repeats a request that `task` has answered with 404 during an update: a page of one version
+/// names fingerprinted files that the other version lacks. `first` counts if no other answer comes.
+async fn ask_other_version(
+    shared: &IngressState,
+    route: &IngressRoute,
+    goal: &UpstreamChoice<'_>,
+    request: &RequestHead,
+    visitor: &mut Responder,
+    task: &mut Option<TaskNumber>,
+    mut first: (ResponseHead, UpstreamCall),
+) -> Result<(ResponseHead, UpstreamCall), UpstreamError> {
+    let tasks = task.map(|task| route.tasks_of_other_version(task)).unwrap_or_default();
+    if tasks.is_empty() {
+        return Ok(first);
+    }
+    let goal = UpstreamChoice { tasks: &tasks, wanted: None, ..*goal };
+    let mut other = None;
+    match UpstreamCall::begin(shared, &goal, request, visitor, &mut other).await {
+        Ok(second) => {
+            first.1.body.discard();
+            first.1.end();
+            *task = other;
+            Ok(second)
+        }
+        Err(UpstreamError::VisitorGone) => Err(UpstreamError::VisitorGone),
+        Err(_) => Ok(first),
     }
 }

@@ -342,6 +342,7 @@ mod tests {
                 options,
                 auth_tasks: None,
                 has_default_timeout,
+                versions: None,
             };
             let mut fields = HeaderFields::default();
             fields.add("host", "a.org");

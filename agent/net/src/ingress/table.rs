@@ -236,6 +236,7 @@ mod tests {
             options: None,
             auth_tasks: None,
             has_default_timeout: false,
+            versions: None,
         };
         RoutingTable::new(IngressTable {
             routes: names.iter().map(route).collect(),

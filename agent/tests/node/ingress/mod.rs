@@ -5,6 +5,7 @@ mod attacks;
 mod bodies;
 mod rig;
 mod task;
+mod versions;
 
 use rig::{BOUND, Rig, THUMBPRINT, ask, get, number, read};
 use std::{

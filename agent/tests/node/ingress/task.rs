@@ -86,6 +86,12 @@ fn serve(stream: &TcpStream, idle: Duration) -> io::Result<()> {
             out.write_all(b"8\r\ndata: 1\n\r\n0\r\n\r\n")?;
             continue;
         }
+        // Each task has one file that the others lack: `/only/PORT`.
+        if head.contains(" /only/") && !head.contains(&format!(" /only/{port} ")) {
+            let body = if head.starts_with("HEAD ") { "" } else { "none" };
+            write!(out, "HTTP/1.1 404 Not Found\r\nContent-Length: 4\r\n\r\n{body}")?;
+            continue;
+        }
         if head.starts_with("GET /endless ") {
             out.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000000000\r\n\r\n")?;
             return io::copy(&mut io::repeat(b'x'), &mut out).map(drop);

@@ -16,7 +16,7 @@ use disco_model::{
         secret::{SecretName, SecretValue},
     },
     services::{
-        service::{PortSpec, ServiceSpec},
+        service::{PortSpec, Replicas, ServiceSpec},
         task::{TaskNumber, TaskReport, TaskState},
     },
 };
@@ -165,6 +165,37 @@ fn during_an_update_visitors_have_a_task_or_wait_and_the_old_one_runs_on_for_a_m
     cluster.apply(Command::ServiceScale { name: "web".into(), replicas: 0 });
     cluster.plan();
     assert!(cluster.state.orders_of(NodeId(1)).iter().all(|order| !order.drains));
+}
+
+#[test]
+fn a_route_has_versions_only_while_its_tasks_differ() {
+    let mut cluster = Cluster::new(1);
+    let spec = ServiceSpec { replicas: Replicas::Count(2), ..public(&["example.org"], None) };
+    let mut seen = Vec::new();
+    for program in ["a", "b"] {
+        cluster.set("web", ServiceSpec { command: vec![program.into()], ..spec.clone() });
+        for _ in 0..10 {
+            cluster.plan();
+            let tasks: Vec<_> =
+                cluster.state.tasks_of("web").map(|it| (it.number, it.wanted)).collect();
+            for (number, is_wanted) in tasks {
+                let state = if is_wanted { TaskState::Running } else { TaskState::Exited };
+                let listening = Some(vec![8080]);
+                let task = TaskReport { state, pid: 1, listening, ..TaskReport::pending(number) };
+                cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![task] });
+            }
+            cluster.advance(5_000);
+            let route = routes(&cluster, 1).remove(0);
+            for task in route.versions.iter().flat_map(BTreeMap::keys) {
+                let version = |task| cluster.state.tasks[task].version;
+                let others = route.tasks_of_other_version(*task);
+                assert!(!others.is_empty() && others.iter().all(|it| version(it) != version(task)));
+            }
+            seen.push(route.versions.is_some());
+        }
+    }
+    seen.dedup();
+    assert_eq!(seen, [false, true, false]);
 }
 
 #[test]

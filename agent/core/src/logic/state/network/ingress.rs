@@ -81,6 +81,7 @@ impl State {
                 let logins = route.password.as_ref().map(logins);
                 let port = route.port.or_else(|| self.first_port(spec)).unwrap_or_default();
                 let tasks = listening(service, port);
+                let versions = self.mixed_versions(&tasks);
                 let mut options = (route.options != RouteOptions::default())
                     .then(|| Box::new(route.options.clone()));
                 // Another project may have removed the auth service. The route then stays, and lets
@@ -97,6 +98,7 @@ impl State {
                     redirect: route.redirect.clone(),
                     logins: logins.clone(),
                     tasks: tasks.clone(),
+                    versions: versions.clone(),
                     options: options.clone(),
                     auth_tasks: auth_tasks.clone(),
                     timeout_ms: route.timeout_ms.unwrap_or(ANSWER_TIMEOUT_MS),
@@ -141,6 +143,13 @@ impl State {
             .map(|endpoint| endpoint.task)
             .filter(|task| *task == NO_TASK || self.tasks[task].seen.state == TaskState::Running)
             .collect()
+    }
+
+    /// See `IngressRoute::versions`.
+    fn mixed_versions(&self, tasks: &[TaskNumber]) -> Option<BTreeMap<TaskNumber, u64>> {
+        let all = || tasks.iter().filter_map(|task| Some((*task, self.tasks.get(task)?.version)));
+        let (_, first) = all().next()?;
+        all().any(|(_, version)| version != first).then(|| all().collect())
     }
 
     fn auth_port(&self, auth: &ForwardAuth) -> Option<u16> {
