@@ -211,6 +211,8 @@ declare class Cluster {
     role?: AwsRole;
   });
   readonly name: string;
+  /** in cluster.js: the project that it was applied to, like "shop-staging"; "" for the first one */
+  readonly project: string;
   /** the name */
   toString(): string;
 
@@ -309,7 +311,27 @@ declare class Cluster {
     git: string;
     /** default: the repository's own */
     branch?: string;
-    /** has the cluster.js or the Compose file; default "." */
+    /** in place of `branch`: a pattern like "v*"; the highest tag is deployed */
+    tag?: string;
+    /** the public name of a repository that has only a Dockerfile */
+    public?: string;
+    /** a project for each matching branch: docs/previews.md */
+    previews?: {
+      /** like "feature/*" */
+      branches: string;
+      /** like "*.preview.example.org" */
+      public: string;
+      /** default 20 */
+      max?: number;
+      /** how long a preview stays without a commit; default "7d" */
+      keep?: Duration;
+      /** default "10m" */
+      sleep?: Duration;
+      env?: Record<string, string | Secret>;
+      password?: Secret;
+      certificate?: Secret;
+    };
+    /** has the cluster.js, the Compose file or the Dockerfile; default "." */
     folder?: string;
     /** the Compose file below `folder`, if it has another name or place; a cluster.js is then not read */
     compose?: string;
@@ -361,6 +383,7 @@ type EventName =
   | "cluster.scaled" | "cluster.below_min" | "cluster.recovered" | "cluster.at_min" | "cluster.destroyed" | "cluster.clock" | "cluster.upgraded"
   | "script.reloaded" | "script.failed" | "version.failed"
   | "commit" | "deploy.done" | "deploy.failed" // of cluster.deploy(): `subject` is the project, `text` the id of the commit
+  | "preview.added" | "preview.removed" // `subject` is the project, `text` the branch
   | "ca.introduced" | "ca.certifying" | "ca.showing" | "ca.replaced"
   | "ingress.full" | "ingress.restarted" // a node refuses clients at a limit, or its process for them has died
   | "certificate.ready" | "certificate.failing" // of a public name; `text` says until when, or what is wrong

@@ -256,6 +256,7 @@ LONG = [
     longer("visitors", "visitors", "visitors a_minute"),
     longer("ship", "ship", "ship --soak"),
     longer("repositories", "ship", "ship --nodes 1 ten_repositories", "static"),
+    longer("previews", "ship", "ship --nodes 1 twenty_sleeping", "static"),
     replace(longer("year", "trouble", "trouble year", "static"), patient=True),
     replace(fetch("django", "scripts/tools django"), name="long:django-image"),
     replace(longer("updates", "updates", "updates real", "tools:images", "long:django-image"), patient=True),

@@ -14,7 +14,8 @@ pub const NAMES: &str = "leader follower node.joined node.lost node.back node.le
      task.started task.exited managers.changed image.pushed \
      image.removed cluster.scaled cluster.below_min cluster.recovered cluster.at_min \
      cluster.destroyed cluster.clock cluster.upgraded script.reloaded script.failed \
-     version.failed commit deploy.done deploy.failed ca.introduced ca.certifying ca.showing \
+     version.failed commit deploy.done deploy.failed preview.added preview.removed \
+     ca.introduced ca.certifying ca.showing \
      ca.replaced ingress.full ingress.restarted certificate.ready certificate.failing \
      admin.issued admin.renewed admin.revoked";
 
@@ -66,14 +67,14 @@ impl Event {
 /// Whether the first project also gets the events with this name that are about another project. It
 /// declares the deploys.
 pub fn is_also_for_first(name: &str) -> bool {
-    matches!(name.split('.').next(), Some("commit" | "deploy"))
+    matches!(name.split('.').next(), Some("commit" | "deploy" | "preview"))
 }
 
 /// Like `Event::project`, but takes only the event's name and subject.
 pub fn project_of(name: &str, subject: &str) -> Option<ProjectName> {
     match name.split('.').next() {
         Some("service" | "task") => Some(ProjectName::of(subject)),
-        Some("script" | "version" | "commit" | "deploy") => ProjectName::parse(subject),
+        Some("script" | "version" | "commit" | "deploy" | "preview") => ProjectName::parse(subject),
         _ => None,
     }
 }

@@ -115,6 +115,7 @@ coded! {
         ScriptFailed = "script_failed" { project: String, why: String },
         GitFails = "git_fails" { project: String, git: String, why: String },
         DeployFailed = "deploy_failed" { project: String, commit: String, why: String },
+        PreviewsRefused = "previews_refused" { project: String, branches: String, why: String },
         NoticesFail = "notices_fail" { url: String, why: String },
     }
 }
@@ -255,6 +256,7 @@ impl Problem {
             ScriptFailed { project, .. } => format!("script{}", of_project(project)),
             GitFails { project, .. } => format!("git of {project}"),
             DeployFailed { project, commit, .. } => format!("commit {commit:.12} of {project}"),
+            PreviewsRefused { project, .. } => format!("previews of {project}"),
             NoticesFail { .. } => "notices".into(),
         }
     }
@@ -808,6 +810,9 @@ impl fmt::Display for Problem {
             }
             GitFails { project, git, why } => {
                 write!(f, "project `{project}` gets no commits from {git}: {why}")
+            }
+            PreviewsRefused { project, branches, why } => {
+                write!(f, "project `{project}` has no preview of {branches}: {why}")
             }
             DeployFailed { project, commit, why } => {
                 write!(

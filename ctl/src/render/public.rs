@@ -31,7 +31,9 @@ impl PublicSection {
             .filter_map(|(_, ports)| ports.https.parse::<SocketAddr>().ok())
             .min_by_key(SocketAddr::port);
         let is_certified = |host: &str| {
-            status.certificates.iter().any(|known| known.name == host && known.state == "valid")
+            let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
+            let mut valid = status.certificates.iter().filter(|known| known.state == "valid");
+            valid.any(|known| known.name == host || Some(&known.name) == wildcard.as_ref())
         };
         let services: Vec<&v1::Service> =
             status.services.iter().filter(|service| !service.public.is_empty()).collect();

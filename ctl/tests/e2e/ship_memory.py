@@ -1,4 +1,4 @@
-"""What it costs a node to follow repositories. It needs the release, and `--nodes 1`."""
+"""What it costs a node to follow repositories, and to have previews. It needs the release, and `--nodes 1`."""
 
 import json
 import os
@@ -9,7 +9,8 @@ from pathlib import Path
 
 from power import programs_of
 from scene import becomes, same
-from ship_deploy import HOOK, reaches, site
+from ship_apps import answers, previews, shop
+from ship_deploy import HOOK, follow, reaches, site
 from shipyard import LOGIN, Ship
 from sites import proc
 from world import Failed
@@ -34,6 +35,26 @@ def total(sample: list[tuple[int, str]]) -> int:
     return sum(size for size, _ in sample)
 
 
+def rests_below_ten_megabytes(s: Ship) -> None:
+    # A node gives memory back 20 s after its last request.
+    time.sleep(25)
+    node = s.cluster.home / ".disco/instances/i-1"
+    samples, programs, until = [], set(), time.monotonic() + SECONDS
+    while time.monotonic() < until:
+        running = {pid: program for pid, program in programs_of(node).items() if program.name != "busybox"}
+        programs.update(program.name for program in running.values())
+        samples.append(pss(running))
+        time.sleep(0.02)
+    samples.sort(key=total)
+    print(f"       {total(samples[len(samples) // 2]) / 1e6:.1f} MB, and {total(samples[-1]) / 1e6:.1f} MB at most")
+
+    same("polls with git", programs & {"git", "ssh"}, set())
+    # The polls take less than a tenth of the time.
+    for sample, most in ((samples[len(samples) * 9 // 10], REST_BYTES_MAX), (samples[-1], POLL_BYTES_MAX)):
+        if total(sample) >= most and "DISCO_NO_BUDGETS" not in os.environ:
+            raise Failed(f"the node took more than {most} bytes: {sample}")
+
+
 def ten_repositories_keep_a_node_below_ten_megabytes(s: Ship) -> None:
     forge = s.cluster.forge
     for name, value in {"login": LOGIN, "key": forge.key, "hook": HOOK}.items():
@@ -49,26 +70,23 @@ def ten_repositories_keep_a_node_below_ten_megabytes(s: Ship) -> None:
         reaches(project, "deployed", commit)
     projects[0].first_page()
 
-    # A node gives memory back 20 s after its last request.
-    time.sleep(25)
-    node = s.cluster.home / ".disco/instances/i-1"
-    samples, programs, until = [], set(), time.monotonic() + SECONDS
-    while time.monotonic() < until:
-        running = {pid: program for pid, program in programs_of(node).items() if program.name != "busybox"}
-        programs.update(program.name for program in running.values())
-        samples.append(pss(running))
-        time.sleep(0.02)
-    samples.sort(key=total)
-    print(f"       {total(samples[len(samples) // 2]) / 1e6:.1f} MB, and {total(samples[-1]) / 1e6:.1f} MB at most")
-
+    rests_below_ten_megabytes(s)
     repos[0].push(site(projects[0], "two"))
     s.cluster.request("site0", f"/.disco/deploy/site0/{HOOK}", "POST")
     becomes("the new page", projects[0].page, "two")
-    same("polls with git", programs & {"git", "ssh"}, set())
-    # The polls take less than a tenth of the time.
-    for sample, most in ((samples[len(samples) * 9 // 10], REST_BYTES_MAX), (samples[-1], POLL_BYTES_MAX)):
-        if total(sample) >= most and "DISCO_NO_BUDGETS" not in os.environ:
-            raise Failed(f"the node took more than {most} bytes: {sample}")
 
 
-BY_NAME = [ten_repositories_keep_a_node_below_ten_megabytes]
+def twenty_sleeping_previews_keep_a_node_below_ten_megabytes(s: Ship) -> None:
+    repo = s.repo()
+    s.own_secret("PAY", "real-key")
+    repo.push(shop(s, "page"))
+    repo.git("push", "origin", *(f"HEAD:refs/heads/feature/{number}" for number in range(20)))
+    follow(s, repo, previews('sleep: "5s", env: { PAY: "test-key" }'))
+    for number in sorted(map(str, range(20))):
+        answers(s, f"feature-{number}-web", "page")
+    becomes("the sleepers", lambda: s.cluster.disco(s.cluster.home, "status").split("last events")[0].count("asleep"), 20)
+    rests_below_ten_megabytes(s)
+    answers(s, "feature-7-web", "page")
+
+
+BY_NAME = [ten_repositories_keep_a_node_below_ten_megabytes, twenty_sleeping_previews_keep_a_node_below_ten_megabytes]

@@ -16,6 +16,9 @@ pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> 
         Step::Pin(commit) => wish(DeployRequest::Pin(commit)),
         Step::Unpin(_) => wish(DeployRequest::Unpin),
         Step::Head(commit) => report(DeployReport::Head(commit)),
+        Step::Branches(listed) => report(DeployReport::Branches(
+            listed.branches.into_iter().map(|branch| (branch.name, branch.commit)).collect(),
+        )),
         Step::GitError(why) => report(DeployReport::GitError(why)),
         Step::Begin(commit) => report(DeployReport::Begin(commit)),
         Step::End(v1::DeployEnd { attempt, fault }) => {
@@ -29,11 +32,20 @@ pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> 
     })
 }
 
-pub(super) fn view(DeployView { git, branch, record, is_watched }: DeployView) -> v1::Deploy {
+pub(super) fn view(view: DeployView) -> v1::Deploy {
+    let DeployView { git, branch, record, is_watched, tag, preview_of, mut previews } = view;
     let wanted = record.wanted().cloned();
     let next = record.next().cloned();
     let (failed, fault) = record.failed.unzip();
+    let branches = record.branches.into_iter().flatten().map(|(name, branch)| v1::DeployBranch {
+        project: previews.remove(&name),
+        name,
+        commit: branch.commit,
+    });
     v1::Deploy {
+        branches: branches.collect(),
+        tag,
+        preview_of,
         git,
         branch,
         is_watched,

@@ -115,6 +115,9 @@ pub enum ProjectChange {
     /// Encrypted values from the leader. Only a secret that has no value yet takes one.
     #[n(30)]
     SecretsGenerated(#[n(0)] BTreeMap<String, ByteVec>),
+    /// Brings the previews of all projects in line with their options and the time.
+    #[n(31)]
+    PreviewsDue,
 }
 
 /// `disco run` with a declaration of its own.
@@ -154,9 +157,9 @@ impl ProjectChange {
                 CommandTopic::Cluster
             }
             DeployReport(_) => CommandTopic::Modules(project),
-            // A git server also has commits that nobody has accepted, like those of forks.
+            // Not for scripts: a git server also has commits that nobody has accepted.
             DeployWish(_) => CommandTopic::Cluster,
-            DeployPass(_) => CommandTopic::Leader,
+            DeployPass(_) | PreviewsDue => CommandTopic::Leader,
             Declare { .. } => CommandTopic::Declaration(project),
             Remove | SecretRemove(_) | SecretsRollback(_) | Links { .. } => CommandTopic::Cluster,
             ScriptError(_)
@@ -183,6 +186,7 @@ impl ProjectChange {
             | ScriptLed(_)
             | Remove => 6,
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => 8,
+            DeployReport(super::deploy::DeployReport::Branches(_)) | PreviewsDue => 9,
             DeployReport(_) | DeployWish(_) | DeployPass(_) => 8,
             SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
             Apply(version) if version.author.is_some() || version.subject.is_some() => 9,
@@ -205,6 +209,7 @@ impl ProjectChange {
             | Apply(_) => true,
             SecretsSet(_) | SecretsGenerated(_) | Run(_) => true,
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => false,
+            PreviewsDue => false,
             DeployReport(_) | DeployWish(_) | DeployPass(_) | PortsRetry | SecretsRollback(_) => {
                 false
             }

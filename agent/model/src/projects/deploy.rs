@@ -4,7 +4,8 @@
 //! `disco apply`, and reports both. The state decides which commit is next.
 
 pub use super::deploy_record::{
-    DeployAttempt, DeployCertificate, DeployFailure, DeployRecord, DeploySource, PinnedCommit,
+    BranchRecord, DeployAttempt, DeployCertificate, DeployFailure, DeployRecord, DeploySource,
+    PinnedCommit, PreviewOptions, PreviewSite,
 };
 use super::{permissions::Permissions, project::ProjectName, secret::SecretValue};
 use crate::{
@@ -12,7 +13,7 @@ use crate::{
     cluster::authority::CaCertificate,
     network::public::PublicName,
 };
-use alloc::{format, string::String, vec::Vec};
+use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// The name of the service is this and the name of the project.
@@ -24,6 +25,8 @@ pub const LOGIN_VARIABLE: &str = "DEPLOY_LOGIN";
 pub const WEBHOOK_VARIABLE: &str = "DEPLOY_WEBHOOK";
 /// `disco apply` gets the task's variables that begin with this, without it.
 pub const APPLY_PREFIX: &str = "APPLY_";
+/// In previews, the variables that begin with this take the place of those with [`APPLY_PREFIX`].
+pub const PREVIEW_PREFIX: &str = "PREVIEW_";
 /// SIGWINCH, which tells the waiting task to poll. The tasks of earlier releases ignore it.
 pub const POLL_SIGNAL: u8 = 28;
 /// How much of the log of a failed commit the state keeps.
@@ -81,6 +84,9 @@ pub enum DeployReport {
         #[n(1)]
         fault: Option<DeployFailure>,
     },
+    /// All branches that match `previews.branches`, with their commits (kind 9).
+    #[n(4)]
+    Branches(#[n(0)] BTreeMap<String, String>),
 }
 
 /// What `disco deploy` asks for.
@@ -124,4 +130,9 @@ pub struct DeployView {
     pub record: DeployRecord,
     /// Whether a task runs with the newest options.
     pub is_watched: bool,
+    pub tag: Option<String>,
+    /// If the project is a preview: the project whose `previews` has made it.
+    pub preview_of: Option<String>,
+    /// The project of each branch that has a preview.
+    pub previews: BTreeMap<String, String>,
 }

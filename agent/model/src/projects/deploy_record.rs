@@ -5,7 +5,12 @@ use crate::base::{
     ids::TaskNumber,
     units::{duration, option},
 };
-use alloc::{string::String, vec::Vec};
+use alloc::{
+    boxed::Box,
+    collections::BTreeMap,
+    string::{String, ToString},
+    vec::Vec,
+};
 use minicbor::{Decode, Encode};
 
 /// The options of `cluster.deploy`. Its secrets are variables of the service.
@@ -33,10 +38,73 @@ pub struct DeploySource {
     /// The Compose file, below `folder`. Empty: it is looked for, if there is no cluster.js.
     #[n(8)]
     pub compose: String,
+    /// A pattern. The highest tag that matches takes the place of a branch (kind 9).
+    #[n(9)]
+    pub tag: Option<String>,
+    /// The public name of a repository that has only a Dockerfile (kind 9).
+    #[n(10)]
+    pub public: Option<String>,
+    /// Kind 9.
+    #[n(11)]
+    pub previews: Option<Box<PreviewOptions>>,
+    /// Set if the project is a preview. No script can declare this (kind 9).
+    #[n(12)]
+    pub preview: Option<Box<PreviewSite>>,
+}
+
+/// The option `previews`. Its `env` is among the variables of the service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PreviewOptions {
+    /// A pattern.
+    #[n(0)]
+    pub branches: String,
+    /// A host name that begins with `*.`.
+    #[n(1)]
+    pub public: String,
+    #[n(2)]
+    pub max: u32,
+    #[n(3)]
+    pub keep_ms: u64,
+    #[n(4)]
+    pub sleep_ms: u64,
+    /// This and the next are names of secrets of the first project, so no branch can read them.
+    #[n(5)]
+    pub password: Option<String>,
+    #[n(6)]
+    pub certificate: Option<String>,
+}
+
+/// The options that shape the services of one preview. A change deploys its commit again.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PreviewSite {
+    /// The branch, as a part of names.
+    #[n(0)]
+    pub label: String,
+    /// See [`PreviewOptions::public`].
+    #[n(1)]
+    pub public: String,
+    #[n(2)]
+    pub sleep_ms: u64,
+    #[n(3)]
+    pub has_password: bool,
+}
+
+/// A branch that matches `previews.branches`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct BranchRecord {
+    #[n(0)]
+    pub commit: String,
+    /// When a poll first saw that commit.
+    #[n(1)]
+    pub changed_ms: u64,
 }
 
 impl DeploySource {
-    pub(crate) fn options(&self) -> [(String, Vec<String>); 8] {
+    pub(crate) fn is_of_kind_9(&self) -> bool {
+        self.tag.is_some() || self.public.is_some() || self.previews.is_some()
+    }
+
+    pub(crate) fn options(&self) -> impl Iterator<Item = (String, Vec<String>)> {
         let DeploySource {
             project: _,
             git,
@@ -47,7 +115,24 @@ impl DeploySource {
             every_ms,
             allow,
             compose,
+            tag,
+            public,
+            previews,
+            preview: _,
         } = self;
+        let previews = previews.iter().flat_map(|previews| {
+            let PreviewOptions { branches, public, max, keep_ms, sleep_ms, password, certificate } =
+                PreviewOptions::clone(previews);
+            [
+                option("previews.branches", [branches]),
+                option("previews.public", [public]),
+                option("previews.max", [max.to_string()]),
+                option("previews.keep", [duration(keep_ms)]),
+                option("previews.sleep", [duration(sleep_ms)]),
+                option("previews.password", password),
+                option("previews.certificate", certificate),
+            ]
+        });
         let every = &duration(*every_ms);
         [
             ("git", git),
@@ -60,6 +145,9 @@ impl DeploySource {
             ("compose", compose),
         ]
         .map(|(name, text)| option(name, text.lines().map(String::from)))
+        .into_iter()
+        .chain([option("tag", tag.clone()), option("public name", public.clone())])
+        .chain(previews)
     }
 }
 
@@ -94,6 +182,9 @@ pub struct DeployRecord {
     /// Somebody has applied a version since the last attempt began.
     #[n(10)]
     pub is_by_hand: bool,
+    /// What the last poll that has worked has found, by the names of the branches (kind 9).
+    #[n(11)]
+    pub branches: Option<BTreeMap<String, BranchRecord>>,
 }
 
 impl DeployRecord {
@@ -110,6 +201,14 @@ impl DeployRecord {
         self.wanted().filter(|wanted| {
             Some(*wanted) != self.settled.as_ref() && !self.awaits_poll && self.git_error.is_none()
         })
+    }
+
+    /// Whether a task would do more than wait for the next commit.
+    pub fn has_work(&self) -> bool {
+        self.awaits_poll
+            || self.git_error.is_some()
+            || self.building.is_some()
+            || self.next().is_some()
     }
 
     /// Like `start_over`, but a version that was applied by hand stays until another commit comes.

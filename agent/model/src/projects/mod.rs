@@ -7,6 +7,7 @@ pub(super) mod deploy_record;
 pub mod key_socket;
 pub mod permissions;
 pub mod plan_line;
+pub mod previews;
 pub mod project;
 pub mod rollback;
 pub mod scope;

@@ -85,7 +85,7 @@ impl Permission {
 pub struct PermissionError {
     pub permission: Permission,
     /// A sentence that says what needs it.
-    what: String,
+    pub what: String,
 }
 
 impl fmt::Display for PermissionError {

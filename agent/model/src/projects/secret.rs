@@ -63,7 +63,13 @@ impl ServiceSpec {
     /// The secrets with the password and the certificate of its public names. Its tasks do not get
     /// them.
     pub fn secrets_for_visitors(&self) -> impl Iterator<Item = &str> {
-        self.public.iter().flat_map(|public| public.secrets()).map(String::as_str)
+        let previews = self.deploy.iter().flat_map(|source| &source.previews);
+        let of_previews = previews.flat_map(|one| one.password.iter().chain(&one.certificate));
+        self.public
+            .iter()
+            .flat_map(|public| public.secrets())
+            .chain(of_previews)
+            .map(String::as_str)
     }
 }
 

@@ -248,6 +248,7 @@ impl ServiceSpec {
     pub fn kind(&self) -> u32 {
         let mut routes = self.public.iter().flat_map(|public| public.routes.iter().flatten());
         if self.on_volunteers.is_some()
+            || self.deploy.as_ref().is_some_and(|source| source.is_of_kind_9())
             || self.surroundings().is_some_and(ContainerOptions::is_of_kind_9)
             || self.after.iter().flatten().any(|(_, milestone)| milestone.accepts_failure())
             || self

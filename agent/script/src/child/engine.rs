@@ -139,7 +139,10 @@ impl Engine {
                 ));
             }
         };
-        if exported == home.project {
+        // `shop-staging` is an environment of `shop`.
+        let rest = home.project.strip_prefix(&exported);
+        if rest.is_some_and(|rest| rest.is_empty() || !exported.is_empty() && rest.starts_with('-'))
+        {
             return Ok(());
         }
         let says = if exported.is_empty() {
@@ -154,8 +157,10 @@ impl Engine {
         };
         let way = if exported.is_empty() {
             format!("; add `export const project = \"{}\";`", home.project)
-        } else {
+        } else if home.project.is_empty() {
             String::new()
+        } else {
+            format!("; name an environment like `{exported}-staging`")
         };
         Err(ScriptException::new(format!("cluster.js {says}, but it was applied to {to}{way}")))
     }

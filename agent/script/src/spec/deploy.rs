@@ -1,20 +1,21 @@
 //! Reads `cluster.deploy()`, and makes the service that carries it out.
 
 use super::{
-    fields::{Fields, cut, duration, plain_path, text, texts},
+    fields::{Fields, cut, duration, integer, plain_path, text, texts},
     process::environment,
     secrets::content,
 };
 use disco_model::{
-    base::limits::NAME_BYTES_MAX,
-    network::public::{PublicName, PublicSpec},
+    base::limits::{NAME_BYTES_MAX, PROJECTS_MAX},
+    network::public::{PublicName, PublicSpec, is_wildcard},
     projects::{
         builds::BUILDER,
         deploy::{
-            APPLY_PREFIX, DeploySource, LOGIN_VARIABLE, SERVICE_PREFIX, WEBHOOK_VARIABLE,
-            service_of,
+            APPLY_PREFIX, DeploySource, LOGIN_VARIABLE, PREVIEW_PREFIX, PreviewOptions,
+            SERVICE_PREFIX, WEBHOOK_VARIABLE, service_of,
         },
         permissions::{Permission, Permissions},
+        previews::PROJECT_BYTES_MAX,
         project::ProjectName,
     },
     services::{
@@ -26,8 +27,10 @@ use serde_json::{Value, json};
 
 const KNOWN: &[&str] = &[
     "git", "branch", "folder", "compose", "login", "host_key", "ca", "every", "webhook", "env",
-    "allow",
+    "allow", "tag", "public", "previews",
 ];
+const PREVIEWS: &[&str] =
+    &["branches", "public", "max", "keep", "sleep", "password", "certificate", "env"];
 const URL_BYTES_MAX: usize = 512;
 
 /// Returns the name and the spec of the service.
@@ -55,8 +58,13 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
         "update": { "order": "stop-first" },
     });
     let mut spec = super::parse(&name, &task)?;
-    let mut variables: Vec<_> = fields.read("env", environment)?.into_iter().flatten().collect();
-    variables.iter_mut().for_each(|(name, _)| name.insert_str(0, APPLY_PREFIX));
+    let previews = fields.inner("previews", PREVIEWS, &[])?;
+    let mut variables = Vec::new();
+    for (prefix, fields) in [(APPLY_PREFIX, Some(&fields)), (PREVIEW_PREFIX, previews.as_ref())] {
+        let env = fields.map(|fields| fields.read("env", environment)).transpose()?.flatten();
+        let named = |(name, value)| (format!("{prefix}{name}"), value);
+        variables.extend(env.into_iter().flatten().map(named));
+    }
     variables.extend(fields.read("login", secret)?.map(|login| (LOGIN_VARIABLE.into(), login)));
     if let Some(webhook) = fields.read("webhook", secret)? {
         variables.push((WEBHOOK_VARIABLE.into(), webhook));
@@ -74,8 +82,43 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
             }
         };
     }
-    spec.deploy = Some(Box::new(source(project, &fields)?));
+    let previews = previews.map(|fields| preview_options(&project, &fields)).transpose()?;
+    spec.deploy = Some(Box::new(DeploySource { previews, ..source(project, &fields)? }));
     Ok((name, spec))
+}
+
+fn preview_options(project: &ProjectName, fields: &Fields) -> Result<Box<PreviewOptions>, String> {
+    if project.name().len() > PROJECT_BYTES_MAX {
+        return Err(format!(
+            "with `previews`, the project's name has at most {PROJECT_BYTES_MAX} characters"
+        ));
+    }
+    let branches = fields.read("branches", pattern)?;
+    let public = fields.read("public", public_name)?;
+    let public = public.filter(|name| is_wildcard(name) && !name.contains('/'));
+    let time = |field, usual_ms| match fields.read(field, duration)? {
+        Some(..1000) => Err(format!("`previews.{field}` must be at least \"1s\"")),
+        given => Ok(given.unwrap_or(usual_ms)),
+    };
+    let secret_name = |at: &str, value: &Value| match secret(at, value)? {
+        TextOrSecret::Secret(name) => Ok(name),
+        TextOrSecret::Text(_) => Err(format!("`{at}` must be a secret")),
+    };
+    let max = fields.read("max", |at, value| integer(at, value, 1, PROJECTS_MAX as u32))?;
+    Ok(Box::new(PreviewOptions {
+        branches: branches.ok_or("`previews.branches` is missing: write one like \"feature/*\"")?,
+        public: public.ok_or("`previews.public` must be like \"*.preview.example.org\"")?,
+        max: max.unwrap_or(20),
+        keep_ms: time("keep", 7 * 24 * 3_600_000)?,
+        sleep_ms: time("sleep", 10 * 60_000)?,
+        password: fields.read("password", secret_name)?,
+        certificate: fields.read("certificate", secret_name)?,
+    }))
+}
+
+fn public_name(at: &str, value: &Value) -> Result<String, String> {
+    let name = PublicName::parse(&text(at, value)?).map_err(|why| format!("`{at}`: {why}"))?;
+    Ok(name.to_string())
 }
 
 fn source(project: ProjectName, fields: &Fields) -> Result<DeploySource, String> {
@@ -102,6 +145,9 @@ fn source(project: ProjectName, fields: &Fields) -> Result<DeploySource, String>
             return Err("`ca` is for a URL that begins with https://".into());
         }
         _ => {}
+    }
+    if has("tag") && has("branch") {
+        return Err("it follows either `branch` or `tag`: leave one out".into());
     }
     let ca = fields.read("ca", text)?;
     if ca
@@ -139,6 +185,10 @@ fn source(project: ProjectName, fields: &Fields) -> Result<DeploySource, String>
         allow: Permissions::parse(&allowed.join(","))
             .ok_or_else(|| format!("`allow` may list {}", permissions()))?
             .to_string(),
+        tag: fields.read("tag", pattern)?,
+        public: fields.read("public", public_name)?,
+        previews: None,
+        preview: None,
     })
 }
 
@@ -171,15 +221,24 @@ fn is_ssh(url: &str) -> Result<bool, String> {
 
 fn branch(at: &str, value: &Value) -> Result<String, String> {
     let name = text(at, value)?;
-    // git-check-ref-format(1).
-    let is_wrong = name.is_empty()
-        || name.contains("..")
-        || name.contains(|c: char| c.is_control() || " ~^:?*[\\".contains(c));
-    if is_wrong {
+    if name.contains('*') || !is_pattern(&name) {
         Err(format!("`{at}` must be the name of one branch, like \"main\", not `{}`", cut(&name)))
     } else {
         Ok(name)
     }
+}
+
+fn pattern(at: &str, value: &Value) -> Result<String, String> {
+    Some(text(at, value)?).filter(|pattern| is_pattern(pattern)).ok_or_else(|| {
+        format!("`{at}` must be one name, in which only `*` stands for other characters")
+    })
+}
+
+/// git-check-ref-format(1), but with `*`.
+fn is_pattern(name: &str) -> bool {
+    !name.is_empty()
+        && !name.contains("..")
+        && !name.contains(|c: char| c.is_control() || " ~^:?[\\".contains(c))
 }
 
 /// Takes lines of `ssh-keyscan` and of `.pub` files.
@@ -254,7 +313,16 @@ mod tests {
             (json!({ "ca": "./ca.pem" }), "in PEM"),
             (json!({ "every": 10 }), "at least"),
             (json!({ "allow": ["all"] }), "may list run"),
-            (json!({ "tag": "v1" }), "no field `tag`"),
+            (json!({ "tags": "v1" }), "no field `tags`"),
+            (json!({ "tag": "v[0-9]" }), "only `*`"),
+            (json!({ "tag": "v*", "branch": "main" }), "either"),
+            (json!({ "public": "https://a.org" }), "leave out `https://`"),
+            (json!({ "previews": { "public": "*.a.org" } }), "`previews.branches` is missing"),
+            (json!({ "previews": { "branches": "*", "public": "a.org" } }), "like \"*.preview"),
+            (
+                json!({ "previews": { "branches": "*", "public": "*.a.org", "keep": 7 } }),
+                "at least",
+            ),
         ] {
             options
                 .as_object_mut()

@@ -39,6 +39,8 @@ pub const ENTRY: &str = "cluster.js";
 /// would get into images.
 pub const ENTRY_VARIABLE: &str = "DISCO_DEPLOY_SCRIPT";
 pub const ENV_FILE_VARIABLE: &str = "DISCO_DEPLOY_ENV_FILE";
+/// Names the variables that are also secrets of a preview, for which nobody runs `disco secret set`.
+pub const SECRETS_VARIABLE: &str = "DISCO_DEPLOY_SECRETS";
 /// The way out if a service asks for a protection that Disco cannot give.
 pub const DO_WITHOUT: &str =
     "if the service can do without this protection, take it out of the Compose file";
@@ -134,6 +136,12 @@ impl Modules {
             .map_err(|why| Failure::negative(format!("cannot send {ENTRY}")).because(why))?;
         let mut modules = BTreeMap::from([(ENTRY.to_owned(), text)]);
         let mut found = Modules::default();
+        for name in env::var(SECRETS_VARIABLE).unwrap_or_default().split_whitespace() {
+            if let Some(value) = env::var(name).ok().filter(|value| !value.is_empty()) {
+                found.secrets.insert(name.into(), value.into());
+                found.secret_owners.insert(name.into(), "preview".into());
+            }
+        }
         let mut volumes = BTreeMap::new();
         let mut readings = BTreeMap::new();
         let mut open = VecDeque::from([ENTRY.to_owned()]);

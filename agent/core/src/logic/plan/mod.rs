@@ -55,9 +55,10 @@ use disco_model::{
         condition::NodeCondition,
         node::{NodeRecord, NodeState},
     },
-    command::Command,
+    command::{Command, ProjectChange},
     network::certificate::CertificateAuthority,
     problem::Problem,
+    projects::project::ProjectName,
     volumes::{
         disk::{DiskCall, DiskOrder},
         mirror::MirrorOrder,
@@ -225,6 +226,10 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
         if !has_news {
             machines::node_count::decide(input, &mut decisions);
         }
+    }
+    if input.state.previews_are_due(input.stamp_ms()) {
+        let change = ProjectChange::PreviewsDue;
+        decisions.push(Decision::Propose(Command::Project { project: ProjectName::FIRST, change }));
     }
     let unplaced = services::rollout::decide(input, &mut decisions);
     volumes::host_paths::decide(input, unplaced.keys(), &mut decisions);

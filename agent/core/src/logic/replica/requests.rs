@@ -189,13 +189,16 @@ impl Replica {
             Request::Write {
                 op:
                     WriteOp::Command(Command::Project {
-                        change: ProjectChange::DeployReport(_), ..
+                        change: ProjectChange::DeployReport(_) | ProjectChange::DeployWish(_),
+                        ..
                     }),
                 ..
             } if !self.state.may_report_deploy(own, rights) => {
                 self.outbox.refuse(ticket, "denied", only_deploys(own))
             }
-            Request::Write { id, op } if op.topic() == CommandTopic::Modules(own.clone()) => {
+            Request::Write { id, op }
+                if op.topic() == CommandTopic::Modules(own.clone()) || is_wish(&op, own) =>
+            {
                 self.handle_write(ticket, id, op, None, rights)
             }
             Request::Read { stale, query: Query::Status } => {
@@ -680,6 +683,12 @@ fn lost_leadership() -> Answer {
     }
 }
 
+/// Whether this is `disco deploy` for the project. No script may send it.
+fn is_wish(op: &WriteOp, own: &ProjectName) -> bool {
+    let WriteOp::Command(Command::Project { project, change }) = op else { return false };
+    project == own && matches!(change, ProjectChange::DeployWish(_))
+}
+
 /// The same command, but with these rights for the modules that it stores or returns to. `None`: it
 /// cannot have rights.
 fn limited(command: Command, rights: Permissions) -> Option<Command> {
@@ -693,7 +702,7 @@ fn limited(command: Command, rights: Permissions) -> Option<Command> {
         ProjectChange::Apply(Box::new(ProjectVersion { rights: Some(rights), ..version }))
     };
     let change = match change {
-        report @ ProjectChange::DeployReport(_) => report,
+        same @ (ProjectChange::DeployReport(_) | ProjectChange::DeployWish(_)) => same,
         ProjectChange::Apply(version) => apply(*version),
         ProjectChange::ModulesPut(files) => {
             apply(ProjectVersion { files, ..ProjectVersion::default() })

@@ -275,7 +275,7 @@ impl Replica {
             .for_each(|other| *other = ProjectView::default());
         status.images.retain(|image| owner(&image.name).as_ref() == Some(project));
         let own = self.state.services.values().filter(|service| project.owns(&service.name));
-        let hosts: Vec<&str> = own.flat_map(|service| service.spec().public_hosts()).collect();
+        let hosts: Vec<&str> = own.flat_map(|service| self.state.hosts_of(service)).collect();
         status.certificates.retain(|certificate| hosts.contains(&certificate.name.as_str()));
         status.provider.launch.retain(|name, _| name == parameter::ADDRESS);
         StatusView { instances: Vec::new(), finishing_opens: Vec::new(), ..status }

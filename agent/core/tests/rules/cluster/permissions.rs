@@ -96,6 +96,7 @@ const DEPLOYS_MAY: &[&str] = &[
     "Project ReturnTo",
     "Project PortsRetry",
     "Project DeployReport",
+    "Project DeployWish",
 ];
 
 fn name(command: &Command) -> String {

@@ -262,7 +262,7 @@ fn in_project(change: ProjectChange) -> Command {
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
-fn project_changes() -> [(&'static str, ProjectChange); 28] {
+fn project_changes() -> [(&'static str, ProjectChange); 29] {
     use ProjectChange::*;
     let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
     let declaration = Declaration {
@@ -314,6 +314,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 28] {
         SecretsRollback(vec!["db".into()]),
         ReturnTo(1),
         PortsRetry,
+        PreviewsDue,
         Run(Box::new(disco_model::projects::change::RunRequest {
             service: "blog/web".into(),
             spec: spec(),
@@ -368,6 +369,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 28] {
             SecretsRollback(_) => "ProjectChange::SecretsRollback",
             Run(_) => "ProjectChange::Run",
             ServicesRecreate(_) => "ProjectChange::ServicesRecreate",
+            PreviewsDue => "ProjectChange::PreviewsDue",
             PortsRetry => "ProjectChange::PortsRetry",
             LimitedReturn { .. } => "ProjectChange::LimitedReturn",
         };

@@ -8,6 +8,7 @@ use disco_model::{
         public::{PublicName, PublicRoute, PublicSpec},
         route_options::{ForwardAuth, RouteOptions, TaskProtocol},
     },
+    projects::deploy::{DeploySource, PreviewOptions},
     services::{
         container::{
             ContainerSpec, Image, ImageVolumes, LocalFiles, Mount, MountContent, MountSource,
@@ -136,6 +137,16 @@ pub fn spec_of_kind_9() -> ServiceSpec {
     (spec.update.shares_data, spec.update.written_rollback) = (Some(true), Some(true));
     spec.health.iter_mut().for_each(|health| health.headers = Some(texts("host")));
     spec.log_bytes_max = Some(1 << 20);
+    let secret = Some("db".to_owned());
+    let previews =
+        PreviewOptions { password: secret.clone(), certificate: secret, ..Default::default() };
+    spec.deploy = Some(Box::new(DeploySource {
+        tag: Some("v*".into()),
+        public: Some("example.org".into()),
+        previews: Some(previews.into()),
+        preview: Some(Box::default()),
+        ..DeploySource::default()
+    }));
     spec.logs.iter_mut().for_each(|logs| logs.requests = Some(true));
     let routes = spec.public.iter_mut().flat_map(|public| public.routes.iter_mut().flatten());
     routes.for_each(|route| route.options.upload_bytes_max = Some(1 << 20));

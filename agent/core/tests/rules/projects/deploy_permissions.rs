@@ -37,7 +37,7 @@ pub fn deployer(project: &ProjectName, allow: &str) -> Principal {
     )
 }
 
-fn container(change: impl FnOnce(&mut ContainerSpec)) -> ServiceSpec {
+pub fn container(change: impl FnOnce(&mut ContainerSpec)) -> ServiceSpec {
     let mut container =
         ContainerSpec::new(Image { name: "box".into(), digest: Some(Digest::new([1; 32])) });
     change(&mut container);
@@ -52,7 +52,7 @@ fn privileged() -> ServiceSpec {
     container(|container| container.privileged = true)
 }
 
-fn public(name: &str) -> ServiceSpec {
+pub fn public(name: &str) -> ServiceSpec {
     let names = vec![PublicName::parse(name).expect("the name is valid")];
     ServiceSpec { public: Some(PublicSpec { names, ..PublicSpec::default() }.into()), ..ordinary() }
 }

@@ -28,7 +28,7 @@ fn following(branch: &str) -> Declaration {
     Declaration { services: [("deploy-blog".into(), spec)].into(), ..Declaration::default() }
 }
 
-fn declare(world: &mut World, declaration: &Declaration) {
+pub fn declare(world: &mut World, declaration: &Declaration) {
     assert_eq!(apply(world, &Principal::Admin, &ProjectName::FIRST, declaration), "");
     world.advance(3_000);
 }
@@ -43,11 +43,11 @@ fn world() -> World {
     world
 }
 
-fn id(letter: &str) -> String {
+pub fn id(letter: &str) -> String {
     letter.repeat(40)
 }
 
-fn written(answer: Answer) -> Result<u64, &'static str> {
+pub fn written(answer: Answer) -> Result<u64, &'static str> {
     match answer {
         Answer::Written { index, .. } => Ok(index),
         Answer::Refused { code, .. } => Err(code),
@@ -59,7 +59,7 @@ fn change(world: &mut World, by: Principal, change: ProjectChange) -> Result<u64
     written(world.ask(by, WriteOp::Command(Command::Project { project: blog(), change })))
 }
 
-fn report(world: &mut World, report: DeployReport) -> Result<u64, &'static str> {
+pub fn report(world: &mut World, report: DeployReport) -> Result<u64, &'static str> {
     change(world, deployer(&blog(), "builds"), ProjectChange::DeployReport(report))
 }
 
@@ -246,6 +246,16 @@ fn a_certificate_ends_with_its_task() {
     assert_eq!(change(world, Principal::Admin, ProjectChange::Remove), Err("in_use"));
     declare(world, &Declaration::default());
     assert_eq!((accepted(world), current(world)), (vec![], Some(id("a"))));
+}
+
+#[test]
+fn ci_pins_a_commit_only_with_the_rights_of_the_deploy() {
+    let world = &mut world();
+    let pin = || ProjectChange::DeployWish(DeployRequest::Pin(id("b")));
+    assert_eq!(change(world, deployer(&blog(), ""), pin()), Err("denied"));
+    assert_eq!(change(world, deployer(&ProjectName::FIRST, "builds"), pin()), Err("denied"));
+    assert!(change(world, deployer(&blog(), "builds"), pin()).is_ok());
+    assert_eq!(poll(world, "c"), Some(id("b")));
 }
 
 #[test]

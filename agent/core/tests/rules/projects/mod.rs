@@ -4,6 +4,7 @@ pub mod builds;
 pub mod deploy_permissions;
 pub mod deploys;
 pub mod isolation;
+pub mod previews;
 pub mod scopes;
 pub mod scripts;
 pub mod secrets;

@@ -29,6 +29,9 @@
     get name() {
       return this.#options.name;
     }
+    get project() {
+      return native.project;
+    }
     toString() {
       return this.name;
     }

@@ -11,19 +11,19 @@ use crate::{
         version::{AUTHOR_VARIABLE, COMMIT_VARIABLE, SUBJECT_VARIABLE},
     },
     compose::{
-        DEFAULTS,
+        DEFAULTS, DOCKERFILE_SERVICE, is_dockerfile,
         read_options::{ReadOptions, stack_name},
     },
     folder::{
         context::Context,
         guard::OWN,
-        modules::{ENTRY, ENTRY_VARIABLE, ENV_FILE_VARIABLE},
+        modules::{ENTRY, ENTRY_VARIABLE, ENV_FILE_VARIABLE, SECRETS_VARIABLE},
     },
     terminal::{message::Failure, out::Out},
 };
 use disco_model::projects::deploy::{APPLY_PREFIX, DeploySource};
 use proto::{v1::DeployFault, with_timeout};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::{
     env, fs, io,
     os::unix::{fs::symlink, process::CommandExt as _},
@@ -37,6 +37,8 @@ const WORK: &str = "/work";
 const FILES: &str = "/work/commit";
 /// Mounted files keep their owner, and many images expect that of a person's checkout.
 const USER: u32 = 1000;
+/// The exit code of `disco-git` for a commit that another attempt would not fetch either.
+const UNUSABLE: i32 = 3;
 const FETCH_MAX: Duration = Duration::from_secs(30 * 60);
 /// The codes of errors for which the commit is not to blame.
 const PASSING: [&str; 5] = ["interrupted", "unanswered", "unavailable", "busy", "unlisted"];
@@ -94,6 +96,9 @@ async fn fetch(
         Some(Ok(ended)) if ended.status.success() => {
             return Ok(String::from_utf8_lossy(&ended.stdout).into_owned());
         }
+        Some(Ok(ended)) if ended.status.code() == Some(UNUSABLE) => {
+            return Err(fault(said.0.lines().last().unwrap_or_default().into(), false));
+        }
         Some(Ok(_)) => said.in_one_line(),
         Some(Err(error)) => error.to_string(),
         None => format!("it took more than {} minutes", FETCH_MAX.as_secs() / 60),
@@ -119,29 +124,44 @@ fn prepare(source: &DeploySource, access: &Access) -> Result<PathBuf, Failure> {
     Ok(folder)
 }
 
-/// The script for a Compose file. The stack is named after the project, so that no commit renames
-/// its volumes.
+/// The script for a Compose file or a Dockerfile. The stack is named after the project, so that no
+/// commit renames its volumes.
 fn script_for(
-    DeploySource { project, compose, folder: shown, .. }: &DeploySource,
+    source: &DeploySource,
+    commit: &str,
     folder: &Path,
 ) -> Result<Option<String>, String> {
+    let DeploySource { project, compose, folder: shown, public, preview, .. } = source;
     let file = match DEFAULTS.iter().find(|name| folder.join(name).exists()) {
-        _ if !compose.is_empty() => Value::from(compose.as_str()),
-        _ if folder.join(ENTRY).symlink_metadata().is_ok() => return Ok(None),
-        Some(name) => Value::from(format!("./{name}")),
+        _ if !compose.is_empty() => Some(compose.clone()),
+        _ if folder.join(ENTRY).symlink_metadata().is_ok() => None,
+        Some(name) => Some(format!("./{name}")),
         None => {
             return Err(format!(
-                "it has neither {ENTRY} nor compose.yaml in {shown}; `folder` or `compose` names \
-                 another place"
+                "it has neither {ENTRY} nor compose.yaml nor Dockerfile in {shown}; `folder` or \
+                 `compose` names another place"
             ));
         }
     };
+    let mut changes = json!({});
+    if file.as_ref().is_some_and(is_dockerfile) {
+        let service = &mut changes[DOCKERFILE_SERVICE];
+        service["env"] = json!({ "SOURCE_COMMIT": commit });
+        public.iter().for_each(|name| service["public"] = name.as_str().into());
+    } else if public.is_some() && preview.is_none() {
+        return Err(format!(
+            "its {} says what is public: take `public` out of cluster.deploy()",
+            file.as_deref().unwrap_or(ENTRY)
+        ));
+    }
     let attributes =
         ReadOptions { traefik: true, ..ReadOptions::default() }.attributes(&stack_name(project));
-    Ok(Some(format!(
-        "import stack from {file} {attributes};\nexport const project = \"{project}\";\nexport \
-         function configure(cluster) {{\n  cluster.stack(stack);\n}}\n"
-    )))
+    Ok(file.map(Value::from).map(|file| {
+        format!(
+            "import stack from {file} {attributes};\nexport const project = \"{project}\";\nexport \
+             function configure(cluster) {{\n  cluster.stack(stack, {changes});\n}}\n"
+        )
+    }))
 }
 
 fn give_away(path: &Path) -> io::Result<()> {
@@ -179,11 +199,15 @@ async fn apply(
         .envs(given())
         .envs(given().next().map(|_| (ENV_FILE_VARIABLE, given().map(line).collect::<String>())));
     command.envs(
-        script_for(source, folder)
+        script_for(source, commit, folder)
             .map_err(|why| fault(why, false))?
             .map(|script| (ENTRY_VARIABLE, script)),
     );
     command.env("DISCO_BUILD_ON", "cluster").env(COMMIT_VARIABLE, commit);
+    let label = source.preview.as_ref().map_or("", |site| &site.label);
+    command.env("SOURCE_COMMIT", commit).env("DISCO_PREVIEW", label);
+    let names = given().map(|(name, _)| name).collect::<Vec<_>>().join(" ");
+    command.envs(source.preview.as_ref().map(|_| (SECRETS_VARIABLE, names)));
     command.envs([AUTHOR_VARIABLE, SUBJECT_VARIABLE].into_iter().zip(about.lines()));
     let mut error = Value::Null;
     let applying =

@@ -74,7 +74,8 @@ pub async fn run(
 /// There is none, or there are several.
 pub async fn find(session: &mut ClusterSession) -> Result<(ProjectName, v1::Deploy), Failure> {
     let mut projects = vec![session.project()?];
-    if projects[0].is_first() {
+    let is_named = !projects[0].is_first();
+    if !is_named {
         let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
         projects = status
             .services
@@ -86,7 +87,8 @@ pub async fn find(session: &mut ClusterSession) -> Result<(ProjectName, v1::Depl
     for project in projects {
         let deploy =
             read(&mut session.client, &project, false).await.map_err(|e| e.failure(CANNOT))?;
-        found.extend((!deploy.git.is_empty()).then_some((project, deploy)));
+        let is_meant = !deploy.git.is_empty() && (is_named || deploy.preview_of.is_none());
+        found.extend(is_meant.then_some((project, deploy)));
     }
     if found.len() > 1 {
         let names: Vec<&str> = found.iter().map(|(project, _)| project.name()).collect();
@@ -160,7 +162,12 @@ fn to_json(project: &ProjectName, deploy: &v1::Deploy) -> Value {
         .fault
         .as_ref()
         .map(|fault| json!({ "commit": deploy.failed, "why": fault.why, "log": fault.log }));
+    let previews = deploy
+        .branches
+        .iter()
+        .map(|one| json!({ "branch": one.name, "commit": one.commit, "project": one.project }));
     json!({
+        "tag": deploy.tag, "preview_of": deploy.preview_of, "previews": previews.collect::<Vec<_>>(),
         "project": project.name(), "git": deploy.git, "branch": Some(&deploy.branch).filter(|name| !name.is_empty()),
         "newest": deploy.head, "wanted": deploy.wanted, "building": deploy.building, "deployed": deploy.deployed, "failed": failed,
         "pinned": deploy.is_pinned, "pinned_version": deploy.pinned_version, "git_error": deploy.git_error, "watched": deploy.is_watched,
@@ -177,6 +184,7 @@ fn to_text(project: &ProjectName, deploy: &v1::Deploy) -> String {
         ("project", Some(project.to_string())),
         ("git", Some(deploy.git.clone())),
         ("branch", Some(deploy.branch.clone()).filter(|name| !name.is_empty())),
+        ("tag", deploy.tag.clone()),
         ("newest", deploy.head.clone()),
         (
             "pinned",
@@ -200,8 +208,13 @@ fn to_text(project: &ProjectName, deploy: &v1::Deploy) -> String {
             }),
         ),
     ];
+    let previews = deploy.branches.iter().map(|branch| {
+        let project = branch.project.as_ref().map(|name| format!("{}: {name}", branch.name));
+        ("preview", project)
+    });
     let lines = rows
         .into_iter()
+        .chain(previews)
         .filter_map(|(name, value)| Some(format!("{name:<9} {}\n", plain(&value?))));
     lines.chain([last_lines(project, deploy, usize::MAX)]).collect()
 }

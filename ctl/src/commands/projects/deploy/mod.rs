@@ -3,6 +3,7 @@
 mod attempt;
 pub mod command;
 mod programs;
+mod refs;
 pub mod requests;
 pub mod task;
 mod unchanged;

@@ -1,12 +1,13 @@
 //! Runs the programs of a deploy, and keeps the end of what they say.
 
+use super::refs::{self, Found};
 use crate::terminal::message::ProgramError;
-use disco_model::projects::deploy::{DeploySource, LOG_BYTES_KEPT, is_commit};
+use disco_model::projects::deploy::{DeploySource, LOG_BYTES_KEPT};
 use futures_lite::{AsyncBufReadExt as _, AsyncReadExt as _, io::BufReader};
 use proto::with_timeout;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::{
-    io,
+    fs, io,
     os::unix::process::CommandExt as _,
     process::{Command, Output, Stdio},
     time::Duration,
@@ -16,6 +17,8 @@ use std::{
 pub const HOME: &str = "/var/lib/deploy";
 /// `disco-git head` leaves the key of an SSH login here.
 pub const SSH_KEY: &str = "/var/lib/deploy/head/key";
+/// And the references here. A pipe would fill up while `run` reads the errors.
+const REFS: &str = "/var/lib/deploy/head/refs";
 const POLL_MAX: Duration = Duration::from_secs(30);
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 
@@ -44,30 +47,29 @@ impl Tail {
 /// See scripts/builder/disco-git.
 pub fn git(source: &DeploySource, arguments: &[&str]) -> Command {
     let mut command = Command::new("disco-git");
-    command
-        .args(arguments)
-        .env("HOME", HOME)
-        .env("DEPLOY_GIT", &source.git)
-        .env("DEPLOY_BRANCH", &source.branch);
+    command.args(arguments).env("HOME", HOME).env("DEPLOY_GIT", &source.git);
     command.env("DEPLOY_HOST_KEYS", &source.host_keys).env("DEPLOY_CA", &source.ca);
     command
 }
 
-/// The newest commit of the branch.
+/// Asks the server for the newest commits.
 ///
 /// # Errors
-/// What git has said.
-pub async fn head(source: &DeploySource) -> Result<String, ProgramError> {
+/// What git has said, or what the repository lacks.
+pub async fn poll(source: &DeploySource) -> Result<Found, ProgramError> {
     let mut said = Tail::default();
-    let ended =
-        with_timeout(POLL_MAX, run(git(source, &["head"]), Stdio::piped(), |line| said.push(line)))
-            .await;
-    let ended = ended
-        .ok_or_else(|| format!("no answer within {} s", POLL_MAX.as_secs()))?
-        .map_err(|source| ProgramError::Start { program: "git".into(), source })?;
-    Some(String::from_utf8_lossy(&ended.stdout).trim().to_owned())
-        .filter(|id| is_commit(id))
-        .ok_or_else(|| said.in_one_line().into())
+    let mut command = git(source, &["head"]);
+    command.args(refs::prefixes(source));
+    let ended = with_timeout(POLL_MAX, run(command, Stdio::null(), |line| said.push(line))).await;
+    let broken = |source| ProgramError::Start { program: "git".into(), source };
+    let ended = ended.ok_or_else(|| format!("no answer within {} s", POLL_MAX.as_secs()))?;
+    if !ended.map_err(broken)?.status.success() {
+        return Err(said.in_one_line().into());
+    }
+    let list = fs::read(REFS).map_err(broken)?;
+    let found = Found::read(source, String::from_utf8_lossy(&list).lines())?;
+    found.list()?;
+    Ok(found)
 }
 
 /// Calls `tell` with each line of the standard error. Dropping the future kills the program and its

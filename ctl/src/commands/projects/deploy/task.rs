@@ -7,6 +7,7 @@
 use super::{
     attempt,
     programs::{self, HOME},
+    refs::Found,
     requests::{read, send},
     unchanged,
     webhook::Webhook,
@@ -54,7 +55,7 @@ pub(super) const POLL_GAP: Duration = Duration::from_secs(1);
 /// After a failed poll, even if `every` is longer.
 const POLL_AGAIN: Duration = Duration::from_secs(30);
 
-/// The newest commit that the cluster knows.
+/// The newest commits that the cluster knows.
 const REPORTED: &str = "/var/lib/deploy/reported";
 /// How long a connection to the webhook gets until the next look at whether it has ended.
 const CALLER_WAIT: Duration = Duration::from_millis(50);
@@ -159,8 +160,9 @@ pub fn run() -> Result<Infallible, Failure> {
     let wake = Wake::of_arguments(&arguments).ok_or_else(not_for_people)?;
     let source = briefing()?.source;
     let is_routine = wake.is_routine && wake.last == Polled::Worked;
-    let reported = fs::read_to_string(REPORTED).ok().filter(|_| is_routine);
-    if reported.as_ref().is_some_and(|head| block_on(unchanged::is_at(&source, head))) {
+    let reported = fs::read(REPORTED).ok().filter(|_| is_routine);
+    let reported: Option<Found> = reported.and_then(|text| serde_json::from_slice(&text).ok());
+    if reported.as_ref().is_some_and(|known| block_on(unchanged::is_at(&source, known))) {
         process::exit(Polled::Worked as i32);
     }
     let spawner = Spawner(Arc::new(smol::Executor::new()));
@@ -203,11 +205,8 @@ async fn until_idle(
         let is_idle = !expects_news && !follower.has_work();
         if is_idle && webhook.is_idle() {
             // Without the file, the next poll only asks the cluster too.
-            let _ =
-                match follower.known.head.as_ref().filter(|_| follower.known.git_error.is_none()) {
-                    Some(head) => fs::write(REPORTED, head),
-                    None => fs::remove_file(REPORTED),
-                };
+            let known = Found::reported(&follower.known);
+            let _ = fs::write(REPORTED, serde_json::to_vec(&known).unwrap_or_default());
             return Ok(polled.map_or(Polled::Not, |_| follower.last));
         }
         let time = async {
@@ -283,12 +282,20 @@ impl Follower {
     async fn poll(&mut self, expects_news: bool) -> Result<(), Failure> {
         // An error may say after how many milliseconds it came.
         let words = |text: &String| text.replace(|c: char| c.is_ascii_digit(), "");
-        let known = &self.known;
         let has_worked = self.last == Polled::Worked;
-        let found = match known.head.as_ref().filter(|_| has_worked && !expects_news) {
-            Some(head) if unchanged::is_at(&self.source, head).await => Ok(head.clone()),
-            _ => programs::head(&self.source).await.map_err(String::from),
+        let found = match Found::reported(&self.known).filter(|_| has_worked && !expects_news) {
+            Some(known) if unchanged::is_at(&self.source, &known).await => Ok(known),
+            _ => programs::poll(&self.source).await.map_err(String::from),
         };
+        // Only a whole list can remove a preview.
+        if let Ok(found) = &found {
+            let known = self.known.branches.iter().map(|branch| (&branch.name, &branch.commit));
+            if let Some(list) = found.list().ok().filter(|_| !known.eq(&found.branches)) {
+                self.report(Step::Branches(list)).await?;
+            }
+        }
+        let found = found.map(|found| found.head);
+        let known = &self.known;
         self.head = found.clone().ok();
         self.last = if found.is_ok() { Polled::Worked } else { Polled::Failed };
         let step = match found {

@@ -1,10 +1,13 @@
-//! Finds out without git that a branch is still at a commit.
+//! Finds out without git that a repository has nothing new.
 //!
 //! Most polls find nothing new, and git with curl or ssh takes more memory than a whole node. So
-//! they send just one request, `ls-refs` (gitprotocol-v2(5)). Whatever else than the known commit
+//! they send just one request, `ls-refs` (gitprotocol-v2(5)). Whatever else than the known commits
 //! comes of it, git decides, and explains errors.
 
-use super::programs::SSH_KEY;
+use super::{
+    programs::SSH_KEY,
+    refs::{self, Found},
+};
 use crate::install::{
     login,
     session::Session,
@@ -20,31 +23,37 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: u64 = 64 * 1024;
 const VERSION: &str = "version=2";
 
-pub async fn is_at(source: &DeploySource, commit: &str) -> bool {
-    let name = match source.branch.as_str() {
-        "" => "HEAD".to_owned(),
-        branch => format!("refs/heads/{branch}"),
-    };
-    let request = ls_refs(&name, commit);
+pub async fn is_at(source: &DeploySource, known: &Found) -> bool {
+    let request = ls_refs(source, &known.head);
     let answer = if source.host_keys.is_empty() {
         let source = source.clone();
         smol::unblock(move || over_http(&source, &request)).await
     } else {
         over_ssh(source, request).await
     };
-    answer.is_some_and(|answer| lists(&answer, &name, commit))
+    let lines = answer.as_deref().and_then(packets);
+    lines.is_some_and(|lines| Found::read(source, lines.into_iter()).as_ref() == Ok(known))
 }
 
-fn ls_refs(name: &str, commit: &str) -> String {
+fn ls_refs(source: &DeploySource, commit: &str) -> String {
     let line = |text: &str| format!("{:04x}{text}\n", text.len() + 5);
     let format = if commit.len() == 40 { String::new() } else { line("object-format=sha256") };
-    format!("{}{format}0001{}0000", line("command=ls-refs"), line(&format!("ref-prefix {name}")))
+    let prefixes = refs::prefixes(source).into_iter().map(|name| format!("ref-prefix {name}"));
+    let arguments = ["peel".into(), "symrefs".into()].into_iter().chain(prefixes);
+    let arguments: String = arguments.map(|text| line(&text)).collect();
+    format!("{}{format}0001{arguments}0000", line("command=ls-refs"))
 }
 
-/// An SSH server that drops our variable lists all references, the first one with capabilities.
-fn lists(answer: &str, name: &str, commit: &str) -> bool {
-    let wanted = format!("{commit} {name}");
-    answer.split(['\n', '\0']).any(|line| line.ends_with(&wanted))
+/// The lines of an answer. `None`: it is cut short, and so may lack a new reference.
+fn packets(answer: &str) -> Option<Vec<&str>> {
+    let mut rest = answer.strip_suffix("0000")?;
+    let mut lines = Vec::new();
+    while !rest.is_empty() {
+        let length = usize::from_str_radix(rest.get(..4)?, 16).ok()?.max(4);
+        lines.push(rest.get(4..length)?);
+        rest = &rest[length..];
+    }
+    Some(lines)
 }
 
 fn over_http(source: &DeploySource, request: &str) -> Option<String> {
@@ -121,16 +130,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_whole_name_with_the_known_commit_counts() {
-        let commit = "a".repeat(40);
-        for (answer, expected) in [
-            (format!("003d{commit} refs/heads/main\n0000"), true),
-            (format!("0100{commit} refs/heads/main\0multi_ack thin-pack\n0000"), true),
-            (format!("003e{commit} refs/heads/main2\n0000"), false),
-            (format!("003d{} refs/heads/main\n0000", "b".repeat(40)), false),
-            ("0000".into(), false),
-        ] {
-            assert_eq!(lists(&answer, "refs/heads/main", &commit), expected, "{answer}");
+    fn only_a_whole_answer_counts() {
+        assert_eq!(packets("0006a\n00000005b0000"), Some(vec!["a\n", "", "b"]));
+        for answer in ["", "0006a\n", "0008a0000", "<html>0000"] {
+            assert_eq!(packets(answer), None, "{answer}");
         }
     }
 

@@ -17,7 +17,7 @@ use disco_model::{
         secret::SecretName,
     },
     services::{
-        service::{Replicas, ServiceSpec, single_of},
+        service::{Replicas, ServiceSpec},
         service_record::ServiceRecord,
     },
     volumes::{backup_options::BackupOptions, local_volumes::VolumeMerge},
@@ -134,7 +134,7 @@ pub fn changes(
             });
         }
     }
-    let own = state.services.keys().filter(|name| project.owns(name) && single_of(name).is_none());
+    let own = state.services.keys().filter(|name| state.is_declared_by(project, name));
     for name in own.filter(|name| !declaration.services.contains_key(*name)) {
         let tasks = state.tasks_of(name).filter(|t| t.wanted).count();
         changes.push(PlannedChange::ServiceRemoved {

@@ -350,7 +350,10 @@ pub(in crate::logic::replica) fn add_certificates(
         let key = open_certificate_key(host, &issued.key, config)?;
         Some(ServedCertificate { names: vec![host.to_owned()], chain: issued.chain.clone(), key })
     };
-    let hosts: BTreeSet<&str> = table.routes.iter().map(|route| route.name.host.as_str()).collect();
+    let routes = table.routes.iter();
+    let hosts: BTreeSet<&str> = routes
+        .map(|route| state.preview_wildcard(&route.service).unwrap_or(&route.name.host))
+        .collect();
     let is_ordered =
         |host: &&&str| state.certificate(host).is_some_and(|record| record.order.is_some());
     table.ordered = state

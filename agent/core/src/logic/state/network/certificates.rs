@@ -21,13 +21,21 @@ use disco_model::{
         public::is_wildcard,
     },
     projects::{project::ProjectName, secret::SecretName},
+    services::service_record::ServiceRecord,
 };
 use std::collections::BTreeSet;
 
 impl State {
-    /// The host names of all public services.
+    /// The host names that need a certificate and DNS records.
     pub fn public_hosts(&self) -> BTreeSet<&str> {
-        self.services.values().flat_map(|service| service.spec().public_hosts()).collect()
+        self.services.values().flat_map(|service| self.hosts_of(service)).collect()
+    }
+
+    pub(crate) fn hosts_of<'a>(
+        &'a self,
+        service: &'a ServiceRecord,
+    ) -> impl Iterator<Item = &'a str> {
+        service.spec().public_hosts().map(|own| self.preview_wildcard(&service.name).unwrap_or(own))
     }
 
     pub fn certificate(&self, name: &str) -> Option<&CertificateRecord> {
@@ -109,13 +117,16 @@ impl State {
 
     /// The secret with the certificate for this host, if the user supplies the certificate.
     pub(crate) fn own_certificate(&self, host: &str) -> Option<SecretName> {
-        self.services.values().find_map(|service| {
-            let spec = service.spec();
-            let secret = spec.public.as_ref()?.certificate.as_ref()?;
-            spec.public_hosts()
-                .any(|name| name == host)
-                .then(|| SecretName::new(ProjectName::of(&service.name), secret))
-        })
+        self.services
+            .values()
+            .find_map(|service| {
+                let spec = service.spec();
+                let secret = spec.public.as_ref()?.certificate.as_ref()?;
+                spec.public_hosts()
+                    .any(|name| name == host)
+                    .then(|| SecretName::new(ProjectName::of(&service.name), secret))
+            })
+            .or_else(|| self.preview_certificate(host))
     }
 
     /// A text that identifies the current value of a secret. A certificate that was read from the

@@ -74,11 +74,11 @@ impl State {
             for route in public.all_routes().iter() {
                 // If the password's secret is not set, use an empty list of logins. An empty list
                 // refuses every visitor, whereas no list would admit everybody.
-                let logins = |name: &String| {
-                    let key = SecretName::new(ProjectName::of(service), name);
-                    open(&key).map_or(SecretValue::new(Vec::new()), |it| self.as_logins(&key, it))
-                };
-                let logins = route.password.as_ref().map(logins);
+                let own = route.password.as_ref();
+                let logins = self
+                    .preview_password(service)
+                    .or_else(|| own.map(|name| SecretName::new(ProjectName::of(service), name)))
+                    .map(|key| self.as_logins(&key, open(&key)));
                 let port = route.port.or_else(|| self.first_port(spec)).unwrap_or_default();
                 let tasks = listening(service, port);
                 let versions = self.mixed_versions(&tasks);
@@ -123,7 +123,8 @@ impl State {
     }
 
     /// A generated value names no user.
-    fn as_logins(&self, key: &SecretName, value: SecretValue) -> SecretValue {
+    fn as_logins(&self, key: &SecretName, value: Option<SecretValue>) -> SecretValue {
+        let Some(value) = value else { return SecretValue::new(Vec::new()) };
         match self.secret(&key.project, &key.name).and_then(|record| record.set_by.as_ref()) {
             Some(SecretOrigin::Generated) => {
                 SecretValue::new([GENERATED_USER.as_bytes(), b":", value.as_bytes()].concat())

@@ -49,7 +49,7 @@ impl State {
         Some((service, service.spec().deploy.as_deref()?))
     }
 
-    fn deploy_mut(&mut self, project: &ProjectName) -> Option<&mut DeployRecord> {
+    pub(super) fn deploy_mut(&mut self, project: &ProjectName) -> Option<&mut DeployRecord> {
         let service = self
             .services
             .get_mut(&service_of(project))
@@ -149,6 +149,7 @@ impl State {
             .map(|event| event.id);
         let Some(record) = self.deploy_mut(project) else { return not_deployed(project) };
         match report {
+            DeployReport::Branches(branches) => return self.set_branches(project, branches),
             DeployReport::Head(commit) if !is_commit(&commit) => return no_commit(),
             DeployReport::Head(commit) => {
                 (record.git_error, record.awaits_poll) = (None, false);
@@ -307,14 +308,20 @@ impl State {
 
     pub(crate) fn deploy_view(&self, project: &ProjectName) -> Option<Box<DeployView>> {
         let (service, source) = self.deploy_of(project)?;
+        let preview_of = self.preview_mark(project).map(|mark| &mark.of);
+        let poller = preview_of.and_then(|of| self.deploy_of(of)).map_or(service, |(of, _)| of);
         let is_watched =
-            self.pass_of(service).is_some_and(|(_, task)| task.seen.state == TaskState::Running);
+            self.pass_of(poller).is_some_and(|(_, task)| task.seen.state == TaskState::Running);
+        let previews = self.previews_of(project).into_iter();
         let record = service.deploy.as_deref().cloned().unwrap_or_default();
         Some(Box::new(DeployView {
             git: source.git.clone(),
             branch: source.branch.clone(),
             record,
             is_watched,
+            tag: source.tag.clone(),
+            preview_of: preview_of.map(ProjectName::to_string),
+            previews: previews.map(|(branch, own)| (branch.into(), own.to_string())).collect(),
         }))
     }
 
@@ -323,22 +330,24 @@ impl State {
     }
 
     pub(crate) fn deploy_problems(&self) -> impl Iterator<Item = Problem> {
-        self.deploy_records().flat_map(|(source, record)| {
-            let project = || source.project.clone();
-            let git = record.git_error.clone().map(|why| Problem::GitFails {
-                project: project(),
-                git: source.git.clone(),
-                why,
-            });
-            let failed = record.failed.iter();
-            failed
-                .map(move |(commit, fault)| Problem::DeployFailed {
+        self.deploy_records()
+            .flat_map(|(source, record)| {
+                let project = || source.project.clone();
+                let git = record.git_error.clone().map(|why| Problem::GitFails {
                     project: project(),
-                    commit: commit.clone(),
-                    why: fault.why.clone(),
-                })
-                .chain(git)
-        })
+                    git: source.git.clone(),
+                    why,
+                });
+                let failed = record.failed.iter();
+                failed
+                    .map(move |(commit, fault)| Problem::DeployFailed {
+                        project: project(),
+                        commit: commit.clone(),
+                        why: fault.why.clone(),
+                    })
+                    .chain(git)
+            })
+            .chain(self.preview_problems())
     }
 
     pub(crate) fn deploy_notes(&self) -> impl Iterator<Item = String> {

@@ -5,6 +5,7 @@ pub(super) mod compose_secrets;
 pub(super) mod deploys;
 pub(super) mod kv;
 pub(super) mod permissions;
+pub(super) mod previews;
 pub(super) mod records;
 pub(super) mod scopes;
 pub(super) mod script;

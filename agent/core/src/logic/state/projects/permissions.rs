@@ -82,6 +82,9 @@ impl State {
         name: String,
         spec: ServiceSpec,
     ) -> CommandOutcome {
+        if let Err(why) = self.check_is_no_preview(project, "whose hooks cannot set services") {
+            return CommandOutcome::refused("denied", why);
+        }
         // The hooks of the version that the cluster has gone back to run again.
         let is_undone = self.script_of(project).is_some_and(|script| script.failed.is_some());
         if let Some(volume) = self

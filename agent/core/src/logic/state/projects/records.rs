@@ -22,6 +22,18 @@ pub struct ProjectRecord {
     pub script: ScriptRecord,
     #[n(1)]
     pub kv: BTreeMap<String, KvRecord>,
+    /// Only a project with this mark goes with a branch (kind 9).
+    #[n(2)]
+    pub preview: Option<PreviewMark>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct PreviewMark {
+    /// The project whose `cluster.deploy` has the option `previews`.
+    #[n(0)]
+    pub of: ProjectName,
+    #[n(1)]
+    pub branch: String,
 }
 
 impl State {
@@ -71,6 +83,15 @@ impl State {
 
     fn record_of(&self, project: &ProjectName) -> Option<&ProjectRecord> {
         self.projects.as_ref()?.get(project)
+    }
+
+    pub(super) fn previews(&self) -> impl Iterator<Item = (&ProjectName, &PreviewMark)> {
+        let records = self.projects.iter().flatten();
+        records.filter_map(|(project, record)| Some((project, record.preview.as_ref()?)))
+    }
+
+    pub(super) fn preview_mark(&self, project: &ProjectName) -> Option<&PreviewMark> {
+        self.record_of(project)?.preview.as_ref()
     }
 
     /// `None` if the project does not exist.
@@ -175,7 +196,13 @@ impl State {
             }
             ProjectChange::Run(run) => self.run_as_planned(project, index, *run),
             ProjectChange::PortsRetry => self.ports_retry(project),
-            ProjectChange::Remove => self.project_remove(project),
+            ProjectChange::PreviewsDue => self.update_previews(),
+            ProjectChange::Remove => {
+                match self.check_is_no_preview(project, "and goes when you delete that") {
+                    Ok(()) => self.project_remove(project),
+                    Err(why) => CommandOutcome::refused("in_use", why),
+                }
+            }
             ProjectChange::SecretSet { name, sealed } => {
                 self.secrets_set(project, BTreeMap::from([(name, sealed)]))
             }
@@ -189,7 +216,7 @@ impl State {
         }
     }
 
-    fn project_remove(&mut self, project: &ProjectName) -> CommandOutcome {
+    pub(super) fn project_remove(&mut self, project: &ProjectName) -> CommandOutcome {
         if project.is_first() {
             return CommandOutcome::refused(
                 "invalid",

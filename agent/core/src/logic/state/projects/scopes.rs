@@ -10,10 +10,7 @@ use disco_model::{
         script::{Declaration, ModuleSet},
         version::StackSecret,
     },
-    services::{
-        container::MountSource,
-        service::{ServiceSpec, single_of},
-    },
+    services::{container::MountSource, service::ServiceSpec},
     volumes::local_files::volume_name,
 };
 use std::collections::BTreeMap;
@@ -34,6 +31,7 @@ impl State {
         // The others may share folders with them.
         declaration.services.extend(untouched.clone());
         self.complete(project, declaration, set.version == 0);
+        self.preview_site(project).into_iter().for_each(|site| site.confine(declaration));
         declaration.services.values_mut().for_each(|spec| self.keep_update_rules(Some(set), spec));
         declaration.untouched = (!scope.only.is_empty() || !untouched.is_empty())
             .then(|| untouched.keys().cloned().collect());
@@ -52,7 +50,7 @@ impl State {
             return untouched.services.clone();
         }
         let is_left = |name: &String| {
-            single_of(name).is_none()
+            self.is_declared_by(project, name)
                 && !declared.services.contains_key(name)
                 && scope.leaves(&project.short_name(name))
         };

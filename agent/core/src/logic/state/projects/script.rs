@@ -97,9 +97,10 @@ impl State {
         if new_modules {
             self.record_in_force(project, images.clone().unwrap_or_default());
         }
-        let own = self.services.keys().filter(|name| {
-            project.owns(name) && single_of(name).is_none() && !stay.contains(*name)
-        });
+        let own = self
+            .services
+            .keys()
+            .filter(|name| self.is_declared_by(project, name) && !stay.contains(*name));
         let removed: Vec<String> =
             own.filter(|name| !declaration.services.contains_key(*name)).cloned().collect();
         // New volumes need their options, and some are made right now.
@@ -171,6 +172,11 @@ impl State {
         CommandOutcome::Done
     }
 
+    /// Whether the service ends when the project's script no longer has it.
+    pub(crate) fn is_declared_by(&self, project: &ProjectName, service: &str) -> bool {
+        project.owns(service) && single_of(service).is_none() && !self.deploys_preview(service)
+    }
+
     /// Checks the whole declaration of the version `set` before any part of it changes the state.
     /// `disco plan` makes the same call. `is_admins_return`: an administrator rolls back to this
     /// version.
@@ -219,6 +225,7 @@ impl State {
             self.check_service(project, name, spec)?;
         }
         self.check_copies(project, declaration)?;
+        self.check_previews(project, declaration)?;
         set.rights.into_iter().try_for_each(|rights| {
             self.check_rights(project, declaration, rights, is_admins_return)
         })?;

@@ -50,6 +50,10 @@ impl State {
         if let Err(refused) = self.check_version(project, &version) {
             return refused;
         }
+        let what = "and takes only its commits: use another name";
+        if let (None, Err(why)) = (&version.commit, self.check_is_no_preview(project, what)) {
+            return CommandOutcome::refused("in_use", why);
+        }
         self.open_project(project).expect("`check_version` has found room for it");
         self.adopt_rules_of_kind_8(project);
         let ProjectVersion { files, secrets, images, rights, commit, author, subject, sources } =

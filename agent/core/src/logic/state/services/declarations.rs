@@ -49,6 +49,9 @@ impl State {
         if service.spec().schedule.is_some() {
             return service.runs.as_ref().map_or(0, |runs| runs.going() as u32);
         }
+        if let Some(count) = self.preview_tasks(service) {
+            return count;
+        }
         match (service.spec().replicas, service.replicas_by_hand) {
             (Replicas::EveryNode, _) => self
                 .nodes
@@ -640,6 +643,10 @@ impl State {
         for service in
             services.filter(|s| s.spec().schedule.is_none() && single_of(&s.name).is_none())
         {
+            // It has a task only now and then.
+            if service.healthy && self.deploys_preview(&service.name) {
+                continue;
+            }
             let (up, coming) = self.count(&service.name);
             let desired = self.desired(service);
             let text = || {

@@ -1,0 +1,330 @@
+//! Makes and removes previews (`disco_model::projects::previews`).
+//!
+//! The task of `cluster.deploy` reports the branches. Each one gets a marked project, and a service
+//! like that of `cluster.deploy`, which has a task only while there is a commit to deploy.
+
+use super::records::PreviewMark;
+use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
+use disco_model::{
+    base::limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
+    problem::Problem,
+    projects::{
+        deploy::{
+            APPLY_PREFIX, BranchRecord, DeploySource, LOGIN_VARIABLE, PREVIEW_PREFIX,
+            PreviewOptions, PreviewSite, is_commit, service_of,
+        },
+        permissions::Permission,
+        previews::{BRANCHES_MAX, labels, matches},
+        project::ProjectName,
+        script::Declaration,
+        secret::SecretName,
+    },
+    services::{service::ServiceSpec, service_record::ServiceRecord},
+    volumes::volume::VolumeChange,
+};
+use std::{cmp::Reverse, collections::BTreeMap};
+
+/// Each deploy takes several times the memory of an idle node.
+const DEPLOYS_AT_ONCE: usize = 2;
+/// Git has it as the name of a file.
+const BRANCH_BYTES_MAX: usize = 255;
+
+enum Step {
+    Add(ProjectName, PreviewMark),
+    SetService(ProjectName, Box<ServiceSpec>),
+    Remove(ProjectName),
+}
+
+impl State {
+    /// If a service is that of a preview, the first project has not declared it.
+    pub(crate) fn deploys_preview(&self, service: &str) -> bool {
+        self.services.get(service).is_some_and(|service| site_of(service).is_some())
+    }
+
+    pub(super) fn preview_site(&self, project: &ProjectName) -> Option<&PreviewSite> {
+        self.preview_mark(project)?;
+        site_of(self.services.get(&service_of(project))?)
+    }
+
+    fn preview_options(&self, project: &ProjectName) -> Option<&PreviewOptions> {
+        self.deploy_of(&self.preview_mark(project)?.of)?.1.previews.as_deref()
+    }
+
+    /// The secret with the logins for a service of a preview.
+    pub(in crate::logic::state) fn preview_password(&self, service: &str) -> Option<SecretName> {
+        let name = self.preview_options(&ProjectName::of(service))?.password.as_ref()?;
+        Some(SecretName::new(ProjectName::FIRST, name))
+    }
+
+    /// The name with `*` that takes the place of this service's hosts in certificates and DNS.
+    pub(crate) fn preview_wildcard(&self, service: &str) -> Option<&str> {
+        let options = self.preview_options(&ProjectName::of(service))?;
+        (options.certificate.is_some() || self.sets_dns()).then_some(&options.public)
+    }
+
+    pub(in crate::logic::state) fn preview_certificate(&self, host: &str) -> Option<SecretName> {
+        let all = self.deploys().filter_map(|(_, source)| source.previews.as_deref());
+        let mut names = all.filter(|one| one.public == host).flat_map(|one| &one.certificate);
+        names.next().map(|name| SecretName::new(ProjectName::FIRST, name))
+    }
+
+    /// The number of tasks for the service of a preview. `None`: it is another service.
+    pub(in crate::logic::state) fn preview_tasks(&self, service: &ServiceRecord) -> Option<u32> {
+        // An attempt goes on, and a server that fails for one branch does not hold up the others.
+        fn turn(service: &ServiceRecord) -> Option<(bool, bool, &str)> {
+            let record = service.deploy.as_ref().filter(|record| record.has_work())?;
+            site_of(service).filter(|_| service.halt.is_none())?;
+            Some((record.building.is_none(), record.git_error.is_some(), &service.name))
+        }
+        site_of(service)?;
+        Some(turn(service).map_or(0, |own| {
+            let others = self.deploys().filter_map(|(other, _)| turn(other));
+            u32::from(others.filter(|other| *other < own).count() < DEPLOYS_AT_ONCE)
+        }))
+    }
+
+    pub(super) fn set_branches(
+        &mut self,
+        project: &ProjectName,
+        branches: BTreeMap<String, String>,
+    ) -> CommandOutcome {
+        let is_valid = |(name, commit): (&String, &String)| {
+            name.len() <= BRANCH_BYTES_MAX && !name.contains(char::is_control) && is_commit(commit)
+        };
+        if branches.len() > BRANCHES_MAX || !branches.iter().all(is_valid) {
+            return CommandOutcome::refused("invalid", "this is no list of branches".into());
+        }
+        let now = self.stamp_ms;
+        let Some(record) = self.deploy_mut(project) else { return CommandOutcome::Done };
+        let before = record.branches.take().unwrap_or_default();
+        let mut moved = Vec::new();
+        for (name, commit) in branches {
+            let same = before.get(&name).filter(|known| known.commit == commit).cloned();
+            moved.extend(same.is_none().then(|| name.clone()));
+            let branch = same.unwrap_or(BranchRecord { commit, changed_ms: now });
+            record.branches.get_or_insert_default().insert(name, branch);
+        }
+        let previews = self.previews_of(project);
+        let moved: Vec<ProjectName> =
+            moved.iter().filter_map(|name| previews.get(name.as_str()).copied().cloned()).collect();
+        for preview in moved {
+            self.deploy_mut(&preview).into_iter().for_each(|record| record.awaits_poll = true);
+        }
+        self.update_previews()
+    }
+
+    /// Whether `update_previews` would change something at that time.
+    pub(crate) fn previews_are_due(&self, now_ms: u64) -> bool {
+        self.next_step(now_ms).is_some()
+    }
+
+    pub(super) fn update_previews(&mut self) -> CommandOutcome {
+        while let Some(step) = self.next_step(self.stamp_ms) {
+            match step {
+                Step::Add(project, mark) => {
+                    self.event("preview.added", project.name(), &mark.branch);
+                    let record = self.projects.get_or_insert_default().entry(project).or_default();
+                    record.preview = Some(mark);
+                }
+                Step::SetService(project, spec) => {
+                    self.set_spec(service_of(&project), *spec);
+                    let record = self.deploy_mut(&project);
+                    record.into_iter().for_each(|record| record.awaits_poll = true);
+                }
+                Step::Remove(project) => self.remove_preview(&project),
+            }
+        }
+        CommandOutcome::Done
+    }
+
+    fn next_step(&self, now_ms: u64) -> Option<Step> {
+        for (project, mark) in self.previews() {
+            let parent = self.deploy_of(&mark.of).map(|(service, _)| service);
+            let wanted = parent.filter(|parent| {
+                wanted_branches(parent, now_ms).any(|(name, _)| *name == mark.branch)
+            });
+            let Some(spec) = wanted.and_then(|parent| deploy_spec(parent.spec(), project, mark))
+            else {
+                return Some(Step::Remove(project.clone()));
+            };
+            if self.services.get(&service_of(project)).is_none_or(|known| *known.spec() != spec) {
+                return Some(Step::SetService(project.clone(), spec.into()));
+            }
+        }
+        self.deploys().find_map(|(service, source)| {
+            self.without_preview(service, source, now_ms).into_iter().find_map(|branch| {
+                let project = self.name_for(source, branch).ok()?;
+                let mark = PreviewMark { of: source.project(), branch: branch.clone() };
+                Some(Step::Add(project, mark))
+            })
+        })
+    }
+
+    /// The project of each branch that has a preview.
+    pub(super) fn previews_of(&self, project: &ProjectName) -> BTreeMap<&str, &ProjectName> {
+        let own = self.previews().filter(|(_, mark)| mark.of == *project);
+        own.map(|(preview, mark)| (mark.branch.as_str(), preview)).collect()
+    }
+
+    /// The branches that wait for a preview, the one with the latest push first.
+    fn without_preview<'a>(
+        &self,
+        service: &'a ServiceRecord,
+        source: &DeploySource,
+        now_ms: u64,
+    ) -> Vec<&'a String> {
+        let previews = self.previews_of(&source.project());
+        let mut waiting: Vec<_> = wanted_branches(service, now_ms)
+            .filter(|(name, _)| !previews.contains_key(name.as_str()))
+            .collect();
+        waiting.sort_by_key(|(_, branch)| Reverse(branch.changed_ms));
+        waiting.into_iter().map(|(name, _)| name).collect()
+    }
+
+    /// The name for a new preview, or why the branch gets none.
+    fn name_for(&self, source: &DeploySource, branch: &str) -> Result<ProjectName, String> {
+        let of = source.project();
+        let max = source.previews.as_ref().map_or(0, |options| options.max) as usize;
+        if self.previews().filter(|(_, mark)| mark.of == of).count() >= max {
+            return Err(format!("`previews.max` is {max}; raise it, or delete a branch"));
+        }
+        let most = self.capacity();
+        if self.projects().count() >= most.projects || self.services.len() >= most.services {
+            return Err("the cluster has as many projects or services as it can have".into());
+        }
+        // A removed project leaves its volumes and backups.
+        let is_free = |project: &ProjectName| {
+            let volumes = self.volumes().map(|(name, _)| name);
+            let copied = self.repositories().map(|(_, copies)| copies.volume_name());
+            self.script_of(project).is_none()
+                && !self.services.contains_key(&service_of(project))
+                && !volumes.chain(copied).any(|name| project.owns(name))
+        };
+        labels(branch, NAME_BYTES_MAX.saturating_sub(service_of(&of).len() + 1))
+            .iter()
+            .filter_map(|label| ProjectName::parse(&format!("{of}-{label}")))
+            .find(is_free)
+            .ok_or_else(|| "other projects have the names that it could get; rename it".into())
+    }
+
+    fn remove_preview(&mut self, project: &ProjectName) {
+        let branch = self.preview_mark(project).map(|mark| mark.branch.clone());
+        self.remove_services(&[service_of(project)]);
+        self.project_remove(project);
+        let own = self.volumes().filter(|(name, _)| project.owns(name));
+        let own: Vec<_> = own.map(|(name, volume)| (name.to_owned(), volume.number)).collect();
+        for (name, number) in own {
+            // If the trash is full, the volume stays, and `disco volume ls` shows it as unused.
+            self.change_volume(VolumeChange::Remove { name, used: true });
+            self.change_volume(VolumeChange::Delete { number, early: true });
+        }
+        self.event("preview.removed", project.name(), &branch.unwrap_or_default());
+    }
+
+    /// Refuses what only a project that is no preview may do. `what` ends the sentence.
+    pub(super) fn check_is_no_preview(
+        &self,
+        project: &ProjectName,
+        what: &str,
+    ) -> Result<(), String> {
+        self.preview_mark(project).map_or(Ok(()), |PreviewMark { branch, .. }| {
+            Err(format!("`{project}` is the preview of the branch {branch}, {what}"))
+        })
+    }
+
+    pub(super) fn check_previews(
+        &self,
+        project: &ProjectName,
+        declaration: &Declaration,
+    ) -> Result<(), String> {
+        for (preview, _) in self.previews() {
+            if declaration.services.contains_key(&service_of(preview)) {
+                let what = "so that name is taken: choose another one, or delete the branch";
+                return self.check_is_no_preview(preview, what);
+            }
+        }
+        let Some((_, source)) = self.preview_mark(project).and(self.deploy_of(project)) else {
+            return Ok(());
+        };
+        let mut services = declaration.services.iter();
+        services
+            .try_for_each(|(name, spec)| source.rights().check_service(name, spec, None))
+            .map_err(|error| {
+                format!(
+                    "{}, which a preview may not; leave that out if `DISCO_PREVIEW` is not empty",
+                    error.what
+                )
+            })
+    }
+
+    pub(super) fn preview_problems(&self) -> impl Iterator<Item = Problem> {
+        self.deploys().filter_map(|(service, source)| {
+            let waiting = self.without_preview(service, source, self.stamp_ms);
+            let why = self.name_for(source, waiting.first()?).err()?;
+            let branches = waiting.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
+            let branches = bounded(&branches, EVENT_TEXT_BYTES_MAX);
+            Some(Problem::PreviewsRefused { project: source.project.clone(), branches, why })
+        })
+    }
+}
+
+fn site_of(service: &ServiceRecord) -> Option<&PreviewSite> {
+    service.spec().deploy.as_ref()?.preview.as_deref()
+}
+
+/// The branches that shall have a preview, if there is room.
+fn wanted_branches(
+    service: &ServiceRecord,
+    now_ms: u64,
+) -> impl Iterator<Item = (&String, &BranchRecord)> {
+    let options = service.spec().deploy.as_ref().and_then(|source| source.previews.as_deref());
+    let branches = service.deploy.iter().flat_map(|record| &record.branches).flatten();
+    branches.filter(move |(name, branch)| {
+        options.is_some_and(|options| {
+            matches(&options.branches, name)
+                && now_ms.saturating_sub(branch.changed_ms) < options.keep_ms
+        })
+    })
+}
+
+/// The service that deploys a preview. Of production's secrets it has only the git login, which
+/// `disco apply` cannot read.
+fn deploy_spec(
+    parent: &ServiceSpec,
+    project: &ProjectName,
+    mark: &PreviewMark,
+) -> Option<ServiceSpec> {
+    let source = parent.deploy.as_deref()?;
+    let options = source.previews.as_deref()?;
+    let own = |variables: &BTreeMap<String, String>| -> BTreeMap<String, String> {
+        let renamed = |(name, value): (&String, &String)| match name.strip_prefix(PREVIEW_PREFIX) {
+            Some(rest) => Some((format!("{APPLY_PREFIX}{rest}"), value.clone())),
+            None => (name == LOGIN_VARIABLE).then(|| (name.clone(), value.clone())),
+        };
+        variables.iter().filter_map(renamed).collect()
+    };
+    let site = PreviewSite {
+        label: project.name().get(source.project.len() + 1..)?.into(),
+        public: options.public.clone(),
+        sleep_ms: options.sleep_ms,
+        has_password: options.password.is_some(),
+    };
+    let source = DeploySource {
+        project: project.name().into(),
+        branch: mark.branch.clone(),
+        allow: Permission::Builds.as_str().into(),
+        tag: None,
+        public: Some(options.public.clone()),
+        previews: None,
+        preview: Some(site.into()),
+        ..source.clone()
+    };
+    Some(ServiceSpec {
+        env: own(&parent.env),
+        env_secrets: parent.env_secrets.as_ref().map(own).filter(|own| !own.is_empty()),
+        ports: Vec::new(),
+        public: None,
+        deploy: Some(source.into()),
+        ..parent.clone()
+    })
+}

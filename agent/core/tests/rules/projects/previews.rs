@@ -1,0 +1,230 @@
+//! Tests the option `previews` of `cluster.deploy`. The tests play the part of its tasks.
+
+use crate::{
+    projects::{
+        deploy_permissions::{
+            apply, blog, container, deployer, draft, ordinary, public, run_scripts, web,
+        },
+        deploys::{declare, id, report, written},
+    },
+    support::single_node::World,
+};
+use disco_model::{
+    command::{Command, ProjectChange},
+    problem::Problem,
+    projects::{
+        deploy::{DeployReport, DeploySource, PreviewOptions},
+        project::ProjectName,
+        script::Declaration,
+        version::VersionDraft,
+    },
+    query::{Principal, Query, WriteOp},
+    services::{
+        container::{Mount, MountSource},
+        service::{PortSpec, Replicas, ServiceSpec},
+    },
+};
+
+const KEEP_MS: u64 = 120_000;
+
+fn following(change: impl FnOnce(&mut PreviewOptions)) -> Declaration {
+    let mut previews = PreviewOptions {
+        branches: "*".into(),
+        public: "*.try.org".into(),
+        max: 3,
+        keep_ms: KEEP_MS,
+        sleep_ms: 60_000,
+        ..PreviewOptions::default()
+    };
+    change(&mut previews);
+    let source = DeploySource {
+        project: "blog".into(),
+        allow: "builds,projects,node".into(),
+        previews: Some(previews.into()),
+        ..DeploySource::default()
+    };
+    let env = [("APPLY_KEY", "live"), ("APPLY_MAIL", "live"), ("PREVIEW_KEY", "test")];
+    let env = env.map(|(name, value)| (name.into(), value.into())).into();
+    let spec = ServiceSpec { deploy: Some(source.into()), env, ..ordinary() };
+    Declaration { services: [("deploy-blog".into(), spec)].into(), ..Declaration::default() }
+}
+
+fn world() -> World {
+    let mut world = World::new();
+    declare(&mut world, &following(|_| ()));
+    world
+}
+
+fn project(name: &str) -> ProjectName {
+    ProjectName::parse(name).unwrap()
+}
+
+fn send(world: &mut World, name: &str, change: ProjectChange) -> Result<u64, &'static str> {
+    let command = Command::Project { project: project(name), change };
+    written(world.ask(Principal::Admin, WriteOp::Command(command)))
+}
+
+/// Each branch with the letter of its commit.
+fn push(world: &mut World, branches: &[(&str, &str)]) {
+    let branches = branches.iter().map(|(name, letter)| ((*name).into(), id(letter))).collect();
+    send(world, "blog", ProjectChange::DeployReport(DeployReport::Branches(branches))).unwrap();
+    world.advance(3_000);
+}
+
+fn projects(world: &World) -> Vec<String> {
+    world.replica.state().projects().skip(1).map(ToString::to_string).collect()
+}
+
+/// The previews whose commits are being deployed.
+fn deploying(world: &World) -> Vec<&str> {
+    let services = world.running.values().map(|order| order.service.as_str());
+    services.filter_map(|name| name.strip_prefix("deploy-blog-")).collect()
+}
+
+/// Deploys the commit `a`. Returns the error of the script.
+fn deploy(world: &mut World, name: &str, declaration: &Declaration) -> String {
+    let tell = |world: &mut World, report| send(world, name, ProjectChange::DeployReport(report));
+    tell(world, DeployReport::Head(id("a"))).unwrap();
+    let attempt = tell(world, DeployReport::Begin(id("a"))).unwrap();
+    let draft = VersionDraft { commit: Some(id("a")), ..draft(world) }.into();
+    let apply = WriteOp::Apply { project: project(name), draft };
+    written(world.ask(deployer(&project(name), "builds"), apply)).unwrap();
+    run_scripts(world, declaration);
+    let error = world.replica.state().script_of(&project(name)).unwrap().error.clone();
+    tell(world, DeployReport::End { attempt, fault: None }).unwrap();
+    world.advance(3_000);
+    error
+}
+
+fn with_volume() -> ServiceSpec {
+    container(|container| {
+        container.mounts.push(Mount::new(
+            MountSource::Volume("data".into()),
+            "/data".into(),
+            false,
+        ));
+    })
+}
+
+fn volumes(world: &World) -> Vec<&str> {
+    let state = world.replica.state();
+    let kept = state.given_up_volumes().filter(|old| !old.is_over).map(|old| old.name.as_str());
+    state.volumes().map(|(name, _)| name).chain(kept).collect()
+}
+
+#[test]
+fn a_preview_goes_with_its_branch_and_not_with_a_failed_poll() {
+    let mut world = world();
+    push(&mut world, &[("Fix/A", "a")]);
+    assert_eq!(deploy(&mut world, "blog-fix-a", &web(with_volume())), "");
+    let failed = ProjectChange::DeployReport(DeployReport::GitError("no answer".into()));
+    send(&mut world, "blog", failed).unwrap();
+    assert_eq!(send(&mut world, "blog-fix-a", ProjectChange::Remove), Err("in_use"));
+    assert_eq!(report(&mut world, DeployReport::Branches([].into())), Err("denied"));
+    declare(&mut world, &following(|options| options.max = 1));
+    let mut world = world.restart();
+    world.advance(5_000);
+    assert_eq!(
+        (projects(&world), volumes(&world)),
+        (vec!["blog-fix-a".into()], vec!["blog-fix-a/data"])
+    );
+    push(&mut world, &[]);
+    assert_eq!((projects(&world), volumes(&world)), (vec![], vec![]));
+    assert_eq!(Vec::from_iter(world.replica.state().services.keys()), ["deploy-blog"]);
+}
+
+#[test]
+fn previews_take_turns_and_have_no_task_between_commits() {
+    let world = &mut world();
+    push(world, &[("a", "a"), ("b", "a"), ("c", "a"), ("d", "a")]);
+    assert_eq!(deploying(world), ["a", "b"]);
+    let problems = world.status(Query::Status).problems;
+    assert!(
+        matches!(&problems[..], [Problem::PreviewsRefused { branches, .. }] if branches == "d"),
+        "{problems:?}"
+    );
+    for name in ["blog-a", "blog-b", "blog-c"] {
+        deploy(world, name, &web(ordinary()));
+    }
+    assert_eq!(deploying(world), [""; 0]);
+    push(world, &[("a", "a"), ("b", "b"), ("c", "a")]);
+    assert_eq!(deploying(world), ["b"]);
+    assert_eq!(world.status(Query::Status).problems, []);
+    assert!(world.replica.state().events.iter().all(|event| event.name != "service.degraded"));
+}
+
+#[test]
+fn a_preview_ends_without_commits_or_its_option_and_returns_with_a_commit() {
+    let world = &mut world();
+    push(world, &[("a", "a"), ("b", "a")]);
+    world.advance(KEEP_MS / 2);
+    push(world, &[("a", "a"), ("b", "b")]);
+    world.advance(KEEP_MS / 2);
+    assert_eq!(projects(world), ["blog-b"]);
+    push(world, &[("a", "b"), ("b", "b")]);
+    assert_eq!(projects(world), ["blog-a", "blog-b"]);
+    declare(world, &Declaration::default());
+    assert_eq!((projects(world), world.replica.state().services.len()), (vec![], 0));
+}
+
+#[test]
+fn a_preview_and_another_project_never_share_a_name() {
+    let world = &mut world();
+    let mut first = following(|options| options.max = 9);
+    let other = |name: &str| {
+        let source = DeploySource { project: name.into(), ..DeploySource::default() };
+        (format!("deploy-{name}"), ServiceSpec { deploy: Some(source.into()), ..ordinary() })
+    };
+    first.services.extend([other("blog-declared")]);
+    declare(world, &first);
+    for name in ["blog-there", "blog-removed"] {
+        assert_eq!(apply(world, &Principal::Admin, &project(name), &web(with_volume())), "");
+        world.advance(3_000);
+    }
+    send(world, "blog-removed", ProjectChange::Remove).unwrap();
+    push(world, &["there", "removed", "declared", "a/b", "a-b"].map(|name| (name, "a")));
+    let names = projects(world);
+    assert_eq!(names.len(), 6);
+    assert!(!names.contains(&"blog-declared".into()) && !names.contains(&"blog-removed".into()));
+
+    let by_hand = WriteOp::Apply { project: project("blog-a-b"), draft: draft(world).into() };
+    assert_eq!(written(world.ask(Principal::Admin, by_hand)), Err("in_use"));
+    first.services.extend([other("blog-a-b")]);
+    assert!(apply(world, &Principal::Admin, &ProjectName::FIRST, &first).contains("is taken"));
+    push(world, &[]);
+    assert_eq!(projects(world), ["blog-there"]);
+    assert_eq!(volumes(world), ["blog-removed/data", "blog-there/data"]);
+}
+
+#[test]
+fn a_preview_gets_nothing_of_production() {
+    let world = &mut world();
+    let port = PortSpec { port: 80, public: Some(8080), udp: false, at: None, scope: None };
+    let site = ServiceSpec { ports: vec![port], ..public("blog.org") };
+    let api = ServiceSpec { replicas: Replicas::Count(3), ..public("blog.org/api") };
+    let services = [("web", site), ("api", api), ("db", with_volume())];
+    let services = services.map(|(name, spec)| (name.into(), spec)).into();
+    let all = Declaration { services, ..Declaration::default() };
+    assert_eq!(apply(world, &Principal::Admin, &blog(), &all), "");
+    push(world, &[("x", "a"), ("y", "a")]);
+    assert_eq!(deploy(world, "blog-x", &all), "");
+
+    let state = world.replica.state();
+    let spec = |name: &str| state.services[name].spec();
+    assert_eq!(spec("deploy-blog-x").env, [("APPLY_KEY".into(), "test".into())].into());
+    for (service, name) in [("blog-x/web", "x-web.try.org"), ("blog-x/api", "x-web.try.org/api")] {
+        let spec = spec(service);
+        assert_eq!(spec.public.as_ref().unwrap().names[0].to_string(), name);
+        assert_eq!((spec.sleep_ms, spec.replicas), (Some(60_000), Replicas::Count(1)));
+        assert!(!spec.has_public_port());
+    }
+    let backups = state.script_of(&project("blog-x")).unwrap().backups.as_ref().unwrap();
+    assert_eq!(backups.of("blog-x/data").every_ms, None);
+    assert_eq!(Vec::from_iter(state.public_hosts()), ["blog.org", "x-web.try.org"]);
+
+    let links = Some([("db".into(), "blog/db".into())].into());
+    let error = deploy(world, "blog-y", &web(ServiceSpec { links, ..ordinary() }));
+    assert!(error.contains("`blog/db` of another project, which a preview may not"), "{error}");
+    declare(world, &following(|options| options.certificate = Some("all".into())));
+    assert_eq!(Vec::from_iter(world.replica.state().public_hosts()), ["*.try.org", "blog.org"]);
+}

@@ -1,0 +1,197 @@
+//! Previews: the branches of a repository, each as a project of its own.
+//!
+//! A branch has production's cluster.js. So the cluster changes what it declares, until it takes
+//! nothing from production and costs next to nothing while nobody visits it.
+
+use super::{deploy_record::PreviewSite, project::ProjectName, script::Declaration};
+use crate::{
+    base::codec::fingerprint,
+    network::public::{PublicName, PublicRoute, PublicSpec},
+    services::{
+        health::WaitCondition,
+        service::{PortSpec, Replicas, ServiceSpec},
+    },
+    volumes::backup_options::{BackupOptions, VolumeBackupOptions},
+};
+use alloc::{
+    boxed::Box,
+    collections::{BTreeMap, BTreeSet},
+    format,
+    string::String,
+    vec,
+    vec::Vec,
+};
+
+/// How many branches may match `previews.branches`. The state has them all.
+pub const BRANCHES_MAX: usize = 1000;
+/// It leaves room in the name of a service for `deploy-`, and for a label with its hash.
+pub const PROJECT_BYTES_MAX: usize = 40;
+const LABEL_BYTES_MAX: usize = 40;
+/// RFC 1035, 2.3.4.
+const DNS_LABEL_BYTES_MAX: usize = 63;
+
+/// Whether the name fits a pattern, in which `*` stands for any characters, also for `/`.
+pub fn matches(pattern: &str, name: &str) -> bool {
+    let Some((first, more)) = pattern.split_once('*') else { return pattern == name };
+    let (middle, last) = more.rsplit_once('*').unwrap_or(("", more));
+    let inner = name.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
+    let mut parts = middle.split('*');
+    inner
+        .and_then(|inner| parts.try_fold(inner, |rest, part| Some(rest.split_once(part)?.1)))
+        .is_some()
+}
+
+/// The labels that a branch may get, the better one first. `room`: the bytes that are left for it.
+pub fn labels(branch: &str, room: usize) -> [String; 2] {
+    let most = room.min(LABEL_BYTES_MAX);
+    [dns_label(branch, most), with_hash(branch, most)]
+}
+
+fn slug(text: &str) -> String {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+    words.collect::<Vec<_>>().join("-").to_ascii_lowercase()
+}
+
+fn dns_label(text: &str, most: usize) -> String {
+    let slug = slug(text);
+    if (1..=most).contains(&slug.len()) { slug } else { with_hash(text, most) }
+}
+
+fn with_hash(text: &str, most: usize) -> String {
+    let start = format!("{:.*}", most.saturating_sub(7), slug(text));
+    slug(&format!("{start}-{:06x}", fingerprint(text.as_bytes()) % 0xff_fffd))
+}
+
+impl PreviewSite {
+    /// Changes a declaration that has full names.
+    pub fn confine(&self, declaration: &mut Declaration) {
+        let services = &mut declaration.services;
+        services.retain(|_, spec| spec.schedule.is_none());
+        if services.values().all(|spec| spec.public.is_none()) {
+            services.values_mut().for_each(publish_port);
+        }
+        let hosts = self.hosts(services);
+        let stay_awake: BTreeSet<String> = services.values().flat_map(kept_awake_by).collect();
+        for (name, spec) in services.iter_mut() {
+            spec.public = spec.public.take().and_then(|public| self.renamed(&public, &hosts));
+            for port in &mut spec.ports {
+                (port.public, port.at, port.scope) = (None, None, None);
+            }
+            if spec.replicas != Replicas::Count(0) {
+                spec.replicas = Replicas::Count(1);
+            }
+            (spec.logs, spec.reserve) = (None, None);
+            spec.container.iter_mut().for_each(|container| container.lease_ms = None);
+            spec.sleep_ms.get_or_insert(self.sleep_ms);
+            if spec.check_sleep().is_err() || stay_awake.contains(name) {
+                spec.sleep_ms = None;
+            }
+        }
+        let never = |volume: &str| {
+            let usual = VolumeBackupOptions::usual(volume).clone();
+            (volume.into(), VolumeBackupOptions { every_ms: None, ..usual })
+        };
+        let volumes: BTreeMap<_, _> =
+            services.values().flat_map(ServiceSpec::data).map(never).collect();
+        declaration.backups = (!volumes.is_empty())
+            .then(|| Box::new(BackupOptions { volumes, ..BackupOptions::default() }));
+    }
+
+    /// The preview's host for each of production's. Services that share a host go on sharing it,
+    /// and it is named after the one that has its root.
+    fn hosts(&self, services: &BTreeMap<String, ServiceSpec>) -> BTreeMap<String, String> {
+        let mut names = Vec::new();
+        for (service, spec) in services {
+            let routes = spec.public.iter().flat_map(|public| answering(public));
+            names.extend(routes.flat_map(|route| route.names).map(|name| (name, service)));
+        }
+        names.sort_by_key(|(name, _)| name.path != "/");
+        let mut hosts = BTreeMap::new();
+        let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
+        for (name, service) in names {
+            hosts.entry(name.host).or_insert_with(|| {
+                let count = *counts.entry(service).and_modify(|count| *count += 1).or_insert(1);
+                let project = ProjectName::of(service);
+                let short = project.short_name(service);
+                // The services of a stack begin with its name.
+                let own = short.strip_prefix(&format!("{project}-")).unwrap_or(&short);
+                let number = if count > 1 { format!("-{count}") } else { String::new() };
+                let label = format!("{}-{own}{number}", self.label);
+                self.public.replacen('*', &dns_label(&label, DNS_LABEL_BYTES_MAX), 1)
+            });
+        }
+        hosts
+    }
+
+    fn renamed(
+        &self,
+        public: &PublicSpec,
+        hosts: &BTreeMap<String, String>,
+    ) -> Option<Box<PublicSpec>> {
+        let mut routes = answering(public);
+        for route in &mut routes {
+            route.names.iter_mut().for_each(|name| name.host = hosts[&name.host].clone());
+            route.password.take_if(|_| self.has_password);
+        }
+        (!routes.is_empty()).then(|| Box::new(PublicSpec::of_routes(routes)))
+    }
+}
+
+fn answering(public: &PublicSpec) -> Vec<PublicRoute> {
+    public.all_routes().iter().filter(|route| route.redirect.is_none()).cloned().collect()
+}
+
+/// A project without public names is reached at its ports, and a preview gets none.
+fn publish_port(spec: &mut ServiceSpec) {
+    let is_open = |port: &&PortSpec| {
+        port.public.is_some() && !port.udp && port.at.is_none() && port.scope.is_none()
+    };
+    spec.public = spec.ports.iter().find(is_open).map(|port| {
+        // Only `hosts` sees this name, and needs it to be the service's own.
+        let name = PublicName { host: format!("{:?}", port.public), path: "/".into() };
+        let route = PublicRoute { names: vec![name], port: Some(port.port), ..Default::default() };
+        Box::new(PublicSpec::of_routes(vec![route]))
+    });
+}
+
+/// The jobs that a service waits for, and the service whose network it shares.
+fn kept_awake_by(spec: &ServiceSpec) -> impl Iterator<Item = String> {
+    let jobs = spec.after.iter().flatten().filter(|(_, milestone)| {
+        matches!(milestone, WaitCondition::Done | WaitCondition::DoneOrFailed)
+    });
+    jobs.map(|(name, _)| name.clone()).chain(spec.network_owner().map(String::from))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_star_stands_for_any_characters() {
+        for (pattern, name, expected) in [
+            ("*", "a/b", true),
+            ("feature/*", "feature/a/b", true),
+            ("feature/*", "features", false),
+            ("v*.*.0", "v1.2.0", true),
+            ("v*.*.0", "v1.0", false),
+            ("a*a", "a", false),
+            ("next", "next-2", false),
+        ] {
+            assert_eq!(matches(pattern, name), expected, "{pattern} {name}");
+        }
+    }
+
+    #[test]
+    fn labels_fit_into_host_names_and_tell_long_branches_apart() {
+        assert_eq!(labels("Feature/Log_in--", 40)[0], "feature-log-in");
+        let long = |end: &str| format!("feature/{}{end}", "x".repeat(80));
+        let branches = [long("1"), long("2"), "日本".into(), "中国".into()];
+        let all: BTreeSet<String> =
+            branches.iter().map(|branch| labels(branch, 16)[0].clone()).collect();
+        assert_eq!(all.len(), branches.len());
+        for label in all {
+            assert!(label.len() <= 16 && PublicName::parse(&format!("{label}.org")).is_ok());
+        }
+        assert_ne!(labels("a/b", 40)[1], labels("a-b", 40)[1]);
+    }
+}

@@ -1,0 +1,180 @@
+//! Chooses the commits to deploy from the references that a git server lists.
+
+use disco_model::projects::{
+    deploy::{DeploySource, is_commit},
+    previews::{BRANCHES_MAX, matches},
+};
+use proto::v1;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+const HEADS: &str = "refs/heads/";
+const TAGS: &str = "refs/tags/";
+
+/// What a poll has found.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Found {
+    pub head: String,
+    /// The commit of each branch that matches `previews.branches`.
+    pub branches: BTreeMap<String, String>,
+}
+
+/// How the names of the references that matter begin.
+pub fn prefixes(source: &DeploySource) -> Vec<String> {
+    let start = |pattern: &str| pattern.split('*').next().unwrap_or_default().to_owned();
+    let main = match (&source.tag, source.branch.as_str()) {
+        (Some(tag), _) => format!("{TAGS}{}", start(tag)),
+        (None, "") => "HEAD".to_owned(),
+        (None, branch) => format!("{HEADS}{branch}"),
+    };
+    let previews = source.previews.iter().map(|one| format!("{HEADS}{}", start(&one.branches)));
+    previews.chain([main]).collect()
+}
+
+impl Found {
+    /// What the cluster knows. `None`: no poll has worked, or the last one has failed.
+    pub fn reported(deploy: &v1::Deploy) -> Option<Found> {
+        let head = deploy.head.clone().filter(|_| deploy.git_error.is_none())?;
+        let branches = deploy.branches.iter().map(|one| (one.name.clone(), one.commit.clone()));
+        Some(Found { head, branches: branches.collect() })
+    }
+
+    /// Reads the lines of `git ls-remote --symref`, or of a server in gitprotocol-v2(5) or
+    /// gitprotocol-pack(5).
+    ///
+    /// # Errors
+    /// What the repository lacks.
+    pub fn read<'a>(
+        source: &DeploySource,
+        lines: impl Iterator<Item = &'a str>,
+    ) -> Result<Found, String> {
+        let mut commits = BTreeMap::new();
+        let mut default = None;
+        for line in lines {
+            let words: Vec<&str> = line.split([' ', '\t', '\0', '\n']).collect();
+            let attribute = |name| words.iter().skip(2).find_map(|word| word.strip_prefix(name));
+            match words[..] {
+                ["ref:", target, "HEAD"] => default = Some(target),
+                [id, name, ..] if is_commit(id) => {
+                    if name == "HEAD" {
+                        let target = attribute("symref-target:").or(attribute("symref=HEAD:"));
+                        default = default.or(target);
+                    }
+                    // The commit of an annotated tag follows the tag's own id.
+                    let commit = attribute("peeled:").unwrap_or(id);
+                    commits.insert(name.trim_end_matches("^{}"), commit);
+                }
+                _ => {}
+            }
+        }
+        let below = |prefix: &'static str| {
+            commits.iter().filter_map(move |(name, id)| Some((name.strip_prefix(prefix)?, *id)))
+        };
+        let (main, head) = match (&source.tag, source.branch.as_str()) {
+            (Some(pattern), _) => {
+                let tags = below(TAGS).filter(|(tag, _)| is_release(pattern, tag));
+                let highest = tags.max_by_key(|(tag, _)| version(tag)).map(|(_, id)| id);
+                (None, highest.ok_or(format!("tag {pattern}")))
+            }
+            (None, "") => (
+                default.and_then(|name| name.strip_prefix(HEADS)),
+                commits.get("HEAD").copied().ok_or("branch that is its default".into()),
+            ),
+            (None, branch) => {
+                let found = below(HEADS).find(|(name, _)| *name == branch).map(|(_, id)| id);
+                (Some(branch), found.ok_or(format!("branch {branch}")))
+            }
+        };
+        let head = head.map_err(|what| {
+            format!("the repository has no {what}: push it, or name another one")
+        })?;
+        let is_previewed = |name: &str| {
+            source.previews.as_ref().is_some_and(|one| matches(&one.branches, name))
+                && Some(name) != main
+                && name.len() <= 255
+                && !name.contains(char::is_control)
+        };
+        let branches = below(HEADS).filter(|(name, _)| is_previewed(name));
+        let branches = branches.map(|(name, id)| (name.into(), id.into())).collect();
+        Ok(Found { head: head.into(), branches })
+    }
+
+    /// # Errors
+    /// The cluster cannot keep that many branches.
+    pub fn list(&self) -> Result<v1::DeployBranches, String> {
+        if self.branches.len() > BRANCHES_MAX {
+            return Err(format!(
+                "more than {BRANCHES_MAX} branches match `previews.branches`: narrow it, or delete \
+                 some"
+            ));
+        }
+        let branches = self.branches.clone().into_iter();
+        let branches =
+            branches.map(|(name, commit)| v1::DeployBranch { name, commit, project: None });
+        Ok(v1::DeployBranches { branches: branches.collect() })
+    }
+}
+
+/// `v*` does not mean `v2.0.0-rc1`, but `v*-rc*` does.
+fn is_release(pattern: &str, tag: &str) -> bool {
+    let Some((start, rest)) = pattern.split_once('*') else { return pattern == tag };
+    let is_early = |version: &str| {
+        version.as_bytes().windows(3).any(|three| {
+            three[0].is_ascii_digit() && three[1] == b'-' && three[2].is_ascii_alphabetic()
+        })
+    };
+    matches(pattern, tag) && (rest.contains('-') || !is_early(&tag[start.len()..]))
+}
+
+/// Orders tags by their numbers, so that `v1.10` follows `v1.9`.
+fn version(tag: &str) -> (Vec<u128>, &str) {
+    let numbers = tag.split(|c: char| !c.is_ascii_digit());
+    (numbers.filter_map(|digits| digits.parse().ok()).collect(), tag)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use disco_model::projects::deploy::PreviewOptions;
+
+    /// `<a>` stands for a commit.
+    fn read(source: &DeploySource, text: &str) -> Result<(char, Vec<String>), String> {
+        let ids = ["a", "b", "c"].iter();
+        let text =
+            ids.fold(text.to_owned(), |text, id| text.replace(&format!("<{id}>"), &id.repeat(40)));
+        let found = Found::read(source, text.lines())?;
+        Ok((found.head.chars().next().unwrap(), found.branches.into_keys().collect()))
+    }
+
+    #[test]
+    fn the_branch_of_production_gets_no_preview_in_any_form_of_the_list() {
+        let previews = PreviewOptions { branches: "*".into(), ..PreviewOptions::default() };
+        let source = DeploySource { previews: Some(previews.into()), ..DeploySource::default() };
+        for start in [
+            "ref: refs/heads/main\tHEAD\n<a>\tHEAD",
+            "<a> HEAD symref-target:refs/heads/main",
+            "<a> HEAD\0multi_ack symref=HEAD:refs/heads/main agent=git",
+        ] {
+            let list =
+                format!("{start}\n<a> refs/heads/main\n<b> refs/heads/x\n<c> refs/pull/1/head");
+            assert_eq!(read(&source, &list), Ok(('a', vec!["x".into()])), "{start}");
+        }
+        let source = DeploySource { branch: "main".into(), ..source };
+        assert!(read(&source, "<a> refs/heads/main2").unwrap_err().contains("no branch main"));
+    }
+
+    #[test]
+    fn the_highest_release_among_the_tags_is_deployed() {
+        for (tag, list, expected) in [
+            ("v*", "<a> refs/tags/v1.10\n<b> refs/tags/v1.9\n<c> refs/tags/w3", 'a'),
+            ("v*", "<a> refs/tags/v1.0\n<b> refs/tags/v2.0-rc1", 'a'),
+            ("v*-rc*", "<a> refs/tags/v1.0\n<b> refs/tags/v2.0-rc1", 'b'),
+            ("r-*", "<a> refs/tags/r-2026-12-30\n<b> refs/tags/r-2026-02-01", 'a'),
+            ("v1", "<a> refs/tags/v1\n<b> refs/tags/v1^{}\n<c> refs/tags/v10", 'b'),
+            ("v1", "<a> refs/tags/v1 peeled:<b>", 'b'),
+        ] {
+            let source = DeploySource { tag: Some(tag.into()), ..DeploySource::default() };
+            assert_eq!(read(&source, list), Ok((expected, vec![])), "{tag}: {list}");
+        }
+    }
+}
