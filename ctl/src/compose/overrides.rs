@@ -119,7 +119,7 @@ pub fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
         match &*entry.name {
             OWN => notes.warn(
                 &entry.place,
-                "`x-disco` has no effect here: it belongs directly into a service or a volume",
+                "`x-disco` has no effect here: it belongs directly into a service, a volume or a secret",
             ),
             name if is_like && name.starts_with("x-dis") => {
                 notes.warn(&entry.place, format!("`{name}` has no effect; did you mean `x-disco`?"))
@@ -136,15 +136,16 @@ pub fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
     let fields = || services.iter().flat_map(|service| entries(&service.value));
     let is_used = fields().any(|field| field.name == OWN);
     let sections = top.0.iter().filter(|entry| {
-        !(["services", "volumes"].contains(&&*entry.name) || entry.name == OWN && is_used)
+        !(["services", "volumes", "secrets"].contains(&&*entry.name)
+            || entry.name == OWN && is_used)
     });
-    let volumes = top.get("volumes").into_iter().flat_map(entries);
-    let of_volumes = volumes.flat_map(|volume| match volume.name.starts_with("x-") {
-        true => vec![volume],
-        false => entries(&volume.value).iter().filter(|field| field.name != OWN).collect(),
+    let named = ["volumes", "secrets"].into_iter().filter_map(|name| top.get(name));
+    let of_named = named.flat_map(entries).flat_map(|one| match one.name.starts_with("x-") {
+        true => vec![one],
+        false => entries(&one.value).iter().filter(|field| field.name != OWN).collect(),
     });
     sections
-        .chain(of_volumes)
+        .chain(of_named)
         .chain(fields().filter(|field| field.name != OWN))
         .for_each(|entry| check(entry, notes));
 }

@@ -3,9 +3,13 @@
 //! A branch has production's cluster.js. So the cluster changes what it declares, until it takes
 //! nothing from production and costs next to nothing while nobody visits it.
 
-use super::{deploy_record::PreviewSite, project::ProjectName, script::Declaration};
+use super::{
+    deploy::{DeploySource, PREVIEW_PREFIX, PreviewSite, service_of},
+    project::ProjectName,
+    script::Declaration,
+};
 use crate::{
-    base::codec::fingerprint,
+    base::{codec::fingerprint, limits::NAME_BYTES_MAX},
     network::public::{PublicName, PublicRoute, PublicSpec},
     services::{
         health::WaitCondition,
@@ -41,10 +45,10 @@ pub fn matches(pattern: &str, name: &str) -> bool {
         .is_some()
 }
 
-/// The labels that a branch may get, the better one first. `room`: the bytes that are left for it.
-pub fn labels(branch: &str, room: usize) -> [String; 2] {
-    let most = room.min(LABEL_BYTES_MAX);
-    [dns_label(branch, most), with_hash(branch, most)]
+/// The labels that a branch of a project may get, the better one first.
+pub fn labels(project: &ProjectName, branch: &str) -> [String; 2] {
+    let most = NAME_BYTES_MAX.saturating_sub(service_of(project).len() + 1).min(LABEL_BYTES_MAX);
+    [dns_label(branch, most), with_hash(branch, &format!("{project} {branch}"), most)]
 }
 
 fn slug(text: &str) -> String {
@@ -54,12 +58,28 @@ fn slug(text: &str) -> String {
 
 fn dns_label(text: &str, most: usize) -> String {
     let slug = slug(text);
-    if (1..=most).contains(&slug.len()) { slug } else { with_hash(text, most) }
+    if (1..=most).contains(&slug.len()) { slug } else { with_hash(text, text, most) }
 }
 
-fn with_hash(text: &str, most: usize) -> String {
+fn with_hash(text: &str, hashed: &str, most: usize) -> String {
     let start = format!("{:.*}", most.saturating_sub(7), slug(text));
-    slug(&format!("{start}-{:06x}", fingerprint(text.as_bytes()) % 0xff_fffd))
+    slug(&format!("{start}-{:06x}", fingerprint(hashed.as_bytes()) % 0xff_fffd))
+}
+
+impl ServiceSpec {
+    /// Whether both give production the same options and variables, whatever previews get.
+    pub fn deploys_alike(&self, other: &ServiceSpec) -> bool {
+        let of_production = |spec: &ServiceSpec| {
+            let own = |variables: &BTreeMap<String, String>| {
+                let mut own = variables.clone();
+                own.retain(|name, _| !name.starts_with(PREVIEW_PREFIX));
+                own
+            };
+            let source = spec.deploy.clone().map(|one| DeploySource { previews: None, ..*one });
+            (source, own(&spec.env), spec.env_secrets.as_ref().map(own).unwrap_or_default())
+        };
+        of_production(self) == of_production(other)
+    }
 }
 
 impl PreviewSite {
@@ -68,7 +88,11 @@ impl PreviewSite {
         let services = &mut declaration.services;
         services.retain(|_, spec| spec.schedule.is_none());
         if services.values().all(|spec| spec.public.is_none()) {
-            services.values_mut().for_each(publish_port);
+            // One that others call may be a database, whose port only a firewall keeps private.
+            let called = services.values().flat_map(|spec| spec.awaited().chain(spec.linked()));
+            let called: BTreeSet<String> = called.map(String::from).collect();
+            let fronts = services.iter_mut().filter(|(name, _)| !called.contains(*name));
+            fronts.for_each(|(_, spec)| publish_port(spec));
         }
         let hosts = self.hosts(services);
         let stay_awake: BTreeSet<String> = services.values().flat_map(kept_awake_by).collect();
@@ -183,15 +207,17 @@ mod tests {
 
     #[test]
     fn labels_fit_into_host_names_and_tell_long_branches_apart() {
-        assert_eq!(labels("Feature/Log_in--", 40)[0], "feature-log-in");
+        let longest = ProjectName::parse(&"p".repeat(PROJECT_BYTES_MAX)).expect("it is a name");
+        let labels = |branch: &str| labels(&longest, branch);
+        assert_eq!(labels("Feature/Log_in--")[0], "feature-log-in");
         let long = |end: &str| format!("feature/{}{end}", "x".repeat(80));
         let branches = [long("1"), long("2"), "日本".into(), "中国".into()];
         let all: BTreeSet<String> =
-            branches.iter().map(|branch| labels(branch, 16)[0].clone()).collect();
+            branches.iter().map(|branch| labels(branch)[0].clone()).collect();
         assert_eq!(all.len(), branches.len());
         for label in all {
             assert!(label.len() <= 16 && PublicName::parse(&format!("{label}.org")).is_ok());
         }
-        assert_ne!(labels("a/b", 40)[1], labels("a-b", 40)[1]);
+        assert_ne!(labels("a/b")[1], labels("a-b")[1]);
     }
 }

@@ -216,8 +216,7 @@ pub(super) async fn resolve<'a>(
                     return Err(format!(
                         "service `{service}` is public, but has no port: name it with `EXPOSE` in \
                          the Dockerfile, or with `expose`"
-                    )
-                    .into());
+                    ));
                 }
                 None => {
                     warnings.push(format!(

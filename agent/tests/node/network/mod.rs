@@ -287,6 +287,8 @@ fn a_burst_of_visits_fills_the_places_of_either_node_and_goes_on_to_a_local_task
             syscall::raise_files_max()?;
             nodes[small].runner.is_small.store(true, std::sync::atomic::Ordering::Relaxed);
             let server = Async::<TcpListener>::bind(([127, 0, 0, 1], 0))?;
+            // On a busy machine, the burst would overflow the usual backlog of 128.
+            rustix::net::listen(&server, 4096)?;
             let port = server.get_ref().local_addr()?.port();
             let _serving = spawner.0.spawn(async move { while server.accept().await.is_ok() {} });
             let endpoint = |at: usize| {

@@ -9,16 +9,19 @@ use crate::{
     },
     support::single_node::World,
 };
+use disco_core::logic::state::ClusterBackup;
 use disco_model::{
+    base::ids::NodeId,
     command::{Command, ProjectChange},
     problem::Problem,
     projects::{
         deploy::{DeployReport, DeploySource, PreviewOptions},
         project::ProjectName,
         script::Declaration,
-        version::VersionDraft,
+        secret::SecretValue,
+        version::{PlanSubject, VersionDraft},
     },
-    query::{Principal, Query, WriteOp},
+    query::{Answer, Principal, Query, Request, WriteOp},
     services::{
         container::{Mount, MountSource},
         service::{PortSpec, Replicas, ServiceSpec},
@@ -157,10 +160,18 @@ fn previews_take_turns_and_have_no_task_between_commits() {
 fn a_preview_ends_without_commits_or_its_option_and_returns_with_a_commit() {
     let world = &mut world();
     push(world, &[("a", "a"), ("b", "a")]);
+    deploy(world, "blog-a", &web(with_volume()));
     world.advance(KEEP_MS / 2);
     push(world, &[("a", "a"), ("b", "b")]);
+    let tell = |world: &mut World, report| send(world, "blog", ProjectChange::DeployReport(report));
+    tell(world, DeployReport::GitError("no answer".into())).unwrap();
     world.advance(KEEP_MS / 2);
+    assert_eq!(projects(world), ["blog-a", "blog-b"]);
+    tell(world, DeployReport::Head(id("a"))).unwrap();
+    world.advance(3_000);
     assert_eq!(projects(world), ["blog-b"]);
+    let state = world.replica.state();
+    assert!(state.volumes().next().is_none() && volumes(world) == ["blog-a/data"]);
     push(world, &[("a", "b"), ("b", "b")]);
     assert_eq!(projects(world), ["blog-a", "blog-b"]);
     declare(world, &Declaration::default());
@@ -197,6 +208,55 @@ fn a_preview_and_another_project_never_share_a_name() {
 }
 
 #[test]
+fn a_restored_cluster_does_not_wait_for_the_data_of_previews() {
+    let world = &mut world();
+    push(world, &[("x", "a")]);
+    deploy(world, "blog-x", &web(with_volume()));
+    let old = world.replica.state().clone();
+    let backup = ClusterBackup::new(old, 1, 0, SecretValue::new(Vec::new()));
+    assert_eq!(backup.volumes_without_copy().count(), 0);
+    let mut new = World::new().replica.state().clone();
+    new.restore(NodeId(1), backup, 1);
+    assert_eq!((new.projects().count(), new.volumes().count(), new.services.len()), (1, 0, 1));
+}
+
+#[test]
+fn other_options_of_previews_leave_production_alone_and_the_plan_names_those_that_end() {
+    let world = &mut world();
+    deploy(world, "blog", &web(ordinary()));
+    push(world, &[("x", "a")]);
+    let mut other = following(|options| options.branches = "y".into());
+    other.services.get_mut("deploy-blog").unwrap().env.insert("PREVIEW_KEY".into(), "2".into());
+    let of = PlanSubject::Draft(draft(world));
+    let ticket = world.send(Request::Plan { project: ProjectName::FIRST, of });
+    run_scripts(world, &other);
+    let Some(Answer::Planned(plan)) = world.answers.remove(&ticket) else { panic!("no plan") };
+    assert_eq!(plan.warnings, ["the preview `blog-x` ends; its volumes go to the trash"]);
+    declare(world, &other);
+    let record = world.replica.state().services["deploy-blog"].deploy.as_ref().unwrap();
+    assert!(!record.has_work() && projects(world) == ["blog"]);
+}
+
+#[test]
+fn repositories_that_share_a_domain_get_different_hosts() {
+    let world = &mut World::new();
+    let mut both = following(|_| ());
+    let mut shop = both.services["deploy-blog"].clone();
+    shop.deploy.as_mut().unwrap().project = "shop".into();
+    both.services.insert("deploy-shop".into(), shop);
+    declare(world, &both);
+    push(world, &[("x", "a")]);
+    let branches = DeployReport::Branches([("x".into(), id("a"))].into());
+    send(world, "shop", ProjectChange::DeployReport(branches)).unwrap();
+    for name in projects(world) {
+        let port = PortSpec { port: 80, public: None, udp: false, at: None, scope: None };
+        let site = ServiceSpec { ports: vec![port], ..public("a.org") };
+        assert_eq!(deploy(world, &name, &web(site)), "");
+    }
+    assert_eq!(world.replica.state().public_hosts().len(), 2);
+}
+
+#[test]
 fn a_preview_gets_nothing_of_production() {
     let world = &mut world();
     let port = PortSpec { port: 80, public: Some(8080), udp: false, at: None, scope: None };
@@ -222,6 +282,13 @@ fn a_preview_gets_nothing_of_production() {
     assert_eq!(backups.of("blog-x/data").every_ms, None);
     assert_eq!(Vec::from_iter(state.public_hosts()), ["blog.org", "x-web.try.org"]);
 
+    let outside = ServiceSpec { external: Some("10.0.0.5:5432".into()), ..ServiceSpec::default() };
+    world.advance(3_000);
+    let mut more = all.clone();
+    more.services.insert("legacy".into(), outside);
+    assert_eq!(apply(world, &Principal::Admin, &blog(), &more), "");
+    push(world, &[("x", "a"), ("y", "a"), ("z", "a")]);
+    assert!(deploy(world, "blog-z", &more).contains("production's 10.0.0.5:5432"));
     let links = Some([("db".into(), "blog/db".into())].into());
     let error = deploy(world, "blog-y", &web(ServiceSpec { links, ..ordinary() }));
     assert!(error.contains("`blog/db` of another project, which a preview may not"), "{error}");

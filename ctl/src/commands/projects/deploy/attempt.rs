@@ -62,6 +62,11 @@ pub async fn run(
         apply(source, (commit, &about), &folder, &mut tell).await
     };
     let fault = steps.await.err();
+    if fault.is_some() && source.preview.is_some() {
+        tell(
+            "note: a preview gets its variables and secrets from `previews.env`, not production's",
+        );
+    }
     clean();
     fault.map(|fault| DeployFault { log: log.0, ..fault })
 }

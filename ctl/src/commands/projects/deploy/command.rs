@@ -58,7 +58,8 @@ pub async fn run(
     if session.out.json {
         session.out.document(&to_json(&project, &deploy))?;
     } else {
-        session.out.data(to_text(&project, &deploy))?;
+        let previews = preview_rows(&mut session.client, &deploy).await;
+        session.out.data(to_text(&project, &deploy, previews))?;
     }
     Ok(if deploy.failed.is_none() && deploy.git_error.is_none() && deploy.is_watched {
         Exit::Done
@@ -174,7 +175,25 @@ fn to_json(project: &ProjectName, deploy: &v1::Deploy) -> Value {
     })
 }
 
-fn to_text(project: &ProjectName, deploy: &v1::Deploy) -> String {
+async fn preview_rows(client: &mut Client, deploy: &v1::Deploy) -> Vec<String> {
+    let mut rows = Vec::new();
+    for branch in &deploy.branches {
+        let Some(project) = branch.project.as_deref().and_then(ProjectName::parse) else {
+            continue;
+        };
+        // A deploy certificate may read only its own project.
+        let state = match read(client, &project, true).await {
+            Ok(own) if own.building.is_some() || own.awaits_poll => " (deploying)",
+            Ok(own) if own.failed.is_some() => " (failed)",
+            Ok(own) if own.is_pinned => " (pinned)",
+            _ => "",
+        };
+        rows.push(format!("{}: {project}{state}", branch.name));
+    }
+    rows
+}
+
+fn to_text(project: &ProjectName, deploy: &v1::Deploy, previews: Vec<String>) -> String {
     let pin = deploy
         .pinned_version
         .map(|number| format!("version {number}"))
@@ -208,10 +227,7 @@ fn to_text(project: &ProjectName, deploy: &v1::Deploy) -> String {
             }),
         ),
     ];
-    let previews = deploy.branches.iter().map(|branch| {
-        let project = branch.project.as_ref().map(|name| format!("{}: {name}", branch.name));
-        ("preview", project)
-    });
+    let previews = previews.into_iter().map(|row| ("preview", Some(row)));
     let lines = rows
         .into_iter()
         .chain(previews)

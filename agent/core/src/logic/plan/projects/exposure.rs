@@ -92,13 +92,15 @@ fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<
         .into_iter()
         .filter(|(_, items)| !items.is_empty())
         .map(|(words, items)| format!("{words} {}", items.join(", ")));
-    let deploys =
-        spec.deploy.as_deref().into_iter().map(|DeploySource { project, git, allow, .. }| {
-            format!(
-                "deploys project `{project}` from {git} and grants it {allow}: whoever can push \
+    let deploys = spec.deploy.as_deref().into_iter().map(|source| {
+        let DeploySource { project, git, allow, previews, .. } = source;
+        let also = previews.as_ref().map(|one| format!(", with previews of {},", one.branches));
+        let also = also.unwrap_or_default();
+        format!(
+            "deploys project `{project}` from {git}{also} and grants it {allow}: whoever can push \
                  there gets root on the node that builds"
-            )
-        });
+        )
+    });
     deploys.chain(spec.node_rights().iter().map(ToString::to_string)).chain(lists).collect()
 }
 

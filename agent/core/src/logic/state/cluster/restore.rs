@@ -228,7 +228,9 @@ impl ClusterBackup {
         };
         self.state
             .volumes()
-            .filter(move |(_, volume)| !is_copied(volume.number))
+            .filter(move |(name, volume)| {
+                !is_copied(volume.number) && !self.state.is_of_preview(name)
+            })
             .map(|(name, _)| name)
     }
 }
@@ -336,6 +338,7 @@ impl State {
     }
 
     fn restore_services(&mut self) {
+        self.remove_previews();
         self.services.retain(|name, _| single_of(name).is_none());
         self.services
             .values_mut()

@@ -88,6 +88,9 @@ impl State {
             .values_mut()
             .filter_map(|service| service.runs.as_mut())
             .for_each(|runs| by.correct_runs(runs));
+        let deploys = services.values_mut().flat_map(|service| &mut service.deploy);
+        let branches = deploys.flat_map(|record| &mut record.branches).flatten();
+        branches.for_each(|(_, branch)| by.correct(&mut branch.changed_ms));
         for update in
             services.values_mut().flat_map(|service| service.update_copies.iter_mut().flatten())
         {

@@ -6,7 +6,7 @@
 use super::records::PreviewMark;
 use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
-    base::limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
+    base::limits::EVENT_TEXT_BYTES_MAX,
     problem::Problem,
     projects::{
         deploy::{
@@ -39,6 +39,10 @@ impl State {
     /// If a service is that of a preview, the first project has not declared it.
     pub(crate) fn deploys_preview(&self, service: &str) -> bool {
         self.services.get(service).is_some_and(|service| site_of(service).is_some())
+    }
+
+    pub(crate) fn is_of_preview(&self, full_name: &str) -> bool {
+        self.preview_mark(&ProjectName::of(full_name)).is_some()
     }
 
     pub(super) fn preview_site(&self, project: &ProjectName) -> Option<&PreviewSite> {
@@ -141,6 +145,8 @@ impl State {
         for (project, mark) in self.previews() {
             let parent = self.deploy_of(&mark.of).map(|(service, _)| service);
             let wanted = parent.filter(|parent| {
+                // Without polls, nobody knows whether the branch has new commits.
+                let now_ms = if self.is_polling(parent) { now_ms } else { 0 };
                 wanted_branches(parent, now_ms).any(|(name, _)| *name == mark.branch)
             });
             let Some(spec) = wanted.and_then(|parent| deploy_spec(parent.spec(), project, mark))
@@ -158,6 +164,13 @@ impl State {
                 Some(Step::Add(project, mark))
             })
         })
+    }
+
+    fn is_polling(&self, service: &ServiceRecord) -> bool {
+        let record = service.deploy.as_ref();
+        record.is_some_and(|record| record.git_error.is_none())
+            && service.halt.is_none()
+            && service.replicas_by_hand != Some(0)
     }
 
     /// The project of each branch that has a preview.
@@ -200,25 +213,46 @@ impl State {
                 && !self.services.contains_key(&service_of(project))
                 && !volumes.chain(copied).any(|name| project.owns(name))
         };
-        labels(branch, NAME_BYTES_MAX.saturating_sub(service_of(&of).len() + 1))
+        // Several repositories may share a domain.
+        let has_hosts = |label: &str| {
+            let public = source.previews.as_ref().map(|options| &options.public);
+            let mut sites = self.deploys().filter_map(|(service, _)| site_of(service));
+            sites.any(|site| site.label == label && Some(&site.public) == public)
+        };
+        labels(&of, branch)
             .iter()
+            .filter(|label| !has_hosts(label))
             .filter_map(|label| ProjectName::parse(&format!("{of}-{label}")))
             .find(is_free)
             .ok_or_else(|| "other projects have the names that it could get; rename it".into())
     }
 
+    /// For a restored cluster, which lacks their data. They come back empty.
+    pub(in crate::logic::state) fn remove_previews(&mut self) {
+        let all: Vec<_> = self.previews().map(|(project, _)| project.clone()).collect();
+        all.iter().for_each(|project| self.remove_preview(project));
+    }
+
     fn remove_preview(&mut self, project: &ProjectName) {
-        let branch = self.preview_mark(project).map(|mark| mark.branch.clone());
+        let Some(PreviewMark { of, branch }) = self.preview_mark(project).cloned() else { return };
+        // Any other reason may be a mistake in the options, or a wrong clock.
+        let is_deleted = self.deploy_of(&of).is_some_and(|(service, source)| {
+            let mut listed = service.deploy.iter().flat_map(|record| &record.branches).flatten();
+            source.previews.as_ref().is_some_and(|options| matches(&options.branches, &branch))
+                && listed.all(|(name, _)| *name != branch)
+        });
         self.remove_services(&[service_of(project)]);
         self.project_remove(project);
         let own = self.volumes().filter(|(name, _)| project.owns(name));
         let own: Vec<_> = own.map(|(name, volume)| (name.to_owned(), volume.number)).collect();
         for (name, number) in own {
-            // If the trash is full, the volume stays, and `disco volume ls` shows it as unused.
-            self.change_volume(VolumeChange::Remove { name, used: true });
-            self.change_volume(VolumeChange::Delete { number, early: true });
+            // It stays if another project uses it, or the trash is full.
+            self.change_volume(VolumeChange::Remove { name, used: false });
+            if is_deleted {
+                self.change_volume(VolumeChange::Delete { number, early: true });
+            }
         }
-        self.event("preview.removed", project.name(), &branch.unwrap_or_default());
+        self.event("preview.removed", project.name(), &branch);
     }
 
     /// Refuses what only a project that is no preview may do. `what` ends the sentence.
@@ -243,18 +277,48 @@ impl State {
                 return self.check_is_no_preview(preview, what);
             }
         }
-        let Some((_, source)) = self.preview_mark(project).and(self.deploy_of(project)) else {
+        let Some((mark, (_, source))) = self.preview_mark(project).zip(self.deploy_of(project))
+        else {
             return Ok(());
         };
-        let mut services = declaration.services.iter();
-        services
-            .try_for_each(|(name, spec)| source.rights().check_service(name, spec, None))
-            .map_err(|error| {
-                format!(
-                    "{}, which a preview may not; leave that out if `DISCO_PREVIEW` is not empty",
-                    error.what
-                )
+        let check = |(name, spec): (&String, &ServiceSpec)| {
+            source.rights().check_service(name, spec, None).map_err(|error| error.what)?;
+            let mut outside = self.services_of(&mark.of).flat_map(|other| &other.spec().external);
+            match outside.find(|address| spec.external.as_ref() == Some(address)) {
+                Some(address) => Err(format!(
+                    "service `{}` leads to production's {address}",
+                    project.short_name(name)
+                )),
+                None => Ok(()),
+            }
+        };
+        declaration.services.iter().try_for_each(check).map_err(|what| {
+            format!("{what}, which a preview may not; change that if `DISCO_PREVIEW` is not empty")
+        })
+    }
+
+    /// For the plan of the first project.
+    pub(crate) fn ending_previews(
+        &self,
+        project: &ProjectName,
+        declaration: &Declaration,
+    ) -> Vec<String> {
+        let stays = |mark: &PreviewMark| {
+            let name = service_of(&mark.of);
+            let spec = declaration.services.get(&name);
+            let options = spec.and_then(|spec| spec.deploy.as_ref()?.previews.as_ref());
+            let branch = self
+                .services
+                .get(&name)
+                .and_then(|service| service.deploy.as_ref()?.branches.as_ref()?.get(&mark.branch));
+            options.zip(branch).is_some_and(|(options, branch)| {
+                is_wanted(options, (&mark.branch, branch), self.stamp_ms)
             })
+        };
+        let ending = self.previews().filter(|(_, mark)| project.is_first() && !stays(mark));
+        ending
+            .map(|(name, _)| format!("the preview `{name}` ends; its volumes go to the trash"))
+            .collect()
     }
 
     pub(super) fn preview_problems(&self) -> impl Iterator<Item = Problem> {
@@ -279,12 +343,16 @@ fn wanted_branches(
 ) -> impl Iterator<Item = (&String, &BranchRecord)> {
     let options = service.spec().deploy.as_ref().and_then(|source| source.previews.as_deref());
     let branches = service.deploy.iter().flat_map(|record| &record.branches).flatten();
-    branches.filter(move |(name, branch)| {
-        options.is_some_and(|options| {
-            matches(&options.branches, name)
-                && now_ms.saturating_sub(branch.changed_ms) < options.keep_ms
-        })
-    })
+    branches
+        .filter(move |branch| options.is_some_and(|options| is_wanted(options, *branch, now_ms)))
+}
+
+fn is_wanted(
+    options: &PreviewOptions,
+    (name, branch): (&String, &BranchRecord),
+    now_ms: u64,
+) -> bool {
+    matches(&options.branches, name) && now_ms.saturating_sub(branch.changed_ms) < options.keep_ms
 }
 
 /// The service that deploys a preview. Of production's secrets it has only the git login, which

@@ -143,6 +143,7 @@ impl State {
                 && !name.starts_with('/')
                 && key(name) == key(volume)
                 && !is_of_folder(name)
+                && !self.is_of_preview(name)
         };
         self.volumes().map(|(name, _)| name).filter(fits).collect()
     }

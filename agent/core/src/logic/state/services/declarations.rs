@@ -246,10 +246,7 @@ impl State {
             .take_if(|_| cause != VersionCause::Change && service.roll == Rollout::Done);
         let next = service.version + 1;
         let old = service.spec();
-        if cause == VersionCause::Secret
-            || (&old.deploy, &old.env, &old.env_secrets)
-                != (&spec.deploy, &spec.env, &spec.env_secrets)
-        {
+        if cause == VersionCause::Secret || !old.deploys_alike(&spec) {
             service.deploy.take_if(|_| spec.deploy.is_none());
             service.deploy.iter_mut().for_each(|record| record.reconsider());
         }

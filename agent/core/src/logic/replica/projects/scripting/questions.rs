@@ -282,6 +282,7 @@ impl Replica {
                 plan::unprotected_ports(project, &declared),
                 plan::interruptions(state, project, &declared, &secrets),
                 state.unshared(project, set),
+                state.ending_previews(project, &declared),
                 of_return,
             ]
             .concat(),
