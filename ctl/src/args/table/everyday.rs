@@ -230,10 +230,10 @@ pub const SPECS: &[Spec] = &[
             NO_COLOR,
         ],
         summary: "run this folder's services, and start a node if needed",
-        about: "In a folder with only a Compose file, writes a cluster.js, and runs it as a project on this machine's node. In a folder with
-a client.js, creates that cluster if there is none. Then works like `disco apply`, but without a question if it only adds or updates
-services, and loses no data. With SERVICE, all others stay as they are. On a terminal it then follows the logs. Ctrl-C leaves the
-services running.",
+        about: "In a folder with only a Compose file or a Dockerfile, writes a cluster.js, and runs it as a project on this machine's node.
+In a folder with a client.js, creates that cluster if there is none. Then works like `disco apply`, but does not ask about a plan that
+only adds or updates services, and loses no data. With SERVICE, all others stay as they are. On a terminal it then follows the logs.
+Ctrl-C leaves the services running.",
         parse: |w| up(w).map(Command::Up),
     },
     Spec {

@@ -205,7 +205,7 @@ pub const SPECS: &[Spec] = &[
         words: &["node", "drain"],
         operands: &[needs("NODE")],
         flags: &[
-            switch("volumes", "also move its volumes, and the backups that it keeps"),
+            switch("volumes", "also move its volumes, and the mirrors and backups that it keeps"),
             valued("to", "NODE", "with --volumes: the node that gets the volumes"),
             switch("off", "let the node take tasks again"),
             super::folder::NO_WAIT,
@@ -213,7 +213,7 @@ pub const SPECS: &[Spec] = &[
         ],
         summary: "move a node's tasks to other nodes, and give it no new ones",
         about: "The node stays in the cluster. Waits until its last task has ended.
-A task with a volume stays, because its data is on the node.
+A task with a volume stays with its data, unless the volume has a mirror or a `disk`.
 With --volumes, everything moves, and the command ends when the services run.",
         parse: |w| {
             let to = w.value("to").map(str::to_owned);
@@ -299,7 +299,7 @@ Asks you to confirm that they are lost, unless the provider confirms it. If some
             valued(
                 "deploy",
                 "PROJECT",
-                "print a line that lets a CI job plan and apply this project, and nothing else",
+                "print a line that lets a CI job plan, apply and deploy only this project",
             ),
             valued(
                 "allow",
@@ -318,7 +318,7 @@ or copy it to another machine: `disco --dir DIR status`. Keep it as secret as a 
 folder's certificate became invalid through `disco ca rotate`, or expired after a year without use.
 On a manager, --socket DATA_DIR/control.sock needs no certificate.
 
-What --allow can give to a deploy certificate; `run`, `processes`, `node` and `builds` can each give away the cluster:
+What --allow can give to a deploy certificate; `run`, `processes`, `node`, `builds` and `cluster` can each give away the cluster:
   run        run() and ENV in cluster.js, and fetch() of the leader's own addresses
   processes  services without an image
   node       options that give something of the node, like its folders, devices, network, or `privileged`

@@ -37,7 +37,7 @@ pub const SPECS: &[Spec] = &[
         flags: &[
             switch("retry", "look for a new commit now, and deploy even one that has failed"),
             valued("commit", "ID", "deploy this commit, and stay at it"),
-            switch("unpin", "follow the branch again, after --commit or a rollback"),
+            switch("unpin", "follow the branch or tag again, after --commit or a rollback"),
             switch("no-wait", "do not wait for the result"),
         ],
         summary: "show or choose the commit of a project that comes from git",

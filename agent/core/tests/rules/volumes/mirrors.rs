@@ -10,6 +10,7 @@ use disco_model::{
     base::ids::NodeId,
     cluster::share::ShareOffer,
     command::Command,
+    machines::node_image::{LABEL, VOLUNTEER},
     projects::{project::ProjectName, script::Declaration},
     services::task::TaskState,
     volumes::{
@@ -77,6 +78,17 @@ fn a_volume_whose_node_cannot_mirror_works_and_is_a_problem() {
     assert!(cluster.problems().contains(&problem.into()), "{:?}", cluster.problems());
     offer(&mut cluster, 1, MirrorSupport::Ready);
     assert_eq!(record(&cluster).1.stage, MirrorStage::Starting);
+}
+
+#[test]
+fn a_volunteer_gets_no_mirror_even_while_no_service_uses_the_volume() {
+    let mut cluster = mirrored();
+    cluster.state.nodes.get_mut(&NodeId(3)).expect("it has joined").label_limits =
+        Some([(LABEL.into(), Some(VOLUNTEER.into()))].into());
+    declare(&mut cluster, &[]);
+    let change = VolumeChange::MoveMirror { name: "data".into(), node: NodeId(3) };
+    let outcome = format!("{:?}", cluster.apply(Command::Volume(change)));
+    assert!(outcome.contains("n3 is a volunteer's node"), "{outcome}");
 }
 
 #[test]

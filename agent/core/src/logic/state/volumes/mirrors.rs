@@ -67,6 +67,10 @@ impl State {
     pub(crate) fn check_mirrors_on(&self, node: &NodeRecord) -> Result<(), String> {
         let name = &node.name;
         match node.offer().mirrors {
+            // Its owner could read the data, and change it on the other node.
+            _ if disco_model::machines::node_image::is_volunteer(node) => {
+                Err(format!("{name} is a volunteer's node"))
+            }
             Some(MirrorSupport::Ready) => Ok(()),
             Some(MirrorSupport::LacksRoot) => Err(format!("{name} runs without root")),
             Some(MirrorSupport::LacksModule) => {
