@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from power import programs_of
-from scene import becomes, same
+from scene import becomes, report, same
 from ship_apps import answers, previews, shop
 from ship_deploy import HOOK, follow, reaches, site
 from shipyard import LOGIN, Ship
@@ -47,6 +47,7 @@ def rests_below_ten_megabytes(s: Ship) -> None:
         time.sleep(0.02)
     samples.sort(key=total)
     print(f"       {total(samples[len(samples) // 2]) / 1e6:.1f} MB, and {total(samples[-1]) / 1e6:.1f} MB at most")
+    print("      ", ", ".join(f"{role} {size / 1e6:.2f}" for size, role in samples[len(samples) // 2]))
 
     same("polls with git", programs & {"git", "ssh"}, set())
     # The polls take less than a tenth of the time.
@@ -84,7 +85,7 @@ def twenty_sleeping_previews_keep_a_node_below_ten_megabytes(s: Ship) -> None:
     follow(s, repo, previews('sleep: "5s", env: { PAY: "test-key" }'))
     for number in sorted(map(str, range(20))):
         answers(s, f"feature-{number}-web", "page")
-    becomes("the sleepers", lambda: s.cluster.disco(s.cluster.home, "status").split("last events")[0].count("asleep"), 20)
+    becomes("the sleepers", lambda: sum(each["asleep"] for each in report(s.cluster.program, s.cluster.home)["services"]), 20)
     rests_below_ten_megabytes(s)
     answers(s, "feature-7-web", "page")
 

@@ -211,13 +211,6 @@ pub(super) async fn resolve<'a>(
                         scope: Some(PortScope::Closed),
                     },
                 ),
-                // Routes may come from labels, which Traefik would skip too.
-                None if spec.public.as_ref().is_some_and(|public| public.routes.is_none()) => {
-                    return Err(format!(
-                        "service `{service}` is public, but has no port: name it with `EXPOSE` in \
-                         the Dockerfile, or with `expose`"
-                    ));
-                }
                 None => {
                     warnings.push(format!(
                         "service `{service}` is not public: its image has no `EXPOSE`; name its \

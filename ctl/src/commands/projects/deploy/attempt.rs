@@ -39,6 +39,9 @@ const FILES: &str = "/work/commit";
 const USER: u32 = 1000;
 /// The exit code of `disco-git` for a commit that another attempt would not fetch either.
 const UNUSABLE: i32 = 3;
+/// A stack would only warn, and so be deployed without a site.
+const NEEDS_PORT: &str = "  if (!Object.keys(stack.exposed ?? {}).length) throw new Error(\"the \
+                          Dockerfile has no port: add a line like `EXPOSE 8080`\");\n";
 const FETCH_MAX: Duration = Duration::from_secs(30 * 60);
 /// The codes of errors for which the commit is not to blame.
 const PASSING: [&str; 5] = ["interrupted", "unanswered", "unavailable", "busy", "unlisted"];
@@ -149,10 +152,14 @@ fn script_for(
         }
     };
     let mut changes = json!({});
+    let mut check = "";
     if file.as_ref().is_some_and(is_dockerfile) {
         let service = &mut changes[DOCKERFILE_SERVICE];
         service["env"] = json!({ "SOURCE_COMMIT": commit });
-        public.iter().for_each(|name| service["public"] = name.as_str().into());
+        if let Some(name) = public {
+            service["public"] = name.as_str().into();
+            check = NEEDS_PORT;
+        }
     } else if public.is_some() && preview.is_none() {
         return Err(format!(
             "its {} says what is public: take `public` out of cluster.deploy()",
@@ -164,7 +171,7 @@ fn script_for(
     Ok(file.map(Value::from).map(|file| {
         format!(
             "import stack from {file} {attributes};\nexport const project = \"{project}\";\nexport \
-             function configure(cluster) {{\n  cluster.stack(stack, {changes});\n}}\n"
+             function configure(cluster) {{\n{check}  cluster.stack(stack, {changes});\n}}\n"
         )
     }))
 }
