@@ -66,7 +66,8 @@ def with_earlier(jobs: Sequence[Job], can_run: Callable[[Job], bool]) -> list[Jo
     for job in reversed(JOBS):
         if job.name not in chosen and any(job.name in other.after and can_run(other) for other in chosen.values()):
             chosen[job.name] = job
-    return with_release([chosen[job.name] for job in JOBS if job.name in chosen])
+    ordered = [chosen[job.name] for job in JOBS if job.name in chosen]
+    return with_release(ordered) if "static" in chosen and can_run(chosen["static"]) else ordered
 
 
 def run(jobs: Sequence[Job], cores: float, *, all_must_run: bool) -> bool:
@@ -81,11 +82,14 @@ def run(jobs: Sequence[Job], cores: float, *, all_must_run: bool) -> bool:
 
     runner = Runner(logs, weights.read(), cores, needs.obstacle, on_end)
     print(f"Each test gets a line when it ends. A first build takes several minutes; the logs are in {os.path.relpath(logs)}.", flush=True)
-    runner.run(jobs)
-    ended = list(runner.ended.values())
+    try:
+        runner.run(jobs)
+    finally:
+        # Of a run that CI has ended, only this output remains.
+        ended = list(runner.ended.values())
+        print(report.summary(ended, runner.log, time.monotonic() - runner.began, all_must_run=all_must_run))
     if os.environ.get("DISCO_WEIGH"):
         weights.write(ended, runner.weights)
-    print(report.summary(ended, runner.log, time.monotonic() - runner.began, all_must_run=all_must_run))
     bad = [Verdict.FAILED, Verdict.NOT_RUN] if all_must_run else [Verdict.FAILED]
     return not any(outcome.verdict in bad for _, outcome in ended)
 

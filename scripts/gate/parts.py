@@ -63,8 +63,8 @@ def scenes(name: str, command: str = "", *, after: Sequence[str] = (), needs: Se
 BUILD = "cargo build --workspace --bins --examples --tests --locked --message-format=json-render-diagnostics"
 BUILDS = [
     cargo("build", f"take_crates debug; {BUILD} >{quote(str(MESSAGES))}", after=()),
-    fetch("rust", "", "python3-venv"),
-    Job("static", ["scripts/static", ARCH, "--for-tests"], ["tools:rust"], ["binutils"], patient=True, lock="target/static"),
+    fetch("rust", "", "python3-venv", "micromamba"),
+    Job("static", ["scripts/static", ARCH, "--for-tests"], ["tools:rust"], ["binutils", "micromamba"], patient=True, lock="target/static"),
     Job("released", shell('built=$(scripts/released); ln -sfn "$built" "$DISCO_BEFORE"'), needs=["history"], patient=True, env=BEFORE),
     fetch("busybox"),
     # scripts/release reads the crates of all systems.
@@ -128,12 +128,12 @@ GATE = [
         apart=True,
         expand=tests(),
     ),
-    Job("cluster", after=["build"], needs=DAEMONS, apart=True, expand=tests(without=[BY_HAND])),
+    Job("cluster", after=["build"], needs=DAEMONS, apart=True, env=DEBUG, expand=tests(without=[BY_HAND])),
     *(Job(name, after=["build"], needs=["root", "iproute2", "restic"], apart=True, expand=tests()) for name in ("restic", "wire")),
     *(Job(name, after=["build"], expand=whole()) for name in ("hostile", "verdict")),
     # Images, containers, volumes, stacks, and certificates from pebble. Some tests create a user, who runs containers without root.
     Job("root", after=WITH_IMAGES, needs=CONTAINERS, apart=True, expand=tests()),
-    Job("containers", after=[*WITH_IMAGES, "tools:clouds"], needs=CONTAINERS, apart=True, expand=tests(without=[UPGRADE])),
+    Job("containers", after=[*WITH_IMAGES, "tools:clouds"], needs=CONTAINERS, apart=True, env=DEBUG, expand=tests(without=[UPGRADE])),
     # Upgrades a cluster of the newest release, with containers, a volume, its copies and a public site, while clients call it.
     Job("upgrade", (), [*WITH_IMAGES, "released"], CONTAINERS, apart=True, env=BEFORE, expand=tests("containers", only=[UPGRADE])),
     # The EC2 client against moto, behind a proxy that injects faults, and compared with boto3. These tests share one test cloud.
@@ -280,9 +280,7 @@ JOBS = [*BUILDS, *BASIC, SEEDS, *GATE, *EXTRA, *LONG]
 
 
 def with_release(jobs: Sequence[Job]) -> list[Job]:
-    """If a run builds the release, the scenes take it: it is what users get, and needs far less CPU time than the debug build."""
-    if not any(job.name == "static" for job in jobs):
-        return list(jobs)
+    """If a run builds the release, the jobs with `DEBUG` take it: it is what users get, and needs a third of the CPU time."""
     return [
         replace(job, after=[*job.after, "static"], env={**job.env, **STATIC}) if DEBUG.items() <= job.env.items() else job for job in jobs
     ]

@@ -17,9 +17,13 @@ def to_start(ready: Sequence[Job], running: Sequence[Job], awaited: Set[str], we
     locks = {job.lock for job in running}
     load = sum(weight(job).cores for job in running)
     full = False
-    chosen = []
+    chosen: list[Job] = []
     for job in sorted(ready, key=lambda job: (not job.patient, -weight(job).seconds)):
         if job.lock and job.lock in locks:
+            continue
+        # A test that must wait for the end of a build keeps no other waiting.
+        builds = sum(weight(other).cores for other in [*running, *chosen] if other.patient)
+        if not job.patient and builds > 0 and builds + weight(job).cores > cores:
             continue
         # Once a test does not fit, no shorter one passes it: they would keep it out for ever.
         full = full or (not job.patient and load > 0 and load + weight(job).cores > cores)

@@ -40,6 +40,9 @@ class Schedule(unittest.TestCase):
         self.assertEqual(self.started("b c x"), "x b c")
         self.assertEqual(self.started("b c y"), "y b")
 
+    def test_a_test_that_fits_beside_no_build_lets_others_pass(self):
+        self.assertEqual(self.started("a c", running="y"), "c")
+
     def test_a_job_stands_below_those_that_it_needs(self):
         for place, job in enumerate(JOBS):
             self.assertLessEqual(set(job.after), {earlier.name for earlier in JOBS[:place] if not earlier.expand}, job.name)

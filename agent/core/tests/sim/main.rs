@@ -51,9 +51,9 @@ const THREADS_DEFAULT: usize = 2;
 /// A run of at least this many histories is called a *whole run*. Every kind of fault must happen
 /// in it.
 const SEEDS_OF_A_WHOLE_RUN: usize = 1_000;
-/// If a rare event did not happen in a whole run, up to this many further runs of the same length
-/// follow.
-const FURTHER_RUNS_MAX: usize = 4;
+/// If a rare event did not happen in a whole run, further runs of this length follow.
+const SEEDS_OF_A_FURTHER_RUN: u64 = 50;
+const FURTHER_RUNS_MAX: usize = 80;
 const EVENTS_A_HISTORY_MIN: u64 = 500;
 /// The time limit for one mutant. On an idle machine, a few seconds are enough.
 const BUDGET_DEFAULT_S: u64 = 200;
@@ -194,12 +194,8 @@ fn run_until_whole(args: &Args) -> Results {
         if !is_whole(args, &results) || missing(&results).is_empty() {
             break;
         }
-        let further = Run {
-            listed: Vec::new(),
-            start,
-            seeds: SEEDS_OF_A_WHOLE_RUN as u64,
-            ..args.run.clone()
-        };
+        let further =
+            Run { listed: Vec::new(), start, seeds: SEEDS_OF_A_FURTHER_RUN, ..args.run.clone() };
         results.merge(runner::run(&further));
         start += further.seeds;
     }
