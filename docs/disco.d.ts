@@ -557,8 +557,9 @@ interface ServiceSpec {
    * no name, and clients use the nodes' addresses.
    * In `routes`, each name answers by itself, and the options beside `routes` are defaults (docs/routes.md).
    * `certificate`: a secret with your own certificate and its key, as PEM. Without it, the cluster orders a certificate (docs/public.md).
+   * `if_exposed`: in a stack, an image without a port is only a warning.
    */
-  public?: PublicNames | (RouteOptions & { names?: PublicNames; routes?: (PublicNames | Route)[]; certificate?: Secret });
+  public?: PublicNames | (RouteOptions & { names?: PublicNames; routes?: (PublicNames | Route)[]; certificate?: Secret; if_exposed?: boolean });
   /**
    * `before` runs once with the new image, before the first task is replaced or started. If it fails, so does the update.
    * Defaults: `order` "start-first" unless the service has a volume, `parallel` 1, `deadline` 5 min. A failed update goes back, unless its

@@ -35,9 +35,13 @@ pub fn module(stack: &Stack) -> String {
         options.entry("links").or_insert(json!({}));
         // Releases refuse `public` without a port, and they skip `later`.
         if stack.at_port_of_image.contains(&name) {
-            later.extend(
-                options.remove("public").map(|public| (name.clone(), json!({ "public": public }))),
-            );
+            later.extend(options.remove("public").map(|public| {
+                let mut public =
+                    if public.is_object() { public } else { json!({ "names": public }) };
+                // Traefik also runs a container for which it finds no port.
+                public["if_exposed"] = true.into();
+                (name.clone(), json!({ "public": public }))
+            }));
         }
         services.insert(name, options.into());
     }

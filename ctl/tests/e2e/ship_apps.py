@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 
+from box import image
 from scene import LONG_PATIENCE, becomes, outcome, same, says
 from ship_deploy import follow, reaches, state
-from shipyard import BASE, Repo, Ship
+from shipyard import BASE, REGISTRY, Repo, Ship
 from sites import DOMAIN
 from world import MACHINE, Failed, eventually, run
 
@@ -78,9 +79,11 @@ def a_branch_has_a_site_that_sleeps_and_goes_with_it(s: Ship) -> None:
 
 def a_dockerfile_is_released_by_tags_and_by_ci(s: Ship) -> None:
     repo = s.repo()
+    s.cluster.forge.publish("served:latest", image("served", {"ExposedPorts": {"8080/tcp": {}}}))
 
     def release(page: str, tag: str) -> str:
-        commit = repo.push({"Dockerfile": f"FROM {BASE}\nCOPY index.html /www/\nEXPOSE 8080\n", "index.html": page})
+        start = f"FROM {REGISTRY}/served" if page == "new" else f"FROM {BASE}\nEXPOSE 8080"
+        commit = repo.push({"Dockerfile": f"{start}\nCOPY index.html /www/\n", "index.html": page})
         repo.git("tag", "-a", "-m", tag, tag)
         repo.git("push", "origin", tag)
         return commit
@@ -94,7 +97,7 @@ def a_dockerfile_is_released_by_tags_and_by_ci(s: Ship) -> None:
     s.secret(f"{s.project}-logins", "ann:open-sesame")
     options = f'every: "1s", tag: "v*", public: "{s.project}.{DOMAIN}", env: {{ WORD: "tulip" }}, '
     follow(s, repo, options + previews(f'password: secret("{s.project}-logins")'))
-    reaches(s, "failed", "has no port")
+    reaches(s, "failed", "is public, but has no port")
     old, new, early = release("old", "v1.9"), release("new", "v1.10"), release("early", "v2.0-rc1")
     reaches(s, "deployed", new)
     same("the app", runs(), ["new", new, "tulip"])
@@ -120,19 +123,20 @@ def with_submodule(repo: Repo, inner: Repo, url: str, files: dict[str, str]) -> 
 
 def an_environment_gets_submodules_and_no_pointer_of_lfs(s: Ship) -> None:
     repo, theme = s.repo(), s.repo()
-    web = f'image: "{BASE}", volumes: ["./theme:/www/theme:ro"], env: {{ AS: cluster.project }}'
-    script = f'export const project = "{s.project}";\nexport function configure(cluster) {{ cluster.service("web", {{ {web} }}); }}'
+    web = f'image: "{BASE}", volumes: ["./theme:/www/theme:ro"], env: {{ AS: cluster.project, OF: SOURCE_COMMIT }}'
+    script = 'import { SOURCE_COMMIT } from "disco/env";\n'
+    script += f'export const project = "{s.project}";\nexport function configure(cluster) {{ cluster.service("web", {{ {web} }}); }}'
     s = Ship(s.cluster, f"{s.project}-staging", s.stack)
     s.files({"cluster.js": s.script("")})
     pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 9\n"
     url = f"git@{MACHINE}:{theme.bare.name}"
     theme.push({"index.html": "theme", "logo.png": pointer, ".gitattributes": "*.png filter=lfs\n"})
     with_submodule(repo, theme, url, {"cluster.js": script})
-    follow(s, repo)
+    follow(s, repo, 'every: "1s", env: { SOURCE_COMMIT: "own" }')
     reaches(s, "failed", "logo.png is in Git LFS")
     theme.push({".gitattributes": "*.png filter=lfs export-ignore\n"})
     reaches(s, "deployed", with_submodule(repo, theme, url, {}))
-    same("what runs", inside(s, s.project, "ls /www/theme; echo $AS"), ["index.html", s.project])
+    same("what runs", inside(s, s.project, "ls /www/theme; echo $AS $OF"), ["index.html", s.project, "own"])
 
 
 TOGETHER = [

@@ -126,6 +126,7 @@ pub(super) async fn resolve<'a>(
     let mut volumes: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
     for (service, spec) in &mut services {
         let lacks_port = spec.lacks_public_port();
+        let if_exposed = spec.public.as_mut().and_then(|public| public.if_exposed.take());
         let Some(container) = &mut spec.container else { continue };
         let image = &mut container.image;
         let name = registries.project.image_name(&image.name);
@@ -211,12 +212,18 @@ pub(super) async fn resolve<'a>(
                         scope: Some(PortScope::Closed),
                     },
                 ),
-                None => {
+                None if if_exposed == Some(true) => {
                     warnings.push(format!(
                         "service `{service}` is not public: its image has no `EXPOSE`; name its \
                          port in `expose`"
                     ));
                     spec.public = None;
+                }
+                None => {
+                    return Err(format!(
+                        "service `{service}` is public, but has no port: add a line like `EXPOSE \
+                         8080` to its Dockerfile, or `expose: [8080]` to its Compose file"
+                    ));
                 }
             }
         }

@@ -8,7 +8,7 @@ use super::{
     route_options,
     route_options::{OF_ALL, OF_ANSWERS, secret},
 };
-use crate::spec::fields::{Fields, cut, shown, text};
+use crate::spec::fields::{Fields, boolean, cut, shown, text};
 use disco_model::{
     base::limits::PUBLIC_NAMES_MAX,
     network::{
@@ -64,7 +64,7 @@ fn with_options(service: &str, at: &str, value: &Value) -> Result<PublicSpec, St
     let fields = Fields::of(
         value,
         &format!("{at}."),
-        &[&["names", "routes", "certificate"], OF_ANSWERS, OF_ALL].concat(),
+        &[&["names", "routes", "certificate", "if_exposed"], OF_ANSWERS, OF_ALL].concat(),
         &[],
     )?;
     let defaults = route_options::read(service, &fields, PublicRoute::default())?;
@@ -87,7 +87,11 @@ fn with_options(service: &str, at: &str, value: &Value) -> Result<PublicSpec, St
     let certificate = |at: &str, value: &Value| {
         secret(at, value, "a secret with a certificate and its key as PEM, like secret(\"site\")")
     };
-    Ok(PublicSpec { certificate: fields.read("certificate", certificate)?, ..public })
+    Ok(PublicSpec {
+        certificate: fields.read("certificate", certificate)?,
+        if_exposed: fields.read("if_exposed", boolean)?,
+        ..public
+    })
 }
 
 /// The first name answers, and the others redirect to it.

@@ -39,9 +39,8 @@ const FILES: &str = "/work/commit";
 const USER: u32 = 1000;
 /// The exit code of `disco-git` for a commit that another attempt would not fetch either.
 const UNUSABLE: i32 = 3;
-/// A stack would only warn, and so be deployed without a site.
-const NEEDS_PORT: &str = "  if (!Object.keys(stack.exposed ?? {}).length) throw new Error(\"the \
-                          Dockerfile has no port: add a line like `EXPOSE 8080`\");\n";
+/// For the app. A variable of this name in the deploy's `env` replaces it.
+const SOURCE_COMMIT: &str = "SOURCE_COMMIT";
 const FETCH_MAX: Duration = Duration::from_secs(30 * 60);
 /// The codes of errors for which the commit is not to blame.
 const PASSING: [&str; 5] = ["interrupted", "unanswered", "unavailable", "busy", "unlisted"];
@@ -152,13 +151,14 @@ fn script_for(
         }
     };
     let mut changes = json!({});
-    let mut check = "";
     if file.as_ref().is_some_and(is_dockerfile) {
         let service = &mut changes[DOCKERFILE_SERVICE];
-        service["env"] = json!({ "SOURCE_COMMIT": commit });
+        *service = json!({});
+        if env::var_os(format!("{APPLY_PREFIX}{SOURCE_COMMIT}")).is_none() {
+            service["env"] = json!({ SOURCE_COMMIT: commit });
+        }
         if let Some(name) = public {
             service["public"] = name.as_str().into();
-            check = NEEDS_PORT;
         }
     } else if public.is_some() && preview.is_none() {
         return Err(format!(
@@ -171,7 +171,7 @@ fn script_for(
     Ok(file.map(Value::from).map(|file| {
         format!(
             "import stack from {file} {attributes};\nexport const project = \"{project}\";\nexport \
-             function configure(cluster) {{\n{check}  cluster.stack(stack, {changes});\n}}\n"
+             function configure(cluster) {{\n  cluster.stack(stack, {changes});\n}}\n"
         )
     }))
 }
@@ -206,8 +206,10 @@ async fn apply(
             value.replace('\\', "\\\\").replace('"', "\\\"").replace('$', "\\$")
         )
     };
+    let label = source.preview.as_ref().map_or("", |site| &site.label);
     command
         .env_clear()
+        .envs([(SOURCE_COMMIT, commit), ("DISCO_PREVIEW", label)])
         .envs(given())
         .envs(given().next().map(|_| (ENV_FILE_VARIABLE, given().map(line).collect::<String>())));
     command.envs(
@@ -216,8 +218,6 @@ async fn apply(
             .map(|script| (ENTRY_VARIABLE, script)),
     );
     command.env("DISCO_BUILD_ON", "cluster").env(COMMIT_VARIABLE, commit);
-    let label = source.preview.as_ref().map_or("", |site| &site.label);
-    command.env("SOURCE_COMMIT", commit).env("DISCO_PREVIEW", label);
     let names = given().map(|(name, _)| name).collect::<Vec<_>>().join(" ");
     command.envs(source.preview.as_ref().map(|_| (SECRETS_VARIABLE, names)));
     command.envs([AUTHOR_VARIABLE, SUBJECT_VARIABLE].into_iter().zip(about.lines()));

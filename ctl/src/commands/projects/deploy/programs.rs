@@ -67,9 +67,7 @@ pub async fn poll(source: &DeploySource) -> Result<Found, ProgramError> {
         return Err(said.in_one_line().into());
     }
     let list = fs::read(REFS).map_err(broken)?;
-    let found = Found::read(source, String::from_utf8_lossy(&list).lines())?;
-    found.list()?;
-    Ok(found)
+    Ok(Found::read(source, String::from_utf8_lossy(&list).lines())?)
 }
 
 /// Calls `tell` with each line of the standard error. Dropping the future kills the program and its

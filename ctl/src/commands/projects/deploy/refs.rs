@@ -2,7 +2,7 @@
 
 use disco_model::projects::{
     deploy::{DeploySource, is_commit},
-    previews::{BRANCHES_MAX, matches},
+    previews::{BRANCHES_MAX, is_branch, matches},
 };
 use proto::v1;
 use serde::{Deserialize, Serialize};
@@ -43,7 +43,7 @@ impl Found {
     /// gitprotocol-pack(5).
     ///
     /// # Errors
-    /// What the repository lacks.
+    /// What the repository lacks, or has too much of.
     pub fn read<'a>(
         source: &DeploySource,
         lines: impl Iterator<Item = &'a str>,
@@ -91,27 +91,25 @@ impl Found {
         let is_previewed = |name: &str| {
             source.previews.as_ref().is_some_and(|one| matches(&one.branches, name))
                 && Some(name) != main
-                && name.len() <= 255
-                && !name.contains(char::is_control)
+                && is_branch(name)
         };
         let branches = below(HEADS).filter(|(name, _)| is_previewed(name));
-        let branches = branches.map(|(name, id)| (name.into(), id.into())).collect();
-        Ok(Found { head: head.into(), branches })
-    }
-
-    /// # Errors
-    /// The cluster cannot keep that many branches.
-    pub fn list(&self) -> Result<v1::DeployBranches, String> {
-        if self.branches.len() > BRANCHES_MAX {
+        let branches: BTreeMap<_, _> =
+            branches.map(|(name, id)| (name.into(), id.into())).collect();
+        if branches.len() > BRANCHES_MAX {
             return Err(format!(
                 "more than {BRANCHES_MAX} branches match `previews.branches`: narrow it, or delete \
                  some"
             ));
         }
+        Ok(Found { head: head.into(), branches })
+    }
+
+    pub fn list(&self) -> v1::DeployBranches {
         let branches = self.branches.clone().into_iter();
         let branches =
             branches.map(|(name, commit)| v1::DeployBranch { name, commit, project: None });
-        Ok(v1::DeployBranches { branches: branches.collect() })
+        v1::DeployBranches { branches: branches.collect() }
     }
 }
 

@@ -290,8 +290,8 @@ impl Follower {
         // Only a whole list can remove a preview.
         if let Ok(found) = &found {
             let known = self.known.branches.iter().map(|branch| (&branch.name, &branch.commit));
-            if let Some(list) = found.list().ok().filter(|_| !known.eq(&found.branches)) {
-                self.report(Step::Branches(list)).await?;
+            if !known.eq(&found.branches) {
+                self.report(Step::Branches(found.list())).await?;
             }
         }
         let found = found.map(|found| found.head);

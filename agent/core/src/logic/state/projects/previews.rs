@@ -14,7 +14,7 @@ use disco_model::{
             PreviewOptions, PreviewSite, is_commit, service_of,
         },
         permissions::Permission,
-        previews::{BRANCHES_MAX, labels, matches},
+        previews::{BRANCHES_MAX, is_branch, labels, matches},
         project::ProjectName,
         script::Declaration,
         secret::SecretName,
@@ -26,8 +26,6 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 /// Each deploy takes several times the memory of an idle node.
 const DEPLOYS_AT_ONCE: usize = 2;
-/// Git has it as the name of a file.
-const BRANCH_BYTES_MAX: usize = 255;
 
 enum Step {
     Add(ProjectName, PreviewMark),
@@ -92,9 +90,7 @@ impl State {
         project: &ProjectName,
         branches: BTreeMap<String, String>,
     ) -> CommandOutcome {
-        let is_valid = |(name, commit): (&String, &String)| {
-            name.len() <= BRANCH_BYTES_MAX && !name.contains(char::is_control) && is_commit(commit)
-        };
+        let is_valid = |(name, commit): (&String, &String)| is_branch(name) && is_commit(commit);
         if branches.len() > BRANCHES_MAX || !branches.iter().all(is_valid) {
             return CommandOutcome::refused("invalid", "this is no list of branches".into());
         }
