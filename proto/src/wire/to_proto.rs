@@ -557,7 +557,7 @@ fn copy_progress(
 
 fn task(
     record: TaskRecord,
-    specs: &BTreeMap<u64, ServiceSpec>,
+    specs: &BTreeMap<u64, Box<ServiceSpec>>,
     places: &BTreeMap<NodeId, (NodeState, String)>,
 ) -> v1::Task {
     let is_asleep = specs.get(&record.version).is_some_and(|spec| record.seen.is_asleep(spec));

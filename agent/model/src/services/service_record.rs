@@ -28,9 +28,10 @@ pub struct ServiceRecord {
     #[n(1)]
     pub version: u64,
     /// The specs by version. The map keeps the newest version, the last version that was rolled out
-    /// completely, the version that `rollback` restores, and the versions of existing tasks.
+    /// completely, the version that `rollback` restores, and the versions of existing tasks. They are
+    /// boxed, because a map with one entry takes the room of eleven.
     #[n(2)]
-    pub specs: BTreeMap<u64, ServiceSpec>,
+    pub specs: BTreeMap<u64, Box<ServiceSpec>>,
     /// The number of copies that an administrator or a script has set. It overrides the declared
     /// number until the next `disco apply`, or until the declaration in cluster.js changes.
     #[n(3)]
@@ -120,7 +121,7 @@ impl ServiceRecord {
 
     /// The spec of `last_completed`.
     pub fn completed_spec(&self) -> Option<&ServiceSpec> {
-        self.specs.get(&self.last_completed?)
+        self.specs.get(&self.last_completed?).map(Box::as_ref)
     }
 
     /// The copies of its volumes that were asked for when it last got a new image.
@@ -134,7 +135,7 @@ impl ServiceRecord {
         let before = self.specs.range(..=self.last_completed?).rev();
         before
             .filter(|(version, _)| **version != self.version)
-            .find(|(_, spec)| *spec != self.spec())
+            .find(|(_, spec)| spec.as_ref() != self.spec())
             .map(|(version, _)| *version)
     }
 

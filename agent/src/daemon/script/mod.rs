@@ -230,7 +230,8 @@ impl Runner {
     async fn run(mut self) {
         while let Some(message) = self.next_message().await {
             match message {
-                LaneMessage::Call { id, call } => self.call(id, &call).await,
+                // Each project has a lane, which would keep the memory of a call while it waits.
+                LaneMessage::Call { id, call } => Box::pin(self.call(id, &call)).await,
                 LaneMessage::End | LaneMessage::EndForMemory | LaneMessage::EndIfIdle => {
                     self.stop()
                 }

@@ -60,7 +60,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
             joins: None,
         }
     };
-    let specs = [(1, ServiceSpec::default())].into();
+    let specs = [(1, ServiceSpec::default().into())].into();
     let record = ServiceRecord {
         name: "web".into(),
         version: 1,

@@ -142,7 +142,7 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
     let service = ServiceRecord {
         name: "web".into(),
         version: 1,
-        specs: [(1, spec)].into(),
+        specs: [(1, spec.into())].into(),
         replicas_by_hand: None,
         replicas_for_load: None,
         roll: Rollout::Done,

@@ -42,7 +42,7 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         container: Some(Box::new(ContainerSpec::new(Image { name: image.into(), digest: None }))),
         ..ServiceSpec::default()
     };
-    let specs = BTreeMap::from([(1, with("app")), (2, with("nginx"))]);
+    let specs = BTreeMap::from([(1, with("app").into()), (2, with("nginx").into())]);
     let name = "web".to_owned();
     let roll = Rollout::Done;
     let web = ServiceRecord {

@@ -203,7 +203,7 @@ impl Cluster {
 
     fn answer_about_paths(&mut self) {
         let specs = self.state.services.values().flat_map(|service| service.specs.values());
-        if specs.flat_map(ServiceSpec::host_paths).next().is_none() {
+        if specs.flat_map(|spec| spec.host_paths()).next().is_none() {
             return;
         }
         for call in self.calls() {

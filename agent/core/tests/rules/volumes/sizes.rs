@@ -90,8 +90,5 @@ fn a_change_of_the_size_never_falls_back_to_an_older_program() {
     cluster.settle();
     declare(&mut cluster, Some(1 << 30));
     let service = cluster.service("db");
-    assert_eq!(
-        service.last_completed.map(|version| &service.specs[&version]),
-        Some(service.spec())
-    );
+    assert_eq!(service.completed_spec(), Some(service.spec()));
 }

@@ -173,7 +173,7 @@ impl State {
         let declared = self
             .services
             .values()
-            .filter(|service| service.specs.values().any(&is_such))
+            .filter(|service| service.specs.values().any(|spec| is_such(spec)))
             .map(|service| service.name.as_str());
         let removed = self
             .tasks

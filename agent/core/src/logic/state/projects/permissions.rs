@@ -165,7 +165,7 @@ impl State {
         // Old tasks stay if the update stops, and start again with the new secrets.
         let mut in_use = known.into_iter().flat_map(|known| {
             self.tasks_of(name)
-                .filter_map(|task| known.specs.get(&task.version))
+                .filter_map(|task| known.specs.get(&task.version).map(Box::as_ref))
                 .chain([known.spec()])
         });
         if let Some((permission, right)) = in_use.find_map(|spec| rights.lacks(spec)) {

@@ -85,7 +85,7 @@ impl State {
                 .services
                 .get(&task.service)
                 .filter(|service| service.version != task.version)?;
-            Some((service, service.specs.get(&task.version)?))
+            Some((service, service.specs.get(&task.version)?.as_ref()))
         });
         self.services.values().map(|service| (service, service.spec())).chain(older)
     }
@@ -166,7 +166,7 @@ impl State {
                 let record = ServiceRecord {
                     name: name.clone(),
                     version,
-                    specs: BTreeMap::from([(version, spec)]),
+                    specs: BTreeMap::from([(version, spec.into())]),
                     replicas_by_hand: None,
                     replicas_for_load: None,
                     roll: Rollout::InProgress,
@@ -268,7 +268,7 @@ impl State {
         }
         service.reschedule(spec.schedule.as_deref());
         service.version = next;
-        service.specs.insert(next, spec);
+        service.specs.insert(next, spec.into());
         (service.roll, service.went_back) = (Rollout::InProgress, None);
         self.drop_unused_specs(name);
         if self.allows(kinds::HAND_OVER) {
@@ -458,7 +458,8 @@ impl State {
                 service: name.into(),
             });
         };
-        let spec = service.specs.get(&target).expect("a rollback target is a kept spec").clone();
+        let spec = service.specs.get(&target).expect("a rollback target is a kept spec");
+        let spec = ServiceSpec::clone(spec);
         // Earlier releases (before kind 7) do not keep the reason.
         let why = if let Rollout::Stopped(why) = &service.roll {
             Some(why.clone()).filter(|_| self.allows(kinds::VERSION_HISTORY))

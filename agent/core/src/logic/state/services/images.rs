@@ -156,7 +156,7 @@ impl State {
             .chain(self.files_of_modules().map(|image| image.name));
         let builders =
             self.script.builds.iter().map(|options| options.image.clone()).chain([BUILDER.into()]);
-        specs.flat_map(image_names).chain(of_projects).chain(builders).collect()
+        specs.flat_map(|spec| image_names(spec)).chain(of_projects).chain(builders).collect()
     }
 
     /// The images that every manager must have. These are the pushed images, and their earlier
@@ -239,7 +239,7 @@ impl State {
                 self.services
                     .get(&task.service)
                     .and_then(|s| s.specs.get(&task.version))
-                    .is_some_and(has_it)
+                    .is_some_and(|spec| has_it(spec))
             })
         };
         let is_there = |node: &NodeRecord| {

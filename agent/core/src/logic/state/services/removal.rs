@@ -66,7 +66,8 @@ impl State {
 
     /// The spec with which the task runs. `None`: an earlier release has removed its service.
     pub fn spec_of<'a>(&'a self, task: &'a TaskRecord) -> Option<&'a ServiceSpec> {
-        let of_service = || self.services.get(&task.service)?.specs.get(&task.version);
+        let of_service =
+            || self.services.get(&task.service)?.specs.get(&task.version).map(Box::as_ref);
         task.removed.as_ref().map(|removed| &removed.spec).or_else(of_service)
     }
 

@@ -91,8 +91,9 @@ impl State {
                         task.service, task.number.0
                     )
                 };
-                loss.after_ms =
-                    loss.after_ms.max(spec.and_then(Lease::of).ok_or_else(may_write)?.0);
+                loss.after_ms = loss
+                    .after_ms
+                    .max(spec.and_then(|spec| Lease::of(spec)).ok_or_else(may_write)?.0);
             }
         }
         if self.volumes().count().max(self.given_up_volumes().count() + loss.parts.len())

@@ -93,11 +93,11 @@ impl State {
     pub fn users_of_volume<'a>(&'a self, volume: &'a str) -> impl Iterator<Item = &'a str> {
         let uses = move |spec: &ServiceSpec| spec.data().any(|name| name == volume);
         let still_uses = move |service: &ServiceRecord| {
-            service.specs.values().any(uses)
+            service.specs.values().any(|spec| uses(spec))
                 && self
                     .tasks_of(&service.name)
                     .filter_map(|task| service.specs.get(&task.version))
-                    .any(uses)
+                    .any(|spec| uses(spec))
         };
         self.services
             .values()

@@ -58,7 +58,7 @@ impl State {
         let service = self.services.get(name);
         // After a broken promise, the newest spec has never run, but the one before it is running.
         let ran = service.and_then(|old| match old.copies().broken_promise() {
-            Some(_) => old.specs.get(&old.last_completed?),
+            Some(_) => old.completed_spec(),
             None => Some(old.spec()),
         });
         let is_known = |volume| {
@@ -185,8 +185,7 @@ impl State {
             .values_mut()
             .filter(|service| may && matches!(service.roll, Rollout::Stopped(_)))
         {
-            let has_worked = service.last_completed.and_then(|version| service.specs.get(&version))
-                == Some(service.spec());
+            let has_worked = service.completed_spec() == Some(service.spec());
             if has_worked && service.spec().data().any(|used| used == volume) {
                 (service.roll, service.update_copies) = (Rollout::InProgress, None);
             }
