@@ -14,7 +14,7 @@ from programs import MESSAGES, TARGET, scenarios, tests, units, whole
 
 ARCH = platform.machine()
 TOOLS = os.environ["DISCO_TOOLS"]
-DEBUG = {"DISCO_BIN": str(TARGET / "debug")}
+DEBUG = {"DISCO_BIN": os.path.abspath(os.environ.get("DISCO_BIN") or TARGET / "debug")}
 # The `discod` of a release, and a `disco` that is linked quickly.
 STATIC = {"DISCO_BIN": os.path.abspath(f"target/gate/{ARCH}")}
 DIST = {"DISCO_DIST": str(TARGET / "test/dist")}

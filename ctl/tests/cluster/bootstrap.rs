@@ -22,12 +22,8 @@ const LONG: Duration = Duration::from_secs(300);
 
 /// Creates a project folder with `disco init`.
 fn project() -> Cluster {
-    let programs =
-        Path::new(env!("CARGO_BIN_EXE_disco")).parent().expect("the program is in a folder");
-    assert!(
-        programs.join("discod").exists(),
-        "there is no discod beside disco: `cargo build -p agent` makes it"
-    );
+    let discod = testkit::programs::discod();
+    let programs = discod.parent().expect("the program is in a folder");
     Cluster::init(programs).expect("`disco init` succeeds")
 }
 
