@@ -98,7 +98,7 @@ def a_dockerfile_is_released_by_tags_and_by_ci(s: Ship) -> None:
     options = f'every: "1s", tag: "v*", public: "{s.project}.{DOMAIN}", env: {{ WORD: "tulip" }}, '
     follow(s, repo, options + previews(f'password: secret("{s.project}-logins")'))
     reaches(s, "failed", "is public, but has no port")
-    old, new, early = release("old", "v1.9"), release("new", "v1.10"), release("early", "v2.0-rc1")
+    new, old, early = release("new", "v1.10"), release("old", "v1.9"), release("early", "v2.0-rc1")
     reaches(s, "deployed", new)
     same("the app", runs(), ["new", new, "tulip"])
     says(str(s.service(f"{s.project}-web")["public"]), f"{s.project}.{DOMAIN}")

@@ -30,16 +30,16 @@ use alloc::{
 pub const BRANCHES_MAX: usize = 1000;
 /// Git has it as the name of a file.
 const BRANCH_BYTES_MAX: usize = 255;
-
-/// Whether the cluster can store a branch of this name.
-pub fn is_branch(name: &str) -> bool {
-    name.len() <= BRANCH_BYTES_MAX && !name.contains(char::is_control)
-}
 /// It leaves room in the name of a service for `deploy-`, and for a label with its hash.
 pub const PROJECT_BYTES_MAX: usize = 40;
 const LABEL_BYTES_MAX: usize = 40;
 /// RFC 1035, 2.3.4.
 const DNS_LABEL_BYTES_MAX: usize = 63;
+
+/// Whether the cluster can store a branch of this name.
+pub fn is_branch(name: &str) -> bool {
+    name.len() <= BRANCH_BYTES_MAX && !name.contains(char::is_control)
+}
 
 /// Whether the name fits a pattern, in which `*` stands for any characters, also for `/`.
 pub fn matches(pattern: &str, name: &str) -> bool {

@@ -69,14 +69,13 @@ impl Registries<'_> {
         }
     }
 
-    /// The port that an image with a full name has for a service.
+    /// The port that an image with a full name has for a service. `before`: what it had last time.
     async fn port(
         &self,
-        service: &str,
+        before: Option<Option<u16>>,
         image: &Image,
         known: &KnownImages,
     ) -> Result<Option<u16>, String> {
-        let before = known.ports.get(service).copied();
         match before {
             Some(port) if known.stay => Ok(port),
             _ => self
@@ -126,7 +125,8 @@ pub(super) async fn resolve<'a>(
     let mut volumes: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
     for (service, spec) in &mut services {
         let lacks_port = spec.lacks_public_port();
-        let if_exposed = spec.public.as_mut().and_then(|public| public.if_exposed.take());
+        let if_exposed =
+            spec.public.as_mut().and_then(|public| public.if_exposed.take()).unwrap_or(false);
         let Some(container) = &mut spec.container else { continue };
         let image = &mut container.image;
         let name = registries.project.image_name(&image.name);
@@ -195,7 +195,9 @@ pub(super) async fn resolve<'a>(
         image.digest = Some(now);
         let image = Image { name, digest: Some(now) };
         if lacks_port {
-            let port = registries.port(service, &image, known).await;
+            // After a rollback, a service may run without the port that its image has.
+            let before = known.ports.get(*service).filter(|port| port.is_some() || if_exposed);
+            let port = registries.port(before.copied(), &image, known).await;
             match port.map_err(|why| {
                 format!(
                     "service `{service}`: cannot find out the port of the image {}: {why}",
@@ -212,13 +214,15 @@ pub(super) async fn resolve<'a>(
                         scope: Some(PortScope::Closed),
                     },
                 ),
-                None if if_exposed == Some(true) => {
+                None if if_exposed => {
                     warnings.push(format!(
                         "service `{service}` is not public: its image has no `EXPOSE`; name its \
                          port in `expose`"
                     ));
                     spec.public = None;
                 }
+                // This may be the image of the last build, and the next one may have a port.
+                None if is_sent && registries.is_plan => {}
                 None => {
                     return Err(format!(
                         "service `{service}` is public, but has no port: add a line like `EXPOSE \

@@ -57,7 +57,7 @@
       // Here a null removes the header from the message, so it must outlast the merge.
       if (is_object(headers)) change.public.headers = entries(headers, ([side, map]) => [side, is_object(map) ? entries(map, ([name, value]) => [name, value ?? ""]) : map]);
       if (base.public !== undefined && !is_object(base.public)) base.public = { names: base.public };
-      if (names || routes) base.public = merged(base.public, { names: null, routes: null });
+      if (names || routes) base.public = merged(base.public, { names: null, routes: null, if_exposed: null });
     }
     // These options exclude each other, so a new one replaces the old one.
     if (change.image || change.build) [base.image, base.build] = [undefined, undefined];
