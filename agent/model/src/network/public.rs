@@ -39,10 +39,10 @@ pub struct PublicSpec {
     /// `timeout_ms`.
     #[n(4)]
     pub routes: Option<Vec<PublicRoute>>,
-    /// If the service has no port and its image names none, that is no error. It is never stored:
-    /// the leader removes it when it looks up the image.
-    #[n(5)]
-    pub if_exposed: Option<bool>,
+    /// If the service has no port and its image names none, that is no error. The leader clears
+    /// it when it looks up the image.
+    #[cbor(skip)]
+    pub if_exposed: bool,
 }
 
 /// Names whose requests are treated alike.

@@ -22,7 +22,7 @@ use disco_model::{
     },
     volumes::{backup_options::BackupOptions, image_volumes, local_files::FileList},
 };
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, mem};
 
 /// What `Image::registry` returns for a name without a registry.
 const HUB: &str = "docker.io";
@@ -126,7 +126,7 @@ pub(super) async fn resolve<'a>(
     for (service, spec) in &mut services {
         let lacks_port = spec.lacks_public_port();
         let if_exposed =
-            spec.public.as_mut().and_then(|public| public.if_exposed.take()).unwrap_or(false);
+            spec.public.as_mut().is_some_and(|public| mem::take(&mut public.if_exposed));
         let Some(container) = &mut spec.container else { continue };
         let image = &mut container.image;
         let name = registries.project.image_name(&image.name);

@@ -231,7 +231,7 @@ fn public() -> PublicSpec {
         timeout_ms: Some(5_000),
         certificate: Some("db".into()),
         routes: None,
-        if_exposed: None,
+        if_exposed: false,
     }
 }
 

@@ -89,7 +89,7 @@ fn with_options(service: &str, at: &str, value: &Value) -> Result<PublicSpec, St
     };
     Ok(PublicSpec {
         certificate: fields.read("certificate", certificate)?,
-        if_exposed: fields.read("if_exposed", boolean)?,
+        if_exposed: fields.read("if_exposed", boolean)?.unwrap_or(false),
         ..public
     })
 }
