@@ -64,7 +64,7 @@ BUILD = "cargo build --workspace --bins --examples --tests --locked --message-fo
 BUILDS = [
     cargo("build", f"take_crates debug; {BUILD} >{quote(str(MESSAGES))}", after=()),
     fetch("rust", "", "python3-venv", "micromamba"),
-    Job("static", ["scripts/static", ARCH, "--for-tests"], ["tools:rust"], ["binutils", "micromamba"], patient=True, lock="target/static"),
+    Job("static", ["scripts/gate/release", ARCH], ["tools:rust"], ["binutils", "micromamba"], patient=True, lock="target/static"),
     Job("released", shell('built=$(scripts/released); ln -sfn "$built" "$DISCO_BEFORE"'), needs=["history"], patient=True, env=BEFORE),
     fetch("busybox"),
     # scripts/release reads the crates of all systems.
@@ -135,12 +135,12 @@ GATE = [
     Job("root", after=WITH_IMAGES, needs=CONTAINERS, apart=True, expand=tests()),
     Job("containers", after=[*WITH_IMAGES, "tools:clouds"], needs=CONTAINERS, apart=True, env=DEBUG, expand=tests(without=[UPGRADE])),
     # Upgrades a cluster of the newest release, with containers, a volume, its copies and a public site, while clients call it.
-    Job("upgrade", (), [*WITH_IMAGES, "released"], CONTAINERS, apart=True, env=BEFORE, expand=tests("containers", only=[UPGRADE])),
+    Job("upgrade", (), [*WITH_IMAGES, "released"], CONTAINERS, apart=True, env=BEFORE | DEBUG, expand=tests("containers", only=[UPGRADE])),
     # The EC2 client against moto, behind a proxy that injects faults, and compared with boto3. These tests share one test cloud.
     Job("cloud", after=["build", "tools:clouds"], needs=["iproute2"], apart=True, expand=whole("--nocapture")),
     # Cuts, pauses and kills five real daemons while clients write.
     *(
-        Job(f"chaos:{name}", after=["build"], needs=["root", "iproute2", "iptables"], expand=whole(*arguments.split()))
+        Job(f"chaos:{name}", after=["build"], needs=["root", "iproute2", "iptables"], env=DEBUG, expand=whole(*arguments.split()))
         for name, arguments in (("five-managers", "--rounds 2"), ("three-managers", "--managers 3 --rounds 1"))
     ),
     # Small Compose files, compared with the recorded answers of Docker.

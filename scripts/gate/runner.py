@@ -19,7 +19,7 @@ from weights import Weight
 
 HERE = Path(__file__).resolve().parent
 # Only a job that hangs reaches its limit. In scripts/soak, a test may take hours.
-TEST_S_MAX, PATIENT_S_MAX = (0, 0) if os.environ.get("DISCO_SOAK") or os.environ.get("DISCO_ROUNDS") else (1500, 4500)
+TEST_S_MAX, PATIENT_S_MAX = (0, 0) if os.environ.get("DISCO_SOAK") or os.environ.get("DISCO_ROUNDS") else (1500, 5400)
 # For patient jobs that no other waits for.
 NICE = 14
 # What `sudo` passes on to a job.

@@ -25,9 +25,10 @@ const CLUSTER_JS: &str = include_str!("../../../scripts/examples/local/cluster.j
 const SERVER_JS: &str = include_str!("../../../scripts/examples/local/server.js");
 
 /// Makes a `discod` that differs from the normal one. `agent/examples/variant.rs` describes the
-/// variants.
+/// variants; `same` differs only in its digest.
 pub fn variant(folder: &Path, name: &str) -> PathBuf {
-    let built = programs::built("examples/variant");
+    let built =
+        if name == "same" { programs::discod() } else { programs::built("examples/variant") };
     let path = folder.join(format!("discod-{name}"));
     // Stripping the debug information shrinks the program to a quarter of its size. That saves
     // time, because every node gets a copy.
