@@ -68,7 +68,8 @@ need_python() {
 
 # sim ARGUMENT ...: runs the simulator with an optimized core, which simulates three times as many histories per second. Other tests use an
 # unoptimized core, which compiles three times as fast.
-sim() { cargo test --config=profile.dev.package.disco-{core,model}.opt-level=1 --workspace --locked --test sim -- "$@"; }
+sim() { with_fast_core -- "$@"; }
+with_fast_core() { cargo test --config=profile.dev.package.disco-{core,model}.opt-level=1 --workspace --locked --test sim "$@"; }
 
 # chaos ARGUMENT ...: runs the chaos test.
 chaos() { install_missing ip iproute2 iptables iptables && cargo test --workspace --locked --test chaos -- "$@"; }

@@ -64,7 +64,7 @@ BUILD = "cargo build --workspace --bins --examples --tests --locked --message-fo
 BUILDS = [
     cargo("build", f"take_crates debug; {BUILD} >{quote(str(MESSAGES))}", after=()),
     fetch("rust", "", "python3-venv", "micromamba"),
-    Job("static", ["scripts/gate/release", ARCH], ["tools:rust"], ["binutils", "micromamba"], patient=True, lock="target/static"),
+    Job("static", ["scripts/gate/cached", ARCH], ["tools:rust"], ["binutils", "micromamba"], patient=True, lock="target/static"),
     Job("released", shell('built=$(scripts/released); ln -sfn "$built" "$DISCO_BEFORE"'), needs=["history"], patient=True, env=BEFORE),
     fetch("busybox"),
     # scripts/release reads the crates of all systems.
@@ -112,7 +112,10 @@ GATE = [
     # `--mix` takes the faults of a mutant without its bug: here, those of mirrored volumes.
     Job(
         "sim",
-        shell("sim --seeds 1000; sim --mix writer-does-not-freeze --seeds 20; sim --mutants --budget 3000"),
+        shell(
+            "scripts/gate/cached sim; PATH=$root/target/gate/sim:$PATH; unset -f sim; "
+            "sim --seeds 1000; sim --mix writer-does-not-freeze --seeds 20; sim --mutants --budget 3000"
+        ),
         ["build"],
         patient=True,
     ),

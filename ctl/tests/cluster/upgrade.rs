@@ -281,7 +281,10 @@ fn an_interrupted_upgrade_can_be_continued_or_undone() {
     let project = cluster(&older);
     let interrupt = || {
         let mut upgrade = project.spawn(&["upgrade", "--within", "10m", &newer.to_string_lossy()]);
-        let has_begun = || programs(&project).values().any(|runs| *runs == digest(&newer));
+        // Digests at each look would take the CPU time that the nodes need.
+        let size = |path: &Path| fs::metadata(path).map(|file| file.len()).ok();
+        let runs_it = |pid: u32| size(Path::new(&format!("/proc/{pid}/exe"))) == size(&newer);
+        let has_begun = || project.running().into_iter().any(|(_, pid)| runs_it(pid));
         wait_until(READY, "the first node on trial", has_begun, || project.tell());
         upgrade.kill().expect("this test made it");
         upgrade.wait().expect("the command was killed");
