@@ -10,7 +10,7 @@ from job import Job, Outcome, Verdict
 
 FILE = Path(__file__).with_name("weights.tsv")
 # A cluster that mostly waits still needs a core now and then, and in time.
-CORES_MIN = 0.25
+CORES_MIN = 0.3
 # A test that is measured beside others gets less than it would take.
 MARGIN = 1.2
 
