@@ -192,7 +192,8 @@ async fn told(method: &str, channel: &Channel) -> String {
             .get("disco-code")
             .map_or("", |code| code.to_str().expect("codes are ASCII"));
         match (status.code(), code) {
-            (Code::ResourceExhausted, _) => {
+            // For the first download, a busy debug build reads its whole program.
+            (Code::ResourceExhausted | Code::DeadlineExceeded, _) => {
                 async_io::Timer::after(Duration::from_millis(100)).await
             }
             (Code::Unavailable, "") if status.message().contains("refuses our certificate") => {
