@@ -16,8 +16,7 @@ from sites import proc
 from world import Failed
 
 REST_BYTES_MAX = 10_000_000
-# What a poll adds for a moment.
-POLL_BYTES_MAX = 5_300_000
+POLL_BYTES_MAX = 12_500_000
 # Each repository is polled once in this time.
 SECONDS = 65
 
@@ -52,8 +51,7 @@ def rests_below_ten_megabytes(s: Ship) -> None:
 
     same("polls with git", programs & {"git", "ssh"}, set())
     # The polls take less than a tenth of the time.
-    rest = samples[len(samples) * 9 // 10]
-    for sample, most in ((rest, REST_BYTES_MAX), (samples[-1], total(rest) + POLL_BYTES_MAX)):
+    for sample, most in ((samples[len(samples) * 9 // 10], REST_BYTES_MAX), (samples[-1], POLL_BYTES_MAX)):
         if total(sample) >= most and "DISCO_NO_BUDGETS" not in os.environ:
             raise Failed(f"the node took more than {most} bytes: {sample}")
 
