@@ -113,8 +113,8 @@ GATE = [
     Job(
         "sim",
         shell(
-            "scripts/gate/cached sim; PATH=$root/target/gate/sim:$PATH; unset -f sim; "
-            "sim --seeds 1000; sim --mix writer-does-not-freeze --seeds 20; sim --mutants --budget 3000"
+            "scripts/gate/cached sim; built=target/gate/sim/sim; "
+            "$built --seeds 1000; $built --mix writer-does-not-freeze --seeds 20; $built --mutants --budget 3000"
         ),
         ["build"],
         patient=True,
