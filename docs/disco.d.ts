@@ -90,7 +90,7 @@ interface Host {
   /** for `place` and `ingress`; `disco bootstrap` sets them */
   labels?: Record<string, string | number | boolean>;
 }
-/** Amazon EC2. Credentials come from the environment, else from the profile in ~/.aws, else from the instance's role (IMDSv2). */
+/** Amazon EC2. `disco` uses the credentials that the `aws` command would use (docs/aws.md). */
 declare class AwsProvider {
   private constructor();
   static init(options: AwsOptions): Promise<AwsProvider>;
@@ -171,7 +171,7 @@ declare class Cluster {
     below_min?: "stop" | "pause" | "keep";
     /**
      * `max_nodes` and `max_launches_per_hour` limit the cost of scale() and of repairs. `max_nodes` is the maximum number of instances
-     * (default 16, at most 64).
+     * (default 16, at most 250).
      */
     max_nodes?: number;
     max_launches_per_hour?: number; // default 10; restarts of existing instances do not count
@@ -278,7 +278,7 @@ declare class Cluster {
    * `size`: the volume's size limit, at least "16MiB" (docs/containers.md). This needs root on the volume's node. Changing the size
    * restarts the volume's services.
    * `disk`: on AWS, stores the volume on an EBS volume of this size, in whole GiB. That disk follows the volume's services to other machines
-   * in its zone (docs/aws.md). The option cannot change later, and excludes `size` and `on_loss`.
+   * in its zone (docs/aws.md). The option cannot change later, and excludes `size`, `mirrors` and `on_loss`.
    * With a deploy certificate, `disco apply` refuses a new or larger `disk`.
    * `on_loss`: what happens if the volume's node is lost; default "wait". With `restore` (at least "20s"), the newest backup replaces the
    * volume when the node has been silent for this long. To prevent two writers, the volume's services then stop if their node cannot reach
@@ -354,7 +354,7 @@ declare class Cluster {
   on(event: EventName | "*", body: (event: ClusterEvent) => unknown | Promise<unknown>): void;
 }
 
-/** The result of importing a Compose file. `disco` reads the file; the cluster gets only its services. */
+/** The result of importing a Compose file. `disco` reads the file, and turns it into services. */
 interface Stack { readonly stack: string }
 type Changes<T> = T extends Secret | unknown[] ? T : T extends object ? { [Name in keyof T]?: Changes<T[Name]> | null } : T;
 /**

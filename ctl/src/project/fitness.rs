@@ -135,8 +135,7 @@ impl MachineFacts {
             );
         }
         if let Some(free) = self.disk_free.filter(|free| *free < DISK_FREE_MIN) {
-            let remedy = "delete files or enlarge the disk: images need room, and a manager stops \
-                          when it cannot write";
+            let remedy = "delete files or enlarge the disk: images, volumes and logs need room";
             warn(
                 "disk_low",
                 format!("{name} has only {} free on the disk for the node's data", size(free)),

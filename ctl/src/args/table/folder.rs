@@ -239,7 +239,8 @@ has no cluster. Run it again to continue after an interruption. The exit status 
         flags: &[YES],
         summary: "end the cluster, and delete every instance and all data",
         about: "Runs destroy(cluster) of client.js first, if client.js exports it. Does not \
-                delete your own files.",
+                delete your own files.
+On the node that Compose folders share, it removes only this folder's project, unless that is the last one.",
         parse: |w| Ok(Command::Destroy { yes: w.switch("yes") }),
     },
 ];

@@ -161,8 +161,8 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("SERVICE")],
         flags: &[NO_WAIT],
         summary: "replace a service's tasks, a few at a time",
-        about: "Replaces the tasks in the same way as an update, and stops if a new task does not \
-                keep running.",
+        about: "Stops if a new task does not keep running. A container starts again on its node, \
+                and keeps its files.",
         parse: |w| {
             Ok(Command::Service(ServiceCommand::Restart {
                 name: w.required(0),
@@ -330,7 +330,7 @@ to another place in the cluster, they keep their owners.",
             QUIET_PULL,
         ],
         summary: "run a program in a new task of a service, and remove the task",
-        about: "The task has the image, environment, secrets, volumes and links of SERVICE, but none of its public ports. COMMAND
+        about: "The task has the image, environment, secrets, volumes and links of SERVICE, and its public ports only with -P. COMMAND
 takes the place of the service's command; the entrypoint, if any, is kept. `disco` ends with the program's exit code.
 A service of a Compose file is taken from the file as it is now, and needs no `up`: the services that it depends on start,
 and its own tasks stay as they are. Flags of `disco` go before SERVICE.",
