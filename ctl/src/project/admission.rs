@@ -5,8 +5,10 @@ use crate::cluster::client::{Client, TimeLimits};
 use crate::cluster::identity;
 use crate::folder::context::Identity;
 use crate::install::machine::Machine;
+use crate::install::socket_forward::SocketForward;
 use crate::project::Project;
 use crate::terminal::message::Failure;
+use proto::ChannelLimits;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -31,35 +33,44 @@ pub async fn through(
     fallback: &str,
 ) -> Result<(), Failure> {
     let forward = machine.forward_socket(&project.context.disco()).await?;
-    let (identity, mut addresses) =
-        match connect_when_up(project, forward.socket(), Duration::from_secs(2), |_| Ok(false))
-            .await
-        {
-            Ok(issued) => issued,
-            Err(failure) => {
-                let last = machine.last_words().await;
-                let error = Failure::error(format!("the node on {node} does not start"))
-                    .because(failure.in_one_line());
-                let error = if last.is_empty() {
-                    error
-                } else {
-                    error.because(format!(
-                        "the last lines of its log:
+    let (identity, mut addresses) = match connect_through(project, &forward).await {
+        Ok(issued) => issued,
+        Err(failure) => {
+            let last = machine.last_words().await;
+            let error = Failure::error(format!("the node on {node} does not start"))
+                .because(failure.in_one_line());
+            let error = if last.is_empty() {
+                error
+            } else {
+                error.because(format!(
+                    "the last lines of its log:
 {last}"
-                    ))
-                };
-                return Err(error.hint(
-                    "`journalctl -u disco` on that machine shows more; run `disco bootstrap` \
-                     again to retry",
-                ));
-            }
-        };
+                ))
+            };
+            return Err(error.hint(
+                "`journalctl -u disco` on that machine shows more; run `disco bootstrap` \
+                 again to retry",
+            ));
+        }
+    };
     match reached {
         Some(address) => addresses = vec![address.to_owned()],
         None if addresses.is_empty() => addresses.push(fallback.to_owned()),
         None => {}
     }
     take(project, &identity, &addresses)
+}
+
+/// Like [`connect_when_up`], for a node on another machine. Each connection costs a login and a
+/// `sudo` there, which can take many seconds. So one attempt gets all the time.
+///
+/// # Errors
+/// The node has not issued a certificate after [`FIRST_NODE_MAX`].
+pub async fn connect_through(
+    project: &mut Project,
+    forward: &SocketForward,
+) -> Result<(Identity, Vec<String>), Failure> {
+    connect_when_up(project, forward.socket(), FIRST_NODE_MAX, |_| Ok(false)).await
 }
 
 /// Asks the node behind `socket` for a certificate, and retries until the node is ready. Returns
@@ -76,8 +87,10 @@ pub async fn connect_when_up(
 ) -> Result<(Identity, Vec<String>), Failure> {
     let started = Instant::now();
     loop {
-        let mut client = Client::through_socket(socket.to_owned(), &project.spawner)
-            .with_time_limits(TimeLimits::both(time_limit));
+        let left = FIRST_NODE_MAX.saturating_sub(started.elapsed());
+        let limits = ChannelLimits { ping_timeout: FIRST_NODE_MAX, ..ChannelLimits::default() };
+        let mut client = Client::through_socket_with(socket.to_owned(), &project.spawner, limits)
+            .with_time_limits(TimeLimits::both(time_limit.min(left)));
         match identity::issue(&project.context, &mut client, &identity::own_name()).await {
             Err(failure) if started.elapsed() > FIRST_NODE_MAX || gone(project)? => {
                 return Err(failure);

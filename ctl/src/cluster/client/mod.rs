@@ -315,7 +315,11 @@ impl Client {
 
     /// A client for the node with this `control.sock`, and for no other node.
     pub fn through_socket(path: PathBuf, spawner: &Spawner) -> Client {
-        let channel = Channel::unix(spawner.clone(), path, ChannelLimits::default());
+        Client::through_socket_with(path, spawner, ChannelLimits::default())
+    }
+
+    pub fn through_socket_with(path: PathBuf, spawner: &Spawner, limits: ChannelLimits) -> Client {
+        let channel = Channel::unix(spawner.clone(), path, limits);
         let endpoint =
             Endpoint { address: channel.address().to_owned(), grpc: channel.admin_client() };
         Client::new(spawner, Key::Socket, vec![endpoint])

@@ -12,10 +12,6 @@ use crate::{
 };
 use disco_model::{base::ids::ClusterId, machines::instance::InstanceState};
 use disco_provider::{AwsProvider, aws::parameter};
-use std::time::Duration;
-
-/// The time limit of one request for a certificate.
-const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 
 /// Offers a takeover if this folder has created nothing yet and the account has a cluster with the
 /// name given in client.js. Continues a takeover that was interrupted. `is_first_run`: the folder
@@ -213,9 +209,7 @@ async fn ask_running(project: &mut Project, aws: &AwsProvider) -> Result<(), Fai
     }
     for (instance, machine, _) in nodes.iter().filter(|(.., keys)| keys.is_manager) {
         let forward = machine.forward_socket(&project.context.disco()).await?;
-        match admission::connect_when_up(project, forward.socket(), ATTEMPT_MAX, |_| Ok(false))
-            .await
-        {
+        match admission::connect_through(project, &forward).await {
             Ok((identity, _)) => match nodes
                 .iter()
                 .find(|(.., keys)| !keys.trusted.contains(&identity.ca_pem))
