@@ -170,7 +170,7 @@ impl LogWriterHandle {
     /// be no scope.
     pub async fn scope(&self) -> Option<&Path> {
         let scope = self.scope.as_ref()?;
-        while !scope.exists() {
+        while !scope.is_populated() {
             if scope.is_refused() {
                 return None;
             }
