@@ -11,6 +11,7 @@ pub mod certificate;
 pub mod client;
 pub mod docker;
 pub mod docker_logins;
+pub mod drain;
 pub mod identity;
 pub mod local_files;
 pub mod local_images;

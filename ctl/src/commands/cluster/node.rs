@@ -3,7 +3,7 @@
 use super::node_df;
 use crate::{
     args::{GlobalFlags, table::NodeCommand},
-    cluster::{mirrors, rollout},
+    cluster::{drain, mirrors},
     commands::{
         session::ClusterSession,
         volumes::{retire, volume::give_up},
@@ -155,7 +155,7 @@ async fn drain(
         );
     }
     let progress = Progress::new(session.out);
-    rollout::until_drained(&mut session.client, &node, |words| progress.line(words)).await?;
+    drain::until_drained(&mut session.client, &node, |words| progress.line(words)).await?;
     session.changed(&reply, format!("node {} is drained: {ends}", node.name))
 }
 

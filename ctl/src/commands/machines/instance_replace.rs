@@ -4,7 +4,7 @@
 //! leader ends a drained machine first.
 
 use crate::{
-    cluster::{node_count, rollout},
+    cluster::{drain, node_count},
     commands::{
         session::ClusterSession,
         volumes::{backup, retire, volume},
@@ -194,7 +194,7 @@ async fn replace(
     }
     let drain = Op::NodeDrain(v1::NodeDrain { node: old.id.clone(), drain: true });
     session.client.write(drain).await.map_err(|e| e.failure(CANNOT))?;
-    rollout::until_drained(&mut session.client, old, |words| progress.line(words)).await?;
+    drain::until_drained(&mut session.client, old, |words| progress.line(words)).await?;
     retire::move_mirrors(session, old).await?;
     if let Err(failure) = retire::move_backups(session, old).await {
         session.out.say(format!("warning: {}", failure.in_one_line()));

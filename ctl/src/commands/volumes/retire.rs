@@ -6,7 +6,7 @@
 
 use super::{backup::is_alive, users::until_running, volume::move_to};
 use crate::{
-    cluster::{mirrors, rollout, status_watch::StatusWatch},
+    cluster::{drain, mirrors, status_watch::StatusWatch},
     commands::session::ClusterSession,
     render::volumes,
     terminal::{
@@ -47,7 +47,7 @@ pub(in crate::commands) async fn run(
     let reply = session.client.write(drain).await.map_err(|e| e.failure(what.as_str()))?;
     // Until now, a new service could have made one.
     move_volumes(&mut session, node, to).await?;
-    rollout::until_drained(&mut session.client, node, |words| progress.line(words)).await?;
+    drain::until_drained(&mut session.client, node, |words| progress.line(words)).await?;
     move_mirrors(&mut session, node).await?;
     move_backups(&mut session, node).await?;
     let status = status_of(&mut session).await?;
