@@ -28,6 +28,7 @@ class Rule:
     api: str = ""  # a server that the block fetches from; its calls are written to ../calls
     files: dict[str, str] = field(default_factory=dict)
     repository: dict[str, str] = field(default_factory=dict)  # the files at the block's `git` address
+    refs: tuple[str, ...] = ()  # its further branches and tags
     equals: str = ""  # a file with the same JSON
     bucket: bool = False
     given: str = ""  # statements that are applied first
@@ -40,11 +41,12 @@ class Rule:
 
 
 NODES = {"docs/backups.md": 3, "docs/containers.md": 3, "docs/beside-docker.md": 2}
-BUILDERS = ("docs/builds.md", "docs/containers.md", "docs/deploy.md")
+BUILDERS = ("docs/builds.md", "docs/containers.md", "docs/deploy.md", "docs/previews.md")
 DB = 'cluster.service("db", { image: "postgres", volumes: ["data:/var/lib/postgresql/data"] });'
 NOTES = 'cluster.service("notes", { image: "notes", volumes: ["notes:/seed"] });'
 HAS_ROW = "disco exec db -- grep kept /var/lib/postgresql/data/row"
 COMPOSE = {"compose.yaml": "services:\n  web: { image: nginx, ports: [80] }\n  db: { image: postgres, healthcheck: { test: 'true' } }\n"}
+WEB = {"compose.yaml": f"services: {{ web: {{ image: '{BASE}' }} }}"}
 DOCKERFILE = f"FROM {BASE} AS worker\nRUN touch /built\n"
 # The image has no curl, so it gets this machine's.
 WITH_CURL = 'cluster.service("app", { image: "app", keys: "write", volumes: ["/usr:/usr:ro", "/lib:/lib:ro", "/lib64:/lib64:ro"] });'
@@ -114,19 +116,39 @@ RULES: dict[str, dict[str, Rule]] = {
     },
     "docs/contributing.md": {"": Rule("parsed", "starts builds and tests")},
     "docs/deploy.md": {
-        "cluster.deploy": Rule(
-            repository={"compose.yaml": f"services: {{ web: {{ image: '{BASE}' }} }}"}, then="disco exec blog/blog-web -- true"
+        "shop-staging": Rule(
+            repository=WEB,
+            refs=("refs/tags/v1",),
+            swap={"git, branch": 'git: "shop", branch', "git, tag": 'git: "shop", tag'},
+            then="disco exec shop/shop-web -- true; disco exec shop-staging/shop-staging-web -- true",
         ),
+        "cluster.deploy": Rule(repository=WEB, then="disco exec blog/blog-web -- true"),
         "disco deploy": Rule(until={"logs": "blog"}),
     },
     "docs/from-compose.md": {"disco up": Rule(given="// no services\n", before="disco add compose.yaml")},
     "docs/hosts.md": {"": Rule(by=providers.bootstrap_on_hosts)},
     "docs/installing.md": {"cargo install": Rule("parsed", "builds; `scripts/soak install` runs it"), "": Rule("elsewhere", "packages")},
+    "docs/mirrors.md": {
+        "x-disco": Rule(
+            "planned",
+            "needs a kernel with DRBD; the test program `mirrors` boots two",
+            swap={"volumes:": "services: { db: { image: postgres, volumes: ['db:/data'] } }\nvolumes:"},
+        ),
+        "promote": Rule("elsewhere", "mirrors"),
+    },
     "docs/node-images.md": {
         "./web.tar": Rule(by=programs.save_project),
         "disco-node-": Rule("elsewhere", "packages"),
         "docker load": Rule(by=programs.start_nodes_in_docker, swap={"--privileged": " ".join(NODE_RIGHTS)}),
         "publish": Rule(api="example.org", swap={'name: "hub"': 'name: "example"'}, then="grep 'PUT /hub.txt 127' ../calls"),
+    },
+    "docs/previews.md": {
+        "": Rule(
+            repository={"compose.yaml": f"services: {{ web: {{ image: '{BASE}', command: [httpd, -f], ports: ['8000:80'] }} }}"},
+            refs=("refs/heads/feature/cart",),
+            then="""disco exec shop-feature-cart/shop-feature-cart-web -- true
+                disco status --json | grep feature-cart-web.preview.example.org""",
+        ),
     },
     "docs/public.md": {
         "certificates:": Rule(head='import { root } from "./root.js";', before="""

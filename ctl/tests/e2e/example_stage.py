@@ -139,8 +139,10 @@ class Stage:
         if rule.bucket:
             start_bucket(Forge(self.stack, self.work))
         if rule.repository:
-            repo = Repo(self.cluster.forge, "blog")
+            repo = Repo(self.cluster.forge, re.findall(r'deploy\("([^"]+)"', text)[0])
             repo.push(rule.repository)
+            for ref in rule.refs:
+                repo.git("push", "origin", f"HEAD:{ref}")
             text = re.sub(r'git: "[^"]+"', lambda _: f'git: "{repo.open_https}", ca: {json.dumps(self.cluster.forge.ca.read_text())}', text)
         if rule.given:
             self.apply(scripts(rule.given, Rule(), self.provider)[0], Rule())
