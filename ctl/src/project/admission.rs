@@ -78,7 +78,7 @@ pub async fn connect_through(
 /// returns whether the node has exited, in which case there is no point in waiting.
 ///
 /// # Errors
-/// The error of the last attempt, after [`FIRST_NODE_MAX`] or when the node is `gone`.
+/// The error of the last whole attempt, after [`FIRST_NODE_MAX`] or when the node is `gone`.
 pub async fn connect_when_up(
     project: &mut Project,
     socket: &Path,
@@ -86,18 +86,22 @@ pub async fn connect_when_up(
     gone: impl Fn(&mut Project) -> Result<bool, Failure>,
 ) -> Result<(Identity, Vec<String>), Failure> {
     let started = Instant::now();
+    let mut earlier = None;
     loop {
         let left = FIRST_NODE_MAX.saturating_sub(started.elapsed());
         let limits = ChannelLimits { ping_timeout: FIRST_NODE_MAX, ..ChannelLimits::default() };
         let mut client = Client::through_socket_with(socket.to_owned(), &project.spawner, limits)
             .with_time_limits(TimeLimits::both(time_limit.min(left)));
         match identity::issue(&project.context, &mut client, &identity::own_name()).await {
-            Err(failure) if started.elapsed() > FIRST_NODE_MAX || gone(project)? => {
-                return Err(failure);
+            // The deadline has cut this attempt short, so the one before it knows the reason.
+            Err(failure) if started.elapsed() > FIRST_NODE_MAX => {
+                return Err(earlier.unwrap_or(failure));
             }
-            Err(_) => async_io::Timer::after(CONNECT_AGAIN).await,
+            Err(failure) if gone(project)? => return Err(failure),
+            Err(failure) => earlier = Some(failure),
             issued => return issued,
-        };
+        }
+        async_io::Timer::after(CONNECT_AGAIN).await;
     }
 }
 
