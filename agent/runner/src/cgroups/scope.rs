@@ -50,7 +50,7 @@ impl SystemdScope {
 
     /// systemd makes the folder first, and cannot move a process into it once controllers are
     /// enabled there. So nothing may use the scope before it has a process.
-    pub fn is_populated(&self) -> bool {
+    pub(crate) fn is_populated(&self) -> bool {
         fs::read_to_string(self.folder.join("cgroup.events"))
             .is_ok_and(|events| events.lines().any(|line| line == "populated 1"))
     }
