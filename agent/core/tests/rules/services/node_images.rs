@@ -54,6 +54,27 @@ fn the_node_keeps_pushed_images_and_its_script_knows_them() {
 }
 
 #[test]
+fn a_member_whose_state_is_behind_its_tasks_asks_the_managers_for_images() {
+    let mut world = World::new();
+    let address = "127.0.0.1:2".to_owned();
+    let manager =
+        ManagerContact { node: NodeId(2), address: address.clone(), public_key: vec![2; 32] };
+    let answer = Input::ReportAnswered {
+        leader: Some((manager.node, address.clone())),
+        managers: vec![manager],
+        removed: vec![],
+        orders: NodeOrders { index: 100, ..NodeOrders::default() },
+        authorities: Default::default(),
+        leave_seat: None,
+    };
+    world.replica.handle(answer, world.now);
+    let ticket = world.send(Request::ImageSources(Digest::new([1; 32])));
+    let nodes = vec![(NodeId(2), address)];
+    let expected = ImageSources { nodes, is_complete: false, is_pushed: false };
+    assert_eq!(world.answers.remove(&ticket), Some(Answer::ImageSources(expected)));
+}
+
+#[test]
 fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image() {
     let mut worker = World::new().without_cluster();
     // Passes an input to the worker. If that changes the link table, returns how many ports the

@@ -28,29 +28,30 @@ pub(in crate::logic::replica) struct NodeImages {
 }
 
 impl NodeImages {
+    /// `is_current`: the state is as new as the node's tasks. Otherwise only managers can tell.
     fn sources(
         &self,
         digest: Digest,
         state: &State,
         config: &Config,
-        seat: &OwnSeat,
+        is_current: bool,
         contact: &LeaderContact,
     ) -> ImageSources {
         let me = config.node;
         let is_pushed = self.kept.iter().any(|image| image.digest == Some(digest));
-        let nodes: Vec<(NodeId, String)> = match seat.consensus() {
-            Some(_) => state
+        let nodes: Vec<(NodeId, String)> = match is_current {
+            true => state
                 .nodes_with_image(digest, is_pushed, me)
                 .into_iter()
                 .map(|n| (n.id, n.address.clone()))
                 .collect(),
-            // A worker knows only managers.
-            None => {
-                contact.managers().iter().map(|peer| (peer.node, peer.address.clone())).collect()
+            false => {
+                let others = contact.managers().iter().filter(|peer| peer.node != me);
+                others.map(|peer| (peer.node, peer.address.clone())).collect()
             }
         };
         let nodes = nodes.into_iter().take(IMAGE_SOURCES_MAX).collect();
-        ImageSources { nodes, is_complete: seat.is_member(), is_pushed }
+        ImageSources { nodes, is_complete: is_current, is_pushed }
     }
 
     /// Sends the image driver the list of images that this node must keep, if the list changed. On
@@ -70,8 +71,11 @@ impl Replica {
         ticket: RequestTicket,
         digest: Digest,
     ) {
+        // A worker has no state. A member that has just joined gets its tasks before the state.
+        let (_, reported_index) = self.contact.authorities();
+        let is_current = self.seat.is_member() && reported_index <= self.applied.index();
         let sources =
-            self.tasks.images.sources(digest, &self.state, &self.config, &self.seat, &self.contact);
+            self.tasks.images.sources(digest, &self.state, &self.config, is_current, &self.contact);
         self.outbox.reply(ticket, Answer::ImageSources(sources));
     }
 }
