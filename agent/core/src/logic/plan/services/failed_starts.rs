@@ -27,17 +27,40 @@ const NAMED_MS: u64 = AVOIDED_MS + 120_000;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::logic::plan) struct FailedStarts {
-    failing_since: BTreeMap<TaskNumber, u64>,
-    /// By service and node: when a start has last failed, and why. There is no reason if the
-    /// service has then failed on the next node too, so that this one is not to blame.
-    failures: BTreeMap<String, BTreeMap<NodeId, (u64, Option<String>)>>,
+    failing: BTreeMap<TaskNumber, FailingTask>,
+    /// By service and node.
+    failures: BTreeMap<String, BTreeMap<NodeId, FailedStart>>,
+}
+
+#[derive(Clone, Debug)]
+struct FailingTask {
+    since: u64,
+    /// Its images that were not pushed when it first failed to fetch them.
+    not_pushed: Vec<String>,
+}
+
+#[derive(Clone, Debug)]
+struct FailedStart {
+    at: u64,
+    /// `None` if the node is not to blame: the service has then failed on the next node too, or one
+    /// of `not_pushed` has been pushed since, as in a restore.
+    why: Option<String>,
+    not_pushed: Vec<String>,
 }
 
 impl FailedStarts {
     pub(in crate::logic::plan) fn watch(&mut self, state: &State, now: u64) {
-        self.failing_since.retain(|number, _| state.tasks.get(number).is_some_and(fails_to_start));
+        self.failing.retain(|number, _| state.tasks.get(number).is_some_and(fails_to_start));
         for task in state.tasks.values().filter(|task| fails_to_start(task)) {
-            let since = *self.failing_since.entry(task.number).or_insert(now);
+            let FailingTask { since, not_pushed } =
+                self.failing.entry(task.number).or_insert_with(|| {
+                    let spec = state
+                        .spec_of(task)
+                        .filter(|_| task.seen.note == Some(TaskNote::ImageNotFetched));
+                    let not_pushed =
+                        spec.map(|spec| state.images_not_pushed(spec)).unwrap_or_default();
+                    FailingTask { since: now, not_pushed }
+                });
             let wait_ms = if task.started { OLD_MOVES_AFTER_MS } else { NEW_MOVES_AFTER_MS };
             // A task also fails while its mirrored volume waits, which is no fault of its node.
             let has_mirror = |spec: &ServiceSpec| {
@@ -45,22 +68,22 @@ impl FailedStarts {
                     .flat_map(|name| state.volume(name))
                     .any(|v| state.mirror(v.number).is_some())
             };
-            if since + wait_ms <= now
+            if *since + wait_ms <= now
                 && is_proven(state, task)
                 && !state.spec_of(task).is_some_and(has_mirror)
             {
-                self.failures
-                    .entry(task.service.clone())
-                    .or_default()
-                    .insert(task.node, (now, Some(task.seen.error.clone())));
+                let why = Some(task.seen.error.clone());
+                let failure = FailedStart { at: now, why, not_pushed: not_pushed.clone() };
+                self.failures.entry(task.service.clone()).or_default().insert(task.node, failure);
             }
             if !runs(state, &task.service) {
                 let known = self.failures.get_mut(&task.service).into_iter().flatten();
-                known.filter(|(node, _)| **node != task.node).for_each(|(_, (_, why))| *why = None);
+                known.filter(|(node, _)| **node != task.node).for_each(|(_, one)| one.why = None);
             }
         }
         self.failures.retain(|service, nodes| {
-            nodes.retain(|node, (at, _)| {
+            nodes.retain(|node, FailedStart { at, why, not_pushed }| {
+                why.take_if(|_| not_pushed.iter().any(|name| state.is_pushed(name)));
                 let has_started =
                     |task: &TaskRecord| task.wanted && task.is_up() && task.seen.pid != 0;
                 let is_mended = state
@@ -78,13 +101,13 @@ impl FailedStarts {
         self.failures
             .get(service)
             .and_then(|nodes| nodes.get(&node))
-            .is_some_and(|(at, _)| now < at + AVOIDED_MS)
+            .is_some_and(|failure| now < failure.at + AVOIDED_MS)
     }
 
     /// Whether the task should move, if another node fits.
     pub(in crate::logic::plan) fn is_stuck(&self, task: &TaskRecord, now: u64) -> bool {
         let wait_ms = if task.started { OLD_MOVES_AFTER_MS } else { NEW_MOVES_AFTER_MS };
-        self.failing_since.get(&task.number).is_some_and(|since| since + wait_ms <= now)
+        self.failing.get(&task.number).is_some_and(|failing| failing.since + wait_ms <= now)
             && self.avoids(&task.service, task.node, now)
     }
 
@@ -98,7 +121,7 @@ impl FailedStarts {
             let left = nodes.iter().filter(move |(node, _)| {
                 !state.tasks_of(service).any(|task| task.node == **node && fails_to_start(task))
             });
-            left.filter_map(move |(node, (_, why))| {
+            left.filter_map(move |(node, FailedStart { why, .. })| {
                 Some(Problem::StartFails {
                     node: state.nodes.get(node)?.name.clone(),
                     service: service.clone(),

@@ -31,6 +31,16 @@ impl State {
         self.images.iter().flatten().map(|(name, image)| (name.as_str(), image))
     }
 
+    pub(crate) fn is_pushed(&self, full_name: &str) -> bool {
+        self.images.iter().any(|images| images.contains_key(full_name))
+    }
+
+    /// The full names of a service's images that nobody has pushed: those of registries, and those
+    /// that a restore has not sent yet.
+    pub(crate) fn images_not_pushed(&self, spec: &ServiceSpec) -> Vec<String> {
+        image_names(spec).filter(|name| !self.is_pushed(name)).collect()
+    }
+
     pub(in crate::logic::state) fn image_set(
         &mut self,
         name: String,
@@ -163,9 +173,7 @@ impl State {
     /// versions that services may still need. Files beside cluster.js are also stored as images.
     /// Those images are included if a service or a stored version of the modules refers to them.
     pub fn images_of_managers(&self) -> Vec<Image> {
-        let is_pushed = |image: &Image| {
-            self.images.iter().any(|images| images.contains_key(&full_name(&image.name)))
-        };
+        let is_pushed = |image: &Image| self.is_pushed(&full_name(&image.name));
         let specs = self.services.values().flat_map(|service| service.specs.values());
         let containers = specs.filter_map(|spec| spec.container.as_ref());
         let used = containers.flat_map(|container| {
