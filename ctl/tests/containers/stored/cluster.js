@@ -41,7 +41,26 @@ export function configure(cluster) {
     ...from(8, {
       sysctls: { "net.core.somaxconn": 512 }, tty: true, stdin_open: true, groups: [44], no_new_privileges: true, seccomp: false, keys: "read",
       dns: ["192.0.2.53"], dns_search: ["example.org"], dns_options: ["ndots:2"], domainname: "example.org", mtu: 1400, networks: { back: ["all"] },
-      public: { names: true, compress: true, sticky: true, allow: ["192.0.2.0/24"], headers: { response: { server: "all" } }, timeout: "2m" },
+      public: {
+        names: true, compress: true, sticky: true, allow: ["192.0.2.0/24"], headers: { response: { server: "all" } }, timeout: "2m",
+        ...from(9, { max_upload: "1MiB" }),
+      },
+    }),
+    ...from(9, {
+      place: { ...nowhere.place, volunteers: true }, ports: [{ port: 80, private: false }, { port: 81, public: 8181, mode: "host" }],
+      health: { http: "/up", headers: { Host: "example.org" } }, devices: ["/dev/fuse:/dev/other"], docker_api: true, hairpin: true,
+      volumes: ["/srv/photos:/photos:ro,nocreate,rslave", "/srv/seed:/seed:copy"],
+      logs: { size: "1MiB", to: "syslog+tls://192.0.2.14:6514", requests: true },
     }),
   });
+  if (kind < 9) return;
+
+  cluster.service("cache", {
+    image: "app", command: ["/busybox", "sleep", "9999999"], stop, health: { grace: "100ms" }, volumes: ["/bin/busybox:/busybox:ro"],
+    env: { KEY: secret("key", { generate: 32 }) }, logs: { size: "64KiB" }, after: { db: "healthy-or-failed" },
+    post_start: [{ command: ["/busybox", "sh", "-c", "echo after the start >/dev/shm/started"], user: "0" }],
+    update: { order: "start-first", rollback: true },
+  });
+  cluster.volume("mirrored", { size: "64MiB", mirrors: 2, backup: false });
+  cluster.service("ledger", { image: "app", command: ["ledger"], replicas: 0, volumes: ["mirrored:/data"] });
 }

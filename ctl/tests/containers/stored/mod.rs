@@ -222,3 +222,8 @@ fn the_folders_of_f15b0fb3_open_whole() {
 fn the_folders_of_4d8bea39_open_whole() {
     opens_whole("4d8bea39", &[]);
 }
+
+#[test]
+fn the_folders_of_88f832cc_open_whole() {
+    opens_whole("88f832cc", &[]);
+}
