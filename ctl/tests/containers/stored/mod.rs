@@ -83,6 +83,14 @@ fn differences(path: &str, then: &Value, now: &Value) -> Vec<String> {
     }
 }
 
+/// JSON objects may have gained fields. Other output must be equal.
+fn says_the_same(then: &str, now: &str) -> bool {
+    match (serde_json::from_str(then), serde_json::from_str(now)) {
+        (Ok(then @ Value::Object(_)), Ok(now)) => differences("", &then, &now).is_empty(),
+        _ => then == now,
+    }
+}
+
 /// Starts a node as the provider does. `disco bootstrap` would start all nodes at once.
 fn start(instance: &Path) {
     let log = fs::File::create(instance.join("discod.log")).expect("the disk works");
@@ -163,7 +171,7 @@ fn opens_whole(release: &str, changed: &[&str]) {
         wait_until(
             SOON,
             &format!("{words:?} to print {output:?}"),
-            || text(&project.disco(&words).stdout) == *output,
+            || says_the_same(output, &text(&project.disco(&words).stdout)),
             explain,
         );
     }
