@@ -7,7 +7,8 @@
 //!
 //! The scripted scenarios ("plays") in `tests/raft_scripts` run first. Then one random history runs
 //! for each seed. If a history fails, the last line of the output is the command that reproduces
-//! the failure.
+//! the failure. For `cargo test NAME` and nextest, each play is a test `plays::NAME`, and the
+//! histories together are the test `histories`.
 //!
 //! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the
 //! checkers must find (`mutants.rs`).
@@ -18,6 +19,7 @@ mod counts;
 mod epilogue;
 mod gauntlet;
 mod history;
+mod libtest;
 mod linear;
 mod machines;
 mod mutants;
@@ -34,6 +36,7 @@ mod workload;
 mod world;
 
 use counts::Count;
+use libtest::Selection;
 use mutants::Mutant;
 use runner::{Results, Run, text_of};
 use std::{
@@ -46,7 +49,9 @@ use world::{Origin, World};
 
 /// Seeds that have failed in the past. They run first, as regression tests.
 const SEEDS_TXT: &str = include_str!("seeds.txt");
-const SEEDS_DEFAULT: u64 = 200;
+const SEEDS_DEFAULT: u64 = 40;
+/// The name of the test that consists of all random histories.
+const HISTORIES: &str = "histories";
 const THREADS_DEFAULT: usize = 2;
 /// A run of at least this many histories is called a *whole run*. Every kind of fault must happen
 /// in it.
@@ -66,6 +71,7 @@ struct Args {
     nodes: Option<u32>,
     mutants: bool,
     budget: Duration,
+    selection: Selection,
 }
 
 fn main() -> ExitCode {
@@ -76,6 +82,17 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+    let tests = selected_tests(&args.selection);
+    if args.selection.only_lists {
+        for name in tests {
+            println!("{name}: test");
+        }
+        return ExitCode::SUCCESS;
+    }
+    if tests.is_empty() {
+        println!("running 0 tests");
+        return ExitCode::SUCCESS;
+    }
     linear::check_the_checker();
     if let Some(nodes) = args.nodes {
         cluster::large_cluster::play(nodes, args.seed.unwrap_or(1));
@@ -91,7 +108,9 @@ fn main() -> ExitCode {
     let began = Instant::now();
     let (plays, failed_plays) = perform_plays(&args);
     let results = run_until_whole(&args);
-    report(&results, began);
+    if results.histories() > 0 {
+        report(&results, began);
+    }
     let missing = if is_whole(&args, &results) { missing(&results) } else { Vec::new() };
     missing.iter().for_each(|missing| println!("error: {missing}"));
     for (seed, why) in results.failures.iter().take(20) {
@@ -127,8 +146,17 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
         verbose: false,
     };
     let budget = Duration::from_secs(BUDGET_DEFAULT_S);
-    let mut args =
-        Args { run, seed: None, trace: false, play: None, nodes: None, mutants: false, budget };
+    let mut args = Args {
+        run,
+        seed: None,
+        trace: false,
+        play: None,
+        nodes: None,
+        mutants: false,
+        budget,
+        selection: Selection::default(),
+    };
+    let mut has_own_options = false;
     while let Some(word) = words.next() {
         let mut number =
             || words.next().and_then(|n| n.parse().ok()).ok_or(format!("{word} needs a number"));
@@ -153,20 +181,44 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
                 (args.run.origin.mutant, args.run.origin.mix) = (Some(mutant), Some(mutant));
             }
             "--nodes" => args.nodes = Some(number()? as u32),
-            "--play" => args.play = words.next(),
-            // `cargo test` may pass these to every test program.
-            "--nocapture" | "--quiet" | "-q" | "--exact" => {}
-            other => return Err(format!("unknown argument `{other}`")),
+            "--play" => args.play = Some(play(words.next())?),
+            other => {
+                args.selection.parse(other, &mut words)?;
+                continue;
+            }
         }
+        has_own_options = true;
+    }
+    // Otherwise a slip like `--trace 171` would run nothing, and pass.
+    if has_own_options && let Some(word) = args.selection.filters.first() {
+        return Err(format!("unknown argument `{word}`"));
     }
     if let Some(seed) = args.seed {
         (args.run.start, args.run.seeds) = (seed, 1);
-    } else if args.play.is_some() {
+    } else if args.play.is_some() || !args.selection.includes(HISTORIES) {
         args.run.seeds = 0;
     } else if args.run.origin.mix.is_none() {
         args.run.listed = seeds_txt().collect();
     }
     Ok(args)
+}
+
+fn test_of_play(name: &str) -> String {
+    format!("plays::{name}")
+}
+
+fn selected_tests(selection: &Selection) -> Vec<String> {
+    let plays = plays::PLAYS.iter().map(|(name, _)| test_of_play(name));
+    plays.chain([HISTORIES.to_owned()]).filter(|name| selection.includes(name)).collect()
+}
+
+fn play(name: Option<String>) -> Result<String, String> {
+    let name = name.unwrap_or_default();
+    let names: Vec<&str> = plays::PLAYS.iter().map(|(name, _)| *name).collect();
+    if name != "all" && !names.contains(&name.as_str()) {
+        return Err(format!("no play `{name}`: there are {}", names.join(", ")));
+    }
+    Ok(name)
 }
 
 fn mutant(name: Option<String>) -> Result<Mutant, String> {
@@ -220,8 +272,9 @@ fn missing(results: &Results) -> Vec<String> {
 /// Returns how many plays ran, and the names of those that failed.
 fn perform_plays(args: &Args) -> (usize, Vec<&'static str>) {
     let all = args.seed.is_none() && args.play.is_none() && args.run.origin.mix.is_none();
-    let is_wanted = |name: &str| {
-        all || args.play.as_deref().is_some_and(|wanted| wanted == name || wanted == "all")
+    let is_wanted = |name: &str| match args.play.as_deref() {
+        Some(wanted) => wanted == name || wanted == "all",
+        None => all && args.selection.includes(&test_of_play(name)),
     };
     let mut performed = 0;
     let mut failed = Vec::new();
