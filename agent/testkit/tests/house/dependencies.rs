@@ -1,6 +1,6 @@
 //! Checks the build's dependencies against `deny.toml`, without network access.
 //!
-//! cargo-deny performs these checks and more, but that tool would have to be built first.
+//! cargo-deny performs these checks and more, but the basic tests must not need it.
 //! `cargo metadata` is always available, and is enough to check licences, duplicate versions and
 //! sources. Checking security advisories would need a database from the internet. So for each
 //! advisory that `deny.toml` ignores, this test only checks that Cargo.lock still contains the
@@ -33,7 +33,14 @@ struct Licenses {
 
 #[derive(Deserialize)]
 struct Advisories {
-    ignore: Vec<Accepted>,
+    ignore: Vec<Advisory>,
+}
+
+#[derive(Deserialize)]
+struct Advisory {
+    id: String,
+    /// Begins with the name of the crate: cargo-deny allows no field for it beside `id`.
+    reason: String,
 }
 
 #[derive(Deserialize)]
@@ -213,14 +220,14 @@ fn every_duplicate_crate_has_a_reason_in_deny_toml() {
 fn every_exception_has_a_reason_and_is_still_needed() {
     let policy = policy();
     let names: BTreeSet<String> = locked_names();
-    for accepted in policy.advisories.ignore.iter().chain(&policy.bans.skip) {
+    for accepted in &policy.bans.skip {
         assert!(!accepted.reason.trim().is_empty(), "{} has no reason", accepted.name);
     }
-    for accepted in &policy.advisories.ignore {
+    for Advisory { id, reason } in &policy.advisories.ignore {
+        let (name, _) = reason.split_once(' ').unwrap_or_else(|| panic!("{id} has no reason"));
         assert!(
-            names.contains(&accepted.name),
-            "the build no longer uses {}: remove its advisory from deny.toml",
-            accepted.name
+            names.contains(name),
+            "the build does not use `{name}`: remove {id} from deny.toml"
         );
     }
 }
