@@ -1,8 +1,9 @@
 //! Tests `disco doctor` before and after the bootstrap of a local cluster.
 
 use serde_json::Value;
-use std::{fs, time::Duration};
+use std::{fs, process::Command, time::Duration};
 use testkit::{
+    programs,
     project::{Project, kill, text},
     wait::until,
 };
@@ -56,11 +57,16 @@ fn the_doctor_finds_faults_before_and_after_a_bootstrap_and_tells_no_secret() {
     let (_, report) = until("a healthy cluster", Duration::from_secs(60), || {
         Some(doctor(&project, &[])).filter(|(errors, _)| errors.is_empty())
     });
-    assert_eq!(
-        (&report["nodes"][0]["kernel"], &report["nodes"][0]["version"]),
-        (&report["kernel"], &report["version"]),
-        "{report}"
-    );
+    let node = &report["nodes"][0];
+    assert_eq!(node["kernel"], report["kernel"], "{report}");
+    // The two programs may come from different builds.
+    for (program, part) in [(programs::disco(), &report), (programs::discod(), node)] {
+        let printed = text(
+            &Command::new(program).arg("--version").output().expect("the program starts").stdout,
+        );
+        let (_, version) = printed.trim().split_once(' ').expect("the version follows the name");
+        assert_eq!(part["version"], version, "{report}");
+    }
 
     let service = "cluster.service('web', { command: ['/hush'], restart: 'never' })";
     project.write(
