@@ -3,8 +3,8 @@
 //!
 //! The version string does not depend on when or in which folder the program is built, so a commit
 //! always builds to the same bytes. The commit comes from `DISCO_COMMIT` (the scripts set it),
-//! otherwise from git, otherwise from commit.txt, which `git archive` writes. A test build does not
-//! include the commit, because Cargo would otherwise rebuild the program after every commit.
+//! otherwise from git, otherwise from commit.txt, which `git archive` writes. A debug build does
+//! not include the commit, because Cargo would otherwise rebuild the program after every commit.
 
 use std::{
     env, fs,
@@ -26,7 +26,7 @@ fn main() {
     let commit = match env::var("PROFILE").as_deref() {
         _ if from_environment.is_some() => from_environment,
         Ok("release") => from_git().or_else(from_archive),
-        _ => Some("built for tests".to_owned()),
+        _ => Some("debug build".to_owned()),
     };
     let commit = commit.unwrap_or_else(|| "unknown commit".to_owned());
     println!(

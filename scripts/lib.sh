@@ -68,8 +68,7 @@ need_python() {
 
 # sim ARGUMENT ...: runs the simulator with an optimized core, which simulates three times as many histories per second. Other tests use an
 # unoptimized core, which compiles three times as fast.
-sim() { with_fast_core -- "$@"; }
-with_fast_core() { cargo test --config=profile.dev.package.disco-{core,model}.opt-level=1 --workspace --locked --test sim "$@"; }
+sim() { cargo test --config=profile.dev.package.disco-{core,model}.opt-level=1 --workspace --locked --test sim -- "$@"; }
 
 # chaos ARGUMENT ...: runs the chaos test.
 chaos() { install_missing ip iproute2 iptables iptables && cargo test --workspace --locked --test chaos -- "$@"; }
@@ -92,7 +91,8 @@ take_crates() {
         for profile in "$@"; do
             [ -d "$crates/$profile" ] && [ ! -d "target/$profile/.fingerprint" ] || continue
             mkdir -p "target/$profile"
-            cp -a "$crates/$profile/." "target/$profile/"
+            # The fingerprints come last, so that cargo trusts no file of an interrupted copy.
+            cp -a "$crates/$profile"/* "$crates/$profile/.fingerprint" "target/$profile/"
         done
     ) 9>"$crates/lock"
 }
@@ -144,14 +144,12 @@ build_release() { scripts/static "$(uname -m)" && link_release "static/$(uname -
 # Builds target/bin/memprof in release mode, so that the measuring program does not slow the measurement down. memprof is built separately,
 # because in a combined build cargo would compile the crates of `disco` and `discod` with the features that memprof needs.
 build_memprof() { release_of -p memprof && link_release "$(host)/release" memprof; }
-release_of() { static_build release "$@"; }
-# static_build PROFILE ARGUMENT ...
-static_build() {
+release_of() {
     need_toolchain
     name_commit
     # A position-independent program would relocate its pointers at start, which takes a megabyte of private memory in each process.
     RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=+crt-static -C relocation-model=static -C force-unwind-tables=no" \
-        cargo build --profile "$1" --locked --target "$(host)" "${@:2}" --bins
+        cargo build --release --locked --target "$(host)" "$@" --bins
 }
 # link_release FOLDER PROGRAM...: FOLDER is relative to target/.
 link_release() {
@@ -161,16 +159,40 @@ link_release() {
     ln -sf "${programs[@]/#/../$1/}" target/bin/
 }
 
-# Links the programs for the examples into target/up: those in DISCO_BIN, or else a static build that takes little time. target/bin has only
-# releases, because the scripts that measure use that folder.
+# debug_build ARGUMENT...: the build that scripts/up and scripts/test share. It names the whole workspace, because for single packages
+# cargo would build the libraries again with other features.
+debug_build() {
+    local program
+    need_toolchain
+    take_crates debug
+    # Cargo does not notice the wrapper. So if plain cargo has linked a program dynamically, delete it to force a new link.
+    for program in "${CARGO_TARGET_DIR:-target}"/debug/{disco,discod}; do
+        if ldd "$program" >/dev/null 2>&1; then find "${program%/*}/deps" -samefile "$program" -delete; fi
+    done
+    DISCO_NEXT_WRAPPER=${RUSTC_WRAPPER-} RUSTC_WRAPPER=$root/scripts/debug-rustc cargo build --workspace --locked "$@"
+}
+
+# copy_stripped FOLDER PROGRAM...: each node copies and hashes its program, and the symbols are much of a debug build.
+copy_stripped() {
+    local program
+    mkdir -p "$1"
+    for program in "${@:2}"; do
+        # The old file may be running, or be a link to another program.
+        rm -f "$1/${program##*/}"
+        strip -o "$1/${program##*/}" "$program" || return
+    done
+}
+
+# Puts the programs for the examples into target/up: those in DISCO_BIN, or else the debug build. target/bin has only releases, because
+# the scripts that measure use that folder.
 build_for_examples() {
     local from program
-    if [ -n "${DISCO_BIN-}" ]; then
-        from=$(realpath -m "$DISCO_BIN")
-    else
-        static_build quick -p agent -p ctl || return
-        from=$(realpath -m "${CARGO_TARGET_DIR:-target}/$(host)/quick")
+    if [ -z "${DISCO_BIN-}" ]; then
+        from=${CARGO_TARGET_DIR:-target}/debug
+        debug_build --bin disco --bin discod && copy_stripped target/up "$from"/{disco,discod}
+        return
     fi
+    from=$(realpath -m "$DISCO_BIN")
     for program in disco discod; do [ -x "$from/$program" ] || die "there is no program $from/$program"; done
     [ ! "$from" -ef target/up ] || return 0
     mkdir -p target/up

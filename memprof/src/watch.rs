@@ -16,7 +16,7 @@ use std::{
     thread,
 };
 
-/// The budget of a node that was built for tests, without optimization and with debug information.
+/// The budget of a node that was built for tests, without optimization.
 /// A node exceeds it only if it leaks.
 const BUDGET: Budget = Budget { footprint_max: 96_000_000, is_peak: false };
 

@@ -19,6 +19,8 @@ class Job:
     needs: Sequence[str] = ()
     # It has no deadlines, like a build. It gets one core if others wait for it, and otherwise the CPU time that they leave.
     patient: bool = False
+    # A cheap check, or something that one needs. Other tests wait for all of these, and do not run if one of them fails.
+    cheap: bool = False
     # Of the jobs with the same lock, one runs at a time.
     lock: str = ""
     # It gets a network of its own if it runs as root, so that it meets no other test and reaches nothing outside.

@@ -8,79 +8,51 @@ import re
 import signal
 import sys
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Sequence
 
+import changes
 import needs
 import report
 import weights
+from choice import choose, with_earlier
+from failures import Failures
 from job import Job, Outcome, Verdict
-from parts import GROUPS, JOBS, with_release
-from programs import TARGET, Expand
+from parts import JOBS
+from programs import TARGET
 from runner import Runner
+from tiers import TIERS
 
 HELP = """\
 scripts/test              for everybody: format, unit tests, the logic, simulated histories, and some tests with real daemons and
                           containers. It needs no root, and installs nothing
-scripts/test all          the gate, which CI runs. It needs root or sudo, and asks before it installs packages
-scripts/test changed      what your changes since main can reach
+scripts/test gate         what CI runs: also linters, memory, earlier releases, and a real scene of each subject. It needs root or
+                          sudo, and asks before it installs packages
+scripts/test full         the gate, and all other tests of the product. `all` is the same
 scripts/test extra        what runs only before a release
+scripts/test changed [--list] [COMMIT]
+                          the parts of `full` for the subjects that have changed since origin/main, or since COMMIT
+scripts/test --failed     the tests that have failed in this clone, and have not passed since
 scripts/test PART...      these parts. Of an end-to-end part, PART:TEXT has only the tests whose names contain TEXT
 
-It ends with 1 if a test has failed. A test that cannot run here is listed with the reason. That is a failure too if you have
-named its part, or if CI is set. The logs are in target/test/logs. DISCO_CORES is the number of cores that tests may keep busy.
+The cheap checks run first. If one fails, the other cheap checks finish, and the long tests do not run.
+It ends with 1 if a test has failed. A test that cannot run here is listed with the reason. That is a failure too, unless you have
+named only tiers and CI is not set. The logs are in target/test/logs. DISCO_CORES is the number of cores that tests may keep busy.
 """
 
 
-def narrowed(expand: Expand, texts: Sequence[str]) -> Expand:
-    def matching(job: Job) -> list[Job]:
-        found = {each.name.removeprefix(job.name): each for each in expand(job)}
-        for text in texts:
-            if not any(text in name for name in found):
-                hint = f"; to choose among tests that share a process: cargo test --workspace --locked {text}"
-                raise LookupError(f"`{job.name}` has no job with `{text}` in its name{hint}")
-        return [each for name, each in found.items() if any(text in name for text in texts)]
-
-    return matching
-
-
-def choose(words: Sequence[str]) -> list[Job]:
-    """The jobs of these groups, parts and tests."""
-    whole: set[str] = set()
-    texts: dict[str, list[str]] = {}
-    for word in (part for given in words for part in GROUPS.get(given, [given])):
-        if named := {job.name for job in JOBS if word in (job.part, job.name)}:
-            whole |= named
-        elif owners := [job.name for job in JOBS if job.expand and word.startswith(f"{job.name}:")]:
-            texts.setdefault(owners[0], []).append(word.removeprefix(f"{owners[0]}:"))
-        else:
-            others = [job.name for job in JOBS if job.part == word.partition(":")[0]]
-            raise LookupError(f"there is no `{word}`, only: {' '.join(others)}" if others else f"there is no part `{word}`")
-    some = [replace(job, expand=narrowed(job.expand, texts[job.name])) for job in JOBS if job.expand and job.name in texts.keys() - whole]
-    return [job for job in JOBS if job.name in whole] + some
-
-
-def with_earlier(jobs: Sequence[Job], can_run: Callable[[Job], bool]) -> list[Job]:
-    """Adds the builds and downloads that these jobs need."""
-    chosen = {job.name: job for job in jobs}
-    for job in reversed(JOBS):
-        if job.name not in chosen and any(job.name in other.after and can_run(other) for other in chosen.values()):
-            chosen[job.name] = job
-    ordered = [chosen[job.name] for job in JOBS if job.name in chosen]
-    return with_release(ordered) if "static" in chosen and can_run(chosen["static"]) else ordered
-
-
-def run(jobs: Sequence[Job], cores: float, *, all_must_run: bool) -> bool:
+def run(jobs: Sequence[Job], cores: float, failures: Failures, *, all_must_run: bool) -> bool:
     logs = TARGET / "test/logs"
     logs.mkdir(exist_ok=True)
     (logs / "times.tsv").write_text("began\tseconds\tCPU seconds\tjob\n")
 
     def on_end(job: Job, outcome: Outcome) -> None:
+        failures.record(job, outcome)
         print(report.progress(job, outcome, time.monotonic() - runner.began), flush=True)
         with (logs / "times.tsv").open("a") as file:
             print(*(f"{seconds:.1f}" for seconds in (outcome.began_s, outcome.wall_s, outcome.cpu_s)), job.name, sep="\t", file=file)
 
-    runner = Runner(logs, weights.read(), cores, needs.obstacle, on_end)
+    bad = [Verdict.FAILED, Verdict.NOT_RUN] if all_must_run else [Verdict.FAILED]
+    runner = Runner(logs, weights.read(), cores, needs.obstacle, on_end, bad)
     print(f"Each test gets a line when it ends. A first build takes several minutes; the logs are in {os.path.relpath(logs)}.", flush=True)
     try:
         runner.run(jobs)
@@ -90,7 +62,6 @@ def run(jobs: Sequence[Job], cores: float, *, all_must_run: bool) -> bool:
         print(report.summary(ended, runner.log, time.monotonic() - runner.began, all_must_run=all_must_run))
     if os.environ.get("DISCO_WEIGH"):
         weights.write(ended, runner.weights)
-    bad = [Verdict.FAILED, Verdict.NOT_RUN] if all_must_run else [Verdict.FAILED]
     return not any(outcome.verdict in bad for _, outcome in ended)
 
 
@@ -99,15 +70,46 @@ def refuse(why: str) -> int:
     return 2
 
 
+def changed_jobs(arguments: Sequence[str]) -> list[Job]:
+    commits = [word for word in arguments if word != "--list"]
+    if len(commits) > 1:
+        raise LookupError("`changed` takes one commit, and no parts")
+    since = commits[0] if commits else changes.default_base()
+    files = changes.changed_files(since)
+    if not files:
+        print(f"Nothing differs from {since}. To compare with an earlier commit: scripts/test changed COMMIT")
+        return []
+    words = changes.words_for(files)
+    print(*words)
+    return [] if "--list" in arguments else choose(words)
+
+
+def jobs_of(words: Sequence[str], failures: Failures) -> list[Job]:
+    """If there is nothing to run, this says why."""
+    if words[0] == "changed":
+        return changed_jobs(words[1:])
+    if "--failed" not in words:
+        return choose(words)
+    if len(words) > 1:
+        raise LookupError("`--failed` takes no other words")
+    if not failures.jobs:
+        raise LookupError("there is no failed test to repeat; if the last run could not start a test, repeat that run")
+    print("This repeats only what has failed, and not the tests that were left out because of it.")
+    return failures.to_repeat(JOBS)
+
+
 def main(words: Sequence[str]) -> int:
-    usage = HELP + "".join(f"\n{group + ':':7}{' '.join(parts)}" for group, parts in GROUPS.items())
+    usage = HELP + "".join(f"\n{tier + ':':7}{' '.join(parts)}" for tier, parts in TIERS.items() if tier != "all")
     if {"-h", "--help"} & {*words}:
         print(usage)
         return 0
+    failures = Failures(TARGET / "test/failed.json")
     try:
-        jobs = choose(words or ["basic"])
+        jobs = jobs_of(words or ["basic"], failures)
     except LookupError as error:
-        return refuse(f"{error}\n\n{usage}")
+        return refuse(f"{error}\nhint: scripts/test --help")
+    if not jobs:
+        return 0
     cores = os.environ.get("DISCO_CORES") or str(len(os.sched_getaffinity(0)))
     if not re.fullmatch(r"[1-9]\d*(\.\d+)?", cores):
         return refuse(f"DISCO_CORES must be a number from 1 up, not `{cores}`")
@@ -119,8 +121,9 @@ def main(words: Sequence[str]) -> int:
             return refuse("scripts/test is running in this clone already; wait for it, or end it")
         if {*words} - {"basic"}:
             needs.install(with_earlier(jobs, needs.lacks_only_packages))
-        all_must_run = bool(os.environ.get("CI") or {*words} - {*GROUPS})
-        return 0 if run(with_earlier(jobs, lambda job: not needs.obstacle(job)), float(cores), all_must_run=all_must_run) else 1
+        all_must_run = bool(os.environ.get("CI") or {*words} - {*TIERS})
+        jobs = with_earlier(jobs, lambda job: not needs.obstacle(job))
+        return 0 if run(jobs, float(cores), failures, all_must_run=all_must_run) else 1
 
 
 if __name__ == "__main__":

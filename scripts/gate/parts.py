@@ -1,24 +1,29 @@
-"""The table of all that scripts/test can run. A job stands below those that it needs."""
+"""The table of all that scripts/test can run. A job stands below those that it needs. tiers.py says which run when."""
 
 from __future__ import annotations
 
 import os
 import platform
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from shlex import quote
 
 from job import Job
-from programs import MESSAGES, TARGET, scenarios, tests, units, whole
+from programs import TARGET, messages, scenarios, tests, units, whole
 
 ARCH = platform.machine()
 TOOLS = os.environ["DISCO_TOOLS"]
 DEBUG = {"DISCO_BIN": os.path.abspath(os.environ.get("DISCO_BIN") or TARGET / "debug")}
-# The `discod` of a release, and a `disco` that is linked quickly.
+# The `discod` of a release, and the `disco` of the debug build.
 STATIC = {"DISCO_BIN": os.path.abspath(f"target/gate/{ARCH}")}
+# Both programs of a release.
+RELEASE = {"DISCO_BIN": os.path.abspath(f"target/static/{ARCH}")}
 DIST = {"DISCO_DIST": str(TARGET / "test/dist")}
 BEFORE = {"DISCO_BEFORE": str(TARGET / "test/released")}
+# The release before the newest.
+OLDER = "4d8bea39"
+BEFORE_OLDER = {"DISCO_BEFORE": str(TARGET / "test/older")}
 
 # These tests begin with the programs of a release, which DISCO_BEFORE names.
 UPGRADE = "renewed::a_cluster_of_a_release_is_upgraded_and_no_request_fails"
@@ -28,7 +33,9 @@ DAEMONS = ["age", "bsdutils", "chromium", "chromium-driver", "curl", "groff-base
 DAEMONS += ["perl-base", "procps", "restic"]
 WORLD = ["root", "busybox-static", "curl", "iproute2", "mount", "nftables", "openssl", "procps", "util-linux"]
 CONTAINERS = [*WORLD, "docker-registry", "e2fsprogs", "iptables", "passwd", "pebble", "restic", "skopeo", "uidmap", "xfsprogs"]
-WITH_IMAGES = ["build", "tools:busybox", "tools:images", "tools:stacks"]
+IMAGES = ["tools:busybox", "tools:images", "tools:stacks"]
+WITH_IMAGES = ["compile:containers", *IMAGES]
+STATIC_NEEDS = ["binutils", "micromamba"]
 ROOTLESS = ["iproute2", "procps", "subuids", "uidmap"]
 DOCKER = ["docker.io", "iptables"]
 PACKAGES = [*DOCKER, "man-db", "skopeo"]
@@ -38,7 +45,7 @@ SHIP = ["chromium", "chromium-driver", "docker-registry", "fcgiwrap", "git", "ng
 def sample(program: str, *after: str, needs: Sequence[str] = ("iproute2", "procps")) -> Job:
     lines = Path(__file__).with_name("sample.txt").read_text().splitlines()
     names = [line.partition(":")[2] for line in lines if line.startswith(f"{program}:")]
-    return Job(f"sample:{program}", (), ["build", *after], needs, apart=True, expand=tests(program, only=names))
+    return Job(f"sample:{program}", (), [f"compile:{program}", *after], needs, apart=True, expand=tests(program, only=names))
 
 
 def shell(script: str) -> list[str]:
@@ -48,6 +55,20 @@ def shell(script: str) -> list[str]:
 def cargo(name: str, script: str, *, after: Sequence[str] = ("build",), needs: Sequence[str] = ()) -> Job:
     """Always name the whole workspace: for a single package, cargo would build the dependencies again with other features."""
     return Job(name, shell(f"{script}; keep_crates debug"), after, needs, patient=True, lock="target/debug")
+
+
+def build(name: str, arguments: str, *, after: Sequence[str] = ("build",)) -> Job:
+    return cargo(name, f"debug_build {arguments} --message-format=json-render-diagnostics >{quote(str(messages(name)))}", after=after)
+
+
+def cheap(*jobs: Job) -> list[Job]:
+    return [replace(job, cheap=True) for job in jobs]
+
+
+def released(name: str, env: Mapping[str, str], commit: str = "") -> Job:
+    """It uses the libraries that `build` has left in the cache."""
+    command = shell(f'built=$(scripts/released {commit}); ln -sfn "$built" "$DISCO_BEFORE"')
+    return Job(name, command, ["build"], ["history"], patient=True, env=env)
 
 
 def fetch(name: str, script: str = "", *needs: str) -> Job:
@@ -60,13 +81,26 @@ def scenes(name: str, command: str = "", *, after: Sequence[str] = (), needs: Se
     return Job(name, f"ctl/tests/e2e/{command or name}".split(), ["build", *after], [*WORLD, *needs], env=DEBUG)
 
 
-BUILD = "cargo build --workspace --bins --examples --tests --locked --message-format=json-render-diagnostics"
 BUILDS = [
-    cargo("build", f"take_crates debug; {BUILD} >{quote(str(MESSAGES))}", after=()),
+    # All that `cargo test` builds. Each test program that the manifests leave out has a build of its own.
+    *cheap(build("build", "--bins --examples --tests", after=())),
+    *cheap(*(build(f"compile:{name}", f"--test {name}") for name in ("containers", "cluster", "node")), fetch("busybox")),
+    *(build(f"compile:{name}", f"--test {name}") for name in ("root", "restic", "machines", "machine", "cloud", "chaos")),
+    # With an optimized core, the simulator is three times as fast.
+    build("compile:sim", "--test sim --config=profile.dev.package.disco-{core,model}.opt-level=1"),
     fetch("rust", "", "python3-venv", "micromamba"),
-    Job("static", ["scripts/gate/cached", ARCH], ["tools:rust"], ["binutils", "micromamba"], patient=True, lock="target/static"),
-    Job("released", shell('built=$(scripts/released); ln -sfn "$built" "$DISCO_BEFORE"'), needs=["history"], patient=True, env=BEFORE),
-    fetch("busybox"),
+    Job("static:discod", ["scripts/static", ARCH, "--only-discod"], ["tools:rust"], STATIC_NEEDS, patient=True, lock="target/static"),
+    Job(
+        "static",
+        shell(f'copy_stripped "$DISCO_BIN" {quote(str(TARGET / "debug/disco"))}'),
+        ["build", "static:discod"],
+        STATIC_NEEDS,
+        patient=True,
+        env=STATIC,
+    ),
+    Job("release:build", shell("build_release"), ["tools:rust"], STATIC_NEEDS, patient=True, lock="target/static"),
+    released("released", BEFORE),
+    released("released:older", BEFORE_OLDER, OLDER),
     # scripts/release reads the crates of all systems.
     fetch("crates", "cargo fetch --locked"),
     fetch("images"),
@@ -84,7 +118,7 @@ BUILDS = [
     fetch("examples"),
 ]
 
-BASIC = [
+BASIC = cheap(
     Job("fmt", shell("cargo fmt --all --check || die 'run: cargo fmt --all'"), needs=["rustfmt"], patient=True),
     # The tests in `src/`.
     Job("unit", after=["build"], needs=["tzdata"], expand=units),
@@ -94,56 +128,73 @@ BASIC = [
     Job("rules", after=["build"], patient=True, expand=whole()),
     # Amazon's examples of signatures.
     Job("vectors", after=["build"], expand=whole()),
+    # The EC2 client against a hostile server, and memprof's verdicts on real processes.
+    *(Job(name, after=["build"], expand=whole()) for name in ("hostile", "verdict")),
+    # The simulator's scripted scenarios.
+    Job("plays", after=["build"], patient=True, expand=whole("--play", "all", program="sim")),
     # The tests of this folder.
-    Job("gate", ["python3", "-m", "unittest", "discover", "-s", "tests", "-t", "."], folder="scripts/gate"),
+    Job("scheduler", ["python3", "-m", "unittest", "discover", "-s", "tests", "-t", "."], folder="scripts/gate"),
     sample("node"),
     sample("cluster"),
     sample("containers", "tools:busybox", needs=ROOTLESS),
-]
-# The gate has these histories in the part `sim`.
-SEEDS = Job("seeds", after=["build"], patient=True, expand=whole("--seeds", "40", program="sim"))
+)
+# Each seed that has ever failed, and 40 others. `sim:histories` has these too. The test is found by its name, as nextest does it.
+SEEDS = Job("seeds", after=["build"], patient=True, expand=tests("sim", only=["histories"]))
 
-GATE = [
-    # Checks Python and shell scripts, except the older ones in scripts/lint/older.txt, and the workflow.
+CLIPPY = "cargo clippy --workspace --locked --keep-going"
+CHECKS = cheap(
+    # Checks Python and shell scripts, except the older ones in scripts/lint/older.txt, and the workflows.
     Job("lint:scripts", ["scripts/lint/run"], needs=["git", "python3-venv", "shellcheck"], patient=True),
     Job("lint:workflow", shell("conda_tool actionlint; actionlint .github/workflows/*.yml"), needs=["micromamba"], patient=True),
-    # A mutant is a deliberate bug. The simulator must find each mutant, and must find no bug in the unchanged code.
-    # The time limit for a mutant is long, because the job may get little CPU time.
-    # `--mix` takes the faults of a mutant without its bug: here, those of mirrored volumes.
-    Job(
-        "sim",
-        shell(
-            "scripts/gate/cached sim; built=target/gate/sim/sim; "
-            "$built --seeds 1000; $built --mix writer-does-not-freeze --seeds 20; $built --mutants --budget 3000"
-        ),
-        ["build"],
-        patient=True,
-    ),
-    cargo("clippy", "cargo clippy --workspace --all-targets --locked -- -D warnings", needs=["clippy"]),
+    # The advisories need the internet, so only the workflow checks them.
+    Job("lint:deny", shell("conda_tool cargo-deny; cargo-deny --locked check bans licenses sources"), needs=["micromamba"], patient=True),
+    # `--all-targets` lacks the test programs that the manifests leave out.
+    cargo("clippy:all-targets", f"{CLIPPY} --all-targets -- -D warnings", needs=["clippy"]),
+    cargo("clippy:tests", f"{CLIPPY} --test '*' -- -D warnings", needs=["clippy"]),
     cargo("doc", "RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --locked; cargo test --workspace --locked --doc"),
     # Compares the pages of commands, settings and limits with the tables in the code.
     Job("references", ["scripts/references"], ["build"], ["groff-base"]),
+    # The gRPC client and server, with real sockets.
+    Job("wire", after=["build"], needs=["iproute2"], apart=True, expand=tests()),
+)
+
+FULL = [
+    # A mutant is a deliberate bug. The simulator must find each mutant, and must find no bug in the unchanged code.
+    # The time limit for a mutant is long, because the job may get little CPU time.
+    # `--mix` takes the faults of a mutant without its bug: here, those of mirrored volumes.
+    Job("sim:histories", after=["compile:sim"], patient=True, expand=whole("--seeds", "1000")),
+    Job("sim:mirrors", after=["build"], patient=True, expand=whole("--mix", "writer-does-not-freeze", "--seeds", "20")),
+    Job("sim:mutants", after=["compile:sim"], patient=True, expand=whole("--mutants", "--budget", "3000")),
     # Real daemons and clusters whose processes are killed, and whose services are declared, moved, replaced and rolled back.
     Job(
         "node",
-        after=["build", "tools:busybox", "tools:clouds", "tools:crates"],
+        after=["compile:node", "tools:busybox", "tools:clouds", "tools:crates"],
         needs=[*DAEMONS, "root", "e2fsprogs", "mount"],
         apart=True,
         expand=tests(),
     ),
-    Job("cluster", after=["build"], needs=DAEMONS, apart=True, env=DEBUG, expand=tests(without=[BY_HAND])),
-    *(Job(name, after=["build"], needs=["root", "iproute2", "restic"], apart=True, expand=tests()) for name in ("restic", "wire")),
-    *(Job(name, after=["build"], expand=whole()) for name in ("hostile", "verdict")),
+    Job("cluster", after=["compile:cluster"], needs=DAEMONS, apart=True, env=DEBUG, expand=tests(without=[BY_HAND])),
+    # Backups, with restic as the referee.
+    Job("restic", after=["compile:restic"], needs=["root", "iproute2", "restic"], apart=True, expand=tests()),
     # Images, containers, volumes, stacks, and certificates from pebble. Some tests create a user, who runs containers without root.
-    Job("root", after=WITH_IMAGES, needs=CONTAINERS, apart=True, expand=tests()),
+    Job("root", after=["compile:root", *IMAGES], needs=CONTAINERS, apart=True, expand=tests()),
     Job("containers", after=[*WITH_IMAGES, "tools:clouds"], needs=CONTAINERS, apart=True, env=DEBUG, expand=tests(without=[UPGRADE])),
     # Upgrades a cluster of the newest release, with containers, a volume, its copies and a public site, while clients call it.
     Job("upgrade", (), [*WITH_IMAGES, "released"], CONTAINERS, apart=True, env=BEFORE | DEBUG, expand=tests("containers", only=[UPGRADE])),
+    # The same from the release before it.
+    Job(
+        "older",
+        after=[*WITH_IMAGES, "released:older"],
+        needs=CONTAINERS,
+        apart=True,
+        env=BEFORE_OLDER | DEBUG,
+        expand=tests("containers", only=[UPGRADE]),
+    ),
     # The EC2 client against moto, behind a proxy that injects faults, and compared with boto3. These tests share one test cloud.
-    Job("cloud", after=["build", "tools:clouds"], needs=["iproute2"], apart=True, expand=whole("--nocapture")),
+    Job("cloud", after=["compile:cloud", "tools:clouds"], needs=["iproute2"], apart=True, expand=whole("--nocapture")),
     # Cuts, pauses and kills five real daemons while clients write.
     *(
-        Job(f"chaos:{name}", after=["build"], needs=["root", "iproute2", "iptables"], env=DEBUG, expand=whole(*arguments.split()))
+        Job(f"chaos:{name}", after=["compile:chaos"], needs=["root", "iproute2", "iptables"], env=DEBUG, expand=whole(*arguments.split()))
         for name, arguments in (("five-managers", "--rounds 2"), ("three-managers", "--managers 3 --rounds 1"))
     ),
     # Small Compose files, compared with the recorded answers of Docker.
@@ -163,6 +214,8 @@ GATE = [
     scenes("wordpress", after=["tools:wordpress"]),
     # Builds on nodes, deploys from real git servers, and migrates, while a visitor counts failed requests.
     scenes("ship", after=["tools:images", "tools:builder", "tools:machines"], needs=SHIP),
+    # One of these scenes on a single node: a push, a build, a migration and the new page.
+    scenes("deploy", "ship --nodes 1 the_guestbook", after=["tools:images", "tools:builder", "tools:machines"], needs=SHIP),
     # Nodes under Docker and beside it, load, lent machines, log shipping, sockets, and the commands of Compose.
     scenes("scenes:node-image", "node-image", needs=DOCKER),
     scenes("scenes:beside", "beside", needs=[*DOCKER, "protobuf-compiler", "python3-grpcio", "python3-protobuf"]),
@@ -183,14 +236,20 @@ GATE = [
     # the way. The machines are made of namespaces and have sshd, sudo and a service manager.
     Job(
         "machines",
-        after=["build", "static", "tools:busybox", "tools:clouds", "tools:images", "tools:machines"],
+        after=["compile:machines", "static", "tools:busybox", "tools:clouds", "tools:images", "tools:machines"],
         needs=[*CONTAINERS, "openssh-client"],
         apart=True,
         env=STATIC,
         expand=tests(),
     ),
     # What needs real systemd or control group controllers, in an emulated machine that has them.
-    Job("machine", (), ["build", "static", "tools:pc"], ["iproute2", "passwd", "systemd", "util-linux"], env=STATIC, expand=whole()),
+    Job(
+        "machine",
+        after=["compile:machine", "static", "tools:pc"],
+        needs=["iproute2", "passwd", "systemd", "util-linux"],
+        env=STATIC,
+        expand=whole(),
+    ),
     # PostgreSQL on a mirrored volume of two emulated machines must keep all transactions when the writer's machine is killed.
     replace(
         scenes("mirrors", "mirrors writer_killed", after=["static", "tools:pc", "tools:server", "tools:images"], needs=["e2fsprogs"]),
@@ -213,11 +272,19 @@ GATE = [
         apart=True,
         env={"DISCO_IMAGE": f"{TOOLS}/images/page.tar"},
     ),
+    # The memory of the `disco` of a release.
+    Job(
+        "release:memory",
+        [MEMPROF[0], "--bin-dir", RELEASE["DISCO_BIN"], "--scenario", "executor"],
+        ["build", "release:build"],
+        ["iproute2"],
+        apart=True,
+    ),
     # Packs a release. The archive and the Debian package must each bootstrap a cluster outside this clone.
     Job(
         "packages:pack",
-        shell(f'rm -rf "$DISCO_DIST"; DISCO_PROGRAMS=target/gate scripts/release {ARCH}'),
-        ["static", "tools:builder"],
+        shell(f'rm -rf "$DISCO_DIST"; DISCO_PROGRAMS=target/static scripts/release {ARCH}'),
+        ["release:build", "tools:builder"],
         patient=True,
         env=DIST,
     ),
@@ -232,13 +299,10 @@ EXTRA = [
         replace(
             scenes(f"manual:{name}", name, needs=[*CONTAINERS, *DAEMONS, *DOCKER, *SHIP]),
             after=["build", "packages:pack", *(job.name for job in BUILDS if job.part == "tools" and job.name != "tools:examples")],
-            env=DEBUG | DIST,
+            env=RELEASE | DIST,
         )
         for name in ("tutorial", "examples")
     ),
-    # Both programs of a release for this machine, in target/bin, and the memory of that `disco`.
-    Job("release:build", shell("build_release"), ["tools:rust"], ["binutils"], patient=True, lock="target/static"),
-    Job("release:memory", [MEMPROF[0], "--bin-dir", "target/bin", "--scenario", "executor"], ["build", "release:build"]),
     # The release for arm64, and the memory of a node there in a few typical states, in a virtual machine.
     Job("arm64:build", ["scripts/static", "aarch64", "--memprof"], ["tools:rust"], ["binutils"], patient=True, lock="target/static"),
     Job("arm64:memory", ["scripts/footprint", "idle", "tasks", "script"], ["arm64:build"], patient=True, env={"DISCO_NO_BUILD": "1"}),
@@ -248,8 +312,8 @@ EXTRA = [
 
 
 def longer(name: str, job_name: str, command: str, *after: str) -> Job:
-    """A program in ctl/tests/e2e, with the needs of this job of the gate."""
-    job = next(job for job in GATE if job.name == job_name)
+    """A program in ctl/tests/e2e, with the needs of this job of `FULL`."""
+    job = next(job for job in FULL if job.name == job_name)
     return replace(job, name=f"long:{name}", command=f"ctl/tests/e2e/{command}".split(), after=[*job.after, *after])
 
 
@@ -258,15 +322,16 @@ LONG = [
     longer("network", "network", "network half_close full_table runner_is_replaced"),
     longer("visitors", "visitors", "visitors a_minute"),
     longer("ship", "ship", "ship --soak"),
-    longer("repositories", "ship", "ship --nodes 1 ten_repositories", "static"),
-    longer("previews", "ship", "ship --nodes 1 twenty_sleeping", "static"),
+    # These two measure `disco` too, which runs on the node.
+    replace(longer("repositories", "ship", "ship --nodes 1 ten_repositories", "release:build"), env=RELEASE),
+    replace(longer("previews", "ship", "ship --nodes 1 twenty_sleeping", "release:build"), env=RELEASE),
     replace(longer("year", "trouble", "trouble year", "static"), patient=True),
     replace(fetch("django", "scripts/tools django"), name="long:django-image"),
     replace(longer("updates", "updates", "updates real", "tools:images", "long:django-image"), patient=True),
     longer("image", "scenes:node-image", "node-image --soak"),
     longer("examples", "docker:one-node", f"workloads --kills {os.environ.get('KILLS', '10')}", "tools:examples"),
     Job("long:renewal", (), WITH_IMAGES, CONTAINERS, apart=True, expand=tests("containers", only=[UPGRADE])),
-    Job("long:by-hand", (), ["build"], DAEMONS, apart=True, expand=tests("cluster", only=[BY_HAND])),
+    Job("long:by-hand", (), ["compile:cluster"], DAEMONS, apart=True, expand=tests("cluster", only=[BY_HAND])),
     # Only the soak needs this tool. Under the name `tools:debian13`, every run of the manual would make it.
     replace(fetch("debian13", "scripts/tools pc debian13", "root", "e2fsprogs"), name="long:debian-image"),
     replace(
@@ -279,18 +344,17 @@ LONG = [
     longer("old-network", "network", "network upgrade"),
 ]
 
-JOBS = [*BUILDS, *BASIC, SEEDS, *GATE, *EXTRA, *LONG]
+JOBS = [*BUILDS, *BASIC, SEEDS, *CHECKS, *FULL, *EXTRA, *LONG]
 
 
-def with_release(jobs: Sequence[Job]) -> list[Job]:
-    """If a run builds the release, the jobs with `DEBUG` take it: it is what users get, and needs a third of the CPU time."""
-    return [
-        replace(job, after=[*job.after, "static"], env={**job.env, **STATIC}) if DEBUG.items() <= job.env.items() else job for job in jobs
-    ]
+# The builds that the scenes take if a run has one of them, the best first. Users get these programs, and they need a third of the CPU time.
+OPTIMIZED = {"release:build": RELEASE, "static": STATIC}
 
 
-def parts(*jobs: Job) -> list[str]:
-    return list(dict.fromkeys(job.part for job in jobs))
+def with_programs(jobs: Sequence[Job], build: str) -> list[Job]:
+    """Gives the scenes the programs of this build."""
 
+    def is_scene(job: Job) -> bool:
+        return job not in BUILDS and job.env.get("DISCO_BIN") in (DEBUG["DISCO_BIN"], STATIC["DISCO_BIN"])
 
-GROUPS = {"basic": parts(*BASIC, SEEDS), "all": parts(*BASIC, *GATE), "extra": parts(*EXTRA)}
+    return [replace(job, after=[*job.after, build], env={**job.env, **OPTIMIZED[build]}) if is_scene(job) else job for job in jobs]

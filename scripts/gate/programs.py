@@ -13,17 +13,20 @@ from pathlib import Path
 from job import Job
 
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or "target").resolve()
-# What `cargo build --message-format=json` has printed.
-MESSAGES = TARGET / "test/build.json"
 
 Expand = Callable[[Job], list[Job]]
 
 
+def messages(build: str) -> Path:
+    """What `cargo build --message-format=json` has printed in the job of this name."""
+    return TARGET / f"test/{build.replace(':', '.')}.json"
+
+
 @cache
-def built() -> dict[str, tuple[str, str]]:
+def made_by(build: str) -> dict[str, tuple[str, str]]:
     """The file and the package's folder of each test program. Those of `src/` are named `unit:CRATE`."""
     found = {}
-    for message in map(json.loads, MESSAGES.read_text().splitlines()):
+    for message in map(json.loads, messages(build).read_text().splitlines()):
         if message["reason"] == "compiler-artifact" and message["profile"]["test"]:
             kind, name = message["target"]["kind"][0], message["target"]["name"]
             # A package's library and program may have the same name.
@@ -32,8 +35,14 @@ def built() -> dict[str, tuple[str, str]]:
     return found
 
 
+def built(job: Job) -> dict[str, tuple[str, str]]:
+    """The test programs of the builds that this job has waited for."""
+    builds = [name for name in job.after if name == "build" or name.startswith("compile:")]
+    return {name: program for build in builds for name, program in made_by(build).items()}
+
+
 def running(job: Job, program: str, *arguments: str) -> Job:
-    file, folder = built()[program]
+    file, folder = built(job)[program]
     return replace(job, command=[file, *arguments], folder=folder, env={**job.env, "CARGO_MANIFEST_DIR": folder}, expand=None)
 
 
@@ -43,7 +52,7 @@ def whole(*arguments: str, program: str = "") -> Expand:
 
 
 def units(job: Job) -> list[Job]:
-    return [replace(running(job, name, "--test-threads=2"), name=name) for name in built() if name.startswith("unit:")]
+    return [replace(running(job, name, "--test-threads=2"), name=name) for name in built(job) if name.startswith("unit:")]
 
 
 def tests(program: str = "", *, only: Sequence[str] = (), without: Sequence[str] = ()) -> Expand:
@@ -51,7 +60,7 @@ def tests(program: str = "", *, only: Sequence[str] = (), without: Sequence[str]
 
     def expand(job: Job) -> list[Job]:
         whose = program or job.part
-        listed = subprocess.run([built()[whose][0], "--list", "--format=terse"], capture_output=True, text=True, check=True).stdout
+        listed = subprocess.run([built(job)[whose][0], "--list", "--format=terse"], capture_output=True, text=True, check=True).stdout
         names = [line.removesuffix(": test") for line in listed.splitlines()]
         if unknown := {*only, *without} - {*names}:
             raise LookupError(f"`{whose}` has no test `{'`, `'.join(unknown)}`")

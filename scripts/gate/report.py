@@ -12,6 +12,7 @@ from job import Job, Outcome, Verdict
 Ended = Sequence[tuple[Job, Outcome]]
 TROUBLE = re.compile("^error|^violation|panicked at|FAILED|failed:|too much")
 LINES_MAX, COLUMNS_MAX = 40, 600
+NAMES_MAX = 10
 
 
 def clock(seconds: float) -> str:
@@ -49,6 +50,13 @@ def table(ended: Ended, wall_s: float) -> str:
     return "\n".join([*rows, row("in all", [outcome for _, outcome in ended]), f"The run took {clock(wall_s)} minutes."])
 
 
+def listed(names: Sequence[str]) -> str:
+    """A long list has only the parts."""
+    if len(names) <= NAMES_MAX:
+        return ", ".join(names)
+    return f"{len(names)} jobs of {', '.join(dict.fromkeys(name.partition(':')[0] for name in names))}"
+
+
 def summary(ended: Ended, log: Callable[[Job], Path], wall_s: float, *, all_must_run: bool) -> str:
     failed, not_run = ([each for each in ended if each[1].verdict is verdict] for verdict in (Verdict.FAILED, Verdict.NOT_RUN))
     reasons: dict[str, list[str]] = {}
@@ -58,8 +66,9 @@ def summary(ended: Ended, log: Callable[[Job], Path], wall_s: float, *, all_must
         [
             *(f"\n== why {job.name} failed ({log(job)})\n{excerpt(log(job))}" for job, outcome in failed if outcome.wall_s),
             f"\n{table(ended, wall_s)}",
-            *(f"{'error: ' * all_must_run}not run: {', '.join(names)}: {reason}" for reason, names in reasons.items()),
-            *(f"error: to repeat: scripts/test {job.name}" if end.wall_s else f"error: {end.reason}" for job, end in failed),
+            *(f"{'error: ' * all_must_run}not run: {listed(names)}: {reason}" for reason, names in reasons.items()),
+            *(f"error: failed: {job.name}" if end.wall_s else f"error: {end.reason}" for job, end in failed),
+            *(["hint: `scripts/test --failed` repeats what has failed"] if any(end.wall_s for _, end in failed) else []),
             f"{len(ended) - len(failed) - len(not_run)} passed, {len(failed)} failed, {len(not_run)} skipped",
         ]
     )

@@ -14,16 +14,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from job import Job, Outcome, Verdict
-from schedule import to_start
+from schedule import niceness, to_start
 from weights import Weight
 
 HERE = Path(__file__).resolve().parent
 # Only a job that hangs reaches its limit. In scripts/soak, a test may take hours.
 TEST_S_MAX, PATIENT_S_MAX = (0, 0) if os.environ.get("DISCO_SOAK") or os.environ.get("DISCO_ROUNDS") else (1500, 5400)
-# For patient jobs that no other waits for.
-NICE = 14
+CANCELLED = Outcome(Verdict.NOT_RUN, "a cheap check has not passed")
 # What `sudo` passes on to a job.
 PASSED_ON = re.compile("PATH|HOME|TMPDIR|CI|PYTHON.*|DISCO_.*|CARGO.*|RUST.*|CLOUD_.*")
+
+
+def is_same_test(one: Job, other: Job) -> bool:
+    return one.command == other.command and one.env.get("DISCO_BEFORE") == other.env.get("DISCO_BEFORE")
 
 
 @dataclass
@@ -34,17 +37,25 @@ class Runner:
     # Why this machine cannot run a job, if it cannot.
     obstacle: Callable[[Job], str]
     on_end: Callable[[Job, Outcome], None]
+    # The verdicts that make the run fail.
+    bad: Sequence[Verdict] = (Verdict.FAILED,)
     ended: dict[str, tuple[Job, Outcome]] = field(default_factory=dict)
     waiting: list[Job] = field(default_factory=list)
     running: dict[int, tuple[Job, subprocess.Popen[bytes], float]] = field(default_factory=dict)
+    # The processes that `cancel_long_jobs` has told to end.
+    cancelled: set[int] = field(default_factory=set)
     began: float = field(default_factory=time.monotonic)
 
     def run(self, jobs: Sequence[Job]) -> None:
         self.waiting = list(jobs)
         try:
             while self.waiting or self.running:
-                ready, running = self.ready(), [job for job, _, _ in self.running.values()]
-                for job in to_start(ready, running, self.awaited(), self.weights, self.cores):
+                ready = self.ready()
+                if any(job.cheap and outcome.verdict in self.bad for job, outcome in self.ended.values()):
+                    self.cancel_long_jobs()
+                    ready = [job for job in ready if job.cheap]
+                running = [job for job, _, _ in self.running.values()]
+                for job in to_start(ready, running, self.waiting, self.weights, self.cores):
                     self.start(job)
                 if self.running or self.waiting:
                     self.reap()
@@ -83,17 +94,24 @@ class Runner:
             return []
         # Two parts may have the same test.
         others = [*self.waiting, *(other for other, _ in self.ended.values()), *(other for other, _, _ in self.running.values())]
-        return [new for new in found if not any(new.command == other.command for other in others)]
+        return [new for new in found if not any(is_same_test(new, other) for other in others)]
 
-    def awaited(self) -> set[str]:
-        return {name for job in self.waiting for name in job.after}
+    def cancel_long_jobs(self) -> None:
+        """The cheap checks go on, so that one run shows all their failures."""
+        self.ended |= {job.name: (job, CANCELLED) for job in self.waiting if not job.cheap}
+        self.waiting = [job for job in self.waiting if job.cheap]
+        for pid, (job, _, _) in self.running.items():
+            if not job.cheap and pid not in self.cancelled:
+                self.cancelled.add(pid)
+                with suppress(OSError):
+                    os.kill(pid, signal.SIGTERM)
 
     def start(self, job: Job) -> None:
         self.waiting.remove(job)
         log = self.log(job)
         log.with_suffix(".not-run").write_text("")
         env = {**os.environ, **job.env, "DISCO_NOT_RUN": str(log.with_suffix(".not-run"))}
-        nice = NICE if job.patient and job.name not in self.awaited() else 0
+        nice = niceness(job, self.waiting)
         command = [sys.executable, "-I", str(HERE / "supervise.py"), str(nice), str(PATIENT_S_MAX if job.patient else TEST_S_MAX)]
         if job.apart and (os.geteuid() == 0 or "root" in job.needs):
             command.append(str(HERE.parent / "apart"))
@@ -113,6 +131,9 @@ class Runner:
         reason = "; ".join(notes.read_text().splitlines())
         notes.unlink()
         verdict = Verdict.FAILED if status else Verdict.NOT_RUN if reason else Verdict.PASSED
+        if status and pid in self.cancelled:
+            verdict = CANCELLED.verdict
+            reason = CANCELLED.reason
         self.end(job, Outcome(verdict, reason, began - self.began, time.monotonic() - began, usage.ru_utime + usage.ru_stime))
 
     def end(self, job: Job, outcome: Outcome) -> None:

@@ -1,4 +1,4 @@
-"""How long each test takes, and how many cores it keeps busy. `DISCO_WEIGH=1 scripts/test all` measures both, and writes weights.tsv."""
+"""How long each test takes, and how many cores it keeps busy. `DISCO_WEIGH=1 scripts/test full` writes both to weights.tsv."""
 
 from __future__ import annotations
 

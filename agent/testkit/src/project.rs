@@ -30,8 +30,7 @@ pub fn variant(folder: &Path, name: &str) -> PathBuf {
     let built =
         if name == "same" { programs::discod() } else { programs::built("examples/variant") };
     let path = folder.join(format!("discod-{name}"));
-    // Stripping the debug information shrinks the program to a quarter of its size. That saves
-    // time, because every node gets a copy.
+    // A program without symbols saves time, because every node gets a copy.
     let stripped = Command::new("strip").arg("-o").arg(&path).arg(&built).status();
     if !stripped.is_ok_and(|status| status.success()) {
         fs::copy(&built, &path).expect("the disk works");

@@ -1,4 +1,4 @@
-//! Tests of `discod` and its parts, with real processes. They need no root.
+//! Tests of `discod` and its parts, with real processes. A few need root or fetched tools.
 
 mod admins;
 mod artifact;

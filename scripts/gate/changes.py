@@ -1,0 +1,130 @@
+"""Chooses the parts of `full` by the subjects of the changed files, for `scripts/test changed`."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from needs import succeeds
+from parts import BASIC, CHECKS, FULL, SEEDS
+from tiers import parts
+
+ROOT = Path(__file__).resolve().parents[2]
+E2E = "ctl/tests/e2e/"
+ALWAYS = parts(*BASIC, SEEDS, *CHECKS)
+
+
+class Subject(NamedTuple):
+    # A file has the subject if a word of its path begins with one of these.
+    stems: str
+    tests: str
+
+
+SUBJECTS = {
+    "cluster": Subject(
+        "cluster raft peers store pki startup upgrade renew compat",
+        "node cluster chaos trouble upgrade older containers:stored:: scenes:share "
+        "memprof:idle memprof:leader-changes memprof:snapshot memprof:joins memprof:load memprof:requests",
+    ),
+    "machines": Subject(
+        "machine provider install sigv4 cloud aws hetzner hosts node_image",
+        "node:providers:: cluster:grows:: cloud machines machine scenes:load scenes:node-image memprof:launches memprof:provider",
+    ),
+    "projects": Subject(
+        "project script deploy build secret folder guestbook",
+        "node:script:: cluster:declared:: cluster:projects:: containers:versions:: ship deploy scenes:scripting scenes:sockets "
+        "memprof:script memprof:hooks memprof:deploys",
+    ),
+    "services": Subject(
+        "service task runner runtime container image health rollout drain",
+        "node:process_runtime:: cluster:live_services:: root containers docker updates wordpress machine "
+        "memprof:tasks memprof:containers memprof:nine",
+    ),
+    "compose": Subject(
+        "compose everyday docker",
+        "containers:compose:: containers:stacks:: docker scenes:habits scenes:folders scenes:beside",
+    ),
+    "volumes": Subject(
+        "volume copies backup restore bucket storage disk files archive",
+        "restic containers:copied:: containers:stored:: docker:kept scenes:files trouble memprof:copies",
+    ),
+    "mirrors": Subject("mirror lease", "mirrors sim:mirrors"),
+    "network": Subject(
+        "net ingress link dns acme certificate traefik",
+        "node:ingress:: node:links:: node:network:: root:certificates:: cluster:public:: containers:https:: containers:linked:: "
+        "network visitors edge memprof:visitors",
+    ),
+}
+
+# The tests of files that are not the product's source. The first pattern that matches the beginning of the path counts.
+OTHER_FILES = {
+    r"README\.md|scripts/images/(wordpress|mariadb)/": "wordpress",
+    r"docs/disco\.d\.ts": "node:script::",
+    r".*\.md$|docs/|\.git|LICENSE|deny\.toml|rustfmt\.toml|Cross\.toml": "",
+    r"Cargo\.(toml|lock)|scripts/tools$|agent/testkit/src/": "full",
+    r"\.ci/|scripts/(test$|lib\.sh|apart|debug-rustc|gate/(parts|tiers)\.py)": "gate",
+    r"memprof/|scripts/(order/|static)": "memprof release",
+    r"scripts/(deb|node-image|release|sbom|install\.sh)$|ctl/tests/e2e/plain-image": "packages node:install::",
+    r"scripts/released|agent/examples/": "upgrade older cluster:upgrade::",
+    r"scripts/(up$|down$|examples/(local|containers)/)": "up cluster",
+    r"scripts/(builder|images/(builder|python)/|examples/guestbook/)|ctl/tests/e2e/(ship_|dockerfiles)": "ship deploy",
+    r"scripts/(cloud/|examples/(aws|hetzner|hosts|site)/)": "cloud node:providers:: machines",
+    r"scripts/examples/project/": "cluster:projects::",
+    r"scripts/images/network/": "network",
+    r"scripts/images/|ctl/tests/stacks/": "root containers",
+    r"scripts/vm$": "machine",
+    r"scripts/": "",
+    r"ctl/tests/e2e/cases/": "docker",
+    r"ctl/tests/e2e/webapp/": "visitors",
+    r"ctl/tests/e2e/server-init": "trouble edge updates",
+    r"ctl/tests/containers/renewed": "upgrade older",
+}
+
+
+def default_base() -> str:
+    """Commits on main that are not pushed count too."""
+    return "origin/main" if succeeds("git", "rev-parse", "--verify", "origin/main") else "main"
+
+
+def changed_files(since: str) -> list[str]:
+    """Committed or not. A renamed file counts under both names."""
+
+    def git(*words: str) -> str:
+        return subprocess.run(["git", *words], capture_output=True, text=True, check=True).stdout
+
+    try:
+        base = git("merge-base", "HEAD", "--end-of-options", since).strip()
+    except subprocess.CalledProcessError:
+        raise LookupError(f"there is no commit `{since}` to compare with: scripts/test changed [--list] [COMMIT]") from None
+    listed = git("diff", "-z", "--name-only", "--no-renames", base) + git("ls-files", "-z", "--others", "--exclude-standard")
+    return listed.split("\0")[:-1]
+
+
+def with_imports(program: str) -> set[str]:
+    """A program in ctl/tests/e2e, and the modules beside it that it needs."""
+    files = [program]
+    for file in files:
+        modules = {f"{E2E}{name}.py" for name in re.findall(r"^\s*(?:from|import) (\w+)", (ROOT / file).read_text(), re.MULTILINE)}
+        files += [module for module in modules if module not in files and (ROOT / module).exists()]
+    return set(files)
+
+
+def tests_of(file: str) -> list[str]:
+    for pattern, tests in OTHER_FILES.items():
+        if re.match(pattern, file):
+            return tests.split()
+    if file.startswith(E2E):
+        return [job.name for job in FULL if job.command and job.command[0].startswith(E2E) and file in with_imports(job.command[0])]
+    if "/src/" not in file and (program := re.search(r"/tests/(\w+)", file)):
+        return [part for part in parts(*FULL) if part == program[1]]
+    subjects = [each for each in SUBJECTS.values() if any(re.search(f"(^|[/_]){stem}", file) for stem in each.stems.split())]
+    # Code without a subject serves all of them, and the gate has a scene of each.
+    words = [word for subject in subjects for word in subject.tests.split()] or ["gate"]
+    return [*words, "sim"] if file.startswith(("agent/core/", "agent/model/")) else words
+
+
+def words_for(files: Sequence[str]) -> list[str]:
+    return list(dict.fromkeys([*ALWAYS, *(word for file in files for word in tests_of(file))]))

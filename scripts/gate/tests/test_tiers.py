@@ -1,0 +1,71 @@
+"""No test may fall between the tiers, the subjects and the manifests."""
+
+import os
+import re
+import subprocess
+import tomllib
+import unittest
+
+from changes import ALWAYS, OTHER_FILES, ROOT, SUBJECTS, tests_of
+from choice import choose, with_earlier
+
+
+def names(*words):
+    return {job.name for job in with_earlier(choose(words), lambda _: True)}
+
+
+class Tiers(unittest.TestCase):
+    def test_each_tier_has_the_one_before(self):
+        self.assertLess(names("basic"), names("gate"))
+        # `sim:histories` has these seeds.
+        self.assertEqual(names("gate") - names("full"), {"seeds"})
+
+    def test_the_gate_optimizes_only_discod(self):
+        self.assertEqual(names("gate") & {"static:discod", "release:build", "compile:sim"}, {"static:discod"})
+
+    def test_full_has_each_program_that_cargo_leaves_out(self):
+        members = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["members"]
+        programs = [test for member in members for test in tomllib.loads((ROOT / member / "Cargo.toml").read_text()).get("test", [])]
+        left_out = {f"compile:{test['name']}" for test in programs if test.get("test") is False}
+        self.assertEqual(left_out | {"compile:sim"}, {name for name in names("full") if name.startswith("compile:")})
+
+
+class Build(unittest.TestCase):
+    def test_tests_add_no_feature_to_a_library_so_that_they_share_the_build_of_up(self):
+        def crates(edges):
+            command = ["cargo", "tree", "--locked", "--workspace", "--prefix=none", "--format={p} {f}", f"--edges={edges}"]
+            return {line.removesuffix(" (*)") for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines()}
+
+        self.assertEqual(crates("normal,build") - crates("normal,build,dev"), set())
+
+
+class Changes(unittest.TestCase):
+    def test_a_file_gets_the_tests_of_its_subject(self):
+        for file, wanted, unwanted in (
+            ("agent/core/src/logic/state/volumes/mirrors.rs", "mirrors restic sim", "visitors machines"),
+            ("agent/net/src/ingress/mod.rs", "visitors edge", "sim restic"),
+            ("ctl/src/compose/mod.rs", "docker", "mirrors"),
+            ("sigv4-ec2/src/lib.rs", "cloud machines", "ship"),
+            ("agent/model/src/command.rs", "gate sim", "full"),
+            ("agent/tests/root/main.rs", "root", "node"),
+            ("ctl/tests/e2e/witness.py", "trouble", "ship"),
+            ("ctl/tests/e2e/habits", "scenes:habits", "scenes:files"),
+            ("Cargo.lock", "full", ""),
+        ):
+            self.assertEqual(set(tests_of(file)) & {*wanted.split(), *unwanted.split()}, set(wanted.split()), file)
+
+    def test_the_subjects_together_have_all_of_full(self):
+        words = " ".join([*ALWAYS, *OTHER_FILES.values(), *(subject.tests for subject in SUBJECTS.values())]).split()
+        self.assertEqual(names("full") - names(*{*words, *tests_of("agent/core/src/lib.rs")} - {"full", "gate"}), set())
+
+    def test_the_subjects_name_modules_that_exist(self):
+        words = " ".join([*OTHER_FILES.values(), *(subject.tests for subject in SUBJECTS.values())])
+        for program, module in re.findall(r"(\w+):(\w+)::", words):
+            self.assertIn(f"mod {module};", next(ROOT.glob(f"*/tests/{program}/main.rs")).read_text())
+
+
+class Index(unittest.TestCase):
+    def test_the_readme_of_the_scripts_names_each_of_them(self):
+        listed = set(re.findall(r"^\| `([^`/]+)/?` \|", (ROOT / "scripts/README.md").read_text(), re.MULTILINE))
+        present = {path.name for path in (ROOT / "scripts").glob("[a-z]*[!~]") if os.access(path, os.X_OK) or path.suffix == ".sh"}
+        self.assertEqual(listed, present)

@@ -1,0 +1,50 @@
+"""Which tests run when. Each tier is a list of words as on the command line: PART, or PART:TEXT for some of its tests."""
+
+from __future__ import annotations
+
+from job import Job
+from parts import BASIC, CHECKS, EXTRA, FULL, SEEDS
+
+
+def parts(*jobs: Job) -> list[str]:
+    return list(dict.fromkeys(job.part for job in jobs))
+
+
+# What CI runs for each change. On two slow cores it must end within 50 minutes, and within 70 with an empty cache.
+GATE = [
+    *parts(*BASIC, SEEDS, *CHECKS),
+    "sim:mirrors",
+    # These need no release, so they use the second core while the first one links `discod`.
+    "node",
+    "root",
+    # Memory at rest, in a bootstrap (`idle`) and in a deploy.
+    "memprof:idle",
+    "memprof:tasks",
+    "memprof:script",
+    "memprof:containers",
+    "memprof:deploys",
+    # Earlier releases.
+    "containers:stored::",
+    "upgrade",
+    # AWS, and hosts over SSH.
+    "machines:on_aws::a_cluster_is_created_repaired_scaled_down_and_deleted",
+    "machines:hosts::three_machines_become_a_cluster",
+    # Containers, and the everyday commands.
+    "docker:one-node",
+    "scenes:habits",
+    # HTTPS.
+    "containers:https::",
+    # Backups, and the restore of a volume and of a cluster.
+    "containers:copied::bucket::",
+    "containers:copied::restored::",
+    # Deploy from git.
+    "deploy",
+]
+
+TIERS = {
+    "basic": parts(*BASIC, SEEDS),
+    "gate": GATE,
+    "full": parts(*BASIC, *CHECKS, *FULL),
+    "all": parts(*BASIC, *CHECKS, *FULL),
+    "extra": ["release", *parts(*EXTRA)],
+}
