@@ -27,7 +27,7 @@ jobs:
       - name: Check the tag against Cargo.toml
         run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - run: git config --global --add safe.directory "$PWD" && rustup component add clippy rustfmt
-      - run: .ci/run
+      - run: scripts/test full
       - run: scripts/test extra
       - run: scripts/release
       - uses: actions/upload-artifact@v4
