@@ -63,7 +63,7 @@ SUBJECTS = {
 OTHER_FILES = {
     r"README\.md|scripts/images/(wordpress|mariadb)/": "wordpress",
     r"docs/disco\.d\.ts": "node:script::",
-    r".*\.md$|docs/|\.git|LICENSE|deny\.toml|rustfmt\.toml|Cross\.toml": "",
+    r".*\.(md|swp)$|docs/|\.github/": "",
     r"Cargo\.(toml|lock)|scripts/tools$|agent/testkit/src/": "full",
     r"\.ci/|scripts/(test$|lib\.sh|apart|debug-rustc|gate/(parts|tiers)\.py)": "gate",
     r"memprof/|scripts/(order/|static)": "memprof release",
@@ -76,7 +76,7 @@ OTHER_FILES = {
     r"scripts/images/network/": "network",
     r"scripts/images/|ctl/tests/stacks/": "root containers",
     r"scripts/vm$": "machine",
-    r"scripts/": "",
+    r"scripts/|[^/]*$": "",
     r"ctl/tests/e2e/cases/": "docker",
     r"ctl/tests/e2e/webapp/": "visitors",
     r"ctl/tests/e2e/server-init": "trouble edge updates",
@@ -107,8 +107,10 @@ def with_imports(program: str) -> set[str]:
     """A program in ctl/tests/e2e, and the modules beside it that it needs."""
     files = [program]
     for file in files:
-        modules = {f"{E2E}{name}.py" for name in re.findall(r"^\s*(?:from|import) (\w+)", (ROOT / file).read_text(), re.MULTILINE)}
-        files += [module for module in modules if module not in files and (ROOT / module).exists()]
+        # A deleted module counts too, because its users now fail.
+        text = (ROOT / file).read_text() if (ROOT / file).exists() else ""
+        modules = {f"{E2E}{name}.py" for name in re.findall(r"^\s*(?:from|import) (\w+)", text, re.MULTILINE)}
+        files += modules.difference(files)
     return set(files)
 
 

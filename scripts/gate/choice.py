@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from difflib import get_close_matches
 
 from job import Job
 from parts import JOBS, OPTIMIZED, with_programs
@@ -24,6 +25,16 @@ def narrowed(expand: Expand, texts: Sequence[str]) -> Expand:
     return matching
 
 
+def unknown(word: str) -> LookupError:
+    if word in ("changed", "--list"):
+        return LookupError(f"`{word}` works only in this form: scripts/test changed [--list] [COMMIT]")
+    if others := [job.name for job in JOBS if job.part == word.partition(":")[0]]:
+        return LookupError(f"there is no `{word}`, only: {' '.join(others)}")
+    if near := get_close_matches(word, ["--failed", "changed", *TIERS, *(job.part for job in JOBS)], n=1, cutoff=0.75):
+        return LookupError(f"there is no part `{word}`; did you mean `{near[0]}`?")
+    return LookupError(f"there is no part `{word}`; to find a test by its name, use `cargo test NAME` or `scripts/test PART:NAME`")
+
+
 def choose(words: Sequence[str]) -> list[Job]:
     """The jobs of these tiers, parts and tests."""
     whole: set[str] = set()
@@ -34,8 +45,7 @@ def choose(words: Sequence[str]) -> list[Job]:
         elif owners := [job.name for job in JOBS if job.expand and word.startswith(f"{job.name}:")]:
             texts.setdefault(owners[0], []).append(word.removeprefix(f"{owners[0]}:"))
         else:
-            others = [job.name for job in JOBS if job.part == word.partition(":")[0]]
-            raise LookupError(f"there is no `{word}`, only: {' '.join(others)}" if others else f"there is no part `{word}`")
+            raise unknown(word)
     some = [replace(job, expand=narrowed(job.expand, texts[job.name])) for job in JOBS if job.expand and job.name in texts.keys() - whole]
     return [job for job in JOBS if job.name in whole] + some
 
@@ -45,7 +55,7 @@ def with_earlier(jobs: Sequence[Job], can_run: Callable[[Job], bool]) -> list[Jo
     chosen = {job.name: job for job in jobs}
     for job in reversed(JOBS):
         if job.name not in chosen and any(job.name in other.after and can_run(other) for other in chosen.values()):
-            chosen[job.name] = job
+            chosen[job.name] = replace(job, implied=True)
     ordered = [chosen[job.name] for job in JOBS if job.name in chosen]
     for build in OPTIMIZED:
         if build in chosen and can_run(chosen[build]):

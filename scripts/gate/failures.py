@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +17,9 @@ class Failures:
     def __init__(self, file: Path) -> None:
         self.file = file
         # For each name, the optimized builds that the job had.
-        self.jobs: dict[str, list[str]] = json.loads(file.read_text()) if file.exists() else {}
+        self.jobs: dict[str, list[str]] = {}
+        with suppress(FileNotFoundError, ValueError):
+            self.jobs = json.loads(file.read_text())
 
     def record(self, job: Job, outcome: Outcome) -> None:
         # A job that has failed without a start was named wrongly, and there is nothing to repeat.

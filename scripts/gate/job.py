@@ -21,6 +21,8 @@ class Job:
     patient: bool = False
     # A cheap check, or something that one needs. Other tests wait for all of these, and do not run if one of them fails.
     cheap: bool = False
+    # It is in this run only because another job needs it.
+    implied: bool = False
     # Of the jobs with the same lock, one runs at a time.
     lock: str = ""
     # It gets a network of its own if it runs as root, so that it meets no other test and reaches nothing outside.

@@ -34,6 +34,7 @@ scripts/test changed [--list] [COMMIT]
 scripts/test --failed     the tests that have failed in this clone, and have not passed since
 scripts/test PART...      these parts. Of an end-to-end part, PART:TEXT has only the tests whose names contain TEXT
 
+The part `long` has the scenes of scripts/soak, and takes hours.
 The cheap checks run first. If one fails, the other cheap checks finish, and the long tests do not run.
 It ends with 1 if a test has failed. A test that cannot run here is listed with the reason. That is a failure too, unless you have
 named only tiers and CI is not set. The logs are in target/test/logs. DISCO_CORES is the number of cores that tests may keep busy.
@@ -72,16 +73,17 @@ def refuse(why: str) -> int:
 
 def changed_jobs(arguments: Sequence[str]) -> list[Job]:
     commits = [word for word in arguments if word != "--list"]
-    if len(commits) > 1:
-        raise LookupError("`changed` takes one commit, and no parts")
+    if len(commits) > 1 or any(word.startswith("-") for word in commits):
+        raise LookupError("`changed` takes only `--list` and one commit")
     since = commits[0] if commits else changes.default_base()
     files = changes.changed_files(since)
     if not files:
         print(f"Nothing differs from {since}. To compare with an earlier commit: scripts/test changed COMMIT")
         return []
-    words = changes.words_for(files)
-    print(*words)
-    return [] if "--list" in arguments else choose(words)
+    print("always:", *changes.ALWAYS)
+    for file in files:
+        print(f"{file}:", " ".join(dict.fromkeys(changes.tests_of(file))) or "nothing further in `full`")
+    return [] if "--list" in arguments else choose(changes.words_for(files))
 
 
 def jobs_of(words: Sequence[str], failures: Failures) -> list[Job]:

@@ -355,6 +355,6 @@ def with_programs(jobs: Sequence[Job], build: str) -> list[Job]:
     """Gives the scenes the programs of this build."""
 
     def is_scene(job: Job) -> bool:
-        return job not in BUILDS and job.env.get("DISCO_BIN") in (DEBUG["DISCO_BIN"], STATIC["DISCO_BIN"])
+        return job.name != "static" and job.env.get("DISCO_BIN") in (DEBUG["DISCO_BIN"], STATIC["DISCO_BIN"])
 
     return [replace(job, after=[*job.after, build], env={**job.env, **OPTIMIZED[build]}) if is_scene(job) else job for job in jobs]

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from job import Job, Outcome, Verdict
-from schedule import niceness, to_start
+from schedule import cheap_checks, niceness, to_start
 from weights import Weight
 
 HERE = Path(__file__).resolve().parent
@@ -53,7 +53,7 @@ class Runner:
                 ready = self.ready()
                 if any(job.cheap and outcome.verdict in self.bad for job, outcome in self.ended.values()):
                     self.cancel_long_jobs()
-                    ready = [job for job in ready if job.cheap]
+                    ready = [job for job in ready if job.name not in self.ended]
                 running = [job for job, _, _ in self.running.values()]
                 for job in to_start(ready, running, self.waiting, self.weights, self.cores):
                     self.start(job)
@@ -98,10 +98,12 @@ class Runner:
 
     def cancel_long_jobs(self) -> None:
         """The cheap checks go on, so that one run shows all their failures."""
-        self.ended |= {job.name: (job, CANCELLED) for job in self.waiting if not job.cheap}
-        self.waiting = [job for job in self.waiting if job.cheap]
+        unfinished = [*self.waiting, *(job for job, _, _ in self.running.values())]
+        kept = cheap_checks(unfinished)
+        self.ended |= {job.name: (job, CANCELLED) for job in self.waiting if job.name not in kept}
+        self.waiting = [job for job in self.waiting if job.name in kept]
         for pid, (job, _, _) in self.running.items():
-            if not job.cheap and pid not in self.cancelled:
+            if job.name not in kept and pid not in self.cancelled:
                 self.cancelled.add(pid)
                 with suppress(OSError):
                     os.kill(pid, signal.SIGTERM)
@@ -146,3 +148,5 @@ class Runner:
                 os.kill(pid, signal.SIGTERM)
         for _, process, _ in self.running.values():
             process.wait()
+        for job in [*self.waiting, *(job for job, _, _ in self.running.values())]:
+            self.ended[job.name] = (job, Outcome(Verdict.NOT_RUN, "the run was interrupted"))

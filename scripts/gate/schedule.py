@@ -17,6 +17,14 @@ def awaited(waiting: Sequence[Job]) -> set[str]:
     return {name for job in waiting for name in job.after}
 
 
+def cheap_checks(jobs: Sequence[Job]) -> set[str]:
+    """The names of the cheap checks among these jobs, and of the builds that they need."""
+    names = {job.name for job in jobs if job.cheap and not job.implied}
+    while further := awaited([job for job in jobs if job.name in names]) - names:
+        names |= further
+    return names
+
+
 def niceness(job: Job, waiting: Sequence[Job]) -> int:
     """Tests with deadlines get the CPU first, then the other cheap checks, then the builds for long tests, and then the rest."""
     if not job.patient:

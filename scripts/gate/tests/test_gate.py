@@ -120,14 +120,15 @@ class Verdicts(unittest.TestCase):
     def test_a_failed_cheap_check_ends_the_long_jobs_but_not_the_other_checks(self):
         got = self.verdicts(
             sh("release", "sleep 1000", patient=True),
-            sh("scene", "true"),
+            sh("compile", "sleep 1000", patient=True, cheap=True, implied=True),
+            sh("scene", "true", after=["compile"]),
             sh("fmt", "false", cheap=True, lock="in turn"),
-            sh("build", "true", cheap=True, lock="in turn"),
+            sh("build", "true", cheap=True, implied=True, lock="in turn"),
             sh("rules", "false", cheap=True, after=["build"]),
         )
-        cancelled = (Verdict.NOT_RUN, "a cheap check has not passed")
+        cancelled = dict.fromkeys(["release", "compile", "scene"], (Verdict.NOT_RUN, "a cheap check has not passed"))
         failed = (Verdict.FAILED, "")
-        self.assertEqual(got, {"release": cancelled, "scene": cancelled, "fmt": failed, "build": (Verdict.PASSED, ""), "rules": failed})
+        self.assertEqual(got, cancelled | {"fmt": failed, "build": (Verdict.PASSED, ""), "rules": failed})
 
     def command(self, jobs, *words, ci=""):
         """The exit code and the output of scripts/test with this table."""
