@@ -11,7 +11,7 @@
 use crate::node::{Node, Stat, is_executor};
 use nix::{time::ClockId, unistd::Pid};
 use std::{
-    fs, io,
+    cmp, fs, io,
     sync::{
         Arc, Condvar, Mutex,
         atomic::{AtomicBool, Ordering},
@@ -26,6 +26,10 @@ pub const INTERVAL: Duration = Duration::from_millis(100);
 
 /// What the kernel needs for one mapping: its `vm_area_struct`, and a place in the tree of them.
 const MAPPING_BYTES: u64 = 200;
+
+/// Two readings of a node agree if its processes together have changed by no more than this.
+const DRIFT_BYTES_MAX: u64 = 256 * 1024;
+const READINGS_MAX: usize = 6;
 
 /// One process at one moment. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -126,7 +130,10 @@ pub struct Sample {
 impl Sample {
     /// Takes a sample. An error means that the root is gone.
     fn take(node: &mut Node, at: Duration) -> io::Result<Sample> {
-        let own = Process::read(node.root())?;
+        let others = node.others();
+        let pids = [&[node.root()], &others[..]].concat();
+        let pss = consistent(|| pids.iter().map(|pid| pss_of(*pid)).collect());
+        let own = Process { pss: pss[0], ..Process::read(node.root())? };
         let mut sample = Sample {
             at,
             footprint: own.pss,
@@ -136,7 +143,7 @@ impl Sample {
             processes: 1,
             scripts: 0,
         };
-        for pid in node.others() {
+        for (pid, pss) in others.into_iter().zip(&pss[1..]) {
             // A helper that has ended in the meantime is not included.
             let read = Process::read(pid);
             // Check again: a process that was found as a helper may have become a separate instance
@@ -144,7 +151,7 @@ impl Sample {
             if let Ok(process) = read
                 && !node.is_other(pid)
             {
-                sample.footprint += process.pss;
+                sample.footprint += pss;
                 sample.anonymous += process.anonymous;
                 sample.unreclaimable += process.unreclaimable;
                 sample.processes += 1;
@@ -153,6 +160,30 @@ impl Sample {
         }
         Ok(sample)
     }
+}
+
+/// In bytes; 0 if the process has ended.
+fn pss_of(pid: u32) -> u64 {
+    let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();
+    field(&rollup, "Pss:").unwrap_or(0) * 1024
+}
+
+/// Reads the PSS of several processes until two readings agree, and returns the larger of these. If
+/// none do, it returns the last one.
+///
+/// The kernel reports one process at a time. A single reading may add the daemon before it unmaps
+/// its code to the executor that has mapped the same code since: a sum that the node never had.
+fn consistent(mut read: impl FnMut() -> Vec<u64>) -> Vec<u64> {
+    let mut last = read();
+    for _ in 1..READINGS_MAX {
+        let next = read();
+        let drift: u64 = last.iter().zip(&next).map(|(last, next)| last.abs_diff(*next)).sum();
+        if drift <= DRIFT_BYTES_MAX {
+            return cmp::max_by_key(last, next, |reading| reading.iter().sum::<u64>());
+        }
+        last = next;
+    }
+    last
 }
 
 /// Whether the process has received SIGKILL, even if its threads have not ended yet.
@@ -421,5 +452,17 @@ mod tests {
             (9, 7, 7)
         );
         assert_eq!((measured.cpu_percent, measured.wakeups_per_second), (2.0, 20.0));
+    }
+
+    #[test]
+    fn memory_that_moves_between_processes_counts_once_and_a_real_peak_counts_whole() {
+        let total_kb = |readings_kb: &[[u64; 2]]| {
+            let mut readings = readings_kb.iter().cycle();
+            let read = || readings.next().unwrap().map(|kb| kb * 1000).to_vec();
+            consistent(read).iter().sum::<u64>() / 1000
+        };
+        assert_eq!(total_kb(&[[5500, 3400], [3700, 3700], [3700, 3750]]), 7450);
+        assert_eq!(total_kb(&[[5500, 3400], [5450, 3400], [3700, 3700]]), 8900);
+        assert_eq!(total_kb(&[[1000, 1000], [9000, 9000]]), 18000, "no two readings agree");
     }
 }
