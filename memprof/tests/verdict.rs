@@ -66,9 +66,11 @@ fn the_measurement_distinguishes_one_megabyte_from_eleven() {
         (9_900_000..=10_100_000).contains(&more),
         "expected a difference of ten million bytes, but measured {more}"
     );
-    // 10 MB need 20 kB of page tables, and the program's code does not count.
+    // 100 MB need 200 kB of page tables, and the program's code does not count. With less memory,
+    // the few tables that depend on the random addresses would hide the difference.
+    let huge = Program::touching(101_000_000).measured();
     let kernel = |measured: &Measured| measured.unreclaimable - measured.anonymous;
-    assert!((10_000..100_000).contains(&(kernel(&large) - kernel(&small))), "{small:?} {large:?}");
+    assert!((150_000..250_000).contains(&(kernel(&huge) - kernel(&small))), "{small:?} {huge:?}");
     assert!(small.unreclaimable < small.footprint, "{small:?}");
 }
 
