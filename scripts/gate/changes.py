@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import subprocess
-from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -126,7 +125,3 @@ def tests_of(file: str) -> list[str]:
     # Code without a subject serves all of them, and the gate has a scene of each.
     words = [word for subject in subjects for word in subject.tests.split()] or ["gate"]
     return [*words, "sim"] if file.startswith(("agent/core/", "agent/model/")) else words
-
-
-def words_for(files: Sequence[str]) -> list[str]:
-    return list(dict.fromkeys([*ALWAYS, *(word for file in files for word in tests_of(file))]))

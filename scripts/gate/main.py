@@ -81,9 +81,12 @@ def changed_jobs(arguments: Sequence[str]) -> list[Job]:
         print(f"Nothing differs from {since}. To compare with an earlier commit: scripts/test changed COMMIT")
         return []
     print("always:", *changes.ALWAYS)
+    words = list(changes.ALWAYS)
     for file in files:
-        print(f"{file}:", " ".join(dict.fromkeys(changes.tests_of(file))) or "nothing further in `full`")
-    return [] if "--list" in arguments else choose(changes.words_for(files))
+        tests = changes.tests_of(file)
+        words += tests
+        print(f"{file}:", " ".join(dict.fromkeys(tests)) or "nothing further in `full`")
+    return [] if "--list" in arguments else choose(words)
 
 
 def jobs_of(words: Sequence[str], failures: Failures) -> list[Job]:

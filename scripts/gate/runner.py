@@ -93,13 +93,15 @@ class Runner:
             self.end(job, Outcome(Verdict.FAILED, str(error)))
             return []
         # Two parts may have the same test.
-        others = [*self.waiting, *(other for other, _ in self.ended.values()), *(other for other, _, _ in self.running.values())]
+        others = [*self.unfinished(), *(other for other, _ in self.ended.values())]
         return [new for new in found if not any(is_same_test(new, other) for other in others)]
+
+    def unfinished(self) -> list[Job]:
+        return [*self.waiting, *(job for job, _, _ in self.running.values())]
 
     def cancel_long_jobs(self) -> None:
         """The cheap checks go on, so that one run shows all their failures."""
-        unfinished = [*self.waiting, *(job for job, _, _ in self.running.values())]
-        kept = cheap_checks(unfinished)
+        kept = cheap_checks(self.unfinished())
         self.ended |= {job.name: (job, CANCELLED) for job in self.waiting if job.name not in kept}
         self.waiting = [job for job in self.waiting if job.name in kept]
         for pid, (job, _, _) in self.running.items():
@@ -148,5 +150,5 @@ class Runner:
                 os.kill(pid, signal.SIGTERM)
         for _, process, _ in self.running.values():
             process.wait()
-        for job in [*self.waiting, *(job for job, _, _ in self.running.values())]:
+        for job in self.unfinished():
             self.ended[job.name] = (job, Outcome(Verdict.NOT_RUN, "the run was interrupted"))

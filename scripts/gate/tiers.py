@@ -45,6 +45,6 @@ TIERS = {
     "basic": parts(*BASIC, SEEDS),
     "gate": GATE,
     "full": parts(*BASIC, *CHECKS, *FULL),
-    "all": parts(*BASIC, *CHECKS, *FULL),
     "extra": ["release", *parts(*EXTRA)],
 }
+TIERS["all"] = TIERS["full"]
