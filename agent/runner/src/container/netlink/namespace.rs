@@ -9,6 +9,7 @@ use rustix::{
     thread::{LinkNameSpaceType, move_into_link_name_space},
 };
 use std::{
+    collections::BTreeSet,
     fs::File,
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -58,6 +59,15 @@ pub(crate) fn listening(pid: u32) -> io::Result<Vec<SocketAddr>> {
     inside(&network_of(pid)?, || {
         Ok(sockets(LISTEN)?.iter().filter_map(|socket| end_of(socket, 0)).collect())
     })
+}
+
+/// The own and the other end of each socket in this thread's network that has sent its FIN, and has
+/// not received that of its peer.
+pub(in crate::container) fn half_closed() -> io::Result<BTreeSet<(SocketAddr, SocketAddr)>> {
+    Ok(sockets(FIN_WAIT)?
+        .iter()
+        .filter_map(|socket| end_of(socket, 0).zip(end_of(socket, 1)))
+        .collect())
 }
 
 /// Breaks the connections of this thread's network that `is_meant` chooses by their own and their

@@ -26,6 +26,7 @@ const SYN_SENT: u8 = 1;
 const SYN_RECEIVED: u8 = 2;
 const ESTABLISHED: u8 = 3;
 const LAST_ACK: u8 = 6;
+const TIME_WAIT: u8 = 7;
 
 pub(super) struct Connection {
     /// The own and the other end, as the caller's socket has them and as the target's socket has
@@ -65,6 +66,12 @@ impl Connection {
     /// Whether it is TCP, and a program may still wait for data on it.
     pub(super) fn may_be_awaited(&self) -> bool {
         matches!(self.tcp_state, Some(SYN_RECEIVED..=LAST_ACK))
+    }
+
+    /// Whether it is TCP, and the kernel has seen two FINs. The second may be a retransmission of
+    /// the first, so only the sockets know whether both sides have closed it.
+    pub(super) fn seems_closed(&self) -> bool {
+        self.tcp_state == Some(TIME_WAIT)
     }
 
     fn can_move(&self) -> bool {

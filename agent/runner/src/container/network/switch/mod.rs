@@ -20,7 +20,7 @@ pub(crate) use frame::remove;
 use self::{frame::SwitchNamespace, policy::Policy, port_mappings::PortForward};
 use super::tables::{AllowedSources, PortMapping};
 use crate::container::netlink::{
-    namespace::{abort, inside, network_of},
+    namespace::{abort, half_closed, inside, network_of},
     routes,
     socket::ask,
 };
@@ -36,7 +36,7 @@ use disco_model::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, ErrorKind},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     os::fd::OwnedFd,
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -277,6 +277,7 @@ impl Switch {
             self.left.iter().filter(|left| self.policy.elsewhere.contains(left)).copied().collect();
         self.left.retain(|left| !moved.contains(left));
         let mut broken = BTreeSet::new();
+        let mut half_closed = HalfClosedSockets { running: &running, listed: BTreeMap::new() };
         self.inside(|| {
             // Mostly the kernel has removed the route already.
             moved
@@ -287,12 +288,14 @@ impl Switch {
                 let is_outdated = connection
                     .call()
                     .is_some_and(|call| self.policy.outdates(call, |at| running.contains_key(&at)));
-                broken.extend(
-                    connection
-                        .ends
-                        .into_iter()
-                        .filter(|_| is_outdated && connection.may_be_awaited()),
-                );
+                if is_outdated && connection.may_be_awaited() {
+                    broken.extend(connection.ends);
+                } else if is_outdated && connection.seems_closed() {
+                    // A busy service leaves too many closed connections to keep them all in memory.
+                    broken.extend(
+                        connection.ends.into_iter().filter(|ends| half_closed.contains(*ends)),
+                    );
+                }
                 is_outdated
             })
         })?;
@@ -342,5 +345,27 @@ impl Switch {
 
     fn inside<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         inside(&self.frame.as_ref().ok_or(ErrorKind::NotConnected)?.network, work)
+    }
+}
+
+/// Lists the half-closed sockets of a network at the first question about it.
+struct HalfClosedSockets<'a> {
+    /// The process of each container, by its address.
+    running: &'a BTreeMap<Ipv4Address, u32>,
+    /// By the container's process. `None` is the switch.
+    listed: BTreeMap<Option<u32>, BTreeSet<(SocketAddr, SocketAddr)>>,
+}
+
+impl HalfClosedSockets<'_> {
+    /// Call this in the switch.
+    fn contains(&mut self, (own, other): (SocketAddr, SocketAddr)) -> bool {
+        let IpAddr::V4(ip) = own.ip() else { return false };
+        let pid = self.running.get(&ip.into()).copied();
+        let list = || match pid {
+            Some(pid) => inside(&network_of(pid)?, half_closed),
+            None => half_closed(),
+        };
+        // The container may have ended meanwhile.
+        self.listed.entry(pid).or_insert_with(|| list().unwrap_or_default()).contains(&(own, other))
     }
 }
