@@ -248,6 +248,7 @@ mod tests {
     use std::{
         path::Path,
         process::{Child, Command},
+        time::{Duration, Instant},
     };
 
     /// A child process that is killed when the test ends.
@@ -255,9 +256,17 @@ mod tests {
 
     impl Sleeper {
         fn start(program: &Path) -> Sleeper {
-            Sleeper(
+            let child = Sleeper(
                 Command::new(program).arg("600").spawn().expect("the program is a copy of sleep"),
-            )
+            );
+            // `spawn` returns in the middle of execve(2), before /proc shows the new program.
+            let command = format!("/proc/{}/cmdline", child.0.id());
+            let deadline = Instant::now() + Duration::from_secs(60);
+            while !fs::read(&command).is_ok_and(|words| words.ends_with(b"600\0")) {
+                assert!(Instant::now() < deadline, "sleep has not started");
+                std::thread::yield_now();
+            }
+            child
         }
     }
 
