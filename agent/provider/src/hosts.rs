@@ -125,13 +125,9 @@ mod tests {
     #[test]
     fn a_host_counts_as_running_if_its_node_listens_and_cannot_be_started_or_stopped() {
         let node = TcpListener::bind("127.0.0.1:0").expect("a port is free");
-        let silent = TcpListener::bind("127.0.0.1:0").expect("a port is free");
-        let address_of = |listener: &TcpListener| {
-            listener.local_addr().expect("the socket is bound").to_string()
-        };
-        let hosts = [("i-1", address_of(&node)), ("i-2", address_of(&silent))]
+        let listening = node.local_addr().expect("the socket is bound").to_string();
+        let hosts = [("i-1", listening), ("i-2", "127.0.0.1:1".into())]
             .map(|(id, address)| Host { id: id.into(), address });
-        drop(silent);
         let provider = HostsProvider::new(hosts.to_vec());
         let states: Vec<_> = provider
             .describe()

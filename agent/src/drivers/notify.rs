@@ -86,11 +86,8 @@ fn for_slack(text: &str) -> String {
 mod tests {
     use super::*;
     use futures_lite::future::block_on;
-    use std::{
-        io::{Read, Write},
-        net::TcpListener,
-        thread,
-    };
+    use std::{io::Write, net::TcpListener, thread};
+    use testkit::http::{CLOSED_PORT, read_request};
 
     fn notice() -> Notice {
         Notice {
@@ -128,8 +125,8 @@ mod tests {
         let answers = thread::spawn(move || {
             for status in ["204 No Content", "302 Found\r\nlocation: /elsewhere", "404 Not Found"] {
                 let (mut client, _) = server.accept().expect("a client connects");
-                let mut received = [0; 4096];
-                assert_ne!(client.read(&mut received).expect("it sends a request"), 0);
+                let request = read_request(&client).expect("it sends a request");
+                assert_eq!(request.body, body(&notice()).to_string().as_bytes());
                 write!(
                     client,
                     "HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
@@ -142,7 +139,7 @@ mod tests {
         assert_eq!(post(&url), Err("it answers 302 Found".into()));
         assert_eq!(post(&url), Err("it answers 404 Not Found".into()));
         answers.join().expect("the server answered all three");
-        let refused = post(&url).expect_err("the server is gone");
+        let refused = post(&format!("http://{CLOSED_PORT}/secret")).expect_err("nothing listens");
         assert!(refused.contains("refused") && !refused.contains("secret"), "{refused}");
     }
 }

@@ -5,6 +5,7 @@ pub mod bucket;
 pub mod chance;
 pub mod cloud;
 pub mod daemon;
+pub mod http;
 pub mod image;
 pub mod impostor;
 pub mod input;

@@ -148,11 +148,8 @@ mod tests {
         );
         assert!(trouble.has_address);
 
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
-            .and_then(|listener| listener.local_addr())
-            .expect("loopback has free ports");
-        let trouble =
-            check("example.org", local(), free.port(), "mine").expect_err("nothing listens there");
+        let trouble = check("example.org", local(), testkit::http::CLOSED_PORT.port(), "mine")
+            .expect_err("nothing listens there");
         assert!(trouble.has_address && trouble.why.contains("cannot be reached"), "{trouble:?}");
 
         let trouble =

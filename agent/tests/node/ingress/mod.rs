@@ -11,7 +11,6 @@ use rig::{BOUND, Rig, THUMBPRINT, ask, get, number, read};
 use std::{
     fs,
     io::Write as _,
-    net::TcpListener,
     sync::atomic::Ordering::SeqCst,
     thread,
     time::{Duration, Instant},
@@ -136,19 +135,12 @@ fn a_task_that_leaves_gets_no_further_request_even_on_an_open_connection() {
     }
 }
 
-/// An address where nothing listens.
-fn nobody() -> std::net::SocketAddr {
-    TcpListener::bind("127.0.0.1:0")
-        .and_then(|socket| socket.local_addr())
-        .expect("loopback has free ports")
-}
-
 #[test]
 fn requests_avoid_dead_tasks_and_wait_for_the_next_one() {
     let rig = Rig::new();
     let one = Task::start(LONG);
     let two = Task::start(LONG);
-    rig.serve_at(&[one.address, nobody(), two.address]);
+    rig.serve_at(&[one.address, testkit::http::CLOSED_PORT, two.address]);
     let mut visitor = rig.tls();
     let answers: Vec<String> =
         (0..60).map(|_| ask(&mut visitor, &get("/", "example.org", ""))).collect();

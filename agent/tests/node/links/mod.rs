@@ -511,9 +511,7 @@ fn logs_of_all_nodes_are_merged_and_a_missing_node_is_reported_in_a_line() {
         here.run(4, "echo three; printf four").await;
         let (address, _serving) = here.serve(&spawner, any_port(), &there, true);
         let (beyond, _serving_too) = there.serve(&spawner, any_port(), &here, true);
-        let nobody = std::net::TcpListener::bind("127.0.0.1:0")
-            .and_then(|socket| socket.local_addr())
-            .expect("loopback has free ports");
+        let nobody = testkit::http::CLOSED_PORT;
         let places = [
             (here.node, address.to_string()),
             (there.node, beyond.to_string()),

@@ -3,7 +3,7 @@
 
 use std::{
     future::Future,
-    io::{Read, Write},
+    io::Write,
     net::{TcpListener, TcpStream},
     path::PathBuf,
     pin::Pin,
@@ -13,6 +13,7 @@ use std::{
 use disco_os::syscall;
 use disco_script::{HostOps, Limits, Modules, ScriptError, ScriptHost, ScriptOptions};
 use serde_json::{Value, json};
+use testkit::http::{CLOSED_PORT, Request, read_request};
 
 use crate::script::session::{Session, memory, options};
 
@@ -70,8 +71,9 @@ fn serve(listener: &TcpListener) {
     let mut kept = Vec::new();
     for connection in listener.incoming() {
         let mut connection = connection.expect("a client connects");
-        let request = read_request(&mut connection);
-        let mut words = request.split(' ');
+        let Ok(Request { head, body }) = read_request(&connection) else { continue };
+        let has_header = |header: &str| head.iter().any(|line| line == header);
+        let mut words = head.first().map_or("", String::as_str).split(' ');
         let method = words.next().unwrap_or_default();
         let path = words.next().unwrap_or_default();
         let (status, body) = match path {
@@ -85,13 +87,13 @@ fn serve(listener: &TcpListener) {
                 "201 Created",
                 format!(
                     "{method} {} {}",
-                    request.contains("x-test: yes"),
-                    request.rsplit("\r\n\r\n").next().unwrap_or_default()
+                    has_header("x-test: yes"),
+                    String::from_utf8_lossy(&body)
                 ),
             ),
             "/login" => (
                 "200 OK\r\nX-Many: 1\r\nx-many: 2",
-                request.contains(": Bearer hunter2\r\n").to_string(),
+                has_header("x-key: Bearer hunter2").to_string(),
             ),
             "/moved" => ("302 Found\r\nlocation: /login", String::new()),
             "/large" => ("200 OK", "x".repeat(1024 * 1024 + 1)),
@@ -103,25 +105,6 @@ fn serve(listener: &TcpListener) {
             "HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}",
             body.len()
         );
-    }
-}
-
-fn read_request(connection: &mut TcpStream) -> String {
-    let mut request = Vec::new();
-    let mut buffer = [0; 1024];
-    loop {
-        let n = connection.read(&mut buffer).unwrap_or(0);
-        request.extend_from_slice(&buffer[..n]);
-        let text = String::from_utf8_lossy(&request).to_ascii_lowercase();
-        let body_at = text.find("\r\n\r\n").map(|at| at + 4);
-        let length = text
-            .split("content-length: ")
-            .nth(1)
-            .and_then(|rest| rest.split("\r\n").next()?.parse::<usize>().ok())
-            .unwrap_or(0);
-        if n == 0 || body_at.is_some_and(|at| request.len() >= at + length) {
-            return String::from_utf8_lossy(&request).into_owned();
-        }
     }
 }
 
@@ -182,8 +165,7 @@ fn fetch_sends_a_secret_only_where_the_script_says_and_a_confined_script_stays_o
 fn fetch_reads_answers_within_its_bounds() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("the socket is bound");
     let address = listener.local_addr().expect("the socket is bound");
-    let dead =
-        TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("the address is free");
+    let dead = CLOSED_PORT;
     let server = thread::spawn(move || serve(&listener));
     let at = |path: &str| format!("`http://{address}{path}`");
     let statements = [

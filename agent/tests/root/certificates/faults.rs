@@ -11,12 +11,13 @@ use rustls::{
     pki_types::{PrivateKeyDer, ServerName},
 };
 use std::{
-    io::{self, BufRead, BufReader, Read, Write},
+    io::{self, Read, Write},
     net::{TcpListener, TcpStream},
     sync::{Arc, Mutex},
     thread,
 };
 use testkit::{
+    http::{Request, read_request},
     pebble::{LONG_SECS, Pebble, inside},
     wait::{BOUND, until},
 };
@@ -63,20 +64,14 @@ fn proxy(pebble: &Pebble) -> CertificateAuthority {
                 socket,
             );
             // Ignore an error: the caller may have closed the connection.
-            let _ = pass_on(BufReader::new(caller), &client);
+            let _ = pass_on(caller, &client);
         }
     });
     CertificateAuthority::new("https://127.0.0.1:14001/dir", Some(cert.pem()))
 }
 
-fn pass_on(mut caller: BufReader<impl Read + Write>, tls: &Arc<ClientConfig>) -> io::Result<()> {
-    let head: Vec<String> =
-        caller.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-    let length = head
-        .iter()
-        .find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok());
-    let mut body = vec![0; length.unwrap_or(0)];
-    caller.read_exact(&mut body)?;
+fn pass_on(mut caller: impl Read + Write, tls: &Arc<ClientConfig>) -> io::Result<()> {
+    let Request { head, body } = read_request(&mut caller)?;
     let fault = FAULT
         .lock()
         .expect("no holder panics")
@@ -86,7 +81,7 @@ fn pass_on(mut caller: BufReader<impl Read + Write>, tls: &Arc<ClientConfig>) ->
             format!(r#"{{"type": "urn:ietf:params:acme:error:{kind}", "status": {status}}}"#);
         let wait = if status == 429 { "Retry-After: 600\r\n" } else { "" };
         return write!(
-            caller.get_mut(),
+            caller,
             "HTTP/1.1 {status} No\r\n{wait}Connection: close\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
@@ -101,7 +96,7 @@ fn pass_on(mut caller: BufReader<impl Read + Write>, tls: &Arc<ClientConfig>) ->
             _ => "{}",
         };
         return write!(
-            caller.get_mut(),
+            caller,
             "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
@@ -123,7 +118,7 @@ fn pass_on(mut caller: BufReader<impl Read + Write>, tls: &Arc<ClientConfig>) ->
     if fault.is_some() && answer.starts_with(b"HTTP/1.1 200") {
         return caller.read(&mut [0]).map(drop);
     }
-    caller.get_mut().write_all(&answer)
+    caller.write_all(&answer)
 }
 
 /// Injects the fault, and repeats the call until it has a result.

@@ -4,13 +4,14 @@
 use crate::live_services::signal;
 use serde_json::Value;
 use std::{
-    io::{BufRead as _, BufReader, Read as _, Write as _},
+    io::Write as _,
     net::TcpListener,
     sync::{Arc, Mutex},
     thread,
     time::Duration,
 };
 use testkit::{
+    http::read_request,
     project::{Project, kill},
     wait::wait_until,
 };
@@ -33,17 +34,8 @@ impl Receiver {
         // The thread ends with this test program.
         thread::spawn(move || {
             for (number, stream) in listener.incoming().enumerate() {
-                let mut stream = BufReader::new(stream.expect("a client connects"));
-                let mut line = String::new();
-                let mut length = 0;
-                while stream.read_line(&mut line).is_ok_and(|read| read > 2) {
-                    if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
-                        length = value.trim().parse().expect("a number");
-                    }
-                    line.clear();
-                }
-                let mut body = vec![0; length];
-                stream.read_exact(&mut body).expect("the body is complete");
+                let mut stream = stream.expect("a client connects");
+                let body = read_request(&stream).expect("the request is complete").body;
                 let status = if number == 0 { "503 Service Unavailable" } else { "200 OK" };
                 if number > 0 {
                     bodies
@@ -52,7 +44,7 @@ impl Receiver {
                         .push(serde_json::from_slice(&body).expect("the body is JSON"));
                 }
                 write!(
-                    stream.get_mut(),
+                    stream,
                     "HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
                 )
                 .expect("the client reads");
