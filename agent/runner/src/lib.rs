@@ -275,6 +275,7 @@ impl PreparedRunner {
         // This ends at once on a node without root or nftables, which has no switch either.
         let _watching =
             spawner.spawn(network::switch::watch_firewall(switch.clone(), folder.clone()));
+        let _keeping = spawner.spawn(network::switch::watch_half_closed(switch.clone()));
         // `adopt` has reopened the tasks' pipes, so the inherited descriptors can be closed.
         // Closing them also makes the old mover exit.
         drop(former_output);

@@ -30,6 +30,8 @@ use std::{io, os::unix::net::UnixStream, path::PathBuf, time::Duration};
 const SETTLED: Duration = Duration::from_millis(200);
 /// The kernel does not report all changes that end a trouble, like those of legacy iptables.
 const TROUBLE_AGAIN: Duration = Duration::from_secs(15);
+/// The kernel forgets a connection 120 s after it seems closed.
+const HALF_CLOSED_INTERVAL: Duration = Duration::from_secs(50);
 
 /// Serves `LinkRequest::Switch`.
 pub(crate) async fn serve(
@@ -82,6 +84,20 @@ async fn follow(
         }
     }
     Ok(())
+}
+
+/// Calls `Switch::keep_half_closed` often enough.
+pub(crate) async fn watch_half_closed(switch: SharedSwitch) {
+    // Only root has a switch.
+    if syscall::effective_uid() != 0 {
+        return;
+    }
+    loop {
+        Timer::after(HALF_CLOSED_INTERVAL).await;
+        if let Err(error) = switch.with(|switch| switch.keep_half_closed()).await {
+            log::warn!("cannot keep half-closed connections: {error}");
+        }
+    }
 }
 
 /// Checks the machine's rules for containers now, and whenever its nftables rules or its forwarding

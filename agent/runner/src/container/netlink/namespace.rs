@@ -20,6 +20,7 @@ use std::{
 /// States of TCP, as bits.
 const ESTABLISHED: u32 = 1 << 1;
 const FIN_WAIT: u32 = 1 << 4 | 1 << 5;
+const CLOSE_WAIT: u32 = 1 << 8;
 const LISTEN: u32 = 1 << 10;
 
 pub(in crate::container) fn network_of(pid: u32) -> io::Result<File> {
@@ -61,10 +62,11 @@ pub(crate) fn listening(pid: u32) -> io::Result<Vec<SocketAddr>> {
     })
 }
 
-/// The own and the other end of each socket in this thread's network that has sent its FIN, and has
-/// not received that of its peer.
-pub(in crate::container) fn half_closed() -> io::Result<BTreeSet<(SocketAddr, SocketAddr)>> {
-    Ok(sockets(FIN_WAIT)?
+/// The own and the other end of each socket in this thread's network that has either sent or
+/// received a FIN, but not both.
+pub(in crate::container) fn half_closed_sockets() -> io::Result<BTreeSet<(SocketAddr, SocketAddr)>>
+{
+    Ok(sockets(FIN_WAIT | CLOSE_WAIT)?
         .iter()
         .filter_map(|socket| end_of(socket, 0).zip(end_of(socket, 1)))
         .collect())

@@ -1,4 +1,4 @@
-//! Reads and deletes the connections that the kernel tracks in this thread's network
+//! Reads, prolongs and deletes the connections that the kernel tracks in this thread's network
 //! (linux/netfilter/nfnetlink_conntrack.h).
 
 use super::{super::tables::PortMapping, policy::TrackedConnection};
@@ -14,17 +14,20 @@ use std::{
 };
 
 /// Types of messages.
+const UPDATE: u16 = 1 << 8;
 const GET: u16 = 1 << 8 | 1;
 const DELETE: u16 = 1 << 8 | 2;
 /// Attributes.
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
 const TCP_STATE: [u16; 3] = [4, 1, 1];
+const TIMEOUT: u16 = 7;
 const MARK: u16 = 8;
 /// States of TCP.
 const SYN_SENT: u8 = 1;
 const SYN_RECEIVED: u8 = 2;
 const ESTABLISHED: u8 = 3;
+const CLOSE_WAIT: u8 = 5;
 const LAST_ACK: u8 = 6;
 const TIME_WAIT: u8 = 7;
 
@@ -63,15 +66,14 @@ impl Connection {
         self.tcp_state == Some(ESTABLISHED)
     }
 
-    /// Whether it is TCP, and a program may still wait for data on it.
+    /// Whether it is TCP, its target has answered, and the kernel has seen at most one FIN.
     pub(super) fn may_be_awaited(&self) -> bool {
-        matches!(self.tcp_state, Some(SYN_RECEIVED..=LAST_ACK))
+        matches!(self.tcp_state, Some(SYN_RECEIVED..=CLOSE_WAIT))
     }
 
-    /// Whether it is TCP, and the kernel has seen two FINs. The second may be a retransmission of
-    /// the first, so only the sockets know whether both sides have closed it.
+    /// Whether it is TCP, and the kernel has seen two FINs. See `half_closed`.
     pub(super) fn seems_closed(&self) -> bool {
-        self.tcp_state == Some(TIME_WAIT)
+        matches!(self.tcp_state, Some(LAST_ACK | TIME_WAIT))
     }
 
     fn can_move(&self) -> bool {
@@ -101,21 +103,33 @@ pub(super) fn each(mut take: impl FnMut(&Connection)) -> io::Result<()> {
 }
 
 /// Deletes the connections that `is_meant` chooses.
-pub(super) fn forget(mut is_meant: impl FnMut(&Connection) -> bool) -> io::Result<()> {
-    let mut deletions = Vec::new();
+pub(super) fn forget(is_meant: impl FnMut(&Connection) -> bool) -> io::Result<()> {
+    change(is_meant, |named| Message::new(DELETE, 0, named))
+}
+
+/// Keeps the connections that `is_meant` chooses for this long. Their next packet sets the usual
+/// timeout again.
+pub(super) fn keep(seconds: u32, is_meant: impl FnMut(&Connection) -> bool) -> io::Result<()> {
+    change(is_meant, |named| Message::new(UPDATE, 0, named.number(TIMEOUT, seconds)))
+}
+
+/// `request` gets the attributes that name a chosen connection.
+fn change(
+    mut is_meant: impl FnMut(&Connection) -> bool,
+    request: impl Fn(Attributes) -> Message,
+) -> io::Result<()> {
+    let mut requests = Vec::new();
     socket::each(NETFILTER, Message::new(GET, 0, Attributes::after(&[0; 4])), |answer| {
         let (header, attributes) = answer.split_at(4);
         if Connection::read(attributes).is_some_and(|connection| is_meant(&connection)) {
             let named = |tuple| {
                 Attributes::after(&[header[0], 0, 0, 0]).nest(ORIGINAL, Attributes::after(tuple))
             };
-            deletions.extend(
-                find(attributes, &[ORIGINAL]).map(|tuple| Message::new(DELETE, 0, named(tuple))),
-            );
+            requests.extend(find(attributes, &[ORIGINAL]).map(|tuple| request(named(tuple))));
         }
     })?;
-    for some in deletions.chunks(64) {
-        // One may have expired meanwhile. The kernel still deletes the others.
+    for some in requests.chunks(64) {
+        // One may have expired meanwhile. The kernel still changes the others.
         let _ = socket::ask(Some(NETFILTER), some);
     }
     Ok(())

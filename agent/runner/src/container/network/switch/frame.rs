@@ -64,7 +64,7 @@ const OF_INTERFACES: [(&str, &str); 8] = [
     // then.
     ("ignore_routes_with_linkdown", "0"),
 ];
-const SETTINGS: [(&str, &str); 7] = [
+const SETTINGS: [(&str, &str); 8] = [
     ("ipv4/icmp_ratemask", "0"),
     // The ingress may open many short connections to one task.
     ("ipv4/ip_local_port_range", "1024 65535"),
@@ -75,6 +75,8 @@ const SETTINGS: [(&str, &str); 7] = [
     ("netfilter/nf_conntrack_tcp_timeout_established", "1728000"),
     ("netfilter/nf_conntrack_tcp_timeout_close_wait", "432000"),
     ("netfilter/nf_conntrack_tcp_timeout_fin_wait", "432000"),
+    // As long as TIME_WAIT, so that `Switch::keep_half_closed` comes in time.
+    ("netfilter/nf_conntrack_tcp_timeout_last_ack", "120"),
 ];
 
 #[derive(Encode, Decode)]

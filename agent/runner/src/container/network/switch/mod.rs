@@ -9,6 +9,7 @@
 
 mod connections;
 mod frame;
+mod half_closed;
 mod policy;
 mod port_mappings;
 mod rules;
@@ -17,10 +18,13 @@ mod traffic;
 
 pub(crate) use frame::remove;
 
-use self::{frame::SwitchNamespace, policy::Policy, port_mappings::PortForward};
+use self::{
+    frame::SwitchNamespace, half_closed::HalfClosedSockets, policy::Policy,
+    port_mappings::PortForward,
+};
 use super::tables::{AllowedSources, PortMapping};
 use crate::container::netlink::{
-    namespace::{abort, half_closed, inside, network_of},
+    namespace::{abort, inside, network_of},
     routes,
     socket::ask,
 };
@@ -36,7 +40,7 @@ use disco_model::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, ErrorKind},
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     os::fd::OwnedFd,
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -268,16 +272,37 @@ impl Switch {
         self.open_doors()
     }
 
+    /// Keeps the kernel from forgetting the connections that it wrongly tracks as closed.
+    pub(crate) fn keep_half_closed(&self) -> io::Result<()> {
+        /// Each call renews this. It is long so that it outlasts a restart of the runner.
+        const KEPT_SECONDS: u32 = 3600;
+        if !self.exists() {
+            return Ok(());
+        }
+        let running = self.running();
+        let mut half_closed = HalfClosedSockets::of(&running);
+        self.inside(|| {
+            connections::keep(KEPT_SECONDS, |connection| {
+                connection.seems_closed()
+                    && connection.ends.into_iter().any(|ends| half_closed.contains(ends))
+            })
+        })
+    }
+
+    /// The process of each container, by its address.
+    fn running(&self) -> BTreeMap<Ipv4Address, u32> {
+        self.plugs.values().map(|plug| (plug.address, plug.pid)).collect()
+    }
+
     /// Waiting SYNs and datagrams move to another task only when the kernel has forgotten their
     /// connection.
     fn forget_outdated(&mut self) -> io::Result<()> {
-        let running: BTreeMap<Ipv4Address, u32> =
-            self.plugs.values().map(|plug| (plug.address, plug.pid)).collect();
+        let running = self.running();
         let moved: Vec<Ipv4Address> =
             self.left.iter().filter(|left| self.policy.elsewhere.contains(left)).copied().collect();
         self.left.retain(|left| !moved.contains(left));
         let mut broken = BTreeSet::new();
-        let mut half_closed = HalfClosedSockets { running: &running, listed: BTreeMap::new() };
+        let mut half_closed = HalfClosedSockets::of(&running);
         self.inside(|| {
             // Mostly the kernel has removed the route already.
             moved
@@ -291,7 +316,7 @@ impl Switch {
                 if is_outdated && connection.may_be_awaited() {
                     broken.extend(connection.ends);
                 } else if is_outdated && connection.seems_closed() {
-                    // A busy service leaves too many closed connections to keep them all in memory.
+                    // Collect only the half-closed ones: a busy service has very many closed ones.
                     broken.extend(
                         connection.ends.into_iter().filter(|ends| half_closed.contains(*ends)),
                     );
@@ -345,27 +370,5 @@ impl Switch {
 
     fn inside<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         inside(&self.frame.as_ref().ok_or(ErrorKind::NotConnected)?.network, work)
-    }
-}
-
-/// Lists the half-closed sockets of a network at the first question about it.
-struct HalfClosedSockets<'a> {
-    /// The process of each container, by its address.
-    running: &'a BTreeMap<Ipv4Address, u32>,
-    /// By the container's process. `None` is the switch.
-    listed: BTreeMap<Option<u32>, BTreeSet<(SocketAddr, SocketAddr)>>,
-}
-
-impl HalfClosedSockets<'_> {
-    /// Call this in the switch.
-    fn contains(&mut self, (own, other): (SocketAddr, SocketAddr)) -> bool {
-        let IpAddr::V4(ip) = own.ip() else { return false };
-        let pid = self.running.get(&ip.into()).copied();
-        let list = || match pid {
-            Some(pid) => inside(&network_of(pid)?, half_closed),
-            None => half_closed(),
-        };
-        // The container may have ended meanwhile.
-        self.listed.entry(pid).or_insert_with(|| list().unwrap_or_default()).contains(&(own, other))
     }
 }

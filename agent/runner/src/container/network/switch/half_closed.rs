@@ -1,0 +1,47 @@
+//! Finds the half-closed connections that the kernel tracks as closed.
+//!
+//! Connection tracking takes a retransmitted FIN for the FIN of the other side, and forgets the
+//! connection two minutes later. Only the sockets know that one direction is still open.
+
+use crate::container::netlink::namespace::{half_closed_sockets, inside, network_of};
+use disco_model::network::table::Ipv4Address;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::ErrorKind,
+    net::{IpAddr, SocketAddr},
+};
+
+/// Lists the half-closed sockets of a network at the first question about it.
+pub(super) struct HalfClosedSockets<'a> {
+    running: &'a BTreeMap<Ipv4Address, u32>,
+    /// By the container's process. `None` is the switch.
+    listed: BTreeMap<Option<u32>, BTreeSet<(SocketAddr, SocketAddr)>>,
+}
+
+impl<'a> HalfClosedSockets<'a> {
+    /// `running`: the process of each container, by its address.
+    pub(super) fn of(running: &'a BTreeMap<Ipv4Address, u32>) -> Self {
+        HalfClosedSockets { running, listed: BTreeMap::new() }
+    }
+
+    /// Call this in the switch.
+    pub(super) fn contains(&mut self, (own, other): (SocketAddr, SocketAddr)) -> bool {
+        let IpAddr::V4(ip) = own.ip() else { return false };
+        let pid = self.running.get(&ip.into()).copied();
+        self.listed.entry(pid).or_insert_with(|| list(pid)).contains(&(own, other))
+    }
+}
+
+fn list(pid: Option<u32>) -> BTreeSet<(SocketAddr, SocketAddr)> {
+    let listed = match pid {
+        Some(pid) => network_of(pid).and_then(|network| inside(&network, half_closed_sockets)),
+        None => half_closed_sockets(),
+    };
+    listed.unwrap_or_else(|error| {
+        // A container may have ended meanwhile.
+        if error.kind() != ErrorKind::NotFound {
+            log::warn!("cannot list half-closed connections: {error}");
+        }
+        BTreeSet::new()
+    })
+}
