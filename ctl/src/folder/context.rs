@@ -134,7 +134,14 @@ pub struct Identity {
 /// The kernel releases the lock when the process ends.
 #[derive(Debug)]
 pub struct Lock {
-    _file: File,
+    file: File,
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        // Closing is not enough: a child that another thread has forked shares the lock until exec.
+        let _ = self.file.unlock();
+    }
 }
 
 impl Context {
@@ -401,7 +408,7 @@ impl Context {
                 .is_ok_and(|now| now.ino() == metadata.ino() && now.dev() == metadata.dev())
             {
                 lock_file::write_pid(&mut file).map_err(|e| broken(&e))?;
-                return Ok(Lock { _file: file });
+                return Ok(Lock { file });
             }
         }
     }
