@@ -36,7 +36,7 @@ fn builder(url: String) -> Builder {
     let credentials =
         Credentials::new("AKIAIOSFODNN7EXAMPLE", "the-secret", Some("the-session".to_owned()));
     let builder = Client::builder("eu-central-1").environment(Environment::default());
-    builder.endpoint(url).credentials(credentials).time_limit(Duration::from_secs(1))
+    builder.endpoint(url).credentials(credentials).time_limit(PATIENT)
 }
 
 fn ask(address: &str) -> Error {

@@ -126,7 +126,8 @@ mod tests {
     fn a_host_counts_as_running_if_its_node_listens_and_cannot_be_started_or_stopped() {
         let node = TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let listening = node.local_addr().expect("the socket is bound").to_string();
-        let hosts = [("i-1", listening), ("i-2", "127.0.0.1:1".into())]
+        let closed = "127.0.0.1:1".to_owned();
+        let hosts = [("i-1", listening), ("i-2", closed)]
             .map(|(id, address)| Host { id: id.into(), address });
         let provider = HostsProvider::new(hosts.to_vec());
         let states: Vec<_> = provider

@@ -17,14 +17,15 @@ pub struct Request {
 
 /// Reads the only request of a connection, in however many pieces it arrives. A server that closes
 /// its socket with unread data resets the connection, and the client may then lose the answer.
+/// A body must have a Content-Length.
 ///
 /// # Errors
-/// The connection fails, or ends within the body.
+/// The connection fails, or ends within the request.
 pub fn read_request(connection: impl Read) -> io::Result<Request> {
     let mut reader = BufReader::new(connection);
     let mut head = Vec::new();
-    for line in reader.by_ref().lines() {
-        let line = line?;
+    loop {
+        let line = reader.by_ref().lines().next().ok_or(io::ErrorKind::UnexpectedEof)??;
         if line.is_empty() {
             break;
         }

@@ -183,7 +183,9 @@ mod tests {
         let here = taken
             .into_iter()
             .filter(|socket| rustix::net::getsockname(socket).is_ok_and(|at| at == address.into()));
-        assert_eq!(here.count(), 1);
+        // A copy can get the number of a socket that another test has just closed, and is then copied again.
+        let inode = |socket| rustix::fs::fstat(socket).expect("it is open").st_ino;
+        assert_eq!(here.map(inode).collect::<std::collections::BTreeSet<_>>().len(), 1);
         assert!(
             InspectedProcess::open(pid, &[user + 1])
                 .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)

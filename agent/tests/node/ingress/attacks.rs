@@ -107,9 +107,11 @@ fn no_request_can_be_smuggled_to_a_task() {
         let mut visitor = rig.tls();
         let request = format!("POST /outer HTTP/1.1\r\nHost: example.org\r\n{head}\r\n{body}");
         visitor.write_all(request.as_bytes()).expect("the process reads");
-        visitor.sock.set_read_timeout(Some(Duration::from_millis(500))).expect("a time above 0");
         // In each answer, the task echoes the request head that it received.
-        let answers = read(&mut visitor, Some("no answer has this"));
+        let mut answers = read(&mut visitor, None);
+        assert!(answers.starts_with("HTTP/1.1 "), "{what}: no answer");
+        visitor.sock.set_read_timeout(Some(Duration::from_millis(500))).expect("a time above 0");
+        answers += &read(&mut visitor, Some("no answer has this"));
         for seen in answers.split("POST /outer").skip(1) {
             let seen = seen.split("\r\n\r\n").next().unwrap_or_default().to_ascii_lowercase();
             assert!(

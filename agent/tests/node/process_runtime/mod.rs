@@ -272,6 +272,12 @@ fn all_processes_of_a_task_end_even_without_a_cgroup() {
         rig.line(1, |line| line == "ready");
         let log = fs::read_to_string(rig.logs.join("1.web/log")).expect("the task has a log");
         let children: Vec<u32> = log.lines().filter_map(|line| line.parse().ok()).collect();
+        for child in &children {
+            until("the child runs sleep", BOUND, || {
+                let status = fs::read_to_string(format!("/proc/{child}/stat")).ok()?;
+                status.contains("(sleep) S").then_some(())
+            });
+        }
         let bystander = Command::new("sleep")
             .arg("1003")
             .env("DISCO_TASK", "web.1")

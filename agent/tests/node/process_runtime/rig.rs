@@ -127,9 +127,14 @@ impl Rig {
     }
 
     pub async fn ended(&self) -> ProcessExit {
-        match self.event().await.1 {
-            TaskEvent::Ended(exit) => exit,
-            other => panic!("the task should have ended: {other:?}"),
+        let begun = std::time::Instant::now();
+        loop {
+            match self.event().await.1 {
+                TaskEvent::Ended(exit) => return exit,
+                // A failing check is reported each time, until the runner has stopped the task.
+                TaskEvent::Checked { failure: Some(_) } if begun.elapsed() < BOUND => {}
+                other => panic!("the task should have ended: {other:?}"),
+            }
         }
     }
 

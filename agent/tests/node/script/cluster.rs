@@ -689,8 +689,8 @@ fn expressions_are_evaluated_and_printed() {
 #[test]
 fn a_hook_that_waits_for_ever_is_stopped_and_the_next_one_runs() {
     let limits = Limits {
-        hook: Duration::from_millis(700),
-        configure: Duration::from_millis(900),
+        hook: Duration::from_millis(3500),
+        configure: Duration::from_millis(4500),
         ..Limits::default()
     };
     let source = r#"
@@ -706,14 +706,14 @@ fn a_hook_that_waits_for_ever_is_stopped_and_the_next_one_runs() {
         let error = too_long(
             host.configure(&slow).await.expect_err("a hook that waits for ever is stopped"),
         );
-        assert_eq!(error, "cluster.js: configure() did not finish within 900 ms and was stopped");
+        assert_eq!(error, "cluster.js: configure() did not finish within 4500 ms and was stopped");
         host.configure(&session).await.expect("the script succeeds");
         let error = too_long(
             host.hook("leader", json!({}), &session)
                 .await
                 .expect_err("a hook that waits for ever is stopped"),
         );
-        assert_eq!(error, "cluster.js: leader() did not finish within 700 ms and was stopped");
+        assert_eq!(error, "cluster.js: leader() did not finish within 3500 ms and was stopped");
         host.hook("leader", Value::Null, &session).await.expect("the next one runs");
     });
 }

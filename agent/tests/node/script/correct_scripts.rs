@@ -145,7 +145,7 @@ fn a_cluster_object_survives_the_idle_exit_of_its_executor() {
     let mut options = options(memory(&[("client.js", source)]));
     // The idle limit must be long enough that the executor does not exit between two consecutive
     // calls, even on a busy machine.
-    options.limits.idle = Duration::from_millis(1000);
+    options.limits.idle = Duration::from_secs(4);
     let session = Session::default();
     smol::block_on(async {
         let mut host = ScriptHost::start(options).await.expect("the executor starts");

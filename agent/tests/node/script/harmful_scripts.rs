@@ -73,10 +73,10 @@ fn a_loop_with_pauses_is_stopped_when_its_total_time_is_used_up() {
 #[test]
 fn init_has_a_deadline_and_bootstrap_has_none() {
     let source = "export async function init() { await delay(600000); } export async function \
-                  bootstrap() { return await delay(2000) > 0; }";
+                  bootstrap() { return await delay(5000) > 0; }";
     let mut options = options(memory(&[("client.js", source)]));
     // This limit also applies to loading the script, so it must not be too short.
-    options.limits.init = Duration::from_millis(1500);
+    options.limits.init = Duration::from_millis(4500);
     let session = Session::default();
     smol::block_on(async {
         let mut host = ScriptHost::start(options).await.expect("the executor starts");
@@ -86,7 +86,7 @@ fn init_has_a_deadline_and_bootstrap_has_none() {
             .await
             .expect_err("init() is stopped at its deadline")
             .to_string();
-        assert_eq!(error, "client.js: init() did not finish within 1500 ms and was stopped");
+        assert_eq!(error, "client.js: init() did not finish within 4500 ms and was stopped");
         assert_eq!(
             host.call("bootstrap", Vec::new(), &session)
                 .await

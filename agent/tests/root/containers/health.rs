@@ -50,8 +50,9 @@ fn the_check_of_an_image_runs_in_its_container_unless_the_service_turns_it_off()
     let check = "[ -e /works ] || { echo $GREETING from $HOSTNAME; exit 1; }";
     image.health = often(HealthCheck::Command(["sh", "-c", check].map(str::to_owned).into()));
     let mut rig = ground.connect();
-    rig.start(&shell(1, "sleep 1; touch /works; exec sleep 1000"), &image);
+    rig.start(&shell(1, "exec sleep 1000"), &image);
     assert_eq!(result(&mut rig).as_deref(), Some("exit code 1: hello from web-1"));
+    ground.exec(1, &["touch", "/works"], None).expect("the process runs");
     until_passed(&mut rig);
     end(&mut rig, 1);
 

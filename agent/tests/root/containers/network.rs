@@ -57,9 +57,18 @@ fn answer(network: &Network, address: &str, port: u16) -> String {
 
 /// A shell command that prints the last line of a page, or `none`.
 fn visit(address: &str, port: u16) -> String {
+    visit_within(2, address, port)
+}
+
+/// Like `visit`, for a page that must arrive, also on a busy machine.
+fn patient_visit(address: &str, port: u16) -> String {
+    visit_within(BOUND.as_secs(), address, port)
+}
+
+fn visit_within(seconds: u64, address: &str, port: u16) -> String {
     format!(
-        "(printf 'GET /cgi-bin/who HTTP/1.0\\r\\n\\r\\n' | nc -w 2 {address} {port} || echo none) \
-         2>/dev/null | tail -n 1; echo; "
+        "(printf 'GET /cgi-bin/who HTTP/1.0\\r\\n\\r\\n' | nc -w {seconds} {address} {port} \
+         || echo none) 2>/dev/null | tail -n 1; echo; "
     )
 }
 
@@ -135,12 +144,15 @@ fn a_port_is_open_at_the_nodes_address_and_nowhere_else(way: Way) {
     other.text(&format!("ip route add {inside} via {NODE}"));
     assert_eq!(other.page(at(inside, 80)), None);
     // Containers reach only public ports, their own too, and only at the node's address.
-    let from = |task, address, port| {
-        ground.exec(task, &["sh", "-c", &visit(address, port)], None).expect("the process runs").0
+    let from = |task, script: String| {
+        ground.exec(task, &["sh", "-c", &script], None).expect("the process runs").0
     };
-    assert!(!from(2, inside, 80).contains("visitor"));
-    assert!(!from(2, NODE, ports[&80]).contains("visitor"));
-    assert!(from(1, NODE, 8080).contains("at web-2") && from(2, NODE, 8080).contains("at web-2"));
+    assert!(!from(2, visit(inside, 80)).contains("visitor"));
+    assert!(!from(2, visit(NODE, ports[&80])).contains("visitor"));
+    assert!(
+        from(1, patient_visit(NODE, 8080)).contains("at web-2")
+            && from(2, patient_visit(NODE, 8080)).contains("at web-2")
+    );
     for number in [1, 2] {
         rig.stop(number, 9, 0);
     }
@@ -159,7 +171,7 @@ fn a_container_reaches_other_machines_but_not_the_nodes_loopback_or_the_metadata
     serve(&ground.network, "127.0.0.1");
     let mut rig = way.connect(&ground, HOST);
     let forbidden = visit("169.254.169.254", 80) + &visit("127.0.0.1", 80);
-    let script = visit("203.0.113.9", 80)
+    let script = patient_visit("203.0.113.9", 80)
         + "ping -c 1 -W 5 203.0.113.9 >/dev/null && echo ping; "
         + &forbidden;
     let output = rig.script(&shell(1, &script), &image);
@@ -175,7 +187,7 @@ fn a_container_reaches_other_machines_but_not_the_nodes_loopback_or_the_metadata
                   add 127.0.0.1 via 169.254.77.1 && echo ready; ";
     let admin = order(
         2,
-        &["sh", "-c", &format!("{script}{forbidden}{}", visit("203.0.113.9", 80))],
+        &["sh", "-c", &format!("{script}{forbidden}{}", patient_visit("203.0.113.9", 80))],
         |_, container| {
             container.capabilities_added = vec!["NET_ADMIN".into()];
         },
