@@ -3,7 +3,7 @@
 This program starts all parts on loopback addresses of their own and creates four users. Then it prints the environment variables
 that a client needs, one NAME=value per line, and `ready`. When its standard input closes, it stops all parts and exits.
 
-  AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY   credentials of the user `disco`, who has the policy in docs/aws.md
+  AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY   credentials of the user `disco`, who has the policy in docs/reference/aws.md
   ADMIN_..., NOBODY_...                      credentials of a user with all permissions, and of one without any
   PASSER_...                                 credentials for clusters with the option `role`: their only IAM permission is iam:PassRole
   AWS_REGION, AWS_DEFAULT_REGION             the region of all parts
@@ -81,7 +81,7 @@ def allow(*actions):
 
 
 def policy(names_role=False):
-    """The policy in docs/aws.md, without its conditions and resource names: moto checks permissions only for the resource `*`."""
+    """The policy in docs/reference/aws.md, without its conditions and resource names: moto checks permissions only for the resource `*`."""
     document = json.loads((HERE / "policy.json").read_text())
     for statement in document["Statement"]:
         statement["Resource"] = "*"

@@ -61,7 +61,7 @@ SUBJECTS = {
 # The tests of files that are not the product's source. The first pattern that matches the beginning of the path counts.
 OTHER_FILES = {
     r"README\.md|scripts/images/(wordpress|mariadb)/": "wordpress",
-    r"docs/disco\.d\.ts": "node:script::",
+    r"docs/reference/disco\.d\.ts": "node:script::",
     r".*\.(md|swp)$|docs/|\.github/": "",
     r"Cargo\.(toml|lock)|scripts/tools$|agent/testkit/src/": "full",
     r"\.ci/|scripts/(test$|lib\.sh|apart|debug-rustc|gate/(parts|tiers)\.py)": "gate",

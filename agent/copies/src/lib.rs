@@ -12,7 +12,7 @@
 //! killed leaves a valid repository. At worst, the repository contains data that no snapshot uses.
 //!
 //! All calls block. Disco runs them in a separate, short-lived process, because their memory grows
-//! with the number of chunks in the repository (docs/figures.md).
+//! with the number of chunks in the repository (docs/reference/figures.md).
 
 #![warn(unreachable_pub)]
 #![forbid(unsafe_code)]

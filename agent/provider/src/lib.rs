@@ -253,7 +253,7 @@ impl ProviderError {
             {
                 Some(format!(
                     "the nodes' role may not {what}: run `disco apply` in the folder with \
-                     client.js; if that names a role, see docs/aws.md"
+                     client.js; if that names a role, see docs/reference/aws.md"
                 ))
             }
             _ => None,

@@ -1,4 +1,4 @@
-//! Machines of any cloud, through the functions of a script (docs/clouds.md).
+//! Machines of any cloud, through the functions of a script (docs/reference/clouds.md).
 //!
 //! A script only translates calls into requests. This module does what every script would otherwise
 //! have to get right: it looks for a machine before it launches one, checks each list, and makes

@@ -1,8 +1,8 @@
 //! Posts notices about problems to an address outside the cluster.
 //!
 //! The same JSON object works for several kinds of webhook receiver. Slack, Mattermost and others
-//! read `text`, and Discord reads `content`. Programs read the other fields. `docs/json.md`
-//! describes all of them.
+//! read `text`, and Discord reads `content`. Programs read the other fields.
+//! `docs/reference/json.md` describes all of them.
 
 use disco_model::cluster::notice::{Notice, NoticeLine, shown};
 use disco_os::helpers;

@@ -15,8 +15,8 @@ use std::{
 };
 use testkit::{daemon::Daemon, wait::until};
 
-/// Time limit for the cluster to be healthy after the last repair: ten times what docs/figures.md
-/// reports for an idle machine.
+/// Time limit for the cluster to be healthy after the last repair: ten times what
+/// docs/reference/figures.md reports for an idle machine.
 pub const HEALTHY_WITHIN: Duration = Duration::from_secs(100);
 /// Time limit for one request to one node. A healthy node on a quiet machine answers in
 /// milliseconds.

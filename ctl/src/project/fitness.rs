@@ -222,7 +222,7 @@ mod tests {
                 "{found:?}"
             );
             assert!(
-                include_str!("../../../docs/doctor.md").contains(&format!("`{code}`")),
+                include_str!("../../../docs/reference/doctor.md").contains(&format!("`{code}`")),
                 "{code}"
             );
         }

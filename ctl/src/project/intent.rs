@@ -30,7 +30,7 @@ pub struct PreflightReport {
 /// One thing that is wrong, or that could not be checked.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// What a program can decide on. docs/aws.md lists the codes.
+    /// What a program can decide on. docs/reference/aws.md lists the codes.
     pub code: &'static str,
     /// Whether `disco bootstrap` stops because of it. Otherwise it is a warning.
     pub stops: bool,

@@ -1,5 +1,5 @@
 //! The output of `--json`. The names of the fields are those of `disco.d.ts` and do not change;
-//! `docs/json.md` lists them. A field without a known value is `null`, not missing.
+//! `docs/reference/json.md` lists them. A field without a known value is `null`, not missing.
 //!
 //! The status and its parts are converted to JSON in the `agent` crate, because `cluster.js` gets
 //! the same objects.
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn docs_list_exactly_the_codes_and_their_fields() {
         use disco_model::{problem::Problem, refusal, services::task_note::TaskNote};
-        let docs = include_str!("../../../docs/json.md");
+        let docs = include_str!("../../../docs/reference/json.md");
         let rows = |heading: &str, columns: usize| -> Vec<String> {
             let section = docs
                 .split_once(&format!("# {heading}\n"))
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn docs_list_every_field() {
-        let docs = include_str!("../../../docs/json.md");
+        let docs = include_str!("../../../docs/reference/json.md");
         fn names(value: &Value, into: &mut Vec<String>) {
             match value {
                 Value::Object(fields) => fields.iter().for_each(|(name, value)| {
@@ -228,7 +228,10 @@ mod tests {
         names(&token(&v1::TokenInfo::default()), &mut all);
         names(&kv("k", Some(&[255]), 1), &mut all);
         for name in all {
-            assert!(docs.contains(&format!("`{name}`")), "docs/json.md does not list `{name}`");
+            assert!(
+                docs.contains(&format!("`{name}`")),
+                "docs/reference/json.md does not list `{name}`"
+            );
         }
     }
 

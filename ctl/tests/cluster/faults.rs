@@ -1,4 +1,5 @@
-//! Kills real daemons and checks after each failure that the promises in docs/figures.md hold.
+//! Kills real daemons and checks after each failure that the promises in docs/reference/figures.md
+//! hold.
 
 use disco_os::{process::ProcessRecord, syscall::SIGSTOP};
 use std::{

@@ -357,7 +357,7 @@ fn a_program_that_is_unusable_or_too_old_changes_nothing() {
 }
 
 /// Tests upgrading from an old release that cannot replace its own program. The test follows the
-/// manual steps in docs/upgrades.md, and replaces the leader's program last.
+/// manual steps in docs/reference/upgrades.md, and replaces the leader's program last.
 #[test]
 fn a_release_without_upgrades_can_be_replaced_manually_while_clients_write() {
     let before = PathBuf::from(

@@ -88,7 +88,7 @@ def follow_hetzner(stage: Stage, text: str) -> None:
 
 
 class Acme:
-    """The API that the module in docs/clouds.md calls."""
+    """The API that the module in docs/reference/clouds.md calls."""
 
     def __init__(self, stage: Stage) -> None:
         self.lan, self.work, self.numbers = Lan(stage.stack, stage.work), stage.work, itertools.count(11)

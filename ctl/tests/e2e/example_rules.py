@@ -40,8 +40,8 @@ class Rule:
     then: str = ""  # a shell script that must succeed sooner or later
 
 
-NODES = {"docs/backups.md": 3, "docs/containers.md": 3, "docs/beside-docker.md": 2}
-BUILDERS = ("docs/builds.md", "docs/containers.md", "docs/deploy.md", "docs/previews.md")
+NODES = {"docs/reference/backups.md": 3, "docs/reference/containers.md": 3, "docs/reference/beside-docker.md": 2}
+BUILDERS = ("docs/reference/builds.md", "docs/reference/containers.md", "docs/reference/deploy.md", "docs/reference/previews.md")
 DB = 'cluster.service("db", { image: "postgres", volumes: ["data:/var/lib/postgresql/data"] });'
 NOTES = 'cluster.service("notes", { image: "notes", volumes: ["notes:/seed"] });'
 HAS_ROW = "disco exec db -- grep kept /var/lib/postgresql/data/row"
@@ -58,19 +58,19 @@ RULES: dict[str, dict[str, Rule]] = {
         "apt install": Rule("elsewhere", "tutorial"),
         "": Rule("elsewhere", "wordpress"),
     },
-    "docs/apply.md": {
+    "docs/concepts/apply.md": {
         "disco plan": Rule(before="""cp cluster.js head; for n in 1 2 3; do
             (cat head; echo "export const configure = (cluster) => { cluster.key('n').set('$n') };") >cluster.js; disco apply --yes; done
         """),
     },
-    "docs/aws.md": {
+    "docs/reference/aws.md": {
         "disk:": Rule(needs=providers.cluster_on_aws, then="disco volume ls | grep vol-; disco exec db -- mount | grep 'loop.*/data '"),
         'to: "s3"': Rule(beside=NOTES, then="disco volume backup notes; disco volume password notes | grep /disco-example-"),
         "provider.storage": Rule(beside=NOTES, then="disco volume backup notes; disco volume password notes | grep /disco-acme/"),
         "real-cloud": Rule(by=providers.prove_on_aws),
         '"Statement"': Rule(why="the test cloud enforces it for the blocks above", equals="scripts/cloud/policy.json"),
     },
-    "docs/backups.md": {
+    "docs/reference/backups.md": {
         "$ disco volume backup": Rule(given=DB, before="""disco exec db -- sh -c 'echo kept >/var/lib/postgresql/data/row'
             if disco volume ls | grep '^data  *n3'; then disco volume move data n2 --yes; fi"""),
         "pg_dumpall": Rule(beside=DB, swap={"pg_dumpall": "echo"}),
@@ -85,19 +85,19 @@ RULES: dict[str, dict[str, Rule]] = {
             if disco volume ls | grep '^data  *n3'; then disco volume move data n2 --yes; fi
             disco volume backup data --to n3; disco exec db -- rm /var/lib/postgresql/data/row"""),
     },
-    "docs/beside-docker.md": {
+    "docs/reference/beside-docker.md": {
         "docker.sock": Rule(by=programs.watch_docker, then="disco list | grep '^postgres  *n2 .* running  *5432'"),
         "DOCKER ID": Rule("text", "output"),
         "external": Rule(then="""disco exec web -- get db:5432 | grep postgres
             curl -fsS -H 'Host: wiki.example.org' 127.0.0.1/cgi-bin/name | grep wiki"""),
     },
-    "docs/builds.md": {'build: "."': Rule(files={"Dockerfile": DOCKERFILE}, then="disco exec web -- ls /built")},
-    "docs/clouds.md": {
+    "docs/reference/builds.md": {'build: "."': Rule(files={"Dockerfile": DOCKERFILE}, then="disco exec web -- ls /built")},
+    "docs/reference/clouds.md": {
         "HCLOUD_TOKEN": Rule(by=providers.follow_hetzner),
         "// client.js": Rule(by=providers.choose_acme),
         "// acme.js": Rule(by=providers.bootstrap_at_acme, swap={"https://api.acme.example": "http://api.acme.example:8000"}),
     },
-    "docs/compose.md": {
+    "docs/reference/compose.md": {
         # The lines are alternatives, so each begins afresh.
         "$ disco init": Rule(
             files=COMPOSE | {"prod.yaml": "services: { web: { environment: [MODE] } }", "prod.env": "MODE=live"},
@@ -106,7 +106,7 @@ RULES: dict[str, dict[str, Rule]] = {
             swap={"disco init": "cd new; disco init", "disco add -f": "cp empty cluster.js; disco add -f"},
         ),
     },
-    "docs/containers.md": {
+    "docs/reference/containers.md": {
         'build: "./web"': Rule(files={"web/Dockerfile": DOCKERFILE}),
         "volume import": Rule(files={"postgres-data/row": "kept"}, before="disco volume rm data --yes"),
         "size:": Rule(beside=DB, then=HAS_ROW),
@@ -114,8 +114,8 @@ RULES: dict[str, dict[str, Rule]] = {
         "keys.sock": Rule(given=WITH_CURL, swap={"curl": "disco exec app -- curl"}, then="disco kv get colour | grep -x green"),
         "./site": Rule(files={"site/index.html": "", "nginx.conf": "", "data/seed": ""}),
     },
-    "docs/contributing.md": {"": Rule("parsed", "starts builds and tests")},
-    "docs/deploy.md": {
+    "docs/contributors/contributing.md": {"": Rule("parsed", "starts builds and tests")},
+    "docs/reference/deploy.md": {
         "shop-staging": Rule(
             repository=WEB,
             refs=("refs/tags/v1",),
@@ -125,10 +125,13 @@ RULES: dict[str, dict[str, Rule]] = {
         "cluster.deploy": Rule(repository=WEB, then="disco exec blog/blog-web -- true"),
         "disco deploy": Rule(until={"logs": "blog"}),
     },
-    "docs/from-compose.md": {"disco up": Rule(given="// no services\n", before="disco add compose.yaml")},
-    "docs/hosts.md": {"": Rule(by=providers.bootstrap_on_hosts)},
-    "docs/installing.md": {"cargo install": Rule("parsed", "builds; `scripts/soak install` runs it"), "": Rule("elsewhere", "packages")},
-    "docs/mirrors.md": {
+    "docs/start/from-compose.md": {"disco up": Rule(given="// no services\n", before="disco add compose.yaml")},
+    "docs/reference/hosts.md": {"": Rule(by=providers.bootstrap_on_hosts)},
+    "docs/start/installing.md": {
+        "cargo install": Rule("parsed", "builds; `scripts/soak install` runs it"),
+        "": Rule("elsewhere", "packages"),
+    },
+    "docs/guides/mirrors.md": {
         "x-disco": Rule(
             "planned",
             "needs a kernel with DRBD; the test program `mirrors` boots two",
@@ -136,13 +139,13 @@ RULES: dict[str, dict[str, Rule]] = {
         ),
         "promote": Rule("elsewhere", "mirrors"),
     },
-    "docs/node-images.md": {
+    "docs/reference/node-images.md": {
         "./web.tar": Rule(by=programs.save_project),
         "disco-node-": Rule("elsewhere", "packages"),
         "docker load": Rule(by=programs.start_nodes_in_docker, swap={"--privileged": " ".join(NODE_RIGHTS)}),
         "publish": Rule(api="example.org", swap={'name: "hub"': 'name: "example"'}, then="grep 'PUT /hub.txt 127' ../calls"),
     },
-    "docs/previews.md": {
+    "docs/reference/previews.md": {
         "": Rule(
             repository={"compose.yaml": f"services: {{ web: {{ image: '{BASE}', command: [httpd, -f], ports: ['8000:80'] }} }}"},
             refs=("refs/heads/feature/cart",),
@@ -150,12 +153,12 @@ RULES: dict[str, dict[str, Rule]] = {
                 disco status --json | grep feature-cart-web.preview.example.org""",
         ),
     },
-    "docs/public.md": {
+    "docs/reference/public.md": {
         "certificates:": Rule(head='import { root } from "./root.js";', before="""
             echo "export const root = \\`$(openssl x509 -in ../site.pem)\\`;" >root.js"""),
     },
-    "docs/routes.md": {"auth:": Rule(beside='cluster.service("login", { image: "login", ports: [9091] });')},
-    "docs/scripting.md": {
+    "docs/reference/routes.md": {"auth:": Rule(beside='cluster.service("login", { image: "login", ports: [9091] });')},
+    "docs/reference/scripting.md": {
         "function bootstrap": Rule(before="disco destroy --yes", then="disco bootstrap --yes"),
         "cluster.stack": Rule(files=COMPOSE, head='import app from "./compose.yaml";'),
         "disco connect": Rule(before="disco init --dir new --project blog", swap={"disco connect": "mv line new; cd new; disco connect"}),
@@ -164,10 +167,10 @@ RULES: dict[str, dict[str, Rule]] = {
             grep '200 application/json' .disco/instances/*/discod.log"""),
         "disco eval": Rule(given='cluster.service("hello", { command: ["sleep", "1000"] });'),
     },
-    "docs/troubleshooting.md": {"": Rule(given='cluster.service("web", { image: "nginx" });')},
-    "docs/tutorial.md": {"": Rule("elsewhere", "tutorial")},
-    "docs/upgrades.md": {"disco upgrade": Rule(before='(cat "$(command -v discod)"; echo) >discod; chmod +x discod')},
-    "docs/watching.md": {
+    "docs/guides/troubleshooting.md": {"": Rule(given='cluster.service("web", { image: "nginx" });')},
+    "docs/start/tutorial.md": {"": Rule("elsewhere", "tutorial")},
+    "docs/reference/upgrades.md": {"disco upgrade": Rule(before='(cat "$(command -v discod)"; echo) >discod; chmod +x discod')},
+    "docs/guides/watching.md": {
         "notify": Rule(swap={"hooks.slack.com": "chat.test"}),
         "grpcurl": Rule(by=programs.ask_with_grpcurl),
         "scrape_configs": Rule(by=programs.start_prometheus, then="curl -fsS 127.0.0.1:9090/api/v1/query?query=disco_up==1 | grep job"),

@@ -1,7 +1,7 @@
 //! The status as JSON. cluster.js, client.js and `disco --json` all get this form.
 //!
-//! `docs/json.md` lists the fields, and `docs/disco.d.ts` has their types. Every field is always
-//! present; it is `null` if unknown.
+//! `docs/reference/json.md` lists the fields, and `docs/reference/disco.d.ts` has their types.
+//! Every field is always present; it is `null` if unknown.
 
 use super::coded;
 use crate::v1;

@@ -1,4 +1,5 @@
-// Hetzner Cloud as a provider of Disco (docs/clouds.md). `disco` and the cluster's leader call these functions, and may repeat each call.
+// Hetzner Cloud as a provider of Disco (docs/reference/clouds.md). `disco` and the cluster's leader call these functions, and may repeat
+// each call.
 // After a change of this file, `disco bootstrap` gives it to the cluster.
 
 const CLUSTER = "disco/cluster-id";

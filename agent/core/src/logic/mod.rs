@@ -1,5 +1,5 @@
-//! Layer 1 of docs/code-map.md: the decision logic. It has no I/O, clock, randomness, threads,
-//! async or `unsafe`: times and random seeds are arguments.
+//! Layer 1 of docs/contributors/code-map.md: the decision logic. It has no I/O, clock, randomness,
+//! threads, async or `unsafe`: times and random seeds are arguments.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

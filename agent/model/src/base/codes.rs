@@ -2,8 +2,8 @@
 //!
 //! Problems, task notes, plan lines and refusals are enums, declared with `coded!`.
 //! [`CodeWithFields`] is the form in which they leave the node: a reader skips the codes and fields
-//! that it does not know, so a later release can add both. `docs/json.md` lists them all. The
-//! sentence for people is not part of it, and may change.
+//! that it does not know, so a later release can add both. `docs/reference/json.md` lists them all.
+//! The sentence for people is not part of it, and may change.
 
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};

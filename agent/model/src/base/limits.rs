@@ -1,7 +1,8 @@
 //! All limits in one place. They bound every size, queue length and duration that outside input
 //! could increase. Each name includes its unit: bytes, milliseconds, or the things that are
 //! counted.
-//! `scripts/references` makes docs/limits.md from this file, with a section for each `// # Title`.
+//! `scripts/references` makes docs/reference/limits.md from this file, with a section for each `//
+//! # Title`.
 
 // # Nodes and their log
 

@@ -1,12 +1,12 @@
-//! Checks that `docs/disco.d.ts` declares exactly the names that scripts can use. Editors use those
-//! declarations for completion.
+//! Checks that `docs/reference/disco.d.ts` declares exactly the names that scripts can use. Editors
+//! use those declarations for completion.
 
 use std::{collections::BTreeSet, future::Future, path::PathBuf, pin::Pin};
 
 use disco_script::{HostOps, Modules, ScriptHost, ScriptOptions};
 use serde_json::Value;
 
-const TYPES: &str = include_str!("../../../../docs/disco.d.ts");
+const TYPES: &str = include_str!("../../../../docs/reference/disco.d.ts");
 
 /// Names that exist only to give a clear error when a script uses them (see cluster.rs and
 /// mistakes.rs). `disco.d.ts` does not declare these names.

@@ -83,9 +83,9 @@ pub const SPECS: &[Spec] = &[
         ],
         summary: "write the files of a new project",
         about: "Writes client.js, cluster.js, the files that they import, disco.d.ts and .gitignore. Never overwrites a file. If you
-name a Compose file in this folder, cluster.js declares its services (docs/compose.md). In a folder with a Dockerfile and no
+name a Compose file in this folder, cluster.js declares its services (docs/reference/compose.md). In a folder with a Dockerfile and no
 Compose file, it builds and runs that. With --image, writes a new CA, a token, a
-disco.toml and this folder's project for the image of a node; a second call renews the project (docs/node-images.md).",
+disco.toml and this folder's project for the image of a node; a second call renews the project (docs/reference/node-images.md).",
         parse: |w| {
             let image = w.switch("image");
             let provider = w.value("provider").unwrap_or("local").to_owned();
@@ -158,7 +158,7 @@ Without a terminal, --yes is not enough for this: add --take-over with the clust
         operands: &[],
         flags: &[],
         summary: "check this machine, the account and the hosts, or the cluster's nodes",
-        about: "Changes nothing. Each finding has a code and a remedy (docs/doctor.md), and the output holds no secret, so it can go into
+        about: "Changes nothing. Each finding has a code and a remedy (docs/reference/doctor.md), and the output holds no secret, so it can go into
 a bug report. The exit status is 1 if there is an error, and 0 if there are at most warnings.",
         parse: |_| Ok(Command::Doctor),
     },
@@ -220,7 +220,7 @@ service has failed or the script fails; a failed script changes nothing. If you 
         flags: &[],
         summary: "write the cluster's services, keys and secrets into an encrypted file",
         about: "Asks for a passphrase, or reads it from standard input. The file also says where the backups of the volumes are.
-If cluster.js names a bucket, the cluster will also store such a file there every night, with this passphrase (docs/backups.md).",
+If cluster.js names a bucket, the cluster will also store such a file there every night, with this passphrase (docs/reference/backups.md).",
         parse: |w| Ok(Command::Backup(w.required(0))),
     },
     Spec {

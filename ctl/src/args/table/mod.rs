@@ -306,7 +306,7 @@ pub const GLOBAL: &[Flag] = &[
         "NAME",
         "the project to use (default: the one that cluster.js names; /: the first project)",
     ),
-    switch("json", "print JSON (docs/json.md)"),
+    switch("json", "print JSON (docs/reference/json.md)"),
 ];
 
 /// The flags of Compose that stand before the command, and hold for that call.

@@ -327,7 +327,7 @@ A volume that has the new name already goes into the trash, as by `disco volume 
         summary: "show the password of a volume's backups, for the program `restic`",
         about: "The backups are in the folder copies/NUMBER in the data dir of the node that \
                 keeps them, or in a bucket.\nThe password stays the same for all later backups of \
-                the volume. See docs/backups.md.",
+                the volume. See docs/reference/backups.md.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Password { name: w.required(0) })),
     },
     Spec {

@@ -328,7 +328,10 @@ fn machines(
         status.nodes.iter().map(|node| (node.name.as_str(), &node.old_processes[..])),
     );
     found.extend(old.into_iter().map(|line| {
-        Finding::warning("old_process", Failure::negative(line).hint("see docs/upgrades.md"))
+        Finding::warning(
+            "old_process",
+            Failure::negative(line).hint("see docs/reference/upgrades.md"),
+        )
     }));
     found
 }

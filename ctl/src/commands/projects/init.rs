@@ -45,8 +45,10 @@ const HOSTS: Files = &[
 const PROJECT: &str = include_str!("../../../../scripts/examples/project/cluster.js");
 const PROJECT_NAME: &str = "\"blog\"";
 /// The files that `disco init` writes for every provider.
-const COMMON: [(&str, &str); 2] =
-    [("disco.d.ts", include_str!("../../../../docs/disco.d.ts")), (GITIGNORE, ".disco/\n")];
+const COMMON: [(&str, &str); 2] = [
+    ("disco.d.ts", include_str!("../../../../docs/reference/disco.d.ts")),
+    (GITIGNORE, ".disco/\n"),
+];
 const GITIGNORE: &str = ".gitignore";
 
 pub fn run(global: &GlobalFlags, out: Out, provider: &str) -> Result<Exit, Failure> {

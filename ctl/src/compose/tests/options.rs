@@ -36,8 +36,9 @@ fn field_names(text: &str) -> BTreeSet<&str> {
 
 /// The fields of `ServiceSpec` in disco.d.ts, without comments and inner objects.
 fn declared_fields() -> String {
-    let parts =
-        include_str!("../../../../docs/disco.d.ts").split("\ninterface ServiceSpec {").skip(1);
+    let parts = include_str!("../../../../docs/reference/disco.d.ts")
+        .split("\ninterface ServiceSpec {")
+        .skip(1);
     let lines = parts.flat_map(|part| part.lines().take_while(|line| *line != "}"));
     let mut depth = 0;
     let is_outside = |letter: &char| {
@@ -97,7 +98,7 @@ fn every_option_is_complete() {
     for option in SERVICE_OPTIONS {
         let name = option.name;
         let places = [
-            (declared.contains(name), "declare it in docs/disco.d.ts"),
+            (declared.contains(name), "declare it in docs/reference/disco.d.ts"),
             (
                 shown.contains(name) || manual.contains(&format!("`{name}`")),
                 "explain it on a page of docs/",

@@ -29,7 +29,7 @@ pub(super) const ADVICE_MAX: Duration = Duration::from_secs(5);
 pub(super) const OWN_NETWORK: &str = "name a network with `AwsProvider.init({ …, vpc: \"vpc-…\", \
                                       subnet: \"subnet-…\" })`, or run `aws ec2 \
                                       create-default-vpc`";
-pub(super) const POLICY: &str = "docs/aws.md has the policy that the account needs";
+pub(super) const POLICY: &str = "docs/reference/aws.md has the policy that the account needs";
 
 /// Runs all checks, those of this machine too. Changes nothing, neither in the folder nor at AWS.
 pub(super) async fn examine(

@@ -37,7 +37,8 @@ pub fn make(context: &Context, aws: &AwsProvider, name: &str) -> Result<Vec<Stri
         aws.permit_bucket(name).map_err(cannot())?;
     } else {
         lines.push(format!(
-            "warning: the nodes have a role of yours: let it use s3://{name}/{} (docs/aws.md)",
+            "warning: the nodes have a role of yours: let it use s3://{name}/{} \
+             (docs/reference/aws.md)",
             aws.cluster()
         ));
     }
@@ -51,7 +52,8 @@ pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Fa
     if !has_own_role(&aws, &AwsRecord::read(&project.context)?) {
         for folder in &folders {
             project.progress.line(format!(
-                "warning: the nodes have a role of yours: let it read s3://{} (docs/aws.md)",
+                "warning: the nodes have a role of yours: let it read s3://{} \
+                 (docs/reference/aws.md)",
                 plain(folder)
             ));
         }

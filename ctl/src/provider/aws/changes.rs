@@ -106,7 +106,7 @@ pub fn disks(
     if notes.parameters.get(parameter::INSTANCE_PROFILE) != Some(&aws.name()) {
         let advice = format!(
             "the nodes have a role of yours: let it create and move disks of up to {gib} GiB \
-             (docs/aws.md)"
+             (docs/reference/aws.md)"
         );
         return if wanted.grows { Err(Failure::error(advice)) } else { Ok(None) };
     }

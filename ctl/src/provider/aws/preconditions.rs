@@ -108,7 +108,7 @@ pub(super) fn or_another_type(context: &Context, failure: Failure) -> Failure {
     match type_with_program(context) {
         Some(kind) => failure.hint(format!(
             "set `instance_type: \"{kind}\"` in client.js, or put the discod for the other \
-             architecture beside disco (docs/installing.md)"
+             architecture beside disco (docs/start/installing.md)"
         )),
         None => failure,
     }

@@ -21,8 +21,8 @@ pub async fn renew(
     program: Option<&Program>,
 ) -> Result<Option<String>, Failure> {
     let advice = |failure: Failure| {
-        let ways = "docs/upgrades.md says what the login needs, and `disco instance terminate ID` \
-                    replaces a machine without data";
+        let ways = "docs/reference/upgrades.md says what the login needs, and \
+                    `disco instance terminate ID` replaces a machine without data";
         Ok(Some(format!("{}; {ways}", failure.in_one_line())))
     };
     let Opened { aws, notes, instance, group, from } = match open(context, node) {

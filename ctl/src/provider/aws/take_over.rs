@@ -228,7 +228,7 @@ async fn ask_running(project: &mut Project, aws: &AwsProvider) -> Result<(), Fai
         }
     }
     Err(failure.hint(
-        "docs/aws.md says what a takeover needs, including the policy; `disco bootstrap` tries \
-         again",
+        "docs/reference/aws.md says what a takeover needs, including the policy; \
+         `disco bootstrap` tries again",
     ))
 }

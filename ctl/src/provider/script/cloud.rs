@@ -227,7 +227,7 @@ impl Cloud {
                     "{} does not export `{function}`",
                     self.module.file
                 ))
-                .hint("docs/clouds.md describes the functions of a provider"));
+                .hint("docs/reference/clouds.md describes the functions of a provider"));
             }
         }
         match &self.unset {

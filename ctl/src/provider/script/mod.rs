@@ -1,5 +1,5 @@
 //! The `script` provider: the steps of client.js in any cloud for which the project has a script
-//! (docs/clouds.md).
+//! (docs/reference/clouds.md).
 //!
 //! As on AWS, `disco` sets up what the machines share and installs the first one, and the leader
 //! launches the others. `cloud` calls the script, `offer` checks a wish before it costs money, and

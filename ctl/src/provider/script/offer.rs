@@ -58,7 +58,7 @@ impl CloudOffer {
         context.places().locate(self.architecture()).map(drop).map_err(|failure| {
             failure.inside("cannot install a node on such a machine").hint(
                 "choose another `instance_type` in client.js, or put the discod for this \
-                 architecture beside disco (docs/installing.md)",
+                 architecture beside disco (docs/start/installing.md)",
             )
         })
     }

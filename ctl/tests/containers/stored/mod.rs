@@ -131,7 +131,7 @@ fn compare_alone(project: &Project, socket: &str, answers: &[Answer]) {
     assert!(found.is_empty(), "{found:#?}");
 }
 
-/// `changed`: what the first apply after the upgrade changes, as docs/upgrades.md says.
+/// `changed`: what the first apply after the upgrade changes, as docs/reference/upgrades.md says.
 fn opens_whole(release: &str, changed: &[&str]) {
     let record =
         fs::read(format!("{FOLDER}/{release}.json")).expect("the record is part of the source");
@@ -156,7 +156,7 @@ fn opens_whole(release: &str, changed: &[&str]) {
     if SystemTime::now()
         > SystemTime::UNIX_EPOCH + Duration::from_secs(record.made_s) + CERTIFICATE_LIFE
     {
-        // The folder's certificate has expired, and gets renewed as docs/access.md says.
+        // The folder's certificate has expired, and gets renewed as docs/concepts/access.md says.
         project.ok(&["ca", "issue", &project.path().to_string_lossy(), "--socket", &socket]);
     }
     project.wait_for_managers(3, SOON);

@@ -416,8 +416,8 @@ impl Replica {
     }
 
     /// Repeats the steps until none of them creates more work. Committed entries come first, so
-    /// that the other steps decide on the newest state. `docs/contributing.md` explains the order
-    /// of the steps.
+    /// that the other steps decide on the newest state. `docs/contributors/contributing.md`
+    /// explains the order of the steps.
     fn settle(&mut self) {
         while !self.outbox.has_stopped() {
             self.drain_consensus();

@@ -350,7 +350,8 @@ fn is_harmless(world: &World, loss: &Loss, host: usize) -> bool {
 }
 
 /// Checks that each removed node learns that it was removed, and stops. If the CA was replaced
-/// first, the node cannot learn that, because it no longer trusts any manager (`docs/recovery.md`).
+/// first, the node cannot learn that, because it no longer trusts any manager
+/// (`docs/guides/recovery.md`).
 fn check_removed_nodes_stop(world: &mut World) {
     let leader = world.leader().expect("a cluster at rest has a leader");
     let removed = world.replica(leader).expect("a leader runs").state().removed.clone();

@@ -60,7 +60,7 @@ impl World {
     }
 
     /// A node that was off while all its managers were replaced cannot find the cluster. The status
-    /// shows the node as lost, and the user gives it new seeds (`docs/membership.md`).
+    /// shows the node as lost, and the user gives it new seeds (`docs/concepts/membership.md`).
     pub fn give_seeds_to_stranded_nodes(&mut self) {
         let is_stranded = |host: usize| {
             let Some(replica) = self

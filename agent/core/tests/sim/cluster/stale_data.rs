@@ -101,7 +101,7 @@ pub fn a_disk_is_doubled(world: &mut World) {
     let hosts: Vec<usize> = state.nodes.keys().filter_map(|node| world.host_of(*node)).collect();
     let original = *world.rng.pick(&hosts).expect("a cluster has a node");
     // If the original cannot find the leader, the copy looks like a node that has moved
-    // (`docs/recovery.md`).
+    // (`docs/guides/recovery.md`).
     if !world.knows_leader(original) {
         return;
     }

@@ -303,8 +303,8 @@ fn there_are_no_todo_comments() {
 
 #[test]
 fn the_code_map_names_every_crate() {
-    let map =
-        fs::read_to_string(Path::new(ROOT).join("docs/code-map.md")).expect("the page exists");
+    let map = fs::read_to_string(Path::new(ROOT).join("docs/contributors/code-map.md"))
+        .expect("the page exists");
     let mut folders = Vec::new();
     for entry in fs::read_dir(ROOT).expect("the top can be listed").flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();

@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn nothing_is_offered_that_scripts_do_not_have() {
-        let types = include_str!("../../../../../docs/disco.d.ts");
+        let types = include_str!("../../../../../docs/reference/disco.d.ts");
         let language = ["Array", "JSON", "Math", "Object", "await", "cluster"];
         for candidate in CLUSTER
             .iter()

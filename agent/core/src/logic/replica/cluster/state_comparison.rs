@@ -1,5 +1,5 @@
 //! Compares the states of the managers, and replaces one that differs from the majority's
-//! (`docs/recovery.md`).
+//! (`docs/guides/recovery.md`).
 //!
 //! Each batch of Raft messages to the leader carries the sender's `StateFacts`. They show a forked
 //! log at once, and any other difference with the next digest. A member that is outvoted is named

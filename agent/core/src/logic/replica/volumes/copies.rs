@@ -339,7 +339,7 @@ fn unpacked(
             bounded(&format!("unpacking has failed: {why}"), EVENT_TEXT_BYTES_MAX)
         }
         CopyOutcome::Filled | CopyOutcome::Copied(_) => {
-            "its runner is of an earlier release; see docs/upgrades.md".into()
+            "its runner is of an earlier release; see docs/reference/upgrades.md".into()
         }
     };
     Some(VolumeChange::Unpacked { number, snapshot, problem })
