@@ -9,6 +9,10 @@ use std::fmt::Write as _;
 
 const PURPOSE: &str = "runs the services of a Compose file or a cluster.js, on one machine or many";
 const EXIT: &str = "Exit status: 0 done, 1 negative answer, 2 error.";
+const FIRST_STEPS: &str = "In a folder with a Compose file, `disco up` runs it on this machine.
+To run it on a server instead (docs/start/tutorial.md):
+  disco init --provider hosts compose.yaml   # then list your server in hosts.js
+  disco up                                   # installs a node over SSH, and starts the services";
 
 /// Each group's title, and the first words of its commands. The last group also gets the commands
 /// that none names.
@@ -127,7 +131,7 @@ fn of_command(spec: &Spec) -> String {
 
 /// Each first word, with its summary or its second words.
 fn overview() -> String {
-    let mut text = format!("disco {PURPOSE}.\n\nusage: disco COMMAND\n");
+    let mut text = format!("disco {PURPOSE}.\n\nusage: disco COMMAND\n\n{FIRST_STEPS}\n");
     for (title, specs) in groups() {
         let _ = writeln!(text, "\n{title}:");
         for family in specs.chunk_by(|a, b| a.words[0] == b.words[0]) {
