@@ -23,7 +23,7 @@ declare function fetch(url: string, options?: { method?: string; headers?: Recor
 interface AnswerHeaders extends Iterable<[string, string]> { get(name: string): string | null; has(name: string): boolean }
 /**
  * Runs a program without a shell. Limits: 1 MiB of output, 60 s (`timeout` changes this), and 16 programs at once (on a node:
- * `external_commands_max`); further programs wait. Modules of a deploy certificate need the permission `run` (docs/concepts/security.md).
+ * `external_commands_max`); further programs wait. Modules of a deploy certificate need the permission `run` (docs/concepts/access.md).
  */
 declare function run(program: string, args?: string[], options?: { stdin?: string; timeout?: Duration; cwd?: string }): Promise<{ status: number | null; signal: number | null; stdout: string; stderr: string }>;
 /**
@@ -210,7 +210,7 @@ declare class Cluster {
     network_range?: string;
     /** only in client.js: a file of at most 4 KiB that each new machine runs once as root, before its node is installed */
     setup?: string;
-    /** only in cluster.js: the proxies that may say who a client is (docs/reference/routes.md). `null` removes the list. */
+    /** only in cluster.js: the proxies that may say who a client is (docs/reference/public.md). `null` removes the list. */
     trusted_proxies?: Addresses | null;
     /**
      * On AWS: the bucket of `cluster.backups({ to: "s3" })`, which becomes the default for this project (docs/reference/aws.md).
@@ -285,7 +285,7 @@ declare class Cluster {
    * `backup.before`: a command that runs in the volume's service before each backup.
    * `backup.pause`: how long the services may be paused for a backup; default "10s", at most "5m". With 0, they are not paused.
    * `backup.skip`: patterns of files to leave out.
-   * `size`: the volume's size limit, at least "16MiB" (docs/reference/containers.md). This needs root on the volume's node. Changing the
+   * `size`: the volume's size limit, at least "16MiB" (docs/reference/volumes.md). This needs root on the volume's node. Changing the
    * size restarts the volume's services.
    * `disk`: on AWS, stores the volume on an EBS volume of this size, in whole GiB. That disk follows the volume's services to other machines
    * in its zone (docs/reference/aws.md). The option cannot change later, and excludes `size`, `mirrors` and `on_loss`.
@@ -568,7 +568,7 @@ interface ServiceSpec {
    * The domain names at which clients from outside reach the first of `ports`: "example.org", or only one path: "example.org/api".
    * "*.example.org" matches every direct subdomain. In a list of names, the other names redirect to the first. With `true`, the service has
    * no name, and clients use the nodes' addresses.
-   * In `routes`, each name answers by itself, and the options beside `routes` are defaults (docs/reference/routes.md).
+   * In `routes`, each name answers by itself, and the options beside `routes` are defaults (docs/reference/public.md).
    * `certificate`: a secret with your own certificate and its key, as PEM. Without it, the cluster orders a certificate
    * (docs/reference/public.md).
    * `if_exposed`: in a stack, an image without a port is only a warning.

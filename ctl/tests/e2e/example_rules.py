@@ -40,8 +40,13 @@ class Rule:
     then: str = ""  # a shell script that must succeed sooner or later
 
 
-NODES = {"docs/reference/backups.md": 3, "docs/reference/containers.md": 3, "docs/reference/beside-docker.md": 2}
-BUILDERS = ("docs/reference/builds.md", "docs/reference/containers.md", "docs/reference/deploy.md", "docs/reference/previews.md")
+NODES = {
+    "docs/reference/backups.md": 3,
+    "docs/reference/containers.md": 3,
+    "docs/reference/volumes.md": 3,
+    "docs/reference/beside-docker.md": 2,
+}
+BUILDERS = ("docs/reference/builds.md", "docs/reference/deploy.md", "docs/reference/previews.md")
 DB = 'cluster.service("db", { image: "postgres", volumes: ["data:/var/lib/postgresql/data"] });'
 NOTES = 'cluster.service("notes", { image: "notes", volumes: ["notes:/seed"] });'
 HAS_ROW = "disco exec db -- grep kept /var/lib/postgresql/data/row"
@@ -78,7 +83,6 @@ RULES: dict[str, dict[str, Rule]] = {
         "restore data --to n3": Rule(then=HAS_ROW),
         "on_loss": Rule(beside=f'{DB} cluster.backups({{ to: "s3://my-bucket", endpoint: "{S3}" }});'),
         "--as old": Rule(swap={"2026-12-21 12:00": "1s"}),
-        "volume move": Rule(before="disco volume move data n2 --yes", then=HAS_ROW),
         "disco backup": Rule(before="disco volume rm old --yes; disco volume backup data"),
         "disco restore": Rule(before="disco destroy --yes; mv lab.age cluster.age", then=HAS_ROW),
         "restic": Rule(by=programs.restore_with_restic, given=DB, then=HAS_ROW, before="""
@@ -91,7 +95,10 @@ RULES: dict[str, dict[str, Rule]] = {
         "external": Rule(then="""disco exec web -- get db:5432 | grep postgres
             curl -fsS -H 'Host: wiki.example.org' 127.0.0.1/cgi-bin/name | grep wiki"""),
     },
-    "docs/reference/builds.md": {'build: "."': Rule(files={"Dockerfile": DOCKERFILE}, then="disco exec web -- ls /built")},
+    "docs/reference/builds.md": {
+        'build: "./web"': Rule(files={"web/Dockerfile": DOCKERFILE}),
+        'build: "."': Rule(files={"Dockerfile": DOCKERFILE}, then="disco exec web -- ls /built"),
+    },
     "docs/reference/clouds.md": {
         "HCLOUD_TOKEN": Rule(by=providers.follow_hetzner),
         "// client.js": Rule(by=providers.choose_acme),
@@ -107,12 +114,7 @@ RULES: dict[str, dict[str, Rule]] = {
         ),
     },
     "docs/reference/containers.md": {
-        'build: "./web"': Rule(files={"web/Dockerfile": DOCKERFILE}),
-        "volume import": Rule(files={"postgres-data/row": "kept"}, before="disco volume rm data --yes"),
-        "size:": Rule(beside=DB, then=HAS_ROW),
-        "nfs:": Rule("planned", "needs a kernel with NFS; the test program `machine` boots one, and mounts such shares"),
         "keys.sock": Rule(given=WITH_CURL, swap={"curl": "disco exec app -- curl"}, then="disco kv get colour | grep -x green"),
-        "./site": Rule(files={"site/index.html": "", "nginx.conf": "", "data/seed": ""}),
     },
     "docs/contributors/contributing.md": {"": Rule("parsed", "starts builds and tests")},
     "docs/reference/deploy.md": {
@@ -153,15 +155,17 @@ RULES: dict[str, dict[str, Rule]] = {
                 disco status --json | grep feature-cart-web.preview.example.org""",
         ),
     },
+    "docs/reference/projects.md": {
+        "disco connect": Rule(before="disco init --dir new --project blog", swap={"disco connect": "mv line new; cd new; disco connect"}),
+    },
     "docs/reference/public.md": {
         "certificates:": Rule(head='import { root } from "./root.js";', before="""
             echo "export const root = \\`$(openssl x509 -in ../site.pem)\\`;" >root.js"""),
+        "auth:": Rule(beside='cluster.service("login", { image: "login", ports: [9091] });'),
     },
-    "docs/reference/routes.md": {"auth:": Rule(beside='cluster.service("login", { image: "login", ports: [9091] });')},
     "docs/reference/scripting.md": {
         "function bootstrap": Rule(before="disco destroy --yes", then="disco bootstrap --yes"),
         "cluster.stack": Rule(files=COMPOSE, head='import app from "./compose.yaml";'),
-        "disco connect": Rule(before="disco init --dir new --project blog", swap={"disco connect": "mv line new; cd new; disco connect"}),
         'key("queue").on': Rule(then="disco kv set queue 500; grep 'the queue is 500' .disco/instances/*/discod.log"),
         "api.example.org": Rule(api="api.example.org", then="""grep 'GET /zones Bearer ann:password' ../calls
             grep '200 application/json' .disco/instances/*/discod.log"""),
@@ -170,7 +174,14 @@ RULES: dict[str, dict[str, Rule]] = {
     "docs/guides/troubleshooting.md": {"": Rule(given='cluster.service("web", { image: "nginx" });')},
     "docs/start/tutorial.md": {"": Rule("elsewhere", "tutorial")},
     "docs/reference/upgrades.md": {"disco upgrade": Rule(before='(cat "$(command -v discod)"; echo) >discod; chmod +x discod')},
-    "docs/guides/watching.md": {
+    "docs/reference/volumes.md": {
+        "volume import": Rule(files={"postgres-data/row": "kept"}),
+        "size:": Rule(beside=DB, then=HAS_ROW),
+        "volume move": Rule(before="disco volume ls | grep '^data  *n2' || disco volume move data n2 --yes", then=HAS_ROW),
+        "nfs:": Rule("planned", "needs a kernel with NFS; the test program `machine` boots one, and mounts such shares"),
+        "./site": Rule(files={"site/index.html": "", "nginx.conf": "", "data/seed": ""}),
+    },
+    "docs/reference/monitoring.md": {
         "notify": Rule(swap={"hooks.slack.com": "chat.test"}),
         "grpcurl": Rule(by=programs.ask_with_grpcurl),
         "scrape_configs": Rule(by=programs.start_prometheus, then="curl -fsS 127.0.0.1:9090/api/v1/query?query=disco_up==1 | grep job"),
