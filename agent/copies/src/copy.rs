@@ -109,6 +109,7 @@ pub fn copy(
         hostname,
         tags,
         origins,
+        has_container_ids: true,
     };
     let snapshot = packs.write(repository.place, "snapshots", &snapshot)?.to_string();
     Ok(CopySummary {

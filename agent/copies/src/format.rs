@@ -139,6 +139,9 @@ pub(crate) struct SnapshotFile {
     /// For each path, which folder was there. Restic ignores this field.
     #[serde(default, rename = "disco_origins")]
     pub origins: Vec<String>,
+    /// See [`crate::has_container_ids`]. Restic ignores this field.
+    #[serde(default, rename = "disco_container_ids")]
+    pub has_container_ids: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

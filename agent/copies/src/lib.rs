@@ -59,7 +59,7 @@ pub use prune::{ExpiredSnapshots, prune};
 pub use restore::{
     UnfinishedRestore,
     browse::{Selection, StoredFile, StoredKind, browse},
-    restore,
+    has_container_ids, restore,
 };
 
 /// The maximum number of bytes that [`RepositoryStorage::get`] returns.

@@ -19,12 +19,12 @@ const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
 /// For each sender, the socket that forwards its datagrams.
 type Senders = Rc<RefCell<BTreeMap<SocketAddr, Rc<Async<UdpSocket>>>>>;
 
-/// Runs for ever. `target` says where the datagrams of a sender go, if anywhere. `senders_max`: how
-/// many senders can wait for answers at once. Datagrams from further ones are dropped, which UDP
+/// Runs for ever. `connect` makes the socket for the datagrams of a new sender. `senders_max`: how
+/// many senders can wait for answers at once. Datagrams that cannot be sent are dropped, which UDP
 /// allows.
 pub async fn pass_on(
     socket: Rc<Async<UdpSocket>>,
-    target: impl Fn(SocketAddr) -> Option<SocketAddr>,
+    connect: impl Fn(SocketAddr) -> io::Result<Async<UdpSocket>>,
     senders_max: usize,
     executor: &LocalExecutor<'static>,
 ) {
@@ -42,7 +42,7 @@ pub async fn pass_on(
             Some(way) => way,
             None if senders.borrow().len() >= senders_max => continue,
             None => {
-                let Some(Ok(way)) = target(sender).map(connect) else { continue };
+                let Ok(way) = connect(sender).map(Rc::new) else { continue };
                 senders.borrow_mut().insert(sender, way.clone());
                 executor
                     .spawn(answer(way.clone(), Rc::downgrade(&socket), sender, senders.clone()))
@@ -51,17 +51,18 @@ pub async fn pass_on(
             }
         };
         let _ = way.get_ref().send(&buffer[..length]);
+        futures_lite::future::yield_now().await;
     }
 }
 
 /// # Errors
 /// As bind(2) and connect(2).
-pub fn connect(to: SocketAddr) -> io::Result<Rc<Async<UdpSocket>>> {
+pub fn connect(to: SocketAddr) -> io::Result<Async<UdpSocket>> {
     let any =
         if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0))?;
     socket.connect(to)?;
-    Ok(Rc::new(Async::new(socket)?))
+    Async::new(socket)
 }
 
 /// Sends the answers back until none has come for a while.

@@ -29,6 +29,8 @@ pub const FOLDER: &str = "layers";
 /// Extension of the folder of an incomplete layer. The process that fills such a folder holds a
 /// lock on it.
 pub const NEW: &str = "new";
+/// Extension of the folder with a layer's copy for containers that keep their user's id.
+pub(crate) const KEEP_ID: &str = "keep-id";
 /// Extension of folders that are being deleted.
 const OLD: &str = "old";
 /// Extension of the marker files (notes) for layers that might not be synced to the disk yet. Such
@@ -141,7 +143,11 @@ pub fn missing(folder: &Path, wanted: &[Digest]) -> Vec<Digest> {
 /// # Errors
 /// Some layers cannot be deleted.
 pub fn keep_only(folder: &Path, keep: &BTreeSet<Digest>) -> io::Result<()> {
-    let kept: BTreeSet<PathBuf> = keep.iter().map(|digest| path(folder, digest)).collect();
+    let kept: BTreeSet<PathBuf> = keep
+        .iter()
+        .map(|digest| path(folder, digest))
+        .flat_map(|layer| [layer.with_extension(KEEP_ID), layer])
+        .collect();
     for path in list(folder)? {
         let has = |wanted: &str| path.extension().is_some_and(|extension| extension == wanted);
         if has(TOO_LITTLE) {

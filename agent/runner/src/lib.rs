@@ -62,6 +62,7 @@ use disco_os::{
     lock_file::{self, LockError},
     process, resident, syscall,
     user::{User, Users},
+    user_namespace::{is_rootless, with_all_files},
 };
 use smol::{Async, Executor};
 use std::{
@@ -272,9 +273,12 @@ impl PreparedRunner {
             messages.clone(),
         );
         supervisor.adopt().await;
-        // This ends at once on a node without root or nftables, which has no switch either.
-        let _watching =
-            spawner.spawn(network::switch::watch_firewall(switch.clone(), folder.clone()));
+        let _watching = if is_rootless() {
+            spawner.spawn(network::switch::watch_relay(switch.clone()))
+        } else {
+            // This ends at once on a node without nftables, which has no switch either.
+            spawner.spawn(network::switch::watch_firewall(switch.clone(), folder.clone()))
+        };
         let _keeping = spawner.spawn(network::switch::watch_half_closed(switch.clone()));
         // `adopt` has reopened the tasks' pipes, so the inherited descriptors can be closed.
         // Closing them also makes the old mover exit.
@@ -387,11 +391,16 @@ async fn serve(
             disco_os::frame::send(&mut &*stream, &switch.trouble()).await
         }
         Ok(Some(Request::DiskUse)) => {
-            answer(&stream, layers, |layers| storage::disk_report::usage(top(&layers))).await
+            let usage = |layers: Arc<Path>| {
+                with_all_files(|| Ok(storage::disk_report::usage(top(&layers)))).unwrap_or_default()
+            };
+            answer(&stream, layers, usage).await
         }
         Ok(Some(Request::IsFilled(path))) => {
-            answer(&stream, path, |path| disco_os::disk::is_filled(path.as_ref()).unwrap_or(true))
-                .await
+            answer(&stream, path, |path| {
+                with_all_files(|| disco_os::disk::is_filled(path.as_ref())).unwrap_or(true)
+            })
+            .await
         }
         Ok(Some(Request::Layer { digest, bytes, below })) => {
             let _ = messages.send(Message::Unpacking).await;

@@ -159,9 +159,15 @@ impl TaskFile {
         }
     }
 
-    /// Whether the task is a container with its own network on a node without root. The node cannot
-    /// reach that network directly. Instead, a relay forwards connections from ports of the node to
-    /// the container.
+    /// Whether it is a container without an address in the cluster's network. See `link_rules`.
+    pub(crate) fn has_link_rules(&self) -> bool {
+        let has_spare_address =
+            self.switched.is_some() && self.order.address.is_none() && self.order.joins.is_none();
+        self.network.is_some() || has_spare_address
+    }
+
+    /// Whether it is a container that a release up to kind 9 has started without root. It is not in
+    /// the switch, but has a relay of its own, which forwards connections from ports of the node.
     pub(crate) fn is_relayed(&self) -> bool {
         let has_mode = self
             .order
@@ -178,6 +184,9 @@ impl TaskFile {
     }
 
     pub(crate) fn attachment(&self) -> Option<NetworkAttachment> {
+        if self.has_link_rules() {
+            return None;
+        }
         let relayed = (self.is_relayed() && self.order.address.is_some())
             .then_some(NetworkAttachment::Proxied);
         self.switched.as_ref().map(|switched| switched.attachment).or(relayed)

@@ -3,7 +3,7 @@
 
 use super::message::Message;
 use async_channel::Sender;
-use disco_os::{disk::bytes_in, helpers};
+use disco_os::{disk::bytes_in, helpers, user_namespace::with_all_files};
 use std::{
     path::PathBuf,
     time::{Duration, Instant},
@@ -27,8 +27,10 @@ pub(crate) async fn watch(
     loop {
         let began = Instant::now();
         let folders = folders.clone();
-        let bytes: u64 =
-            helpers::unblock(move || folders.iter().map(|folder| bytes_in(folder)).sum()).await;
+        let bytes: u64 = helpers::unblock(move || {
+            folders.iter().map(|folder| with_all_files(|| Ok(bytes_in(folder))).unwrap_or(0)).sum()
+        })
+        .await;
         let _ = messages.try_send(Message::Counted { connection, is_full: bytes > max });
         async_io::Timer::after(PAUSE_MIN.max(began.elapsed() * PAUSE_FACTOR)).await;
     }

@@ -14,7 +14,7 @@ use disco_model::{
     services::runner::{NodeInfo, VOLUMES, VolumeAnswer, VolumeData, VolumeWork},
     volumes::mirror::MirrorOrder,
 };
-use disco_os::{frame, helpers};
+use disco_os::{frame, helpers, user_namespace::with_all_files};
 use smol::Async;
 use std::{
     fs, io,
@@ -52,7 +52,7 @@ pub(super) async fn serve(
         }
     };
     let answer = match work {
-        VolumeWork::Look => helpers::unblock(move || look(&path))
+        VolumeWork::Look => helpers::unblock(move || with_all_files(|| look(&path)))
             .await
             .map_or_else(|error| VolumeAnswer::Refused(error.to_string()), VolumeAnswer::Data),
         VolumeWork::Delete => match helpers::unblock(move || delete(&path)).await {

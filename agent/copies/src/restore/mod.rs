@@ -76,11 +76,7 @@ impl UnfinishedRestore<'_> {
         lost: Option<plan::UnreadableCallback<'_>>,
     ) -> Result<RestoreSummary, Error> {
         let mut repository = Repository::without_config(place, secret);
-        let snapshot = if snapshot == "latest" {
-            latest(&mut repository)?.to_string()
-        } else {
-            snapshot.to_owned()
-        };
+        let snapshot = id_of(&mut repository, snapshot)?;
         let tree = repository.snapshot(&snapshot)?.tree;
         repository.load_index(true)?;
         if lost.is_none() {
@@ -169,6 +165,25 @@ pub fn restore(
     let _ = data.keep();
     File::open(beside).and_then(|parent| parent.sync_all()).map_err(failed)?;
     Ok(restored)
+}
+
+/// Whether a snapshot is known to have the owners that containers see. Up to log kind 9, a node
+/// without root stored the ids of its machine instead.
+///
+/// # Errors
+/// The snapshot cannot be read.
+pub fn has_container_ids(
+    place: &mut dyn RepositoryStorage,
+    secret: &RepositorySecret,
+    snapshot: &str,
+) -> Result<bool, Error> {
+    let mut repository = Repository::without_config(place, secret);
+    let id = id_of(&mut repository, snapshot)?;
+    Ok(repository.snapshot(&id)?.has_container_ids)
+}
+
+fn id_of(repository: &mut Repository<'_>, snapshot: &str) -> Result<String, Error> {
+    if snapshot == "latest" { Ok(latest(repository)?.to_string()) } else { Ok(snapshot.to_owned()) }
 }
 
 /// The newest snapshot. A damaged one is passed over if another names it as its parent. Otherwise

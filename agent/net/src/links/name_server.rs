@@ -130,7 +130,8 @@ async fn serve_connection(
     }
 }
 
-/// Answers the relay of a container without root. `None`: the relay must ask an outside server.
+/// Answers the relay of a container that a release up to kind 9 has started without root. `None`:
+/// the relay must ask an outside server.
 pub(super) fn answer_relay(
     shared: &LinksState,
     task: TaskNumber,

@@ -7,6 +7,7 @@ use super::{
         carrier::within,
         lanes::{LaneError, Lanes},
         packets::AddressOwners,
+        tun::Tun,
     },
 };
 use crate::lifecycle::runner;
@@ -43,7 +44,7 @@ pub(super) struct Switch {
     pub is_settled: Cell<bool>,
     /// Why the runner has refused the switch or the newest order.
     pub refusal: RefCell<Option<String>>,
-    pub tun: RefCell<Option<Rc<Async<File>>>>,
+    pub tun: RefCell<Option<Rc<Async<Tun>>>>,
     /// The switch's `nf_conntrack_count`. `None`: there is no switch.
     pub tracked: RefCell<Option<File>>,
     pub lanes: RefCell<BTreeMap<NodeId, Lanes>>,

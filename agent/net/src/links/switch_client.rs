@@ -9,7 +9,7 @@ use super::{
     state::LinksState,
     switch::AWAY,
     switch_order,
-    transport::carrier::resolve,
+    transport::{carrier::resolve, tun::Tun},
 };
 use crate::lifecycle::runner;
 use async_io::Timer;
@@ -144,8 +144,11 @@ impl Client {
         let tcp = Async::new(next().await?.into())?;
         let proxy = Async::new(next().await?.into())?;
         let tracked = File::from(next().await?);
-        let tun =
-            if has_tun { Some(Rc::new(Async::new(File::from(next().await?))?)) } else { None };
+        let tun = if has_tun {
+            Some(Rc::new(Async::new(Tun::new(next().await?.into())?)?))
+        } else {
+            None
+        };
         self.serving = vec![
             shared.executor.spawn(name_server::serve_udp(shared.clone(), udp)),
             shared.executor.spawn(name_server::serve_tcp(shared.clone(), tcp)),

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     storage,
-    storage::{COPY_LOCK, beside, loop_volume},
+    storage::{COPY_LOCK, beside, loop_volume, owners},
 };
 use disco_model::services::runner::VolumeAnswer;
 use disco_os::{
@@ -19,6 +19,7 @@ use disco_os::{
     frame::blocking::{receive, send},
     syscall,
     syscall::Fork,
+    user_namespace::IdMap,
 };
 use std::{
     ffi::OsString,
@@ -56,6 +57,7 @@ fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
     let disk = File::create(beside(volume, COPY_LOCK))
         .and_then(|_| File::open(beside(volume, COPY_LOCK)))?;
     let path = &loop_volume::enter(volume, size)?;
+    owners::enter_to_fill(volume, IdMap::Root)?;
     let new = beside(path, "new");
     folder::delete(&new)?;
     fs::create_dir(&new)?;

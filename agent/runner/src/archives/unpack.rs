@@ -24,7 +24,7 @@ use disco_os::{
     frame::blocking::{receive, send},
     free_space, syscall,
     syscall::{Fork, Resource},
-    user_namespace,
+    user_namespace::{self, IdMap},
 };
 use minicbor::{Decode, Encode};
 use rustix::{
@@ -85,7 +85,7 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     // Only root can change the owners of files, so an ordinary user becomes root in a user
     // namespace.
     let entered =
-        if syscall::effective_uid() == 0 { Ok(()) } else { user_namespace::become_root() };
+        if syscall::effective_uid() == 0 { Ok(()) } else { user_namespace::enter_new(IdMap::Root) };
     let (answer, unsynced) = match entered.and_then(|()| Layer::parse(arguments)?.unpack(&daemon)) {
         Ok(unsynced) => (LayerAnswer::Unpacked, unsynced),
         Err(error) if error.kind() == ErrorKind::StorageFull => {

@@ -13,7 +13,6 @@ use super::{
 };
 use crate::error::RunnerError;
 use async_io::Timer;
-use disco_model::{network::table::Ipv4Address, services::task::TaskNumber};
 use disco_os::frame;
 use futures_lite::{AsyncReadExt, FutureExt};
 use minicbor::{Decode, Encode};
@@ -54,9 +53,9 @@ pub(super) enum ChildCommand {
         #[n(1)]
         process: Box<ProcessPlan>,
     },
-    /// Keep running outside the container and forward its connections.
+    /// Keep running as the relay of the runner that has this folder.
     #[n(3)]
-    Relay(#[n(0)] RelayOrder),
+    Relay(#[n(0)] String),
     /// Test whether this folder can hold the files of running containers.
     #[n(4)]
     Try(#[n(0)] String),
@@ -66,53 +65,6 @@ pub(super) enum ChildCommand {
     /// Read or write files for `disco cp`.
     #[n(6)]
     Files(#[n(0)] Box<FilesOrder>),
-}
-
-/// What the relay of one container does.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct RelayOrder {
-    /// The first process of the container.
-    #[n(0)]
-    pub first: u32,
-    /// The node's address.
-    #[n(1)]
-    pub host: String,
-    #[n(2)]
-    pub ports: Vec<RelayPort>,
-    /// `None`: the task has no address in the cluster's network.
-    #[n(3)]
-    pub member: Option<RelayMember>,
-}
-
-/// A container without root in the cluster's network.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct RelayMember {
-    #[n(0)]
-    pub task: TaskNumber,
-    #[n(1)]
-    pub address: Ipv4Address,
-    /// The daemon's data dir, where `discod links` listens.
-    #[n(2)]
-    pub folder: String,
-    /// See `NetworkOptions::dns`.
-    #[n(3)]
-    pub name_servers: Vec<String>,
-    #[n(4)]
-    pub is_internal: bool,
-}
-
-/// A port of the node that leads to a port of the container.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct RelayPort {
-    /// Address and port on the node.
-    #[n(0)]
-    pub at: String,
-    #[n(1)]
-    pub udp: bool,
-    #[n(2)]
-    pub inside: u16,
-    #[n(3)]
-    pub callers: super::network::tables::AllowedSources,
 }
 
 pub(super) fn send(mut to: &UnixStream, errand: &ChildCommand) -> io::Result<()> {

@@ -10,16 +10,15 @@ use super::{
     channel::ChildCommand,
     confinement::become_process,
     files,
-    network::{link_rules, veth},
+    network::{link_rules, relay, veth},
     plan::{ContainerPlan, Network},
-    relay,
     rootfs::root,
-    rootless::attempt,
+    rootless::check::attempt,
     security::apparmor,
     terminal,
 };
 use crate::error::{RunnerError, cannot};
-use disco_os::{syscall, syscall::Fork};
+use disco_os::{syscall, syscall::Fork, user_namespace};
 use rustix::{
     process::{Pid, PidfdFlags, pidfd_open},
     thread::{ThreadNameSpaceType, move_into_thread_name_spaces, set_name},
@@ -27,7 +26,7 @@ use rustix::{
 use std::{
     convert::Infallible,
     ffi::OsString,
-    fs::File,
+    fs::{File, read_link},
     io::{self, Read, Write},
     os::{
         fd::{AsFd, AsRawFd},
@@ -72,7 +71,7 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
         ChildCommand::EnterAsUser { first, process } => {
             enter_as_user(first).and_then(|()| Err(become_process(&process)))
         }
-        ChildCommand::Relay(order) => relay::run(&order, &control),
+        ChildCommand::Relay(folder) => relay::run(folder.as_ref(), &control),
         ChildCommand::Terminal => terminal::read(),
         ChildCommand::Files(order) => files::inside::run(&order),
         ChildCommand::Try(folder) => attempt(&folder).map(|()| exit(0)),
@@ -91,7 +90,21 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
 /// rights of root, a process must be in the container's user namespace before it may enter the
 /// other namespaces.
 fn enter_as_user(first: u32) -> Result<(), RunnerError> {
-    enter(first, ThreadNameSpaceType::USER | ThreadNameSpaceType::PROCESS_ID)?;
+    let path = |kind| format!("/proc/{first}/ns/{kind}");
+    // An ordinary user may not enter a namespace of the node, even while being in it.
+    let is_own =
+        |kind| read_link(path(kind)).ok() != read_link(format!("/proc/self/ns/{kind}")).ok();
+    let has_own_pids = is_own("pid");
+    let user = File::open(path("user")).map_err(cannot("find the container"))?;
+    // The network comes first, because a shared one may belong to an outer user namespace.
+    if is_own("net") {
+        let entered = File::open(path("net")).and_then(|net| user_namespace::enter_network(&net));
+        entered.map_err(cannot("enter the container's network"))?;
+    }
+    user_namespace::enter(&user).map_err(cannot("enter the container"))?;
+    if has_own_pids {
+        enter(first, ThreadNameSpaceType::PROCESS_ID)?;
+    }
     // Inside the container, its first process has pid 1, but this process still sees the node's
     // pids.
     let container =
@@ -101,7 +114,8 @@ fn enter_as_user(first: u32) -> Result<(), RunnerError> {
     if let Fork::Parent { child } = syscall::fork().map_err(cannot("start a process"))? {
         return Err(cannot("wait for a program")(syscall::become_init(child)));
     }
-    move_into_thread_name_spaces(container.as_fd(), ALL).map_err(cannot("enter the container"))
+    move_into_thread_name_spaces(container.as_fd(), ALL - ThreadNameSpaceType::NETWORK)
+        .map_err(cannot("enter the container"))
 }
 
 fn build(plan: &ContainerPlan, control: &UnixStream) -> Result<Infallible, RunnerError> {
@@ -111,9 +125,10 @@ fn build(plan: &ContainerPlan, control: &UnixStream) -> Result<Infallible, Runne
     if let Network::Own { address, address_6 } = plan.root.network {
         veth::configure(address.into(), address_6.map(Into::into))
             .map_err(cannot("set up its network"))?;
-        if plan.root.has_links {
-            link_rules::make().map_err(cannot("make the rules for its links (nftables)"))?;
-        }
+    }
+    if plan.root.has_links && matches!(plan.root.network, Network::Own { .. } | Network::Relayed(_))
+    {
+        link_rules::make().map_err(cannot("make the rules for its links (nftables)"))?;
     }
     if plan.root.network == Network::Off {
         veth::configure_loopback().map_err(cannot("set up its network"))?;

@@ -38,6 +38,11 @@ const RESOURCES: [Resource; LIMITS.len()] = {
 /// child, it never sees that child exit, and only reaps orphaned processes.
 const NO_CHILD: u32 = i32::MAX.cast_unsigned();
 
+/// The ulimits, by their names.
+pub(super) fn resources() -> impl Iterator<Item = (&'static str, Resource)> {
+    LIMITS.into_iter().zip(RESOURCES)
+}
+
 /// Returns only if something fails.
 pub(crate) fn become_process(process: &ProcessPlan) -> RunnerError {
     let who = match confine(process) {
@@ -89,7 +94,7 @@ fn confine(process: &ProcessPlan) -> Result<ProcessUser, RunnerError> {
 
 fn set_limits(process: &ProcessPlan) -> Result<(), RunnerError> {
     let wrong = || cannot("set its limits");
-    for (name, resource) in LIMITS.into_iter().zip(RESOURCES) {
+    for (name, resource) in resources() {
         let Some(limit) = process.limits.get(name) else { continue };
         let set = |most: Option<u64>| {
             let within = |limit: Option<u64>| limit.into_iter().chain(most).min();

@@ -6,9 +6,8 @@
 //! container's file system (`rootfs`), drops its privileges (`confinement`) and executes the
 //! image's program. While the child works, the runner connects the container's `network` and
 //! writes the task's record. The image's program starts only after the record has reached the disk.
-//! Normally, no Disco process remains for a running container. There are two exceptions: the
-//! `relay` on a node that does not run as root, and an init process if the declaration asks for
-//! one.
+//! Normally, no Disco process remains for a running container. The exceptions are an init process
+//! and the reader of a terminal, if the declaration asks for them.
 //!
 //! The kernel removes mounts, namespaces and interfaces together with the container's last process.
 //! `network::cleanup` removes the rest.
@@ -24,7 +23,6 @@ pub(crate) mod netlink;
 pub(crate) mod network;
 mod plan;
 mod planned_mounts;
-mod relay;
 mod rootfs;
 mod rootless;
 mod security;
@@ -38,10 +36,13 @@ pub mod volumes;
 
 pub use child::main;
 pub(crate) use enter::{open_terminal, start_beside};
-pub(crate) use netlink::namespace::listening;
+pub(crate) use netlink::namespace::{inside, listening, network_of};
 pub(crate) use network::attachment::{adopt, reconnect, reserve};
 pub use network::cleanup::clean;
 pub(crate) use rootfs::mounts::own_folders;
-pub use rootless::{NoContainers, check};
+pub use rootless::{
+    check::{NoContainers, check},
+    differences::differences,
+};
 pub(crate) use signals::{hears, to_end};
 pub(crate) use start::{PendingContainer, start};

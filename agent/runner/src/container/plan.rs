@@ -30,6 +30,7 @@ use disco_model::{
         task::TaskOrder,
     },
 };
+use disco_os::user_namespace::IdMap;
 use minicbor::{Decode, Encode};
 use std::{collections::BTreeMap, fmt, net::Ipv4Addr};
 
@@ -92,6 +93,9 @@ pub(super) struct RootPlan {
     pub surroundings: ContainerOptions,
     #[n(15)]
     pub before: Option<PreviousContainer>,
+    /// Set under `IdMap::KeepId`: the container's folders, which `storage::owners` has marked.
+    #[n(16)]
+    pub keep_id: Option<Vec<String>>,
 }
 
 /// A file whose content comes from the declaration.
@@ -148,9 +152,10 @@ pub(super) enum Network {
         #[n(1)]
         address_6: Option<[u8; 16]>,
     },
-    /// A network namespace whose connections are forwarded by the `relay` process.
+    /// What `Own` becomes without root: the container has this spare address in the switch, and the
+    /// relay passes its DNS questions on.
     #[n(2)]
-    Relayed,
+    Relayed(#[n(0)] Ipv4Address),
     /// The container has this address in the cluster's network, and uses the cluster's name server.
     /// The runner sets the network up.
     #[n(3)]
@@ -211,6 +216,11 @@ impl fmt::Debug for ProcessPlan {
 }
 
 impl RootPlan {
+    /// Counts only without root.
+    pub(super) fn id_map(&self) -> IdMap {
+        if self.keep_id.is_some() { IdMap::KeepId } else { IdMap::Root }
+    }
+
     /// Only the image and the mounts.
     pub(super) fn of_files(
         image: &ImageConfig,
@@ -234,6 +244,7 @@ impl RootPlan {
             is_rootless: false,
             surroundings: ContainerOptions::default(),
             before: None,
+            keep_id: None,
         })
     }
 }
@@ -327,17 +338,6 @@ impl ContainerPlan {
             return Err("its image has no files".into());
         }
         Ok(ContainerPlan { root, process })
-    }
-
-    /// Adapts the plan to a node that does not run as root, where a relay passes on the
-    /// connections. The links then use addresses of the node.
-    pub(super) fn relay(&mut self, order: &TaskOrder) {
-        self.root.network = Network::Relayed;
-        // `hosts` begins with one entry for each link, in the same order.
-        let links = order.spec.links.iter().flat_map(BTreeMap::keys).zip(0..);
-        for ((address, _), (_, index)) in self.root.hosts.iter_mut().zip(links) {
-            *address = link_address_on_node(order.number, index).to_string();
-        }
     }
 
     /// Replaces the placeholders for the node in `hosts` with `gateway`, the node's address as the

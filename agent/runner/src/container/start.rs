@@ -10,12 +10,11 @@ use super::{
         attachment::{address_of, connect, doors_of, reserve, spread},
         cleanup,
         switch::{SharedSwitch, SwitchPort},
-        tables::PortMapping,
         veth::{GATEWAY, HostInterface},
     },
     plan::{ContainerPlan, HostPaths, Network},
-    relay,
     rootfs::hand_over,
+    rootless::{differences::refuse_options, id_map},
     terminal,
     volumes::{folders, host_folders::HostFolders},
 };
@@ -35,16 +34,14 @@ use disco_model::{
     services::{
         runner::{NodeInfo, VOLUMES},
         service::PortSpec,
-        task::TaskOrder,
     },
 };
 use disco_os::{
     helpers,
     own_address::own_address,
     syscall,
-    syscall::{ProcessHandle, SIGKILL, wait_for},
-    user_namespace,
-    user_namespace::NEW_USER,
+    syscall::{HeldChild, ProcessHandle, Program, SIGKILL, wait_for},
+    user_namespace::{IdMap, IdRanges, NEW_USER, is_rootless},
 };
 use futures_lite::{AsyncWriteExt, FutureExt};
 use smol::Async;
@@ -299,19 +296,15 @@ pub(crate) fn start(
         node,
         &machine.nodename().to_string_lossy(),
     )?;
-    plan.root.is_rootless = syscall::effective_uid() != 0;
-    if plan.root.is_rootless && container.has_nfs() {
-        return Err("an NFS share needs root on this node: mount it there, and name its folder \
-                    in `volumes`"
-            .into());
-    }
-    if plan.root.is_rootless && container.host_pids && means.cgroups.is_none() {
-        return Err("`pid: \"host\"` needs root on this node: without control groups, the node \
-                    cannot end all of the container's processes"
-            .into());
-    }
-    if plan.root.is_rootless && matches!(plan.root.network, Network::Own { .. }) {
-        plan.relay(order);
+    plan.root.is_rootless = is_rootless();
+    let mut switch_address = order.address;
+    if plan.root.is_rootless {
+        refuse_options(&order.spec, container, means.cgroups.is_some())?;
+        if let Network::Own { .. } = plan.root.network {
+            let spare = switch.lock().spare_address(host).map_err(cannot("connect its network"))?;
+            plan.root.network = Network::Relayed(spare);
+            switch_address = Some(spare);
+        }
     }
     let (shared, mut switched) = order
         .joins
@@ -357,11 +350,14 @@ pub(crate) fn start(
     let mut namespaces = ALWAYS;
     namespaces |= if container.host_pids { 0 } else { libc::CLONE_NEWPID };
     namespaces |= if container.host_network || shared.is_some() { 0 } else { libc::CLONE_NEWNET };
-    namespaces |= if plan.root.is_rootless { NEW_USER } else { 0 };
+    if plan.root.is_rootless {
+        id_map::choose(&mut plan, order, image, &means.tasks)
+            .inspect_err(|_| stage.strike(means))?;
+    }
     let doors = doors_of(&order.spec, &ports, host);
-    let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors, order, shared)
-        .and_then(|(child, control, link)| {
-            if let Some(address) = request.order.address.filter(|_| !plan.root.is_rootless) {
+    let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), shared).and_then(
+        |(child, control, link)| {
+            if let Some(address) = switch_address {
                 let plug = SwitchPort { pid: child.0.unwrap_or_default(), address, doors };
                 switched = Some(attachment::plug_in(switch, &stage, &request.order, plug, host)?);
             }
@@ -400,7 +396,8 @@ pub(crate) fn start(
                 reserved,
                 PendingContainer { child, control, task, means: means.clone(), errand, volumes },
             ))
-        });
+        },
+    );
     match begun {
         Ok((task, process, reserved, building)) => {
             Ok((StartedTask { task, process, output: stage.output, reserved }, building))
@@ -419,25 +416,23 @@ fn begin(
     plan: &mut ContainerPlan,
     namespaces: i32,
     (host, wanted): (IpAddr, u16),
-    doors: &[PortMapping],
-    order: &TaskOrder,
     shared: Option<File>,
 ) -> Result<(Builder, UnixStream, Option<HostInterface>), RunnerError> {
     let tty = plan.root.surroundings.tty;
     if tty {
         terminal::connect(stage)?;
     }
-    let (program, control) = helper::program(namespaces.cast_unsigned(), tty)?;
+    let (mut program, control) = helper::program(namespaces.cast_unsigned(), tty)?;
     let child = match shared {
+        _ if plan.root.is_rootless => {
+            fork_rootless(stage, &mut program, plan.root.id_map(), shared.as_ref())?
+        }
         Some(network) => inside(&network, || Ok(stage.fork(&program)))
             .map_err(cannot("enter the network that it shares"))??,
         None => stage.fork(&program)?,
     };
     let builder = Builder(Some(child.pid));
     let pid = child.pid;
-    if plan.root.is_rootless {
-        user_namespace::map(pid)?;
-    }
     child.release().map_err(|failure| {
         cannot(format!("start the process that builds it ({:?})", failure.step))(failure.source)
     })?;
@@ -445,8 +440,7 @@ fn begin(
     // never notice when the child closes its end.
     drop(program);
     let link = match &mut plan.root.network {
-        Network::Node | Network::Off => None,
-        Network::Member(_) if !plan.root.is_rootless => None,
+        Network::Node | Network::Off | Network::Member(_) | Network::Relayed(_) => None,
         Network::Own { address, address_6 } => {
             let link = HostInterface::connect_container(
                 &network_of(pid).map_err(cannot("find its network"))?,
@@ -457,12 +451,39 @@ fn begin(
                 (link.address.octets(), link.address_6.map(|address| address.octets()));
             Some(link)
         }
-        Network::Relayed | Network::Member(_) => {
-            relay::connect(stage, pid, host, doors, order)?;
-            None
-        }
     };
     Ok((builder, control, link))
+}
+
+/// Forks the child into a user namespace. A `shared` network can be entered only from the user
+/// namespace of its container. The child shares that one too, unless it needs other ids.
+fn fork_rootless(
+    stage: &mut TaskResources,
+    program: &mut Program,
+    map: IdMap,
+    shared: Option<&File>,
+) -> Result<HeldChild, RunnerError> {
+    let ranges = IdRanges::find()?;
+    let mut fork = |flags: i32| {
+        let isolation = program.apart.as_mut().expect("`helper::program` sets it");
+        isolation.namespaces |= flags.cast_unsigned();
+        stage.fork(program)
+    };
+    let Some(network) = shared else {
+        let child = fork(NEW_USER)?;
+        ranges.give(child.pid, map)?;
+        return Ok(child);
+    };
+    let unentered = || cannot("enter the network that it shares");
+    let uid_there = inside(network, || Ok(syscall::effective_uid())).map_err(unentered())?;
+    let around = if uid_there == 0 { IdMap::Root } else { IdMap::KeepId };
+    // `inside` works in a child of the runner here, but the runner must be the task's parent.
+    let flags = libc::CLONE_PARENT | if map == around { 0 } else { NEW_USER };
+    let child = inside(network, || Ok(fork(flags))).map_err(unentered())??;
+    if map != around {
+        inside(network, || ranges.give_nested(child.pid, map, around)).map_err(unentered())?;
+    }
+    Ok(child)
 }
 
 /// Returns the runner's folder, given the folder of a task.

@@ -7,7 +7,7 @@ use disco_os::plain_file;
 use std::{io::ErrorKind, path::Path};
 
 /// The size limit for the image's /etc/passwd and /etc/group.
-const USERS_BYTES_MAX: u64 = 1 << 20;
+pub(super) const USERS_BYTES_MAX: u64 = 1 << 20;
 
 /// The user and groups that a container's program runs as.
 #[derive(Debug, Clone, PartialEq, Eq)]

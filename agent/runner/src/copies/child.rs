@@ -14,7 +14,7 @@ use super::{
 use crate::{
     copies::process::{PAUSE, RESUME, YES, enter_group},
     error::{RunnerError, cannot},
-    storage::{COPY_LOCK, beside, look, loop_volume},
+    storage::{COPY_LOCK, beside, look, loop_volume, owners},
 };
 use disco_copies::{CheckSample, CopyOptions, RepositorySecret, RepositoryStorage};
 use disco_model::{
@@ -108,6 +108,9 @@ fn carry_out(
         Err(TryLockError::Error(error)) => return Err(cannot("lock the volume")(error)),
     }
     files.lock = Some(lock);
+    if order.fill_from.is_none() {
+        owners::enter_to_read(path).map_err(cannot("get access to the files of containers"))?;
+    }
     let (path, hidden) = &match (&order.fill_from, of_node) {
         (Some(_), Some(_)) => {
             return Err("a backup never replaces a bind mount: restore it with `--as NAME`".into());

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     error::{RunnerError, cannot},
-    storage::{LOST, beside, loop_volume, prepare_unfinished},
+    storage::{LOST, beside, loop_volume, owners, prepare_unfinished},
 };
 use disco_copies::{Error, RepositorySecret, RepositoryStorage, UnfinishedRestore, is_name};
 use disco_model::{
@@ -20,7 +20,11 @@ use disco_model::{
         copy_progress::CopyStage,
     },
 };
-use disco_os::{folder, free_space, process::sync_folder_of};
+use disco_os::{
+    folder, free_space,
+    process::sync_folder_of,
+    user_namespace::{IdMap, is_rootless},
+};
 use std::{
     fs::{self, DirBuilder, File},
     io::{self, BufRead, BufReader, ErrorKind, Write},
@@ -52,6 +56,10 @@ pub(super) fn fill(
         // The leader repeats its order if it did not get the answer.
         (true, false) => {}
         (false, is_standby) => {
+            // A `size` is refused without root, which the root of a namespace would hide.
+            if is_rootless() && size.is_none() {
+                owners::enter_to_fill(path, ids_in(files, secret, snapshot)?).map_err(unwritten)?;
+            }
             work.catch_up(files, secret, snapshot)
                 .map_err(|why| loop_volume::with_size(why.into(), order.size))?;
             if is_standby {
@@ -65,6 +73,23 @@ pub(super) fn fill(
         salvaged(&lost)
             .map_err(|source| RunnerError::Failed { what: lost.display().to_string(), source })
     })
+}
+
+/// The map under which the owners in a snapshot are right.
+fn ids_in(
+    files: &mut RemoteRepository,
+    secret: &RepositorySecret,
+    snapshot: &str,
+) -> Result<IdMap, RunnerError> {
+    let id = whole_id(files, snapshot)?;
+    match disco_copies::has_container_ids(files, secret, &id) {
+        Ok(true) => Ok(IdMap::Root),
+        Ok(false) => Ok(IdMap::Identity),
+        Err(error) => {
+            files.is_damaged |= matches!(error, Error::Missing(_));
+            Err(files.failed(&error).into())
+        }
+    }
 }
 
 struct Work<'a> {

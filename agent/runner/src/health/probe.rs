@@ -4,7 +4,7 @@
 //! No helper process is needed. A socket stays in the network namespace in which it was created,
 //! even if a thread in another namespace uses it.
 
-use crate::tasks::{exec::ExecTarget, open_ports};
+use crate::{container, tasks::exec::ExecTarget};
 use disco_model::{
     network::public::is_wildcard,
     services::{health::HttpCheck, service::ServiceSpec},
@@ -14,15 +14,13 @@ use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
 use rustix::{
     io::Errno,
     net::{AddressFamily, SocketFlags, SocketType, connect, ipproto, socket_with},
-    thread::{ThreadNameSpaceType, move_into_thread_name_spaces},
 };
 use smol::Async;
 use std::{
     collections::BTreeMap,
     io::{self, ErrorKind},
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream},
-    os::fd::{AsFd, OwnedFd},
-    thread,
+    os::fd::OwnedFd,
     time::Duration,
 };
 
@@ -201,37 +199,19 @@ fn open(beside: &ExecTarget, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
         socket_with(family(ip), SocketType::STREAM, flags, Some(ipproto::TCP))
             .map_err(io::Error::from)
     };
-    // On a node without root, a relay process forwards connections to the container. The relay
-    // accepts connections even if the container is not listening, so first check that the container
-    // listens on the port.
-    if task.is_relayed()
-        && !(task.ports.contains_key(&port) && open_ports::ports_of(task.pid)?.contains(&port))
-    {
-        return Err(io::Error::new(
-            ErrorKind::ConnectionRefused,
-            format!("the task does not listen on port {port}, or does not declare it"),
-        ));
-    }
-    if !task.has_own_network() || task.is_relayed() {
+    if !task.has_own_network() {
         let port = task.ports.get(&port).copied().unwrap_or(port);
         let ip = Some(own_address(&beside.node.host))
             .filter(|ip| !ip.is_unspecified())
             .unwrap_or(Ipv4Addr::LOCALHOST.into());
         return Ok((socket(ip)?, (ip, port).into()));
     }
-    let first = task
-        .process()
-        .hold()?
-        .ok_or_else(|| io::Error::new(ErrorKind::NotFound, "the task has ended"))?;
-    let inside = || {
-        // Only this temporary thread enters the task's network namespace, and the thread ends after
-        // it has created the socket.
-        move_into_thread_name_spaces(first.as_fd(), ThreadNameSpaceType::NETWORK)?;
-        socket(Ipv4Addr::LOCALHOST.into())
-    };
-    let made = thread::scope(|scope| scope.spawn(inside).join());
-    let made = made
-        .unwrap_or_else(|_| Err(io::Error::other("the thread that creates the socket panicked")))?;
+    let network = container::network_of(task.pid);
+    // Check after opening, so that the id cannot be that of another process.
+    if !task.process().alive()? {
+        return Err(io::Error::new(ErrorKind::NotFound, "the task has ended"));
+    }
+    let made = container::inside(&network?, || socket(Ipv4Addr::LOCALHOST.into()))?;
     Ok((made, (Ipv4Addr::LOCALHOST, port).into()))
 }
 

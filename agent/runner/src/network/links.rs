@@ -186,7 +186,7 @@ fn inspect(pid: u32, daemon: u32) -> io::Result<InspectedProcess> {
 }
 
 fn open(task: &TaskFile, ports: &[(u8, u16)], listen: bool) -> io::Result<Answered> {
-    if task.network.is_none() {
+    if !task.has_link_rules() {
         return Ok((LinkAnswer::NodeNetwork { pid: task.pid, started: task.started }, None));
     }
     let ports: Vec<SocketAddrV4> =

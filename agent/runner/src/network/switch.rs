@@ -3,7 +3,10 @@
 
 use crate::{
     container::{
-        network::switch::{SharedSwitch, Switch},
+        network::{
+            relay,
+            switch::{SharedSwitch, Switch},
+        },
         reconnect,
     },
     message::Message,
@@ -14,7 +17,11 @@ use disco_model::{
     network::{switch::SwitchOrder, table::Ipv4Address},
     services::runner::LinkAnswer,
 };
-use disco_os::{descriptor, frame, own_address::own_address, syscall};
+use disco_os::{
+    descriptor, frame,
+    own_address::own_address,
+    user_namespace::{forbidden, is_rootless},
+};
 use futures_lite::FutureExt;
 use rustix::{
     io::Errno,
@@ -54,19 +61,21 @@ async fn follow(
     switch: &SharedSwitch,
     messages: &Sender<Message>,
 ) -> io::Result<()> {
-    let is_root = syscall::effective_uid() == 0;
     let open = move |switch: &mut Switch| {
         switch
             .descriptors(own, own_address(&host))
             .map(|all| (LinkAnswer::Switch { has_tun: switch.has_tun() }, all))
     };
-    let (answer, descriptors) =
-        match if is_root { switch.with(open).await } else { Ok((LinkAnswer::Done, Vec::new())) } {
-            Ok(opened) => opened,
-            Err(error) => {
-                return frame::send(&mut stream, &LinkAnswer::Refused(error.to_string())).await;
-            }
-        };
+    let (answer, descriptors) = match switch.with(open).await {
+        Ok(opened) => opened,
+        // Such a node runs only programs without an image, which need no switch.
+        Err(_) if is_rootless() && forbidden().is_some() => {
+            return frame::send(&mut stream, &LinkAnswer::Done).await;
+        }
+        Err(error) => {
+            return frame::send(&mut stream, &LinkAnswer::Refused(error.to_string())).await;
+        }
+    };
     frame::send(&mut stream, &answer).await?;
     for one in descriptors {
         descriptor::send(stream, one).await?;
@@ -74,8 +83,7 @@ async fn follow(
     while let Some(order) = frame::receive::<SwitchOrder>(&mut stream).await? {
         let seats = order.table.members.values().flat_map(|member| &member.seats);
         let seated = seats.filter(|seat| seat.node == order.node).map(|seat| seat.task).collect();
-        match if is_root { switch.with(move |switch| switch.follow(&order)).await } else { Ok(()) }
-        {
+        match switch.with(move |switch| switch.follow(&order)).await {
             Ok(()) => {
                 frame::send(&mut stream, &LinkAnswer::Done).await?;
                 let _ = messages.send(Message::Seated(seated)).await;
@@ -88,15 +96,33 @@ async fn follow(
 
 /// Calls `Switch::keep_half_closed` often enough.
 pub(crate) async fn watch_half_closed(switch: SharedSwitch) {
-    // Only root has a switch.
-    if syscall::effective_uid() != 0 {
-        return;
-    }
     loop {
         Timer::after(HALF_CLOSED_INTERVAL).await;
         if let Err(error) = switch.with(|switch| switch.keep_half_closed()).await {
             log::warn!("cannot keep half-closed connections: {error}");
         }
+    }
+}
+
+/// Replaces the relay whenever it has ended, and retries the ports that it could not open.
+pub(crate) async fn watch_relay(switch: SharedSwitch) -> io::Result<()> {
+    loop {
+        if let Err(error) = switch.with(Switch::mend).await {
+            log::warn!("cannot connect the containers with this machine: {error}");
+        }
+        let process = switch.with(|switch| switch.relay_process()).await;
+        let ended = async {
+            match process.map(Async::new_nonblocking) {
+                Some(Ok(process)) => drop(process.readable().await),
+                _ => std::future::pending().await,
+            }
+        };
+        let again = async {
+            if switch.trouble().is_some() { Timer::after(TROUBLE_AGAIN) } else { Timer::never() }
+                .await;
+        };
+        ended.or(relay::until_changed()).or(again).await;
+        Timer::after(SETTLED).await;
     }
 }
 

@@ -36,14 +36,7 @@ pub(crate) async fn until_free(closing: &[SocketAddr], must_stop: impl Fn() -> b
 /// Waits until the task's links are open. Returns at once if it has none. `opened` receives a
 /// message when the links are open.
 pub(crate) async fn until_open(task: &TaskFile, opened: Receiver<()>) {
-    // Without root there is no switch to wait for. The relay holds a call until `discod links`
-    // knows the task.
-    let waits = if task.order.address.is_some() {
-        !task.is_relayed()
-    } else {
-        task.order.spec.links.is_some()
-    };
-    if !waits {
+    if task.order.address.is_none() && task.order.spec.links.is_none() {
         return;
     }
     let open = async {

@@ -6,7 +6,7 @@ use disco_model::{
     services::runner::VolumeData,
     volumes::copies::{LATEST, restore_command},
 };
-use disco_os::helpers;
+use disco_os::{disk::is_filled, helpers, user_namespace::with_all_files};
 use std::{
     fs, io,
     os::unix::fs::MetadataExt,
@@ -57,8 +57,8 @@ fn is_empty(name: &str, path: &Path) -> bool {
     let mounted = (!name.starts_with('/') && loop_volume::needs_mount(path))
         .then(|| loop_volume::mount(path).ok())
         .flatten();
-    fs::read_dir(mounted.as_ref().map_or_else(|| path.to_owned(), loop_volume::DetachedMount::data))
-        .is_ok_and(|mut entries| entries.next().is_none())
+    let top = mounted.as_ref().map_or_else(|| path.to_owned(), loop_volume::DetachedMount::data);
+    top.is_dir() && with_all_files(|| is_filled(&top)).is_ok_and(|is_filled| !is_filled)
 }
 
 /// Whether nothing was ever added to this folder or removed from it. Then no service has emptied

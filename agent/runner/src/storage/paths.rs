@@ -27,6 +27,8 @@ pub(crate) const SPARE: &str = "spare";
 pub(super) const GROWS: &str = "grows";
 /// Extension of DRBD's metadata, for a volume with a mirror.
 pub(crate) const MIRROR: &str = "mirror";
+/// Extension of the marker file of `owners`.
+pub(super) const KEEP_ID: &str = "keep-id";
 /// Extension of the mount point for a volume that has a `size`.
 pub(super) const MOUNT: &str = "mount";
 
@@ -63,7 +65,7 @@ pub fn delete(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    ["old", "new", SPARE, GROWS, MOUNT, SIZE_LOCK, COPY_LOCK, LOST, NOTES, MIRROR]
+    ["old", "new", SPARE, GROWS, MOUNT, SIZE_LOCK, COPY_LOCK, LOST, NOTES, MIRROR, KEEP_ID]
         .iter()
         .try_for_each(|extension| remove(&beside(path, extension)))
 }

@@ -26,7 +26,7 @@ use disco_model::{
     },
     volumes::local_files::FileList,
 };
-use disco_os::helpers;
+use disco_os::{helpers, user_namespace::is_rootless};
 use disco_provider::aws::{AwsConfig, AwsProvider};
 use disco_runner::container;
 use disco_script::{Limits, Modules, ProjectContext, ScriptError, ScriptHost, ScriptOptions};
@@ -417,6 +417,12 @@ impl Runner {
                         );
                     }
                 }
+                if is_plan {
+                    match self.rootless_warnings(&declaration).await {
+                        Ok(warnings) => report.warnings.extend(warnings),
+                        Err(why) => return Ok(Err(why)),
+                    }
+                }
                 report.declared = Some(declaration);
             }
             ScriptHook::Leader => host.hook("leader", ops.this_node().await, ops).await?,
@@ -444,6 +450,26 @@ impl Runner {
         helpers::unblock(move || container::check(&tasks))
             .await
             .map_err(|why| format!("service `{service}`: {why}"))
+    }
+
+    /// What differs for each service if the nodes run without root. Fails if one cannot work then.
+    async fn rootless_warnings(&self, declaration: &Declaration) -> Result<Vec<String>, String> {
+        if self.node_facts.tasks_of_all.is_none() || !is_rootless() {
+            return Ok(Vec::new());
+        }
+        let node = self.node_facts.node;
+        let services = declaration.services.clone();
+        helpers::unblock(move || {
+            let mut warnings = Vec::new();
+            for (name, spec) in &services {
+                let named = |text| format!("service `{name}`: {text}");
+                warnings.extend(
+                    container::differences(spec, node).map_err(named)?.into_iter().map(named),
+                );
+            }
+            Ok(warnings)
+        })
+        .await
     }
 
     fn host_of(&self, call: &ScriptCall) -> ScriptHost {

@@ -100,12 +100,11 @@ impl TaskRuntime {
         Ok(TaskRuntime { calls, needs_switch, logs, runner, images, fetches })
     }
 
-    /// While the node is part of a network, a runner with root must run even without tasks, because
-    /// it keeps the switch.
+    /// While the node is part of a network, the runner must run even without tasks, because it
+    /// keeps the switch.
     pub(crate) fn set_has_network(&self, has_network: bool) {
         // Sending fails only when the daemon is stopping.
-        let _ =
-            self.needs_switch.force_send(has_network && disco_os::syscall::effective_uid() == 0);
+        let _ = self.needs_switch.force_send(has_network);
     }
 
     /// Closes the connection to the runner for good. The runner then knows that no daemon has seen

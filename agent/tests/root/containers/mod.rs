@@ -9,7 +9,6 @@ mod files;
 mod health;
 mod inside;
 mod network;
-mod relayed_names;
 mod rig;
 mod rootless;
 mod runners;

@@ -193,7 +193,7 @@ async fn publish(
     let to = SocketAddr::from((Ipv4Addr::LOCALHOST, port.public));
     let senders_max = share::files() as usize / 8;
     Ok(shared.executor.spawn(async move {
-        datagrams::pass_on(socket, |_| Some(to), senders_max, &serving.executor).await
+        datagrams::pass_on(socket, |_| datagrams::connect(to), senders_max, &serving.executor).await
     }))
 }
 

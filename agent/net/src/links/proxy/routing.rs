@@ -14,6 +14,7 @@ use crate::links::{
         lanes::{LANES, Lane, Lanes},
         packets,
         packets::{AddressOwners, LENGTH_BYTES, PACKET_BYTES_MAX, PacketHeader},
+        tun::Tun,
     },
 };
 use async_io::Timer;
@@ -22,8 +23,7 @@ use futures_lite::{FutureExt, future::yield_now};
 use smol::{Async, lock::OnceCell};
 use std::{
     cell::RefMut,
-    fs::File,
-    io::{self, ErrorKind, Read, Write},
+    io::{self, ErrorKind},
     rc::Rc,
     time::{Duration, Instant},
 };
@@ -118,7 +118,7 @@ fn buffer(shared: &LinksState) -> RefMut<'_, Vec<u8>> {
 }
 
 /// Sends the packets that the switch routes to other nodes, until the device is gone.
-pub(in crate::links) async fn send_all(shared: Rc<LinksState>, tun: Rc<Async<File>>) {
+pub(in crate::links) async fn send_all(shared: Rc<LinksState>, tun: Rc<Async<Tun>>) {
     let mut batches = Vec::new();
     loop {
         match tun.read_with(|tun| send_some(&shared, tun, &mut batches)).await {
@@ -128,11 +128,7 @@ pub(in crate::links) async fn send_all(shared: Rc<LinksState>, tun: Rc<Async<Fil
     }
 }
 
-fn send_some(
-    shared: &Rc<LinksState>,
-    mut tun: &File,
-    batches: &mut Vec<Rc<Lane>>,
-) -> io::Result<()> {
+fn send_some(shared: &Rc<LinksState>, tun: &Tun, batches: &mut Vec<Rc<Lane>>) -> io::Result<()> {
     let mut buffer = buffer(shared);
     let (plain, sealed) = buffer.split_at_mut(LENGTH_BYTES + PACKET_BYTES_MAX);
     let mut cost = 0;

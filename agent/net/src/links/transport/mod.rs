@@ -7,3 +7,4 @@ pub(super) mod keys;
 pub(super) mod lanes;
 pub(super) mod packets;
 pub(super) mod relay;
+pub(super) mod tun;

@@ -12,7 +12,7 @@ use disco_model::{
 use std::io::{self, ErrorKind};
 
 pub(in crate::links) const LENGTH_BYTES: usize = 4;
-const VIRTIO_BYTES: usize = 10;
+pub(super) const VIRTIO_BYTES: usize = 10;
 pub(in crate::links) const PACKET_BYTES_MAX: usize = VIRTIO_BYTES + u16::MAX as usize;
 const NEEDS_CHECKSUM: u8 = 1;
 const HAS_VALID_CHECKSUM: u8 = 2;

@@ -9,6 +9,7 @@ use disco_model::services::task::ProcessExit;
 use rustix::{
     io::retry_on_intr,
     process::{WaitOptions, waitpid},
+    thread::{CapabilitySets, capabilities, configure_capability_in_ambient_set, set_capabilities},
 };
 use std::{
     ffi::CString,
@@ -206,7 +207,10 @@ fn fork_into(namespaces: u32, group: Option<&File>) -> io::Result<libc::pid_t> {
     // SAFETY: an all-zero `struct clone_args` is a valid value: it means fork(2).
     let mut arguments: libc::clone_args = unsafe { std::mem::zeroed() };
     arguments.flags = u64::from(namespaces);
-    arguments.exit_signal = libc::SIGCHLD as u64;
+    // With CLONE_PARENT, the child inherits the signal, and the kernel refuses another.
+    if namespaces & libc::CLONE_PARENT.cast_unsigned() == 0 {
+        arguments.exit_signal = libc::SIGCHLD as u64;
+    }
     if let Some(group) = group {
         arguments.flags |= CLONE_INTO_CGROUP;
         arguments.cgroup = group.as_raw_fd() as u64;
@@ -327,6 +331,10 @@ impl Raw<'_> {
         if !self.told_to_go() {
             return Ok(false);
         }
+        let has_namespaces = self.program.apart.as_ref().is_some_and(|apart| apart.namespaces != 0);
+        if has_namespaces && !rustix::process::geteuid().is_root() {
+            keep_capabilities().map_err(|_| ExecStep::Identity)?;
+        }
         reset_signals();
         set_huge_pages(true);
         // SAFETY: as above.
@@ -388,6 +396,16 @@ impl Raw<'_> {
             }
         }
     }
+}
+
+/// Lets the next program keep the capabilities that this process has in its user namespace. By
+/// default, execve(2) leaves them only to the namespace's root.
+fn keep_capabilities() -> rustix::io::Result<()> {
+    let sets = capabilities(None)?;
+    set_capabilities(None, CapabilitySets { inheritable: sets.permitted, ..sets })?;
+    sets.permitted
+        .iter_names()
+        .try_for_each(|(_, one)| configure_capability_in_ambient_set(one, true))
 }
 
 /// Resets all signals: a program expects the defaults, but ignored signals and the signal mask

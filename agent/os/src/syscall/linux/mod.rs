@@ -11,6 +11,7 @@ mod namespaces;
 mod network;
 mod sockets_only;
 mod termination;
+mod vfork;
 mod watchdog;
 mod writeback;
 mod xfs;
@@ -30,11 +31,12 @@ pub use loop_device::{bind_loop_device, file_of_loop_device, free_loop_device};
 pub use memory::{
     CODE_KEPT, give_back_memory, release_code_pages, release_stack, trim_allocator, tune_memory,
 };
-pub(crate) use namespaces::new_user_namespace;
 pub use namespaces::{leave_namespaces, new_network_namespace};
-pub use network::{mark_socket, open_tun, waits_for_reader};
+pub(crate) use namespaces::{new_user_namespace, owner_of};
+pub use network::{PACKET_PEER, mark_socket, open_packet_socket, open_tun, waits_for_reader};
 pub use sockets_only::confine_to_sockets;
 pub use termination::catch_termination;
+pub(crate) use vfork::in_child;
 pub use watchdog::Watchdog;
 pub use writeback::{become_io_flusher, lock_used_memory};
 pub use xfs::grow_xfs;

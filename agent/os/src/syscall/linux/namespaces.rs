@@ -1,7 +1,11 @@
 //! Moves a process into namespaces of its own.
 
 use rustix::thread::{UnshareFlags, unshare_unsafe};
-use std::io;
+use std::{
+    fs::File,
+    io,
+    os::fd::{AsRawFd, FromRawFd},
+};
 
 /// Gives this process its own mounts, host name and System V IPC, and an isolated network
 /// (unshare(2)). Call it only while the process is single-threaded.
@@ -34,4 +38,12 @@ pub(crate) fn new_user_namespace() -> io::Result<()> {
 pub fn new_network_namespace() -> io::Result<()> {
     // SAFETY: as in `leave_namespaces`, the flags do not include UnshareFlags::FILES.
     Ok(unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?)
+}
+
+/// The user namespace to which another namespace belongs (ioctl_nsfs(2)).
+pub(crate) fn owner_of(namespace: &File) -> io::Result<File> {
+    // SAFETY: this request takes no argument.
+    let owner = super::check(unsafe { libc::ioctl(namespace.as_raw_fd(), libc::NS_GET_USERNS) })?;
+    // SAFETY: the descriptor is new, so nothing else owns it.
+    Ok(unsafe { File::from_raw_fd(owner) })
 }

@@ -1,11 +1,12 @@
 //! TUN devices (the kernel's networking/tuntap.rst), and options of sockets.
 
 use super::check;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
 use std::{
     fs::File,
     io,
     os::{
-        fd::{AsFd, AsRawFd},
+        fd::{AsFd, AsRawFd, OwnedFd},
         unix::fs::OpenOptionsExt,
     },
 };
@@ -46,19 +47,51 @@ pub fn open_tun(name: &str) -> io::Result<File> {
     Ok(queue)
 }
 
+/// The hardware address of the interface at the other end of [`open_packet_socket`].
+pub const PACKET_PEER: [u8; 6] = [2, 0xd1, 0x5c, 2, 0, 1];
+
+/// Opens a socket for the IPv4 packets of an interface (packet(7)). At one end of a veth pair, it
+/// stands in for a TUN device. An Ethernet header lies between `struct virtio_net_hdr` and packet.
+///
+/// # Errors
+/// As socket(2) and bind(2).
+pub fn open_packet_socket(interface: u32) -> io::Result<OwnedFd> {
+    const PACKET_VNET_HDR: i32 = 15;
+    const WAITING_BYTES: usize = 4 << 20;
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?;
+    set_option(&socket, libc::SOL_PACKET, PACKET_VNET_HDR, 1)?;
+    sockopt::set_socket_recv_buffer_size(&socket, WAITING_BYTES)?;
+    let address = libc::sockaddr_ll {
+        sll_family: libc::AF_PACKET as u16,
+        sll_protocol: (libc::ETH_P_IP as u16).to_be(),
+        sll_ifindex: interface.cast_signed(),
+        sll_hatype: 0,
+        sll_pkttype: 0,
+        sll_halen: 0,
+        sll_addr: [0; 8],
+    };
+    let length = size_of_val(&address) as libc::socklen_t;
+    // SAFETY: the kernel reads `length` bytes, which is the size of `address`.
+    check(unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), length) })?;
+    Ok(socket)
+}
+
 /// Marks the packets of a socket for nftables (`SO_MARK`). A process without privileges cannot
 /// change the mark.
 ///
 /// # Errors
 /// As setsockopt(2).
 pub fn mark_socket(socket: impl AsFd, mark: u32) -> io::Result<()> {
+    set_option(socket, libc::SOL_SOCKET, libc::SO_MARK, mark)
+}
+
+fn set_option(socket: impl AsFd, level: i32, option: i32, value: u32) -> io::Result<()> {
     let socket = socket.as_fd().as_raw_fd();
     let length = size_of::<u32>() as libc::socklen_t;
-    // SAFETY: the kernel reads `length` bytes, which is the size of `mark`.
-    check(unsafe {
-        libc::setsockopt(socket, libc::SOL_SOCKET, libc::SO_MARK, (&raw const mark).cast(), length)
-    })
-    .map(drop)
+    // SAFETY: the kernel reads `length` bytes, which is the size of `value`.
+    check(unsafe { libc::setsockopt(socket, level, option, (&raw const value).cast(), length) })
+        .map(drop)
 }
 
 /// The beginning of `struct tcp_info`.

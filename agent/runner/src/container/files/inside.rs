@@ -6,7 +6,7 @@ use crate::{
     archives::{transfer, unpack},
     container::{rootfs::root, users::ProcessUser},
     error::{RunnerError, cannot},
-    storage::loop_volume,
+    storage::{loop_volume, owners},
 };
 use disco_model::volumes::files::FilesAction;
 use disco_os::{
@@ -15,6 +15,7 @@ use disco_os::{
         place::{Owners, Shape, place},
     },
     syscall::{self, ProcessHandle},
+    user_namespace::IdMap,
 };
 use rustix::{
     io::Errno,
@@ -86,6 +87,9 @@ fn enter(root: &FilesRoot, writes: bool) -> Result<(), RunnerError> {
             let data = loop_volume::enter(Path::new(path), None)?;
             if !data.exists() {
                 return Err("the volume has no data: no task has used it, or it is gone".into());
+            }
+            if owners::map_of(&data) == IdMap::KeepId {
+                owners::convert(&data).map_err(cannot("adapt the owners of its files"))?;
             }
             return unpack::confine(&data).map_err(cannot("enter the volume"));
         }

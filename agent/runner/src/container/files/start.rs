@@ -9,13 +9,14 @@ use crate::{
         plan::RootPlan,
         planned_mounts::{MountOrigin, VolumeContent},
         rootfs::root::UPPER,
+        rootless::id_map,
         start::places,
         volumes::folders,
     },
     error::{RunnerError, cannot},
     record::{FILES_LOCK, TaskFile},
     setup::context::RunnerContext,
-    storage::{COPY_LOCK, beside, device},
+    storage::{COPY_LOCK, beside, device, owners},
 };
 use disco_model::{
     services::{
@@ -27,7 +28,7 @@ use disco_model::{
 use disco_os::{
     helpers,
     syscall::{self, ChildStatus, HeldChild, ProcessHandle},
-    user_namespace::{self, NEW_USER},
+    user_namespace::{self, IdMap, NEW_USER},
 };
 use smol::Async;
 use std::{
@@ -69,12 +70,10 @@ fn start(
     has_begun: bool,
     node: &NodeInfo,
     place: FilesPlace,
-    mut work: FilesWork,
+    work: FilesWork,
 ) -> Result<u32, RunnerError> {
     let runner = means.tasks.top();
     let own_uid = syscall::effective_uid();
-    // Without root, a backup has other numbers for the owners than a container sees.
-    work.keeps_owners &= own_uid == 0;
     let mut identity = None;
     let (root, lock, task) = match place {
         FilesPlace::Volume { name, number } => {
@@ -119,7 +118,12 @@ fn start(
         .map_err(cannot("start a process"))?;
     let pid = child.pid;
     if needs_ids {
-        user_namespace::map(pid)?;
+        let map = match &root {
+            FilesRoot::Volume(path) => owners::map_of(Path::new(path)),
+            FilesRoot::Stopped(plan) => plan.id_map(),
+            _ => IdMap::Root,
+        };
+        user_namespace::map(pid, map)?;
     }
     child.release().map_err(|failure| cannot("start a process")(failure.source))?;
     drop(program);
@@ -177,6 +181,7 @@ fn stopped(
             return Err(format!("its bind mount {path} is missing on the node").into());
         }
     }
+    id_map::recall(&mut root)?;
     Ok(root)
 }
 

@@ -4,6 +4,7 @@ use super::{
     socket,
     socket::{Attributes, Message},
 };
+use disco_os::user_namespace;
 use rustix::{
     net::netlink::SOCK_DIAG,
     thread::{LinkNameSpaceType, move_into_link_name_space},
@@ -23,16 +24,19 @@ const FIN_WAIT: u32 = 1 << 4 | 1 << 5;
 const CLOSE_WAIT: u32 = 1 << 8;
 const LISTEN: u32 = 1 << 10;
 
-pub(in crate::container) fn network_of(pid: u32) -> io::Result<File> {
+pub(crate) fn network_of(pid: u32) -> io::Result<File> {
     File::open(format!("/proc/{pid}/ns/net"))
 }
 
 /// Runs `work` in a network. Sockets that it makes stay there, and /proc/sys/net shows that
-/// network's settings.
-pub(in crate::container) fn inside<T: Send>(
+/// network's settings. `work` must neither start a thread nor enter a container's network.
+pub(crate) fn inside<T: Send>(
     network: &File,
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
+    if user_namespace::is_rootless() {
+        return user_namespace::in_network(network, work);
+    }
     on_own_thread(|| {
         move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))?;
         work()
@@ -55,7 +59,7 @@ pub(in crate::container) fn on_own_thread<T: Send>(
 /// twenty times as fast as reading /proc/PID/net/tcp.
 ///
 /// # Errors
-/// The process has ended, or this process is not root.
+/// The process has ended.
 pub(crate) fn listening(pid: u32) -> io::Result<Vec<SocketAddr>> {
     inside(&network_of(pid)?, || {
         Ok(sockets(LISTEN)?.iter().filter_map(|socket| end_of(socket, 0)).collect())

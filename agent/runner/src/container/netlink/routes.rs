@@ -61,6 +61,16 @@ pub(in crate::container) fn up(index: u32) -> Message {
     Message::new(NEW_LINK, 0, Attributes::after(&interface(index, true)))
 }
 
+/// Lets an interface send without asking for hardware addresses.
+pub(in crate::container) fn no_arp(index: u32) -> Message {
+    let flag = libc::IFF_NOARP.to_ne_bytes();
+    Message::new(
+        NEW_LINK,
+        0,
+        Attributes::after([[0; 4], index.to_ne_bytes(), flag, flag].as_flattened()),
+    )
+}
+
 pub(in crate::container) fn no_interface(index: u32) -> Message {
     Message::new(DELETE_LINK, 0, Attributes::after(&interface(index, false)))
 }

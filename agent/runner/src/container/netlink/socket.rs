@@ -4,7 +4,10 @@ use rustix::net::{
     self, AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType,
     netlink::SocketAddrNetlink,
 };
-use std::io::{self, ErrorKind};
+use std::{
+    io::{self, ErrorKind},
+    os::fd::OwnedFd,
+};
 
 /// Flags of a message. `REQUEST` marks a request, and `ACKNOWLEDGE` asks the kernel for an answer.
 /// `CREATE` creates the object if it is missing. `NEW` creates the object, and fails if it exists.
@@ -88,7 +91,17 @@ pub(in crate::container) fn ask(
     protocol: Option<Protocol>,
     messages: &[Message],
 ) -> io::Result<()> {
-    send(protocol, messages, messages.len())
+    ask_through(open(protocol)?, messages)
+}
+
+/// A socket in this thread's network. A thread in another network can use it.
+pub(in crate::container) fn open(protocol: Option<Protocol>) -> io::Result<OwnedFd> {
+    Ok(net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?)
+}
+
+/// Like [`ask`], in the network of a socket from [`open`].
+pub(in crate::container) fn ask_through(socket: OwnedFd, messages: &[Message]) -> io::Result<()> {
+    send(socket, messages, messages.len())
 }
 
 /// Like [`ask`], but the kernel carries out either all of the messages or none. The first message
@@ -98,14 +111,12 @@ pub(in crate::container) fn ask(
 /// As [`ask`].
 pub(crate) fn ask_together(protocol: Protocol, messages: &[Message]) -> io::Result<()> {
     // Ask for only one answer, because many answers could overflow the socket's buffer.
-    send(Some(protocol), messages, messages.len() - 2)
+    send(open(Some(protocol))?, messages, messages.len() - 2)
 }
 
 /// `last` is the index of the only message that the kernel must acknowledge. If `last` equals the
 /// number of messages, the kernel must acknowledge all messages.
-fn send(protocol: Option<Protocol>, messages: &[Message], last: usize) -> io::Result<()> {
-    let socket =
-        net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
+fn send(socket: OwnedFd, messages: &[Message], last: usize) -> io::Result<()> {
     let mut bytes = Vec::new();
     let mut expected = 0;
     for (index, message) in messages.iter().enumerate() {
@@ -154,12 +165,21 @@ pub(super) fn list(protocol: Protocol, message: Message) -> io::Result<Vec<Vec<u
 /// As netlink(7).
 pub(crate) fn each(
     protocol: Protocol,
+    message: Message,
+    take: impl FnMut(&[u8]),
+) -> io::Result<()> {
+    each_through(open(Some(protocol))?, message, take)
+}
+
+/// Like [`each`], in the network of a socket from [`open`].
+pub(in crate::container) fn each_through(
+    socket: OwnedFd,
     mut message: Message,
     mut take: impl FnMut(&[u8]),
 ) -> io::Result<()> {
     const ALL: u16 = 0x300;
     message.flags |= ALL;
-    exchange(protocol, &message, &mut |answer| {
+    exchange(socket, &message, &mut |answer| {
         take(answer);
         true
     })
@@ -175,22 +195,16 @@ pub(crate) fn call(protocol: Protocol, message: Message) -> io::Result<Vec<u8>> 
         found = answer.to_vec();
         false
     };
-    exchange(protocol, &message, &mut take).map(|()| found)
+    exchange(open(Some(protocol))?, &message, &mut take).map(|()| found)
 }
 
 /// `take` returns whether more answers may follow.
 fn exchange(
-    protocol: Protocol,
+    socket: OwnedFd,
     message: &Message,
     take: &mut dyn FnMut(&[u8]) -> bool,
 ) -> io::Result<()> {
     const DONE: u16 = 3;
-    let socket = net::socket_with(
-        AddressFamily::NETLINK,
-        SocketType::RAW,
-        SocketFlags::CLOEXEC,
-        Some(protocol),
-    )?;
     let mut bytes = Vec::new();
     message.encode(false, &mut bytes);
     net::sendto(&socket, &bytes, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;

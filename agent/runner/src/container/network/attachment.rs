@@ -24,7 +24,7 @@ use disco_model::{
         task::{TaskNumber, TaskOrder},
     },
 };
-use disco_os::own_address::is_own;
+use disco_os::{own_address::is_own, user_namespace::is_rootless};
 use std::{
     collections::BTreeMap,
     fs::File,
@@ -54,7 +54,7 @@ pub(in crate::container) fn plug_in(
     note_firewall(stage, hint);
     for (port, at) in order.spec.ports.iter().filter_map(|port| port.public.zip(port.address())) {
         // The kernel translates neither between the families nor from ::1.
-        if at.is_ipv6() && (at.is_loopback() || !switch.has_ipv6()) {
+        if !is_rootless() && at.is_ipv6() && (at.is_loopback() || !switch.has_ipv6()) {
             stage.note(&format!(
                 "port {port} is not open at {at} on this node, which cannot lead that address to \
                  a container: use IPv4"
@@ -74,9 +74,8 @@ pub(in crate::container) fn plug_in(
 
 /// Tells the switch of a running container that an earlier runner has started.
 pub(crate) fn adopt(switch: &mut Switch, task: &TaskFile) -> io::Result<()> {
-    let (Some(switched), Some(address)) = (&task.switched, task.order.address) else {
-        return Ok(());
-    };
+    let (Some(switched), None) = (&task.switched, task.order.joins) else { return Ok(()) };
+    let address = switched.address;
     let host = switched.host.parse().map_err(io::Error::other)?;
     switch.adopt(
         task.number(),
@@ -97,16 +96,13 @@ pub(in crate::container) fn join(
     owner: TaskNumber,
 ) -> Result<(File, Option<SwitchAttachment>), RunnerError> {
     const MISSING: &str = "the task whose network it shares does not run";
-    if plan.root.is_rootless {
-        return Err("sharing the network of another service needs root on this node".into());
-    }
     let owner = tasks.read(owner).ok().flatten().ok_or(MISSING)?;
     // Check after opening, so that the id cannot be that of another process.
     let network = network_of(owner.pid)
         .ok()
         .filter(|_| owner.process().alive().unwrap_or(false))
         .ok_or(MISSING)?;
-    if owner.network.is_some() || !owner.has_own_network() {
+    if owner.has_link_rules() || owner.is_relayed() || !owner.has_own_network() {
         return Err(format!(
             "{} has no address in the cluster's network: restart its service",
             owner.id()
@@ -197,8 +193,8 @@ pub(in crate::container) fn address_of(port: &PortSpec, host: IpAddr) -> IpAddr 
     }
 }
 
-/// The ports to forward to the container. The list is empty if a relay holds the ports, or if the
-/// container uses the node's network.
+/// The ports to forward to the container. The list is empty if it uses the node's network, or has a
+/// relay of its own.
 fn doors(task: &TaskFile) -> Vec<PortMapping> {
     let host = task
         .network
@@ -271,6 +267,10 @@ pub(in crate::container) fn doors_of(
 
 /// Reserves the node's ports that lead to a container, so that no other program gets them.
 pub(crate) fn reserve(task: &TaskFile) -> ReservedPorts {
+    if is_rootless() {
+        // The relay listens on them.
+        return ReservedPorts::default();
+    }
     ReservedPorts::new(
         doors(task).into_iter().map(|door| (SocketAddr::new(door.address, door.port), door.udp)),
     )

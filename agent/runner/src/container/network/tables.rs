@@ -22,14 +22,19 @@ use rustix::net::netlink::NETFILTER;
 use std::{io, net::IpAddr};
 
 /// A port of the node that leads to a port of the container.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(in crate::container) struct PortMapping {
     /// The unspecified address (0.0.0.0 or ::) means all addresses of the node.
+    #[n(0)]
     pub address: IpAddr,
+    #[n(1)]
     pub port: u16,
+    #[n(2)]
     pub udp: bool,
     /// The port inside the container.
+    #[n(3)]
     pub inside: u16,
+    #[n(4)]
     pub callers: AllowedSources,
 }
 

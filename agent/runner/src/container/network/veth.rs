@@ -233,7 +233,11 @@ pub(super) fn lead_out(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<u32
 pub(in crate::container) fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<u32> {
     configure_loopback()?;
     // As with Docker, an ordinary user may use `ping`.
-    fs::write("/proc/sys/net/ipv4/ping_group_range", "0 2147483647")?;
+    let allow_ping = |groups: &str| fs::write("/proc/sys/net/ipv4/ping_group_range", groups);
+    // A user namespace has fewer groups, and on the machine ours is the lowest of them.
+    if allow_ping("0 2147483647").is_err() {
+        allow_ping(&format!("{} 65534", rustix::process::getegid().as_raw()))?;
+    }
     let index = lead_out(own, own_6)?;
     ask(None, &[refuse(METADATA.into())])?;
     let_names_pass(index, Some(GATEWAY.into()));
@@ -241,27 +245,6 @@ pub(in crate::container) fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) ->
         ask(None, &METADATA_6.map(|address| refuse(address.into())))?;
     }
     Ok(index)
-}
-
-/// Sets up a network that is not connected with the node: the interface `lo` gets the additional
-/// addresses `own` and `GATEWAY`, and packets for all other addresses are routed to it too.
-///
-/// # Errors
-/// As netlink(7).
-pub(crate) fn configure_alone(own: Ipv4Addr) -> io::Result<()> {
-    let everywhere = route(1, Ipv4Addr::UNSPECIFIED.into(), None);
-    ask(
-        None,
-        &[
-            up(LOOPBACK),
-            address(1, own.into()),
-            address(1, GATEWAY.into()),
-            everywhere,
-            refuse(METADATA.into()),
-        ],
-    )?;
-    let_names_pass(1, None);
-    Ok(())
 }
 
 /// Exempts the DNS port from the route that refuses `METADATA`. A route cannot name a port, so a
@@ -280,7 +263,7 @@ fn let_names_pass(index: u32, gateway: Option<IpAddr>) {
 }
 
 /// The /16 prefix of the containers' addresses on this node.
-fn range() -> [u8; 2] {
+pub(super) fn range() -> [u8; 2] {
     let addresses = interface_addresses().unwrap_or_default();
     let is_used = |range: &[u8; 2]| {
         addresses.iter().any(|(_, address)| matches!(address, IpAddr::V4(address) if address.octets()[..2] == range[..]))

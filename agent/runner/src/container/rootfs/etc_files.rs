@@ -2,8 +2,8 @@
 
 use crate::{
     container::{
+        network::veth::GATEWAY,
         plan::{Network, RootPlan},
-        relay,
     },
     error::{RunnerError, cannot},
 };
@@ -55,11 +55,11 @@ impl EtcFiles {
                     reachable(&read("/etc/resolv.conf"), &read(UPSTREAM), address_6.is_some());
                 (own_hosts(IpAddr::from(*address), &root.host_name), resolv)
             }
-            Network::Relayed => {
+            Network::Relayed(address) => {
                 // The relay process forwards DNS requests to the node's name server. This works
                 // even if only the node can reach that server.
-                let resolv = with_servers(&[relay::GATEWAY.to_string()], &read("/etc/resolv.conf"));
-                (own_hosts(relay::OWN.into(), &root.host_name), resolv)
+                let resolv = with_servers(&[GATEWAY.to_string()], &read("/etc/resolv.conf"));
+                (own_hosts(address.ip().into(), &root.host_name), resolv)
             }
         };
         if !hosts.is_empty() && !hosts.ends_with('\n') {

@@ -5,6 +5,7 @@ use crate::{
     container::planned_mounts::PreviousContainer,
     error::{RunnerError, cannot},
     record::TaskRecords,
+    storage::owners,
 };
 use disco_model::services::{
     container::MountSource,
@@ -19,7 +20,12 @@ pub(crate) fn take_files(tasks: &TaskRecords, order: &TaskOrder) -> Result<(), R
     for name in [COPIES, UPPER] {
         for (before, _) in order.follows.iter().filter(|(_, what)| *what == HandOver::All) {
             if !folder.join(name).exists() {
-                match fs::rename(tasks.folder(*before).join(name), folder.join(name)) {
+                let [from, to] = [&tasks.folder(*before), &folder].map(|task| task.join(name));
+                if from.exists() {
+                    owners::copy_marker(&from, &to)
+                        .map_err(cannot("take over the files of its predecessor"))?;
+                }
+                match fs::rename(from, to) {
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
                     // Sync the folder: the predecessor's is deleted soon.
                     moved => moved

@@ -5,6 +5,8 @@ pub(super) mod declared_files;
 pub(super) mod devices;
 pub(super) mod etc_files;
 pub(super) mod hand_over;
+mod keep_id;
+mod kernel_mounts;
 pub(super) mod local_parts;
 pub(super) mod mounts;
 pub(super) mod root;

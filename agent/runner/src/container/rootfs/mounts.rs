@@ -2,6 +2,7 @@
 
 use super::{
     cover::hide,
+    keep_id,
     local_parts::{OpenMerge, OpenPart, PartMountPoint},
 };
 use crate::{
@@ -18,7 +19,6 @@ use crate::{
         },
     },
     error::{RunnerError, cannot},
-    layers,
     record::HELD,
 };
 use disco_model::{
@@ -48,7 +48,7 @@ use std::{
 
 /// A subfolder of the task's folder. It holds the container's own copies of files from beside
 /// cluster.js.
-pub(super) const COPIES: &str = "copies";
+pub(in crate::container) const COPIES: &str = "copies";
 
 /// All mounts of a container, with their sources on the node opened.
 pub(in crate::container) struct Opened<'a> {
@@ -177,7 +177,7 @@ pub(in crate::container) fn open<'a>(
                     .transpose()?
                     .map(|(tree, _)| tree);
             }
-            MountOrigin::Layer(layer) => open.tree = Some(tree(&content_of(places, layer)?)?),
+            MountOrigin::Layer(layer) => open.tree = Some(tree(&content_of(root, layer)?)?),
             MountOrigin::Nfs(share) => open.tree = Some(nfs::open(share, places.runner_pid)?),
             MountOrigin::KeySocket(task) => {
                 open.tree =
@@ -224,9 +224,7 @@ fn open_volume(
     let (folder, unfilled) = folders::open(&places.volumes, project, name)?;
     let first = || match &mount.content {
         VolumeContent::Nothing | VolumeContent::Part { .. } => Ok(InitialContent::Nothing),
-        VolumeContent::Once(layer) => {
-            Ok(InitialContent::Packed(tree(&content_of(places, layer)?)?))
-        }
+        VolumeContent::Once(layer) => Ok(InitialContent::Packed(tree(&content_of(root, layer)?)?)),
         VolumeContent::Image => {
             let Some(files) = before.filter(|_| {
                 root.before.iter().any(|before| before.paths.contains_key(&mount.path))
@@ -280,7 +278,7 @@ fn open_part<'a>(
         return Ok(None);
     };
     let files = |layer: &str| {
-        let files = tree(&content_of(&root.places, layer)?)?;
+        let files = tree(&content_of(root, layer)?)?;
         restrict_mounts(&files, true, false).map_err(cannot("protect a layer")).map(|()| files)
     };
     let before = root
@@ -315,8 +313,8 @@ fn copy_name(path: &str) -> String {
 
 /// Opens the file or folder that a layer holds. The layer was packed from local files next to
 /// cluster.js.
-fn content_of(places: &HostPaths, layer: &str) -> Result<OwnedFd, RunnerError> {
-    let path = format!("{}/{}/{layer}/{CONTENT}", places.runner, layers::FOLDER);
+fn content_of(root: &RootPlan, layer: &str) -> Result<OwnedFd, RunnerError> {
+    let path = keep_id::layer(root, layer).map_err(cannot("prepare its files"))?.join(CONTENT);
     let opened =
         rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
     opened.map_err(|_| {
@@ -572,7 +570,9 @@ pub(crate) fn make_place(path: &Path, is_folder: bool) -> Result<(), RunnerError
             .map_err(cannot(format!("replace the link {}, which leads nowhere", path.display())))?;
     }
     let around = path.parent().unwrap_or(Path::new("/"));
-    let made = fs::create_dir_all(around)
-        .and_then(|()| if is_folder { fs::create_dir(path) } else { fs::write(path, "") });
+    let made = keep_id::make_for_user(path, || {
+        fs::create_dir_all(around)?;
+        if is_folder { fs::create_dir(path) } else { fs::write(path, "") }
+    });
     made.map_err(cannot(format!("make {}", path.display())))
 }

@@ -9,13 +9,12 @@ use super::{
     cover::{PLAIN, hide},
     declared_files, devices,
     etc_files::EtcFiles,
-    mounts,
+    keep_id, kernel_mounts, mounts,
 };
 use crate::{
     container::{
         plan::{HostPaths, ProcessPlan, RootPlan},
         planned_mounts::PreviousContainer,
-        rootless,
         users::ProcessUser,
     },
     error::{RunnerError, cannot},
@@ -38,7 +37,7 @@ use std::{
     io::{self, ErrorKind},
     os::{
         fd::{AsRawFd, OwnedFd},
-        unix::fs::PermissionsExt,
+        unix::fs::{PermissionsExt, chown},
     },
     path::Path,
 };
@@ -88,6 +87,7 @@ pub(in crate::container) fn build(
     let nodev = if root.privileged { MountFlags::empty() } else { MountFlags::NODEV };
     // Two mounts must not write to the same files, so wait for `disco cp`.
     let _ = fs::File::open(format!("{}/{FILES_LOCK}", root.places.task)).map(|file| file.lock());
+    keep_id::convert(root).map_err(cannot("adapt the owners of its files"))?;
     overlay(root, "work", nodev)?;
     let texts = EtcFiles::new(root);
     let devices = devices::open(root)?;
@@ -96,7 +96,7 @@ pub(in crate::container) fn build(
     let console =
         root.surroundings.tty.then(console).transpose().map_err(cannot("open its terminal"))?;
     let [sys, proc] = if root.is_rootless {
-        rootless::of_kernel(root.privileged)?.map(Some)
+        kernel_mounts::open(root.privileged)?.map(Some)
     } else {
         [None, None]
     };
@@ -152,7 +152,8 @@ pub(in crate::container) fn build(
     }
     declared_files::attach(&root.files, who.as_ref())?;
     if !Path::new(cwd).exists() {
-        fs::create_dir_all(cwd).map_err(cannot(format!("make its working folder {cwd}")))?;
+        keep_id::make_for_user(Path::new(cwd), || fs::create_dir_all(cwd))
+            .map_err(cannot(format!("make its working folder {cwd}")))?;
     }
     proc.map_or_else(
         || of_kernel("/proc", "proc", PLAIN, ""),
@@ -173,6 +174,7 @@ pub(in crate::container) fn build_for_files(
 ) -> Result<(), RunnerError> {
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)
         .map_err(cannot("separate its mounts from the node"))?;
+    keep_id::convert(root).map_err(cannot("adapt the owners of its files"))?;
     let read_only = MountFlags::NODEV | MountFlags::RDONLY;
     if writes {
         // The container may be starting, and use its own work folder.
@@ -203,7 +205,11 @@ fn pivot(root: &RootPlan) -> Result<(), RunnerError> {
     pivot_root(".", ".").map_err(cannot("make the image its root"))?;
     unmount(".", UnmountFlags::DETACH)
         .and_then(|()| chdir("/"))
-        .map_err(cannot("unmount the files of the node"))
+        .map_err(cannot("unmount the files of the node"))?;
+    if root.keep_id.is_some() {
+        keep_id::become_root().map_err(cannot("become its root"))?;
+    }
+    Ok(())
 }
 
 /// The number of components in a path. The plan sorts its mounts by the same number.
@@ -252,7 +258,8 @@ fn overlay(root: &RootPlan, work: &str, nodev: MountFlags) -> Result<(), RunnerE
         // `upper` determines the mode of `/`. Make it accessible to all users, so that a program
         // that does not run as root can enter `/`.
         let made = fs::create_dir(&upper)
-            .and_then(|()| fs::set_permissions(&upper, Permissions::from_mode(0o755)));
+            .and_then(|()| fs::set_permissions(&upper, Permissions::from_mode(0o755)))
+            .and_then(|()| chown(&upper, Some(0), Some(0)));
         made.map_err(cannot("make a folder for its files"))?;
     }
     // Earlier releases have left a mark in `work` that forbids a second mount.
@@ -299,15 +306,21 @@ fn stack(
     name: &str,
     flags: MountFlags,
 ) -> Result<(), RunnerError> {
-    let HostPaths { runner, task, .. } = &root.places;
+    let HostPaths { task, .. } = &root.places;
     let at = format!("{task}/{name}");
     fs::create_dir_all(&at).map_err(cannot("make a folder for its files"))?;
     let lower = layers.iter().map(|name| {
-        folder(&format!("{runner}/layers/{name}")).map_err(|_| {
-            format!("layer {name} of its image is not on this node: start the task again")
+        let opened =
+            keep_id::layer(root, name).and_then(|path| Ok(folder(&path.to_string_lossy())?));
+        opened.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => {
+                format!("layer {name} of its image is not on this node: start the task again")
+                    .into()
+            }
+            _ => cannot(format!("prepare layer {name} of its image"))(error),
         })
     });
-    let lower = lower.collect::<Result<Vec<OwnedFd>, String>>()?;
+    let lower = lower.collect::<Result<Vec<OwnedFd>, RunnerError>>()?;
     let own = |path| folder(path).map_err(cannot("open its folder"));
     let upper = own(upper)?;
     let work = work.map(own).transpose()?;

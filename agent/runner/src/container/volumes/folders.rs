@@ -65,7 +65,7 @@ pub fn path_of(
 
 /// The name under which the volume `NAME.NUMBER` is in the folder `around`. A renamed volume keeps
 /// its folder, so only the number counts.
-fn stored_name(around: &Path, name: &str) -> String {
+pub(in crate::container) fn stored_name(around: &Path, name: &str) -> String {
     let Some((_, number)) =
         name.split_once('.').filter(|_| fs::symlink_metadata(around.join(name)).is_err())
     else {

@@ -1,4 +1,4 @@
-//! Reads, prolongs and deletes the connections that the kernel tracks in this thread's network
+//! Reads, prolongs and deletes the connections that the kernel tracks in a network
 //! (linux/netfilter/nfnetlink_conntrack.h).
 
 use super::{super::tables::PortMapping, policy::TrackedConnection};
@@ -11,6 +11,7 @@ use rustix::net::netlink::NETFILTER;
 use std::{
     io,
     net::{IpAddr, SocketAddr},
+    os::fd::OwnedFd,
 };
 
 /// Types of messages.
@@ -96,30 +97,45 @@ impl Connection {
 }
 
 pub(super) fn each(mut take: impl FnMut(&Connection)) -> io::Result<()> {
-    forget(|connection| {
+    forget(&in_this_network, |connection| {
         take(connection);
         false
     })
 }
 
+/// Opens a netfilter socket in the network whose connections are meant.
+type OpenSocket<'a> = &'a dyn Fn() -> io::Result<OwnedFd>;
+
+pub(super) fn in_this_network() -> io::Result<OwnedFd> {
+    socket::open(Some(NETFILTER))
+}
+
 /// Deletes the connections that `is_meant` chooses.
-pub(super) fn forget(is_meant: impl FnMut(&Connection) -> bool) -> io::Result<()> {
-    change(is_meant, |named| Message::new(DELETE, 0, named))
+pub(super) fn forget(
+    open: OpenSocket,
+    is_meant: impl FnMut(&Connection) -> bool,
+) -> io::Result<()> {
+    change(open, is_meant, |named| Message::new(DELETE, 0, named))
 }
 
 /// Keeps the connections that `is_meant` chooses for this long. Their next packet sets the usual
 /// timeout again.
-pub(super) fn keep(seconds: u32, is_meant: impl FnMut(&Connection) -> bool) -> io::Result<()> {
-    change(is_meant, |named| Message::new(UPDATE, 0, named.number(TIMEOUT, seconds)))
+pub(super) fn keep(
+    open: OpenSocket,
+    seconds: u32,
+    is_meant: impl FnMut(&Connection) -> bool,
+) -> io::Result<()> {
+    change(open, is_meant, |named| Message::new(UPDATE, 0, named.number(TIMEOUT, seconds)))
 }
 
 /// `request` gets the attributes that name a chosen connection.
 fn change(
+    open: OpenSocket,
     mut is_meant: impl FnMut(&Connection) -> bool,
     request: impl Fn(Attributes) -> Message,
 ) -> io::Result<()> {
     let mut requests = Vec::new();
-    socket::each(NETFILTER, Message::new(GET, 0, Attributes::after(&[0; 4])), |answer| {
+    socket::each_through(open()?, Message::new(GET, 0, Attributes::after(&[0; 4])), |answer| {
         let (header, attributes) = answer.split_at(4);
         if Connection::read(attributes).is_some_and(|connection| is_meant(&connection)) {
             let named = |tuple| {
@@ -130,7 +146,7 @@ fn change(
     })?;
     for some in requests.chunks(64) {
         // One may have expired meanwhile. The kernel still changes the others.
-        let _ = socket::ask(Some(NETFILTER), some);
+        let _ = socket::ask_through(open()?, some);
     }
     Ok(())
 }
@@ -144,7 +160,7 @@ pub(super) fn forget_movable(
     if doors.is_empty() {
         return Ok(());
     }
-    forget(|connection| {
+    forget(&in_this_network, |connection| {
         let asked = connection.ends[0].1;
         let is_for = |door: &&PortMapping| {
             door.port == asked.port() && door.udp == connection.tcp_state.is_none()

@@ -3,16 +3,18 @@
 
 use super::{
     super::{
-        firewall, tables, veth,
+        firewall,
+        relay::{self, Relay},
+        tables, veth,
         veth::{GATEWAY, GATEWAY_6, HostInterface, name_of},
     },
-    INTERNAL, NODES, TASKS, rules, traffic,
+    INTERNAL, NODES, TASKS, rules, sockets, traffic,
 };
 use crate::container::netlink::{
     namespace::{inside, on_own_thread},
     routes,
     routes::{LOOPBACK, index_of},
-    socket::ask,
+    socket::{self, ask, ask_through},
 };
 use disco_model::{
     base::codec,
@@ -21,15 +23,21 @@ use disco_model::{
         table::{BLOCKS, Ipv4Address, NAME_SERVER},
     },
 };
-use disco_os::{machine, process, syscall};
+use disco_os::{
+    machine, process, syscall,
+    user_namespace::{self, is_rootless},
+};
 use minicbor::{Decode, Encode};
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use std::{
     fs::{self, DirBuilder, File},
     hash::{BuildHasher, RandomState},
     io,
-    net::{IpAddr, Ipv6Addr},
-    os::unix::fs::{DirBuilderExt, MetadataExt},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    os::{
+        fd::OwnedFd,
+        unix::fs::{DirBuilderExt, MetadataExt},
+    },
     path::{Path, PathBuf},
 };
 
@@ -98,6 +106,9 @@ struct Record {
     has_tun: bool,
     #[n(6)]
     own: Ipv4Address,
+    /// Set without root: the node's address on its machine.
+    #[n(7)]
+    relay_host: Option<IpAddr>,
 }
 
 impl Record {
@@ -131,15 +142,22 @@ impl Record {
 
 pub(super) struct SwitchNamespace {
     pub network: File,
+    /// Set without root.
+    pub relay: Option<Relay>,
     record: Record,
 }
 
 impl SwitchNamespace {
     /// The switch that an earlier runner has left, if it is whole. `folder`: the runner's.
     pub(super) fn find(folder: &Path) -> Option<SwitchNamespace> {
-        let record = Record::read(folder).filter(Record::is_connected)?;
+        let record = Record::read(folder)?;
+        if let Some(host) = record.relay_host {
+            let (network, relay) = Relay::find(folder, host).ok()?;
+            return Some(SwitchNamespace { network, relay: Some(relay), record });
+        }
         let network = File::open(record.mount()).ok()?;
-        inside(&network, || Ok(())).ok().map(|()| SwitchNamespace { network, record })
+        let is_whole = record.is_connected() && inside(&network, || Ok(())).is_ok();
+        is_whole.then_some(SwitchNamespace { network, relay: None, record })
     }
 
     /// Makes a switch that lets no container call another yet. `host`: the node's address on its
@@ -150,18 +168,35 @@ impl SwitchNamespace {
         host: IpAddr,
     ) -> io::Result<SwitchNamespace> {
         remove(folder);
-        let network = on_own_thread(|| {
+        let new_network = || {
             syscall::new_network_namespace().and_then(|()| File::open("/proc/thread-self/ns/net"))
-        })?;
+        };
+        let (network, edge) = if is_rootless() {
+            user_namespace::in_new(|| Ok((new_network()?, Some(new_network()?))))?
+        } else {
+            (on_own_thread(new_network)?, None)
+        };
         let id = RandomState::new().hash_one(folder);
         let [first, second, ..] = own.ip().octets();
         let numbers = BLOCKS.end as u16..=u16::MAX;
         // Begin anywhere, so that a new switch does not meet rules that a killed node has left.
         let numbers = numbers.clone().cycle().skip(id as usize % numbers.len()).take(numbers.len());
-        let link = HostInterface::connect(&network, [first, second], numbers, host)
-            .map_err(|error| io::Error::other(String::from(error)))?;
-        let has_tun = inside(&network, || set_up(link, own))?;
-        let uplink = (link.address.into(), index_of(&name_of(link.number))?);
+        let connect = |host| {
+            let link = HostInterface::connect(&network, [first, second], numbers, host)
+                .map_err(|error| io::Error::other(String::from(error)))?;
+            io::Result::Ok((link, index_of(&name_of(link.number))?))
+        };
+        let (link, index) = match &edge {
+            Some(edge) => inside(edge, || {
+                relay::catch_outgoing()?;
+                SETTINGS.iter().try_for_each(|(name, value)| set(name, value))?;
+                // The relay speaks IPv4 with the switch, whatever the machine has.
+                connect(Ipv4Addr::LOCALHOST.into())
+            })?,
+            None => connect(host)?,
+        };
+        let has_tun = inside(&network, || set_up(link, own, edge.as_ref()))?;
+        let uplink = (link.address.into(), index);
         let has_ipv6 = link.address_6.is_some();
         let record = Record {
             id,
@@ -171,8 +206,13 @@ impl SwitchNamespace {
             has_ipv6,
             has_tun,
             own,
+            relay_host: edge.is_some().then_some(host),
         };
         record.write(folder)?;
+        if let Some(edge) = edge {
+            let relay = Some(Relay::new(folder, &network, edge, host)?);
+            return Ok(SwitchNamespace { network, relay, record });
+        }
         let keep = || {
             DirBuilder::new().recursive(true).mode(0o700).create(MOUNTS)?;
             File::create(record.mount())?;
@@ -185,7 +225,7 @@ impl SwitchNamespace {
             );
         }
         size_table_of_connections();
-        Ok(SwitchNamespace { network, record })
+        Ok(SwitchNamespace { network, relay: None, record })
     }
 
     /// The name of its tables on the machine.
@@ -199,6 +239,14 @@ impl SwitchNamespace {
 
     pub(super) fn has_tun(&self) -> bool {
         self.record.has_tun
+    }
+
+    /// A new queue of the TUN device, or of what stands in for it.
+    pub(super) fn open_tun(&self) -> io::Result<OwnedFd> {
+        inside(&self.network, sockets::to_nodes).or_else(|error| match &self.relay {
+            Some(relay) => inside(&relay.edge, || syscall::open_packet_socket(index_of("eth0")?)),
+            None => Err(error),
+        })
     }
 
     pub(super) fn own(&self) -> Ipv4Address {
@@ -255,9 +303,10 @@ impl SwitchNamespace {
         let unplug =
             |name| index_of(name).map_or(Ok(()), |index| ask(None, &[routes::no_interface(index)]));
         inside(container, || unplug("eth0"))?;
+        // Without root, only a process outside of both user namespaces has rights in both networks.
+        let in_switch = inside(&self.network, || unplug(&name).and_then(|()| socket::open(None)))?;
+        ask_through(in_switch, &[routes::pair(&name, HARDWARE, container, options.mtu)])?;
         inside(&self.network, || {
-            unplug(&name)?;
-            ask(None, &[routes::pair(&name, HARDWARE, container, options.mtu)])?;
             let index = index_of(&name)?;
             ask(None, &[routes::route(index, address.ip().into(), None)])?;
             address_6.map_or(Ok(()), |own| {
@@ -289,18 +338,22 @@ impl SwitchNamespace {
 pub(crate) fn remove(folder: &Path) {
     let Some(record) = Record::read(folder) else { return };
     // Each step fails only if its part is gone already.
-    if record.is_connected() {
-        let _ = ask(None, &[routes::no_interface(record.uplink.1)]);
+    if record.relay_host.is_some() {
+        let _ = relay::end(folder);
+    } else {
+        if record.is_connected() {
+            let _ = ask(None, &[routes::no_interface(record.uplink.1)]);
+        }
+        tables::remove(&record.name(), record.uplink().number);
+        firewall::forget(&record.name());
+        let _ = unmount(record.mount(), UnmountFlags::DETACH);
+        let _ = fs::remove_file(record.mount());
     }
-    tables::remove(&record.name(), record.uplink().number);
-    firewall::forget(&record.name());
-    let _ = unmount(record.mount(), UnmountFlags::DETACH);
-    let _ = fs::remove_file(record.mount());
     let _ = fs::remove_file(folder.join(RECORD));
 }
 
-/// Runs in the new namespace. Returns whether it has got a TUN device.
-fn set_up(uplink: HostInterface, own: Ipv4Address) -> io::Result<bool> {
+/// Runs in the new namespace. Returns whether it has got a TUN device. `edge`: the relay's network.
+fn set_up(uplink: HostInterface, own: Ipv4Address, edge: Option<&File>) -> io::Result<bool> {
     // The rules come first, because they load the module that has the settings for connections.
     rules::close(own)?;
     for interface in ["all", "default", "eth0"] {
@@ -311,7 +364,11 @@ fn set_up(uplink: HostInterface, own: Ipv4Address) -> io::Result<bool> {
     SETTINGS.iter().try_for_each(|(name, value)| set(name, value))?;
     // This fails if the kernel has no IPv6.
     let _ = set("ipv6/conf/all/disable_ipv6", "1");
-    let tun = syscall::open_tun(NODES).inspect_err(|error| {
+    let tun = match (syscall::open_tun(NODES), edge) {
+        (Err(_), Some(edge)) => stand_in_for_tun(edge).map(|()| None),
+        (tun, _) => tun.map(Some),
+    };
+    let tun = tun.inspect_err(|error| {
         log::warn!("no TUN device, so links use the proxy and carry only TCP: {error}")
     });
     if tun.is_ok() {
@@ -340,6 +397,13 @@ fn set_up(uplink: HostInterface, own: Ipv4Address) -> io::Result<bool> {
         log::warn!("cannot count the connections of links: {error}");
     }
     Ok(tun.is_ok())
+}
+
+/// Some machines keep /dev/net/tun for root. A veth pair with a packet socket needs no device file.
+fn stand_in_for_tun(edge: &File) -> io::Result<()> {
+    ask(None, &[routes::pair(NODES, syscall::PACKET_PEER, edge, None)])?;
+    ask(None, &[routes::no_arp(index_of(NODES)?)])?;
+    inside(edge, || ask(None, &[routes::up(index_of("eth0")?)]))
 }
 
 fn take_address(own: Ipv4Address) -> io::Result<()> {

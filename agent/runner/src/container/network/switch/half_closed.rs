@@ -7,12 +7,14 @@ use crate::container::netlink::namespace::{half_closed_sockets, inside, network_
 use disco_model::network::table::Ipv4Address;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs::File,
     io::ErrorKind,
     net::{IpAddr, SocketAddr},
 };
 
 /// Lists the half-closed sockets of a network at the first question about it.
 pub(super) struct HalfClosedSockets<'a> {
+    switch: &'a File,
     running: &'a BTreeMap<Ipv4Address, u32>,
     /// By the container's process. `None` is the switch.
     listed: BTreeMap<Option<u32>, BTreeSet<(SocketAddr, SocketAddr)>>,
@@ -20,22 +22,21 @@ pub(super) struct HalfClosedSockets<'a> {
 
 impl<'a> HalfClosedSockets<'a> {
     /// `running`: the process of each container, by its address.
-    pub(super) fn of(running: &'a BTreeMap<Ipv4Address, u32>) -> Self {
-        HalfClosedSockets { running, listed: BTreeMap::new() }
+    pub(super) fn of(switch: &'a File, running: &'a BTreeMap<Ipv4Address, u32>) -> Self {
+        HalfClosedSockets { switch, running, listed: BTreeMap::new() }
     }
 
-    /// Call this in the switch.
     pub(super) fn contains(&mut self, (own, other): (SocketAddr, SocketAddr)) -> bool {
         let IpAddr::V4(ip) = own.ip() else { return false };
         let pid = self.running.get(&ip.into()).copied();
-        self.listed.entry(pid).or_insert_with(|| list(pid)).contains(&(own, other))
+        self.listed.entry(pid).or_insert_with(|| list(self.switch, pid)).contains(&(own, other))
     }
 }
 
-fn list(pid: Option<u32>) -> BTreeSet<(SocketAddr, SocketAddr)> {
+fn list(switch: &File, pid: Option<u32>) -> BTreeSet<(SocketAddr, SocketAddr)> {
     let listed = match pid {
         Some(pid) => network_of(pid).and_then(|network| inside(&network, half_closed_sockets)),
-        None => half_closed_sockets(),
+        None => inside(switch, half_closed_sockets),
     };
     listed.unwrap_or_else(|error| {
         // A container may have ended meanwhile.

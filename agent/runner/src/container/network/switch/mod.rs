@@ -3,7 +3,7 @@
 //!
 //! Each container's `eth0` leads there. So do the machine, and a TUN device whose packets
 //! `discod links` carries to other nodes. That process also sends the orders. The switch works on
-//! while no process of the node runs.
+//! while no process of the node runs. Without root, the `relay` stands between it and the machine.
 //!
 //! The methods of [`Switch`] block their thread.
 
@@ -22,7 +22,10 @@ use self::{
     frame::SwitchNamespace, half_closed::HalfClosedSockets, policy::Policy,
     port_mappings::PortForward,
 };
-use super::tables::{AllowedSources, PortMapping};
+use super::{
+    tables::{AllowedSources, PortMapping},
+    veth,
+};
 use crate::container::netlink::{
     namespace::{abort, inside, network_of},
     routes,
@@ -33,14 +36,15 @@ use disco_model::{
     network::{
         network_options::NetworkOptions,
         switch::{ConnectionCounts, ForwardedPort, SwitchOrder},
-        table::Ipv4Address,
+        table::{BLOCKS, Ipv4Address},
     },
     services::task::TaskNumber,
 };
+use disco_os::{syscall::ProcessHandle, user_namespace::is_rootless};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, ErrorKind},
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr},
     os::fd::OwnedFd,
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -137,6 +141,23 @@ impl Switch {
         self.frame.as_ref().is_some_and(|frame| frame.uplink().address_6.is_some())
     }
 
+    pub(crate) fn relay_process(&self) -> Option<ProcessHandle> {
+        self.frame.as_ref()?.relay.as_ref()?.process().ok()
+    }
+
+    /// A free address beside those of the cluster, for a container that has none of them.
+    pub(in crate::container) fn spare_address(&mut self, host: IpAddr) -> io::Result<Ipv4Address> {
+        let [first, second] = veth::range();
+        let uplink =
+            self.provide(Ipv4Addr::new(first, second, 0, 0).into(), host)?.uplink().address;
+        let range = Ipv4Address::from(uplink).range();
+        let running = self.running();
+        (BLOCKS.end..u16::MAX.into())
+            .map(|offset| Ipv4Address(range.0 + offset))
+            .find(|address| address.ip() != uplink && !running.contains_key(address))
+            .ok_or_else(|| ErrorKind::AddrNotAvailable.into())
+    }
+
     /// Connects a new container. Returns a hint if the machine's firewall may be in its way.
     /// `host`: the node's address on its machine.
     pub(in crate::container) fn plug_in(
@@ -224,7 +245,7 @@ impl Switch {
         self.served
             .iter()
             .map(OwnedFd::try_clone)
-            .chain(self.has_tun().then(|| self.inside(sockets::to_nodes)))
+            .chain(self.has_tun().then(|| self.frame()?.open_tun()))
             .collect()
     }
 
@@ -268,7 +289,10 @@ impl Switch {
         if self.nodes != order.nodes {
             (self.nodes, self.leads) = (order.nodes.clone(), None);
         }
-        self.forwarded = order.forwarded.iter().filter_map(lead).collect();
+        // `discod links` has these ports, so the relay could not open them. Its proxy serves them.
+        if !is_rootless() {
+            self.forwarded = order.forwarded.iter().filter_map(lead).collect();
+        }
         self.open_doors()
     }
 
@@ -280,12 +304,11 @@ impl Switch {
             return Ok(());
         }
         let running = self.running();
-        let mut half_closed = HalfClosedSockets::of(&running);
-        self.inside(|| {
-            connections::keep(KEPT_SECONDS, |connection| {
-                connection.seems_closed()
-                    && connection.ends.into_iter().any(|ends| half_closed.contains(ends))
-            })
+        let mut half_closed = HalfClosedSockets::of(&self.frame()?.network, &running);
+        let open = || self.inside(connections::in_this_network);
+        connections::keep(&open, KEPT_SECONDS, |connection| {
+            connection.seems_closed()
+                && connection.ends.into_iter().any(|ends| half_closed.contains(ends))
         })
     }
 
@@ -302,27 +325,27 @@ impl Switch {
             self.left.iter().filter(|left| self.policy.elsewhere.contains(left)).copied().collect();
         self.left.retain(|left| !moved.contains(left));
         let mut broken = BTreeSet::new();
-        let mut half_closed = HalfClosedSockets::of(&running);
+        let mut half_closed = HalfClosedSockets::of(&self.frame()?.network, &running);
         self.inside(|| {
             // Mostly the kernel has removed the route already.
             moved
                 .iter()
                 .filter(|at| !running.contains_key(at))
                 .for_each(|at| drop(ask(None, &[routes::no_route(at.ip().into())])));
-            connections::forget(|connection| {
-                let is_outdated = connection
-                    .call()
-                    .is_some_and(|call| self.policy.outdates(call, |at| running.contains_key(&at)));
-                if is_outdated && connection.may_be_awaited() {
-                    broken.extend(connection.ends);
-                } else if is_outdated && connection.seems_closed() {
-                    // Collect only the half-closed ones: a busy service has very many closed ones.
-                    broken.extend(
-                        connection.ends.into_iter().filter(|ends| half_closed.contains(*ends)),
-                    );
-                }
-                is_outdated
-            })
+            Ok(())
+        })?;
+        connections::forget(&|| self.inside(connections::in_this_network), |connection| {
+            let is_outdated = connection
+                .call()
+                .is_some_and(|call| self.policy.outdates(call, |at| running.contains_key(&at)));
+            if is_outdated && connection.may_be_awaited() {
+                broken.extend(connection.ends);
+            } else if is_outdated && connection.seems_closed() {
+                // Collect only the half-closed ones: a busy service has very many closed ones.
+                broken
+                    .extend(connection.ends.into_iter().filter(|ends| half_closed.contains(*ends)));
+            }
+            is_outdated
         })?;
         if broken.is_empty() {
             return Ok(());
@@ -369,6 +392,10 @@ impl Switch {
     }
 
     fn inside<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-        inside(&self.frame.as_ref().ok_or(ErrorKind::NotConnected)?.network, work)
+        inside(&self.frame()?.network, work)
+    }
+
+    fn frame(&self) -> io::Result<&SwitchNamespace> {
+        Ok(self.frame.as_ref().ok_or(ErrorKind::NotConnected)?)
     }
 }

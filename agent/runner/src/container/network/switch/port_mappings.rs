@@ -4,9 +4,11 @@
 
 use super::{
     super::{
-        firewall, tables,
+        firewall,
+        relay::Relay,
+        tables,
         tables::PortMapping,
-        veth::{METADATA_6, name_of},
+        veth::{GATEWAY, METADATA_6, name_of},
     },
     INTERNAL, TASKS, UPLINK, connections,
     frame::SwitchNamespace,
@@ -33,6 +35,9 @@ pub(super) fn open(
     before: Option<&[PortForward]>,
     nodes: &[AddressRange],
 ) -> io::Result<()> {
+    if let Some(relay) = &frame.relay {
+        return open_at_relay(frame, relay, leads, before.unwrap_or_default(), nodes);
+    }
     let inner = at_switch(leads);
     let on_machine = |is_open: &dyn Fn(&PortMapping) -> bool| {
         let open = leads.iter().zip(&inner).filter(|((door, _), _)| is_open(door));
@@ -58,12 +63,7 @@ pub(super) fn open(
         on_machine(&|door| before.is_none_or(|before| has(before, door)))?;
     }
     let before = before.unwrap_or_default();
-    inside(&frame.network, || {
-        in_switch(frame, &inner)?;
-        connections::forget_movable(&changed(&inner, &at_switch(before)), |asked| {
-            frame.uplink().addresses().any(|own| own == asked)
-        })
-    })?;
+    open_in_switch(frame, leads, before)?;
     on_machine(&|_| true)?;
     // A sender that began before the port was open would otherwise stay on its old way for as long
     // as it sends.
@@ -73,6 +73,43 @@ pub(super) fn open(
     })
 }
 
+fn open_in_switch(
+    frame: &SwitchNamespace,
+    leads: &[PortForward],
+    before: &[PortForward],
+) -> io::Result<()> {
+    let inner = at_switch(leads);
+    inside(&frame.network, || {
+        in_switch(frame, &inner)?;
+        connections::forget_movable(&changed(&inner, &at_switch(before)), |asked| {
+            frame.uplink().addresses().any(|own| own == asked)
+        })
+    })
+}
+
+fn open_at_relay(
+    frame: &SwitchNamespace,
+    relay: &Relay,
+    leads: &[PortForward],
+    before: &[PortForward],
+    nodes: &[AddressRange],
+) -> io::Result<()> {
+    open_in_switch(frame, leads, before)?;
+    let (for_containers, on_machine) = relayed(leads);
+    inside(&relay.edge, || {
+        tables::make(&frame.name(), frame.uplink(), &for_containers, None, &[])
+    })?;
+    relay.open(frame.uplink().address, on_machine, nodes).map(drop)
+}
+
+/// The ports with their numbers at the switch: those at the gateway's address, which only the
+/// relay's network has, and the others.
+fn relayed(leads: &[PortForward]) -> (Vec<PortMapping>, Vec<PortMapping>) {
+    let both = leads.iter().zip(at_switch(leads));
+    both.map(|((port, _), (inner, _))| PortMapping { inside: inner.port, ..*port })
+        .partition(|port| port.address == GATEWAY)
+}
+
 /// Brings back what a firewall's reload has deleted on the machine. Returns a hint if the firewall
 /// may still be in the way.
 pub(super) fn mend(
@@ -80,6 +117,9 @@ pub(super) fn mend(
     leads: &[PortForward],
     nodes: &[AddressRange],
 ) -> io::Result<Option<String>> {
+    if let Some(relay) = &frame.relay {
+        return relay.open(frame.uplink().address, relayed(leads).1, nodes);
+    }
     if !tables::exist(&frame.name(), frame.uplink()) {
         log::info!("the rules for containers are missing on this machine, and are made again");
         open(frame, leads, Some(&[]), nodes)?;
@@ -125,8 +165,9 @@ fn in_switch(frame: &SwitchNamespace, leads: &[PortForward]) -> io::Result<()> {
             frame.address_6(task).filter(|_| own.is_ipv6()).map_or(task.ip().into(), IpAddr::V6)
         };
         let mut inward = Vec::new();
-        for (door, tasks) in
-            leads.iter().filter(|(door, _)| door.address.is_ipv4() == own.is_ipv4())
+        for (door, tasks) in leads
+            .iter()
+            .filter(|(door, _)| frame.relay.is_some() || door.address.is_ipv4() == own.is_ipv4())
         {
             let arrives = from(UPLINK)
                 .transport_is(if door.udp { 17 } else { 6 })

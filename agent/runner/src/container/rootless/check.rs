@@ -1,11 +1,9 @@
-//! Supports containers on a node that does not run as root, and checks whether this machine can run
-//! such containers.
+//! Checks whether this machine can run containers on a node that does not run as root.
 //!
-//! The container is in a user namespace in which the node's user is root (`user_namespace`). There,
-//! an ordinary user may mount overlayfs (Linux 5.11) and may make all other namespaces. `relay`
-//! connects the network.
+//! Each container is in a user namespace. There, an ordinary user may mount overlayfs (Linux 5.11)
+//! and may make all other namespaces.
 
-use super::{
+use crate::container::{
     channel::{self, ChildCommand},
     helper,
 };
@@ -15,21 +13,15 @@ use disco_os::{
     syscall,
     syscall::{HeldChild, wait_for},
     user_namespace,
-    user_namespace::{IdRanges, NEW_USER},
+    user_namespace::{IdMap, IdRanges, NEW_USER},
 };
 use futures_lite::future::block_on;
-use rustix::{
-    fs::CWD,
-    mount::{
-        FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MountPropagationFlags,
-        OpenTreeFlags, UnmountFlags, fsconfig_create, fsmount, fsopen, mount, mount_change,
-        open_tree, unmount,
-    },
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_change, unmount,
 };
 use std::{
     fs::{self, File},
     io,
-    os::fd::OwnedFd,
     path::Path,
     sync::{Mutex, PoisonError},
 };
@@ -75,7 +67,7 @@ fn try_in(folder: &Path, ids: &IdRanges) -> Result<(), RunnerError> {
     let child =
         HeldChild::fork(&program, [&null; 3], None).map_err(cannot("make a user namespace"))?;
     let pid = child.pid;
-    ids.give(pid)?;
+    ids.give(pid, IdMap::Root)?;
     child.release().map_err(|failure| cannot("start a container")(failure.source))?;
     drop(program);
     let sent = channel::send(&control, &ChildCommand::Try(folder.to_string_lossy().into_owned()));
@@ -85,7 +77,7 @@ fn try_in(folder: &Path, ids: &IdRanges) -> Result<(), RunnerError> {
 }
 
 /// Tries out the mounts that every container needs. Runs in the namespaces of a new container.
-pub(super) fn attempt(folder: &str) -> Result<(), RunnerError> {
+pub(in crate::container) fn attempt(folder: &str) -> Result<(), RunnerError> {
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)
         .map_err(cannot("separate its mounts from the node"))?;
     let place = format!("{folder}/.try");
@@ -121,40 +113,4 @@ fn attempt_in(place: &str) -> Result<(), RunnerError> {
         )
     })?;
     done(unmount(&*root, UnmountFlags::DETACH)).map_err(cannot("remove a mount"))
-}
-
-/// Creates the mounts for a container's `/sys` and `/proc`, but does not attach them to a path yet.
-/// An ordinary user may do this only while the file systems of the node are visible, so call it
-/// before `pivot_root`.
-pub(crate) fn of_kernel(privileged: bool) -> Result<[OwnedFd; 2], RunnerError> {
-    let plain = MountAttrFlags::MOUNT_ATTR_NOSUID
-        | MountAttrFlags::MOUNT_ATTR_NODEV
-        | MountAttrFlags::MOUNT_ATTR_NOEXEC;
-    let read_only =
-        if privileged { MountAttrFlags::empty() } else { MountAttrFlags::MOUNT_ATTR_RDONLY };
-    // This mount fails if the container uses the node's network, or if something on the node covers
-    // a part of /sys. In that case, use the node's own mount.
-    let sys = new("sysfs", plain | read_only).or_else(|_| of_node("/sys"))?;
-    let proc = match new("proc", plain) {
-        // If this process does not have pid 1, the container shares the node's PID namespace.
-        Err(_) if std::process::id() != 1 => of_node("/proc")?,
-        made => made.map_err(cannot("mount /proc"))?,
-    };
-    Ok([sys, proc])
-}
-
-fn new(kind: &str, attributes: MountAttrFlags) -> rustix::io::Result<OwnedFd> {
-    let context = fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
-    fsconfig_create(&context)?;
-    fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)
-}
-
-/// Copies a mount of the node, with the mounts below it. The container cannot write there.
-fn of_node(path: &str) -> Result<OwnedFd, RunnerError> {
-    let flags = OpenTreeFlags::OPEN_TREE_CLONE
-        | OpenTreeFlags::OPEN_TREE_CLOEXEC
-        | OpenTreeFlags::AT_RECURSIVE;
-    let tree = open_tree(CWD, path, flags).map_err(cannot(format!("copy the mount {path}")))?;
-    syscall::restrict_mounts(&tree, true, false).map_err(cannot(format!("protect {path}")))?;
-    Ok(tree)
 }

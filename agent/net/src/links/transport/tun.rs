@@ -1,0 +1,71 @@
+//! Reads and writes the packets between the switch and other nodes.
+//!
+//! Where an ordinary user may not open a TUN device, the runner gives a packet socket instead. This
+//! module removes and adds its Ethernet header, so that other nodes see no difference.
+
+use super::packets::VIRTIO_BYTES;
+use disco_os::syscall::PACKET_PEER;
+use std::{
+    fs::File,
+    io::{self, ErrorKind, IoSlice, IoSliceMut, Read, Write},
+    os::{
+        fd::{AsFd, BorrowedFd},
+        unix::fs::FileTypeExt,
+    },
+};
+
+const ETHERNET_BYTES: usize = 14;
+const TYPE_IPV4: [u8; 2] = [8, 0];
+
+pub(in crate::links) struct Tun {
+    file: File,
+    is_socket: bool,
+}
+
+impl Tun {
+    pub(in crate::links) fn new(file: File) -> io::Result<Tun> {
+        Ok(Tun { is_socket: file.metadata()?.file_type().is_socket(), file })
+    }
+
+    pub(in crate::links) fn read(&self, packet: &mut [u8]) -> io::Result<usize> {
+        if !self.is_socket {
+            return (&self.file).read(packet);
+        }
+        let (virtio, ip) =
+            packet.split_first_chunk_mut::<VIRTIO_BYTES>().ok_or(ErrorKind::InvalidInput)?;
+        let ethernet = &mut [0; ETHERNET_BYTES];
+        let length = (&self.file)
+            .read_vectored(&mut [&mut virtio[..], ethernet, ip].map(IoSliceMut::new))?;
+        *virtio = shifted(*virtio, -(ETHERNET_BYTES as i16));
+        Ok(length.saturating_sub(ETHERNET_BYTES))
+    }
+
+    pub(in crate::links) fn write(&self, packet: &[u8]) -> io::Result<usize> {
+        if !self.is_socket {
+            return (&self.file).write(packet);
+        }
+        let (virtio, ip) = packet.split_first_chunk().ok_or(ErrorKind::InvalidInput)?;
+        let virtio = shifted(*virtio, ETHERNET_BYTES as i16);
+        let parts = [&virtio[..], &PACKET_PEER, &PACKET_PEER, &TYPE_IPV4, ip];
+        (&self.file).write_vectored(&parts.map(IoSlice::new))
+    }
+}
+
+impl AsFd for Tun {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+}
+
+/// Moves the two fields that count from the beginning of the packet, if they are in use.
+fn shifted(mut virtio: [u8; VIRTIO_BYTES], bytes: i16) -> [u8; VIRTIO_BYTES] {
+    const HEADER_LENGTH: usize = 2;
+    const CHECKSUM_START: usize = 6;
+    for at in [HEADER_LENGTH, CHECKSUM_START] {
+        let value = u16::from_le_bytes([virtio[at], virtio[at + 1]]);
+        if value != 0 {
+            virtio[at..at + 2].copy_from_slice(&value.saturating_add_signed(bytes).to_le_bytes());
+        }
+    }
+    virtio
+}

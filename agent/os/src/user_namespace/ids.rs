@@ -1,0 +1,318 @@
+//! Which ids of the machine the users and groups of a container have.
+//!
+//! /etc/subuid and /etc/subgid give each ordinary user a range of further ids that no other user
+//! has. An ordinary user can map them into a namespace only through newuidmap(1) and newgidmap(1).
+
+use crate::{syscall, user};
+use std::{
+    env, fs,
+    io::{self, ErrorKind},
+    path::PathBuf,
+    process::Command,
+};
+
+/// No image uses this id, which is -1 in 16 bits.
+pub const SPARE_ID: u32 = 65_535;
+
+/// For user ids and for group ids: the file that lists the ranges, the option of usermod(8) that
+/// adds a range, and the program that writes the table.
+const USERS: Kind = Kind { file: "/etc/subuid", option: "--add-subuids", program: "newuidmap" };
+const GROUPS: Kind = Kind { file: "/etc/subgid", option: "--add-subgids", program: "newgidmap" };
+
+/// Images use ids up to 65534 (`nobody`), so fewer ids are not enough.
+const IDS_MIN: u32 = 65_535;
+/// Where to look for a program that is not on PATH.
+const FOLDERS: [&str; 3] = ["/usr/bin", "/bin", "/run/wrappers/bin"];
+
+/// Who our user is inside a namespace. The same holds for our user's group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IdMap {
+    /// Our user is root. The further ids are 1, 2 and so on.
+    Root,
+    /// Our user has the same id as outside, like with Podman's `keep-id`. Root gets the id of the
+    /// machine that [`SPARE_ID`] has under `Root`, and `SPARE_ID` gets the one that has become free.
+    KeepId,
+    /// Each id is the same as outside.
+    Identity,
+}
+
+/// A user and a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Owner {
+    pub uid: u32,
+    pub gid: u32,
+}
+
+impl Owner {
+    /// Those of this process.
+    pub fn current() -> Owner {
+        Owner { uid: syscall::effective_uid(), gid: rustix::process::getegid().as_raw() }
+    }
+}
+
+struct Kind {
+    file: &'static str,
+    option: &'static str,
+    program: &'static str,
+}
+
+/// Consecutive ids.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Range {
+    first: u32,
+    count: u32,
+}
+
+/// Why a user namespace cannot get its ids.
+#[derive(Debug, thiserror::Error)]
+pub enum IdsError {
+    #[error("cannot read {file}: {error}")]
+    Unreadable { file: &'static str, error: io::Error },
+    #[error(
+        "{file} gives the user `{user}` fewer than {IDS_MIN} ids, so only root can run containers: `sudo usermod {option} {first}-{} {user}`",
+        .first + IDS_MIN
+    )]
+    TooFew { file: &'static str, option: &'static str, user: String, first: u32 },
+    #[error(
+        "the program `{0}` is missing, so only root can run containers: `sudo apt install uidmap`"
+    )]
+    NoProgram(&'static str),
+    #[error("cannot run `{program}`: {error}")]
+    CannotRun { program: &'static str, error: io::Error },
+    #[error("`{program}` refuses the ids in {file}: {why}")]
+    Refused { program: &'static str, file: &'static str, why: String },
+}
+
+impl From<IdsError> for String {
+    fn from(error: IdsError) -> String {
+        error.to_string()
+    }
+}
+
+/// The id ranges of this process's user, and the programs that map them into a process's user
+/// namespace.
+pub struct IdRanges {
+    tables: [(Kind, PathBuf, Table); 2],
+}
+
+impl IdRanges {
+    /// # Errors
+    /// The user has too few ids, or a program is missing. The message names a command that fixes
+    /// the problem.
+    pub fn find() -> Result<IdRanges, IdsError> {
+        let Owner { uid, gid } = Owner::current();
+        let name = user::find(&uid.to_string())
+            .map(|user| user.name)
+            .or_else(|_| env::var("USER"))
+            .unwrap_or_else(|_| uid.to_string());
+        let table = |kind: Kind, own| {
+            let ranges = kind.ranges(&name, uid)?;
+            let program = find_program(kind.program).ok_or(IdsError::NoProgram(kind.program))?;
+            Ok::<_, IdsError>((kind, program, Table { own, ranges }))
+        };
+        Ok(IdRanges { tables: [table(USERS, uid)?, table(GROUPS, gid)?] })
+    }
+
+    /// The id under [`IdMap::Root`] of a user of the machine. `None`: no container can be that user.
+    pub fn inside(&self, uid: u32) -> Option<u32> {
+        self.tables[0].2.rows().into_iter().find_map(|(inside, Range { first, count })| {
+            let offset = uid.checked_sub(first)?;
+            (offset < count).then(|| inside + offset)
+        })
+    }
+
+    /// Like [`IdRanges::give`], for a namespace inside another one, which has the map `around`. Call
+    /// this from within the outer one.
+    ///
+    /// # Errors
+    /// The process has ended.
+    pub fn give_nested(&self, pid: u32, map: IdMap, around: IdMap) -> io::Result<()> {
+        for ((_, _, table), file) in self.tables.iter().zip(["uid_map", "gid_map"]) {
+            fs::write(format!("/proc/{pid}/{file}"), table.text(map, around))?;
+        }
+        Ok(())
+    }
+
+    /// Maps the ids for the process `pid`, which is in a new user namespace.
+    ///
+    /// # Errors
+    /// A program fails.
+    pub fn give(&self, pid: u32, map: IdMap) -> Result<(), IdsError> {
+        for (kind, program, table) in &self.tables {
+            let text = table.text(map, IdMap::Identity);
+            let output =
+                Command::new(program).arg(pid.to_string()).args(text.split_whitespace()).output();
+            let output =
+                output.map_err(|error| IdsError::CannotRun { program: kind.program, error })?;
+            if !output.status.success() {
+                let why = String::from_utf8_lossy(&output.stderr);
+                return Err(IdsError::Refused {
+                    program: kind.program,
+                    file: kind.file,
+                    why: why.trim().to_owned(),
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Finds our user's id ranges, and maps them into the user namespace of the process `pid`.
+///
+/// # Errors
+/// As [`IdRanges::find`] and [`IdRanges::give`].
+pub fn map(pid: u32, map: IdMap) -> Result<(), IdsError> {
+    IdRanges::find()?.give(pid, map)
+}
+
+impl Kind {
+    fn ranges(&self, name: &str, uid: u32) -> Result<Vec<Range>, IdsError> {
+        let text = match fs::read_to_string(self.file) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                return Err(IdsError::Unreadable { file: self.file, error });
+            }
+            text => text.unwrap_or_default(),
+        };
+        let ranges = ranges_of(&text, name, uid);
+        if ranges.iter().map(|range| u64::from(range.count)).sum::<u64>() >= IDS_MIN.into() {
+            return Ok(ranges);
+        }
+        Err(IdsError::TooFew {
+            file: self.file,
+            option: self.option,
+            user: name.to_owned(),
+            first: first_free(&text),
+        })
+    }
+}
+
+/// The ranges of one user. The lines of the file have the form `USER:FIRST:COUNT` (subuid(5)),
+/// where USER is a name or an id.
+fn ranges_of(text: &str, name: &str, uid: u32) -> Vec<Range> {
+    let uid = uid.to_string();
+    lines(text).filter(|(user, _)| *user == name || *user == uid).map(|(_, range)| range).collect()
+}
+
+fn lines(text: &str) -> impl Iterator<Item = (&str, Range)> {
+    text.lines().filter_map(|line| {
+        let mut parts = line.trim().split(':');
+        let user = parts.next()?;
+        let first = parts.next()?.parse().ok()?;
+        let count = parts.next()?.parse().ok()?;
+        Some((user, Range { first, count }))
+    })
+}
+
+/// Returns the first id above all ranges in the file. The result is at least 100000, which is where
+/// useradd(8) begins to assign ranges.
+fn first_free(text: &str) -> u32 {
+    lines(text)
+        .map(|(_, range)| range.first.saturating_add(range.count))
+        .chain([100_000])
+        .max()
+        .unwrap_or(100_000)
+}
+
+/// The user ids or the group ids that our user has on the machine.
+struct Table {
+    own: u32,
+    ranges: Vec<Range>,
+}
+
+impl Table {
+    /// The ranges, each with its first id under [`IdMap::Root`].
+    fn rows(&self) -> Vec<(u32, Range)> {
+        let mut rows = vec![(0, Range { first: self.own, count: 1 })];
+        let mut inside = 1_u32;
+        for range in &self.ranges {
+            rows.push((inside, *range));
+            inside = inside.saturating_add(range.count);
+        }
+        rows
+    }
+
+    /// The lines of `uid_map`: the id under `map`, the id under `around`, and the count.
+    fn text(&self, map: IdMap, around: IdMap) -> String {
+        // Each id that moves needs a line of its own.
+        let borders = match [map, around].contains(&IdMap::KeepId) {
+            true => vec![self.own, self.own + 1, SPARE_ID, SPARE_ID + 1],
+            false => Vec::new(),
+        };
+        let mut text = String::new();
+        for (start, range) in self.rows() {
+            let end = start.saturating_add(range.count);
+            let mut id = start;
+            while id < end {
+                let next =
+                    borders.iter().copied().filter(|border| *border > id).fold(end, u32::min);
+                let under = |map| match map {
+                    IdMap::Root => id,
+                    IdMap::KeepId => self.kept(id),
+                    IdMap::Identity => range.first + (id - start),
+                };
+                text += &format!("{} {} {}\n", under(map), under(around), next - id);
+                id = next;
+            }
+        }
+        text
+    }
+
+    /// What an id under [`IdMap::Root`] is under [`IdMap::KeepId`].
+    fn kept(&self, id: u32) -> u32 {
+        match id {
+            _ if [0, SPARE_ID].contains(&self.own) => id,
+            0 => self.own,
+            SPARE_ID => 0,
+            _ if id == self.own => SPARE_ID,
+            _ => id,
+        }
+    }
+}
+
+fn find_program(name: &str) -> Option<PathBuf> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    env::split_paths(&path)
+        .chain(FOLDERS.map(PathBuf::from))
+        .map(|folder| folder.join(name))
+        .find(|program| program.is_file())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_gets_all_ranges_that_name_it() {
+        let text = "anna:100000:65536\nben:165536:65536\n# a comment\n1001:300000:10\nbroken:1\n";
+        let range = |first, count| Range { first, count };
+        assert_eq!(ranges_of(text, "ben", 1001), [range(165_536, 65_536), range(300_000, 10)]);
+        assert_eq!(ranges_of(text, "carl", 1002), []);
+        let table = Table { own: 1001, ranges: ranges_of(text, "ben", 1001) };
+        assert_eq!(
+            table.text(IdMap::Root, IdMap::Identity),
+            "0 1001 1\n1 165536 65536\n65537 300000 10\n"
+        );
+        assert_eq!((first_free(text), first_free("")), (300_010, 100_000));
+    }
+
+    #[test]
+    fn keeping_the_own_id_moves_at_most_three_ids() {
+        let text = |own, around| {
+            let table = Table { own, ranges: vec![Range { first: 100_000, count: 65_535 }] };
+            table.text(IdMap::KeepId, around).trim().replace('\n', ", ")
+        };
+        assert_eq!(
+            text(1000, IdMap::Identity),
+            "1000 1000 1, 1 100000 999, 65535 100999 1, 1001 101000 64534, 0 165534 1"
+        );
+        assert_eq!(
+            text(1000, IdMap::Root),
+            "1000 0 1, 1 1 999, 65535 1000 1, 1001 1001 64534, 0 65535 1"
+        );
+        // A directory service gives out large ids.
+        assert_eq!(
+            text(7_000_000, IdMap::Identity),
+            "7000000 7000000 1, 1 100000 65534, 0 165534 1"
+        );
+    }
+}

@@ -1,0 +1,211 @@
+//! Uses user namespaces (user_namespaces(7)) to let an ordinary user do what containers need:
+//! handle files of many owners, and set up networks. Outside, the user has no more rights by this.
+//!
+//! The node's own processes stay outside, so that programs without an image run as they would from
+//! a shell. They enter a namespace for one piece of work at a time.
+
+mod ids;
+
+pub use ids::{IdMap, IdRanges, IdsError, Owner, SPARE_ID, map};
+
+use crate::{
+    syscall,
+    syscall::{ChildStatus, Fork, in_child, wait_for},
+};
+use rustix::{
+    io::Errno,
+    thread::{LinkNameSpaceType, move_into_link_name_space},
+};
+use std::{
+    fs::{self, File},
+    io::{self, ErrorKind, Read, Write},
+    os::fd::AsFd,
+    path::Path,
+    process::exit,
+    sync::{OnceLock, mpsc},
+    thread,
+};
+
+/// The clone(2) flag that starts a new process in its own user namespace.
+pub const NEW_USER: i32 = libc::CLONE_NEWUSER;
+
+/// Kernel settings that can forbid user namespaces. Each entry has the setting's name, the value
+/// that forbids namespaces, and a value that allows them.
+const SETTINGS: [(&str, &str, &str); 3] = [
+    ("kernel.unprivileged_userns_clone", "0", "1"),
+    ("user.max_user_namespaces", "0", "15000"),
+    // Ubuntu 23.10 and later.
+    ("kernel.apparmor_restrict_unprivileged_userns", "1", "0"),
+];
+
+/// Whether this process runs as an ordinary user.
+pub fn is_rootless() -> bool {
+    syscall::effective_uid() != 0
+}
+
+/// If a kernel setting forbids user namespaces, returns an error message that names the setting and
+/// a command to change it.
+pub fn forbidden() -> Option<String> {
+    forbidden_by(|setting| {
+        fs::read_to_string(format!("/proc/sys/{}", setting.replace('.', "/"))).ok()
+    })
+}
+
+fn forbidden_by(read: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let (setting, forbids, allows) = SETTINGS.into_iter().find(|(setting, forbids, _)| {
+        read(setting).is_some_and(|value| value.trim() == *forbids)
+    })?;
+    Some(format!(
+        "this machine lets only root run containers ({setting}={forbids}): `echo \
+         {setting}={allows} | sudo tee /etc/sysctl.d/60-disco.conf && sudo sysctl --system`"
+    ))
+}
+
+/// Gives this process all capabilities in a new user namespace. It must have only one thread.
+///
+/// # Errors
+/// As [`map`], or user namespaces are forbidden.
+pub fn enter_new(ids: IdMap) -> io::Result<()> {
+    let this = std::process::id();
+    let (mut wait, go) = io::pipe()?;
+    // Only a process outside of the namespace can write the table of ids.
+    let outside = match syscall::fork()? {
+        Fork::Parent { child } => child,
+        Fork::Child => {
+            drop(go);
+            let is_inside = wait.read(&mut [0]).is_ok_and(|read| read == 1);
+            let mapped = if is_inside {
+                map(this, ids).map_err(String::from)
+            } else {
+                Err("the namespace is missing".into())
+            };
+            exit(mapped.map_or_else(
+                |why| {
+                    eprintln!("disco: {why}");
+                    1
+                },
+                |()| 0,
+            ))
+        }
+    };
+    let entered = syscall::new_user_namespace().and_then(|()| (&go).write_all(&[1]));
+    drop(go);
+    let status = wait_for(outside);
+    entered.map_err(|error| forbidden().map_or(error, io::Error::other))?;
+    if status == Some(ChildStatus::Code(0)) {
+        Ok(())
+    } else {
+        Err(io::Error::other("cannot map the ids from /etc/subuid and /etc/subgid"))
+    }
+}
+
+/// Moves this process into a user namespace. It must have only one thread.
+///
+/// # Errors
+/// As setns(2).
+pub fn enter(namespace: &File) -> io::Result<()> {
+    match move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::User)) {
+        // The process is there already.
+        Err(Errno::INVAL) => Ok(()),
+        entered => Ok(entered?),
+    }
+}
+
+/// Moves this process into a network of our user, and into the user namespace that owns it.
+///
+/// # Errors
+/// As [`enter`].
+pub fn enter_network(network: &File) -> io::Result<()> {
+    enter(&syscall::owner_of(network)?)?;
+    Ok(move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))?)
+}
+
+/// Runs `work` with all capabilities in a network of our user. `work` must not start a thread, and
+/// cannot enter the network of another user namespace.
+///
+/// # Errors
+/// As `work`, or as [`enter`].
+pub fn in_network<T>(network: &File, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    in_child(|| enter_network(network).and_then(|()| work()))
+}
+
+/// Like [`in_network`], in a new user namespace without ids, where `work` can make networks.
+///
+/// # Errors
+/// As `work`, or user namespaces are forbidden.
+pub fn in_new<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    in_child(|| syscall::new_user_namespace().and_then(|()| work()))
+}
+
+/// Runs `work` with access to the files of all users of our containers. `work` must not start a
+/// thread.
+///
+/// # Errors
+/// As `work`, or as [`enter`].
+pub fn with_all_files<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    static NAMESPACE: OnceLock<File> = OnceLock::new();
+    if !is_rootless() {
+        return work();
+    }
+    // A user who cannot make the namespace has no containers either.
+    if NAMESPACE.get().is_none()
+        && let Ok(namespace) = create()
+    {
+        NAMESPACE.get_or_init(|| namespace);
+    }
+    match NAMESPACE.get() {
+        Some(namespace) => in_child(|| enter(namespace).and_then(|()| work())),
+        None => work(),
+    }
+}
+
+fn create() -> io::Result<File> {
+    let ranges = IdRanges::find().map_err(io::Error::other)?;
+    let (tell_pid, pid) = mpsc::channel();
+    let (tell_mapped, mapped) = mpsc::channel();
+    // This thread is suspended while the child lives, so another one maps the ids.
+    thread::Builder::new().spawn(move || {
+        if let Ok(pid) = pid.recv() {
+            let _ = tell_mapped.send(ranges.give(pid, IdMap::Root));
+        }
+    })?;
+    in_new(|| {
+        tell_pid.send(std::process::id()).map_err(io::Error::other)?;
+        mapped.recv().map_err(io::Error::other)?.map_err(io::Error::other)?;
+        File::open("/proc/self/ns/user")
+    })
+}
+
+/// Deletes a folder, even if files in it are owned by ids from /etc/subuid. Does nothing if there
+/// is no such folder.
+///
+/// # Errors
+/// As `std::fs::remove_dir_all`.
+pub fn delete(folder: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            with_all_files(|| fs::remove_dir_all(folder))
+        }
+        deleted => deleted,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_setting_that_forbids_namespaces_is_named_with_the_command_that_helps() {
+        let only = |name: &'static str, value: &'static str| {
+            move |setting: &str| (setting == name).then(|| format!("{value}\n"))
+        };
+        for (setting, forbids, allows) in SETTINGS {
+            let why =
+                forbidden_by(only(setting, forbids)).expect("the setting forbids user namespaces");
+            assert!(why.contains(&format!("echo {setting}={allows} | sudo tee")), "{why}");
+            assert_eq!(forbidden_by(only(setting, allows)), None);
+        }
+        assert_eq!(forbidden_by(|_| None), None);
+    }
+}

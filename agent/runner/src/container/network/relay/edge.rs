@@ -1,0 +1,102 @@
+//! The network between the switch and the relay. All TCP and UDP that leaves the switch is
+//! redirected to one port here, and the kernel remembers where it was meant to go.
+
+use crate::container::{
+    netlink::{
+        expressions as nft,
+        expressions::{IPV4, Rule},
+        namespace::inside,
+        socket::{self, Attributes, Message, find},
+    },
+    network::veth::{self, GATEWAY},
+};
+use disco_os::own_address::unbound;
+use rustix::net::{SocketType, netlink::NETFILTER};
+use std::{
+    cell::RefCell,
+    fs::{self, File},
+    io::{self, ErrorKind},
+    net::{SocketAddr, SocketAddrV4, TcpListener, UdpSocket},
+    os::fd::OwnedFd,
+};
+
+const TABLE: &str = "relay";
+const OUTGOING: SocketAddrV4 = SocketAddrV4::new(GATEWAY, 1);
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+/// Entering the network costs more than making a socket.
+const SOCKETS_AT_ONCE: usize = 16;
+
+/// Call this in the edge.
+pub(in crate::container::network) fn catch_outgoing() -> io::Result<()> {
+    veth::configure_loopback()?;
+    let catch =
+        |protocol| Rule::new(IPV4).transport_is(protocol).redirect(GATEWAY.into(), OUTGOING.port());
+    let mut changes = nft::fresh_table(IPV4, TABLE);
+    // This comes after the chain of `tables`, which leads ports back to the switch.
+    let rules = vec![catch(TCP), catch(UDP)];
+    changes.extend(nft::chain(IPV4, TABLE, "outgoing", "nat", nft::PREROUTING, -90, None, rules));
+    nft::carry_out(changes)?;
+    // The kernel must not give a sender's port to another flow while the relay still remembers it.
+    for name in ["udp_timeout", "udp_timeout_stream"] {
+        fs::write(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"), "120")?;
+    }
+    Ok(())
+}
+
+/// Makes the relay's sockets in the edge.
+pub(super) struct Edge {
+    network: File,
+    unused: RefCell<Vec<OwnedFd>>,
+}
+
+impl Edge {
+    pub(super) fn new(network: File) -> Edge {
+        Edge { network, unused: RefCell::default() }
+    }
+
+    /// The sockets that get what containers send out.
+    pub(super) fn listen(&self) -> io::Result<(TcpListener, UdpSocket)> {
+        let bind = |udp| super::connections::listen((OUTGOING.into(), udp));
+        inside(&self.network, || Ok((bind(false)?.into(), bind(true)?.into())))
+    }
+
+    pub(super) fn tcp_socket(&self) -> io::Result<OwnedFd> {
+        let mut unused = self.unused.borrow_mut();
+        if unused.is_empty() {
+            let socket = |_| unbound(OUTGOING.into(), SocketType::STREAM, false);
+            *unused = inside(&self.network, || (0..SOCKETS_AT_ONCE).map(socket).collect())?;
+        }
+        Ok(unused.pop().expect("it was just filled"))
+    }
+
+    pub(super) fn udp_socket(&self, to: SocketAddr) -> io::Result<UdpSocket> {
+        let socket = inside(&self.network, || UdpSocket::bind((GATEWAY, 0)))?;
+        socket.connect(to).map(|()| socket)
+    }
+
+    /// Where the datagrams of a sender were meant to go. For UDP, only the table of connections
+    /// tells that (linux/netfilter/nfnetlink_conntrack.h).
+    pub(super) fn destination_of(&self, sender: SocketAddr) -> io::Result<SocketAddrV4> {
+        const GET: u16 = 1 << 8 | 1;
+        const ORIGINAL: u16 = 1;
+        const REPLY: u16 = 2;
+        const ADDRESSES: u16 = 1;
+        const PORTS: u16 = 2;
+        let SocketAddr::V4(sender) = sender else { return Err(ErrorKind::Unsupported.into()) };
+        let empty = Attributes::default;
+        let addresses = empty().with(1, &GATEWAY.octets()).with(2, &sender.ip().octets());
+        let [from, to] = [OUTGOING, sender].map(|end| end.port().to_be_bytes());
+        let ports = empty().with(1, &[UDP]).with(2, &from).with(3, &to);
+        let reply = empty().nest(ADDRESSES, addresses).nest(PORTS, ports);
+        let question = Message::new(GET, 0, Attributes::after(&[IPV4, 0, 0, 0]).nest(REPLY, reply));
+        let answer = inside(&self.network, || socket::call(NETFILTER, question))?;
+        let read = || {
+            let original = find(answer.get(4..)?, &[ORIGINAL])?;
+            let ip: [u8; 4] = *find(original, &[ADDRESSES, 2])?.first_chunk()?;
+            let port = u16::from_be_bytes(*find(original, &[PORTS, 3])?.first_chunk()?);
+            Some(SocketAddrV4::new(ip.into(), port))
+        };
+        read().ok_or_else(|| ErrorKind::InvalidData.into())
+    }
+}

@@ -1,0 +1,156 @@
+//! The runner's side of the relay: finds it, starts or replaces it, and tells it its ports.
+
+use super::{process::SOCKET, routes::Routes};
+use crate::{
+    container::{
+        channel::{self, ChildCommand},
+        helper,
+        network::tables::PortMapping,
+    },
+    error::{RunnerError, cannot},
+};
+use async_channel::{Receiver, Sender};
+use disco_model::base::address_range::AddressRange;
+use disco_os::{
+    frame::blocking::{receive, send},
+    resident,
+    socket_path::SocketPath,
+    syscall::{HeldChild, ProcessHandle, SIGKILL, wait_for},
+};
+use rustix::net::sockopt::socket_peercred;
+use std::{
+    fs::{self, File},
+    io::{self, ErrorKind, Read},
+    net::{IpAddr, Ipv4Addr},
+    os::unix::{fs::MetadataExt, net::UnixStream},
+    path::{Path, PathBuf},
+    sync::{
+        LazyLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+const ANSWERS_WITHIN: Duration = Duration::from_secs(20);
+
+static CHANGES: LazyLock<(Sender<()>, Receiver<()>)> = LazyLock::new(|| async_channel::bounded(1));
+
+/// Waits until a relay has been started, or has begun to fail.
+pub(crate) async fn until_changed() {
+    let _ = CHANGES.1.recv().await;
+}
+
+pub(in crate::container::network) struct Relay {
+    pub edge: File,
+    switch: File,
+    /// The runner's.
+    folder: PathBuf,
+    /// The node's address on its machine.
+    host: IpAddr,
+    has_failed: AtomicBool,
+}
+
+impl Relay {
+    /// The first call of `open` starts the process.
+    pub(in crate::container::network) fn new(
+        folder: &Path,
+        switch: &File,
+        edge: File,
+        host: IpAddr,
+    ) -> io::Result<Relay> {
+        let switch = switch.try_clone()?;
+        Ok(Relay { edge, switch, folder: folder.to_owned(), host, has_failed: false.into() })
+    }
+
+    /// The switch's network and the relay that an earlier runner has left.
+    pub(in crate::container::network) fn find(
+        folder: &Path,
+        host: IpAddr,
+    ) -> io::Result<(File, Relay)> {
+        let (_, pid) = connect(folder)?;
+        let descriptor = |number| File::open(format!("/proc/{pid}/fd/{number}"));
+        let switch = descriptor(0)?;
+        let relay = Relay::new(folder, &switch, descriptor(1)?, host)?;
+        Ok((switch, relay))
+    }
+
+    pub(in crate::container::network) fn process(&self) -> io::Result<ProcessHandle> {
+        process_of(&self.folder)
+    }
+
+    /// Makes sure that a relay with our program runs, and has exactly these ports. Returns why one
+    /// of them is not open.
+    pub(in crate::container::network) fn open(
+        &self,
+        switch: Ipv4Addr,
+        ports: Vec<PortMapping>,
+        nodes: &[AddressRange],
+    ) -> io::Result<Option<String>> {
+        let routes = Routes { host: self.host, switch, ports, nodes: nodes.to_vec() };
+        let opened = self.current().and_then(|stream| ask(&stream, Some(routes)));
+        let has_failed = !matches!(opened, Ok(None));
+        if self.has_failed.swap(has_failed, Ordering::Relaxed) != has_failed {
+            let _ = CHANGES.0.try_send(());
+        }
+        opened
+    }
+
+    fn current(&self) -> io::Result<UnixStream> {
+        let program = |pid| fs::metadata(format!("/proc/{pid}/exe")).map(|it| (it.dev(), it.ino()));
+        match connect(&self.folder) {
+            Ok((stream, pid)) if program(pid)? == program(std::process::id())? => {
+                return Ok(stream);
+            }
+            Ok((stream, _)) => drop(ask(&stream, None)?),
+            Err(error) if resident::is_absent(&error) => {}
+            Err(error) => return Err(error),
+        }
+        self.start().map_err(|error| io::Error::other(String::from(error)))?;
+        let _ = CHANGES.0.try_send(());
+        connect(&self.folder).map(|(stream, _)| stream)
+    }
+
+    fn start(&self) -> Result<(), RunnerError> {
+        let (program, mut control) = helper::beside()?;
+        let null = File::options().write(true).open("/dev/null")?;
+        let child = HeldChild::fork(&program, [&self.switch, &self.edge, &null], None)
+            .map_err(cannot("start the relay"))?;
+        let pid = child.pid;
+        child.release().map_err(|failure| cannot("start the relay")(failure.source))?;
+        drop(program);
+        let folder = self.folder.to_string_lossy().into_owned();
+        let sent = channel::send(&control, &ChildCommand::Relay(folder));
+        // The relay continues in the background, and is no longer a child of this process.
+        wait_for(pid);
+        let mut why = String::new();
+        control.set_read_timeout(Some(ANSWERS_WITHIN))?;
+        sent.and_then(|()| control.read_to_string(&mut why)).map_err(cannot("start the relay"))?;
+        if why.is_empty() { Ok(()) } else { Err(why.into()) }
+    }
+}
+
+/// Ends the relay of a runner's folder, and waits until its ports are free.
+pub(in crate::container::network) fn end(folder: &Path) -> io::Result<()> {
+    let process = process_of(folder)?;
+    process.signal(SIGKILL)?;
+    process.wait(ANSWERS_WITHIN)?;
+    fs::remove_file(folder.join(SOCKET))
+}
+
+fn process_of(folder: &Path) -> io::Result<ProcessHandle> {
+    let (_, pid) = connect(folder)?;
+    ProcessHandle::of_child(pid)
+}
+
+/// Returns a connection to the relay, and the id of its process.
+fn connect(folder: &Path) -> io::Result<(UnixStream, u32)> {
+    let stream = UnixStream::connect(SocketPath::of(&folder.join(SOCKET))?.as_path())?;
+    stream.set_read_timeout(Some(ANSWERS_WITHIN))?;
+    let pid = socket_peercred(&stream)?.pid.as_raw_nonzero().get().unsigned_abs();
+    Ok((stream, pid))
+}
+
+fn ask(mut relay: &UnixStream, routes: Option<Routes>) -> io::Result<Option<String>> {
+    send(&mut relay, &routes)?;
+    receive(&mut relay)?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
+}

@@ -1,0 +1,229 @@
+//! The relay's process. It has the switch's network as its standard input and the edge as its
+//! standard output, where the next runner finds them.
+//!
+//! The runner sends an `Option<Routes>` to [`SOCKET`], and the answer is an `Option<String>` that
+//! says why a port could not be opened. `None` tells the relay to make way for a successor: it
+//! closes its ports, and ends with its last connection. The runners of later releases rely on that.
+
+use super::{
+    connections,
+    edge::Edge,
+    routes::{OpenPort, Routes, open_port},
+};
+use crate::error::{RunnerError, cannot};
+use async_io::Timer;
+use disco_os::{
+    datagrams, frame,
+    own_address::unbound,
+    port_holder, resident, syscall,
+    syscall::{Fork, Resource},
+};
+use futures_lite::{
+    FutureExt,
+    future::{block_on, yield_now},
+};
+use rustix::{
+    net::{SocketType, sockopt},
+    thread::set_name,
+};
+use smol::{Async, LocalExecutor, Task};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    convert::Infallible,
+    fs::{self, File},
+    io::{self, ErrorKind},
+    net::{
+        IpAddr, Ipv4Addr, Shutdown, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket,
+    },
+    os::{
+        fd::{AsFd, OwnedFd},
+        unix::{
+            fs::MetadataExt,
+            net::{UnixListener, UnixStream},
+        },
+    },
+    path::Path,
+    process::exit,
+    rc::Rc,
+    time::Duration,
+};
+
+/// In the runner's folder.
+pub(super) const SOCKET: &str = "relay.sock";
+/// How long to wait after accept(2) has failed, for example because too many files are open.
+const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+/// How often the relay checks whether it is still needed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Runs the relay in the background. `folder`: the runner's.
+///
+/// # Errors
+/// It cannot start.
+pub(in crate::container) fn run(
+    folder: &Path,
+    control: &UnixStream,
+) -> Result<Infallible, RunnerError> {
+    if let Fork::Parent { .. } = syscall::fork().map_err(cannot("start the relay"))? {
+        exit(0);
+    }
+    syscall::tune_memory();
+    let _ = set_name(c"disco-relay");
+    syscall::raise_files_max().map_err(cannot("raise the number of open files"))?;
+    let edge = Edge::new(io::stdout().as_fd().try_clone_to_owned()?.into());
+    let server = Server { executor: LocalExecutor::new(), edge, routes: RefCell::default() };
+    let server: &'static Server = Box::leak(Box::new(server));
+    let outgoing = server.serve_outgoing().map_err(cannot("open the way out for containers"))?;
+    let runner = Async::new(resident::listen(&folder.join(SOCKET), None)?)?;
+    let folder = File::open(folder)?;
+    control.shutdown(Shutdown::Both).map_err(cannot("report that the relay is ready"))?;
+    syscall::give_back_memory();
+    let serve = async {
+        server.follow(runner, outgoing).await;
+        while !server.executor.is_empty() {
+            Timer::after(CHECK_INTERVAL).await;
+        }
+    };
+    let deleted = async {
+        while folder.metadata().is_ok_and(|about| about.nlink() > 0) {
+            Timer::after(CHECK_INTERVAL).await;
+        }
+    };
+    block_on(server.executor.run(serve.or(deleted)));
+    exit(0)
+}
+
+struct Server {
+    executor: LocalExecutor<'static>,
+    edge: Edge,
+    routes: RefCell<Option<Routes>>,
+}
+
+impl Server {
+    /// Does what the runner says, until it is told to make way.
+    async fn follow(&'static self, runner: Async<UnixListener>, outgoing: [Task<()>; 2]) {
+        let mut ports = BTreeMap::new();
+        let last = loop {
+            let Ok((mut stream, _)) = runner.accept().await else {
+                Timer::after(ACCEPT_AGAIN).await;
+                continue;
+            };
+            match frame::receive::<Option<Routes>>(&mut stream).await {
+                Ok(Some(Some(routes))) => {
+                    let trouble = self.set_routes(routes, &mut ports).await;
+                    let _ = frame::send(&mut stream, &trouble).await;
+                }
+                Ok(Some(None)) => break stream,
+                Ok(None) | Err(_) => {}
+            }
+        };
+        drop(runner);
+        for listening in ports.into_values().chain(outgoing) {
+            listening.cancel().await;
+        }
+        let _ = frame::send(&mut &last, &None::<String>).await;
+    }
+
+    async fn set_routes(
+        &'static self,
+        routes: Routes,
+        ports: &mut BTreeMap<OpenPort, Task<()>>,
+    ) -> Option<String> {
+        let wanted: BTreeSet<OpenPort> = routes.ports.iter().map(open_port).collect();
+        self.routes.replace(Some(routes));
+        for (port, listening) in std::mem::take(ports) {
+            if wanted.contains(&port) {
+                ports.insert(port, listening);
+            } else {
+                listening.cancel().await;
+            }
+        }
+        let mut trouble = None;
+        for port in wanted {
+            let Entry::Vacant(place) = ports.entry(port) else { continue };
+            match self.serve_port(port) {
+                Ok(listening) => _ = place.insert(listening),
+                Err(error) => {
+                    let error = port_holder::explain(error, port.0.port());
+                    trouble = Some(format!("cannot open {}: {error}", port.0));
+                }
+            }
+        }
+        trouble
+    }
+
+    fn serve_port(&'static self, port: OpenPort) -> io::Result<Task<()>> {
+        let socket = connections::listen(port)?;
+        let to = move |caller: SocketAddr| self.route(|routes| routes.inward(port, caller.ip()));
+        let (_, udp) = port;
+        if udp {
+            let connect = move |sender| Async::new(self.edge.udp_socket(to(sender)?)?);
+            return self.serve_udp(socket.into(), connect);
+        }
+        self.serve_tcp(socket.into(), move |caller| {
+            Ok((self.edge.tcp_socket()?, to(caller.peer_addr()?)?))
+        })
+    }
+
+    fn serve_outgoing(&'static self) -> io::Result<[Task<()>; 2]> {
+        let (tcp, udp) = self.edge.listen()?;
+        let to = move |wanted: SocketAddrV4, udp| {
+            self.route(|routes| routes.outward(wanted, udp, name_server))
+        };
+        let tcp = self.serve_tcp(tcp, move |caller| {
+            let to = to(sockopt::ip_original_dst(caller)?, false)?;
+            Ok((unbound(to, SocketType::STREAM, false)?, to))
+        })?;
+        let udp = self.serve_udp(udp, move |sender| {
+            datagrams::connect(to(self.edge.destination_of(sender)?, true)?)
+        })?;
+        Ok([tcp, udp])
+    }
+
+    fn route(&self, find: impl FnOnce(&Routes) -> Option<SocketAddr>) -> io::Result<SocketAddr> {
+        Ok(self.routes.borrow().as_ref().and_then(find).ok_or(ErrorKind::PermissionDenied)?)
+    }
+
+    fn serve_tcp(
+        &'static self,
+        listener: TcpListener,
+        target: impl Fn(&TcpStream) -> io::Result<(OwnedFd, SocketAddr)> + 'static,
+    ) -> io::Result<Task<()>> {
+        let listener = Async::new(listener)?;
+        Ok(self.executor.spawn(async move {
+            loop {
+                let Ok((caller, _)) = listener.accept().await else {
+                    Timer::after(ACCEPT_AGAIN).await;
+                    continue;
+                };
+                let target = target(caller.get_ref());
+                self.executor.spawn(connections::pass_on(caller, target)).detach();
+                yield_now().await;
+            }
+        }))
+    }
+
+    fn serve_udp(
+        &'static self,
+        socket: UdpSocket,
+        connect: impl Fn(SocketAddr) -> io::Result<Async<UdpSocket>> + 'static,
+    ) -> io::Result<Task<()>> {
+        // Each sender takes a descriptor.
+        let files = syscall::limit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let socket = Rc::new(Async::new(socket)?);
+        Ok(self.executor.spawn(datagrams::pass_on(
+            socket,
+            connect,
+            files as usize / 4,
+            &self.executor,
+        )))
+    }
+}
+
+/// Reads the file each time, because it changes when a laptop moves to another network.
+fn name_server() -> IpAddr {
+    let settings = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let first =
+        settings.lines().find_map(|line| line.strip_prefix("nameserver")?.trim().parse().ok());
+    first.unwrap_or(Ipv4Addr::LOCALHOST.into())
+}

@@ -1,0 +1,195 @@
+//! Chooses who the node's user is inside a container, on a node without root.
+//!
+//! The user can be only one of the container's users, and only that one's files are the user's own.
+//! Most containers write as root, so that is the default. A container that runs with the user's id,
+//! or is told to switch to it, gets `IdMap::KeepId`. So does one whose volumes are converted to it.
+
+use crate::container::{
+    plan::{ContainerPlan, RootPlan},
+    planned_mounts::MountOrigin,
+    rootfs::{mounts::COPIES, root::UPPER},
+    users,
+    volumes::folders::stored_name,
+};
+use crate::{
+    error::{RunnerError, cannot},
+    layers,
+    record::{self, TaskFile, TaskRecords},
+    storage::owners,
+};
+use disco_model::services::{container::ImageConfig, service::ServiceSpec, task::TaskOrder};
+use disco_os::{
+    plain_file,
+    user_namespace::{IdMap, IdRanges, Owner},
+};
+use std::{
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+/// How many entries of a bind mount are looked at.
+const ENTRIES_MAX: usize = 1000;
+
+/// Sets `RootPlan::keep_id` for a container that starts.
+pub(in crate::container) fn choose(
+    plan: &mut ContainerPlan,
+    order: &TaskOrder,
+    image: &ImageConfig,
+    tasks: &TaskRecords,
+) -> Result<(), RunnerError> {
+    let uid = Owner::current().uid;
+    let ranges = IdRanges::find()?;
+    let spec = &order.spec;
+    let variables = plan.process.environment.iter().filter_map(|variable| variable.split_once('='));
+    let is_told = names_id(variables, &plan.process.command, uid);
+    let runs_as_user = user_of(spec, image, tasks.top()) == Some(uid);
+    // The map costs a copy of the image. Many images have the user 1000, and do not need it.
+    let is_wanted = (runs_as_user && spec.user.is_some())
+        || (is_told && !order.volumes.is_empty())
+        || ((runs_as_user || is_told) && needs_own_folder(spec, uid));
+    let is_inherited = order
+        .follows
+        .iter()
+        .any(|(before, _)| owners::map_of(&tasks.folder(*before).join(UPPER)) == IdMap::KeepId);
+    if is_inherited || is_marked(&plan.root) || is_wanted && shifted_file(spec, &ranges).is_none() {
+        refuse_other_users(order, tasks, uid)?;
+        keep_id(&mut plan.root)?;
+    }
+    Ok(())
+}
+
+/// Like [`choose`], for the files of a container that has ended.
+pub(in crate::container) fn recall(root: &mut RootPlan) -> Result<(), RunnerError> {
+    if is_marked(root) { keep_id(root) } else { Ok(()) }
+}
+
+fn is_marked(root: &RootPlan) -> bool {
+    folders_of(root).iter().any(|folder| owners::map_of(folder) == IdMap::KeepId)
+}
+
+fn keep_id(root: &mut RootPlan) -> Result<(), RunnerError> {
+    let folders = folders_of(root);
+    for folder in &folders {
+        owners::mark(folder).map_err(cannot("note the owners of its files"))?;
+    }
+    root.keep_id = Some(folders.iter().map(|path| path.to_string_lossy().into_owned()).collect());
+    Ok(())
+}
+
+/// The folders of Disco's that the container writes to or takes files from.
+fn folders_of(root: &RootPlan) -> Vec<PathBuf> {
+    let mut folders = Vec::new();
+    for task in [&root.places.task].into_iter().chain(root.before.iter().map(|it| &it.folder)) {
+        folders.extend([UPPER, COPIES].map(|name| Path::new(task).join(name)));
+    }
+    for mount in &root.mounts {
+        for source in mount.merges.iter().map(|(source, _)| source).chain([&mount.source]) {
+            if let MountOrigin::Volume { project, name } = source {
+                let around = Path::new(&root.places.volumes).join(project);
+                folders.push(around.join(stored_name(&around, name)));
+            }
+        }
+    }
+    folders
+}
+
+/// A container that runs with the user's id under the other map would lose access to a volume
+/// that is converted.
+fn refuse_other_users(order: &TaskOrder, tasks: &TaskRecords, uid: u32) -> Result<(), RunnerError> {
+    let is_in_the_way = |task: &TaskFile| {
+        let mut volumes = task.order.spec.data().zip(&task.order.volumes);
+        volumes.any(|(name, number)| !name.starts_with('/') && order.volumes.contains(number))
+            && task.process().alive().unwrap_or(false)
+            && owners::map_of(&tasks.folder(task.number()).join(UPPER)) == IdMap::Root
+            && task.image.as_ref().and_then(|image| user_of(&task.order.spec, image, tasks.top()))
+                == Some(uid)
+    };
+    match record::all_in(tasks.top())?.into_iter().find(is_in_the_way) {
+        Some(other) => Err(format!(
+            "without root, it cannot share a volume with `{0}` as that runs now: give `{0}` the \
+             option `user: \"{uid}\"`, or restart it if it has that",
+            other.order.service
+        )
+        .into()),
+        None => Ok(()),
+    }
+}
+
+/// The id of the user that a container starts with. `runner`: the runner's folder.
+fn user_of(spec: &ServiceSpec, image: &ImageConfig, runner: &Path) -> Option<u32> {
+    let name = spec.user.as_ref().unwrap_or(&image.user).split(':').next()?;
+    let passwd = image.layers.iter().rev().find_map(|layer| {
+        let path = layers::path(&runner.join(layers::FOLDER), layer).join("etc/passwd");
+        plain_file::read(&path, users::USERS_BYTES_MAX).ok()
+    });
+    let user = users::find(name, &String::from_utf8_lossy(&passwd.unwrap_or_default()), "");
+    user.ok().map(|user| user.uid)
+}
+
+/// Whether a variable like `PUID` has this id, or the command gives files to it or switches to it.
+fn names_id<'a>(
+    mut variables: impl Iterator<Item = (&'a str, &'a str)>,
+    command: &[String],
+    uid: u32,
+) -> bool {
+    const PROGRAMS: [&str; 6] = ["chown", "gosu", "su-exec", "setpriv", "adduser", "useradd"];
+    let uid = uid.to_string();
+    let command = command.join(" ");
+    let is_in_command = command.split([';', '&', '|', '\n']).any(|part| {
+        PROGRAMS.iter().any(|program| part.contains(program))
+            && part.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == uid)
+    });
+    is_in_command
+        || variables.any(|(name, value)| {
+            let name = name.to_ascii_uppercase().replace('_', "");
+            ["UID", "USER", "USERID", "OWNER"].iter().any(|ending| name.ends_with(ending))
+                && value.split(':').next() == Some(&uid)
+        })
+}
+
+/// Whether it mounts something of the user's that another user could not use in the same way.
+fn needs_own_folder(spec: &ServiceSpec, uid: u32) -> bool {
+    const OTHERS_READ: u32 = 0o4;
+    let is_private =
+        |(_, about): (PathBuf, fs::Metadata)| about.uid() == uid && about.mode() & OTHERS_READ == 0;
+    spec.host_paths().any(|(path, is_written)| is_written || with_entries(path).any(is_private))
+}
+
+/// A file in a bind mount that a container has given to the user's id under `IdMap::Root`. Under
+/// `KeepId` the container would lose access to it, because Disco converts no bind mount.
+pub(super) fn shifted_file(spec: &ServiceSpec, ranges: &IdRanges) -> Option<PathBuf> {
+    let uid = Owner::current().uid;
+    let mut files = spec.host_paths().flat_map(|(path, _)| with_entries(path));
+    files.find(|(_, about)| ranges.inside(about.uid()) == Some(uid)).map(|(path, _)| path)
+}
+
+/// A file or folder, followed by what lies directly in it.
+pub(super) fn with_entries(path: &str) -> impl Iterator<Item = (PathBuf, fs::Metadata)> + use<> {
+    let top = fs::metadata(path).ok().map(|about| (path.into(), about));
+    let entries = fs::read_dir(path).into_iter().flatten().flatten().take(ENTRIES_MAX);
+    top.into_iter().chain(entries.filter_map(|entry| Some((entry.path(), entry.metadata().ok()?))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_and_commands_name_an_id_only_where_they_mean_a_user() {
+        for (name, value, command, expected) in [
+            ("PUID", "1000", "", true),
+            ("USERMAP_UID", "1000", "", true),
+            ("LOCAL_USER_ID", "1000", "", true),
+            ("WWWUSER", "1000:100", "", true),
+            ("PUID", "10000", "", false),
+            ("MAX_USERS", "1000", "", false),
+            ("", "", "chown -R 1000:1000 /data", true),
+            ("", "", "exec setpriv --reuid=1000 app", true),
+            ("", "", "chown app /data; sleep 1000", false),
+        ] {
+            let found = names_id([(name, value)].into_iter(), &[command.into()], 1000);
+            assert_eq!(found, expected, "{name}={value} {command}");
+        }
+    }
+}

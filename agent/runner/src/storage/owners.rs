@@ -1,0 +1,174 @@
+//! The owners of a volume's files on a node without root.
+//!
+//! On the disk, the node's user stands for the container's root (`IdMap::Root`), or for the user
+//! with the same id (`IdMap::KeepId`). An ordinary user cannot mount a folder with shifted ids. So
+//! a folder is converted before its first use under `KeepId`, and stays so. A marker file beside it
+//! records that. The marker's length is the number of finished steps, each of which can be repeated
+//! after a crash.
+//!
+//! Only Disco's own folders are converted: volumes, a container's own files, and copies of layers.
+
+use super::paths::{self, KEEP_ID, beside};
+use disco_os::{
+    process::{self, sync_folder_of},
+    user_namespace::{self, IdMap, IdRanges, Owner, SPARE_ID, is_rootless},
+};
+use rustix::{
+    fs::{
+        AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, Stat, Uid, XattrFlags, chownat, fchmod,
+        fchown, fgetxattr, fsetxattr, fstat, openat, statat, syncfs,
+    },
+    io::{Errno, Result},
+};
+use std::{
+    ffi::{CStr, CString},
+    fs::{self, File},
+    io,
+    os::{
+        fd::{AsFd, BorrowedFd},
+        unix::ffi::OsStrExt,
+    },
+    path::{Path, PathBuf},
+};
+
+const STEPS: usize = 2;
+/// The extended attribute with the capabilities of a program.
+const CAPABILITIES: &str = "security.capability";
+
+fn marker_of(folder: &Path) -> PathBuf {
+    beside(folder, KEEP_ID)
+}
+
+/// The map under which a folder must be used.
+pub(crate) fn map_of(folder: &Path) -> IdMap {
+    if marker_of(folder).exists() { IdMap::KeepId } else { IdMap::Root }
+}
+
+/// Decides that a folder, which need not exist yet, is used under `KeepId` from now on.
+pub(crate) fn mark(folder: &Path) -> io::Result<()> {
+    let marker = marker_of(folder);
+    if marker.exists() {
+        return Ok(());
+    }
+    fs::create_dir_all(marker.parent().unwrap_or(&marker))?;
+    File::options().create(true).append(true).open(&marker)?;
+    sync_folder_of(&marker)
+}
+
+/// Call this before a folder is renamed.
+pub(crate) fn copy_marker(from: &Path, to: &Path) -> io::Result<()> {
+    match fs::read(marker_of(from)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        steps => process::replace(&marker_of(to), &steps?, 0o600),
+    }
+}
+
+pub(crate) fn is_converted(folder: &Path) -> bool {
+    fs::metadata(marker_of(folder)).is_ok_and(|marker| marker.len() == STEPS as u64)
+}
+
+/// Finishes the conversion of a marked folder. Call this as the node's user under `KeepId`.
+pub(crate) fn convert(folder: &Path) -> io::Result<()> {
+    let marker = File::options().write(true).open(marker_of(folder))?;
+    marker.lock()?;
+    for step in marker.metadata()?.len() as usize..STEPS {
+        if folder.exists() {
+            take_step(folder, step)?;
+            syncfs(&marker)?;
+        }
+        marker.set_len(step as u64 + 1)?;
+        marker.sync_all()?;
+    }
+    Ok(())
+}
+
+/// Like [`convert`], for a copy that is thrown away after a crash.
+pub(crate) fn convert_copy(folder: &Path) -> io::Result<()> {
+    (0..STEPS).try_for_each(|step| take_step(folder, step))
+}
+
+/// Lets this process read a volume with the owners that its containers see. The process must have
+/// only one thread.
+pub(crate) fn enter_to_read(volume: &Path) -> io::Result<()> {
+    let map = map_of(volume);
+    if map == IdMap::KeepId {
+        return user_namespace::enter_new(map).and_then(|()| convert(volume));
+    }
+    if needs_namespace() { user_namespace::enter_new(map) } else { Ok(()) }
+}
+
+/// Like [`enter_to_read`], for a volume that does not exist yet. `map` is not `KeepId`.
+pub(crate) fn enter_to_fill(volume: &Path, map: IdMap) -> io::Result<()> {
+    if !needs_namespace() {
+        return Ok(());
+    }
+    if !volume.exists() {
+        paths::remove(&marker_of(volume))?;
+    }
+    user_namespace::enter_new(map)
+}
+
+/// A user who cannot run containers has no files of other users either.
+fn needs_namespace() -> bool {
+    is_rootless() && IdRanges::find().is_ok() && user_namespace::forbidden().is_none()
+}
+
+fn take_step(folder: &Path, step: usize) -> io::Result<()> {
+    let [root, spare] = [0, SPARE_ID].map(|id| Owner { uid: id, gid: id });
+    let user = Owner::current();
+    // Before the conversion, root's files seem to be the user's, and the user's have the spare id.
+    let steps: [(Owner, Owner); STEPS] = [(user, root), (spare, user)];
+    Ok(replace(CWD, &CString::new(folder.as_os_str().as_bytes())?, steps[step])?)
+}
+
+/// Follows no link, because a running container may put one in the place of any file.
+fn replace(around: BorrowedFd<'_>, name: &CStr, (from, to): (Owner, Owner)) -> Result<()> {
+    let new_owner = |about: &Stat| {
+        (
+            (about.st_uid == from.uid).then(|| Uid::from_raw(to.uid)),
+            (about.st_gid == from.gid).then(|| Gid::from_raw(to.gid)),
+        )
+    };
+    let open = || {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        openat(around, name, flags, Mode::empty())
+    };
+    let about = statat(around, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    let kind = FileType::from_raw_mode(about.st_mode);
+    if kind == FileType::Directory {
+        let folder = open()?;
+        for entry in Dir::read_from(&folder)? {
+            let entry = entry?;
+            if ![c".", c".."].contains(&entry.file_name()) {
+                match replace(folder.as_fd(), entry.file_name(), (from, to)) {
+                    Err(Errno::NOENT) => {}
+                    replaced => replaced?,
+                }
+            }
+        }
+    }
+    match new_owner(&about) {
+        (None, None) => Ok(()),
+        (uid, gid) if kind == FileType::RegularFile => give_file(open()?.as_fd(), uid, gid),
+        (uid, gid) => chownat(around, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW),
+    }
+}
+
+/// Keeps the setuid bits and the capabilities, which chown(2) clears.
+fn give_file(file: BorrowedFd<'_>, uid: Option<Uid>, gid: Option<Gid>) -> Result<()> {
+    /// `struct vfs_cap_data`. Revision 3 adds the id of root, which the kernel fills in anew.
+    const REVISION_2_BYTES: usize = 20;
+    const REVISION_AT: usize = 3;
+    let mode = Mode::from_raw_mode(fstat(file)?.st_mode);
+    let mut capabilities = [0; REVISION_2_BYTES + 4];
+    let has_capabilities = fgetxattr(file, CAPABILITIES, &mut capabilities[..]).is_ok();
+    fchown(file, uid, gid)?;
+    if mode.intersects(Mode::SUID | Mode::SGID) {
+        fchmod(file, mode)?;
+    }
+    if has_capabilities {
+        capabilities[REVISION_AT] = 2;
+        fsetxattr(file, CAPABILITIES, &capabilities[..REVISION_2_BYTES], XattrFlags::empty())?;
+    }
+    Ok(())
+}
