@@ -38,8 +38,8 @@ SUBJECTS = {
         "memprof:script memprof:hooks memprof:deploys",
     ),
     "services": Subject(
-        "service task runner runtime container image health rollout drain",
-        "node:process_runtime:: cluster:live_services:: root containers docker updates wordpress machine "
+        "service task runner runtime container image health rollout drain namespace",
+        "node:process_runtime:: cluster:live_services:: root rootless containers docker updates wordpress machine "
         "memprof:tasks memprof:containers memprof:nine",
     ),
     "compose": Subject(

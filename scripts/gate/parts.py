@@ -200,12 +200,13 @@ FULL = [
     # Small Compose files, compared with the recorded answers of Docker.
     scenes("docker:one-node", "parity --nodes 1 --own-machine"),
     scenes("docker:three-nodes", "parity --nodes 3"),
-    scenes(
-        "docker:without-root",
-        "parity --without-root --nodes 3 name-in-dns name-outside name-dns-server net-internal edit-add",
-        needs=["uidmap"],
-    ),
+    scenes("docker:without-root", "parity --without-root --own-machine", needs=["uidmap"]),
+    scenes("docker:without-root-three-nodes", "parity --without-root --nodes 3 name-in-dns net- port-published edit-add", needs=["uidmap"]),
     scenes("docker:kept", "kept", needs=["restic"]),
+    # An ordinary user's `disco up`: a web app with PostgreSQL, her own files, backups, and killed processes.
+    scenes("rootless:scenes", "rootless", after=["tools:images", "tools:builder"], needs=["uidmap"]),
+    replace(scenes("rootless:memory", "rootless memory", after=["static"], needs=["uidmap"]), env=STATIC),
+    replace(scenes("rootless:upgrade", "rootless upgrade", after=["released"], needs=["uidmap"]), env=DEBUG | BEFORE),
     # Redis Sentinel, etcd and nginx across three nodes; links, their limits and public ports while processes are killed.
     scenes("network", after=["tools:network"]),
     # Visits public services with curl, h2load, grpcurl, Socket.IO and Chromium, also through HAProxy and nginx.

@@ -32,6 +32,7 @@ GATE = [
     # Containers, and the everyday commands.
     "docker:one-node",
     "scenes:habits",
+    "rootless",
     # HTTPS.
     "containers:https::",
     # Backups, and the restore of a volume and of a cluster.

@@ -29,6 +29,12 @@ services:
     stop_signal: SIGKILL
     command: /busybox sh -c 'until /busybox grep -q hello /index.html; do printf "GET / HTTP/1.0\r\n\r\n" | /busybox nc -w 5 web 80 | /busybox tail -n 1 >/index.html; /busybox sleep 1; done; exec /busybox httpd -f -p 80 -h /'
     ports: ["8081:80"]
+  db:
+    image: app
+    stop_signal: SIGKILL
+    command: /busybox sh -c 'echo rows >/data/index.html; exec /busybox httpd -f -p 5432 -h /data'
+    volumes: ["data:/data"]
+volumes: { data: {} }
 "#;
 
 #[test]
@@ -91,6 +97,9 @@ fn a_compose_file_runs_without_changes() {
             .any(|task| task.says().as_deref() == Some("hello hunter2"))
     };
     wait_until(SOON, "the service `copy` to call `web` by its name", has_copied, || project.tell());
+    let query = ["exec", "-T", "shop-web", "--", "/busybox", "wget", "-qO-", "http://db:5432/"];
+    let has_rows = || project.disco(&query).stdout == b"rows\n";
+    wait_until(SOON, "`web` to reach `db`, which declares no port", has_rows, || project.tell());
     assert!(project.ok(&["secret", "ls"]).contains("shop-SHOP_PASSWORD"));
 
     // Change a value in .env. The new value must reach the service, even though the Compose file

@@ -20,6 +20,8 @@ def add_user(work: Path, uid: int) -> list[str]:
     for name, text in {"subuid": ids, "subgid": ids, "passwd": users}.items():
         (work / "etc" / name).write_text(text)
     run("mount", "--bind", work / "etc", "/etc")
+    # This is the default of systemd.
+    Path("/proc/sys/net/ipv4/ping_group_range").write_text("0 2147483647")
     return ["setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups"]
 
 
@@ -33,7 +35,7 @@ def install(programs: Path, folder: Path) -> Path:
 
 def in_place_of_root(work: Path, programs: Path) -> Path:
     """Makes a folder whose `disco` runs as her, after it has given her what root has made for the project."""
-    uid = 4711
+    uid = 1000
     command = shlex.join([*add_user(work, uid), str(install(programs, work / "bin") / "disco")])
     give = f'find "$PWD" "$PWD".* -name .disco -prune -o -user 0 -exec chown -h {uid}:{uid} {{}} + 2>/dev/null'
     (work / "disco").write_text(f'#!/bin/sh\n{give}\nHOME=$PWD exec {command} "$@"\n')

@@ -1,8 +1,9 @@
-"""A registry that has the image `box` under each name."""
+"""A registry that has the image `box` under each name, and other images under other tags."""
 
 import hashlib
 import io
 import json
+import os
 import tarfile
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -14,19 +15,28 @@ OCI = "application/vnd.oci.image."
 
 
 def publish(settings):
+    publish_archive("latest", image("box", settings))
+
+
+def publish_archive(tag, saved):
+    """`saved`: an image of one layer, as `docker save` writes it."""
+
     def stored(data, kind):
         digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
         FILES[digest] = data
         return {"mediaType": OCI + kind, "digest": digest, "size": len(data)}
 
-    with tarfile.open(fileobj=io.BytesIO(image("box", settings))) as archive:
-        config, layer = (archive.extractfile(name).read() for name in ("config.json", "layer.tar"))
+    with tarfile.open(fileobj=io.BytesIO(saved)) as archive:
+        files = {os.path.normpath(entry.name): entry for entry in archive}
+        config, layer = (archive.extractfile(files[name]).read() for name in ("config.json", "layer.tar"))
     parts = {"config": stored(config, "config.v1+json"), "layers": [stored(layer, "layer.v1.tar")]}
-    FILES["latest"] = json.dumps({"schemaVersion": 2, "mediaType": OCI + "manifest.v1+json", **parts}).encode()
-    stored(FILES["latest"], "")
+    FILES[tag] = json.dumps({"schemaVersion": 2, "mediaType": OCI + "manifest.v1+json", **parts}).encode()
+    stored(FILES[tag], "")
 
 
 class SlowRegistry(BaseHTTPRequestHandler):
+    pause = 0.3
+
     def do_HEAD(self):
         data = FILES.get(self.path.split("/")[-1], b"{}")
         self.send_response(200)
@@ -39,7 +49,7 @@ class SlowRegistry(BaseHTTPRequestHandler):
     def do_GET(self):
         data = self.do_HEAD()
         for at in range(0, len(data), 200_000):
-            time.sleep(0.3 if at else 0)
+            time.sleep(self.pause if at else 0)
             self.wfile.write(data[at : at + 200_000])
 
     def log_message(self, *_):

@@ -50,7 +50,8 @@ pub(crate) enum Message {
     /// Asks for duplicates of the sockets that listen at addresses of the node.
     #[n(17)]
     Listeners,
-    /// From the relay of a container without root: a DNS question. The answer is an
+    /// From the relay that a release up to kind 9 has started beside a container without root: a
+    /// DNS question. The answer is an
     /// `Option<ByteVec>`, with `None` for an outside name.
     #[n(32)]
     Name {

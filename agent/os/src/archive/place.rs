@@ -226,16 +226,15 @@ impl Placing {
     fn own(&self, path: &Path, entry: &Entry) -> io::Result<()> {
         match self.owners {
             Owners::Own => Ok(()),
-            _ => lchown(path, Some(entry.uid), Some(entry.gid)),
+            _ => where_mapped(lchown(path, Some(entry.uid), Some(entry.gid))).map(drop),
         }
     }
 
     /// The owner comes first, because its change clears setuid bits and capabilities.
     fn describe(&self, file: &File, entry: &Entry) -> io::Result<()> {
-        if self.owners != Owners::Own {
-            fchown(file, Some(entry.uid), Some(entry.gid))?;
-        }
-        let is_kept = self.owners == Owners::Kept;
+        let has_owner = self.owners != Owners::Own
+            && where_mapped(fchown(file, Some(entry.uid), Some(entry.gid)))?;
+        let is_kept = has_owner && self.owners == Owners::Kept;
         for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_kept && is_portable(name)) {
             fsetxattr(file, name.as_slice(), value, XattrFlags::empty())?;
         }
@@ -306,6 +305,15 @@ fn refused(path: &Path, why: &str) -> io::Error {
 
 fn missing(folder: &Path) -> io::Error {
     at(folder)(io::Error::new(ErrorKind::NotFound, "there is no such folder"))
+}
+
+/// Returns whether chown(2) has worked. A container without root lacks the large ids, and such a
+/// file keeps the owner that has made it.
+fn where_mapped(changed: io::Result<()>) -> io::Result<bool> {
+    match changed {
+        Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(false),
+        changed => changed.map(|()| true),
+    }
 }
 
 #[cfg(test)]

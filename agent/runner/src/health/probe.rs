@@ -26,6 +26,8 @@ use std::{
 
 /// How many bytes of an HTTP response are read. The status line must fit into them.
 const ANSWER_BYTES: usize = 256;
+/// Of each container that has a relay of its own, and no address in the cluster's network.
+const RELAYED_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
 
 /// Checks whether the task accepts a connection. Returns `None` if the check was cancelled because
 /// the runner's program is being replaced.
@@ -212,6 +214,11 @@ fn open(beside: &ExecTarget, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
         return Err(io::Error::new(ErrorKind::NotFound, "the task has ended"));
     }
     let made = container::inside(&network?, || socket(Ipv4Addr::LOCALHOST.into()))?;
+    if task.is_relayed() {
+        // Its links use this way too, and many databases let 127.0.0.1 in without a password.
+        let own = task.order.address.map_or(RELAYED_ADDRESS, |address| address.ip());
+        return Ok((made, (own, port).into()));
+    }
     Ok((made, (Ipv4Addr::LOCALHOST, port).into()))
 }
 

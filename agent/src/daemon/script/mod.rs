@@ -457,6 +457,11 @@ impl Runner {
         if self.node_facts.tasks_of_all.is_none() || !is_rootless() {
             return Ok(Vec::new());
         }
+        if let Some(name) = declaration.backups.iter().flat_map(|all| all.sizes.keys()).next() {
+            return Err(format!(
+                "volume `{name}`: `size` needs root: leave it out, or run Disco with `sudo`"
+            ));
+        }
         let node = self.node_facts.node;
         let services = declaration.services.clone();
         helpers::unblock(move || {

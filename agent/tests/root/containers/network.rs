@@ -275,7 +275,6 @@ fn only_the_name_server_at_the_metadata_address_is_reached(way: Way) {
     };
     assert_eq!((has_route(0), has_route(70001)), (true, false));
 
-    // Without root, datagrams go to the name server of this machine, whatever their address.
     let ground = Ground::of_person();
     let image = busybox(&ground);
     let _cloud = cloud(&ground);

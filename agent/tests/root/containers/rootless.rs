@@ -23,8 +23,8 @@ fn volume(source: MountSource, path: &str) -> Mount {
     Mount { source, path: path.into(), read_only: false, filling: None }
 }
 
-/// Counts the relay processes that still run. On a rootless node, a relay forwards connections from
-/// the node's ports to a container.
+/// Counts the relay processes that still run. A rootless node has one, between its switch and
+/// the machine.
 fn relays(ground: &Ground) -> usize {
     let uid = fs::metadata(ground.tasks()).expect("the folder exists").uid();
     let is_relay = |pid: &u32| {
@@ -38,6 +38,7 @@ fn relays(ground: &Ground) -> usize {
 
 fn assert_clean(ground: &Ground) {
     ground.assert_clean();
+    ground.end();
     until("the relays to end", BOUND, || (relays(ground) == 0).then_some(()));
 }
 
@@ -83,11 +84,11 @@ fn ports_further_programs_and_a_new_runner_work_as_with_root() {
     let image = busybox(&ground);
     let mut rig = ground.connect_as(HOST);
     let serve = "echo fine >/index.html; chown app /index.html; exec httpd -f -p 80 -h /";
-    let web = |number| {
-        order(number, &["sh", "-c", serve], |spec, _| spec.ports = vec![port(80, None, false)])
+    let web = |number, public| {
+        order(number, &["sh", "-c", serve], |spec, _| spec.ports = vec![port(80, public, false)])
     };
-    let (pid, ports) = rig.start(&web(1), &image);
-    let (_, others) = rig.start(&web(2), &image);
+    let (pid, ports) = rig.start(&web(1, None), &image);
+    let (_, others) = rig.start(&web(2, Some(8080)), &image);
     let page = |port: u16| {
         let command = format!("busybox wget -q -O - http://{HOST}:{port}/");
         until("a page", BOUND, || {
@@ -97,21 +98,18 @@ fn ports_further_programs_and_a_new_runner_work_as_with_root() {
     // Both containers listen on port 80 internally.
     page(ports[&80]);
     page(others[&80]);
-    // One container must reach the other at the node's address, but must not reach a program that
-    // listens on the node's 127.0.0.1.
+    // A container must reach a public port at the node's address, but neither another port of a task
+    // nor a program that listens on the node's 127.0.0.1.
     let secret = ground
         .network
         .inside(|| std::net::TcpListener::bind("127.0.0.1:7777").expect("the port is free"));
     let visit = format!(
-        "wget -q -O - http://{HOST}:{}/; nc -w 1 127.0.0.1 7777 </dev/null 2>/dev/null || echo \
-         refused",
-        others[&80]
+        "for port in 8080 {} 7777; do wget -q -O - http://169.254.77.1:$port/ 2>/dev/null || echo \
+         refused; done",
+        ports[&80]
     );
     let (text, exit) = ground.exec(1, &["sh", "-c", &visit], None).expect("the program starts");
-    assert_eq!(
-        (text.lines().next(), text.lines().last(), exit),
-        (Some("fine"), Some("refused"), ProcessExit::Code(0))
-    );
+    assert_eq!((text.as_str(), exit), ("fine\nrefused\nrefused\n", ProcessExit::Code(0)));
     drop(secret);
     let size = TerminalSize { rows: 33, columns: 77 };
     let (text, exit) = ground

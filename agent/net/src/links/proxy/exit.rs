@@ -302,7 +302,12 @@ async fn connect_now(shared: &LinksState, open: &OpenRequest) -> io::Result<Asyn
             (LinkAnswer::InSwitch(address), _) => {
                 return dial_in_switch(shared, address, port, open).await;
             }
-            (LinkAnswer::Ports(ports), _) => *ports.get(&port).ok_or_else(missing)?,
+            // Its own relay has only the declared ports, but the runner reaches all of them.
+            (LinkAnswer::Ports(_), _) => {
+                let request = LinkRequest::Connect { task: open.task, port };
+                let (_, socket) = runner::ask(&shared.runner, request).await?;
+                return Async::new(socket.ok_or_else(missing)?.into());
+            }
             _ => return Err(missing()),
         }
     } else {

@@ -11,6 +11,7 @@ use disco_model::services::{
     container::MountSource,
     task::{HandOver, TaskOrder},
 };
+use disco_os::user_namespace::with_all_files;
 use std::{fs, io::ErrorKind};
 
 /// After a restart of the service: moves the own files of the predecessor into the task's folder,
@@ -25,7 +26,7 @@ pub(crate) fn take_files(tasks: &TaskRecords, order: &TaskOrder) -> Result<(), R
                     owners::copy_marker(&from, &to)
                         .map_err(cannot("take over the files of its predecessor"))?;
                 }
-                match fs::rename(from, to) {
+                match with_all_files(|| fs::rename(from, to)) {
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
                     // Sync the folder: the predecessor's is deleted soon.
                     moved => moved

@@ -2,7 +2,10 @@
 //! another way than with root.
 
 use super::id_map::{shifted_file, with_entries};
-use crate::{cgroups::groups::Cgroups, container::confinement::resources};
+use crate::{
+    cgroups::groups::Cgroups,
+    container::{confinement::resources, network::relay::can_ping},
+};
 use disco_model::{
     base::ids::NodeId,
     services::{
@@ -130,6 +133,13 @@ fn of_options(spec: &ServiceSpec, container: &ContainerSpec) -> Vec<String> {
         if OF_MACHINE.contains(&name.as_str()) {
             warnings.push(format!("the capability {name} gives it no rights on this machine"));
         }
+    }
+    if container.capabilities_added.iter().any(|name| name == "NET_RAW") && !can_ping() {
+        warnings.push(
+            "it cannot ping other machines: allow that with `sudo sysctl \
+             net.ipv4.ping_group_range='0 2147483647'`"
+                .into(),
+        );
     }
     if container.host_network && spec.deploy.is_none() {
         warnings.push(format!(

@@ -1,6 +1,10 @@
-//! The network between the switch and the relay. All TCP and UDP that leaves the switch is
-//! redirected to one port here, and the kernel remembers where it was meant to go.
+//! The network between the switch and the relay. All that leaves the switch is redirected to the
+//! relay's sockets here, and the kernel remembers where it was meant to go.
 
+use super::{
+    connections,
+    pings::{self, ECHO_REPLY, EchoRequest},
+};
 use crate::container::{
     netlink::{
         expressions as nft,
@@ -22,6 +26,7 @@ use std::{
 
 const TABLE: &str = "relay";
 const OUTGOING: SocketAddrV4 = SocketAddrV4::new(GATEWAY, 1);
+const ICMP: u8 = 1;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 /// Entering the network costs more than making a socket.
@@ -34,14 +39,15 @@ pub(in crate::container::network) fn catch_outgoing() -> io::Result<()> {
         |protocol| Rule::new(IPV4).transport_is(protocol).redirect(GATEWAY.into(), OUTGOING.port());
     let mut changes = nft::fresh_table(IPV4, TABLE);
     // This comes after the chain of `tables`, which leads ports back to the switch.
-    let rules = vec![catch(TCP), catch(UDP)];
+    let rules = vec![catch(TCP), catch(UDP), Rule::new(IPV4).transport_is(ICMP).lead_to(GATEWAY)];
     changes.extend(nft::chain(IPV4, TABLE, "outgoing", "nat", nft::PREROUTING, -90, None, rules));
     nft::carry_out(changes)?;
     // The kernel must not give a sender's port to another flow while the relay still remembers it.
     for name in ["udp_timeout", "udp_timeout_stream"] {
         fs::write(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"), "120")?;
     }
-    Ok(())
+    // Otherwise the kernel would answer the pings for all addresses.
+    fs::write("/proc/sys/net/ipv4/icmp_echo_ignore_all", "1")
 }
 
 /// Makes the relay's sockets in the edge.
@@ -55,10 +61,12 @@ impl Edge {
         Edge { network, unused: RefCell::default() }
     }
 
-    /// The sockets that get what containers send out.
-    pub(super) fn listen(&self) -> io::Result<(TcpListener, UdpSocket)> {
-        let bind = |udp| super::connections::listen((OUTGOING.into(), udp));
-        inside(&self.network, || Ok((bind(false)?.into(), bind(true)?.into())))
+    /// The sockets that get what containers send out: TCP, UDP and ICMP.
+    pub(super) fn listen(&self) -> io::Result<(TcpListener, UdpSocket, UdpSocket)> {
+        let bind = |udp| connections::listen((OUTGOING.into(), udp));
+        inside(&self.network, || {
+            Ok((bind(false)?.into(), bind(true)?.into(), pings::socket(SocketType::RAW)?))
+        })
     }
 
     pub(super) fn tcp_socket(&self) -> io::Result<OwnedFd> {
@@ -75,9 +83,24 @@ impl Edge {
         socket.connect(to).map(|()| socket)
     }
 
-    /// Where the datagrams of a sender were meant to go. For UDP, only the table of connections
-    /// tells that (linux/netfilter/nfnetlink_conntrack.h).
-    pub(super) fn destination_of(&self, sender: SocketAddr) -> io::Result<SocketAddrV4> {
+    /// Where the datagrams of a sender were meant to go.
+    pub(super) fn destination_of_datagrams(&self, sender: SocketAddr) -> io::Result<SocketAddrV4> {
+        let [from, to] = [OUTGOING.port(), sender.port()].map(u16::to_be_bytes);
+        self.destination(sender, Attributes::default().with(1, &[UDP]).with(2, &from).with(3, &to))
+    }
+
+    pub(super) fn destination_of_ping(
+        &self,
+        sender: SocketAddr,
+        request: &EchoRequest,
+    ) -> io::Result<SocketAddrV4> {
+        let reply = Attributes::default().with(1, &[ICMP]).with(4, &request.identifier());
+        self.destination(sender, reply.with(5, &[ECHO_REPLY]).with(6, &[0]))
+    }
+
+    /// Asks the table of connections. `ports`: `CTA_TUPLE_PROTO` of our replies
+    /// (linux/netfilter/nfnetlink_conntrack.h).
+    fn destination(&self, sender: SocketAddr, ports: Attributes) -> io::Result<SocketAddrV4> {
         const GET: u16 = 1 << 8 | 1;
         const ORIGINAL: u16 = 1;
         const REPLY: u16 = 2;
@@ -86,16 +109,14 @@ impl Edge {
         let SocketAddr::V4(sender) = sender else { return Err(ErrorKind::Unsupported.into()) };
         let empty = Attributes::default;
         let addresses = empty().with(1, &GATEWAY.octets()).with(2, &sender.ip().octets());
-        let [from, to] = [OUTGOING, sender].map(|end| end.port().to_be_bytes());
-        let ports = empty().with(1, &[UDP]).with(2, &from).with(3, &to);
         let reply = empty().nest(ADDRESSES, addresses).nest(PORTS, ports);
         let question = Message::new(GET, 0, Attributes::after(&[IPV4, 0, 0, 0]).nest(REPLY, reply));
         let answer = inside(&self.network, || socket::call(NETFILTER, question))?;
         let read = || {
             let original = find(answer.get(4..)?, &[ORIGINAL])?;
             let ip: [u8; 4] = *find(original, &[ADDRESSES, 2])?.first_chunk()?;
-            let port = u16::from_be_bytes(*find(original, &[PORTS, 3])?.first_chunk()?);
-            Some(SocketAddrV4::new(ip.into(), port))
+            let port = find(original, &[PORTS, 3]).and_then(<[u8]>::first_chunk);
+            Some(SocketAddrV4::new(ip.into(), port.map_or(0, |port| u16::from_be_bytes(*port))))
         };
         read().ok_or_else(|| ErrorKind::InvalidData.into())
     }

@@ -10,10 +10,12 @@
 mod connections;
 mod edge;
 mod handle;
+mod pings;
 mod process;
 mod routes;
 
 pub(super) use edge::catch_outgoing;
 pub(crate) use handle::until_changed;
 pub(super) use handle::{Relay, end};
+pub(in crate::container) use pings::can_ping;
 pub(in crate::container) use process::run;

@@ -8,6 +8,7 @@
 use super::{
     connections,
     edge::Edge,
+    pings::EchoRequest,
     routes::{OpenPort, Routes, open_port},
 };
 use crate::error::{RunnerError, cannot};
@@ -101,7 +102,7 @@ struct Server {
 
 impl Server {
     /// Does what the runner says, until it is told to make way.
-    async fn follow(&'static self, runner: Async<UnixListener>, outgoing: [Task<()>; 2]) {
+    async fn follow(&'static self, runner: Async<UnixListener>, outgoing: [Task<()>; 3]) {
         let mut ports = BTreeMap::new();
         let last = loop {
             let Ok((mut stream, _)) = runner.accept().await else {
@@ -165,8 +166,8 @@ impl Server {
         })
     }
 
-    fn serve_outgoing(&'static self) -> io::Result<[Task<()>; 2]> {
-        let (tcp, udp) = self.edge.listen()?;
+    fn serve_outgoing(&'static self) -> io::Result<[Task<()>; 3]> {
+        let (tcp, udp, icmp) = self.edge.listen()?;
         let to = move |wanted: SocketAddrV4, udp| {
             self.route(|routes| routes.outward(wanted, udp, name_server))
         };
@@ -175,9 +176,25 @@ impl Server {
             Ok((unbound(to, SocketType::STREAM, false)?, to))
         })?;
         let udp = self.serve_udp(udp, move |sender| {
-            datagrams::connect(to(self.edge.destination_of(sender)?, true)?)
+            datagrams::connect(to(self.edge.destination_of_datagrams(sender)?, true)?)
         })?;
-        Ok([tcp, udp])
+        Ok([tcp, udp, self.executor.spawn(self.serve_pings(Rc::new(Async::new(icmp)?)))])
+    }
+
+    async fn serve_pings(&'static self, socket: Rc<Async<UdpSocket>>) {
+        let mut packet = vec![0; u16::MAX.into()];
+        loop {
+            yield_now().await;
+            let Ok((length, sender)) = socket.recv_from(&mut packet).await else { continue };
+            let Some(request) = EchoRequest::in_packet(&packet[..length]) else { continue };
+            let socket = socket.clone();
+            let answer = async move {
+                let wanted = self.edge.destination_of_ping(sender, &request)?;
+                let to = self.route(|routes| routes.outward(wanted, false, name_server))?;
+                socket.send_to(&request.ask(to).await?, sender).await
+            };
+            self.executor.spawn(answer).detach();
+        }
     }
 
     fn route(&self, find: impl FnOnce(&Routes) -> Option<SocketAddr>) -> io::Result<SocketAddr> {

@@ -1,0 +1,58 @@
+//! Passes on the pings of containers, if the machine lets its user ping (`ping_group_range` in
+//! icmp(7)). An answer is made from its request, so nothing else can come in this way.
+
+use async_io::Timer;
+use futures_lite::FutureExt;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
+use smol::Async;
+use std::{
+    io::{self, ErrorKind},
+    net::{SocketAddr, UdpSocket},
+    time::Duration,
+};
+
+const ECHO_REQUEST: u8 = 8;
+pub(super) const ECHO_REPLY: u8 = 0;
+const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
+
+/// An ICMP socket. The methods of `UdpSocket` fit it.
+pub(super) fn socket(kind: SocketType) -> io::Result<UdpSocket> {
+    Ok(socket_with(AddressFamily::INET, kind, SocketFlags::CLOEXEC, Some(ipproto::ICMP))?.into())
+}
+
+/// Whether the machine lets our user ping.
+pub(in crate::container) fn can_ping() -> bool {
+    socket(SocketType::DGRAM).is_ok()
+}
+
+/// An ICMP message that asks for an echo (RFC 792).
+pub(super) struct EchoRequest(Vec<u8>);
+
+impl EchoRequest {
+    pub(super) fn in_packet(packet: &[u8]) -> Option<EchoRequest> {
+        let message = packet.get(usize::from(packet.first()? & 0xf) * 4..)?;
+        (message.len() >= 8 && message[0] == ECHO_REQUEST).then(|| EchoRequest(message.to_vec()))
+    }
+
+    pub(super) fn identifier(&self) -> [u8; 2] {
+        [self.0[4], self.0[5]]
+    }
+
+    /// Sends it from the machine. Returns the reply for the container.
+    pub(super) async fn ask(self, to: SocketAddr) -> io::Result<Vec<u8>> {
+        let socket = Async::new(socket(SocketType::DGRAM)?)?;
+        socket.send_to(&self.0, to).await?;
+        let late = async {
+            Timer::after(ANSWERS_WITHIN).await;
+            Err(ErrorKind::TimedOut.into())
+        };
+        socket.recv(&mut [0]).or(late).await?;
+        let mut reply = self.0;
+        reply[0] = ECHO_REPLY;
+        // The checksum grows by what the type has lost, in one's complement (RFC 1624).
+        let checksum = u16::from_be_bytes([reply[2], reply[3]]);
+        let (sum, carry) = checksum.overflowing_add(u16::from(ECHO_REQUEST) << 8);
+        reply[2..4].copy_from_slice(&(sum + u16::from(carry)).to_be_bytes());
+        Ok(reply)
+    }
+}
