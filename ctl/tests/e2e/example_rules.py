@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+import example_guides as guides
 import example_programs as programs
 import example_providers as providers
 from engines import NODE_RIGHTS
@@ -46,12 +47,20 @@ NODES = {
     "docs/reference/volumes.md": 3,
     "docs/reference/beside-docker.md": 2,
 }
-BUILDERS = ("docs/reference/builds.md", "docs/reference/deploy.md", "docs/reference/previews.md")
+BUILDERS = (
+    "docs/guides/git.md",
+    "docs/reference/builds.md",
+    "docs/reference/deploy.md",
+    "docs/reference/previews.md",
+    "docs/start/from-heroku.md",
+)
 DB = 'cluster.service("db", { image: "postgres", volumes: ["data:/var/lib/postgresql/data"] });'
 NOTES = 'cluster.service("notes", { image: "notes", volumes: ["notes:/seed"] });'
 HAS_ROW = "disco exec db -- grep kept /var/lib/postgresql/data/row"
 COMPOSE = {"compose.yaml": "services:\n  web: { image: nginx, ports: [80] }\n  db: { image: postgres, healthcheck: { test: 'true' } }\n"}
 WEB = {"compose.yaml": f"services: {{ web: {{ image: '{BASE}' }} }}"}
+BLOG = f"""services: {{ web: {{ image: '{BASE}', environment: ['MAIL_KEY=${{MAIL_KEY}}'], volumes: ['data:/seed'] }} }}
+volumes: {{ data: }}"""
 DOCKERFILE = f"FROM {BASE} AS worker\nRUN touch /built\n"
 # The image has no curl, so it gets this machine's.
 WITH_CURL = 'cluster.service("app", { image: "app", keys: "write", volumes: ["/usr:/usr:ro", "/lib:/lib:ro", "/lib64:/lib64:ro"] });'
@@ -60,8 +69,66 @@ WITH_CURL = 'cluster.service("app", { image: "app", keys: "write", volumes: ["/u
 RULES: dict[str, dict[str, Rule]] = {
     "README.md": {
         "scripts/up": Rule("parsed", "starts a build and the tests; `scripts/test up` runs `scripts/up`"),
-        "apt install": Rule("elsewhere", "tutorial"),
+        "--provider hosts": Rule("elsewhere", "tutorial"),
         "": Rule("elsewhere", "wordpress"),
+    },
+    "docs/start/from-heroku.md": {
+        "": Rule(
+            needs=guides.empty_shop,
+            files={"Dockerfile": f"FROM {BASE}\n", ".env": "LISTEN=3000\n"},
+            swap={"bin/rails": "echo", "bin/jobs": "serve"},
+            then="disco up -d --yes; disco logs shop-web~before | grep db:migrate; disco exec worker get web:3000",
+        ),
+    },
+    "docs/guides/backups.md": {
+        "secret set": Rule(needs=guides.running_shop, before="disco exec web sh -c 'echo order 1 >/data/orders.txt'"),
+        "cluster.backups": Rule(head=guides.IMPORT, bucket=True, swap={"https://s3.example.com": S3}),
+        "disco cp": Rule(before="disco exec web rm /data/orders.txt"),
+    },
+    "docs/guides/ci.md": {
+        "ca issue": Rule(needs=guides.running_shop),
+        "runs-on": Rule(by=guides.run_workflow, why="only its last step", then="disco exec web env | grep sk_ci"),
+    },
+    "docs/guides/databases.md": {
+        "services:": Rule(needs=guides.empty_shop, swap={"pg_isready": "echo", "./manage.py": "echo"}),
+        "~before": Rule(then="disco logs shop-web~before | grep migrate"),
+        "psql": Rule(swap={"psql": "echo", "./manage.py": "echo", "pg_dump": "echo"}, then="grep -x -e '-U postgres' shop.sql"),
+        "forward": Rule(until={"forward": "127.0.0.1:6000"}),
+    },
+    "docs/guides/domains.md": {
+        "services:": Rule(needs=guides.empty_shop),
+        "disco up": Rule(then="curl -fsS -H 'Host: example.org' 127.0.0.1/cgi-bin/name"),
+        "password:": Rule(head=guides.IMPORT, then="curl -si -H 'Host: example.org' 127.0.0.1/cgi-bin/name | grep ' 401 '"),
+    },
+    "docs/guides/git.md": {
+        "cluster.deploy": Rule(repository={"compose.yaml": BLOG}, then="disco exec blog/blog-web -- true"),
+        "key-2": Rule(then="disco exec blog/blog-web env | grep key-2"),
+        "cluster.backups": Rule(by=guides.push_script, bucket=True, swap={"https://s3.example.com": S3}),
+    },
+    "docs/guides/jobs.md": {"services:": Rule(needs=guides.empty_shop, swap={"./manage.py": "serve"})},
+    "docs/guides/local.md": {"name: site": Rule(needs=guides.on_laptop), "include:": Rule(needs=guides.running_shop)},
+    "docs/guides/rollback.md": {"services:": Rule(needs=guides.empty_shop, swap={"/up": "/cgi-bin/name"})},
+    "docs/guides/servers.md": {
+        "export const hosts": Rule(needs=guides.on_first_server),
+        "node ls": Rule(then="[ $(disco node ls | grep -c 'manager  *ready') = 3 ]"),
+        "drain": Rule(
+            swap={"n3": "$(disco node ls | grep 10.0.0.13 | cut -d' ' -f1)"},
+            then="[ $(disco node ls | grep -c :5080) = 2 ]",
+        ),
+    },
+    "docs/guides/staging.md": {"services:": Rule(needs=guides.empty_shop), "project rm": Rule(then="disco exec web true")},
+    "docs/guides/team.md": {
+        "ca issue": Rule(needs=guides.running_shop),
+        "disco connect": Rule(needs=guides.in_clone),
+        "ca ls": Rule(needs=guides.in_shop, then="! disco --dir ../clone ps"),
+    },
+    "docs/guides/variables.md": {
+        "services:": Rule(needs=guides.empty_shop),
+        "cluster.stack": Rule(head=guides.IMPORT, before="sed -i /STRIPE_KEY/d compose.yaml; rm .env"),
+    },
+    "docs/guides/watching.md": {
+        "disco top": Rule(needs=guides.running_shop, until={"disco top": "shop-web"}),
+        "notify": Rule(swap={"hooks.slack.com": "chat.test"}),
     },
     "docs/concepts/apply.md": {
         "disco plan": Rule(before="""cp cluster.js head; for n in 1 2 3; do
@@ -127,7 +194,9 @@ RULES: dict[str, dict[str, Rule]] = {
         "cluster.deploy": Rule(repository=WEB, then="disco exec blog/blog-web -- true"),
         "disco deploy": Rule(until={"logs": "blog"}),
     },
-    "docs/start/from-compose.md": {"disco up": Rule(given="// no services\n", before="disco add compose.yaml")},
+    "docs/start/from-compose.md": {
+        "ca issue": Rule(needs=guides.in_second_folder, swap={"../notes": "../cluster"}, then="disco exec blog/blog-web true"),
+    },
     "docs/reference/hosts.md": {"": Rule(by=providers.bootstrap_on_hosts)},
     "docs/start/installing.md": {
         "cargo install": Rule("parsed", "builds; `scripts/soak install` runs it"),
@@ -182,7 +251,6 @@ RULES: dict[str, dict[str, Rule]] = {
         "./site": Rule(files={"site/index.html": "", "nginx.conf": "", "data/seed": ""}),
     },
     "docs/reference/monitoring.md": {
-        "notify": Rule(swap={"hooks.slack.com": "chat.test"}),
         "grpcurl": Rule(by=programs.ask_with_grpcurl),
         "scrape_configs": Rule(by=programs.start_prometheus, then="curl -fsS 127.0.0.1:9090/api/v1/query?query=disco_up==1 | grep job"),
     },

@@ -16,7 +16,7 @@ from box import image
 from example_rules import BUILDERS, NODES, Rule
 from forge import Forge, Repo, write_files
 from internet import Call, start_api, start_bucket
-from pages import Block, commands, swapped, type_in
+from pages import Block, commands, shows, swapped, type_in
 from scene import becomes, same
 from shipyard import Yard
 from sites import Sites, listening
@@ -52,6 +52,8 @@ def scripts(text: str, rule: Rule, provider: str) -> list[str]:
 
 
 class Stage:
+    repo: Repo  # the newest one that a rule has asked for
+
     def __init__(self, stack: ExitStack, work: Path, page: str) -> None:
         self.stack, self.work, self.page, self.known = stack, work, page, set()
         self.provider = 'LocalProvider.init({ name: "local" })'
@@ -77,7 +79,7 @@ class Stage:
 
     def provide(self, text: str) -> None:
         """Makes the images and secrets that the text names."""
-        for name in set(re.findall(r'\bimage: "?(\w[\w./:-]*)', text)) - self.known:
+        for name in set(re.findall(r'\bimage: "?(\w[\w./:-]*\w)', text)) - self.known:
             self.disco("image", "push", name, stdin=image("box", STAND_IN))
             self.known.add(name)
         for name in set(re.findall(r'secret\("([^"]+)"\)', text)):
@@ -137,9 +139,9 @@ class Stage:
             write_files(self.home, rule.files)
             self.provide("\n".join(rule.files.values()))
         if rule.bucket:
-            start_bucket(Forge(self.stack, self.work))
+            start_bucket(self.cluster.forge if self.page in BUILDERS else Forge(self.stack, self.work))
         if rule.repository:
-            repo = Repo(self.cluster.forge, re.findall(r'deploy\("([^"]+)"', text)[0])
+            repo = self.repo = Repo(self.cluster.forge, re.findall(r'deploy\("([^"]+)"', text)[0])
             repo.push(rule.repository)
             for ref in rule.refs:
                 repo.git("push", "origin", f"HEAD:{ref}")
@@ -166,8 +168,10 @@ class Stage:
         elif block.language == "toml":
             self.start_node(text)
         elif block.language in ("", "sh", "console"):
-            for line, _ in commands(text):
-                type_in(line, self.home, until=next((mark for words, mark in rule.until.items() if words in line), ""))
+            for line, printed in commands(text):
+                said = type_in(line, self.home, until=next((mark for words, mark in rule.until.items() if words in line), ""))
+                if self.page.startswith("docs/guides/") and not shows(said, printed):
+                    raise Failed(f"the page has this output of `{line}`:\n{printed}but it says:\n{said}")
         else:
             raise Failed(f"nothing runs a block of `{block.language}`; see `examples --help`")
         if rule.then:

@@ -64,6 +64,16 @@ def commands(text: str) -> list[tuple[str, str]]:
     return [(line, "") for line in text.splitlines() if line and not line.startswith("#")]
 
 
+def shows(said: str, printed: str) -> bool:
+    """Whether each printed line is part of a line of the output. `…` stands for any text. Spacing, times and task numbers may differ."""
+
+    def plain(line: str) -> str:
+        return re.sub(r"\d{4}-\d\d-\d\d|\d+s ago|(?<=[a-z])\.\d+", "#", " ".join(line.split()))
+
+    output = "\n".join(map(plain, said.splitlines()))
+    return all(re.search(".*".join(re.escape(part.strip()) for part in plain(line).split("…")), output) for line in printed.splitlines())
+
+
 def type_in(line: str, folder: str | Path, enter: Sequence[str | Path] = (), until: str = "") -> str:
     """Runs a line at a terminal, and answers its questions. `enter` starts the shell. When `until` appears, the person presses Ctrl-C."""
     keyboard, terminal = pty.openpty()
