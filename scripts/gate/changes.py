@@ -44,7 +44,7 @@ SUBJECTS = {
     ),
     "compose": Subject(
         "compose everyday docker",
-        "containers:compose:: containers:stacks:: docker scenes:habits scenes:folders scenes:beside",
+        "containers:compose:: containers:stacks:: docker scenes:habits scenes:folders scenes:beside guides",
     ),
     "volumes": Subject(
         "volume copies backup restore bucket storage disk files archive",
@@ -61,6 +61,7 @@ SUBJECTS = {
 # The tests of files that are not the product's source. The first pattern that matches the beginning of the path counts.
 OTHER_FILES = {
     r"README\.md|scripts/images/(wordpress|mariadb)/": "wordpress",
+    r"docs/guides/": "guides",
     r"docs/reference/disco\.d\.ts": "node:script::",
     r".*\.(md|swp)$|docs/|\.github/": "",
     r"Cargo\.(toml|lock)|scripts/tools$|agent/testkit/src/": "full",

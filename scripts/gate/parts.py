@@ -217,6 +217,8 @@ FULL = [
     scenes("ship", after=["tools:images", "tools:builder", "tools:machines"], needs=SHIP),
     # One of these scenes on a single node: a push, a build, a migration and the new page.
     scenes("deploy", "ship --nodes 1 the_guestbook", after=["tools:images", "tools:builder", "tools:machines"], needs=SHIP),
+    # Follows the guides of the manual, and checks the links of all pages.
+    scenes("guides", "examples docs/guides/", after=["tools:images", "tools:builder", "tools:machines", "tools:clouds"], needs=SHIP),
     # Nodes under Docker and beside it, load, lent machines, log shipping, sockets, and the commands of Compose.
     scenes("scenes:node-image", "node-image", needs=DOCKER),
     scenes("scenes:beside", "beside", needs=[*DOCKER, "protobuf-compiler", "python3-grpcio", "python3-protobuf"]),
