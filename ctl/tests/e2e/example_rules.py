@@ -192,7 +192,7 @@ RULES: dict[str, dict[str, Rule]] = {
             then="disco exec shop/shop-web -- true; disco exec shop-staging/shop-staging-web -- true",
         ),
         "cluster.deploy": Rule(repository=WEB, then="disco exec blog/blog-web -- true"),
-        "disco deploy": Rule(until={"logs": "blog"}),
+        "disco logs": Rule(until={"logs": "blog"}),
     },
     "docs/start/from-compose.md": {
         "ca issue": Rule(needs=guides.in_second_folder, swap={"../notes": "../cluster"}, then="disco exec blog/blog-web true"),
