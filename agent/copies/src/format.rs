@@ -139,7 +139,7 @@ pub(crate) struct SnapshotFile {
     /// For each path, which folder was there. Restic ignores this field.
     #[serde(default, rename = "disco_origins")]
     pub origins: Vec<String>,
-    /// See [`crate::has_container_ids`]. Restic ignores this field.
+    /// See [`crate::SnapshotOwner`]. Restic ignores this field.
     #[serde(default, rename = "disco_container_ids")]
     pub has_container_ids: bool,
 }

@@ -57,9 +57,9 @@ pub use error::Error;
 pub use place::{FolderStorage, RepositoryStorage, is_name};
 pub use prune::{ExpiredSnapshots, prune};
 pub use restore::{
-    UnfinishedRestore,
+    SnapshotOwner, UnfinishedRestore,
     browse::{Selection, StoredFile, StoredKind, browse},
-    has_container_ids, restore,
+    restore, snapshot_owner,
 };
 
 /// The maximum number of bytes that [`RepositoryStorage::get`] returns.

@@ -168,7 +168,7 @@ impl TaskFile {
 
     /// Whether it is a container that a release up to kind 9 has started without root. It is not in
     /// the switch, but has a relay of its own, which forwards connections from ports of the node.
-    pub(crate) fn is_relayed(&self) -> bool {
+    pub(crate) fn has_own_relay(&self) -> bool {
         let has_mode = self
             .order
             .spec
@@ -187,7 +187,7 @@ impl TaskFile {
         if self.has_link_rules() {
             return None;
         }
-        let relayed = (self.is_relayed() && self.order.address.is_some())
+        let relayed = (self.has_own_relay() && self.order.address.is_some())
             .then_some(NetworkAttachment::Proxied);
         self.switched.as_ref().map(|switched| switched.attachment).or(relayed)
     }

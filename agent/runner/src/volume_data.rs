@@ -1,12 +1,12 @@
 //! Measures, deletes, copies or imports the data of a volume, without starting a container.
 
 use super::{
-    container::volumes::folders,
+    container::{map_of_bind_mount, volumes::folders},
     copies::process,
     layers,
     message::Message,
     mirror,
-    storage::{delete, device, disk, look},
+    storage::{delete, device, disk, look, owners},
 };
 use async_channel::Sender;
 use disco_model::{
@@ -14,7 +14,10 @@ use disco_model::{
     services::runner::{NodeInfo, VOLUMES, VolumeAnswer, VolumeData, VolumeWork},
     volumes::mirror::MirrorOrder,
 };
-use disco_os::{frame, helpers, user_namespace::with_all_files};
+use disco_os::{
+    frame, helpers,
+    user_namespace::{IdMap, with_all_files},
+};
 use smol::Async;
 use std::{
     fs, io,
@@ -70,6 +73,13 @@ pub(super) async fn serve(
         VolumeWork::Copy => {
             if let Some(around) = path.parent() {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(around)?;
+            }
+            if let Some(folder) = of_node {
+                // Nothing is at `path`, so its marker chooses the map and converts no file.
+                match map_of_bind_mount(runner, folder)? {
+                    IdMap::KeepId => owners::mark(&path)?,
+                    _ => owners::unmark(&path)?,
+                }
             }
             let status =
                 process::copy(runner, stream, path.into_os_string(), of_node, number, messages)

@@ -167,19 +167,42 @@ pub fn restore(
     Ok(restored)
 }
 
-/// Whether a snapshot is known to have the owners that containers see. Up to log kind 9, a node
-/// without root stored the ids of its machine instead.
-///
+/// The id of the user who owns a folder of a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnapshotOwner {
+    /// The snapshot has the ids that containers see.
+    OfContainer(u32),
+    /// It has those of its machine, as with restic and up to log kind 9. They differ from the
+    /// containers' only on a node without root.
+    OfMachine(u32),
+}
+
 /// # Errors
-/// The snapshot cannot be read.
-pub fn has_container_ids(
+/// The snapshot or the list of its folders cannot be read.
+pub fn snapshot_owner(
     place: &mut dyn RepositoryStorage,
     secret: &RepositorySecret,
-    snapshot: &str,
-) -> Result<bool, Error> {
+    (snapshot, folder): (&str, &str),
+) -> Result<SnapshotOwner, Error> {
     let mut repository = Repository::without_config(place, secret);
     let id = id_of(&mut repository, snapshot)?;
-    Ok(repository.snapshot(&id)?.has_container_ids)
+    let file = repository.snapshot(&id)?;
+    repository.load_index(true)?;
+    let node = match top(&mut repository, &file.tree, folder) {
+        // Perhaps only an index file is lost.
+        Err(Error::Damaged { .. }) => {
+            headers::complete_index(&mut repository)?;
+            top(&mut repository, &file.tree, folder)?
+        }
+        node => node?,
+    };
+    let uid =
+        node.ok_or_else(|| Error::Missing(format!("folder `{folder}` in snapshot {id}")))?.uid;
+    Ok(if file.has_container_ids {
+        SnapshotOwner::OfContainer(uid)
+    } else {
+        SnapshotOwner::OfMachine(uid)
+    })
 }
 
 fn id_of(repository: &mut Repository<'_>, snapshot: &str) -> Result<String, Error> {

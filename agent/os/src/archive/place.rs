@@ -309,7 +309,10 @@ fn missing(folder: &Path) -> io::Error {
 
 /// Returns whether chown(2) has worked. A container without root lacks the large ids, and such a
 /// file keeps the owner that has made it.
-fn where_mapped(changed: io::Result<()>) -> io::Result<bool> {
+///
+/// # Errors
+/// Any other failure.
+pub fn where_mapped(changed: io::Result<()>) -> io::Result<bool> {
     match changed {
         Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(false),
         changed => changed.map(|()| true),

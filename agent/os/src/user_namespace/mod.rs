@@ -38,7 +38,8 @@ const SETTINGS: [(&str, &str, &str); 3] = [
     ("kernel.apparmor_restrict_unprivileged_userns", "1", "0"),
 ];
 
-/// Whether this process runs as an ordinary user.
+/// Whether this process runs as an ordinary user. Ask before it enters a namespace, where it may be
+/// root.
 pub fn is_rootless() -> bool {
     syscall::effective_uid() != 0
 }

@@ -13,7 +13,7 @@
 
 use disco_model::base::limits::{LAYER_DEPTH_MAX, LAYER_ENTRIES_MAX};
 use disco_os::archive::{
-    place::copy,
+    place::{copy, where_mapped},
     tar::{Entry, Kind, Tar},
 };
 use rustix::{
@@ -28,6 +28,7 @@ use std::{
     ffi::OsStr,
     fs::File,
     io::{self, ErrorKind, Read},
+    os::unix::fs::fchown,
     os::{
         fd::{AsFd, OwnedFd},
         unix::ffi::OsStrExt,
@@ -269,9 +270,10 @@ impl<'a> LayerFolder<'a> {
 
     /// Sets the owner, the mode and the extended attributes of a file. The owner is set first,
     /// because a change of the owner removes setuid bits and capabilities.
-    fn describe(&self, file: &impl AsFd, entry: &Entry, mode: u32) -> io::Result<()> {
-        if self.owners {
-            fs::fchown(file, Some(Uid::from_raw(entry.uid)), Some(Gid::from_raw(entry.gid)))?;
+    fn describe(&self, file: &impl AsFd, entry: &Entry, mut mode: u32) -> io::Result<()> {
+        if self.owners && !where_mapped(fchown(file, Some(entry.uid), Some(entry.gid)))? {
+            // Its setuid bit must not give the rights of another user.
+            mode &= 0o1777;
         }
         fs::fchmod(file, Mode::from_raw_mode(mode))?;
         for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_allowed(name, self.is_layer))
@@ -289,13 +291,14 @@ impl<'a> LayerFolder<'a> {
     /// Like `describe`, for links and other files that cannot be opened.
     fn describe_name(&self, parent: &OwnedFd, name: &[u8], entry: &Entry) -> io::Result<()> {
         if self.owners {
-            fs::chownat(
+            let changed = fs::chownat(
                 parent,
                 name,
                 Some(Uid::from_raw(entry.uid)),
                 Some(Gid::from_raw(entry.gid)),
                 AtFlags::SYMLINK_NOFOLLOW,
-            )?;
+            );
+            where_mapped(changed.map_err(io::Error::from))?;
         }
         Ok(fs::utimensat(parent, name, &times(entry.modified), AtFlags::SYMLINK_NOFOLLOW)?)
     }

@@ -126,8 +126,7 @@ fn build(plan: &ContainerPlan, control: &UnixStream) -> Result<Infallible, Runne
         veth::configure(address.into(), address_6.map(Into::into))
             .map_err(cannot("set up its network"))?;
     }
-    if plan.root.has_links && matches!(plan.root.network, Network::Own { .. } | Network::Relayed(_))
-    {
+    if plan.root.has_links && matches!(plan.root.network, Network::Own { .. } | Network::Spare(_)) {
         link_rules::make().map_err(cannot("make the rules for its links (nftables)"))?;
     }
     if plan.root.network == Network::Off {

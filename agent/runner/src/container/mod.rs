@@ -40,6 +40,7 @@ pub(crate) use netlink::namespace::{inside, listening, network_of};
 pub(crate) use network::attachment::{adopt, reconnect, reserve};
 pub use network::cleanup::clean;
 pub(crate) use rootfs::mounts::own_folders;
+pub(crate) use rootless::id_map::map_of_bind_mount;
 pub use rootless::{
     check::{NoContainers, check},
     differences::differences,

@@ -155,7 +155,7 @@ pub(super) enum Network {
     /// What `Own` becomes without root: the container has this spare address in the switch, and the
     /// relay passes its DNS questions on.
     #[n(2)]
-    Relayed(#[n(0)] Ipv4Address),
+    Spare(#[n(0)] Ipv4Address),
     /// The container has this address in the cluster's network, and uses the cluster's name server.
     /// The runner sets the network up.
     #[n(3)]

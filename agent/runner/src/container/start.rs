@@ -302,7 +302,7 @@ pub(crate) fn start(
         refuse_options(&order.spec, container, means.cgroups.is_some())?;
         if let Network::Own { .. } = plan.root.network {
             let spare = switch.lock().spare_address(host).map_err(cannot("connect its network"))?;
-            plan.root.network = Network::Relayed(spare);
+            plan.root.network = Network::Spare(spare);
             switch_address = Some(spare);
         }
     }
@@ -440,7 +440,7 @@ fn begin(
     // never notice when the child closes its end.
     drop(program);
     let link = match &mut plan.root.network {
-        Network::Node | Network::Off | Network::Member(_) | Network::Relayed(_) => None,
+        Network::Node | Network::Off | Network::Member(_) | Network::Spare(_) => None,
         Network::Own { address, address_6 } => {
             let link = HostInterface::connect_container(
                 &network_of(pid).map_err(cannot("find its network"))?,

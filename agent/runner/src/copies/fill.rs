@@ -12,7 +12,9 @@ use crate::{
     error::{RunnerError, cannot},
     storage::{LOST, beside, loop_volume, owners, prepare_unfinished},
 };
-use disco_copies::{Error, RepositorySecret, RepositoryStorage, UnfinishedRestore, is_name};
+use disco_copies::{
+    Error, RepositorySecret, RepositoryStorage, SnapshotOwner, UnfinishedRestore, is_name,
+};
 use disco_model::{
     base::units,
     volumes::{
@@ -23,7 +25,7 @@ use disco_model::{
 use disco_os::{
     folder, free_space,
     process::sync_folder_of,
-    user_namespace::{IdMap, is_rootless},
+    user_namespace::{IdMap, IdRanges, Owner, SPARE_ID, is_rootless},
 };
 use std::{
     fs::{self, DirBuilder, File},
@@ -82,9 +84,14 @@ fn ids_in(
     snapshot: &str,
 ) -> Result<IdMap, RunnerError> {
     let id = whole_id(files, snapshot)?;
-    match disco_copies::has_container_ids(files, secret, &id) {
-        Ok(true) => Ok(IdMap::Root),
-        Ok(false) => Ok(IdMap::Identity),
+    let Ok(ranges) = IdRanges::find() else { return Ok(IdMap::Root) };
+    let own = Owner::current();
+    let is_large = own.uid.max(own.gid) > SPARE_ID;
+    match disco_copies::snapshot_owner(files, secret, (&id, FOLDER)) {
+        // Under `Root`, no user has the large id that a directory service has given to ours.
+        Ok(SnapshotOwner::OfContainer(uid)) if uid == own.uid && is_large => Ok(IdMap::KeepId),
+        Ok(SnapshotOwner::OfMachine(uid)) if ranges.inside(uid).is_some() => Ok(IdMap::Identity),
+        Ok(_) => Ok(IdMap::Root),
         Err(error) => {
             files.is_damaged |= matches!(error, Error::Missing(_));
             Err(files.failed(&error).into())

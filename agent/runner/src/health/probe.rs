@@ -214,7 +214,7 @@ fn open(beside: &ExecTarget, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
         return Err(io::Error::new(ErrorKind::NotFound, "the task has ended"));
     }
     let made = container::inside(&network?, || socket(Ipv4Addr::LOCALHOST.into()))?;
-    if task.is_relayed() {
+    if task.has_own_relay() {
         // Its links use this way too, and many databases let 127.0.0.1 in without a password.
         let own = task.order.address.map_or(RELAYED_ADDRESS, |address| address.ip());
         return Ok((made, (own, port).into()));

@@ -203,7 +203,7 @@ fn address_of(task: Option<TaskFile>) -> LinkAnswer {
         return LinkAnswer::InSwitch(switched.address);
     }
     match task.network {
-        None if task.is_relayed() => LinkAnswer::Ports(task.ports),
+        None if task.has_own_relay() => LinkAnswer::Ports(task.ports),
         None => LinkAnswer::NodeNetwork { pid: task.pid, started: task.started },
         Some(network) => match network.own {
             Some(address) => LinkAnswer::Address(address),

@@ -20,7 +20,7 @@ use disco_model::{
 use disco_os::{
     descriptor, frame,
     own_address::own_address,
-    user_namespace::{forbidden, is_rootless},
+    user_namespace::{forbidden, in_new, is_rootless},
 };
 use futures_lite::FutureExt;
 use rustix::{
@@ -69,7 +69,7 @@ async fn follow(
     let (answer, descriptors) = match switch.with(open).await {
         Ok(opened) => opened,
         // Such a node runs only programs without an image, which need no switch.
-        Err(_) if is_rootless() && forbidden().is_some() => {
+        Err(_) if is_rootless() && (forbidden().is_some() || in_new(|| Ok(())).is_err()) => {
             return frame::send(&mut stream, &LinkAnswer::Done).await;
         }
         Err(error) => {

@@ -22,11 +22,11 @@ use rustix::{
 };
 use std::{
     ffi::{CStr, CString},
-    fs::{self, File},
+    fs::{self, DirBuilder, File},
     io,
     os::{
         fd::{AsFd, BorrowedFd},
-        unix::ffi::OsStrExt,
+        unix::{ffi::OsStrExt, fs::DirBuilderExt},
     },
     path::{Path, PathBuf},
 };
@@ -50,9 +50,14 @@ pub(crate) fn mark(folder: &Path) -> io::Result<()> {
     if marker.exists() {
         return Ok(());
     }
-    fs::create_dir_all(marker.parent().unwrap_or(&marker))?;
+    DirBuilder::new().recursive(true).mode(0o700).create(marker.parent().unwrap_or(&marker))?;
     File::options().create(true).append(true).open(&marker)?;
     sync_folder_of(&marker)
+}
+
+/// Only for a folder that does not exist.
+pub(crate) fn unmark(folder: &Path) -> io::Result<()> {
+    paths::remove(&marker_of(folder))
 }
 
 /// Call this before a folder is renamed.
@@ -69,6 +74,9 @@ pub(crate) fn is_converted(folder: &Path) -> bool {
 
 /// Finishes the conversion of a marked folder. Call this as the node's user under `KeepId`.
 pub(crate) fn convert(folder: &Path) -> io::Result<()> {
+    if Owner::current().uid == 0 {
+        return Err(io::Error::other("a container has just begun to change its owners; try again"));
+    }
     let marker = File::options().write(true).open(marker_of(folder))?;
     marker.lock()?;
     for step in marker.metadata()?.len() as usize..STEPS {
@@ -97,13 +105,16 @@ pub(crate) fn enter_to_read(volume: &Path) -> io::Result<()> {
     if needs_namespace() { user_namespace::enter_new(map) } else { Ok(()) }
 }
 
-/// Like [`enter_to_read`], for a volume that does not exist yet. `map` is not `KeepId`.
+/// Like [`enter_to_read`], for a volume that does not exist yet.
 pub(crate) fn enter_to_fill(volume: &Path, map: IdMap) -> io::Result<()> {
     if !needs_namespace() {
         return Ok(());
     }
+    if map == IdMap::KeepId {
+        return mark(volume).and_then(|()| enter_to_read(volume));
+    }
     if !volume.exists() {
-        paths::remove(&marker_of(volume))?;
+        unmark(volume)?;
     }
     user_namespace::enter_new(map)
 }

@@ -469,7 +469,10 @@ impl Runner {
             for (name, spec) in &services {
                 let named = |text| format!("service `{name}`: {text}");
                 warnings.extend(
-                    container::differences(spec, node).map_err(named)?.into_iter().map(named),
+                    container::differences(spec, &services, node)
+                        .map_err(named)?
+                        .into_iter()
+                        .map(named),
                 );
             }
             Ok(warnings)

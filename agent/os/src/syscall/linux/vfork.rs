@@ -35,7 +35,11 @@ pub(crate) fn in_child<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T>
         Some(Ok(result)) => result,
         Some(Err(panic)) => std::panic::resume_unwind(panic),
         // The child was killed, and may have left our memory half changed.
-        None => abort(),
+        None => {
+            // It may also have held the lock of `eprintln`.
+            let _ = rustix::io::write(io::stderr(), b"error: a helper process was killed\n");
+            abort()
+        }
     }
 }
 

@@ -102,7 +102,7 @@ pub(in crate::container) fn join(
         .ok()
         .filter(|_| owner.process().alive().unwrap_or(false))
         .ok_or(MISSING)?;
-    if owner.has_link_rules() || owner.is_relayed() || !owner.has_own_network() {
+    if owner.has_link_rules() || owner.has_own_relay() || !owner.has_own_network() {
         return Err(format!(
             "{} has no address in the cluster's network: restart its service",
             owner.id()

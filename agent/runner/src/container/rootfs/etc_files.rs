@@ -55,7 +55,7 @@ impl EtcFiles {
                     reachable(&read("/etc/resolv.conf"), &read(UPSTREAM), address_6.is_some());
                 (own_hosts(IpAddr::from(*address), &root.host_name), resolv)
             }
-            Network::Relayed(address) => {
+            Network::Spare(address) => {
                 // The relay process forwards DNS requests to the node's name server. This works
                 // even if only the node can reach that server.
                 let resolv = with_servers(&[GATEWAY.to_string()], &read("/etc/resolv.conf"));

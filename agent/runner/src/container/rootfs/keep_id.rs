@@ -5,6 +5,7 @@
 
 use crate::{
     container::{plan::RootPlan, volumes::copy},
+    error::{RunnerError, cannot},
     layers,
     storage::{COPY_LOCK, beside, owners},
 };
@@ -28,10 +29,21 @@ const OPAQUE: &str = "user.overlay.opaque";
 /// The node's user, once this process has become root.
 static USER: OnceLock<Owner> = OnceLock::new();
 
-/// Converts the container's volumes and own files, where that is still to do.
-pub(super) fn convert(root: &RootPlan) -> io::Result<()> {
+/// Converts the files that the container has from earlier runs.
+pub(super) fn convert_own_files(root: &RootPlan) -> Result<(), RunnerError> {
+    convert(root, |folder| !folder.starts_with(&root.places.volumes))
+        .map_err(cannot("adapt the owners of its files"))
+}
+
+/// Call this when the volumes are open. Then no other container is filling a new one.
+pub(super) fn convert_volumes(root: &RootPlan) -> Result<(), RunnerError> {
+    convert(root, |folder| folder.starts_with(&root.places.volumes))
+        .map_err(cannot("adapt the owners of its volumes"))
+}
+
+fn convert(root: &RootPlan, is_meant: impl Fn(&Path) -> bool) -> io::Result<()> {
     for folder in root.keep_id.iter().flatten().map(Path::new) {
-        if !owners::is_converted(folder) {
+        if is_meant(folder) && !owners::is_converted(folder) {
             // A backup must not see half of the change.
             let lock = File::create(beside(folder, COPY_LOCK))?;
             lock.lock()?;

@@ -135,6 +135,7 @@ pub(in crate::container) fn open<'a>(
             volumes.insert(source, volume);
         }
     }
+    keep_id::convert_volumes(root)?;
     let sockets = mounts.iter().find_map(|mount| {
         if let MountOrigin::KeySocket(task) = mount.source {
             key_socket_of(places, task).ok()

@@ -87,7 +87,7 @@ pub(in crate::container) fn build(
     let nodev = if root.privileged { MountFlags::empty() } else { MountFlags::NODEV };
     // Two mounts must not write to the same files, so wait for `disco cp`.
     let _ = fs::File::open(format!("{}/{FILES_LOCK}", root.places.task)).map(|file| file.lock());
-    keep_id::convert(root).map_err(cannot("adapt the owners of its files"))?;
+    keep_id::convert_own_files(root)?;
     overlay(root, "work", nodev)?;
     let texts = EtcFiles::new(root);
     let devices = devices::open(root)?;
@@ -174,7 +174,7 @@ pub(in crate::container) fn build_for_files(
 ) -> Result<(), RunnerError> {
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)
         .map_err(cannot("separate its mounts from the node"))?;
-    keep_id::convert(root).map_err(cannot("adapt the owners of its files"))?;
+    keep_id::convert_own_files(root)?;
     let read_only = MountFlags::NODEV | MountFlags::RDONLY;
     if writes {
         // The container may be starting, and use its own work folder.

@@ -1,7 +1,7 @@
 //! Tells the plan what a service cannot do without root on this machine, and what it gets in
 //! another way than with root.
 
-use super::id_map::{shifted_file, with_entries};
+use super::id_map::{declares_id, shifted_mount, with_entries};
 use crate::{
     cgroups::groups::Cgroups,
     container::{confinement::resources, network::relay::can_ping},
@@ -19,7 +19,7 @@ use disco_os::{
     user_namespace::{IdRanges, Owner},
 };
 use rustix::fs::{Access, access};
-use std::{fs, io::ErrorKind, os::unix::fs::MetadataExt, path::Path};
+use std::{collections::BTreeMap, fs, io::ErrorKind, os::unix::fs::MetadataExt, path::Path};
 
 /// Capabilities that count only outside of user namespaces, or mostly so.
 const OF_MACHINE: [&str; 11] = [
@@ -36,11 +36,15 @@ const OF_MACHINE: [&str; 11] = [
     "SYS_TIME",
 ];
 
-/// Returns the warnings for a service. Call this as the node's user.
+/// Returns the warnings for one of a project's services. Call this as the node's user.
 ///
 /// # Errors
 /// The service cannot work. The message names the way out.
-pub fn differences(spec: &ServiceSpec, node: NodeId) -> Result<Vec<String>, String> {
+pub fn differences(
+    spec: &ServiceSpec,
+    all: &BTreeMap<String, ServiceSpec>,
+    node: NodeId,
+) -> Result<Vec<String>, String> {
     let Some(container) = &spec.container else { return Ok(Vec::new()) };
     let cgroups = Cgroups::find(node);
     refuse_options(spec, container, cgroups.is_some())?;
@@ -50,14 +54,15 @@ pub fn differences(spec: &ServiceSpec, node: NodeId) -> Result<Vec<String>, Stri
     for (path, is_written) in spec.host_paths() {
         warnings.extend(of_bind_mount(path, is_written, &ranges)?);
     }
-    if let Some(path) = shifted_file(spec, &ranges) {
+    if let Some((path, owner)) = shifted_mount(spec, &ranges) {
         let Owner { uid, gid } = Owner::current();
         warnings.push(format!(
-            "its user {uid} is not you, as long as {0} belongs to another id: stop it, run `sudo \
-             chown -R {uid}:{gid} {0}`, and give it `user` or `PUID` with your id",
-            path.display()
+            "its user {uid} is not you, so its files in {path} are not yours: stop it, run `sudo \
+             chown -R --from={owner} {uid}:{gid} {}`, and give it `user` or `PUID` with your id",
+            quoted(path.as_ref())
         ));
     }
+    warnings.extend(of_shared_volumes(spec, all));
     Ok(warnings.iter().map(|warning| format!("without root, {warning}")).collect())
 }
 
@@ -86,6 +91,25 @@ pub(in crate::container) fn refuse_options(
         )),
         None => Ok(()),
     }
+}
+
+/// For a command that the user copies into a shell.
+fn quoted(path: &Path) -> String {
+    format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"))
+}
+
+/// The services of one volume have the same map of ids.
+fn of_shared_volumes(spec: &ServiceSpec, all: &BTreeMap<String, ServiceSpec>) -> Option<String> {
+    if declares_id(spec) {
+        return None;
+    }
+    let (path, _) = spec.host_paths().find(|(_, is_written)| *is_written)?;
+    let is_shared = |name: &str| !name.starts_with('/') && spec.data().any(|own| own == name);
+    let (other, _) = all.iter().find(|(_, it)| declares_id(it) && it.data().any(is_shared))?;
+    Some(format!(
+        "what it writes to {path} as root is not yours, because it shares a volume with \
+         `{other}`: give it `user` with your id too"
+    ))
 }
 
 fn first_unprivileged_port() -> u16 {
@@ -218,11 +242,16 @@ fn of_bind_mount(
     // the user's own files is meant to be written.
     let is_among_own = above.any(|(_, about)| about.uid() == uid);
     let is_data = is_among_own && about.is_dir() && access(closed, needed).is_err();
-    let is_whole = is_closed(&files[0].1) || files[1..].iter().all(|(_, about)| is_closed(about));
+    // Like `.gitkeep`.
+    let is_hidden =
+        |at: &Path| at.file_name().is_some_and(|name| name.as_encoded_bytes()[0] == b'.');
+    let is_whole = is_closed(&files[0].1)
+        || files[1..].iter().all(|(at, about)| is_closed(about) || is_hidden(at));
     let way_out = match is_among_own {
         true => format!(
-            "stop what else uses it, and take it over with `sudo chown -R {uid}:{gid} {shown}`; or \
-             run Disco with `sudo`"
+            "stop what else uses it, and take it over with `sudo chown -R {uid}:{gid} {}`; or \
+             run Disco with `sudo`",
+            quoted(closed)
         ),
         false => "run Disco with `sudo` if it has to".into(),
     };

@@ -19,11 +19,11 @@ use crate::{
 };
 use disco_model::services::{container::ImageConfig, service::ServiceSpec, task::TaskOrder};
 use disco_os::{
-    plain_file,
+    plain_file, process,
     user_namespace::{IdMap, IdRanges, Owner},
 };
 use std::{
-    fs,
+    fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
@@ -44,19 +44,43 @@ pub(in crate::container) fn choose(
     let variables = plan.process.environment.iter().filter_map(|variable| variable.split_once('='));
     let is_told = names_id(variables, &plan.process.command, uid);
     let runs_as_user = user_of(spec, image, tasks.top()) == Some(uid);
-    // The map costs a copy of the image. Many images have the user 1000, and do not need it.
-    let is_wanted = (runs_as_user && spec.user.is_some())
-        || (is_told && !order.volumes.is_empty())
-        || ((runs_as_user || is_told) && needs_own_folder(spec, uid));
     let is_inherited = order
         .follows
         .iter()
         .any(|(before, _)| owners::map_of(&tasks.folder(*before).join(UPPER)) == IdMap::KeepId);
-    if is_inherited || is_marked(&plan.root) || is_wanted && shifted_file(spec, &ranges).is_none() {
-        refuse_other_users(order, tasks, uid)?;
-        keep_id(&mut plan.root)?;
+    let is_free = shifted_mount(spec, &ranges).is_none();
+    let is_needed = is_inherited
+        || is_marked(&plan.root)
+        || (is_free && (runs_as_user || is_told) && needs_own_folder(spec, uid));
+    // Such a service may share a volume with one that needs the map, and may start first. The
+    // image's user alone does not count: many have 1000, and the map costs a copy of the image.
+    let is_declared =
+        (runs_as_user && spec.user.is_some()) || (is_told && !order.volumes.is_empty());
+    if !(is_needed || is_free && is_declared) {
+        return Ok(());
     }
-    Ok(())
+    match other_user(order, tasks, &ranges)? {
+        None => keep_id(&mut plan.root),
+        Some(other) if is_needed => Err(format!(
+            "without root, `{other}` needs `user` or `PUID` with your id {uid} too, because it \
+             shares a volume: add that, and run `disco stop` and `disco up`"
+        )
+        .into()),
+        Some(_) => Ok(()),
+    }
+}
+
+/// The map under which the recorded containers see a bind mount.
+pub(crate) fn map_of_bind_mount(runner: &Path, path: &str) -> io::Result<IdMap> {
+    let keeps_id = |task: &TaskFile| {
+        task.order.spec.host_paths().any(|(mounted, _)| mounted == path)
+            && map_of_task(runner, task) == IdMap::KeepId
+    };
+    Ok(if record::all_in(runner)?.iter().any(keeps_id) { IdMap::KeepId } else { IdMap::Root })
+}
+
+fn map_of_task(runner: &Path, task: &TaskFile) -> IdMap {
+    owners::map_of(&runner.join(task.number().0.to_string()).join(UPPER))
 }
 
 /// Like [`choose`], for the files of a container that has ended.
@@ -94,26 +118,31 @@ fn folders_of(root: &RootPlan) -> Vec<PathBuf> {
     folders
 }
 
-/// A container that runs with the user's id under the other map would lose access to a volume
-/// that is converted.
-fn refuse_other_users(order: &TaskOrder, tasks: &TaskRecords, uid: u32) -> Result<(), RunnerError> {
+/// A service that works with the user's id under `IdMap::Root` now, and would lose access to a
+/// volume that is converted for this task.
+fn other_user(
+    order: &TaskOrder,
+    tasks: &TaskRecords,
+    ranges: &IdRanges,
+) -> io::Result<Option<String>> {
+    let uid = Some(Owner::current().uid);
+    let has_id = |task: &TaskFile| {
+        let pids_of = |pid| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
+        let has_switched = |(pid, _)| {
+            fs::metadata(format!("/proc/{pid}")).is_ok_and(|it| ranges.inside(it.uid()) == uid)
+                && pids_of(pid) == pids_of(task.pid)
+        };
+        task.image.as_ref().and_then(|image| user_of(&task.order.spec, image, tasks.top())) == uid
+            || process::all().is_ok_and(|mut all| all.any(has_switched))
+    };
     let is_in_the_way = |task: &TaskFile| {
         let mut volumes = task.order.spec.data().zip(&task.order.volumes);
         volumes.any(|(name, number)| !name.starts_with('/') && order.volumes.contains(number))
             && task.process().alive().unwrap_or(false)
-            && owners::map_of(&tasks.folder(task.number()).join(UPPER)) == IdMap::Root
-            && task.image.as_ref().and_then(|image| user_of(&task.order.spec, image, tasks.top()))
-                == Some(uid)
+            && map_of_task(tasks.top(), task) == IdMap::Root
+            && has_id(task)
     };
-    match record::all_in(tasks.top())?.into_iter().find(is_in_the_way) {
-        Some(other) => Err(format!(
-            "without root, it cannot share a volume with `{0}` as that runs now: give `{0}` the \
-             option `user: \"{uid}\"`, or restart it if it has that",
-            other.order.service
-        )
-        .into()),
-        None => Ok(()),
-    }
+    Ok(record::all_in(tasks.top())?.into_iter().find(is_in_the_way).map(|task| task.order.service))
 }
 
 /// The id of the user that a container starts with. `runner`: the runner's folder.
@@ -156,12 +185,24 @@ fn needs_own_folder(spec: &ServiceSpec, uid: u32) -> bool {
     spec.host_paths().any(|(path, is_written)| is_written || with_entries(path).any(is_private))
 }
 
-/// A file in a bind mount that a container has given to the user's id under `IdMap::Root`. Under
-/// `KeepId` the container would lose access to it, because Disco converts no bind mount.
-pub(super) fn shifted_file(spec: &ServiceSpec, ranges: &IdRanges) -> Option<PathBuf> {
+/// A bind mount with files that a container has given to the user's id under `IdMap::Root`, and
+/// their owner on the machine. Under `KeepId` it would lose them, because no bind mount is converted.
+pub(super) fn shifted_mount<'a>(
+    spec: &'a ServiceSpec,
+    ranges: &IdRanges,
+) -> Option<(&'a str, u32)> {
     let uid = Owner::current().uid;
-    let mut files = spec.host_paths().flat_map(|(path, _)| with_entries(path));
-    files.find(|(_, about)| ranges.inside(about.uid()) == Some(uid)).map(|(path, _)| path)
+    spec.host_paths().find_map(|(path, _)| {
+        let mut owners = with_entries(path).map(|(_, about)| about.uid());
+        Some((path, owners.find(|owner| ranges.inside(*owner) == Some(uid))?))
+    })
+}
+
+/// Whether the declaration alone shows that a service has the user's id.
+pub(super) fn declares_id(spec: &ServiceSpec) -> bool {
+    let user = spec.user.as_deref().map(|user| ("USER", user));
+    let variables = spec.env.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    names_id(variables.chain(user), &spec.command, Owner::current().uid)
 }
 
 /// A file or folder, followed by what lies directly in it.

@@ -88,6 +88,10 @@ impl Relay {
     ) -> io::Result<Option<String>> {
         let routes = Routes { host: self.host, switch, ports, nodes: nodes.to_vec() };
         let opened = self.current().and_then(|stream| ask(&stream, Some(routes)));
+        if opened.as_ref().is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
+            log::warn!("the relay does not answer, and is replaced");
+            end(&self.folder)?;
+        }
         let has_failed = !matches!(opened, Ok(None));
         if self.has_failed.swap(has_failed, Ordering::Relaxed) != has_failed {
             let _ = CHANGES.0.try_send(());

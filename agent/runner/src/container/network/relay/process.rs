@@ -47,7 +47,7 @@ use std::{
     path::Path,
     process::exit,
     rc::Rc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 /// In the runner's folder.
@@ -56,6 +56,9 @@ pub(super) const SOCKET: &str = "relay.sock";
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 /// How often the relay checks whether it is still needed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long a relay that was replaced still serves its connections.
+const LINGERS_MAX: Duration = Duration::from_secs(3600);
 
 /// Runs the relay in the background. `folder`: the runner's.
 ///
@@ -81,7 +84,8 @@ pub(in crate::container) fn run(
     syscall::give_back_memory();
     let serve = async {
         server.follow(runner, outgoing).await;
-        while !server.executor.is_empty() {
+        let replaced = Instant::now();
+        while !server.executor.is_empty() && replaced.elapsed() < LINGERS_MAX {
             Timer::after(CHECK_INTERVAL).await;
         }
     };
