@@ -27,7 +27,8 @@ const FOLDERS: [&str; 3] = ["/usr/bin", "/bin", "/run/wrappers/bin"];
 /// Who our user is inside a namespace. The same holds for our user's group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IdMap {
-    /// Our user is root. The further ids are 1, 2 and so on.
+    /// Our user is root. The further ids are 1, 2 and so on. If our own id is larger than all of
+    /// them, as with a directory service, the last one gets that number.
     Root,
     /// Our user has the same id as outside, like with Podman's `keep-id`. Root gets the id of the
     /// machine that [`SPARE_ID`] has under `Root`, and `SPARE_ID` gets the one that has become free.
@@ -115,7 +116,8 @@ impl IdRanges {
 
     /// The id under [`IdMap::Root`] of a user of the machine. `None`: no container can be that user.
     pub fn inside(&self, uid: u32) -> Option<u32> {
-        self.tables[0].2.rows().into_iter().find_map(|(inside, Range { first, count })| {
+        let (_, _, users) = &self.tables[0];
+        users.rows().into_iter().find_map(|(inside, Range { first, count })| {
             let offset = uid.checked_sub(first)?;
             (offset < count).then(|| inside + offset)
         })
@@ -228,6 +230,15 @@ impl Table {
             rows.push((inside, *range));
             inside = inside.saturating_add(range.count);
         }
+        if let Some((_, last)) = rows.last_mut()
+            && self.own >= inside
+            && inside > SPARE_ID + 1
+            && last.count > 0
+        {
+            last.count -= 1;
+            let first = last.first + last.count;
+            rows.push((self.own, Range { first, count: 1 }));
+        }
         rows
     }
 
@@ -309,10 +320,13 @@ mod tests {
             text(1000, IdMap::Root),
             "1000 0 1, 1 1 999, 65535 1000 1, 1001 1001 64534, 0 65535 1"
         );
-        // A directory service gives out large ids.
+        let large = Table { own: 7_000_000, ranges: vec![Range { first: 100_000, count: 65_536 }] };
         assert_eq!(
-            text(7_000_000, IdMap::Identity),
-            "7000000 7000000 1, 1 100000 65534, 0 165534 1"
+            [IdMap::Root, IdMap::KeepId].map(|map| large.text(map, IdMap::Identity)),
+            [
+                "0 7000000 1\n1 100000 65535\n7000000 165535 1\n",
+                "7000000 7000000 1\n1 100000 65534\n0 165534 1\n65535 165535 1\n"
+            ]
         );
     }
 }

@@ -25,7 +25,7 @@ use disco_model::{
 use disco_os::{
     folder, free_space,
     process::sync_folder_of,
-    user_namespace::{IdMap, IdRanges, Owner, SPARE_ID, is_rootless},
+    user_namespace::{IdMap, IdRanges, is_rootless},
 };
 use std::{
     fs::{self, DirBuilder, File},
@@ -85,11 +85,7 @@ fn ids_in(
 ) -> Result<IdMap, RunnerError> {
     let id = whole_id(files, snapshot)?;
     let Ok(ranges) = IdRanges::find() else { return Ok(IdMap::Root) };
-    let own = Owner::current();
-    let is_large = own.uid.max(own.gid) > SPARE_ID;
     match disco_copies::snapshot_owner(files, secret, (&id, FOLDER)) {
-        // Under `Root`, no user has the large id that a directory service has given to ours.
-        Ok(SnapshotOwner::OfContainer(uid)) if uid == own.uid && is_large => Ok(IdMap::KeepId),
         Ok(SnapshotOwner::OfMachine(uid)) if ranges.inside(uid).is_some() => Ok(IdMap::Identity),
         Ok(_) => Ok(IdMap::Root),
         Err(error) => {

@@ -105,13 +105,10 @@ pub(crate) fn enter_to_read(volume: &Path) -> io::Result<()> {
     if needs_namespace() { user_namespace::enter_new(map) } else { Ok(()) }
 }
 
-/// Like [`enter_to_read`], for a volume that does not exist yet.
+/// Like [`enter_to_read`], for a volume that does not exist yet. `map` is not `KeepId`.
 pub(crate) fn enter_to_fill(volume: &Path, map: IdMap) -> io::Result<()> {
     if !needs_namespace() {
         return Ok(());
-    }
-    if map == IdMap::KeepId {
-        return mark(volume).and_then(|()| enter_to_read(volume));
     }
     if !volume.exists() {
         unmark(volume)?;

@@ -1,7 +1,7 @@
 //! Tells the plan what a service cannot do without root on this machine, and what it gets in
 //! another way than with root.
 
-use super::id_map::{declares_id, shifted_mount, with_entries};
+use super::id_map::{declares_id, has_shifted_id, with_entries};
 use crate::{
     cgroups::groups::Cgroups,
     container::{confinement::resources, network::relay::can_ping},
@@ -53,14 +53,7 @@ pub fn differences(
     warnings.extend(of_options(spec, container));
     for (path, is_written) in spec.host_paths() {
         warnings.extend(of_bind_mount(path, is_written, &ranges)?);
-    }
-    if let Some((path, owner)) = shifted_mount(spec, &ranges) {
-        let Owner { uid, gid } = Owner::current();
-        warnings.push(format!(
-            "its user {uid} is not you, so its files in {path} are not yours: stop it, run `sudo \
-             chown -R --from={owner} {uid}:{gid} {}`, and give it `user` or `PUID` with your id",
-            quoted(path.as_ref())
-        ));
+        warnings.extend(of_further_ids(spec, path, &ranges)?);
     }
     warnings.extend(of_shared_volumes(spec, all));
     Ok(warnings.iter().map(|warning| format!("without root, {warning}")).collect())
@@ -96,6 +89,37 @@ pub(in crate::container) fn refuse_options(
 /// For a command that the user copies into a shell.
 fn quoted(path: &Path) -> String {
     format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"))
+}
+
+/// Looks for files of a bind mount that a container has given to an id from /etc/subuid, although
+/// the service means the user's own.
+fn of_further_ids(
+    spec: &ServiceSpec,
+    path: &str,
+    ranges: &IdRanges,
+) -> Result<Option<String>, String> {
+    let uid = Owner::current().uid.to_string();
+    let take_back = |only: &str| {
+        format!(
+            "stop it, and run `unshare --map-auto -r chown -R{only} 0:0 {}`",
+            quoted(path.as_ref())
+        )
+    };
+    if with_entries(path).any(|(_, about)| has_shifted_id(&about, ranges)) {
+        let option = if declares_id(spec) { "" } else { "give it your id as `PUID`, " };
+        return Ok(Some(format!(
+            "files of user {uid} in {path} are not yours: {option}{}",
+            take_back(&format!(" --from={uid}"))
+        )));
+    }
+    let runs_as_user = spec.user.as_ref().and_then(|user| user.split(':').next()) == Some(&uid);
+    if runs_as_user && Path::new(path).exists() && access(path, Access::READ_OK).is_err() {
+        return Err(format!(
+            "user {uid} cannot read {path}, which a container has given to another user: {}",
+            take_back("")
+        ));
+    }
+    Ok(None)
 }
 
 /// The services of one volume have the same map of ids.
@@ -167,7 +191,8 @@ fn of_options(spec: &ServiceSpec, container: &ContainerSpec) -> Vec<String> {
     }
     if container.host_network && spec.deploy.is_none() {
         warnings.push(format!(
-            "it can neither change this machine's network nor open ports below {} there",
+            "it can neither change this machine's network, nor open raw sockets or ports \
+             below {} there",
             first_unprivileged_port()
         ));
     }

@@ -17,7 +17,11 @@ use crate::{
     record::{self, TaskFile, TaskRecords},
     storage::owners,
 };
-use disco_model::services::{container::ImageConfig, service::ServiceSpec, task::TaskOrder};
+use disco_model::services::{
+    container::ImageConfig,
+    service::{ServiceSpec, single_of},
+    task::TaskOrder,
+};
 use disco_os::{
     plain_file, process,
     user_namespace::{IdMap, IdRanges, Owner},
@@ -48,8 +52,9 @@ pub(in crate::container) fn choose(
         .follows
         .iter()
         .any(|(before, _)| owners::map_of(&tasks.folder(*before).join(UPPER)) == IdMap::KeepId);
-    let is_free = shifted_mount(spec, &ranges).is_none();
+    let is_free = !spec.host_paths().any(|(path, _)| relies_on_shifted_id(path, &ranges));
     let is_needed = is_inherited
+        || runs_for_such_service(order, tasks)?
         || is_marked(&plan.root)
         || (is_free && (runs_as_user || is_told) && needs_own_folder(spec, uid));
     // Such a service may share a volume with one that needs the map, and may start first. The
@@ -68,6 +73,15 @@ pub(in crate::container) fn choose(
         .into()),
         Some(_) => Ok(()),
     }
+}
+
+/// A task of `disco run` sees the files as its service does, whichever user it has.
+fn runs_for_such_service(order: &TaskOrder, tasks: &TaskRecords) -> io::Result<bool> {
+    let Some(service) = single_of(&order.service) else { return Ok(false) };
+    let keeps_id = |task: &TaskFile| {
+        task.order.service == service && map_of_task(tasks.top(), task) == IdMap::KeepId
+    };
+    Ok(record::all_in(tasks.top())?.iter().any(keeps_id))
 }
 
 /// The map under which the recorded containers see a bind mount.
@@ -185,17 +199,19 @@ fn needs_own_folder(spec: &ServiceSpec, uid: u32) -> bool {
     spec.host_paths().any(|(path, is_written)| is_written || with_entries(path).any(is_private))
 }
 
-/// A bind mount with files that a container has given to the user's id under `IdMap::Root`, and
-/// their owner on the machine. Under `KeepId` it would lose them, because no bind mount is converted.
-pub(super) fn shifted_mount<'a>(
-    spec: &'a ServiceSpec,
-    ranges: &IdRanges,
-) -> Option<(&'a str, u32)> {
-    let uid = Owner::current().uid;
-    spec.host_paths().find_map(|(path, _)| {
-        let mut owners = with_entries(path).map(|(_, about)| about.uid());
-        Some((path, owners.find(|owner| ranges.inside(*owner) == Some(uid))?))
-    })
+/// Whether a container has given this file to the user's id under `IdMap::Root`.
+pub(super) fn has_shifted_id(about: &fs::Metadata, ranges: &IdRanges) -> bool {
+    ranges.inside(about.uid()) == Some(Owner::current().uid)
+}
+
+/// Whether the user's id has worked in a bind mount under `IdMap::Root`. It would lose these files
+/// under `KeepId`, because no bind mount is converted.
+fn relies_on_shifted_id(path: &str, ranges: &IdRanges) -> bool {
+    const OTHERS_WRITE: u32 = 0o2;
+    let mut files = with_entries(path).map(|(_, about)| about);
+    let Some(top) = files.next() else { return false };
+    has_shifted_id(&top, ranges)
+        || (top.mode() & OTHERS_WRITE != 0 && files.any(|about| has_shifted_id(&about, ranges)))
 }
 
 /// Whether the declaration alone shows that a service has the user's id.
