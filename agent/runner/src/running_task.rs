@@ -41,6 +41,8 @@ pub(super) struct RunningTask {
     /// The task's program has started. Until then, a container still has the node's root file
     /// system.
     pub has_begun: bool,
+    /// It was found without a process, as after a power cut, and its end is still to be reported.
+    pub is_found_dead: bool,
     /// See `TaskOrder::takes_over`.
     takes_over: bool,
     attachment: Option<NetworkAttachment>,
@@ -88,6 +90,7 @@ impl RunningTask {
             is_copied: false,
             used: false,
             has_begun,
+            is_found_dead: false,
             takes_over: task.order.takes_over(),
             _reserved: reserved,
         }
@@ -96,7 +99,8 @@ impl RunningTask {
     /// Builds the event that reports the task as up. If the task has no health check, `ready`
     /// decides whether the event marks the task as ready.
     pub(crate) fn up(&self, ready: bool) -> TaskEvent {
-        if self.takes_over && !self.has_begun {
+        // A task that was up would no longer wait for the services that it comes `after`.
+        if self.is_found_dead || self.takes_over && !self.has_begun {
             return TaskEvent::Building;
         }
         let ready = self.has_begun && self.checks.as_ref().map_or(ready, |checks| checks.passed);

@@ -435,8 +435,10 @@ impl Supervisor {
                 &self.messages,
                 &self.spawner,
             );
+            let is_dead = process.is_none();
             self.attend(task, process, output, reserved, is_child, None);
             if let Some(running) = self.running.get_mut(&number) {
+                running.is_found_dead = is_dead;
                 (running.checks, running.has_begun) =
                     (checks, !self.means.tasks.folder(number).join(TAKES_OVER).exists());
                 // Do not resume the health checks of a task that is being stopped.

@@ -318,8 +318,11 @@ impl SupervisedTask {
             (TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. } | TaskPhase::Starting, _) => {
                 true
             }
-            (TaskPhase::Up { .. }, WaitCondition::Done) => true,
-            (TaskPhase::Up { ready, .. }, WaitCondition::Healthy) => !ready,
+            (TaskPhase::Up { .. }, WaitCondition::Done | WaitCondition::DoneOrFailed) => true,
+            (
+                TaskPhase::Up { ready, .. },
+                WaitCondition::Healthy | WaitCondition::HealthyOrFailed,
+            ) => !ready,
             _ => false,
         };
         is_coming && self.restarts <= 1 && self.failed_fetches == 0 && !self.has_slept

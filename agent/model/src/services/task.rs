@@ -462,7 +462,7 @@ pub enum TaskEvent {
     #[n(21)]
     HeldFiles(#[n(0)] Vec<HeldFiles>),
     /// In place of `Up`: the task is still taking over the files of its predecessor, or of merged
-    /// volumes.
+    /// volumes. Or it was found dead, and its end follows when the runner has cleaned up.
     #[n(22)]
     Building,
 }

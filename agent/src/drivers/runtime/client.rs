@@ -321,7 +321,7 @@ impl Client {
             self.known.iter().filter(|(_, runs)| **runs).map(|(number, _)| *number).collect();
         for number in running {
             match states.get(&number) {
-                Some(TaskEvent::Up { .. }) => {}
+                Some(TaskEvent::Up { .. } | TaskEvent::Building) => {}
                 Some(ended) => self.tell(number, ended.clone()),
                 None => self.tell(number, TaskEvent::Ended(ProcessExit::Unknown)),
             }
