@@ -9,6 +9,7 @@
 //!               data/           discod's data dir
 //!               discod.log      what it prints, for all its starts
 //!               pid             its process, if it runs (`ProcessRecord`)
+//!               started-in      the path of this folder that its processes know
 //! instances/i-2.terminated      the operation that must not be launched again
 //! instances/.i-2.new, .i-2.old  half created, half removed: nothing reads them
 //! ```
@@ -22,9 +23,13 @@ use disco_model::base::ids::{ClusterId, OperationId};
 use disco_os::{folder, process};
 use serde::{Deserialize, Serialize};
 use std::{
+    ffi::OsStr,
     fs::{self, File, OpenOptions},
     io::{self, ErrorKind, Read, Seek, SeekFrom, Write},
-    os::unix::fs::{DirBuilderExt, MetadataExt},
+    os::unix::{
+        ffi::OsStrExt,
+        fs::{DirBuilderExt, MetadataExt},
+    },
     path::{Path, PathBuf},
 };
 
@@ -33,6 +38,7 @@ const TOMBSTONES_KEPT: usize = disco_model::base::limits::NODES_MAX;
 /// If a log is larger than this when its instance starts, only its last `LOG_BYTES_MAX / 2` bytes
 /// are kept.
 const LOG_BYTES_MAX: u64 = 1024 * 1024;
+const STARTED_IN: &str = "started-in";
 /// Size of one write when a program is copied.
 const COPY_BYTES: usize = 16 * 1024;
 
@@ -169,6 +175,14 @@ impl InstanceFolders {
         self.path.join(id)
     }
 
+    /// Whether the folder was moved since the instance started. A copy of the folder was not: the
+    /// processes belong to the original.
+    pub(crate) fn is_moved(&self, id: &str) -> bool {
+        fs::read(self.path_of(id).join(STARTED_IN)).is_ok_and(|former| {
+            matches!(Path::new(OsStr::from_bytes(&former)).join(STARTED_IN).try_exists(), Ok(false))
+        })
+    }
+
     /// Waits for the folder's lock. `None`: there is no such instance (any more).
     pub(crate) fn open(&self, id: &str) -> Result<Option<InstanceFolder>, ProviderError> {
         if ordinal_of(id).is_none() {
@@ -268,6 +282,16 @@ impl InstanceFolder {
 
     pub(crate) fn pid(&self) -> PathBuf {
         self.path.join("pid")
+    }
+
+    /// Call it when no process of the instance knows another path any more.
+    pub(crate) fn note_path(&self) -> Result<(), ProviderError> {
+        let note = self.path.join(STARTED_IN);
+        let path = self.path.as_os_str().as_bytes();
+        if fs::read(&note).is_ok_and(|known| known == path) {
+            return Ok(());
+        }
+        process::replace(&note, path, 0o644).map_err(file("write", &note))
     }
 
     /// Opens the log for appending. Shortens it first if it has grown too large.

@@ -30,7 +30,7 @@ use smol::Async;
 use std::{
     collections::BTreeMap,
     io::{self, BufRead, BufReader, Read, Write},
-    os::unix::net::UnixStream,
+    os::unix::{fs::MetadataExt, net::UnixStream},
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::Duration,
@@ -55,6 +55,8 @@ pub struct LocalProvider {
     program: PathBuf,
     /// The `discod` that ends the tasks of an instance.
     newest: PathBuf,
+    /// In a daemon: the inode of `root` at its start.
+    root_inode: Option<u64>,
 }
 
 /// The address of an instance, of the form `127.a.b.c`. The octets `a` (64 to 254) and `b` depend
@@ -86,6 +88,7 @@ impl LocalProvider {
             cluster,
             cluster_name,
             newest: program.clone(),
+            root_inode: None,
             program,
         }
     }
@@ -93,7 +96,14 @@ impl LocalProvider {
     /// For a provider inside `discod`, which may run a newer program than the one that it gives to
     /// new instances.
     pub fn in_daemon(self) -> LocalProvider {
-        LocalProvider { newest: "/proc/self/exe".into(), ..self }
+        LocalProvider { newest: "/proc/self/exe".into(), root_inode: inode(&self.root), ..self }
+    }
+
+    /// The instances whose processes know a path of `root` that no longer exists.
+    pub fn moved_instances(root: &Path) -> Vec<String> {
+        let instances = InstanceFolders::in_project(root);
+        let all = instances.list().unwrap_or_default().into_iter();
+        all.map(|(id, _)| id).filter(|id| instances.is_moved(id)).collect()
     }
 
     fn launch_as(
@@ -236,6 +246,10 @@ impl Provider for LocalProvider {
     }
 
     fn describe(&self) -> Result<Vec<InstanceObservation>, ProviderError> {
+        // The leader must not take the instances of a moved folder for terminated.
+        if self.root_inode.is_some() && self.root_inode != inode(&self.root) {
+            return Err(file("find", &self.root)(io::ErrorKind::NotFound.into()));
+        }
         let mut seen = Vec::new();
         for (id, instance_file) in self
             .instances
@@ -278,6 +292,9 @@ impl Provider for LocalProvider {
         if let Some(operation) = self.instances.tombstone(id)? {
             return Err(ProviderError::Terminated { operation });
         }
+        if self.instances.is_moved(id) {
+            self.end(&folder)?;
+        }
         if let Some(process) = self.process_of(&folder)?
             && let Some(running) =
                 process.hold().map_err(file("look for the process of", folder.pid()))?
@@ -298,6 +315,7 @@ impl Provider for LocalProvider {
                 source,
             })?;
         }
+        folder.note_path()?;
         let log = folder.log()?;
         spawn(&folder, log)
             .map_err(|source| ProviderError::Start { path: folder.program(), source })
@@ -306,7 +324,8 @@ impl Provider for LocalProvider {
     fn stop(&self, id: &str) -> Result<(), ProviderError> {
         let folder =
             self.instances.open(id)?.ok_or_else(|| ProviderError::Unknown { id: id.into() })?;
-        self.end(&folder)
+        self.end(&folder)?;
+        if self.instances.is_moved(id) { folder.note_path() } else { Ok(()) }
     }
 
     fn terminate(&self, id: &str) -> Result<(), ProviderError> {
@@ -331,6 +350,10 @@ impl Provider for LocalProvider {
     fn drift(&self, _: &BTreeMap<String, String>) -> Result<Vec<Drift>, ProviderError> {
         Ok(Vec::new())
     }
+}
+
+fn inode(path: &Path) -> Option<u64> {
+    path.metadata().ok().map(|about| about.ino())
 }
 
 /// Whether a daemon's socket accepts connections but then sends nothing. An HTTP/2 server sends its

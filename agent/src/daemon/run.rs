@@ -485,7 +485,9 @@ fn begin(
     if damage.is_some() {
         runtime.fetches.keep_all();
     }
+    let is_local = matches!(config.provider, Some(ProviderConfig::Local { .. }));
     let self_test = SelfTest {
+        movable: if is_local { File::open(data_dir.path()).ok() } else { None },
         data_dir: data_dir.path().to_owned(),
         runner: runtime.runner.clone(),
         links: links.clone(),

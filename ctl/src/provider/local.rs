@@ -153,6 +153,7 @@ async fn start_instance(project: &mut Project) -> Result<Value, Failure> {
 }
 
 async fn start_first(project: &mut Project) -> Result<InstanceObservation, Failure> {
+    stop_moved(project)?;
     let time_limits =
         TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_millis(300) };
     if project.status(time_limits).await?.is_some() {
@@ -263,7 +264,18 @@ async fn scale(
     }
 }
 
+/// Ends the processes that still use the former path of this folder.
+fn stop_moved(project: &mut Project) -> Result<(), Failure> {
+    for id in LocalProvider::moved_instances(&project.context.disco()) {
+        project.progress.line(format!("this folder was moved, so instance {id} restarts"));
+        let stopped = project.settled()?.provider.stop(&id);
+        stopped.map_err(|e| Failure::error(format!("cannot stop instance {id}")).caused_by(&e))?;
+    }
+    Ok(())
+}
+
 async fn revive(project: &mut Project) -> Result<(), Failure> {
+    stop_moved(project)?;
     let again = revive::ReviveOptions {
         answers_within: Duration::from_secs(20),
         hint: "each instance's discod.log under .disco/instances shows what the node is waiting \

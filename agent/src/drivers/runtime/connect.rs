@@ -4,7 +4,7 @@ use super::RunnerLocation;
 use disco_model::{base::ids::NodeId, services::runner::ResidentProcess};
 use disco_os::{helpers, resident, syscall::ChildSetup};
 use smol::Async;
-use std::{io, os::unix::net::UnixStream};
+use std::{io, os::unix::net::UnixStream, path::Path};
 
 /// Connects to the runner. If the runner is not running, starts it first, unless the service
 /// manager is responsible for starting it.
@@ -14,7 +14,8 @@ use std::{io, os::unix::net::UnixStream};
 pub(super) async fn connect(place: &RunnerLocation, node: NodeId) -> io::Result<Async<UnixStream>> {
     let socket = place.socket();
     match resident::connect(&socket).await {
-        Err(_) if place.service.is_none() => {}
+        // If the data dir is gone, a new runner would make it again, and start each task twice.
+        Err(_) if place.service.is_none() && place.tasks.parent().is_some_and(Path::exists) => {}
         connected => return connected,
     }
     let mut command =

@@ -304,6 +304,10 @@ impl Client {
                  cost money",
             ));
         };
+        if !disco_provider::LocalProvider::moved_instances(&context.disco()).is_empty() {
+            return Err(Failure::negative("this folder was moved since its nodes started")
+                .hint("`disco up` or `disco bootstrap` restarts them here, with their data"));
+        }
         let seeds = context.seeds()?;
         let client = Client {
             knows_only_seeds: addresses.is_empty() && !seeds.is_empty(),
