@@ -524,6 +524,9 @@ pub enum Command {
         #[n(1)]
         found: super::network::link::PortInUse,
     },
+    /// Carries out these commands in order, or none of them if one is refused (kind 10).
+    #[n(250)]
+    Batch(#[n(0)] Vec<Command>),
 }
 
 impl Command {
@@ -574,6 +577,7 @@ impl Command {
             | NodeDrain { .. }
             | NodePrefer { .. }
             | CaIntroduce(_)
+            | Batch(_)
             | KindsAllow(_) => CommandTopic::Leader,
             Join { .. }
             | NodeUpdate { .. }
@@ -616,6 +620,7 @@ impl Command {
             | NodePortInUse { .. }
             | Load(_) => false,
             Project { change, .. } => change.adds(),
+            Batch(commands) => commands.iter().any(Command::adds),
             // The leader has checked the whole command.
             Piece { .. } => false,
             NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => false,
@@ -725,6 +730,7 @@ impl Command {
             | TaskSeen { .. }
             | RolloutEnded { .. } => 2,
             Piece { .. } => 8,
+            Batch(commands) => commands.iter().map(Command::kind).fold(10, u32::max),
             NodeRoom { .. } | NodePortInUse { .. } => 9,
             Volume(change) => change.kind(),
             ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,

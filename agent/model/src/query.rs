@@ -165,6 +165,8 @@ pub enum WriteOp {
     },
     /// Removes the node with this id or name. The leader looks the node up.
     NodeRemove(String),
+    /// All of these writes, or none. Only some writes can be part of a batch.
+    Batch(Vec<WriteOp>),
     /// Node id or name.
     NodeDrain {
         node: String,
@@ -211,6 +213,7 @@ impl WriteOp {
             WriteOp::Apply { project, .. } => CommandTopic::Modules(project.clone()),
             WriteOp::TokenCreate { .. }
             | WriteOp::NodeRemove(_)
+            | WriteOp::Batch(_)
             | WriteOp::NodeDrain { .. }
             | WriteOp::NodePrefer { .. } => CommandTopic::Cluster,
             WriteOp::CaRotate(_)

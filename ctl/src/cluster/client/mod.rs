@@ -10,6 +10,7 @@
 //! no connection, a lost answer, a busy node, no leader. It does not repeat a request that was
 //! refused.
 
+mod batch;
 mod compat;
 pub mod projects;
 mod requests;

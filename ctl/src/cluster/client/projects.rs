@@ -21,16 +21,7 @@ impl Client {
         project: &ProjectName,
         change: Change,
     ) -> Result<v1::WriteReply, CallError> {
-        let op = match change {
-            Change::KvSet(set) if project.is_first() => Op::KvSet(set),
-            Change::KvDelete(delete) if project.is_first() => Op::KvDelete(delete),
-            Change::ModulesPut(put) if project.is_first() => Op::ModulesPut(put),
-            Change::ModulesRollback(back) if project.is_first() => Op::ModulesRollback(back),
-            change => Op::Project(v1::ProjectWrite {
-                project: project.name().to_owned(),
-                change: Some(change),
-            }),
-        };
+        let op = write_of(project, change);
         let of_project = matches!(op, Op::Project(_));
         self.write(op).await.map_err(|error| if of_project { explained(error) } else { error })
     }
@@ -63,6 +54,19 @@ impl Client {
     }
 }
 
+pub fn write_of(project: &ProjectName, change: Change) -> Op {
+    match change {
+        Change::KvSet(set) if project.is_first() => Op::KvSet(set),
+        Change::KvDelete(delete) if project.is_first() => Op::KvDelete(delete),
+        Change::ModulesPut(put) if project.is_first() => Op::ModulesPut(put),
+        Change::ModulesRollback(back) if project.is_first() => Op::ModulesRollback(back),
+        change => Op::Project(v1::ProjectWrite {
+            project: project.name().to_owned(),
+            change: Some(change),
+        }),
+    }
+}
+
 pub fn query(project: &ProjectName, asked: Query) -> read_request::Query {
     match asked {
         Query::KvGet(get) if project.is_first() => read_request::Query::KvGet(get),
@@ -76,7 +80,7 @@ pub fn query(project: &ProjectName, asked: Query) -> read_request::Query {
 
 /// An older node does not know the protobuf field that holds the request, so it reports the request
 /// as missing. This function replaces the node's message with the real reason.
-fn explained(error: CallError) -> CallError {
+pub(super) fn explained(error: CallError) -> CallError {
     let is_missing = |reason| matches!(RefusalReason::read(reason), Some(RefusalReason::BadField { value, .. }) if value == "missing");
     match &error {
         CallError::Refused { code, why, coded }

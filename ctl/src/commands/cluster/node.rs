@@ -4,10 +4,7 @@ use super::node_df;
 use crate::{
     args::{GlobalFlags, table::NodeCommand},
     cluster::{drain, mirrors},
-    commands::{
-        session::ClusterSession,
-        volumes::{retire, volume::give_up},
-    },
+    commands::{session::ClusterSession, volumes::retire},
     render::{json, status as screen, volumes},
     terminal::{
         message::{Exit, Failure},
@@ -218,9 +215,8 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         );
         return Err(Failure::negative(what).because(because).hint(hint));
     }
-    // Refuse the removal if this node holds the newest copy of a volume whose own node is lost. The
-    // cluster makes the same check, but too late: by then, the code below would have deleted this
-    // node's volumes.
+    // The cluster decides. These checks only spare the question and add a hint, but an earlier
+    // release makes them after it has given up the node's volumes.
     let is_lost = |id: &str| {
         id != node.id
             && !status
@@ -314,9 +310,10 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
     {
         return Err(Failure::negative("nothing was removed"));
     }
-    for volume in volumes::on(&status, &node.id) {
-        give_up(&mut session, volume).await.map_err(|e| e.failure(what.as_str()))?;
-    }
+    let mut writes: Vec<_> = volumes::on(&status, &node.id)
+        .map(|volume| v1::VolumeRemove { name: volume.name.clone(), used: true })
+        .map(write_request::Op::VolumeRemove)
+        .collect();
     // The copies of removed volumes would keep the node in the cluster.
     let left = status
         .left_copies
@@ -329,11 +326,10 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         .map(|old| old.number)
         .chain(left.map(|copies| copies.repository))
     {
-        let op = write_request::Op::VolumeDelete(v1::VolumeDelete { number });
-        session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
+        writes.push(write_request::Op::VolumeDelete(v1::VolumeDelete { number }));
     }
-    let op = write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() });
-    let reply = session.client.write(op).await.map_err(|e| e.failure(what))?;
+    writes.push(write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() }));
+    let reply = session.client.write_all(writes).await.map_err(|e| e.failure(what))?;
     let keys = if node.member == 0 {
         ""
     } else {

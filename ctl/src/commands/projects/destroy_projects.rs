@@ -4,6 +4,7 @@
 use super::everyday::{prepare, selection};
 use crate::{
     args::GlobalFlags,
+    cluster::client::projects::write_of,
     commands::{cluster::destroy, session::ClusterSession},
     folder::{context::Context, machine::Machine, modules},
     render::volumes,
@@ -117,30 +118,18 @@ async fn remove(
             && !volume.used_by.is_empty()
             && volume.used_by.iter().all(is_own)
     };
-    let going: Vec<String> = going
-        .into_iter()
-        .chain(status.volumes.iter().filter(is_only_ours))
-        .map(|volume| volume.name.clone())
-        .collect();
-    for project in projects
+    let volumes =
+        going.into_iter().chain(status.volumes.iter().filter(is_only_ours)).map(|volume| {
+            Op::VolumeRemove(v1::VolumeRemove { name: volume.name.clone(), used: false })
+        });
+    let writes = projects
         .iter()
         .filter(|project| status.projects.iter().any(|known| known.name == project.name()))
-    {
-        session
-            .client
-            .change(project, Change::Remove(v1::ProjectRemove {}))
-            .await
-            .map_err(|e| e.failure(what.as_str()))?;
-    }
+        .map(|project| write_of(project, Change::Remove(v1::ProjectRemove {})))
+        .chain(volumes);
+    session.client.write_all(writes.collect()).await.map_err(|e| e.failure(what))?;
     status.services.retain(|service| is_own(&service.name));
     selection::until_ended(&mut session, &status, |status| status.ending_tasks as usize).await?;
-    for name in going {
-        session
-            .client
-            .write(Op::VolumeRemove(v1::VolumeRemove { name, used: false }))
-            .await
-            .map_err(|e| e.failure(what.as_str()))?;
-    }
     out.say(format!(
         "project {names} is destroyed; the node runs on for other folders, and deletes the data \
          after 7 days"

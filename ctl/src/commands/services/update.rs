@@ -20,6 +20,7 @@ pub async fn run(
     wait: bool,
 ) -> Result<Exit, Failure> {
     let mut updated = Vec::new();
+    let mut writes = Vec::new();
     let mut document = Vec::new();
     for name in services {
         let cannot = format!("cannot update service `{name}`");
@@ -30,15 +31,16 @@ pub async fn run(
             session.out.say(format!("{name}: {} is unchanged", plain(&newest.name)));
             continue;
         }
-        let op = Op::ServiceImage(v1::ServiceImage {
+        writes.push(Op::ServiceImage(v1::ServiceImage {
             service: name.clone(),
             name: newest.name.clone(),
             digest: newest.digest,
-        });
-        session.client.write(op).await.map_err(|e| e.failure(cannot))?;
+        }));
         session.out.say(format!("{name}: found a newer {}", plain(&newest.name)));
         updated.push(name);
     }
+    let cannot = format!("cannot update service `{}`", updated.join("`, `"));
+    session.client.write_all(writes).await.map_err(|e| e.failure(cannot))?;
     if wait && !updated.is_empty() {
         let progress = Progress::new(session.out);
         rollout::until_rolled(&mut session.client, &updated, |words| progress.line(words)).await?;

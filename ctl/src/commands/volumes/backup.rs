@@ -71,14 +71,15 @@ pub async fn make(
     // Before the copy, because it may fail, and after it, because it may be the first to notice the
     // loss.
     let acceptance = || Op::VolumeAccept(v1::VolumeAccept { name: full.clone() });
-    if accept && named(&full).and_then(volumes::held).is_some() {
-        session.client.write(acceptance()).await.map_err(|e| e.failure(what.as_str()))?;
+    let accepts_now = accept && named(&full).and_then(volumes::held).is_some();
+    let mut writes = Vec::from_iter(accepts_now.then(acceptance));
+    writes.push(Op::VolumeCopy(v1::VolumeCopy { name: full.clone(), node }));
+    let reply = session.client.write_all(writes).await.map_err(|e| e.failure(what.as_str()))?;
+    if accepts_now {
         session
             .out
             .say(format!("the loss is accepted: the older backups of {full} expire as usual"));
     }
-    let op = Op::VolumeCopy(v1::VolumeCopy { name: full.clone(), node });
-    let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
     let mut watch = StatusWatch::default();
     let progress = Progress::new(session.out);
     let mut told = false;

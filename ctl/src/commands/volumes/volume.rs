@@ -503,11 +503,10 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     if !ask(session.out, yes, &format!("{doubt}Delete {which}? Nothing brings them back.")).await? {
         return Err(Failure::negative("nothing was deleted"));
     }
-    let mut reply = v1::WriteReply::default();
-    for copies in old {
-        let op = write_request::Op::VolumeDelete(v1::VolumeDelete { number: copies.repository });
-        reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
-    }
+    let deletions = old.iter().map(|copies| {
+        write_request::Op::VolumeDelete(v1::VolumeDelete { number: copies.repository })
+    });
+    let reply = session.client.write_all(deletions.collect()).await.map_err(|e| e.failure(what))?;
     session.changed(&reply, format!("deleting {which}"))
 }
 
@@ -665,7 +664,7 @@ pub fn find_given_up<'a>(
 }
 
 /// Gives up a volume, even if services use it. Call this only after the user has agreed.
-pub async fn give_up(
+async fn give_up(
     session: &mut ClusterSession,
     volume: &v1::Volume,
 ) -> Result<v1::WriteReply, CallError> {

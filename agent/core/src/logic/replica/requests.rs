@@ -304,6 +304,7 @@ impl Replica {
                 WriteOp::TokenCreate { .. }
                     | WriteOp::CaRotate(_)
                     | WriteOp::UpgradeFinish
+                    | WriteOp::Batch(_)
                     | WriteOp::Command(Command::Volume(VolumeChange::Promote { .. }))
             );
         if needs_state && !self.leads_settled() {
@@ -346,10 +347,13 @@ impl Replica {
                 let Some(node) = self.state.find_node(&text).map(|n| n.id) else {
                     return self.outbox.reply(ticket, RefusalReason::NoNode { node: text }.into());
                 };
-                if node == self.config.node {
-                    return self.leave_first(ticket);
-                }
                 Command::NodeRemove(node)
+            }
+            WriteOp::Batch(writes) => {
+                match writes.into_iter().map(|write| part_of_batch(&self.state, write)).collect() {
+                    Ok(commands) => Command::Batch(commands),
+                    Err(refused) => return self.outbox.reply(ticket, *refused),
+                }
             }
             WriteOp::NodeDrain { node, drain } => {
                 let Some(node) = self.state.find_node(&node).map(|n| n.id) else {
@@ -446,13 +450,18 @@ impl Replica {
             },
             None => command,
         };
-        self.propose_for(ticket, Some(id), fence, command, token);
+        let own_removal = Command::NodeRemove(self.config.node);
+        match command {
+            Command::Batch(all) if all.contains(&own_removal) => self.leave_first(ticket, all),
+            one if one == own_removal => self.leave_first(ticket, vec![one]),
+            _ => self.propose_for(ticket, Some(id), fence, command, token),
+        }
     }
 
     /// Handles a request to remove the leader's own node. A leader cannot remove itself, so it
     /// transfers leadership, and the client must repeat the request to the next leader. If the
     /// leader is the only voter, another node must become a voter first.
-    fn leave_first(&mut self, ticket: RequestTicket) {
+    fn leave_first(&mut self, ticket: RequestTicket, commands: Vec<Command>) {
         let can_leave = self
             .with_plan_input(|input| plan::can_change_role(input, input.me, Role::Worker).is_ok())
             .unwrap_or_default();
@@ -460,10 +469,19 @@ impl Replica {
         let me = consensus.member();
         let others: Vec<_> =
             consensus.membership().voters.into_iter().filter(|m| *m != me).collect();
-        match consensus.most_caught_up(&others) {
+        let successor = consensus.most_caught_up(&others);
+        if successor.is_none() && !can_leave {
+            return self.outbox.refuse(ticket, "invalid", ONLY_MANAGER.into());
+        }
+        // A request that the next leader would refuse must not cost this one its place.
+        if let Err(CommandOutcome::Refused { code, why, reason }) =
+            self.state.after_all(0, commands)
+        {
+            return self.outbox.reply(ticket, Answer::Refused { code, why, reason });
+        }
+        match successor {
             Some(successor) => consensus.transfer(successor),
-            None if can_leave => self.ask_to_step_down(),
-            None => return self.outbox.refuse(ticket, "invalid", ONLY_MANAGER.into()),
+            None => self.ask_to_step_down(),
         }
         self.outbox.reply(
             ticket,
@@ -783,5 +801,37 @@ fn may_write(
         | CommandTopic::Leader => {
             denied("a script may change only keys, services and the number of nodes")
         }
+    }
+}
+
+/// A batch takes only writes of administrators that need nothing of the leader but its state.
+fn part_of_batch(state: &State, write: WriteOp) -> Result<Command, Box<Answer>> {
+    use ProjectChange::{ServicesRecreate, ServicesRemove, ServicesStart, ServicesStop};
+    use VolumeChange::{Accept, Copy, Delete, Remove};
+    let is_for_admins = write.topic() != CommandTopic::Leader;
+    match write {
+        WriteOp::NodeRemove(text) => match state.find_node(&text) {
+            Some(node) => Ok(Command::NodeRemove(node.id)),
+            None => Err(Box::new(RefusalReason::NoNode { node: text }.into())),
+        },
+        WriteOp::Command(
+            command @ (Command::ServiceRestart(_)
+            | Command::ServiceImage { .. }
+            | Command::Volume(Remove { .. } | Delete { .. } | Accept(_) | Copy { .. })
+            | Command::Project {
+                change:
+                    ProjectChange::Remove
+                    | ServicesStop(_)
+                    | ServicesStart(_)
+                    | ServicesRemove(_)
+                    | ServicesRecreate(_),
+                ..
+            }),
+        ) if is_for_admins => Ok(command),
+        _ => Err(Box::new(Answer::Refused {
+            code: "invalid",
+            why: "one of these writes cannot be part of a batch; send it by itself".into(),
+            reason: None,
+        })),
     }
 }

@@ -112,7 +112,10 @@ impl State {
             ),
             _ => {
                 let may_free_secrets = matches!(command.topic(), CommandTopic::Declaration(_))
-                    || matches!(command, Command::RolloutEnded { .. } | Command::Volume(_));
+                    || matches!(
+                        command,
+                        Command::RolloutEnded { .. } | Command::Volume(_) | Command::Batch(_)
+                    );
                 let is_frequent = matches!(command.topic(), CommandTopic::Keys(_))
                     || matches!(
                         command,
@@ -148,6 +151,13 @@ impl State {
         self.kinds_in_use = self.kinds_in_use.max(command.kind());
         let first = &ProjectName::FIRST;
         match command {
+            Command::Batch(commands) => match self.after_all(index, commands) {
+                Ok(changed) => {
+                    *self = *changed;
+                    CommandOutcome::Done
+                }
+                Err(refused) => refused,
+            },
             Command::Scale(nodes) => self.scale(nodes),
             Command::Load(change) => self.follow_load(change),
             Command::Configure(change) => self.configure(&change),
@@ -259,6 +269,22 @@ impl State {
                 CommandOutcome::Done
             }
         }
+    }
+
+    /// The state that these commands would lead to, or the first refusal.
+    pub(in crate::logic) fn after_all(
+        &self,
+        index: u64,
+        commands: Vec<Command>,
+    ) -> Result<Box<State>, CommandOutcome> {
+        let mut state = Box::new(self.clone());
+        for command in commands {
+            if let refused @ CommandOutcome::Refused { .. } = state.carry_out(index, command) {
+                return Err(refused);
+            }
+            state.update_mirrors();
+        }
+        Ok(state)
     }
 
     fn kinds_allow(&mut self, kinds: u32) -> CommandOutcome {

@@ -85,6 +85,7 @@ samples! {
     TokenRevoke: [Command::TokenRevoke("t1".into())],
     NodeRemove: [Command::NodeRemove(NodeId(2))],
     InstanceSet: [instance_set(InstanceDesired::Stopped)],
+    Batch: [Command::Batch(vec![Command::ServiceRestart("web".into()), Command::StateCheck])],
     Destroy: [Command::Destroy],
     Join: [join(JoinCredential::Token("t1".into()))],
     NodeUpdate: [Command::NodeUpdate { node: NodeId(2), address: "10.0.0.2:5080".into(), cpus: 2, memory: 1 << 30, commands_known: 5 }],

@@ -76,7 +76,12 @@ pub async fn run(
         return Err(Failure::negative("nothing was removed"));
     }
 
-    let mut reply = selection::change(&mut session, &names, Change::ServicesRemove).await?;
+    let mut writes = selection::writes(&names, Change::ServicesRemove);
+    writes.extend(going.iter().map(|volume| {
+        Op::VolumeRemove(v1::VolumeRemove { name: volume.name.clone(), used: false })
+    }));
+    let written = session.client.write_all(writes).await;
+    let reply = written.map_err(|e| e.failure("cannot remove the services"))?;
     if !names.is_empty() {
         selection::until_ended(&mut session, &status, |status| status.ending_tasks as usize)
             .await?;
@@ -86,12 +91,6 @@ pub async fn run(
         ));
     }
     for volume in going {
-        let written = session
-            .client
-            .write(Op::VolumeRemove(v1::VolumeRemove { name: volume.name.clone(), used: false }))
-            .await;
-        reply =
-            written.map_err(|e| e.failure(format!("cannot remove volume `{}`", volume.name)))?;
         out.say(format!(
             "removed volume {}; for 7 days, `disco volume restore {}` brings it back",
             volume.name,

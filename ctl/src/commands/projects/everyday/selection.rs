@@ -1,7 +1,7 @@
 //! The services that a command is about, and what several commands do with them.
 
 use crate::{
-    cluster::status_watch::StatusWatch,
+    cluster::{client::projects::write_of, status_watch::StatusWatch},
     commands::{services::service::find, session::ClusterSession},
     folder::modules::Modules,
     render::services::name_of,
@@ -11,7 +11,7 @@ use disco_model::{
     projects::{deploy::service_of, project::ProjectName},
     services::service::single_of,
 };
-use proto::v1::{self, project_write::Change};
+use proto::v1::{self, project_write::Change, write_request::Op};
 use std::collections::BTreeMap;
 
 /// The status with only the typed services, or else with those of the project.
@@ -67,25 +67,24 @@ pub fn none() -> Failure {
         .hint("`disco up` starts those of this folder")
 }
 
-/// Sends one change to each project of these services.
+/// Changes all of these services, or none.
 pub async fn change(
     session: &mut ClusterSession,
     names: &[String],
     change: fn(v1::ServiceNames) -> Change,
 ) -> Result<v1::WriteReply, Failure> {
+    let written = session.client.write_all(writes(names, change)).await;
+    written.map_err(|e| e.failure("cannot change the services"))
+}
+
+/// One write for each project of these services.
+pub fn writes(names: &[String], change: fn(v1::ServiceNames) -> Change) -> Vec<Op> {
     let mut projects = BTreeMap::<ProjectName, Vec<String>>::new();
-    let mut reply = v1::WriteReply::default();
-    names
-        .iter()
-        .for_each(|name| projects.entry(ProjectName::of(name)).or_default().push(name.clone()));
-    for (project, names) in projects {
-        reply = session
-            .client
-            .change(&project, change(v1::ServiceNames { names }))
-            .await
-            .map_err(|e| e.failure("cannot change the services"))?;
+    for name in names {
+        projects.entry(ProjectName::of(name)).or_default().push(name.clone());
     }
-    Ok(reply)
+    let write = |(project, names)| write_of(&project, change(v1::ServiceNames { names }));
+    projects.into_iter().map(write).collect()
 }
 
 pub fn may_run(task: &v1::Task) -> bool {

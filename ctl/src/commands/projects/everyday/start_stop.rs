@@ -107,7 +107,6 @@ pub async fn restart_as_declared(
         .services
         .retain(|service| !typed.is_empty() || service.schedule.is_empty() || service.stopped);
     let before = selection::status(&mut session, &[], false).await?;
-    let mut reply = v1::WriteReply::default();
     // In one change, or else a service that another one has started would be restarted.
     let stopped: Vec<String> = status
         .services
@@ -115,14 +114,12 @@ pub async fn restart_as_declared(
         .filter(|service| service.stopped)
         .map(|service| service.name.clone())
         .collect();
-    for v1::Service { name, .. } in status.services.iter().filter(|service| !service.stopped) {
-        let written =
-            session.client.write(Op::ServiceRestart(v1::ServiceName { name: name.clone() })).await;
-        reply = written.map_err(|e| e.failure(format!("cannot restart service `{name}`")))?;
-    }
-    if !stopped.is_empty() {
-        reply = selection::change(&mut session, &stopped, Change::ServicesStart).await?;
-    }
+    let running = status.services.iter().filter(|service| !service.stopped);
+    let writes = running
+        .map(|service| Op::ServiceRestart(v1::ServiceName { name: service.name.clone() }))
+        .chain(selection::writes(&stopped, Change::ServicesStart));
+    let cannot = format!("cannot restart service `{}`", selection::names(&status).join("`, `"));
+    let reply = session.client.write_all(writes.collect()).await.map_err(|e| e.failure(cannot))?;
     finish(session, &before, selection::names(&status), &reply, wait, "restart").await
 }
 

@@ -1,0 +1,37 @@
+//! Sends the writes of one command together, so that a refusal has changed nothing.
+
+use super::{CallError, Client, projects::explained};
+use proto::v1::{self, write_request::Op};
+
+impl Client {
+    /// The cluster applies all of these writes in order, or none. `WriteBatch` in disco.proto says
+    /// which writes it takes.
+    pub async fn write_all(&mut self, ops: Vec<Op>) -> Result<v1::WriteReply, CallError> {
+        if ops.len() > 1 {
+            let part = |op: &Op| v1::WriteRequest { op: Some(op.clone()), ..Default::default() };
+            let batch = v1::WriteBatch { writes: ops.iter().map(part).collect() };
+            match self.write(Op::Batch(batch)).await.map_err(explained) {
+                Err(CallError::Refused { coded, .. }) if coded.code == "too_old" => {}
+                answer => return answer,
+            }
+        }
+        self.write_each(ops).await
+    }
+
+    /// Several writes come here only for 88f832cc and earlier releases, and until an upgrade from
+    /// them is finished.
+    async fn write_each(&mut self, ops: Vec<Op>) -> Result<v1::WriteReply, CallError> {
+        // Give up a node's data only if that is what keeps the node.
+        if let [_, .., removal @ Op::NodeRemove(_)] = &ops[..] {
+            match self.write(removal.clone()).await {
+                Err(CallError::Refused { coded, .. }) if coded.code == "has_volumes" => {}
+                answer => return answer,
+            }
+        }
+        let mut reply = v1::WriteReply::default();
+        for op in ops {
+            reply = self.write(op).await.map_err(explained)?;
+        }
+        Ok(reply)
+    }
+}
