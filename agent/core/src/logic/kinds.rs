@@ -120,3 +120,9 @@ pub(crate) const SCOPES: u32 = 9;
 pub(crate) const POLL_SIGNALS: u32 = 9;
 /// Volumes can have mirrors, and nodes say whether they can keep them.
 pub(crate) const MIRRORS: u32 = 9;
+
+/// A change touches only what it names: a start runs the declared version, an undo reverts one
+/// apply, and a rollback goes to a version that has worked.
+pub(crate) const NAMED_CHANGES: u32 = 10;
+/// A declared SIGTERM overrides the stop signal of the image.
+pub(crate) const DECLARED_SIGTERM: u32 = 10;

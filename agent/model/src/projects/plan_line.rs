@@ -42,6 +42,8 @@ coded! {
         /// The service has data in `volume`, and would begin on `new`: a volume that does not exist
         /// yet, or a path of its node.
         VolumeLeft = "volume_left" { volume: String, service: String, new: String },
+        /// The service would begin to write to `volume` beside `orphan`, which is no longer declared.
+        VolumeShared = "volume_shared" { volume: String, service: String, orphan: String },
         VolumeMerged = "volume_merged" { volume: String, into: String, below: String },
         VolumeResized = "volume_resized" { volume: String, from: Option<u64>, to: Option<u64>, restarts: bool },
         DiskDeclared = "disk_declared" { volume: String, gib: u32 },
@@ -103,6 +105,7 @@ impl PlannedChange {
             CopiesChanged { .. } => "backups of volumes".into(),
             VolumeCopiesChanged { volume, .. }
             | VolumeLeft { volume, .. }
+            | VolumeShared { volume, .. }
             | VolumeMerged { volume, .. }
             | VolumeResized { volume, .. }
             | DiskDeclared { volume, .. } => {
@@ -188,6 +191,10 @@ impl PlannedChange {
             VolumeLeft { volume, service, new } => format!(
                 "{service} LEAVES this data behind, and begins on the new volume `{new}`; to take \
                  it along, first run `disco volume rename {volume} {new}`"
+            ),
+            VolumeShared { service, orphan, .. } => format!(
+                "{service} and {orphan} would BOTH write to it, and {orphan} is no longer \
+                 declared; `disco up --remove-orphans` removes it first"
             ),
             VolumeMerged { into, below, .. } => {
                 format!(

@@ -9,7 +9,7 @@ use crate::{
         service::ServiceSpec,
     },
 };
-use alloc::{string::String, vec::Vec};
+use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// What has begun the newest update of a service, and so what is taken back if it fails.
@@ -49,6 +49,47 @@ pub struct FailedVersion {
     pub task: Option<String>,
     #[n(5)]
     pub is_of_commit: bool,
+}
+
+/// What a version did when it first took effect.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct VersionEffect {
+    /// The services that it has added, changed or removed.
+    #[n(0)]
+    pub changed: PriorServices,
+    /// A fingerprint of each service's spec and Compose secrets. A service that the version does not
+    /// concern keeps that of the version before.
+    #[n(1)]
+    pub services: BTreeMap<String, u64>,
+    /// A fingerprint of all else that it has declared.
+    #[n(2)]
+    pub rest: u64,
+    /// It names some services, and declares them as the version before did. So it has only started
+    /// them, as `disco run` does.
+    #[n(3)]
+    pub only_starts: bool,
+    /// It was applied again after its updates had ended. That apply has only undone changes by hand,
+    /// so its failure is no reason to leave the version.
+    #[n(4)]
+    pub is_applied_again: bool,
+}
+
+/// By the services' full names.
+pub type PriorServices = BTreeMap<String, PriorService>;
+
+/// What an undo must know about a service, beyond what the earlier version declares.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PriorService {
+    /// The `ServiceRecord::version` to go back to.
+    #[n(0)]
+    pub version: Option<u64>,
+    #[n(1)]
+    pub replicas_by_hand: Option<u32>,
+    #[n(2)]
+    pub was_stopped: bool,
+    /// The apply has removed it.
+    #[n(3)]
+    pub is_removed: bool,
 }
 
 /// Why a service stays on its new image although it should go back.

@@ -10,6 +10,7 @@ use alloc::{
     collections::{BTreeMap, BTreeSet},
     format,
     string::String,
+    vec::Vec,
 };
 use minicbor::{Decode, Encode};
 
@@ -23,6 +24,11 @@ pub struct VersionScope {
     pub only: BTreeSet<String>,
     /// These stay as they are if the script does not declare them.
     pub stay: BTreeSet<String>,
+    /// These are removed if the script does not declare them, although `only` lacks them.
+    pub removed: BTreeSet<String>,
+    /// The version also concerns the services that those of `only` need. Only plans have this: a
+    /// stored version names them all, so that each release reads it alike.
+    pub adds_dependencies: bool,
     /// The services of `only` wait for no other service.
     pub ignores_order: bool,
     /// A tag that a service of the project runs is not looked up again.
@@ -55,6 +61,8 @@ impl VersionScope {
             match word {
                 "only" => _ = scope.only.insert(rest.to_owned()),
                 "stay" => _ = scope.stay.insert(rest.to_owned()),
+                "remove" => _ = scope.removed.insert(rest.to_owned()),
+                "add-dependencies" => scope.adds_dependencies = true,
                 "network" => _ = scope.networks.insert(rest.to_owned()),
                 "volume" => _ = scope.volumes.insert(rest.to_owned()),
                 "ignore-order" => scope.ignores_order = true,
@@ -72,13 +80,18 @@ impl VersionScope {
         let sets = [
             ("only", &self.only),
             ("stay", &self.stay),
+            ("remove", &self.removed),
             ("network", &self.networks),
             ("volume", &self.volumes),
         ];
         let names = sets
             .into_iter()
             .flat_map(|(word, names)| names.iter().map(move |name| format!("{word} {name}\n")));
-        let flags = [("ignore-order\n", self.ignores_order), ("keep-images\n", self.keeps_images)];
+        let flags = [
+            ("ignore-order\n", self.ignores_order),
+            ("keep-images\n", self.keeps_images),
+            ("add-dependencies\n", self.adds_dependencies),
+        ];
         let flags =
             flags.into_iter().filter(|(_, is_set)| *is_set).map(|(line, _)| line.to_owned());
         names
@@ -89,19 +102,33 @@ impl VersionScope {
 
     /// Whether a service stays as it is, given that the narrowed declaration lacks it.
     pub fn leaves(&self, service: &str) -> bool {
-        !self.only.is_empty() || self.stay.contains(service)
+        !self.only.is_empty() && !self.removed.contains(service) || self.stay.contains(service)
     }
 
     /// Drops the declared services that the version does not concern, so that their images and
-    /// files are not needed.
-    pub fn narrow(&self, services: &mut BTreeMap<String, ServiceSpec>) {
-        services.retain(|name, _| self.only.is_empty() || self.only.contains(name));
+    /// files are not needed. Returns their names.
+    pub fn narrow(&self, services: &mut BTreeMap<String, ServiceSpec>) -> BTreeSet<String> {
+        let mut chosen = self.only.clone();
+        let mut open = Vec::from_iter(self.only.iter().map(String::as_str));
+        while self.adds_dependencies
+            && let Some(name) = open.pop()
+        {
+            let Some(spec) = services.get(name) else { continue };
+            let needed =
+                spec.awaited().chain(spec.restart_with.iter().flatten().map(String::as_str));
+            open.extend(needed.filter(|other| chosen.insert((*other).to_owned())));
+        }
+        let left_out = services
+            .extract_if(.., |name, _| !chosen.is_empty() && !chosen.contains(name))
+            .map(|(name, _)| name)
+            .collect();
         for spec in services.values_mut().filter(|_| self.ignores_order) {
             let is_concerned = |name: &String, _: &mut WaitCondition| self.only.contains(name);
             spec.after.iter_mut().for_each(|after| after.retain(is_concerned));
             spec.after.take_if(|after| after.is_empty());
             spec.restart_with = None;
         }
+        left_out
     }
 }
 
@@ -121,6 +148,8 @@ mod tests {
         let scope = VersionScope {
             only,
             stay,
+            removed: one("old"),
+            adds_dependencies: true,
             ignores_order: true,
             keeps_images: true,
             networks,

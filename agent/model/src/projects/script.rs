@@ -4,7 +4,7 @@ use super::{
     builds::BuildOptions,
     permissions::Permissions,
     project::ProjectName,
-    rollback::FailedVersion,
+    rollback::{FailedVersion, PriorServices, VersionEffect},
     scope,
     scope::{UntouchedServices, VersionScope},
     secret::GeneratedSecrets,
@@ -86,6 +86,9 @@ pub struct ModuleSet {
     /// 9). They are encrypted, because a default or a label in them may be the value of a secret.
     #[n(16)]
     pub sources: Option<minicbor::bytes::ByteVec>,
+    /// Kind 10.
+    #[n(20)]
+    pub effect: Option<Box<VersionEffect>>,
 }
 
 impl ModuleSet {
@@ -155,6 +158,10 @@ pub struct ScriptRecord {
     /// See [`Declaration::generated_secrets`].
     #[n(17)]
     pub generated_secrets: Option<GeneratedSecrets>,
+    /// The services that the return to `version` concerns; after an undo, those that it has left
+    /// out. `None`: all (kind 10).
+    #[n(20)]
+    pub return_scope: Option<PriorServices>,
 }
 
 impl ScriptRecord {
@@ -194,7 +201,18 @@ impl ScriptRecord {
         self.numbered().find(|(known, _)| *known == number).map(|(_, set)| set)
     }
 
-    /// The number of the version that a rollback from `set` returns to.
+    /// `set`, and the stored versions that were in force before it, newest first.
+    pub fn lineage<'a>(&'a self, set: &'a ModuleSet) -> impl Iterator<Item = &'a ModuleSet> {
+        core::iter::successors(Some(set), |set| {
+            let mut stored = self.sets.iter().rev().filter(|older| older.number.is_some());
+            stored.find(|older| {
+                older.number == set.previous
+                    || older.number < set.previous && older.was_in_force.is_some()
+            })
+        })
+    }
+
+    /// The number of the version before `set`. A rollback begins its search there.
     pub fn previous_of(&self, set: &ModuleSet) -> Option<u32> {
         // `disco apply || disco apply --rollback` must not go back twice.
         if set.version == self.version
@@ -218,7 +236,7 @@ impl ScriptRecord {
         }
     }
 
-    /// The version that a rollback returns to.
+    /// The version before the current one.
     pub fn before(&self) -> Option<&ModuleSet> {
         self.with_number(self.previous_of(self.current()?)?)
     }
@@ -426,6 +444,8 @@ pub struct ScriptReport {
     /// The option `build` as JSON, by the name of its image as in `Declaration::local_images`. Only
     /// `disco` needs it, so it is not stored.
     pub builds: BTreeMap<String, String>,
+    /// The declared services that the version does not concern, by their names in the project.
+    pub left_out: BTreeSet<String>,
     pub registrations: Vec<HookRegistration>,
     /// Numbers of the `every` timers that the script has stopped with `stop()`. They do not fire
     /// again after this call.

@@ -96,8 +96,8 @@ pub struct VersionView {
     pub standing: VersionStatus,
     /// The last apply or rollback has chosen it.
     pub is_current: bool,
-    /// The version that was in force when this one was applied. The next three fields name what
-    /// differs from it.
+    /// The version that was in force when this one was applied; for the current one, that to which
+    /// a rollback leads. The next three fields name what differs from it.
     pub previous: Option<u32>,
     /// The modules, and the files and folders that containers mount.
     pub files: Vec<String>,

@@ -89,6 +89,10 @@ pub struct ServiceSpec {
     /// Number of the signal that asks the process to end (default SIGTERM, 15).
     #[n(3)]
     pub stop_signal: u32,
+    /// `Some(true)`: SIGTERM is declared, so it overrides the stop signal of the image, as any other
+    /// `stop_signal` does (kind 10).
+    #[n(50)]
+    pub declares_sigterm: Option<bool>,
     /// If the process has not ended this long after the signal, it is killed.
     #[n(4)]
     pub stop_timeout_ms: u64,
@@ -197,6 +201,7 @@ impl Default for ServiceSpec {
             log_bytes_max: None,
             user: None,
             stop_signal: 15,
+            declares_sigterm: None,
             stop_timeout_ms: 10_000,
             env: BTreeMap::new(),
             replicas: Replicas::Count(1),
@@ -246,6 +251,9 @@ impl ServiceSpec {
     /// The kind of a log command that contains this spec: the newest kind that introduced a field
     /// that is set here.
     pub fn kind(&self) -> u32 {
+        if self.declares_sigterm.is_some() {
+            return 10;
+        }
         let mut routes = self.public.iter().flat_map(|public| public.routes.iter().flatten());
         if self.on_volunteers.is_some()
             || self.deploy.as_ref().is_some_and(|source| source.is_of_kind_9())
@@ -535,6 +543,7 @@ impl ServiceSpec {
             log_bytes_max,
             user,
             stop_signal,
+            declares_sigterm,
             stop_timeout_ms,
             env,
             replicas: _,
@@ -576,6 +585,7 @@ impl ServiceSpec {
             (true, None) => "start-first",
             (false, _) => "stop-first",
         };
+        let overrides = if declares_sigterm.is_some() { ", not the image's" } else { "" };
         let mut options = vec![
             option("command", command),
             option("cwd", cwd.clone()),
@@ -600,7 +610,7 @@ impl ServiceSpec {
             option("restart.backoff", [units::duration(restart.backoff_ms)]),
             option("restart.max", restart.max.map(|max| max.to_string())),
             option("restart.with", restart_with.clone().unwrap_or_default()),
-            option("stop.signal", [signal_name(*stop_signal)]),
+            option("stop.signal", [signal_name(*stop_signal) + overrides]),
             option("stop.timeout", [units::duration(*stop_timeout_ms)]),
             option("update.order", [order.to_owned()]),
             option("update.before", before.clone().unwrap_or_default()),
@@ -666,6 +676,7 @@ impl ServiceSpec {
             on_volunteers: None,
             ports: s.ports.iter().map(|port| PortSpec { scope: None, ..port.clone() }).collect(),
             stop_signal: 0,
+            declares_sigterm: None,
             stop_timeout_ms: 0,
             restart: RestartSpec { policy: RestartPolicy::Always, backoff_ms: 0, max: None },
             grace_ms: 0,

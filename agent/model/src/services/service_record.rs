@@ -85,6 +85,10 @@ pub struct ServiceRecord {
     /// Set from `disco stop` until the service runs again (kind 8).
     #[n(31)]
     pub halt: Option<ManualStop>,
+    /// Its version when it last started after a stop. No older one starts again, because the data
+    /// may have been migrated meanwhile (kind 10).
+    #[n(40)]
+    pub resumed_version: Option<u64>,
     /// See `ServiceSpec::deploy`.
     #[n(18)]
     pub deploy: Option<Box<DeployRecord>>,
@@ -117,6 +121,11 @@ pub enum Rollout {
 impl ServiceRecord {
     pub fn spec(&self) -> &ServiceSpec {
         self.specs.get(&self.version).expect("the newest version's spec is always kept")
+    }
+
+    /// Whether a new task may have this version.
+    pub fn may_start(&self, version: u64) -> bool {
+        self.specs.contains_key(&version) && Some(version) >= self.resumed_version
     }
 
     /// The spec of `last_completed`.

@@ -27,14 +27,13 @@ const NAMES: [(&str, u32); 12] = [
 /// How many threads of a process to look at.
 const THREADS_MAX: usize = 64;
 
-/// Returns the signal with which to stop this task. If `asked` is the default (SIGTERM) and the
-/// image names its own stop signal, the image's signal is used.
+/// Returns the signal with which to stop this task. The image's own stop signal takes the place of
+/// SIGTERM, unless the service has declared that.
 pub(crate) fn to_end(task: &TaskFile, asked: i32) -> i32 {
-    let image = task
-        .image
-        .as_ref()
-        .filter(|_| asked == SIGTERM)
-        .and_then(|image| parse(&image.stop_signal));
+    if asked != SIGTERM || task.order.spec.declares_sigterm.is_some() {
+        return asked;
+    }
+    let image = task.image.as_ref().and_then(|image| parse(&image.stop_signal));
     image.and_then(|signal| i32::try_from(signal).ok()).unwrap_or(asked)
 }
 

@@ -63,7 +63,11 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     }
     spec.env_secrets = (!secrets.is_empty()).then_some(secrets);
     if let Some(stop) = fields.inner("stop", &["signal", "timeout"], &[])? {
-        spec.stop_signal = stop.read("signal", signal)?.unwrap_or(spec.stop_signal);
+        if let Some(signal) = stop.read("signal", signal)? {
+            let is_container = fields.get("image").or(fields.get("build")).is_some();
+            spec.declares_sigterm = (is_container && signal == spec.stop_signal).then_some(true);
+            spec.stop_signal = signal;
+        }
         spec.stop_timeout_ms = stop.read("timeout", duration)?.unwrap_or(spec.stop_timeout_ms);
     }
     Ok(())

@@ -365,7 +365,7 @@ impl Runner {
                 report.builds = declared.builds;
                 let mut declaration = declared.declaration;
                 let scope = call.modules.scope();
-                scope.narrow(&mut declaration.services);
+                report.left_out = scope.narrow(&mut declaration.services);
                 if let Some(name) = declaration
                     .backups
                     .iter()

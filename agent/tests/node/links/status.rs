@@ -81,6 +81,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         migration: None,
         failed_migration: None,
         halt: None,
+        resumed_version: None,
         unmigrated: None,
         deploy: None,
         last_node: None,

@@ -185,7 +185,31 @@ async fn send(
     client.plan(modules.request(project)).await.map_err(|e| e.failure("cannot plan").into_no())
 }
 
-fn checked(reply: v1::PlanReply, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+/// These services and those that they need, by their names in the project. Fails if the cluster
+/// would refuse one of them.
+pub async fn with_dependencies(
+    session: &mut ClusterSession,
+    modules: &Modules,
+    names: Vec<String>,
+) -> Result<Vec<String>, Failure> {
+    let project = session.project()?;
+    let mut modules = modules.clone();
+    modules.choose(names, true);
+    modules.scope.adds_dependencies = true;
+    let planned = ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
+    Ok(planned.chosen.keys().map(|name| project.short_name(name).into_owned()).collect())
+}
+
+fn checked(mut reply: v1::PlanReply, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+    // The cluster does not see the other profiles of a Compose file, whose services are no orphans.
+    reply.changes.retain(|change| {
+        match change.coded.as_ref().and_then(|coded| PlannedChange::read(&coded.into())) {
+            Some(PlannedChange::VolumeShared { orphan, .. }) => {
+                !modules.stack_services.contains_key(&orphan)
+            }
+            _ => true,
+        }
+    });
     if !modules.scope.only.is_empty() && !reply.knows_scopes {
         let failure = Failure::negative("this cluster takes only all services at once")
             .coded(ErrorCode::own(NO_SCOPES));

@@ -131,9 +131,13 @@ async fn declared(
         ));
         return Ok(None);
     }
+    modules.choose([name.clone()], false);
+    modules.check_protections(out, |_| false)?;
     if let Some(needs) = needs.filter(|needs| !wish.no_deps && !needs.after.is_empty()) {
-        others.choose(needs.after, true);
         others.scope.keeps_images = true;
+        // A run that is refused must have started nothing.
+        plan::with_dependencies(session, &others, vec![name]).await?;
+        others.choose(needs.after, true);
         apply::run_with(
             session,
             others,
@@ -142,8 +146,6 @@ async fn declared(
         )
         .await?;
     }
-    modules.choose([name], false);
-    modules.check_protections(out, |_| false)?;
     let planned = plan::ask_with_logins(&mut session.client, out, &project, &modules).await?;
     let files = LocalFiles::pack(&session.context, out, &planned, &mut modules).await?;
     let is_sent = send_changed(

@@ -32,6 +32,7 @@ pub use projects::{
     users::{note as users_note, user_changes},
 };
 pub(crate) use projects::{
+    changes::shared_with_orphans,
     exposure::{dead_links, not_restored, on_volunteers, unprotected_ports},
     interruptions::interruptions,
 };

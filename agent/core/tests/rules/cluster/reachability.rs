@@ -159,6 +159,7 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         migration: None,
         failed_migration: None,
         halt: None,
+        resumed_version: None,
         unmigrated: None,
         deploy: None,
         last_node: None,

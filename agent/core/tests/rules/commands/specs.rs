@@ -153,6 +153,10 @@ pub fn spec_of_kind_9() -> ServiceSpec {
     spec
 }
 
+pub fn spec_of_kind_10() -> ServiceSpec {
+    ServiceSpec { declares_sigterm: Some(true), ..spec_of_kind_9() }
+}
+
 /// A spec that fills every field up to kind 7.
 pub fn spec_of_kind_7() -> ServiceSpec {
     ServiceSpec {
@@ -164,6 +168,7 @@ pub fn spec_of_kind_7() -> ServiceSpec {
         log_bytes_max: None,
         user: Some("web".into()),
         stop_signal: 2,
+        declares_sigterm: None,
         stop_timeout_ms: 5_000,
         env: texts("MODE"),
         replicas: Replicas::Count(1),

@@ -65,6 +65,7 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         migration: None,
         failed_migration: None,
         halt: None,
+        resumed_version: None,
         unmigrated: None,
         deploy: None,
         last_node: None,

@@ -9,7 +9,7 @@ use crate::{
     },
     cluster::{rollout, status_watch::StatusWatch},
     commands::{
-        projects::{apply, apply::ApplyStyle},
+        projects::{apply, apply::ApplyStyle, plan},
         session::ClusterSession,
     },
     folder::{context::Context, modules::Modules},
@@ -63,7 +63,7 @@ pub async fn run(
     }
     let project = session.project()?;
     let before = selection::status(&mut session, &[], false).await?;
-    let modules = modules(&session, &wish, &before)?;
+    let modules = modules(&mut session, &wish, &before).await?;
     // As with `disco bootstrap`, the first services of a cluster need no question.
     let is_empty = is_new && before.projects.iter().all(|project| project.version == 0);
     let asks = if wish.removes_orphans { apply::loses_data } else { is_weighty };
@@ -163,8 +163,8 @@ pub async fn run(
 }
 
 /// The folder's modules, with the scope of this command. `before`: the project's services.
-fn modules(
-    session: &ClusterSession,
+async fn modules(
+    session: &mut ClusterSession,
     wish: &UpArgs,
     before: &v1::Status,
 ) -> Result<Modules, Failure> {
@@ -176,23 +176,29 @@ fn modules(
     let of_stacks = before.services.iter().filter(|service| modules.is_of_stack(&project, service));
     let existing: Vec<String> =
         of_stacks.map(|service| project.short_name(&service.name).into_owned()).collect();
-    if !wish.services.is_empty() {
-        let names = wish
+    modules.scope.keeps_images = wish.keeps_images;
+    let is_whole = wish.services.is_empty();
+    let removes_orphans = wish.removes_orphans || wish.yes && is_whole;
+    for name in existing.into_iter().filter(|name| !modules.needs.contains_key(name)) {
+        // Another call may have other files or profiles.
+        if modules.stack_services.contains_key(&name) || !removes_orphans {
+            modules.scope.stay.insert(name);
+        } else if !is_whole {
+            modules.scope.removed.insert(name);
+        }
+    }
+    if !is_whole {
+        let mut names = wish
             .services
             .iter()
             .chain(&wish.exit_code_from)
             .map(|name| modules.service(name))
             .collect::<Result<Vec<_>, _>>()?;
-        modules.choose(names, !wish.no_deps);
-    }
-    modules.scope.keeps_images = wish.keeps_images;
-    for name in
-        existing.into_iter().filter(|name| !modules.needs.contains_key(name)).collect::<Vec<_>>()
-    {
-        // Another call may have other files or profiles.
-        if modules.stack_services.contains_key(&name) || !(wish.removes_orphans || wish.yes) {
-            modules.scope.stay.insert(name);
+        // Only the cluster runs cluster.js, and so knows what its services need.
+        if !wish.no_deps && names.iter().any(|name| !modules.needs.contains_key(name)) {
+            names = plan::with_dependencies(session, &modules, names).await?;
         }
+        modules.choose(names, !wish.no_deps);
     }
     for orphan in
         modules.scope.stay.iter().filter(|name| !modules.stack_services.contains_key(*name))

@@ -71,9 +71,7 @@ pub fn changes(
     let merges = state.merges_for(project, declaration);
     let kept = KeptData::new(state, project, declaration, &merges);
     let mut left = Vec::new();
-    for (name, spec) in
-        declaration.services.iter().filter(|(name, _)| is_return || !declaration.leaves(name))
-    {
+    for (name, spec) in declaration.services.iter().filter(|(name, _)| !declaration.leaves(name)) {
         let new = new_data(state, name, spec, &merges);
         let empty = earlier_data(state, project, &new);
         left.extend(kept.left_volumes(name, &new));
@@ -229,6 +227,34 @@ pub fn changes(
         changes.push(PlannedChange::DiskDeclared { volume: short(name), gib: *gib });
     }
     changes
+}
+
+/// Finds the services that would begin to write to a volume of an orphan, as after a renaming. An
+/// orphan stays although the script does not declare it. `left_out`: see `ScriptReport::left_out`.
+pub(crate) fn shared_with_orphans(
+    state: &State,
+    project: &ProjectName,
+    declaration: &Declaration,
+    left_out: &BTreeSet<String>,
+) -> Vec<PlannedChange> {
+    let short = |name: &str| project.short_name(name).into_owned();
+    let (untouched, named): (Vec<_>, Vec<_>) =
+        declaration.services.iter().partition(|(name, _)| declaration.leaves(name));
+    let mut lines = Vec::new();
+    for (orphan, old) in untouched.iter().filter(|(name, _)| !left_out.contains(&short(name))) {
+        for (name, spec) in &named {
+            let before = state.services.get(*name).map(|known| known.spec().written());
+            let new = &spec.written() - &before.unwrap_or_default();
+            lines.extend(new.intersection(&old.written()).map(|volume| {
+                PlannedChange::VolumeShared {
+                    volume: project.short_volume_name(volume).into_owned(),
+                    service: short(name),
+                    orphan: short(orphan),
+                }
+            }));
+        }
+    }
+    lines
 }
 
 /// Says what happens to the tasks if only links or networks concern them.

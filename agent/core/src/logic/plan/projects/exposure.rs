@@ -168,11 +168,16 @@ pub(in crate::logic::plan) fn secrets(
         }
     }
     let before = state.script_of(project).and_then(|script| script.in_force()?.secrets.as_ref());
-    for (name, secret) in before
-        .into_iter()
-        .flatten()
-        .filter(|(name, _)| set.secrets.as_ref().is_some_and(|now| !now.contains_key(*name)))
-    {
+    // A version lacks the secrets of the services that it does not concern.
+    let untouched = declaration.services.iter().filter(|(name, _)| declaration.leaves(name));
+    let kept: BTreeSet<&str> = untouched.flat_map(|(_, spec)| spec.secrets()).collect();
+    let is_whole = set.scope().only.is_empty();
+    let is_dropped = |name: &str| {
+        is_whole
+            && !kept.contains(name)
+            && set.secrets.as_ref().is_some_and(|now| !now.contains_key(name))
+    };
+    for (name, secret) in before.into_iter().flatten().filter(|(name, _)| is_dropped(name)) {
         lines.entry(&secret.stack).or_default().removed.push(name.clone());
     }
     let line = |(stack, Line { added, changed, by_hand, removed, restarts }): (&String, Line)| {
@@ -296,8 +301,8 @@ pub(crate) fn not_restored(
                 .into(),
         );
     }
-    let names =
-        declaration.services.values().filter_map(|spec| Some(&spec.container.as_ref()?.image.name));
+    let declared = declaration.services.iter().filter(|(name, _)| !declaration.leaves(name));
+    let names = declared.filter_map(|(_, spec)| Some(&spec.container.as_ref()?.image.name));
     let unknown =
         names.filter(|name| set.images.as_ref().is_none_or(|known| !known.contains_key(*name)));
     let unknown: BTreeSet<&String> = unknown.collect();

@@ -295,8 +295,7 @@ impl<'a> ServicePlan<'a> {
                 .is_some_and(|old| state.changed_volumes(&service.name, old).is_empty())
         };
         let earlier = || older.or_else(|| service.last_completed.filter(may_start_again));
-        let target =
-            if stopped { earlier().filter(|v| service.specs.contains_key(v)) } else { None };
+        let target = if stopped { earlier().filter(|v| service.may_start(*v)) } else { None };
         let target = target.unwrap_or(service.version);
         // Two tasks in one network would need the same ports.
         let stops_first = !service.spec().update.start_first

@@ -141,7 +141,9 @@ impl State {
         let own = self.secrets_of(project).filter(|(name, _)| !wanted.contains_key(*name));
         let mut left: BTreeMap<&str, &SecretRecord> =
             own.filter(|(_, record)| record.stack().is_some()).collect();
-        if left.is_empty() {
+        // A version that names services has only their secrets.
+        let is_partial = |set: &ModuleSet| set.effect.is_some() && !set.scope().only.is_empty();
+        if left.is_empty() || script.in_force().is_some_and(is_partial) {
             return BTreeSet::new();
         }
         let present: BTreeSet<&String> = wanted.values().map(|secret| &secret.stack).collect();

@@ -7,6 +7,7 @@ pub(super) mod kv;
 pub(super) mod permissions;
 pub(super) mod previews;
 pub(super) mod records;
+pub(super) mod returns;
 pub(super) mod scopes;
 pub(super) mod script;
 pub(super) mod secrets;

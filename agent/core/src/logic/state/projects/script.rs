@@ -56,6 +56,11 @@ impl State {
             SecretChanges::default()
         };
         let is_return = new_modules && script.is_return.is_some();
+        let mut return_scope = if is_return { script.return_scope.clone() } else { None };
+        if is_undo && let Some(scope) = &mut return_scope {
+            // What a person has removed since the apply stays away.
+            scope.retain(|name, prior| prior.is_removed || self.services.contains_key(name));
+        }
         let is_admins_return = script.is_return.is_some() && script.return_rights.is_none();
         if !repeated
             && let Err(why) =
@@ -81,18 +86,21 @@ impl State {
             declaration.images().map(|(name, digest)| (name.clone(), digest)).collect();
         let images = (!images.is_empty()).then_some(images);
         let before = self.services_before(project);
-        if new_modules && !is_return {
+        if is_return {
+            self.narrow_return(project, return_scope.as_ref(), &mut declaration, &mut secrets);
+        } else if new_modules {
             self.note_updated_images(project);
+            self.record_untouched(project, &declaration);
+            if self.allows(kinds::NAMED_CHANGES) {
+                self.record_effect(project, &declaration, &secrets);
+            }
         }
         let mut stay = if is_undo {
             self.limit_undo(project, &mut declaration, &mut secrets)
         } else {
             Default::default()
         };
-        if new_modules && !is_return {
-            self.record_untouched(project, &declaration);
-        }
-        let untouched = declaration.untouched.clone().filter(|_| !is_return).unwrap_or_default();
+        let untouched = declaration.untouched.clone().unwrap_or_default();
         stay.extend(untouched.iter().cloned());
         if new_modules {
             self.record_in_force(project, images.clone().unwrap_or_default());
@@ -131,9 +139,17 @@ impl State {
                     service.went_back = None;
                 }
             }
-            if is_return { self.return_to_spec(name, spec) } else { self.set_spec(name, spec) }
+            if is_return {
+                self.return_to_spec(name.clone(), spec);
+                if let Some(prior) = return_scope.as_ref().and_then(|scope| scope.get(&name)) {
+                    self.restore_by_hand(&name, *prior);
+                }
+            } else {
+                self.set_spec(name, spec);
+            }
         }
-        if new_modules {
+        // Only a person starts what a person has stopped.
+        if new_modules && !(is_undo && self.allows(kinds::NAMED_CHANGES)) {
             let concerned = self
                 .services
                 .keys()
@@ -157,7 +173,7 @@ impl State {
         }
         self.replace_resized(&sizes);
         if new_modules {
-            self.note_origins(project, &before);
+            self.note_origins(project, &before, &untouched);
         }
         self.event(
             "script.reloaded",
@@ -229,7 +245,9 @@ impl State {
         set.rights.into_iter().try_for_each(|rights| {
             self.check_rights(project, declaration, rights, is_admins_return)
         })?;
-        self.check_after(project, &declaration.services)?;
+        // A service that stays as it is may wait for one that `disco down` has removed.
+        let is_exempt = |name: &str| self.allows(kinds::NAMED_CHANGES) && declaration.leaves(name);
+        self.check_after(project, &declaration.services, &is_exempt)?;
         self.check_public(project, &declaration.services)?;
         self.check_ports(project, &declaration.services)?;
         self.check_disks(project, declaration)?;

@@ -1,7 +1,7 @@
 //! The stored versions of a project (`disco_model::projects::version`): `disco apply`,
 //! `apply --rollback` and `disco history`.
 
-use super::records::no_project;
+use super::{records::no_project, returns::last_working};
 use crate::logic::{
     kinds,
     state::{State, apply::CommandOutcome, events::bounded},
@@ -75,6 +75,7 @@ impl State {
         let is_new = add(script, set);
         (script.version, script.is_return, script.return_rights) = (index, None, None);
         script.failed = None;
+        script.return_scope = None;
         // The error came from the previous modules, so clear it.
         script.error.clear();
         if is_new && is_by_hand {
@@ -189,7 +190,8 @@ impl State {
         }
     }
 
-    /// The version that a rollback returns to: the one with this number, or else the previous one.
+    /// The version that a rollback returns to: the one with this number, or else the last one
+    /// that differs and has worked.
     pub(crate) fn rollback_target(
         &self,
         project: &ProjectName,
@@ -200,11 +202,15 @@ impl State {
             Some(version) => script
                 .with_number(version)
                 .ok_or_else(|| CommandOutcome::because(RefusalReason::NoVersion { version })),
-            None => script.before().ok_or_else(|| {
-                CommandOutcome::refused(
-                    "not_found",
-                    "there are no earlier modules to go back to".into(),
-                )
+            None => self.way_back(script).ok_or_else(|| {
+                let why = match script.before() {
+                    None => "there are no earlier modules to go back to",
+                    Some(_) => {
+                        "each earlier version has failed, or equals this one; `disco history` \
+                                lists them, and `disco apply --rollback NUMBER` chooses one"
+                    }
+                };
+                CommandOutcome::refused("not_found", why.into())
             }),
         }
     }
@@ -243,8 +249,8 @@ impl State {
         number: Option<u32>,
         rights: Option<Permissions>,
     ) -> CommandOutcome {
-        let version = match self.rollback_target(project, number) {
-            Ok(set) => set.version,
+        let (version, scope) = match self.rollback_target(project, number) {
+            Ok(set) => (set.version, self.rollback_scope(project, set.number)),
             Err(refused) => return refused,
         };
         let is_return = self.allows(kinds::VERSIONS).then_some(true);
@@ -254,6 +260,7 @@ impl State {
         }
         (script.version, script.is_return, script.return_rights) = (version, is_return, rights);
         script.failed = None;
+        script.return_scope = scope;
         script.error.clear();
         self.call_leader_again(project);
         self.adopt_rules_of_kind_8(project);
@@ -314,7 +321,8 @@ impl State {
                 }
                 _ => VersionStatus::Failed,
             };
-            let previous = script.previous_of(set);
+            let way_back = if is_current { self.way_back(script) } else { None };
+            let previous = way_back.and_then(|set| set.number).or(script.previous_of(set));
             let [files, images, secrets] = previous
                 .filter(|previous| *previous != number)
                 .or(set.previous)
@@ -366,7 +374,12 @@ fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
         .current()
         .filter(|_| script.error.is_empty())
         .and_then(|current| current.number));
-    let needed = [set.number, set.previous];
+    let mut needed = vec![set.number, set.previous];
+    if set.kind >= Some(kinds::NAMED_CHANGES) {
+        // A rollback may skip the version in force, and those that have only started services.
+        let candidates = [script.in_force(), Some(&set)].into_iter().flatten();
+        needed.extend(candidates.map(|from| last_working(script, from)?.number));
+    }
     script.sets.push_back(set);
     while script.sets.len() > VERSIONS_KEPT
         || codec::encoded_len(&script.sets) > VERSIONS_BYTES_KEPT
@@ -413,6 +426,11 @@ fn is_same(known: &ModuleSet, new: &ModuleSet) -> bool {
     // An earlier `disco` names no images. They are looked up again, and may be others.
     let has_images = known.images.iter().flatten().eq(new.images.iter().flatten());
     has_secrets && has_images && changed_files(known, new).is_empty()
+}
+
+/// Whether they differ in more than their scopes.
+pub(super) fn has_other_content(old: &ModuleSet, new: &ModuleSet) -> bool {
+    differences(&ProjectName::FIRST, old, new).iter().any(|names| !names.is_empty())
 }
 
 /// The files, images and secrets that differ.

@@ -108,8 +108,9 @@ impl State {
             let mut all: BTreeMap<String, ServiceSpec> =
                 own.map(|service| (service.name.clone(), service.spec().clone())).collect();
             all.insert(name.clone(), spec.clone());
-            if let Err(why) =
-                self.check_after(project, &all).and_then(|()| self.check_public(project, &all))
+            if let Err(why) = self
+                .check_after(project, &all, &|_| false)
+                .and_then(|()| self.check_public(project, &all))
             {
                 return CommandOutcome::refused("invalid", why);
             }
@@ -182,6 +183,7 @@ impl State {
                     migration,
                     failed_migration: None,
                     halt: None,
+                    resumed_version: None,
                     unmigrated: None,
                     last_node: None,
                     deploy: None,

@@ -35,11 +35,15 @@ pub(in crate::logic::state) enum Attempt {
 }
 
 impl State {
-    /// Drops the options of kind 9 that the script of `set` did not have when it was applied,
+    /// Drops the newer options that the script of `set` did not have when it was applied,
     /// although it may have the same words.
     pub fn keep_update_rules(&self, set: Option<&ModuleSet>, spec: &mut ServiceSpec) {
         if !self.allows(kinds::FAILED_UPDATES) || set.is_some_and(|set| set.kind.is_none()) {
             (spec.update.shares_data, spec.update.written_rollback) = (None, None);
+        }
+        let kind = set.map_or(Some(self.kinds_allowed()), |set| set.kind);
+        if kind < Some(kinds::DECLARED_SIGTERM) {
+            spec.declares_sigterm = None;
         }
         if spec.data().next().is_none() {
             spec.update.shares_data = None;
@@ -72,7 +76,7 @@ impl State {
         };
         let spec = service.spec();
         let project = ProjectName::of(name);
-        let (goes_back, takes_change_back, task) = match attempt {
+        let (mut goes_back, takes_change_back, task) = match attempt {
             Attempt::Failed { task } => (spec.goes_back(), spec.takes_change_back(), task),
             Attempt::Waited => (spec.update.rollback, spec.update.rollback, None),
         };
@@ -80,8 +84,7 @@ impl State {
             service.completed_spec().map(|old| self.changed_volumes(name, old)).unwrap_or_default();
         let has_worked = service.last_completed.is_some();
         let is_same = service.completed_spec() == Some(spec);
-        let may_return =
-            goes_back && !is_same && changed.is_empty() && service.rollback_target().is_some();
+        let can_return = !is_same && changed.is_empty() && service.rollback_target().is_some();
         self.keep_new_image(name, changed);
         match self.services.get(name).and_then(|service| service.origin.clone()) {
             Some(UpdateOrigin::Apply { number, is_new }) => {
@@ -103,7 +106,16 @@ impl State {
                 let is_newest = script.is_some_and(|script| {
                     script.applied == script.version || script.failed.is_some()
                 });
+                // So it does if the version in force has nothing to do with this update.
+                let is_unrelated = script.and_then(ScriptRecord::in_force).is_some_and(|set| {
+                    set.effect.as_ref().is_some_and(|effect| {
+                        effect.is_applied_again
+                            || set.number != Some(number) && !effect.changed.contains_key(name)
+                    })
+                });
+                goes_back |= is_unrelated && takes_change_back;
                 if takes_change_back
+                    && !is_unrelated
                     && (has_worked || (is_new && changes_others))
                     && target.is_some()
                     && is_newest
@@ -125,7 +137,7 @@ impl State {
             }
             _ => {}
         }
-        if may_return {
+        if goes_back && can_return {
             self.service_rollback(name);
             self.note_return(name, why.into());
         }
@@ -214,10 +226,12 @@ impl State {
             _ = set.failure.get_or_insert_with(|| bounded(why, EVENT_TEXT_BYTES_MAX * 2))
         });
         self.event("version.failed", project.name(), &format!("version {number}: {why}"));
+        let scope = self.undo_scope(project, target, service);
         self.return_to(project, target, rights);
-        self.script_mut(project)
-            .into_iter()
-            .for_each(|script| script.failed = Some(Box::new(failed.clone())));
+        if let Some(script) = self.script_mut(project) {
+            script.failed = Some(Box::new(failed));
+            script.return_scope = scope;
+        }
     }
 
     /// Whether the project's services must wait, because the version that they were getting is
@@ -241,7 +255,13 @@ impl State {
         let mut left_out = Vec::new();
         let updated_images =
             self.script_of(project).and_then(|script| script.current()?.updated_images.as_ref());
-        for (name, spec) in &mut declaration.services {
+        let untouched = match &declaration.untouched {
+            Some(names) if self.allows(kinds::NAMED_CHANGES) => names.clone(),
+            _ => BTreeSet::new(),
+        };
+        for (name, spec) in
+            declaration.services.iter_mut().filter(|(name, _)| !untouched.contains(*name))
+        {
             if let Some((container, digest)) =
                 spec.container.as_mut().zip(updated_images.and_then(|images| images.get(name)))
             {
@@ -284,8 +304,13 @@ impl State {
         }
         self.services
             .values_mut()
-            .filter(|service| project.owns(&service.name))
+            .filter(|service| project.owns(&service.name) && !untouched.contains(&service.name))
             .for_each(|service| service.changed_data = None);
+        if let Some(scope) =
+            self.script_mut(project).and_then(|script| script.return_scope.as_mut())
+        {
+            scope.retain(|name, _| stay.contains(name) || left_out.contains(name));
+        }
         changed.into_iter().for_each(|(name, volumes)| self.keep_new_image(&name, volumes));
         stay
     }
@@ -295,6 +320,7 @@ impl State {
         &mut self,
         project: &ProjectName,
         before: &BTreeMap<String, Before>,
+        untouched: &BTreeSet<String>,
     ) {
         let Some(script) = self.script_of(project).filter(|_| self.allows(kinds::FAILED_UPDATES))
         else {
@@ -302,6 +328,7 @@ impl State {
         };
         let number = script.number_in_force.filter(|_| script.is_return.is_none());
         let failed = script.failed.clone();
+        let spares_others = self.allows(kinds::NAMED_CHANGES);
         for service in self
             .services
             .values_mut()
@@ -309,6 +336,16 @@ impl State {
         {
             let before = before.get(&service.name);
             let is_changed = before.is_none_or(|before| before.version != service.version);
+            if spares_others && !is_changed && untouched.contains(&service.name) {
+                // The last undo is over, and after a return no apply is left to take back.
+                if service.origin.is_none() {
+                    service.went_back = None;
+                }
+                service.origin.take_if(|origin| {
+                    number.is_none() && matches!(origin, UpdateOrigin::Apply { .. })
+                });
+                continue;
+            }
             // A version whose update was not complete is nothing to go back to.
             let unfinished = before.and_then(|before| before.unfinished.clone());
             service.origin = number.and_then(|number| {

@@ -2,7 +2,10 @@
 //! keep their files and addresses.
 
 use super::declarations::no_service;
-use crate::logic::state::{State, apply::CommandOutcome};
+use crate::logic::{
+    kinds,
+    state::{State, apply::CommandOutcome},
+};
 use disco_model::{
     projects::project::ProjectName,
     services::{
@@ -93,6 +96,23 @@ impl State {
         }
         for (name, halt) in due {
             self.services.get_mut(name).into_iter().for_each(|service| service.halt = halt);
+            if halt.is_none() && self.allows(kinds::NAMED_CHANGES) {
+                self.resume_as_declared(name);
+            }
+        }
+    }
+
+    /// An update keeps old tasks so that the service stays up. A stopped service has nothing to
+    /// keep up, and a person may have migrated its data.
+    fn resume_as_declared(&mut self, name: &str) {
+        let Some(service) = self.services.get_mut(name) else { return };
+        let version = service.version;
+        service.resumed_version = Some(version);
+        let outdated = self
+            .tasks_of(name)
+            .filter(|task| task.wanted && task.version != version && !task.seen.state.ended());
+        for number in outdated.map(|task| task.number).collect::<Vec<_>>() {
+            self.give_up_task(number);
         }
     }
 

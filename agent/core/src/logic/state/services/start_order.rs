@@ -186,13 +186,14 @@ impl State {
         &self,
         project: &ProjectName,
         services: &BTreeMap<String, ServiceSpec>,
+        is_exempt: &dyn Fn(&str) -> bool,
     ) -> Result<(), String> {
         let others = self.services.values().filter(|service| !project.owns(&service.name));
         let others = others.map(|service| (service.name.as_str(), service.spec()));
         let all: BTreeMap<&str, &ServiceSpec> =
             services.iter().map(|(name, spec)| (name.as_str(), spec)).chain(others).collect();
         let short = |name: &str| project.short_name(name).into_owned();
-        for (name, spec) in services {
+        for (name, spec) in services.iter().filter(|(name, _)| !is_exempt(name)) {
             for (other, milestone) in spec.after.iter().flatten() {
                 let Some(awaited) = all.get(other.as_str()) else {
                     return Err(format!(

@@ -223,7 +223,7 @@ impl State {
         // While an update is stopped or is waiting for another service, missing copies are started
         // with the version from before the update.
         let rests = matches!(service.roll, Rollout::Stopped(_)) || self.is_held_back(service);
-        let kept = rests && service.specs.contains_key(&version);
+        let kept = rests && service.may_start(version);
         if version != service.version && !kept {
             return CommandOutcome::refused(
                 "stale",

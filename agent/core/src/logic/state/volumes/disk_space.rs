@@ -1,6 +1,6 @@
 //! The steps that make room on a node's disk, each with an event.
 
-use crate::logic::state::{State, apply::CommandOutcome};
+use crate::logic::state::{State, apply::CommandOutcome, projects::returns::last_working};
 use disco_model::{
     base::{digest::Digest, ids::NodeId, units::size},
     cluster::condition::DiskCleanupStep,
@@ -104,6 +104,9 @@ fn is_needed(script: &ScriptRecord, set: &ModuleSet) -> bool {
         .in_force()
         .and_then(|set| script.previous_of(set))
         .and_then(|number| script.with_number(number));
-    let needed = [script.current(), script.in_force(), script.before(), before, script.sets.back()];
+    let in_force = script.in_force().filter(|set| set.effect.is_some());
+    let working = in_force.and_then(|set| last_working(script, set));
+    let needed =
+        [script.current(), script.in_force(), script.before(), before, working, script.sets.back()];
     set.number.is_none() || needed.into_iter().flatten().any(|other| other.version == set.version)
 }

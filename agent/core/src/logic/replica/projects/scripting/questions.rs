@@ -226,12 +226,14 @@ impl Replica {
         let local_files = missing_files(project, &declared, state);
         let mut declared = declared.with_full_names(project);
         state.complete_version(project, set, set.rights, &mut declared);
-        let only = set.scope().only.into_iter().map(|name| project.full_name(&name));
-        let chosen = only
-            .filter(|name| !declared.leaves(name))
-            .filter_map(|name| Some((name.clone(), declared.services.get(&name)?.clone())));
+        let is_partial = !set.scope().only.is_empty();
+        let chosen = declared
+            .services
+            .iter()
+            .filter(|(name, _)| is_partial && !declared.leaves(name))
+            .map(|(name, spec)| (name.clone(), spec.clone()));
         let chosen = state.allows(kinds::SCOPES).then(|| chosen.collect());
-        let secrets = state.secret_changes(project, set, question.is_return);
+        let mut secrets = state.secret_changes(project, set, question.is_return);
         let checked = state.check_declaration(
             project,
             &declared,
@@ -263,13 +265,18 @@ impl Replica {
             .iter()
             .flat_map(|all| all.disks.values().copied())
             .fold(before, u32::max);
-        let of_return = if question.is_return {
-            plan::not_restored(state, project, &declared, set, &secrets)
+        let mut of_return = Vec::new();
+        let mut shared = Vec::new();
+        if question.is_return {
+            of_return = plan::not_restored(state, project, &declared, set, &secrets);
+            let scope = state.rollback_scope(project, set.number);
+            state.narrow_return(project, scope.as_ref(), &mut declared, &mut secrets);
         } else {
-            Vec::new()
-        };
+            shared = plan::shared_with_orphans(state, project, &declared, &report.left_out);
+        }
         ApplyPlan {
-            changes: plan::changes(state, project, &declared, set, question.is_return),
+            changes: [plan::changes(state, project, &declared, set, question.is_return), shared]
+                .concat(),
             users: self
                 .with_plan_input(|input| plan::user_changes(input, project, &declared))
                 .unwrap_or_default(),
