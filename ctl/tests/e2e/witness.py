@@ -40,6 +40,8 @@ class Witness:
     At `/cgi-bin/add?NUMBER` the site appends to its ledger and answers `stored`; `/cgi-bin/all` has the numbers, and then `end`.
     """
 
+    visit_pause = 0.5
+
     def __init__(self, addresses: Callable[[], Iterable[str]], problems: Callable[[], set[str]], limit: float = QUIET_SECONDS) -> None:
         self.addresses, self.problems, self.limit = addresses, problems, limit
         self.acknowledged: set[int] = set()
@@ -50,7 +52,8 @@ class Witness:
         self.failing_since: dict[str, float] = {}
         self.missing_since: float | None = None
         self.is_over = threading.Event()
-        self.threads = [threading.Thread(target=self.repeat, args=pair) for pair in ((self.visit, 0.5), (self.read_status, 2.0))]
+        rounds = ((self.visit, self.visit_pause), (self.read_status, 2.0))
+        self.threads = [threading.Thread(target=self.repeat, args=pair) for pair in rounds]
 
     def __enter__(self) -> Witness:
         for thread in self.threads:
@@ -68,6 +71,9 @@ class Witness:
             raise Failed(f"the witness says: {self.findings[0]}") from error
         if not error and not self.acknowledged:
             raise Failed("the witness has never reached the site")
+
+    def get(self, address: str, path: str) -> str | None:
+        return get(address, path)
 
     def repeat(self, action: Callable[[], None], pause: float) -> None:
         while not self.is_over.wait(min(pause, self.limit / 10)):
@@ -98,7 +104,7 @@ class Witness:
         self.failing_since = {address: since for address, since in self.failing_since.items() if address in addresses}
         for address in addresses:
             self.requests += 1
-            if get(address, f"/cgi-bin/add?{self.requests}") == "stored":
+            if self.get(address, f"/cgi-bin/add?{self.requests}") == "stored":
                 self.acknowledged.add(self.requests)
                 self.failing_since.pop(address, None)
                 continue
@@ -112,7 +118,7 @@ class Witness:
         """Returns whether writes are missing that no problem has named yet."""
         expected = self.acknowledged - self.announced_losses
         with suppress(StopIteration):
-            pages = (get(address, "/cgi-bin/all") for address in self.addresses())
+            pages = (self.get(address, "/cgi-bin/all") for address in self.addresses())
             ledger = next(page.split() for page in pages if page and page.endswith("end"))
             missing = expected - {int(word) for word in ledger if word.isdigit()}
             self.missing_since = (self.missing_since or time.monotonic()) if missing else None
