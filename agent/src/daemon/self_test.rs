@@ -177,6 +177,11 @@ impl SelfTest {
             }
             let mut list: Vec<NodeCondition> =
                 self.lasting.iter().chain(&of_processes).cloned().collect();
+            // `disco up` must learn of this before its services count as ready.
+            let ingress = self.ingress.facts();
+            if ingress.has_closed_port {
+                list.extend(ingress.problem.map(NodeCondition::PortClosed));
+            }
             list.extend(wants_room.map(|_| NodeCondition::RoomWanted(round)));
             list.extend(
                 freed
@@ -197,6 +202,7 @@ impl SelfTest {
             let _ = syscall::release_code_pages();
             async { _ = Timer::after(if is_urgent { SOON } else { EVERY }).await }
                 .or(self.room.news())
+                .or(self.ingress.port_news())
                 .await;
         }
     }
@@ -262,8 +268,8 @@ impl SelfTest {
             ),
         )
         .await;
-        let ingress =
-            ingress.or_else(|| self.ingress.facts().problem.map(NodeCondition::PortClosed));
+        let facts = Some(self.ingress.facts()).filter(|facts| !facts.has_closed_port);
+        let ingress = ingress.or_else(|| facts?.problem.map(NodeCondition::PortClosed));
         let network = with_timeout(ANSWERS_WITHIN, self.runner.network_trouble())
             .await
             .flatten()

@@ -25,7 +25,10 @@ use disco_model::{
 use disco_os::{descriptor, frame};
 use minicbor::Decode;
 use proto::Spawner;
-use smol::Async;
+use smol::{
+    Async,
+    channel::{Receiver, Sender, bounded},
+};
 use std::{
     io,
     os::{fd::AsFd, unix::net::UnixStream},
@@ -47,6 +50,8 @@ pub struct IngressStatus {
     pub http: Option<String>,
     pub https: Option<String>,
     pub problem: Option<String>,
+    /// The problem is a port that cannot be opened.
+    pub has_closed_port: bool,
 }
 
 #[derive(Clone)]
@@ -59,7 +64,11 @@ impl Ingress {
         Ingress {
             keeper: ProcessSupervisor::spawn(
                 links.keeper.place.clone(),
-                IngressResources::default(),
+                IngressResources {
+                    port_news: bounded(1),
+                    facts: Mutex::default(),
+                    watch: IngressWatch::default(),
+                },
                 spawner,
             ),
         }
@@ -80,6 +89,12 @@ impl Ingress {
 
     pub fn facts(&self) -> IngressStatus {
         self.keeper.charge.facts().clone()
+    }
+
+    /// Returns when `IngressStatus::has_closed_port` has changed.
+    pub async fn port_news(&self) {
+        // The sender lives as long as the receiver.
+        let _ = self.keeper.charge.port_news.1.recv().await;
     }
 
     /// Returns recent visitor requests, which the process keeps in memory. The batch is empty if
@@ -110,8 +125,8 @@ impl Ingress {
     }
 }
 
-#[derive(Default)]
 pub(crate) struct IngressResources {
+    port_news: (Sender<()>, Receiver<()>),
     facts: Mutex<IngressStatus>,
     watch: IngressWatch,
 }
@@ -127,6 +142,10 @@ impl IngressResources {
         let mut known = self.facts();
         if let Some(problem) = facts.problem.as_ref().filter(|_| known.problem != facts.problem) {
             log::error!("{problem}");
+        }
+        if known.has_closed_port != facts.has_closed_port {
+            // If the channel is full, the news is there already.
+            let _ = self.port_news.0.try_send(());
         }
         *known = facts;
     }
@@ -173,7 +192,8 @@ impl SupervisedProcess for IngressResources {
             "protected routes are closed until the upgrade has replaced `discod ingress`".into()
         });
         let mut again = None;
-        let mut facts = IngressStatus { http: seen.http, https: seen.https, problem };
+        let mut facts =
+            IngressStatus { http: seen.http, https: seen.https, problem, has_closed_port: false };
         // Open the HTTPS port only if there is a certificate. Without one, every handshake would
         // fail.
         for (secure, is_wanted) in [(false, true), (true, !table.certificates.is_empty())] {
@@ -189,6 +209,7 @@ impl SupervisedProcess for IngressResources {
                 Err(error) => (again, facts.problem) = (Some(PORT_AGAIN), Some(error.to_string())),
             }
         }
+        facts.has_closed_port = again.is_some();
         self.learn(facts);
         if !seen.has_links {
             match links::for_visitors(place).await {

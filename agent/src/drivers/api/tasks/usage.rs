@@ -100,7 +100,7 @@ fn visitors(count: ingress::RequestCount) -> v1::VisitorCount {
 }
 
 fn public(facts: ingress::IngressStatus) -> v1::PublicPorts {
-    let ingress::IngressStatus { http, https, problem } = facts;
+    let ingress::IngressStatus { http, https, problem, .. } = facts;
     v1::PublicPorts {
         http: http.unwrap_or_default(),
         https: https.unwrap_or_default(),
