@@ -681,6 +681,7 @@ interface NodeUsage {
  */
 interface ServiceStatus {
   name: string; project: string; desired: number; running: number; asleep: number; healthy: number; version: number; command: string[];
+  condition: { state: "ready" | "stopped" | "progressing" | "blocked" | "failed"; reason: string | null; service: string | null; message: string | null };
   image: string | null; roll: "going" | "done" | "stopped"; roll_problem: string | null; unplaced: string[]; scaled_by_hand: boolean; stopped: boolean; public: string[]; tasks: TaskStatus[];
   /**
    * For a service with a schedule: `next_run_ms` is the time of its next run. `runs` has its newest runs, oldest first. `failure` says why

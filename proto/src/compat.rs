@@ -10,11 +10,6 @@ pub fn planned_service(change: &v1::PlannedChange) -> Option<&str> {
     change.subject.strip_prefix("service ").filter(|_| change.sign != "-")
 }
 
-/// The volume whose size a line of a plan changes.
-pub fn resized_volume(change: &v1::PlannedChange) -> Option<&str> {
-    change.subject.strip_prefix("volume ").filter(|_| change.detail.starts_with("size "))
-}
-
 /// Whether a problem of the status is about the disk of this volume.
 pub fn is_about_disk(problem: &str, volume: &str) -> bool {
     problem.starts_with(&format!("the disk of volume {volume} "))

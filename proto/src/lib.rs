@@ -28,6 +28,7 @@ mod plain;
 mod routes;
 mod server;
 mod source;
+pub mod states;
 mod tls;
 pub mod wire;
 

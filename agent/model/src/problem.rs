@@ -81,6 +81,8 @@ coded! {
         UpdateWaits = "update_waits" { service: String, version: u64, why: String },
         /// `is_final`: a task has failed, and is not started again.
         TasksMissing = "tasks_missing" { service: String, up: usize, desired: u32, why: Option<String>, is_final: bool },
+        /// `reason`: that of its condition.
+        ServiceNotReady = "service_not_ready" { service: String, reason: String, why: String },
         ServiceWaitsForVolume = "service_waits_for_volume" { service: String, why: String },
         FilesHeldBack = "files_held_back" { service: String, path: String, files: String },
         TaskTroubled = "task_troubled" { service: String, task: String, why: String },
@@ -230,6 +232,7 @@ impl Problem {
                 format!("service {service} waits")
             }
             TasksMissing { service, .. } => format!("service {service} tasks"),
+            ServiceNotReady { service, .. } => format!("service {service}"),
             ServiceWaitsForVolume { service, .. } => format!("service {service} data"),
             FilesHeldBack { service, .. } => format!("service {service} files"),
             TaskTroubled { service, .. } => format!("service {service} output"),
@@ -687,6 +690,9 @@ impl fmt::Display for Problem {
                     ""
                 };
                 write!(f, "service {service}: {up} of {desired} tasks run{}{stays}", because(why))
+            }
+            ServiceNotReady { service, why, .. } => {
+                write!(f, "service {service} is not ready: {why}")
             }
             ServiceWaitsForVolume { service, why } => write!(f, "service {service} waits: {why}"),
             FilesHeldBack { service, path, files } => {

@@ -513,8 +513,10 @@ pub struct StatusView {
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,
     pub services: Vec<ServiceView>,
-    /// How many tasks of removed services have not ended yet.
-    pub ending_tasks: u32,
+    /// The service of each task that has not ended yet, although that service is removed.
+    pub ending_tasks: Vec<String>,
+    /// The longest `stop.timeout` of any task.
+    pub stop_timeout_ms: u64,
     /// With the full name of each volume.
     pub copying: Vec<(String, CopyProgress)>,
     /// The first project comes first.
@@ -589,6 +591,7 @@ pub struct ServiceView {
     pub tasks: Vec<TaskRecord>,
     /// Why copies are missing, one sentence each.
     pub unplaced: Vec<String>,
+    pub condition: crate::services::condition::Condition,
 }
 
 /// A service whose tasks will run as another Unix user after a later step: the end of an upgrade,

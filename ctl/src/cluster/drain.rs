@@ -3,15 +3,18 @@
 use super::{
     client::Client,
     mirrors,
-    rollout::{STILL_MAX, UNPLACED_MAX, unanswered},
-    status_watch::StatusWatch,
+    rollout::unanswered,
+    status_watch::{STILL_MAX, StatusWatch},
 };
 use crate::{
     render::{services::tasks_on, volumes},
     terminal::{message::Failure, text::counted},
 };
-use proto::v1;
-use std::time::Instant;
+use proto::{states::NodeState, v1};
+use std::time::{Duration, Instant};
+
+/// The time limit if no other node has room. A person has to free some, or to add a node.
+const UNPLACED_MAX: Duration = Duration::from_secs(5);
 
 /// Waits until all tasks on this node have ended. The cluster replaces them on other nodes.
 ///
@@ -23,7 +26,8 @@ pub async fn until_drained(
     mut tell: impl FnMut(&str),
 ) -> Result<(), Failure> {
     // A writer hands over only to a mirror that is in step, and must then catch up itself.
-    let counts = |volume: &v1::Volume| node.state != "lost" && mirrors::is_on(volume, &node.id);
+    let counts =
+        |volume: &v1::Volume| !node.is(NodeState::Lost) && mirrors::is_on(volume, &node.id);
     mirrors::until_in_step(client, counts, &mut tell).await?;
     until_empty(client, node, &mut tell).await?;
     mirrors::until_in_step(client, counts, tell).await

@@ -37,6 +37,7 @@ const ENDINGS: &str = "alloy bak bash cer cfg cnf conf config crt css csv db der
                        truststore ts txt vcl xml yaml yml zip";
 
 /// The packed files and folders, each with its path in cluster.js.
+#[derive(Default)]
 pub struct LocalFiles(Vec<(String, Arc<PackedFiles>)>);
 
 impl LocalFiles {

@@ -2,7 +2,7 @@
 //! the new number to its log; then the leader starts or terminates instances.
 
 use super::client::{CallError, Client};
-use super::rollout::STILL_MAX;
+use super::status_watch::STILL_MAX;
 use super::status_watch::StatusWatch;
 use crate::render::status::is_ready;
 use crate::terminal::message::Failure;
@@ -139,7 +139,7 @@ impl Progress {
         let (ending, staying): (Vec<_>, Vec<_>) = status
             .instances
             .iter()
-            .filter(|i| !matches!(i.state.as_str(), "terminated" | "failed"))
+            .filter(|i| !i.is_over())
             .partition(|i| i.desired == "terminated");
         Progress {
             ready: count(status.nodes.iter().filter(|n| is_ready(n)).count()),
@@ -232,7 +232,7 @@ mod tests {
             Progress::of(&status).line(2),
             "1 of 2 nodes ready, 2 votes, 1 stopped on purpose"
         );
-        status.nodes.retain(|n| n.state == "ready");
+        status.nodes.retain(|n| n.is(proto::states::NodeState::Ready));
         status.instances[0].desired = "terminated".into();
         assert!(!Progress::of(&status).all_ready(1));
         status.instances[0].state = "terminated".into();

@@ -7,6 +7,7 @@
 //! lost between a read and the next stream, because each stream begins with the current status.
 
 use super::client::{CallError, Client};
+use crate::compat::conditions::complete;
 use proto::v1::{self, read_reply, read_request};
 use proto::with_timeout;
 use std::time::{Duration, Instant};
@@ -15,6 +16,8 @@ use tonic::Streaming;
 /// If nothing changes, the caller gets the same status again at this interval, so that it can check
 /// its own time limits.
 pub const QUIET: Duration = Duration::from_millis(250);
+/// A wait for nodes ends with an error if there is no progress for this long.
+pub const STILL_MAX: Duration = Duration::from_secs(120);
 /// If no new status arrives for this long, an ordinary read checks whether the cluster still
 /// answers. The stream alone cannot show this: a node that hangs or has lost the leader sends
 /// nothing, just like a node with no changes to report.
@@ -81,7 +84,7 @@ impl StatusWatch {
                 ..
             }))) => {
                 self.heard = Some(Instant::now());
-                Sent::News(Box::new(status))
+                Sent::News(Box::new(complete(status)))
             }
             Some(_) => {
                 self.stream = None;

@@ -188,15 +188,11 @@ async fn wait(
         progress.line(line)
     });
     let client = folder.cluster_client()?;
-    let awaited =
-        |service: &&v1::Service| project.owns(&service.name) && (new || service.roll != "stopped");
-    let names: Vec<String> =
-        status.services.iter().filter(awaited).map(|s| s.name.clone()).collect();
-    match rollout::until_applied(client, Some((project, version)), &names, |words| {
-        progress.line(words)
-    })
-    .await
-    {
+    let awaited = rollout::scope::declared(&status, project)
+        .filter(|service| new || service.condition().trouble().is_none());
+    let changed = awaited.map(|service| service.name.clone()).collect();
+    let wait = rollout::Wait { version: Some((project, version)), changed, ..Default::default() };
+    match rollout::until_settled(client, &wait, |words| progress.line(words)).await {
         Err(failure) if !new => progress.line(failure.in_one_line()),
         rolled => drop(rolled?),
     }

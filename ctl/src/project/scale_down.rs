@@ -4,16 +4,13 @@ use crate::{
     render::volumes::{self, copies_on},
     terminal::{message::Failure, out::Out, prompt::ask},
 };
-use proto::v1;
+use proto::{states::NodeState, v1};
 use std::io::{IsTerminal as _, stdin};
 
 /// The nodes with copies among which the leader may have to choose. It ends lost and drained
 /// machines first, and then those without any data.
 pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
-    let stays = |machine: &&v1::Instance| {
-        machine.desired != "terminated"
-            && !matches!(machine.state.as_str(), "terminated" | "failed")
-    };
+    let stays = |machine: &&v1::Instance| machine.desired != "terminated" && !machine.is_over();
     let machines: Vec<_> =
         status.instances.iter().filter(stays).map(|machine| machine.node.as_str()).collect();
     let surplus = machines.len().saturating_sub(nodes as usize);
@@ -28,13 +25,13 @@ pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
     let suffice = machines.iter().filter(|node| is_plain(node)).count() >= surplus;
     let has_any = |node: &v1::Node| {
         has_copies(&node.id)
-            || node.state == "draining" && given_up_on(status, node).next().is_some()
+            || node.is(NodeState::Draining) && given_up_on(status, node).next().is_some()
     };
     let may_end = |node: &&v1::Node| {
         surplus > 0
             && machines.contains(&node.id.as_str())
             && volumes::on(status, &node.id).next().is_none()
-            && (node.state == "lost"
+            && (node.is(NodeState::Lost)
                 || !status.volumes.iter().any(|one| crate::cluster::mirrors::is_on(one, &node.id)))
     };
     status
@@ -42,7 +39,8 @@ pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
         .iter()
         .filter(may_end)
         .filter(|node| {
-            has_any(node) && (!suffice || ["lost", "draining"].contains(&node.state.as_str()))
+            has_any(node)
+                && (!suffice || (node.is(NodeState::Lost) || node.is(NodeState::Draining)))
         })
         .collect()
 }

@@ -11,7 +11,7 @@ use crate::{
 };
 use disco_model::base::ids::ClusterId;
 use disco_provider::unit;
-use proto::v1;
+use proto::{states::NodeState, v1};
 
 /// Checks that the machine is not a node of another cluster, which `disco` must leave alone.
 ///
@@ -55,7 +55,7 @@ pub fn check_user(entry: &Entry, found: &ExistingInstall) -> Result<(), Failure>
 
 /// Whether this node has the entry's address and has not left the cluster. A lost node also counts.
 pub fn is_at(entry: &Entry, node: &v1::Node) -> bool {
-    node.address == entry.node_address() && node.state != "left"
+    node.address == entry.node_address() && !node.is(NodeState::Left)
 }
 
 /// Returns the node that is installed on this machine, if the cluster lists that node under an
@@ -70,9 +70,9 @@ pub fn known_elsewhere<'a>(
         Some(id) => node.id == *id,
         None => found.advertised.as_ref() == Some(&node.address),
     };
-    nodes
-        .iter()
-        .find(|node| node.state != "left" && node.address != entry.node_address() && is_it(node))
+    nodes.iter().find(|node| {
+        !node.is(NodeState::Left) && node.address != entry.node_address() && is_it(node)
+    })
 }
 
 /// # Errors
@@ -100,7 +100,7 @@ pub fn check_listed_once(listed: &[Entry], entry: &Entry, node: &v1::Node) -> Re
     // A node that is not `ready` cannot be reached at its known address, so another machine may
     // have that address now.
     let same = listed.iter().find(|other| {
-        other.address != entry.address && is_at(other, node) && node.state == "ready"
+        other.address != entry.address && is_at(other, node) && node.is(NodeState::Ready)
     });
     let Some(same) = same else { return Ok(()) };
     Err(Failure::negative(format!(

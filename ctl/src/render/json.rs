@@ -141,6 +141,7 @@ mod tests {
             ],
             "services": [
                 { "name": "web", "project": "/", "desired": 2, "running": 1, "asleep": 0, "healthy": 1, "version": 2, "command": ["serve", "--port", "80"], "image": null, "roll": "going",
+                  "condition": { "state": "progressing", "reason": "starting", "service": "web", "message": null },
                   "roll_problem": null, "unplaced": [], "scaled_by_hand": false, "stopped": false, "public": [], "schedule": null, "next_run_ms": null, "runs": [], "tasks": tasks },
             ],
             "projects": [
@@ -194,6 +195,8 @@ mod tests {
                 .collect();
             assert_eq!(rows(heading, 2), expected);
         }
+        let reasons = disco_model::services::condition::Reason::ALL.iter().map(|it| it.as_str());
+        assert_eq!(rows("Reasons of conditions", 1), Vec::from_iter(reasons));
         assert_eq!(
             rows("Codes of errors", 1),
             [&crate::terminal::message::OWN_CODES[..], &refusal::CODES[..]].concat()

@@ -2,10 +2,11 @@
 //! (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
 
 use disco_model::{projects::project::ProjectName, volumes::mirror::MirrorState};
-use proto::v1;
+use proto::{
+    states::{NodeState, Roll},
+    v1,
+};
 use std::fmt::{Display, Write as _};
-
-const NODE_STATES: [&str; 6] = ["joining", "ready", "unreachable", "draining", "lost", "left"];
 
 /// The metrics that are served while no node answers.
 pub const DOWN: &str =
@@ -39,10 +40,10 @@ fn of_cluster(page: &mut Page, status: &v1::Status) {
 
 fn of_nodes(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
     let states = status.nodes.iter().flat_map(|node| {
-        NODE_STATES.map(|state| {
+        NodeState::ALL.iter().map(|state| {
             (
-                [("node", &*node.name), ("role", &*node.role), ("state", state)],
-                u8::from(node.state == state),
+                [("node", &*node.name), ("role", &*node.role), ("state", state.as_str())],
+                u8::from(node.is(*state)),
             )
         })
     });
@@ -128,10 +129,29 @@ fn of_services(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
         "Tasks that are healthy or asleep.",
         each(|service| service.healthy),
     );
+    let conditions = status.services.iter().map(|service| {
+        let [name, project] = of_service(&service.name);
+        let condition = service.condition();
+        let reason = condition.cause().map_or("", |cause| cause.reason.as_str());
+        (
+            [
+                name,
+                project,
+                ("state", condition.phase().as_str().into()),
+                ("reason", reason.into()),
+            ],
+            1,
+        )
+    });
+    page.family(
+        "disco_service_condition",
+        "1, with the condition of the service as labels.",
+        conditions,
+    );
     let stopped = status
         .services
         .iter()
-        .map(|service| (of_service(&service.name), u8::from(service.roll == "stopped")));
+        .map(|service| (of_service(&service.name), u8::from(service.roll() == Roll::Stopped)));
     page.family(
         "disco_service_update_stopped",
         "Whether the service's update has stopped because of a failure.",

@@ -36,7 +36,7 @@ pub mod samples {
         };
         let running =
             tasks.iter().filter(|(state, _, wanted)| *state == "running" && *wanted).count();
-        v1::Service {
+        let service = v1::Service {
             name: name.into(),
             desired,
             running: running.try_into().expect("a test has few tasks"),
@@ -47,7 +47,9 @@ pub mod samples {
             roll: roll.into(),
             command: ["serve", "--port", "80"].map(String::from).into(),
             ..Default::default()
-        }
+        };
+        let condition = crate::compat::conditions::condition(&service, &[]);
+        v1::Service { condition: Some(condition.into()), ..service }
     }
 
     pub fn certificate(state: &str, until_ms: Option<u64>, problem: &str) -> v1::Certificate {

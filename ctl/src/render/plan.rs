@@ -33,20 +33,6 @@ pub fn summary(changes: &[v1::PlannedChange]) -> String {
     format!("{} to add, {} to change, {} to remove", count("+"), count("~"), count("-"))
 }
 
-/// The names of the services that are new or changed, or that restart with another secret.
-pub fn services(changes: &[v1::PlannedChange]) -> Vec<String> {
-    let mut names: Vec<String> = changes.iter().filter_map(service).collect();
-    for change in
-        changes.iter().filter_map(|change| PlannedChange::read(&change.coded.as_ref()?.into()))
-    {
-        if let PlannedChange::SecretsChanged { mut restarts, .. } = change {
-            restarts.retain(|name| !names.contains(name));
-            names.extend(restarts);
-        }
-    }
-    names
-}
-
 /// The service that this line adds or changes.
 pub fn service(change: &v1::PlannedChange) -> Option<String> {
     let Some(coded) = &change.coded else {
@@ -73,18 +59,6 @@ pub fn is_weighty(change: &v1::PlannedChange) -> bool {
     }
 }
 
-/// The volume whose size this line changes.
-pub fn resized_volume(change: &v1::PlannedChange) -> Option<String> {
-    let Some(coded) = &change.coded else {
-        return compat::resized_volume(change).map(str::to_owned);
-    };
-    if let PlannedChange::VolumeResized { volume, .. } = PlannedChange::read(&coded.into())? {
-        Some(volume)
-    } else {
-        None
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -107,19 +81,10 @@ mod tests {
             restarts: true,
         };
         let line = proto::wire::to_proto::planned(&resized);
-        let reworded = v1::PlannedChange {
-            subject: "service web".into(),
-            detail: "grows".into(),
-            ..line.clone()
-        };
-        assert_eq!(
-            (resized_volume(&reworded).as_deref(), service(&reworded)),
-            (Some("data"), None)
-        );
-        assert_eq!(
-            resized_volume(&v1::PlannedChange { coded: None, ..line }).as_deref(),
-            Some("data")
-        );
+        let reworded =
+            v1::PlannedChange { subject: "service web".into(), detail: "grows".into(), ..line };
+        assert_eq!(service(&reworded), None);
+        assert_eq!(service(&v1::PlannedChange { coded: None, ..reworded }).as_deref(), Some("web"));
     }
 
     #[test]

@@ -10,9 +10,16 @@ use crate::{
 use disco_model::{
     base::units,
     projects::project::ProjectName,
-    services::{container::Mount, service::ServiceSpec},
+    services::{
+        condition::{Cause, Condition, Reason},
+        container::Mount,
+        service::ServiceSpec,
+    },
 };
-use proto::v1;
+use proto::{
+    states::{Roll, TaskState},
+    v1,
+};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 
@@ -26,11 +33,9 @@ const SCREEN_MAX: usize = 12;
 /// a problem come first. The table then shows the first `SCREEN_MAX` services, followed by the
 /// number of omitted ones.
 pub fn screen(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> String {
-    let well =
-        |s: &v1::Service| s.roll == "done" && s.healthy == s.desired && s.unplaced.is_empty();
     let mut ordered: Vec<v1::Service> = services.to_vec();
     if ordered.len() > SCREEN_MAX {
-        ordered.sort_by_key(well);
+        ordered.sort_by_key(|service| service.condition().is_well());
         ordered.truncate(SCREEN_MAX);
     }
     let mut text = table(&ordered, nodes, paint);
@@ -112,8 +117,9 @@ fn next_run(service: &v1::Service) -> String {
 
 /// Whether all tasks have ended as intended, and nothing is left to do.
 fn is_done(service: &v1::Service) -> bool {
-    let ended = service.tasks.iter().filter(|task| task.wanted && task.state == "exited").count();
-    service.desired > 0 && ended == service.desired as usize && service.roll == "done"
+    let ended =
+        service.tasks.iter().filter(|task| task.wanted && task.is(TaskState::Exited)).count();
+    service.desired > 0 && ended == service.desired as usize && service.condition().is_well()
 }
 
 /// The addresses of the running, healthy tasks. If the service declares several ports, only the
@@ -122,7 +128,7 @@ fn addresses(service: &v1::Service, nodes: &[v1::Node]) -> String {
     let mut all: Vec<String> = service
         .tasks
         .iter()
-        .filter(|t| t.wanted && t.state == "running" && is_healthy(t, nodes))
+        .filter(|t| t.wanted && t.is(TaskState::Running) && is_healthy(t, nodes))
         .filter_map(|task| task.ports.iter().min().map(|port| address_of(task, port)))
         .collect();
     all.sort();
@@ -150,25 +156,40 @@ fn note(service: &v1::Service) -> String {
     if service.scaled_by_hand && service.schedule.is_empty() {
         notes.push("scaled by hand".to_owned());
     }
-    match service.roll.as_str() {
-        "going" => notes.push("rolling".to_owned()),
-        "stopped" => notes.push(format!("update stopped: {}", service.roll_problem)),
-        _ => {}
+    match (service.roll(), service.condition()) {
+        (Roll::Stopped, _) => notes.push(format!("update stopped: {}", service.roll_problem)),
+        (_, Condition::Blocked(_) | Condition::Failed(_)) => notes.push(condition(service)),
+        (Roll::Going, _) => notes.push("rolling".to_owned()),
+        (Roll::Done, _) => {}
     }
-    if service.roll != "stopped" && !service.roll_problem.is_empty() {
+    if service.roll() != Roll::Stopped && !service.roll_problem.is_empty() {
         notes.push(format!("went back to the version before: {}", service.roll_problem));
     }
     // Tasks that ended as intended count as healthy, but not as running. The note explains the
     // difference.
-    let ended = service.tasks.iter().filter(|t| t.wanted && t.state == "exited").count();
+    let ended = service.tasks.iter().filter(|t| t.wanted && t.is(TaskState::Exited)).count();
     if ended > 0 && !is_done(service) && service.schedule.is_empty() {
         notes.push(format!("{ended} ended successfully"));
     }
     if (1..service.desired).contains(&service.asleep) {
         notes.push(format!("{} asleep", service.asleep));
     }
-    notes.extend(service.unplaced.first().cloned());
+    match service.condition() {
+        Condition::Progressing(cause) if !cause.message.is_empty() => notes.push(cause.message),
+        Condition::Blocked(_) => {}
+        _ => notes.extend(service.unplaced.first().cloned()),
+    }
     notes.join("; ")
+}
+
+/// Like `blocked: no node has 1 TiB free`.
+fn condition(service: &v1::Service) -> String {
+    let condition = service.condition();
+    let phase = condition.phase().as_str();
+    match condition.cause() {
+        Some(cause) if !cause.message.is_empty() => format!("{phase}: {}", plain(&cause.message)),
+        _ => phase.to_owned(),
+    }
 }
 
 /// One service: a line for each field, then a table of its tasks.
@@ -197,6 +218,7 @@ pub fn detail(
     } else {
         ""
     };
+    field("condition", condition(service));
     field("running", format!("{} of {}{done}{by_hand}", service.running, service.desired));
     if service.sleep_ms > 0 {
         field(
@@ -209,9 +231,9 @@ pub fn detail(
         );
     }
     field("version", number(service.project_version));
-    let problem = match service.roll.as_str() {
+    let problem = match service.roll() {
         _ if service.roll_problem.is_empty() => String::new(),
-        "stopped" => format!(": {}", plain(&service.roll_problem)),
+        Roll::Stopped => format!(": {}", plain(&service.roll_problem)),
         _ => format!(", went back to the version before: {}", plain(&service.roll_problem)),
     };
     field("update", format!("{}{problem}", plain(&service.roll)));
@@ -340,10 +362,14 @@ pub fn task_list(
     let mut table = Table::new(&["TASK", "IMAGE", "STATE", "NODE", "RESTARTS", "PORTS", "NOTE"]);
     for service in services {
         for task in &service.tasks {
-            let (state, note) = match task.state.as_str() {
-                "held" | "asleep" if service.stopped => ("stopped", String::new()),
-                "running" if !is_healthy(task, nodes) => ("unknown", "its node is lost".to_owned()),
-                state => (state, trouble(task)),
+            let (state, note) = match TaskState::parse(&task.state) {
+                Some(TaskState::Held | TaskState::Asleep) if service.stopped => {
+                    ("stopped", String::new())
+                }
+                Some(TaskState::Running) if !is_healthy(task, nodes) => {
+                    ("unknown", "its node is lost".to_owned())
+                }
+                _ => (task.state.as_str(), trouble(task)),
             };
             let image = if task.version == service.version {
                 &service.image_name
@@ -360,7 +386,18 @@ pub fn task_list(
                 &note,
             ]);
         }
-        if service.tasks.is_empty() || !service.unplaced.is_empty() {
+        // The rows of the tasks already say why these are down.
+        let says_more = |cause: &Cause| {
+            let is_of_task = matches!(
+                cause.reason,
+                Reason::Starting | Reason::Fetching | Reason::Exited | Reason::Crashing
+            );
+            !cause.message.is_empty() && !is_of_task
+        };
+        if service.tasks.is_empty()
+            || !service.unplaced.is_empty()
+            || service.condition().cause().is_some_and(says_more)
+        {
             table.row(&[
                 &project.short_name(&service.name),
                 &service.image_name,
@@ -381,10 +418,7 @@ pub fn task_list(
 /// The ids of this node's tasks, excluding those that have ended.
 pub fn tasks_on(status: &v1::Status, node: &str) -> Vec<String> {
     let tasks = status.services.iter().flat_map(|s| &s.tasks);
-    tasks
-        .filter(|t| t.node == node && !matches!(t.state.as_str(), "exited" | "failed"))
-        .map(|t| t.id.clone())
-        .collect()
+    tasks.filter(|t| t.node == node && !t.has_ended()).map(|t| t.id.clone()).collect()
 }
 
 /// The node's name, or the beginning of its id if the node is not listed.
@@ -416,7 +450,8 @@ fn trouble(task: &v1::Task) -> String {
         (_, Some(signal)) => format!("signal {signal}"),
         _ => String::new(),
     };
-    let image = if task.state == "running" { "the image of the next version" } else { "its image" };
+    let image =
+        if task.is(TaskState::Running) { "the image of the next version" } else { "its image" };
     let fetching =
         task.fetched.map(|percent| format!("fetches {image}: {percent} %")).unwrap_or_default();
     let leaving = if task.wanted { "" } else { "no longer wanted" };
@@ -459,7 +494,7 @@ SERVICE  RUNNING  VERSION  ADDRESSES         NOTE
 web      1/2      2        127.80.3.1:41001  scaled by hand; update stopped: task web.2 on n1 did not stay up; no node has 512 MiB free (most is 384 MiB, on n1)
 ";
         assert_eq!(table(&[service()], &samples::status().nodes, Paint::off()), expected);
-        let job = samples::service("migrate", 1, "done", &[("exited", 1, true)]);
+        let job = samples::service("migrate", 1, "done", &[("exited", 2, true)]);
         let shown = table(&[job], &[], Paint::off());
         assert!(shown.contains("migrate  done     2"), "{shown}");
         let many: Vec<_> = std::iter::repeat_n(("running", 2, true), 5).collect();
@@ -481,6 +516,7 @@ web      1/2      2        127.80.3.1:41001  scaled by hand; update stopped: tas
             failure: failure.into(),
         };
         (service.schedule, service.next_run_ms) = ("0 0 * * *, UTC".into(), 3 * 86_400_000);
+        service.condition = Some(Condition::Ready.into());
         service.runs = vec![run(1, ""), run(2, "exit code 3")];
         let line = table(std::slice::from_ref(&service), &[], Paint::off());
         assert!(line.contains("backup   scheduled  2 "), "{line}");
@@ -499,7 +535,7 @@ web      1/2      2        127.80.3.1:41001  scaled by hand; update stopped: tas
         let mut services: Vec<_> = (0..20)
             .map(|n| samples::service(&format!("s{n}"), 1, "done", &[("running", 2, true)]))
             .collect();
-        services[17].roll = "going".into();
+        services[17] = samples::service("s17", 1, "going", &[]);
         let text = screen(&services, &[], Paint::off());
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!((lines.len(), lines[13]), (14, "and 8 more: `disco service ls`"));
@@ -511,6 +547,7 @@ web      1/2      2        127.80.3.1:41001  scaled by hand; update stopped: tas
         let expected = "\
 name      web
 command   serve --port 80
+condition failed
 running   1 of 2 (scaled by hand)
 version   2
 update    stopped: task web.2 on n1 did not stay up

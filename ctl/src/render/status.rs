@@ -7,7 +7,7 @@ use crate::terminal::{
     text::{Paint, age, plain, short, size},
 };
 use disco_model::cluster::node::TaskUsers;
-use proto::v1;
+use proto::{states::NodeState, v1};
 use std::fmt::Write as _;
 
 /// `disco status` shows at most this many events; `disco events` shows more.
@@ -56,7 +56,7 @@ pub fn blocks(status: &v1::Status, sites: String, now_ms: u64, paint: Paint) -> 
 
 /// A node behind a router is `unreachable`, and does all that a worker does.
 pub fn is_ready(node: &v1::Node) -> bool {
-    ["ready", disco_model::cluster::node::UNREACHABLE].contains(&node.state.as_str())
+    node.is(NodeState::Ready) || node.is(NodeState::Unreachable)
 }
 
 /// `cluster lab 1f0c27a9: leader n1, 1 of 3 nodes ready, 3 managers`
@@ -65,7 +65,7 @@ pub fn headline(status: &v1::Status, paint: Paint) -> String {
     let ready = status
         .nodes
         .iter()
-        .filter(|n| n.state == "ready" || status.problems.is_empty() && is_ready(n))
+        .filter(|n| n.is(NodeState::Ready) || status.problems.is_empty() && is_ready(n))
         .count();
     let managers = status.nodes.iter().filter(|n| n.role == "manager").count();
     // `desired_nodes` does not count nodes that were started by hand, so the cluster may have more
@@ -73,7 +73,7 @@ pub fn headline(status: &v1::Status, paint: Paint) -> String {
     let nodes = status
         .nodes
         .iter()
-        .filter(|n| n.state != "left")
+        .filter(|n| !n.is(NodeState::Left))
         .count()
         .max(status.desired_nodes as usize);
     // Only a leader notices that a node is lost.
@@ -106,9 +106,9 @@ pub fn nodes(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     let mut sorted: Vec<_> = status.nodes.iter().collect();
     sorted.sort_by_key(|n| (&n.name, &n.id));
     for node in sorted {
-        let note = match node.state.as_str() {
-            "ready" if node.leader => "leader",
-            "ready" => "",
+        let note = match node.state() {
+            Some(NodeState::Ready) if node.leader => "leader",
+            Some(NodeState::Ready) => "",
             _ => node.reason.as_str(),
         };
         table.row(&[

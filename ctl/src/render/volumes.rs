@@ -12,7 +12,7 @@ use disco_model::{
     problem::Problem,
     volumes::{copies::restore_command, disk::DiskStep, mirror::MirrorState},
 };
-use proto::v1;
+use proto::{states::NodeState, v1};
 
 /// Shows how far the work on one of these volumes has come, or only `verb` and the names while the
 /// leader does not say.
@@ -36,7 +36,7 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
         Table::new(&["VOLUME", "NODE", "USED BY", "AGE", "NEWEST COPY", "PROVED", "NOTE"]);
     let copy = |volume: &v1::Volume| {
         let is_there =
-            status.nodes.iter().any(|node| node.id == volume.node && node.state != "lost");
+            status.nodes.iter().any(|node| node.id == volume.node && !node.is(NodeState::Lost));
         let shown = if is_there { latest(volume) } else { newest(volume) };
         shown.map_or("-".into(), |copies| {
             format!("{} ago on {}", age(now_ms, copies.at_ms), keeper_of(copies, status))
@@ -62,13 +62,13 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
                 volume.name
             ),
             None => "its node was removed".to_owned(),
-            Some(node) if node.state == "lost" && newest(volume).is_some() => {
+            Some(node) if node.is(NodeState::Lost) && newest(volume).is_some() => {
                 format!(
                     "{} is lost; `disco volume restore {}` goes on with the backup",
                     node.name, volume.name
                 )
             }
-            Some(node) if node.state == "lost" => format!("{} is lost", node.name),
+            Some(node) if node.is(NodeState::Lost) => format!("{} is lost", node.name),
             Some(_) if !volume.moves_to.is_empty() => moves(volume, status),
             Some(_) => shrunk(volume)
                 .or_else(|| problem(volume).map(|why| format!("no new backup: {why}")))

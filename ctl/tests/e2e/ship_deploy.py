@@ -104,6 +104,12 @@ def a_failed_commit_and_a_rollback_both_outlast_polls(s: Ship) -> None:
         same("the pinned page", s.page(), "two")
         s.disco("deploy", "--unpin")
         same("the newest page", s.page(), "three")
+        s.disco("deploy", "--commit", three)
+        never = repo.push(site(s, "never", 'command: ["sleep", "999"], stop: { signal: "SIGKILL" }'))
+        first = s.background("deploy", "--commit", never)
+        reaches(s, "building", never)
+        s.disco("deploy", "--commit", three)
+        says(str(first.exception()), f"commit {never[:12]} was not deployed")
 
 
 def a_compose_file_comes_over_ssh_once_the_keys_are_right(s: Ship) -> None:

@@ -178,6 +178,7 @@ pub fn service(service: &v1::Service) -> Value {
         "version": service.version,
         "command": service.command,
         "image": some(&service.image),
+        "condition": service.condition.as_ref().map(condition),
         "roll": service.roll,
         "roll_problem": some(&service.roll_problem),
         "unplaced": service.unplaced,
@@ -189,6 +190,10 @@ pub fn service(service: &v1::Service) -> Value {
         "runs": service.runs.iter().map(run).collect::<Vec<_>>(),
         "tasks": service.tasks.iter().map(|t| task(&service.name, t)).collect::<Vec<_>>(),
     })
+}
+
+fn condition(v1::Condition { state, reason, service, message }: &v1::Condition) -> Value {
+    json!({ "state": state, "reason": some(reason), "service": some(service), "message": some(message) })
 }
 
 fn run(run: &v1::Run) -> Value {

@@ -41,6 +41,7 @@ pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
         Wire::ServicesStart(services) => ProjectChange::ServicesStart(services.names),
         Wire::ServicesRemove(services) => ProjectChange::ServicesRemove(services.names),
         Wire::ServicesRecreate(services) => ProjectChange::ServicesRecreate(services.names),
+        Wire::ServicesAccept(services) => ProjectChange::ServicesAccept(services.names),
         Wire::Run(v1::RunTask { service, spec, secrets, has_ports }) => {
             let spec = codec::decode(&spec).map_err(|_| invalid("spec", "unreadable"))?;
             let secrets =

@@ -2,6 +2,7 @@
 //! other nodes.
 
 use super::{admins, projects, tokens};
+use crate::states::Roll;
 use crate::v1;
 use disco_model::{
     base::{
@@ -249,7 +250,10 @@ pub fn status(view: StatusView) -> v1::Status {
             .into_iter()
             .map(|service| self::service(service, &places))
             .collect(),
-        ending_tasks: view.ending_tasks,
+        ending_tasks: view.ending_tasks.len() as u32,
+        ending_services: view.ending_tasks,
+        stop_timeout_ms: view.stop_timeout_ms,
+        knows_conditions: true,
         copying: view.copying.into_iter().map(copy_progress).collect(),
         script_version: first.version,
         script_applied: first.applied,
@@ -444,16 +448,20 @@ fn service_network(spec: &ServiceSpec, tasks: &[TaskRecord]) -> v1::ServiceNetwo
 }
 
 fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) -> v1::Service {
-    let ServiceView { record, project_version, desired, tasks, unplaced } = view;
+    let ServiceView { record, project_version, desired, tasks, unplaced, condition } = view;
+    let after = record.spec().after.iter().flatten();
+    let required =
+        after.filter(|(_, until)| !until.accepts_failure()).map(|(name, _)| name.as_str());
+    let needs = required.chain(record.spec().network_owner()).map(str::to_owned).collect();
     let network = Some(service_network(record.spec(), &tasks));
     let tasks: Vec<v1::Task> =
         tasks.into_iter().map(|task| self::task(task, &record.specs, places)).collect();
     let count =
         |state| tasks.iter().filter(|task| task.wanted && task.state == state).count() as u32;
     let (roll, roll_problem) = match &record.roll {
-        Rollout::InProgress => ("going", record.went_back.clone().unwrap_or_default()),
-        Rollout::Done => ("done", record.went_back.clone().unwrap_or_default()),
-        Rollout::Stopped(why) => ("stopped", why.clone()),
+        Rollout::InProgress => (Roll::Going, record.went_back.clone().unwrap_or_default()),
+        Rollout::Done => (Roll::Done, record.went_back.clone().unwrap_or_default()),
+        Rollout::Stopped(why) => (Roll::Stopped, why.clone()),
     };
     let image = record.spec().container.as_ref().map(|container| &container.image);
     let runs = record.runs.as_deref();
@@ -509,7 +517,10 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         version: record.version,
         project_version,
         tasks,
-        roll: roll.into(),
+        roll: roll.as_str().into(),
+        condition: Some(condition.into()),
+        needs,
+        has_worked: record.has_worked(),
         roll_problem,
         unplaced,
         stopped: record

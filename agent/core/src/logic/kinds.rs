@@ -126,3 +126,6 @@ pub(crate) const MIRRORS: u32 = 9;
 pub(crate) const NAMED_CHANGES: u32 = 10;
 /// A declared SIGTERM overrides the stop signal of the image.
 pub(crate) const DECLARED_SIGTERM: u32 = 10;
+/// `service.healthy` and the result of a commit follow the conditions of services. A service
+/// remembers the published ports on which it has listened.
+pub(crate) const CONDITIONS: u32 = 10;

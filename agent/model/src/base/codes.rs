@@ -141,6 +141,37 @@ macro_rules! coded {
 }
 pub(crate) use coded;
 
+/// Declares an enum whose variants travel as words, in the form `Variant = "word"`. Released words
+/// must not change.
+#[macro_export]
+macro_rules! worded {
+    (
+        $(#[$attribute:meta])*
+        pub enum $name:ident { $($(#[$of_variant:meta])* $variant:ident = $word:literal,)* }
+    ) => {
+        $(#[$attribute])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum $name {
+            $($(#[$of_variant])* $variant,)*
+        }
+
+        impl $name {
+            pub const ALL: &[$name] = &[$($name::$variant),*];
+
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $($name::$variant => $word,)*
+                }
+            }
+
+            /// `None`: this build does not know the word.
+            pub fn parse(word: &str) -> Option<$name> {
+                $name::ALL.iter().copied().find(|known| known.as_str() == word)
+            }
+        }
+    };
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(unreachable_pub, reason = "the macro makes public items")]

@@ -118,6 +118,9 @@ pub enum ProjectChange {
     /// Brings the previews of all projects in line with their options and the time.
     #[n(31)]
     PreviewsDue,
+    /// These services need no longer listen on the ports on which earlier tasks did.
+    #[n(40)]
+    ServicesAccept(#[n(0)] Vec<String>),
 }
 
 /// `disco run` with a declaration of its own.
@@ -153,6 +156,7 @@ impl ProjectChange {
                 CommandTopic::Modules(project)
             }
             ServiceSet { .. } => CommandTopic::Service(project),
+            ServicesAccept(_) => CommandTopic::Cluster,
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => {
                 CommandTopic::Cluster
             }
@@ -192,6 +196,7 @@ impl ProjectChange {
             Apply(version) if version.author.is_some() || version.subject.is_some() => 9,
             Apply(version) if version.sources.is_some() => 9,
             Apply(_) | ReturnTo(_) | LimitedReturn { .. } => 8,
+            ServicesAccept(_) => 10,
             SecretsGenerated(_) => 9,
             PortsRetry | SecretsSet(_) | SecretsRollback(_) | Run(_) | ServicesRecreate(_) => 9,
         }
@@ -209,7 +214,7 @@ impl ProjectChange {
             | Apply(_) => true,
             SecretsSet(_) | SecretsGenerated(_) | Run(_) => true,
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => false,
-            PreviewsDue => false,
+            PreviewsDue | ServicesAccept(_) => false,
             DeployReport(_) | DeployWish(_) | DeployPass(_) | PortsRetry | SecretsRollback(_) => {
                 false
             }

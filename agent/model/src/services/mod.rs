@@ -1,5 +1,6 @@
 //! Services and their tasks: images, placement, health and updates.
 
+pub mod condition;
 pub mod container;
 pub mod container_options;
 pub mod docker;

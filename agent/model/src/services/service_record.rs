@@ -104,6 +104,10 @@ pub struct ServiceRecord {
     /// Kind 9.
     #[n(35)]
     pub changed_data: Option<Box<ChangedData>>,
+    /// The published TCP ports on which its tasks have last listened, each as the port in the
+    /// container and the public one. The next task must listen there too (kind 10).
+    #[n(36)]
+    pub served_ports: Option<Vec<(u16, u16)>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -131,6 +135,11 @@ impl ServiceRecord {
     /// The spec of `last_completed`.
     pub fn completed_spec(&self) -> Option<&ServiceSpec> {
         self.specs.get(&self.last_completed?).map(Box::as_ref)
+    }
+
+    /// Whether it has ever been ready as it is declared now.
+    pub fn has_worked(&self) -> bool {
+        self.roll == Rollout::Done || self.completed_spec() == Some(self.spec())
     }
 
     /// The copies of its volumes that were asked for when it last got a new image.

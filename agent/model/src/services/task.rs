@@ -148,7 +148,7 @@ impl TaskRecord {
         self.wanted && self.seen.state == TaskState::Running && is_present(node)
     }
 
-    /// The value of `healthy` in the status, and what `disco apply` waits for. Paused and held
+    /// The value of `healthy` in the status, and what a ready service needs. Paused and held
     /// tasks are not healthy, because they serve no requests. A task that has ended as intended
     /// stays healthy even if its node is lost.
     pub fn is_healthy(&self, node: Option<NodeState>) -> bool {
@@ -157,6 +157,12 @@ impl TaskRecord {
 }
 
 impl TaskRecord {
+    /// Why the task does not run, or is not healthy.
+    pub fn trouble(&self) -> Option<&str> {
+        let error = Some(self.seen.error.as_str()).filter(|error| !error.is_empty());
+        error.or(self.seen.unhealthy.as_deref())
+    }
+
     /// Whether packets reach its address. That is assumed until it has run.
     pub fn is_routed(&self) -> bool {
         self.address.is_some()

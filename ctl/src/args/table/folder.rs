@@ -186,7 +186,7 @@ others have changed in the cluster's AWS resources.",
             NO_WAIT,
         ],
         summary: "send cluster.js and its modules to the cluster, and apply it",
-        about: "Shows the plan and asks, then waits until every changed service runs as declared or has failed. The exit status is 1 if a
+        about: "Shows the plan and asks, then waits until each service of the project runs as declared or has failed. The exit status is 1 if a
 service has failed or the script fails; a failed script changes nothing. If you interrupt the wait, the cluster continues.",
         parse: |w| {
             let version = match w.operand(0) {

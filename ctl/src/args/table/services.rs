@@ -78,6 +78,9 @@ pub enum ServiceCommand {
         name: String,
         wait: bool,
     },
+    Accept {
+        name: String,
+    },
     Rm {
         name: String,
         yes: bool,
@@ -178,6 +181,13 @@ pub const SPECS: &[Spec] = &[
         about: "From time to time, a tag like `nginx:1` is updated to a newer image. This command replaces the tasks of SERVICE if its
 image has a newer version, and changes nothing else. `disco apply` does the same for all services.",
         parse: update,
+    },
+    Spec {
+        words: &["service", "accept"],
+        operands: &[needs("SERVICE")],
+        flags: &[],
+        summary: "accept that a service no longer listens on a published port",
+        about: "A new task must listen on the published TCP ports on which its predecessor listened.", parse: |w| Ok(Command::Service(ServiceCommand::Accept { name: w.required(0) })),
     },
     Spec {
         words: &["service", "rollback"],

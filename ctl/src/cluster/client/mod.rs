@@ -28,6 +28,7 @@ use disco_model::{
 use disco_pki::{ExpectedServer, KnownManagers, PkiError, TlsTrust};
 use proto::{
     Channel, ChannelLimits, Spawner, TransportError,
+    states::NodeState,
     v1::{self, disco_client::DiscoClient},
     wire::refusal::code_of,
     with_timeout,
@@ -209,7 +210,7 @@ impl ManagerList {
         if status.leader.is_none() {
             nodes.clear();
         }
-        nodes.sort_by_key(|node| (node.state == "lost", node.role != "manager", !node.leader));
+        nodes.sort_by_key(|node| (node.is(NodeState::Lost), node.role != "manager", !node.leader));
         ManagerList {
             ids: nodes.iter().filter_map(|node| node.id.parse().ok()).collect(),
             addresses: nodes.into_iter().map(|node| node.address.clone()).collect(),

@@ -20,6 +20,7 @@ use crate::{
 };
 use proto::{
     Spawner,
+    states::NodeState,
     v1::{self, write_request::Op},
 };
 use std::time::{Duration, Instant};
@@ -134,7 +135,7 @@ async fn lead(
         let late = wait.is_over(began, &change.waits_for);
         // `--force` skips only lost nodes. Any other node is merely slow, so keep waiting for it.
         let lost = |name: &String| {
-            status.nodes.iter().any(|node| node.name == *name && node.state == "lost")
+            status.nodes.iter().any(|node| node.name == *name && node.is(NodeState::Lost))
         };
         let all_lost = change.waits_for.iter().all(lost);
         if waits.is_empty() || wait.force && late && all_lost {

@@ -13,7 +13,7 @@ use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::Out;
 use crate::terminal::prompt::ask;
 use crate::terminal::text::plain;
-use proto::{Spawner, v1};
+use proto::{Spawner, states::NodeState, v1};
 use std::time::Duration;
 
 pub async fn run(
@@ -101,7 +101,7 @@ pub async fn run(
 fn runs_on(project: &mut Project, status: Option<&v1::Status>) -> Result<Vec<String>, Failure> {
     let kind = project.kind()?;
     let mut left = Vec::new();
-    let may_run = |node: &&v1::Node| !["left", "lost"].contains(&node.state.as_str());
+    let may_run = |node: &&v1::Node| !(node.is(NodeState::Left) || node.is(NodeState::Lost));
     for node in status.into_iter().flat_map(|status| &status.nodes).filter(may_run) {
         if !kind.ends(&project.context, node)? {
             left.push(format!(

@@ -23,7 +23,7 @@ use crate::{
     },
 };
 use disco_os::machine;
-use proto::{Spawner, v1, with_timeout};
+use proto::{Spawner, states::NodeState, v1, with_timeout};
 use serde_json::{Value, json};
 use std::{fmt::Write as _, ops::RangeInclusive, time::Duration};
 
@@ -151,7 +151,7 @@ impl Diagnosis {
         if context.socket.is_none() {
             self.findings.extend(super::doctor_ports::check(&status, &usage, spawner).await);
         }
-        for node in status.nodes.iter().filter(|node| node.state != "left") {
+        for node in status.nodes.iter().filter(|node| !node.is(NodeState::Left)) {
             let used = usage.nodes.iter().find(|used| used.node == node.id && used.answered);
             let version = if used.is_some() {
                 look(&mut client, node, "").await.ok().map(|seen| seen.version)

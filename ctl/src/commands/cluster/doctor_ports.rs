@@ -7,7 +7,7 @@ use crate::{
     terminal::{message::Failure, text::host_of},
 };
 use disco_model::base::address_range::is_private_caller;
-use proto::{Spawner, v1, with_timeout};
+use proto::{Spawner, states::TaskState, v1, with_timeout};
 use smol::Async;
 use std::{
     collections::BTreeMap,
@@ -97,7 +97,7 @@ fn expected(
                     .all(|port| port.protocol == "udp")
         };
         for task in
-            service.tasks.iter().filter(|task| task.node == node.id && task.state == "running")
+            service.tasks.iter().filter(|task| task.node == node.id && task.is(TaskState::Running))
         {
             for (_, port) in task
                 .ports

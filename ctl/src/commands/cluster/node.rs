@@ -18,6 +18,7 @@ use disco_model::{cluster::node::Role, refusal::RefusalReason, volumes::mirror::
 use disco_provider::unit::DATA_DIR;
 use proto::{
     Spawner,
+    states::NodeState,
     v1::{self, write_request},
 };
 use serde_json::{Value, json};
@@ -62,8 +63,11 @@ async fn inspect(mut session: ClusterSession, wanted: &str, stale: bool) -> Resu
         .map_err(|e| e.failure(format!("cannot show node `{wanted}`")))?;
     let node = find(&status.nodes, wanted)?;
     // A node that is down, or of an earlier release, does not say.
-    let machine =
-        if node.state == "lost" { None } else { session.client.machine(&node.id, None).await.ok() };
+    let machine = if node.is(NodeState::Lost) {
+        None
+    } else {
+        session.client.machine(&node.id, None).await.ok()
+    };
     let addresses =
         machine.filter(|machine| !machine.node.is_empty()).map(|machine| machine.addresses);
     if session.out.json {
@@ -287,7 +291,7 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
             node.name
         ));
     }
-    let nodes = status.nodes.iter().filter(|node| node.state != "left").count() as u32;
+    let nodes = status.nodes.iter().filter(|node| !node.is(NodeState::Left)).count() as u32;
     let launches = session.context.cluster()?.is_some_and(|cluster| cluster.provider != "hosts");
     if launches && node.instance.is_some() && (2..=status.desired_nodes).contains(&nodes) {
         session.out.say(format!(

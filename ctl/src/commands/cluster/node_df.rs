@@ -8,7 +8,7 @@ use crate::{
     },
 };
 use disco_model::base::units::size;
-use proto::v1;
+use proto::{states::NodeState, v1};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 
@@ -33,8 +33,11 @@ pub(in crate::commands) async fn show(
     let mut list = Vec::new();
     let mut silent = Vec::new();
     for node in nodes {
-        let reply =
-            if node.state == "lost" { None } else { session.client.disk_use(&node.id).await.ok() };
+        let reply = if node.is(NodeState::Lost) {
+            None
+        } else {
+            session.client.disk_use(&node.id).await.ok()
+        };
         let Some(reply) = reply.filter(|reply| reply.disk > 0) else {
             silent.push(node.name.as_str());
             continue;

@@ -32,6 +32,7 @@ use disco_core::logic::state::{ClusterBackup, State};
 use disco_model::base::{digest::Digest, ids::NodeId};
 use proto::{
     Spawner,
+    states::{NodeState, Roll},
     v1::{self, write_request::Op},
 };
 use std::collections::BTreeMap;
@@ -80,7 +81,8 @@ pub async fn run(
 
     let lacks = lacks(&backup.state, &status);
     let can_run = |service: &&v1::Service| {
-        service.roll != "stopped" && !lacks.iter().any(|lack| lack.services.contains(&service.name))
+        service.roll() != Roll::Stopped
+            && !lacks.iter().any(|lack| lack.services.contains(&service.name))
     };
     let names: Vec<String> =
         status.services.iter().filter(can_run).map(|service| service.name.clone()).collect();
@@ -272,18 +274,19 @@ fn places<'a>(old: &State, status: &'a v1::Status) -> Vec<(&'a v1::Volume, &'a v
     {
         let Some(id) = old_node(volume) else { continue };
         let before = old.nodes.get(&id);
-        let best = status.nodes.iter().filter(|node| node.state == "ready").min_by_key(|node| {
-            let lacks = before
-                .iter()
-                .flat_map(|before| &before.labels)
-                .filter(|(key, value)| node.labels.get(*key) != Some(value))
-                .count();
-            (
-                lacks,
-                before.is_none_or(|before| before.name != node.name),
-                places.iter().filter(|(_, taken)| taken.id == node.id).count(),
-            )
-        });
+        let best =
+            status.nodes.iter().filter(|node| node.is(NodeState::Ready)).min_by_key(|node| {
+                let lacks = before
+                    .iter()
+                    .flat_map(|before| &before.labels)
+                    .filter(|(key, value)| node.labels.get(*key) != Some(value))
+                    .count();
+                (
+                    lacks,
+                    before.is_none_or(|before| before.name != node.name),
+                    places.iter().filter(|(_, taken)| taken.id == node.id).count(),
+                )
+            });
         places.extend(best.map(|best| (volume, *successors.entry(id).or_insert(best))));
     }
     places

@@ -116,8 +116,11 @@ async fn follow(
     let showing = async {
         loop {
             match shown.until(watcher.next(&mut session.client, session.out)).await? {
-                Ok(read_reply::Result::Status(status)) if shown.last.as_ref() == Some(&status) => {}
                 Ok(read_reply::Result::Status(status)) => {
+                    let status = crate::compat::conditions::complete(status);
+                    if shown.last.as_ref() == Some(&status) {
+                        continue;
+                    }
                     session.remember(&status).await;
                     shown.public = public(&mut session, &status).await;
                     visitors.are_expected.store(PublicSection::is_needed(&status), Relaxed);

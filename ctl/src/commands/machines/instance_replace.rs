@@ -18,7 +18,10 @@ use crate::{
         text::plain,
     },
 };
-use proto::v1::{self, write_request::Op};
+use proto::{
+    states::NodeState,
+    v1::{self, write_request::Op},
+};
 
 const CANNOT: &str = "cannot replace machines";
 
@@ -94,7 +97,7 @@ fn chosen(status: &v1::Status, ids: &[String]) -> Result<Vec<(String, v1::Node)>
     let all = status
         .nodes
         .iter()
-        .filter(|node| node.state != "left")
+        .filter(|node| !node.is(NodeState::Left))
         .filter_map(|node| Some((node.instance.clone()?, node.clone())));
     let is_named =
         |name: &String, (id, node): &(String, v1::Node)| name == id || *name == node.name;
@@ -130,7 +133,7 @@ fn check_can_end(status: &v1::Status, old: &v1::Node, drained: &str) -> Result<(
     if let Some(node) = status
         .nodes
         .iter()
-        .find(|node| !is_ready(node) && node.state != "left" && node.id != drained)
+        .find(|node| !is_ready(node) && !node.is(NodeState::Left) && node.id != drained)
     {
         return refuse(
             format!("node {} is {}", node.name, node.state),
@@ -175,7 +178,7 @@ async fn replace(
     let nodes = before.desired_nodes;
     let mut status = until_ready(session, nodes + 1).await?;
     let is_new = |node: &&v1::Node| {
-        node.state == "ready" && before.nodes.iter().all(|known| known.id != node.id)
+        node.is(NodeState::Ready) && before.nodes.iter().all(|known| known.id != node.id)
     };
     let new = status
         .nodes
@@ -205,11 +208,10 @@ async fn replace(
             || volumes::has_only_own_disk(volume)
     };
     for volume in status.volumes.iter().filter(has_copies) {
-        let keeper = status
-            .nodes
-            .iter()
-            .rev()
-            .find(|node| node.state == "ready" && node.id != old.id && node.id != volume.node);
+        let keeper =
+            status.nodes.iter().rev().find(|node| {
+                node.is(NodeState::Ready) && node.id != old.id && node.id != volume.node
+            });
         let Some(keeper) = keeper else { continue };
         let name = session.project()?.short_name(&volume.name).into_owned();
         progress.line(backup::make(session, &name, Some(&keeper.name), false).await?.1);
@@ -223,7 +225,7 @@ async fn replace(
         .await
         .map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
     let status = until_ready(session, nodes).await?;
-    if status.nodes.iter().any(|node| node.id == old.id && node.state != "left") {
+    if status.nodes.iter().any(|node| node.id == old.id && !node.is(NodeState::Left)) {
         return Err(Failure::negative(format!("node {} is still in the cluster", old.name)));
     }
     progress.line(format!("node {} has replaced {}", new.name, old.name));

@@ -7,7 +7,8 @@ use crate::{
         client::{CallError, Client},
         local_files::LocalFiles,
         local_images::send_changed_if,
-        rollout, version,
+        rollout::{self, Wait, scope},
+        version,
     },
     commands::session::ClusterSession,
     folder::{context::Context, modules::Modules},
@@ -24,13 +25,9 @@ use crate::{
 use disco_model::{
     problem::Problem,
     projects::{plan_line::PlannedChange, project::ProjectName},
-    services::service::single_of,
 };
-use proto::v1::{self, project_write::Change, write_request::Op};
-use std::{
-    collections::BTreeSet,
-    io::{self, IsTerminal as _},
-};
+use proto::v1::{self, project_write::Change};
+use std::io::{self, IsTerminal as _};
 
 const CANNOT: &str = "cannot apply";
 
@@ -47,11 +44,13 @@ pub async fn run(
 }
 
 /// What differs between `disco apply` and the commands of Compose.
-#[derive(Clone, Copy)]
 pub struct ApplyStyle {
+    /// The command waits for these services and for those that they need, beside what it changes.
+    /// `None`: for all that the modules concern.
+    pub named: Option<Vec<String>>,
     /// Which changes need a question.
     pub asks: fn(&v1::PlannedChange) -> bool,
-    /// An update that has stopped earlier gets another attempt, because its cause may be gone.
+    /// See [`Wait::retries`].
     pub retries: bool,
     pub waits: bool,
     pub overwrites: bool,
@@ -63,6 +62,7 @@ pub struct ApplyStyle {
 impl Default for ApplyStyle {
     fn default() -> ApplyStyle {
         ApplyStyle {
+            named: None,
             asks: |_| true,
             retries: false,
             waits: true,
@@ -87,182 +87,265 @@ pub fn loses_data(change: &v1::PlannedChange) -> bool {
 
 pub async fn run_with(
     session: &mut ClusterSession,
-    mut modules: Modules,
-    manner: ApplyStyle,
+    modules: Modules,
+    style: ApplyStyle,
     yes: bool,
 ) -> Result<Applied, Failure> {
-    let project = session.project()?;
-    let ApplyStyle { asks, retries, waits: wait, overwrites: overwrite, is_step } = manner;
-    if !is_step {
-        modules.warn(session.out);
-    }
-    let mut planned =
-        plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
-    let files = LocalFiles::pack(&session.context, session.out, &planned, &mut modules).await?;
-    let (context, out) = (&session.context, session.out);
-    // The plan to which the person has agreed along with a build.
-    let mut agreed = None;
-    let may_build = async |client: &mut Client| {
-        if yes {
-            return Ok(true);
+    let mut apply = Apply::plan(session, modules, style, yes).await?;
+    apply.ask(session, yes).await?;
+    let sent = apply.send(session).await?;
+    apply.wait(session, sent).await
+}
+
+/// One apply, from its plan on.
+pub struct Apply {
+    project: ProjectName,
+    modules: Modules,
+    style: ApplyStyle,
+    planned: v1::PlanReply,
+    files: LocalFiles,
+    /// The plan to which the person has agreed along with a build.
+    agreed: Option<Vec<v1::PlannedChange>>,
+    /// The lines that the person has seen, and the one among them that changes the nodes' role.
+    shown: Vec<v1::PlannedChange>,
+    role: Option<v1::PlannedChange>,
+}
+
+pub struct Sent {
+    /// `None`: no version was stored.
+    index: Option<u64>,
+    before: v1::Status,
+}
+
+impl Apply {
+    /// Also builds and sends the images, without which the plan is not complete.
+    pub async fn plan(
+        session: &mut ClusterSession,
+        mut modules: Modules,
+        style: ApplyStyle,
+        yes: bool,
+    ) -> Result<Apply, Failure> {
+        let project = session.project()?;
+        if !style.is_step {
+            modules.warn(session.out);
         }
-        let planned = plan::ask(client, &project, &modules).await?;
-        let (shown, _) = review(context, out, &modules, &planned)?;
-        let what = if shown.is_empty() {
-            "the new image".to_owned()
-        } else {
-            out.say(difference::lines(&shown, Paint::stderr()).trim_end());
-            difference::summary(&shown)
+        let mut planned =
+            plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
+        let files = LocalFiles::pack(&session.context, session.out, &planned, &mut modules).await?;
+        let (context, out) = (&session.context, session.out);
+        let mut agreed = None;
+        let may_build = async |client: &mut Client| {
+            if yes {
+                return Ok(true);
+            }
+            let planned = plan::ask(client, &project, &modules).await?;
+            let (shown, _) = review(context, out, &modules, &planned)?;
+            let what = if shown.is_empty() {
+                "the new image".to_owned()
+            } else {
+                out.say(difference::lines(&shown, Paint::stderr()).trim_end());
+                difference::summary(&shown)
+            };
+            agreed = Some(shown);
+            ask(out, false, &format!("Build on a node, and apply {what}?")).await
         };
-        agreed = Some(shown);
-        ask(out, false, &format!("Build on a node, and apply {what}?")).await
-    };
-    let client = &mut session.client;
-    if send_changed_if(client, context, out, &project, &modules, &planned, may_build).await?
-        || !planned.local_files.is_empty()
-    {
-        planned = plan::ask(client, &project, &modules).await?;
-    }
-    if is_step && planned.changes.is_empty() {
-        return Ok(Applied { index: 0, modules });
-    }
-    let (shown, role) = review(context, out, &modules, &planned)?;
-    let changes = std::mem::take(&mut planned.changes);
-    let ports = planned.open_ports.as_ref();
-    // An earlier release does not compare secrets.
-    let has_unseen_secrets = !planned.knows_versions && !modules.secrets.is_empty();
-    if has_unseen_secrets {
-        let names = modules.secrets.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
-        session.out.say(format!(
-            "this sets the secrets of the Compose files: {names}; a service restarts if one of \
-             its secrets changes"
-        ));
-    }
-    let question = if shown.is_empty() {
-        session.out.say("nothing to change; loading the script again");
-        if has_unseen_secrets { "Set these secrets?" } else { "Apply this folder?" }.to_owned()
-    } else {
-        session.out.say(difference::lines(&shown, Paint::stderr()).trim_end());
-        format!("Apply {}?", difference::summary(&shown))
-    };
-    let is_open = |change| asks(change) && !agreed.as_ref().is_some_and(|it| covers(it, change));
-    let mut must_ask = shown.iter().any(is_open) || shown.is_empty() && has_unseen_secrets;
-    let has_changes = !changes.is_empty();
-    if let Some(unseen) =
-        version::unseen(&mut session.client, &session.context, &project, &modules, has_changes)
-            .await
-    {
-        session.out.say(format!("warning: {unseen}"));
-        // A script often runs in a new checkout, which has seen nothing.
-        must_ask |= io::stdin().is_terminal();
-    }
-    if must_ask && !ask(session.out, yes, &question).await? {
-        return Err(Failure::negative("nothing was applied"));
-    }
-    // Give only the permissions that the user has seen. Give them first, because IAM needs some
-    // seconds to spread them.
-    provider::make_bucket(&session.context, session.out, &changes)?;
-    if let Some(disks) = role.and(planned.disks) {
-        provider::permit_disks(&session.context, session.out, disks);
-    }
-    files.send(&mut session.client, session.out, &project).await?;
-    let index = version::send(&mut session.client, &project, &modules, &planned)
-        .await
-        .map_err(not_stored)?;
-    session.note_pushed(&modules);
-    version::note_seen(&mut session.client, &session.context, session.out, &project, None).await;
-    let document = serde_json::json!({ "index": index, "changes": shown.iter().map(json::planned).collect::<Vec<_>>() });
-    // Nobody reads the warnings of a commit, or answers its questions. Files that are held back are
-    // a problem in the status.
-    let is_commit = std::env::var_os(version::COMMIT_VARIABLE).is_some();
-    if !wait {
-        if !is_commit && let Ok(status) = session.client.status(false).await {
-            retry_ports(session, &project, &status).await?;
+        let client = &mut session.client;
+        if send_changed_if(client, context, out, &project, &modules, &planned, may_build).await?
+            || !planned.local_files.is_empty()
+        {
+            planned = plan::ask(client, &project, &modules).await?;
         }
-        provider::change_ports(&session.context, session.out, ports);
-        provider::repair_or_warning(&session.context, session.out);
-        return done(session, &document, &format!("sent {} to the cluster", modules.summary()))
-            .map(|_| Applied { index, modules });
+
+        Ok(Apply { project, modules, style, planned, files, agreed, shown: Vec::new(), role: None })
     }
-    let progress = Progress::new(session.out);
-    let status = rollout::until_loaded(&mut session.client, &project, index).await?;
-    session.remember(&status).await;
-    progress.line(format!("loaded {}", modules.summary()));
-    provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
-    let is_concerned = |name: &String| modules.concerns(&project.short_name(name));
-    let mut names = awaited(&project, &changes, &status);
-    names.retain(|name| !changes.is_empty() || is_concerned(name));
-    names.extend(
-        unfinished(&project, &status)
-            .into_iter()
-            .filter(|name| is_commit && !names.contains(name))
-            .collect::<Vec<_>>(),
-    );
-    for name in stalled(&project, &changes, &status)
-        .into_iter()
-        .filter(|name| retries && is_concerned(name))
-    {
-        progress.line(format!("trying the update of {name} again"));
-        session
-            .client
-            .write(Op::ServiceRestart(v1::ServiceName { name: name.clone() }))
+
+    fn stores_nothing(&self) -> bool {
+        self.style.is_step && self.planned.changes.is_empty()
+    }
+
+    /// Shows the plan, and asks if it needs a yes.
+    pub async fn ask(&mut self, session: &mut ClusterSession, yes: bool) -> Result<(), Failure> {
+        if self.stores_nothing() {
+            return Ok(());
+        }
+        (self.shown, self.role) =
+            review(&session.context, session.out, &self.modules, &self.planned)?;
+        let Apply { project, modules, style, planned, agreed, shown, .. } = &*self;
+        // An earlier release does not compare secrets.
+        let has_unseen_secrets = !planned.knows_versions && !modules.secrets.is_empty();
+        if has_unseen_secrets {
+            let names = modules.secrets.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
+            session.out.say(format!(
+                "this sets the secrets of the Compose files: {names}; a service restarts if one of \
+                 its secrets changes"
+            ));
+        }
+        let question = if shown.is_empty() {
+            session.out.say("nothing to change; loading the script again");
+            if has_unseen_secrets { "Set these secrets?" } else { "Apply this folder?" }.to_owned()
+        } else {
+            session.out.say(difference::lines(shown, Paint::stderr()).trim_end());
+            format!("Apply {}?", difference::summary(shown))
+        };
+        let is_open =
+            |change| (style.asks)(change) && !agreed.as_ref().is_some_and(|it| covers(it, change));
+        let mut must_ask = shown.iter().any(is_open) || shown.is_empty() && has_unseen_secrets;
+        let has_changes = !planned.changes.is_empty();
+        if let Some(unseen) =
+            version::unseen(&mut session.client, &session.context, project, modules, has_changes)
+                .await
+        {
+            session.out.say(format!("warning: {unseen}"));
+            // A script often runs in a new checkout, which has seen nothing.
+            must_ask |= io::stdin().is_terminal();
+        }
+        if must_ask && !ask(session.out, yes, &question).await? {
+            return Err(Failure::negative("nothing was applied"));
+        }
+        Ok(())
+    }
+
+    pub async fn send(&mut self, session: &mut ClusterSession) -> Result<Sent, Failure> {
+        let before = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+        if self.stores_nothing() {
+            return Ok(Sent { index: None, before });
+        }
+        let Apply { project, modules, planned, files, role, .. } = self;
+        // Give only the permissions that the user has seen. Give them first, because IAM needs some
+        // seconds to spread them.
+        provider::make_bucket(&session.context, session.out, &planned.changes)?;
+        if let Some(disks) = role.as_ref().and(planned.disks) {
+            provider::permit_disks(&session.context, session.out, disks);
+        }
+        std::mem::take(files).send(&mut session.client, session.out, project).await?;
+        let index = version::send(&mut session.client, project, modules, planned)
             .await
-            .map_err(|e| e.failure(CANNOT))?;
-        names.extend(Some(name).filter(|name| !names.contains(name)));
+            .map_err(not_stored)?;
+        session.note_pushed(modules);
+        version::note_seen(&mut session.client, &session.context, session.out, project, None).await;
+        Ok(Sent { index: Some(index), before })
     }
-    if !is_commit {
-        let retried = retry_ports(session, &project, &status).await?;
-        names.extend(
-            retried.into_iter().filter(|name| !names.contains(name)).collect::<BTreeSet<_>>(),
-        );
+
+    /// Waits as far as the command asks for it, and says the result.
+    pub async fn wait(
+        mut self,
+        session: &mut ClusterSession,
+        sent: Sent,
+    ) -> Result<Applied, Failure> {
+        let words = if self.style.waits {
+            self.until_running(session, &sent).await?;
+            "applied".to_owned()
+        } else {
+            retry_ports(session, &self.project, &sent.before).await?;
+            provider::change_ports(&session.context, session.out, self.planned.open_ports.as_ref());
+            provider::repair_or_warning(&session.context, session.out);
+            format!("sent {} to the cluster", self.modules.summary())
+        };
+        let index = sent.index.unwrap_or(0);
+        if !self.style.is_step {
+            let changes: Vec<_> = self.shown.iter().map(json::planned).collect();
+            done(session, &serde_json::json!({ "index": index, "changes": changes }), &words)?;
+        }
+        Ok(Applied { index, modules: self.modules })
     }
-    let rolled =
-        rollout::until_applied(&mut session.client, Some((&project, index)), &names, |words| {
-            progress.line(words)
-        })
-        .await;
-    // Repair the provider's resources after the rollout of the services. Do so even if the rollout
-    // has failed.
-    provider::repair_or_warning(&session.context, session.out);
-    // A service may fail just because it lacks its new files.
-    let status = match &rolled {
-        Ok(status) => Some(status.clone()),
-        Err(_) => session.client.status(false).await.ok(),
-    };
-    if let Some(status) =
-        status.as_ref().filter(|status| rollout::script_of(status, &project).failed.is_some())
-    {
+
+    async fn until_running(
+        &mut self,
+        session: &mut ClusterSession,
+        sent: &Sent,
+    ) -> Result<(), Failure> {
+        let project = &self.project.clone();
+        let progress = Progress::new(session.out);
+        let tell = |words: &str| progress.line(words);
+        let Some(index) = sent.index else {
+            let wait = self.awaited(&sent.before, &sent.before);
+            return rollout::until_settled(&mut session.client, &wait, tell).await.map(drop);
+        };
+        let status = rollout::until_loaded(&mut session.client, project, index).await?;
+        session.remember(&status).await;
+        progress.line(format!("loaded {}", self.modules.summary()));
         provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
+        retry_ports(session, project, &status).await?;
+        let wait = Wait { version: Some((project, index)), ..self.awaited(&sent.before, &status) };
+        let mut rolled = rollout::until_settled(&mut session.client, &wait, tell).await;
+        // Repair the provider's resources after the rollout, even if that has failed.
+        provider::repair_or_warning(&session.context, session.out);
+        let status = match &rolled {
+            Ok(status) => status.clone(),
+            Err(failure) => session.client.status(false).await.map_err(|_| failure.clone())?,
+        };
+        if rollout::script_of(&status, project).failed.is_some() {
+            provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
+        }
+        let held = overwritten_files::of(project, &status);
+        if is_commit() || held.is_empty() {
+            for held in &held {
+                session.out.say(format!("warning: {}", overwritten_files::describe(held)));
+            }
+        } else {
+            // A service may have failed just because it lacks its new files.
+            if let Err(failure) = &rolled {
+                session.out.say(format!("warning: {}", failure.in_one_line()));
+            }
+            let Apply { modules, planned, style, .. } = self;
+            rolled = overwritten_files::settle(
+                session,
+                project,
+                modules,
+                planned,
+                held,
+                style.overwrites,
+                &wait,
+            )
+            .await;
+        }
+        warn_of_the_rest(session.out, project, &rolled?);
+        Ok(())
     }
-    let mut held =
-        status.map(|status| overwritten_files::of(&project, &status)).unwrap_or_default();
-    if is_commit {
-        held.drain(..).for_each(|held| {
-            session.out.say(format!("warning: {}", overwritten_files::describe(&held)))
-        });
+
+    /// `status`: with the new version in force.
+    fn awaited(&self, before: &v1::Status, status: &v1::Status) -> Wait<'static> {
+        let Apply { project, modules, style, .. } = self;
+        let mut names = match &style.named {
+            _ if is_commit() => unfinished(project, status),
+            Some(named) => {
+                let named: Vec<String> = named.iter().map(|name| project.full_name(name)).collect();
+                scope::with_needed(status, &named)
+            }
+            None => scope::of_project(status, project),
+        };
+        names.retain(|name| modules.concerns(&project.short_name(name)));
+        Wait { retries: style.retries, ..Wait::after_change(project, before, status, names) }
     }
-    if let Some(failure) = rolled.as_ref().err().filter(|_| !held.is_empty()) {
-        session.out.say(format!("warning: {}", failure.in_one_line()));
+}
+
+/// Whether the task of `cluster.deploy` runs this command. Nobody answers its questions, and its
+/// failure takes the commit back.
+fn is_commit() -> bool {
+    std::env::var_os(version::COMMIT_VARIABLE).is_some()
+}
+
+/// What a commit answers for beside its changes: the work of an attempt that has failed or was cut
+/// short. A service that has worked and broke later is not its fault.
+fn unfinished(project: &ProjectName, status: &v1::Status) -> Vec<String> {
+    let unproven = scope::declared(status, project).filter(|service| !service.has_worked);
+    unproven.map(|service| service.name.clone()).collect()
+}
+
+/// Names the project's troubles that have not made the command fail.
+fn warn_of_the_rest(out: Out, project: &ProjectName, status: &v1::Status) {
+    for problem in ports_in_use(project, status) {
+        out.say(format!("warning: {problem}"));
     }
-    let status = if held.is_empty() {
-        rolled?
-    } else {
-        overwritten_files::settle(session, &project, &mut modules, &planned, held, overwrite)
-            .await?
-    };
-    ports_in_use(&project, &status)
-        .for_each(|problem| session.out.say(format!("warning: {problem}")));
-    let names = unfinished(&project, &status);
+    let troubled =
+        scope::declared(status, project).filter(|service| service.condition().trouble().is_some());
+    let names: Vec<&str> = troubled.map(|service| service.name.as_str()).collect();
     if !names.is_empty() {
         let names = names.join(", ");
-        session.out.say(format!(
+        out.say(format!(
             "warning: other services do not run as declared: {names}; see `disco status`"
         ));
     }
-    if !is_step {
-        done(session, &document, "applied")?;
-    }
-    Ok(Applied { index, modules })
 }
 
 /// Says what a person must know beside the lines of a plan. Returns those lines, and the one among
@@ -297,18 +380,13 @@ fn ports_in_use(project: &ProjectName, status: &v1::Status) -> impl Iterator<Ite
     )
 }
 
-/// A node that has found a public port in use tries it again only when a person asks. Returns the
-/// services with such ports.
+/// A node that has found a public port in use tries it again only when a person asks.
 async fn retry_ports(
     session: &mut ClusterSession,
     project: &ProjectName,
     status: &v1::Status,
-) -> Result<Vec<String>, Failure> {
-    let service = |problem| {
-        if let Problem::PortInUse { service, .. } = problem { Some(service) } else { None }
-    };
-    let services: Vec<String> = ports_in_use(project, status).filter_map(service).collect();
-    if !services.is_empty() {
+) -> Result<(), Failure> {
+    if !is_commit() && ports_in_use(project, status).next().is_some() {
         session
             .out
             .say("trying the public ports again that were in use; `disco status` shows the result");
@@ -318,7 +396,7 @@ async fn retry_ports(
             .await
             .map_err(|e| e.failure(CANNOT))?;
     }
-    Ok(services)
+    Ok(())
 }
 
 fn not_stored(error: CallError) -> Failure {
@@ -331,65 +409,6 @@ fn not_stored(error: CallError) -> Failure {
     } else {
         failure
     }
-}
-
-/// The services to wait for: those that change now, and those whose volume is resized. If nothing
-/// changes, returns the services that an earlier apply left unfinished. Otherwise a second apply
-/// would report success even though an update has stopped partway.
-fn awaited(
-    project: &ProjectName,
-    changes: &[v1::PlannedChange],
-    status: &v1::Status,
-) -> Vec<String> {
-    if changes.is_empty() {
-        return unfinished(project, status);
-    }
-    let resized: Vec<String> = changes
-        .iter()
-        .filter_map(difference::resized_volume)
-        .map(|name| project.full_name(&name))
-        .collect();
-    let users = status
-        .volumes
-        .iter()
-        .filter(|volume| resized.contains(&volume.name))
-        .flat_map(|volume| volume.used_by.clone());
-    let mut names: Vec<String> =
-        difference::services(changes).iter().map(|name| project.full_name(name)).collect();
-    // Services with `restart.with` restart without a change of their own.
-    let restarted = rollout::restarted_with(status, &names);
-    for user in users.chain(restarted) {
-        if !names.contains(&user) && single_of(&user).is_none() {
-            names.push(user);
-        }
-    }
-    names
-}
-
-/// The project's services whose update has stopped, and that do not change now.
-fn stalled(
-    project: &ProjectName,
-    changes: &[v1::PlannedChange],
-    status: &v1::Status,
-) -> Vec<String> {
-    let changed: Vec<String> =
-        difference::services(changes).iter().map(|name| project.full_name(name)).collect();
-    let has_stopped = |name: &String| {
-        status.services.iter().any(|service| service.name == *name && service.roll == "stopped")
-    };
-    unfinished(project, status)
-        .into_iter()
-        .filter(|name| has_stopped(name) && !changed.contains(name))
-        .collect()
-}
-
-/// The project's services whose last update is not complete.
-fn unfinished(project: &ProjectName, status: &v1::Status) -> Vec<String> {
-    let own = status
-        .services
-        .iter()
-        .filter(|service| project.owns(&service.name) && single_of(&service.name).is_none());
-    own.filter(|service| service.roll != "done").map(|service| service.name.clone()).collect()
 }
 
 /// `disco apply --rollback`: brings back the version with this number, or else the one that was in
@@ -476,6 +495,7 @@ pub async fn rollback(
     let back = number.map_or(Change::ModulesRollback(v1::ModulesRollback {}), |version| {
         Change::ReturnTo(v1::ReturnTo { version })
     });
+    let earlier = session.client.status(false).await.map_err(|e| e.failure(what))?;
     let written = session.client.change(&project, back).await.map_err(|e| e.failure(what))?;
     version::note_seen(&mut session.client, &session.context, session.out, &project, None).await;
     let document = serde_json::json!({ "index": written.index, "changes": reply.changes.iter().map(json::planned).collect::<Vec<_>>() });
@@ -497,14 +517,12 @@ pub async fn rollback(
         format!("loaded version {number} again")
     }));
     provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
-    let names: Vec<String> = status
-        .services
-        .into_iter()
-        .map(|s| s.name)
-        .filter(|name| project.owns(name) && single_of(name).is_none())
-        .collect();
+    let wait = Wait {
+        version: Some((&project, version)),
+        ..Wait::after_change(&project, &earlier, &status, scope::of_project(&status, &project))
+    };
     let status =
-        rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;
+        rollout::until_settled(&mut session.client, &wait, |words| progress.line(words)).await?;
     overwritten_files::of(&project, &status).iter().for_each(|held| {
         session.out.say(format!("warning: {}", overwritten_files::describe(held)))
     });
@@ -546,23 +564,23 @@ mod tests {
     }
 
     #[test]
-    fn a_failing_service_does_not_delay_the_apply_of_another_one() {
-        let flapping = samples::service("flapping", 1, "going", &[("starting", 1, true)]);
-        let status = v1::Status {
-            services: vec![flapping, samples::service("web", 1, "going", &[])],
-            ..samples::status()
+    fn a_commit_answers_for_what_it_changes_and_for_what_has_never_worked() {
+        let project = ProjectName::FIRST;
+        let service = |name, has_worked| v1::Service {
+            has_worked,
+            ..samples::service(name, 1, "stopped", &[])
         };
-        let change = |subject: &str| v1::PlannedChange {
-            sign: "~".into(),
-            subject: subject.into(),
-            ..Default::default()
-        };
-        assert_eq!(awaited(&ProjectName::FIRST, &[change("service web")], &status), ["web"]);
-        assert_eq!(
-            awaited(&ProjectName::FIRST, &[], &status),
-            ["flapping", "web"],
-            "a second apply must not report success"
-        );
-        assert!(awaited(&ProjectName::FIRST, &[change("key motd")], &status).is_empty());
+        let services = vec![
+            service("web", false),
+            service("broke", true),
+            service("never", false),
+            service("other/web", false),
+        ];
+        let before = v1::Status { services, ..samples::status() };
+        let mut status = before.clone();
+        status.services[0].version += 1;
+        let wait = Wait::after_change(&project, &before, &status, unfinished(&project, &status));
+        assert_eq!(wait.changed, ["web"]);
+        assert_eq!(wait.unchanged, ["never"]);
     }
 }

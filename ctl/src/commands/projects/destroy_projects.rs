@@ -129,7 +129,8 @@ async fn remove(
         .chain(volumes);
     session.client.write_all(writes.collect()).await.map_err(|e| e.failure(what))?;
     status.services.retain(|service| is_own(&service.name));
-    selection::until_ended(&mut session, &status, |status| status.ending_tasks as usize).await?;
+    selection::until_ended(&mut session, &status, |status| selection::ending_tasks(status, is_own))
+        .await?;
     out.say(format!(
         "project {names} is destroyed; the node runs on for other folders, and deletes the data \
          after 7 days"

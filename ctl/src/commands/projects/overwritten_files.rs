@@ -5,7 +5,10 @@
 //! without the changes, and reports them.
 
 use crate::{
-    cluster::{rollout, version},
+    cluster::{
+        rollout::{self, Wait},
+        version,
+    },
     commands::session::ClusterSession,
     folder::modules::Modules,
     terminal::{message::Failure, progress::Progress, prompt::ask, text::plain},
@@ -34,7 +37,7 @@ pub fn describe(held: &v1::HeldFiles) -> String {
 }
 
 /// Asks for each path, and applies the modules again with the answers. `overwrite`: `--overwrite`
-/// has answered. Returns the final status.
+/// has answered. `first`: the wait of the first apply. Returns the final status.
 ///
 /// # Errors
 /// The user keeps some of the service's files, or a service fails.
@@ -45,6 +48,7 @@ pub async fn settle(
     planned: &v1::PlanReply,
     held: Vec<v1::HeldFiles>,
     overwrite: bool,
+    first: &Wait<'_>,
 ) -> Result<v1::Status, Failure> {
     let mut agreed = Vec::new();
     for held in &held {
@@ -72,13 +76,9 @@ pub async fn settle(
     if agreed.is_empty() {
         return Err(refusal);
     }
-    let volumes = session
-        .client
-        .status(false)
-        .await
-        .map_err(|e| e.failure("cannot replace the files"))?
-        .volumes;
-    let newest_volume = volumes.iter().map(|volume| volume.number).max().unwrap_or(0);
+    let before =
+        session.client.status(false).await.map_err(|e| e.failure("cannot replace the files"))?;
+    let newest_volume = before.volumes.iter().map(|volume| volume.number).max().unwrap_or(0);
     modules.overwrite(
         agreed,
         OverwriteConsent { id: u64::from_le_bytes(random_bytes()), newest_volume },
@@ -88,16 +88,10 @@ pub async fn settle(
         .map_err(|e| e.failure("cannot replace the files"))?;
     version::note_seen(&mut session.client, &session.context, session.out, project, None).await;
     let status = rollout::until_loaded(&mut session.client, project, index).await?;
-    let changed = status
-        .services
-        .into_iter()
-        .filter(|service| project.owns(&service.name) && service.roll == "going");
-    let names = changed.map(|service| service.name).collect::<Vec<_>>();
+    let wait = Wait::after_change(project, &before, &status, first.names().cloned().collect());
+    let wait = Wait { version: Some((project, index)), ..wait };
     let progress = Progress::new(session.out);
     let status =
-        rollout::until_applied(&mut session.client, Some((project, index)), &names, |words| {
-            progress.line(words)
-        })
-        .await?;
+        rollout::until_settled(&mut session.client, &wait, |words| progress.line(words)).await?;
     if kept.is_empty() { Ok(status) } else { Err(refusal) }
 }

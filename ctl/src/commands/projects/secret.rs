@@ -21,7 +21,10 @@ use crate::{
 };
 use disco_model::{base::limits::SECRET_BYTES_MAX, projects::secret::REGISTRY};
 use disco_os::syscall::{Resource, set_soft_limit};
-use proto::v1::{self, project_read::Query, project_write::Change, read_reply, write_reply};
+use proto::{
+    states::Roll,
+    v1::{self, project_read::Query, project_write::Change, read_reply, write_reply},
+};
 use std::{
     fs,
     io::{self, IsTerminal as _, Read as _, stdin},
@@ -104,6 +107,12 @@ async fn change(
             .status(false)
             .await
             .map_err(|e| e.failure("cannot read the cluster's progress"))?;
+        let lacks_something = |service: &v1::Service| {
+            service
+                .condition()
+                .cause()
+                .is_some_and(|cause| cause.reason.is_obstacle() && !cause.message.is_empty())
+        };
         let is_awaited = |now: &&v1::Service| {
             let old = before
                 .services
@@ -112,13 +121,13 @@ async fn change(
                 .filter(|_| users.contains(&now.name));
             // A service that lacks another secret too is no fault of this one.
             old.is_some_and(|old| {
-                (old.version != now.version || now.roll != "done")
-                    && (old.unplaced.is_empty() || now.unplaced.is_empty())
+                (old.version != now.version || now.roll() != Roll::Done)
+                    && !(lacks_something(old) && lacks_something(now))
             })
         };
         let mut awaited: Vec<String> =
             status.services.iter().filter(is_awaited).map(|service| service.name.clone()).collect();
-        awaited.extend(rollout::restarted_with(&status, &awaited));
+        awaited.extend(rollout::scope::restarted_with(&status, &awaited));
         let progress = Progress::new(session.out);
         let hint = format!(
             "if the previous value is not back yet, `disco secret rollback {}` brings it back",

@@ -29,7 +29,7 @@ use disco_model::{
     },
 };
 use futures_lite::future::poll_once;
-use proto::v1;
+use proto::{states::NodeState, v1};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::IsTerminal as _,
@@ -196,8 +196,11 @@ fn no_output(request: &v1::LogsRequest, nodes: &[v1::Node]) -> String {
             TASK_LOGS_KEPT_MS / 86_400_000
         )
     };
-    let lost: Vec<&str> =
-        nodes.iter().filter(|node| node.state == "lost").map(|node| node.name.as_str()).collect();
+    let lost: Vec<&str> = nodes
+        .iter()
+        .filter(|node| node.is(NodeState::Lost))
+        .map(|node| node.name.as_str())
+        .collect();
     if !lost.is_empty() {
         text += &format!("; a lost node may have some: {}", lost.join(", "));
     }

@@ -13,6 +13,7 @@ use crate::{
         projects::{apply, apply::ApplyStyle, everyday::prepare, plan},
         session::ClusterSession,
     },
+    compat::conditions::Patience,
     folder::{context::Context, modules::Modules},
     render::plan::is_weighty,
     terminal::{
@@ -35,7 +36,7 @@ use proto::{
     v1::{self, project_write::Change, write_request::Op},
 };
 use serde_json::json;
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Instant};
 
 pub async fn run(
     global: &GlobalFlags,
@@ -141,7 +142,13 @@ async fn declared(
         apply::run_with(
             session,
             others,
-            ApplyStyle { asks: is_weighty, is_step: true, ..ApplyStyle::default() },
+            ApplyStyle {
+                named: Some(needs.required),
+                asks: is_weighty,
+                retries: true,
+                is_step: true,
+                ..ApplyStyle::default()
+            },
             wish.yes,
         )
         .await?;
@@ -236,6 +243,7 @@ async fn until_started(
 ) -> Result<(), Failure> {
     let progress = Progress::new(session.out);
     let mut told = String::new();
+    let mut patience = Patience::default();
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default();
     loop {
@@ -251,8 +259,10 @@ async fn until_started(
         if task.is_some_and(|task| task.pid != 0) {
             return Ok(());
         }
-        if let Some(why) = service.unplaced.first() {
-            return Err(Failure::negative(cannot).because(plain(why)));
+        let condition = service.condition();
+        let gives_up = patience.has_ended(status, &[service], Instant::now());
+        if let Some(cause) = if gives_up { condition.cause() } else { condition.trouble() } {
+            return Err(Failure::negative(cannot).because(plain(&cause.message)));
         }
         let news = match task {
             Some(v1::Task { fetched: Some(percent), .. }) => {

@@ -1,5 +1,5 @@
-//! `disco service ls | inspect | scale | restart | update | rollback | rm`: the services that a
-//! project declares.
+//! `disco service ls | inspect | scale | restart | update | accept | rollback | rm`: the services
+//! that a project declares.
 
 use super::update;
 use crate::{
@@ -19,7 +19,7 @@ use disco_model::{
     refusal::RefusalReason,
     services::service::{ServiceSpec, single_of},
 };
-use proto::v1::{self, project_read::Query, read_reply, write_request};
+use proto::v1::{self, project_read::Query, project_write::Change, read_reply, write_request};
 
 pub async fn run(session: ClusterSession, command: ServiceCommand) -> Result<Exit, Failure> {
     match command {
@@ -31,6 +31,7 @@ pub async fn run(session: ClusterSession, command: ServiceCommand) -> Result<Exi
         ServiceCommand::Restart { name, wait } => restart(session, name, wait).await,
         ServiceCommand::Update { name, wait } => update(session, name, wait).await,
         ServiceCommand::Rollback { name, wait } => rollback(session, name, wait).await,
+        ServiceCommand::Accept { name } => accept(session, &name).await,
         ServiceCommand::Rm { name, yes } => remove(session, name, yes).await,
     }
 }
@@ -160,6 +161,19 @@ async fn update(
     update::run(session, names, wait).await
 }
 
+async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
+    let name = session.service_name(name).await?;
+    let cannot = format!("cannot accept the ports of service `{name}`");
+    known(&mut session, &name, &cannot).await?;
+    let change = Change::ServicesAccept(v1::ServiceNames { names: vec![name.clone()] });
+    let reply = session
+        .client
+        .change(&ProjectName::of(&name), change)
+        .await
+        .map_err(|e| e.failure(cannot))?;
+    session.changed(&reply, format!("service {name} need not listen where its earlier tasks did"))
+}
+
 async fn rollback(mut session: ClusterSession, name: String, wait: bool) -> Result<Exit, Failure> {
     let name = session.service_name(&name).await?;
     let op = write_request::Op::ServiceRollback(v1::ServiceName { name: name.clone() });
@@ -201,7 +215,7 @@ async fn change(
                 .await
                 .map_err(|e| e.failure("cannot read the cluster's status"))?;
             let mut names = vec![name];
-            names.extend(rollout::restarted_with(&status, &names));
+            names.extend(rollout::scope::restarted_with(&status, &names));
             Some(
                 rollout::until_rolled(&mut session.client, &names, |words| progress.line(words))
                     .await?,

@@ -19,7 +19,10 @@ use crate::{
     },
 };
 use disco_model::machines::node_image::{LABEL, VOLUNTEER};
-use proto::v1::{self, write_request::Op};
+use proto::{
+    states::NodeState,
+    v1::{self, write_request::Op},
+};
 
 pub(in crate::commands) async fn run(
     mut session: ClusterSession,
@@ -110,7 +113,7 @@ fn check(status: &v1::Status, node: &v1::Node, to: Option<&v1::Node>) -> Result<
         return refuse(format!("{} is a bind mount, which cannot move", folder.name), &hint);
     }
     match to {
-        Some(to) if to.id == node.id || to.state != "ready" => refuse(
+        Some(to) if to.id == node.id || !to.is(NodeState::Ready) => refuse(
             format!("{} cannot take its volumes", to.name),
             "--to needs another node that is ready",
         ),
@@ -141,7 +144,7 @@ fn targets<'a>(status: &'a v1::Status, from: &v1::Node) -> Vec<&'a v1::Node> {
     let mut nodes: Vec<_> = status
         .nodes
         .iter()
-        .filter(|node| node.id != from.id && node.state == "ready" && !is_lent(node))
+        .filter(|node| node.id != from.id && node.is(NodeState::Ready) && !is_lent(node))
         .collect();
     nodes.sort_by_cached_key(|node| volumes::on(status, &node.id).count());
     nodes
@@ -197,8 +200,8 @@ async fn move_volumes(
             Ok(move_to(session, &volume.name, node).await?.1)
         })
         .await;
-        moved.map_err(|failure| match from.state.as_str() {
-            "draining" => failure.hint(format!(
+        moved.map_err(|failure| match from.state() {
+            Some(NodeState::Draining) => failure.hint(format!(
                 "`disco node drain {} --off` lets its services run there again",
                 from.name
             )),

@@ -6,7 +6,7 @@ use crate::{
     terminal::{message::Failure, progress::Progress},
 };
 use disco_model::problem::Problem;
-use proto::v1;
+use proto::{states::Roll, v1};
 
 /// `done` says what has happened to the volume with this full name.
 ///
@@ -50,7 +50,7 @@ pub(super) async fn until_running(
     status: &v1::Status,
     mut services: Vec<String>,
 ) -> Result<(), Failure> {
-    for service in status.services.iter().filter(|service| service.roll == "stopped") {
+    for service in status.services.iter().filter(|service| service.roll() == Roll::Stopped) {
         if let Some(index) = services.iter().position(|name| *name == service.name) {
             let name = services.remove(index);
             session.out.say(format!(

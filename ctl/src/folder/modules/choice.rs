@@ -13,6 +13,8 @@ pub struct ServiceDependencies {
     pub after: BTreeSet<String>,
     /// Those of `after` that are to end first.
     pub jobs: BTreeSet<String>,
+    /// Those of `after` without `required: false`.
+    pub required: Vec<String>,
     mounts_of: BTreeSet<String>,
     secrets: BTreeSet<String>,
     pub builds: bool,
@@ -29,6 +31,12 @@ impl ServiceDependencies {
             after: after().map(|(name, _)| name.clone()).collect(),
             jobs: after()
                 .filter(|(_, until)| until.as_str().is_some_and(|until| until.starts_with("done")))
+                .map(|(name, _)| name.clone())
+                .collect(),
+            required: after()
+                .filter(|(_, until)| {
+                    !until.as_str().is_some_and(|until| until.ends_with("-or-failed"))
+                })
                 .map(|(name, _)| name.clone())
                 .collect(),
             mounts_of: sources

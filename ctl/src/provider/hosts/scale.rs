@@ -20,9 +20,12 @@ use crate::{
     },
     terminal::message::Failure,
 };
-use disco_model::cluster::node::{PORT, TaskUsers, UNREACHABLE};
+use disco_model::cluster::node::{PORT, TaskUsers};
 use disco_provider::unit::{JoinMethod, NodeConfig, Table};
-use proto::v1::{self, write_reply, write_request};
+use proto::{
+    states::NodeState,
+    v1::{self, write_reply, write_request},
+};
 use std::time::Instant;
 
 /// The lifetime of a join token. Each token is created right before an installation, so it only has
@@ -93,8 +96,7 @@ async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> 
     let listed = Inventory::read(&project.context)?.listed();
     for entry in wanted {
         let nodes = nodes_at(project, entry).await?;
-        if nodes.len() == 1 && matches!(nodes[0].state.as_str(), "ready" | UNREACHABLE | "draining")
-        {
+        if nodes.len() == 1 && nodes[0].is_alive() {
             if is_former(&nodes[0]) {
                 former.push(entry);
             }
@@ -168,7 +170,7 @@ async fn renew(project: &mut Project, entry: &Entry) -> Result<(), Failure> {
     let started = Instant::now();
     let mut watch = StatusWatch::default();
     let is_renewed = |node: &v1::Node| {
-        ownership::is_at(entry, node) && node.state == "ready" && !is_former(node)
+        ownership::is_at(entry, node) && node.is(NodeState::Ready) && !is_former(node)
     };
     while !watch
         .next(project.cluster_client()?)
@@ -385,7 +387,7 @@ async fn remove(project: &mut Project, node: &v1::Node) -> Result<(), Failure> {
         .map_err(status_failure)?
         .nodes
         .iter()
-        .any(|n| n.id == node.id && n.state != "left")
+        .any(|n| n.id == node.id && !n.is(NodeState::Left))
     {
         if started.elapsed() > FIRST_NODE_MAX {
             return Err(Failure::negative(format!("node {} is still not removed", node.name))

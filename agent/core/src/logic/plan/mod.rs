@@ -37,7 +37,10 @@ pub(crate) use projects::{
     interruptions::interruptions,
 };
 pub(crate) use services::rebalance::notes as spreading_notes;
-pub use services::rollout::{UnplacedReplicas, unplaced};
+pub use services::{
+    conditions::conditions,
+    rollout::{UnplacedReplicas, unplaced},
+};
 pub use volumes::{backup_problems::notes as copies_notes, disks::DISK_SLOW_MS};
 pub(crate) use volumes::{
     backup_schedule::period_begin, disk_space::next_step as next_room_step,

@@ -8,7 +8,7 @@ use super::{
         conditions::Conditions,
         reachability::{ConnectAttempt, Reachability},
     },
-    services::{failed_starts::FailedStarts, rebalance::NodeStability},
+    services::{conditions::ProgressClocks, failed_starts::FailedStarts, rebalance::NodeStability},
     volumes::{disk_space, disk_space::DiskCleanupSteps, host_paths::HostPaths},
 };
 use crate::logic::{
@@ -207,6 +207,7 @@ pub struct LeaderObservations {
     next_call: u64,
     pub conditions: Conditions,
     pub(super) failed_starts: FailedStarts,
+    pub(super) progress: ProgressClocks,
     pub host_paths: HostPaths,
     pub(super) steadiness: NodeStability,
     pub(super) room_steps: DiskCleanupSteps,
@@ -594,6 +595,7 @@ impl LeaderObservations {
         self.watch_rollouts(state, now);
         self.watch_images(state, now);
         self.watch_nodes(state, now);
+        self.progress.watch(state, &self.conditions, now);
     }
 
     fn watch_nodes(&mut self, state: &State, now: u64) {
@@ -664,7 +666,7 @@ impl LeaderObservations {
     }
 
     fn watch_rollouts(&mut self, state: &State, now: u64) {
-        let rolls = |name: &String| {
+        let rolls = |name: &str| {
             state
                 .services
                 .get(name)
@@ -703,7 +705,11 @@ impl LeaderObservations {
                 // and migrations before its own update and before those that it waits for.
                 let service = &state.services[name];
                 let is_queued = state.waits_for_build(service).is_some();
+                // An update that this one waits for has a deadline of its own.
+                let follows =
+                    state.unreached(service).is_some_and(|(other, _)| rolls(other).is_some());
                 if is_queued
+                    || follows
                     || (is_any_out && state.awaits_its_turn(service))
                     || (is_any_prepared && state.is_held_back(service))
                 {

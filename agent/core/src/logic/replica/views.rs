@@ -10,7 +10,7 @@ use super::{
 use crate::logic::{
     kinds, plan,
     plan::UnplacedReplicas,
-    state::{SecretRecord, State},
+    state::{Assessor, SecretRecord, State},
 };
 use disco_model::{
     base::{
@@ -25,6 +25,7 @@ use disco_model::{
         StatusView,
     },
     services::{
+        condition::Condition,
         image::{ImageView, PushedImage, owner},
         service_record::ServiceRecord,
     },
@@ -119,7 +120,7 @@ impl Replica {
             backup_note(&self.state).or_else(|| self.leading.as_ref()?.uploads.note(&self.state)),
         );
         status.notes.extend(self.with_plan_input(plan::copies_notes).unwrap_or_default());
-        explain(&mut status.services, unplaced);
+        self.explain(&mut status.services, unplaced);
         status
     }
 
@@ -181,6 +182,7 @@ impl Replica {
     fn facts(&self) -> StatusView {
         let group = self.seat.group();
         let events = &self.state.events;
+        let specs = self.state.tasks.values().filter_map(|task| self.state.spec_of(task));
         StatusView {
             finishing_opens: self.state.ports_without_ipv6(),
             cluster: self.state.cluster,
@@ -216,7 +218,9 @@ impl Replica {
                 .tasks
                 .values()
                 .filter(|task| task.removed.is_some() && self.state.is_alive(task))
-                .count() as u32,
+                .map(|task| task.service.clone())
+                .collect(),
+            stop_timeout_ms: specs.map(|spec| spec.stop_timeout_ms).max().unwrap_or(0),
             copying: self.copying(),
             projects: projects(&self.state),
             wrong_clocks: self.time.wrong_clocks(
@@ -258,8 +262,20 @@ impl Replica {
     /// The status for a client whose access is limited to this project.
     fn status_for(&self, project: &ProjectName) -> StatusView {
         let mut status = self.facts();
-        explain(&mut status.services, self.with_plan_input(plan::unplaced).unwrap_or_default());
+        self.explain(
+            &mut status.services,
+            self.with_plan_input(plan::unplaced).unwrap_or_default(),
+        );
         status.services.retain(|service| project.owns(&service.record.name));
+        for ServiceView { condition, .. } in &mut status.services {
+            // What the tasks of another project say is not for this client.
+            if let Condition::Progressing(cause) | Condition::Blocked(cause) = condition
+                && !project.owns(&cause.service)
+            {
+                cause.message = format!("it waits for {}", cause.service);
+            }
+        }
+        status.ending_tasks.retain(|service| project.owns(service));
         status.volumes.retain(|volume| project.owns(&volume.name));
         status.given_up_volumes.retain(|volume| project.owns(&volume.name));
         status.copying.retain(|(volume, _)| project.owns(volume));
@@ -280,11 +296,17 @@ impl Replica {
         status.provider.launch.retain(|name, _| name == parameter::ADDRESS);
         StatusView { instances: Vec::new(), finishing_opens: Vec::new(), ..status }
     }
-}
 
-fn explain(services: &mut [ServiceView], mut unplaced: UnplacedReplicas) {
-    for service in services {
-        service.unplaced = unplaced.remove(&service.record.name).unwrap_or_default();
+    /// Adds what only the leader knows about the services.
+    fn explain(&self, services: &mut [ServiceView], mut unplaced: UnplacedReplicas) {
+        let mut conditions =
+            self.with_plan_input(|input| plan::conditions(input, &unplaced)).unwrap_or_default();
+        for service in services {
+            service.unplaced = unplaced.remove(&service.record.name).unwrap_or_default();
+            if let Some(condition) = conditions.remove(&service.record.name) {
+                service.condition = condition;
+            }
+        }
     }
 }
 
@@ -364,7 +386,9 @@ fn projects(state: &State) -> Vec<ProjectView> {
 }
 
 fn services(state: &State) -> Vec<ServiceView> {
+    let assessor = Assessor::new(state);
     let view = |record: &ServiceRecord| ServiceView {
+        condition: assessor.condition(record, &|_, own| own),
         record: record.clone(),
         project_version: state.version_number(&record.name),
         desired: state.desired(record),

@@ -34,7 +34,10 @@ pub use projects::{
     secrets::{SecretOrigin, SecretRecord},
     versions::ENTRY,
 };
-pub(crate) use services::declarations::has_labels;
+pub(crate) use services::{
+    condition::{Assessor, Finding, TRIES},
+    declarations::has_labels,
+};
 pub use services::{task_table::TaskTable, users::ServiceUsers};
 pub use volumes::{disks::DiskVolume, records::Volumes};
 pub(crate) use volumes::{on_loss::LossRecovery, update_copies::UpdateCopyPlan};

@@ -69,6 +69,7 @@ const ADMINS_MAY: &[&str] = &[
     "Project ServicesStart",
     "Project ServicesRemove",
     "Project ServicesRecreate",
+    "Project ServicesAccept",
     "Project Links",
     "Project DeployReport",
     "Project DeployWish",

@@ -323,6 +323,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 29] {
             has_ports: true,
         })),
         ServicesRecreate(vec!["blog/web".into()]),
+        ServicesAccept(vec!["blog/web".into()]),
         DeployReport(deploy::DeployReport::End {
             attempt: 7,
             fault: Some(deploy::DeployFailure::default()),
@@ -370,6 +371,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 29] {
             SecretsRollback(_) => "ProjectChange::SecretsRollback",
             Run(_) => "ProjectChange::Run",
             ServicesRecreate(_) => "ProjectChange::ServicesRecreate",
+            ServicesAccept(_) => "ProjectChange::ServicesAccept",
             PreviewsDue => "ProjectChange::PreviewsDue",
             PortsRetry => "ProjectChange::PortsRetry",
             LimitedReturn { .. } => "ProjectChange::LimitedReturn",

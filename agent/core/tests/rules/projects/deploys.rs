@@ -11,6 +11,7 @@ use disco_model::{
         deploy::{DeployFailure, DeployRecord, DeployReport, DeployRequest, DeploySource},
         project::ProjectName,
         script::Declaration,
+        secret::SecretValue,
         version::VersionDraft,
     },
     query::{Answer, Principal, Query, QueryResult, WriteOp},
@@ -136,6 +137,29 @@ fn the_newest_commit_follows_the_one_that_is_being_built() {
         events,
         ["commit a", "deploy.done a", "commit b", "commit c", "commit d", "deploy.done b"]
     );
+}
+
+#[test]
+fn a_first_commit_that_has_lacked_a_secret_is_deployed_once_it_runs() {
+    let world = &mut World::new();
+    declare(world, &following("main"));
+    let attempt = begin(world, "a");
+    let draft = VersionDraft { commit: Some(id("a")), ..draft(world) }.into();
+    world.ask(deployer(&blog(), "builds"), WriteOp::Apply { project: blog(), draft });
+    let env_secrets = Some([("KEY".into(), "api".into())].into());
+    run_scripts(world, &web(ServiceSpec { env_secrets, ..ordinary() }));
+    end(world, attempt, Some(DeployFailure::default()));
+    world.advance(3_000);
+    assert_eq!((has_failed(world), record(world).deployed), (true, None));
+
+    let value = SecretValue::new("x".into());
+    world.ask(Principal::Admin, WriteOp::SecretSet { project: blog(), name: "api".into(), value });
+    world.advance(3_000);
+    assert_eq!((has_failed(world), record(world).deployed), (false, Some(id("a"))));
+    let attempt = begin(world, "b");
+    store(world, "b").expect("it is being built");
+    end(world, attempt, Some(DeployFailure::default()));
+    assert_eq!(current(world), Some(id("a")), "the next failure goes back to it");
 }
 
 #[test]

@@ -59,6 +59,7 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         went_back: None,
         origin: None,
         changed_data: None,
+        served_ports: None,
         host: None,
         held_files: None,
         update_copies: None,

@@ -1,6 +1,7 @@
 //! Tests services without network, disk or real clocks: the rules of the state and the decisions of
 //! the plan, command by command.
 
+mod conditions;
 mod docker;
 mod events;
 mod failed_updates;

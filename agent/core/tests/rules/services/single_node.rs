@@ -210,6 +210,11 @@ fn the_facts_are_the_status_without_the_explanations_of_the_plan() {
     );
     assert_eq!(status.services[0].unplaced.len(), 1);
     status.services[0].unplaced.clear();
+    let service = &mut status.services[0];
+    assert!(
+        service.condition.cause().is_some_and(|cause| cause.message.starts_with("no node has"))
+    );
+    service.condition = world.replica.state().condition(&service.record);
     let problems = vec![];
     let notes = vec![];
     assert_eq!(world.status(Query::Facts), StatusView { problems, notes, ..status });

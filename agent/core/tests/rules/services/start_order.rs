@@ -14,14 +14,19 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-fn after(program: &str, copies: u32, other: &str, milestone: WaitCondition) -> ServiceSpec {
+pub(super) fn after(
+    program: &str,
+    copies: u32,
+    other: &str,
+    milestone: WaitCondition,
+) -> ServiceSpec {
     ServiceSpec {
         after: Some(BTreeMap::from([(other.into(), milestone)])),
         ..spec(program, copies)
     }
 }
 
-fn job(program: &str) -> ServiceSpec {
+pub(super) fn job(program: &str) -> ServiceSpec {
     ServiceSpec {
         restart: RestartSpec { policy: RestartPolicy::OnFailure, backoff_ms: 1, max: None },
         ..spec(program, 1)
@@ -39,7 +44,7 @@ fn only_task(cluster: &Cluster, service: &str) -> TaskNumber {
     tasks[0]
 }
 
-fn ends(cluster: &mut Cluster, number: TaskNumber, exit: ProcessExit, state: TaskState) {
+pub(super) fn ends(cluster: &mut Cluster, number: TaskNumber, exit: ProcessExit, state: TaskState) {
     let seen = TaskReport { state, exit: Some(exit), ..TaskReport::pending(number) };
     let node = cluster.state.tasks[&number].node;
     assert_eq!(cluster.apply(Command::TaskSeen { node, tasks: vec![seen] }), CommandOutcome::Done);

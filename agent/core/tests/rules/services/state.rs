@@ -218,9 +218,9 @@ fn a_node_reports_only_its_own_tasks_and_their_ends_become_events() {
     let expected = [
         "service.updated web",
         "task.started web.1",
-        "service.healthy web",
         "service.updated web",
         "service.deployed web",
+        "service.healthy web",
         "task.exited web.1",
         "service.degraded web",
         "task.started web.1",

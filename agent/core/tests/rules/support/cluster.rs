@@ -16,6 +16,7 @@ use disco_model::{
     command::{Command, JoiningNode, KINDS_KNOWN, Proposal},
     network::table::NetworkAttachment,
     services::{
+        condition::Condition,
         container::{ContainerSpec, Image},
         service::{Replicas, ServiceSpec},
         service_record::ServiceRecord,
@@ -164,6 +165,11 @@ impl Cluster {
 
     pub fn unplaced(&self) -> UnplacedReplicas {
         self.with_plan_input(plan::unplaced)
+    }
+
+    pub fn condition(&self, service: &str) -> Condition {
+        self.with_plan_input(|input| plan::conditions(input, &plan::unplaced(input)))[service]
+            .clone()
     }
 
     pub fn notes(&self) -> Vec<String> {

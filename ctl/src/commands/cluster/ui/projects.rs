@@ -14,7 +14,7 @@ use disco_model::{
         deploy::{SERVICE_PREFIX, service_of},
         project::ProjectName,
     },
-    services::service::single_of,
+    services::{condition::Condition, service::single_of},
 };
 use proto::v1;
 use serde::Serialize;
@@ -230,12 +230,18 @@ fn declared<'a>(
 
 /// How far the project's services have come with the version in force, and why one has stopped.
 fn updates(status: &v1::Status, project: &ProjectName) -> (Outcome, Option<String>) {
-    let own = || declared(status, project);
-    match own().find(|one| one.roll == "stopped") {
-        Some(one) => (Outcome::Failed, Some(format!("{}: {}", one.name, one.roll_problem))),
-        None if own().any(|one| one.roll == "going") => (Outcome::Deploying, None),
-        None => (Outcome::Deployed, None),
+    let mut outcome = Outcome::Deployed;
+    // What breaks later is no fault of the version.
+    for service in declared(status, project).filter(|service| !service.has_worked) {
+        match service.condition() {
+            Condition::Blocked(cause) | Condition::Failed(cause) => {
+                return (Outcome::Failed, Some(format!("{}: {}", service.name, cause.message)));
+            }
+            Condition::Progressing(_) => outcome = Outcome::Deploying,
+            Condition::Ready | Condition::Stopped => {}
+        }
     }
+    (outcome, None)
 }
 
 fn service(service: &v1::Service, project: &ProjectName, disco: &str) -> Value {

@@ -28,9 +28,11 @@ use crate::{
         prompt::ask,
     },
 };
-use disco_model::cluster::node::UNREACHABLE;
 use node::{Target, end_trial, look, replace};
-use proto::v1::{self, write_request::Op};
+use proto::{
+    states::NodeState,
+    v1::{self, write_request::Op},
+};
 use std::{
     collections::BTreeMap,
     path::PathBuf,
@@ -157,7 +159,7 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
     let lost: Vec<&str> = status
         .nodes
         .iter()
-        .filter(|node| node.state == "lost")
+        .filter(|node| node.is(NodeState::Lost))
         .map(|node| node.name.as_str())
         .collect();
     if !lost.is_empty() {
@@ -236,11 +238,7 @@ pub async fn finish(mut session: ClusterSession, yes: bool) -> Result<Exit, Fail
 
 /// The nodes that can be upgraded now: workers, then managers, then the leader.
 fn in_order(status: &v1::Status) -> Vec<&v1::Node> {
-    let mut nodes: Vec<&v1::Node> = status
-        .nodes
-        .iter()
-        .filter(|node| ["ready", "draining", UNREACHABLE].contains(&node.state.as_str()))
-        .collect();
+    let mut nodes: Vec<&v1::Node> = status.nodes.iter().filter(|node| node.is_alive()).collect();
     nodes.sort_by_key(|node| (node.leader, node.role == "manager"));
     nodes
 }
@@ -316,7 +314,7 @@ mod tests {
             node("n3", "manager", "lost", false),
             node("n4", "worker", "draining", false),
             node("n5", "worker", "joining", false),
-            node("n6", "worker", UNREACHABLE, false),
+            node("n6", "worker", "unreachable", false),
         ];
         let status = v1::Status { nodes, ..Default::default() };
         let order: Vec<&str> = in_order(&status).iter().map(|node| node.name.as_str()).collect();

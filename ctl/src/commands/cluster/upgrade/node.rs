@@ -11,7 +11,10 @@ use crate::cluster::client::{CallError, Client, TimeLimits};
 use crate::folder::programs::Program;
 use crate::terminal::message::Failure;
 use crate::terminal::progress::Progress;
-use proto::v1::{self, write_request::Op};
+use proto::{
+    states::{NodeState, TaskState},
+    v1::{self, write_request::Op},
+};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -295,7 +298,7 @@ async fn compare_states(
     let Ok(status) = client.status(false).await else {
         return Err(Verdict::Fails("the cluster does not answer any more".into()));
     };
-    let is_manager = |other: &&v1::Node| other.member != 0 && other.state == "ready";
+    let is_manager = |other: &&v1::Node| other.member != 0 && other.is(NodeState::Ready);
     let Some(other) = status.nodes.iter().filter(is_manager).find(|other| other.id != node.id)
     else {
         return Ok(None);
@@ -369,7 +372,7 @@ fn running(status: &v1::Status, node: &v1::Node) -> BTreeMap<String, u32> {
         .filter(|service| service.sleep_ms == 0)
         .flat_map(|service| &service.tasks);
     let runs = tasks.filter(|task| {
-        task.node == node.id && task.wanted && task.state == "running" && task.pid != 0
+        task.node == node.id && task.wanted && task.is(TaskState::Running) && task.pid != 0
     });
     runs.map(|task| (task.id.clone(), task.pid)).collect()
 }

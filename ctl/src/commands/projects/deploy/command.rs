@@ -36,7 +36,10 @@ pub async fn run(
     wait: bool,
 ) -> Result<Exit, Failure> {
     let (project, mut deploy) = find(&mut session).await?;
+    // The commit for which this command answers, unless it follows the branch.
+    let mut own = None;
     if let Some(wish) = wish {
+        let pinned = if deploy.is_pinned { deploy.wanted.clone() } else { None };
         let step = match wish {
             DeployRequest::Retry => Step::Retry(v1::Done {}),
             DeployRequest::Unpin => Step::Unpin(v1::Done {}),
@@ -44,6 +47,11 @@ pub async fn run(
                 whole_id(&mut session.client, &project, deploy, &commit.to_ascii_lowercase())
                     .await?,
             ),
+        };
+        own = match &step {
+            Step::Pin(commit) => Some(commit.clone()),
+            Step::Retry(_) => pinned,
+            _ => None,
         };
         let index = send(&mut session.client, &project, step)
             .await
@@ -53,13 +61,20 @@ pub async fn run(
             return session.changed(&v1::WriteReply { index, result: None }, words);
         }
         session.out.say(words);
-        deploy = until_settled(&mut session.client, &project).await?;
+        deploy = until_settled(&mut session.client, &project, own.as_ref()).await?;
     }
     if session.out.json {
         session.out.document(&to_json(&project, &deploy))?;
     } else {
         let previews = preview_rows(&mut session.client, &deploy).await;
         session.out.data(to_text(&project, &deploy, previews))?;
+    }
+    if let Some(commit) = &own
+        && deploy.deployed != own
+        && deploy.wanted != own
+    {
+        return Err(Failure::negative(format!("commit {commit:.12} was not deployed"))
+            .because("another request has taken its place"));
     }
     Ok(if deploy.failed.is_none() && deploy.git_error.is_none() && deploy.is_watched {
         Exit::Done
@@ -144,14 +159,23 @@ async fn whole_id(
     })
 }
 
-async fn until_settled(client: &mut Client, project: &ProjectName) -> Result<v1::Deploy, Failure> {
+/// Also ends as soon as the project is to get another commit than `own`.
+async fn until_settled(
+    client: &mut Client,
+    project: &ProjectName,
+    own: Option<&String>,
+) -> Result<v1::Deploy, Failure> {
     let mut watched = Instant::now();
     loop {
         let deploy = read(client, project, false).await.map_err(|e| e.failure(CANNOT))?;
         if deploy.is_watched {
             watched = Instant::now();
         }
-        if !deploy.awaits_poll && deploy.next.is_none() || watched.elapsed() > UNWATCHED_MAX {
+        let is_overtaken = own.is_some() && deploy.wanted.as_ref() != own;
+        if !deploy.awaits_poll && deploy.next.is_none()
+            || is_overtaken
+            || watched.elapsed() > UNWATCHED_MAX
+        {
             return Ok(deploy);
         }
         async_io::Timer::after(LOOK_EVERY).await;

@@ -82,9 +82,13 @@ pub async fn run(
     }));
     let written = session.client.write_all(writes).await;
     let reply = written.map_err(|e| e.failure("cannot remove the services"))?;
+    // An earlier `down` may have been interrupted.
+    let is_meant = |name: &String| names.contains(name) || typed.is_empty() && project.owns(name);
+    selection::until_ended(&mut session, &status, |status| {
+        selection::ending_tasks(status, is_meant)
+    })
+    .await?;
     if !names.is_empty() {
-        selection::until_ended(&mut session, &status, |status| status.ending_tasks as usize)
-            .await?;
         out.say(format!(
             "removed {}, with the files that they had outside of volumes",
             names.join(", ")
@@ -123,7 +127,7 @@ pub async fn remove_stopped(
     let has_ended = |service: &v1::Service| {
         service.schedule.is_empty()
             && !service.tasks.is_empty()
-            && service.tasks.iter().all(|task| ["exited", "failed"].contains(&&*task.state))
+            && service.tasks.iter().all(|task| task.has_ended())
     };
     status.services.retain(|service| stops || service.stopped || has_ended(service));
     let names: Vec<String> = selection::names(&status);

@@ -1,18 +1,26 @@
 //! The services that a command is about, and what several commands do with them.
 
 use crate::{
-    cluster::{client::projects::write_of, status_watch::StatusWatch},
+    cluster::{
+        client::projects::write_of,
+        rollout::scope,
+        status_watch::{STILL_MAX, StatusWatch},
+    },
     commands::{services::service::find, session::ClusterSession},
+    compat::conditions::unnamed_ending_tasks,
     folder::modules::Modules,
     render::services::name_of,
     terminal::{message::Failure, meter::ProgressBar},
 };
-use disco_model::{
-    projects::{deploy::service_of, project::ProjectName},
-    services::service::single_of,
+use disco_model::projects::project::ProjectName;
+use proto::{
+    states::{NodeState, TaskState},
+    v1::{self, project_write::Change, write_request::Op},
 };
-use proto::v1::{self, project_write::Change, write_request::Op};
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 /// The status with only the typed services, or else with those of the project.
 pub async fn status(
@@ -28,12 +36,7 @@ pub async fn status(
     for name in typed {
         names.push(find(&status.services, &session.service_name(name).await?)?.name.clone());
     }
-    // The service that deploys a project works for that one, though the first project declares it.
-    let deploys: Vec<String> = status
-        .projects
-        .iter()
-        .filter_map(|other| Some(service_of(&ProjectName::parse(&other.name)?)))
-        .collect();
+    let own = scope::of_project(&status, &project);
     let files = session
         .context
         .call
@@ -46,12 +49,7 @@ pub async fn status(
             .as_ref()
             .is_none_or(|files| files.stack_services.contains_key(&*project.short_name(name)))
     };
-    let is_own = |name: &String| {
-        project.owns(name)
-            && single_of(name).is_none()
-            && !deploys.contains(name)
-            && is_in_files(name)
-    };
+    let is_own = |name: &String| own.contains(name) && is_in_files(name);
     status.services.retain(|service| {
         if typed.is_empty() { is_own(&service.name) } else { names.contains(&service.name) }
     });
@@ -88,15 +86,22 @@ pub fn writes(names: &[String], change: fn(v1::ServiceNames) -> Change) -> Vec<O
 }
 
 pub fn may_run(task: &v1::Task) -> bool {
-    !["held", "asleep", "exited", "failed"].contains(&task.state.as_str())
+    !(task.is(TaskState::Held) || task.is(TaskState::Asleep) || task.has_ended())
 }
 
 pub fn is_cut_off(task: &v1::Task, status: &v1::Status) -> bool {
-    status.nodes.iter().all(|node| node.id != task.node || node.state == "lost")
+    status.nodes.iter().all(|node| node.id != task.node || node.is(NodeState::Lost))
 }
 
-/// Waits until `left` counts none of the tasks of `before`. That ends, because a node kills a task
-/// after its grace, or is lost.
+/// How many tasks of these removed services have not ended yet.
+pub fn ending_tasks(status: &v1::Status, counts: impl Fn(&String) -> bool) -> usize {
+    status.ending_services.iter().filter(|name| counts(name)).count() + unnamed_ending_tasks(status)
+}
+
+/// Waits until `left` counts none of the tasks of `before`.
+///
+/// # Errors
+/// A task lives on long after its node should have killed it.
 pub async fn until_ended(
     session: &mut ClusterSession,
     before: &v1::Status,
@@ -107,12 +112,25 @@ pub async fn until_ended(
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default();
     let all = tasks().count() as u64;
+    let mut fewest = usize::MAX;
+    let mut moved = Instant::now();
     loop {
         let status = watch
             .next(&mut session.client)
             .await
             .map_err(|e| e.failure("cannot see whether the tasks have ended"))?;
         if let left @ 1.. = left(status) {
+            if left < fewest {
+                fewest = left;
+                moved = Instant::now();
+            }
+            // A task may take that time to drain, and again after its signal.
+            if moved.elapsed() > 2 * Duration::from_millis(status.stop_timeout_ms) + STILL_MAX {
+                return Err(Failure::negative(
+                    "not all tasks have ended within their `stop.timeout`",
+                )
+                .hint("`disco status` shows the problems of their nodes"));
+            }
             meter.show("stopping", Some((all.saturating_sub(left as u64), all)));
             continue;
         }

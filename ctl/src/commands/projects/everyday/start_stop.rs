@@ -2,7 +2,10 @@
 
 use super::selection;
 use crate::{
-    cluster::{local_files::LocalFiles, rollout},
+    cluster::{
+        local_files::LocalFiles,
+        rollout::{self, Wait, scope},
+    },
     commands::{projects::plan, session::ClusterSession},
     folder::modules::Modules,
     terminal::{
@@ -123,7 +126,8 @@ pub async fn restart_as_declared(
     finish(session, &before, selection::names(&status), &reply, wait, "restart").await
 }
 
-/// Waits for these services, and for those that start or restart with them.
+/// Waits for these services, for those that start or restart with them, and for those that they
+/// need.
 async fn finish(
     mut session: ClusterSession,
     before: &v1::Status,
@@ -135,7 +139,8 @@ async fn finish(
     if names.is_empty() {
         return Err(selection::none());
     }
-    let status = selection::status(&mut session, &[], false).await?;
+    let status =
+        session.client.status(false).await.map_err(|e| e.failure("cannot list the services"))?;
     let progress = Progress::new(session.out);
     let was_stopped = |name: &String| {
         before.services.iter().any(|service| service.name == *name && service.stopped)
@@ -148,11 +153,18 @@ async fn finish(
             .map(|service| service.name.clone())
             .filter(was_stopped),
     );
-    names.extend(rollout::restarted_with(&status, &names));
+    names.extend(scope::restarted_with(&status, &names));
     names.sort();
     names.dedup();
     if wait {
-        rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;
+        let is_restarted = |name: &String| {
+            names.contains(name)
+                && scope::find(&status, name).is_some_and(|now| scope::has_changed(now, before))
+        };
+        let (changed, unchanged) =
+            scope::with_needed(&status, &names).into_iter().partition(is_restarted);
+        let wait = Wait { version: None, changed, unchanged, retries: true };
+        rollout::until_settled(&mut session.client, &wait, |words| progress.line(words)).await?;
     }
     session
         .changed(reply, format!("{verb}{} {}", if wait { "ed" } else { "ing" }, names.join(", ")))

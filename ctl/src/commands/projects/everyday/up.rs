@@ -20,7 +20,10 @@ use crate::{
         progress::Progress,
     },
 };
-use disco_model::projects::project::ProjectName;
+use disco_model::{
+    projects::project::ProjectName,
+    services::condition::{Cause, Reason},
+};
 use futures_lite::FutureExt as _;
 use proto::{
     Spawner,
@@ -67,7 +70,10 @@ pub async fn run(
     // As with `disco bootstrap`, the first services of a cluster need no question.
     let is_empty = is_new && before.projects.iter().all(|project| project.version == 0);
     let asks = if wish.removes_orphans { apply::loses_data } else { is_weighty };
+    let typed =
+        wish.services.iter().map(|name| modules.service(name)).collect::<Result<Vec<_>, _>>()?;
     let manner = ApplyStyle {
+        named: Some(typed).filter(|names| !names.is_empty()),
         asks: if is_empty { |_| false } else { asks },
         retries: true,
         ..ApplyStyle::default()
@@ -112,8 +118,17 @@ pub async fn run(
         let due: Vec<String> =
             status.services.iter().filter(is_due).map(|service| service.name.clone()).collect();
         selection::change(&mut session, &due, Change::ServicesRecreate).await?;
-        if waits && !due.is_empty() {
-            let progress = Progress::new(out);
+        let progress = Progress::new(out);
+        if !waits {
+            let failed = rollout::scope::declared(&status, &project).filter(|service| {
+                is_chosen(&service.name)
+                    && rollout::is_worth_a_retry(service)
+                    && !rollout::scope::has_changed(service, &before)
+                    && !ended.contains(&service.name)
+            });
+            let failed: Vec<String> = failed.map(|service| service.name.clone()).collect();
+            rollout::retry(&mut session.client, &failed, |words| progress.line(words)).await?;
+        } else if !due.is_empty() {
             rollout::until_rolled(&mut session.client, &due, |words| progress.line(words)).await?;
         }
         Ok(applied.modules)
@@ -239,23 +254,30 @@ async fn until_one_ends(
             .await
             .map_err(|e| e.failure("cannot see whether the services have ended"))?;
         let mut codes = Vec::new();
-        for service in status.services.iter().filter(|service| project.owns(&service.name)) {
+        let mut failure = None;
+        for service in rollout::scope::declared(status, project) {
             let name = project.short_name(&service.name);
-            let newest = service.tasks.iter().filter(|task| {
-                task.version == service.version && ["exited", "failed"].contains(&&*task.state)
-            });
+            let newest = service
+                .tasks
+                .iter()
+                .filter(|task| task.version == service.version && task.has_ended());
             let code = newest
                 .filter_map(|task| task.exit_code.or(task.exit_signal.map(|signal| 128 + signal)))
                 .max();
             let counts = named
                 .as_ref()
                 .map_or(modules.concerns(&name) && !is_job(&name), |named| *named == name);
-            match code {
-                Some(code) if counts => codes.push(code),
-                _ if service.roll == "stopped" && modules.concerns(&name) => {
-                    async_io::Timer::after(LAST_LINES).await;
-                    return Err(Failure::negative(format!("service {name} does not run"))
-                        .because(service.roll_problem.clone()));
+            // The failure of a job shows in the services that need it.
+            let has_not_started = |cause: &Cause| {
+                cause.reason == Reason::UpdateStopped && modules.concerns(&name) && !is_job(&name)
+            };
+            match (code, service.condition().trouble()) {
+                (Some(code), _) if counts => codes.push(code),
+                (_, Some(cause)) if counts || has_not_started(cause) => {
+                    failure = Some(
+                        Failure::negative(format!("service {name} does not run"))
+                            .because(&cause.message),
+                    );
                 }
                 _ => {}
             }
@@ -264,6 +286,10 @@ async fn until_one_ends(
         if let Some(code) = codes.into_iter().max() {
             async_io::Timer::after(LAST_LINES).await;
             return Ok(Exit::Program(code as u8));
+        }
+        if let Some(failure) = failure {
+            async_io::Timer::after(LAST_LINES).await;
+            return Err(failure);
         }
     }
 }

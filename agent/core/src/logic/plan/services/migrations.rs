@@ -3,14 +3,12 @@
 //! Half a migration is worse than a late one. So the job is never moved or repeated, and a newer
 //! version or a rollback lets it finish.
 
-use super::task_status::trouble;
 use crate::logic::{
     plan::PlanInput,
     state::{State, bounded},
 };
 use disco_model::{
     base::limits::EVENT_TEXT_BYTES_MAX,
-    cluster::node::NodeState,
     projects::project::ProjectName,
     services::{
         migration::{Migration, migrated_by, migration_name},
@@ -35,7 +33,7 @@ pub(super) fn end_of(input: &PlanInput, job: &ServiceRecord) -> Option<String> {
         });
     };
     if task.seen.state.ended() || !task.wanted {
-        return Some(trouble(task).unwrap_or("it was interrupted").into());
+        return Some(task.trouble().unwrap_or("it was interrupted").into());
     }
     if !input.state.nodes.contains_key(&task.node) {
         return Some("its node was removed".into());
@@ -43,7 +41,7 @@ pub(super) fn end_of(input: &PlanInput, job: &ServiceRecord) -> Option<String> {
     let deadline_ms = job.spec().update.deadline_ms;
     let took_ms =
         input.now.mono.saturating_sub(input.observed.rolling_since(&job.name, job.version)?);
-    let why = trouble(task).map(|why| format!(": {why}")).unwrap_or_default();
+    let why = task.trouble().map(|why| format!(": {why}")).unwrap_or_default();
     (took_ms > deadline_ms).then(|| {
         format!("it had not ended after {} s (`update.deadline`){why}", deadline_ms / 1000)
     })
@@ -93,17 +91,5 @@ pub(super) fn of_another(state: &State, service: &ServiceRecord) -> Option<Strin
     Some(format!(
         "it waits for `update.before` of {}, which has the same image",
         ProjectName::of(other).short_name(other)
-    ))
-}
-
-/// Says so if the service waits for a migration of which nobody knows whether it still runs.
-pub(super) fn out_of_reach(state: &State, service: &ServiceRecord) -> Option<String> {
-    service.migration?;
-    let node =
-        state.tasks_of(&migration_name(&service.name)).find(|task| !task.seen.state.ended())?.node;
-    let name = &state.nodes.get(&node).filter(|node| node.state == NodeState::Lost)?.name;
-    Some(format!(
-        "`update.before` may still run on the lost node {name}; if that is gone for good: `disco \
-         node rm {name}`"
     ))
 }

@@ -1,5 +1,6 @@
 //! Services and their tasks: images, placement, health and updates.
 
+pub(super) mod conditions;
 pub(super) mod failed_starts;
 pub(super) mod gauges;
 pub(super) mod images;

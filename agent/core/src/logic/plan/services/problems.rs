@@ -1,16 +1,17 @@
 //! The problems of services, as `disco status` lists them.
 
 use super::{
-    migrations,
+    conditions::conditions,
     rollout::UnplacedReplicas,
     schedules,
-    task_status::{bound, is_over, trouble},
+    task_status::{bound, is_over},
 };
 use crate::logic::plan::PlanInput;
 use disco_model::{
     cluster::node::NodeState,
     problem::Problem,
     services::{
+        condition::{Condition, Reason},
         migration::{Migration, migration_name},
         service::single_of,
         service_record::Rollout,
@@ -27,6 +28,7 @@ pub(in crate::logic::plan) fn problems(
 ) {
     problems.extend(input.state.port_problems());
     problems.extend(input.state.rollback_problems());
+    let conditions = conditions(input, unplaced);
     // Skip the services that `disco run` creates, because that command reports their problems
     // itself.
     for service in
@@ -61,7 +63,7 @@ pub(in crate::logic::plan) fn problems(
             service.migration.and_then(|_| unplaced.get(&migration_name(name))?.first());
         let job_waits = job_waits
             .map(|why| format!("`update.before` cannot start: {why}"))
-            .or_else(|| migrations::out_of_reach(input.state, service));
+            .or_else(|| input.state.migration_out_of_reach(service));
         let lacks_secret = || {
             input
                 .state
@@ -71,7 +73,7 @@ pub(in crate::logic::plan) fn problems(
         if up < desired as usize {
             let migrates = (service.migration == Some(Migration::Running))
                 .then(|| "`update.before` runs first".to_owned());
-            let failing = || wanted().filter(|t| !t.is_up()).find_map(trouble);
+            let failing = || wanted().filter(|t| !t.is_up()).find_map(TaskRecord::trouble);
             let why = unplaced
                 .get(name)
                 .and_then(|whys| whys.first())
@@ -88,18 +90,20 @@ pub(in crate::logic::plan) fn problems(
                 why,
                 is_final,
             });
-        } else if let why @ Some(_) = input.state.waits_to_start(service) {
+        } else if let Some((_, why)) = input.state.waits_to_start(service) {
             problems.push(Problem::TasksMissing {
                 service: name.clone(),
                 up: 0,
                 desired,
-                why,
+                why: Some(why),
                 is_final: false,
             });
         } else if let Some(why) =
             input.state.waits_for_others(service).or(job_waits).or_else(lacks_secret)
         {
             problems.push(Problem::UpdateWaits { service: name.clone(), version, why });
+        } else if !matches!(service.roll, Rollout::Stopped(_)) {
+            problems.extend(not_ready(name, &conditions[name]));
         }
         let is_lost = |task: &&TaskRecord| {
             input.state.nodes.get(&task.node).is_some_and(|node| node.state == NodeState::Lost)
@@ -131,4 +135,21 @@ pub(in crate::logic::plan) fn problems(
             });
         }
     }
+}
+
+/// The problem of a service that has enough tasks. Work in progress is none, unless clients find a
+/// port closed meanwhile.
+fn not_ready(service: &str, condition: &Condition) -> Option<Problem> {
+    let cause = condition.cause()?;
+    let is_problem = match cause.reason {
+        Reason::NotListening => true,
+        // These have problems of their own.
+        Reason::UpdateStopped | Reason::TooFewNodes | Reason::IngressClosed => false,
+        _ => condition.trouble().is_some(),
+    };
+    is_problem.then(|| Problem::ServiceNotReady {
+        service: service.into(),
+        reason: cause.reason.as_str().into(),
+        why: cause.message.clone(),
+    })
 }

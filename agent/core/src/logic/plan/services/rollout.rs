@@ -20,14 +20,12 @@ use super::{
     migrations, one_off_tasks,
     placement::FreeCapacity,
     rebalance, schedules,
-    task_status::{
-        bound, fails_slowly, has_failed, is_over, keeps_ending, lacks_next_image, trouble,
-    },
+    task_status::{bound, fails_slowly, has_failed, is_over, keeps_ending},
 };
 use crate::logic::{
     kinds,
     plan::{Decision, PlanInput},
-    state::{State, bounded},
+    state::{Assessor, State, TRIES, bounded},
 };
 use disco_model::{
     base::{ids::NodeId, limits::EVENT_TEXT_BYTES_MAX},
@@ -79,12 +77,13 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
     for tasks in input
         .state
         .tasks_before_merges()
-        .filter(|tasks| !tasks.iter().any(|task| lacks_next_image(input.state, task)))
+        .filter(|tasks| !tasks.iter().any(|task| input.state.lacks_next_image(task)))
     {
         decisions.extend(
             tasks.into_iter().map(|task| Decision::Propose(Command::TaskStop(task.number))),
         );
     }
+    let assessor = Assessor::new(input.state);
     let mut room = FreeCapacity::observed(input);
     let mut unplaced = UnplacedReplicas::new();
     // The services of which this plan stops a task.
@@ -134,7 +133,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
             unplaced.extend(waits.map(|why| (service.name.clone(), vec![why])));
             continue;
         }
-        let mut look = ServicePlan::new(input, service, &room);
+        let mut look = ServicePlan::new(input, &assessor, service, &room);
         if !look.leaves.is_empty() {
             look.member_out = member_out(input.state, service, &taken_out);
         }
@@ -142,7 +141,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
             input
                 .state
                 .waits_for_others(service)
-                .or_else(|| migrations::out_of_reach(input.state, service)),
+                .or_else(|| input.state.migration_out_of_reach(service)),
         );
         look.unplaced.extend(migrations::of_another(input.state, service));
         look.commands.extend(
@@ -160,8 +159,9 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
             (None, Replicas::EveryNode) => look.plan_every_node(&mut room),
         }
         may_spread = may_spread && !look.spread(&mut room);
-        look.unplaced
-            .extend(input.state.waits_to_start(service).filter(|_| service.roll == Rollout::Done));
+        if service.roll == Rollout::Done {
+            look.unplaced.extend(input.state.waits_to_start(service).map(|(_, why)| why));
+        }
         // Tasks without processes say nothing about their version.
         if service.halt.is_none()
             && (input.state.hold().is_some()
@@ -260,6 +260,7 @@ impl PlanInput<'_> {
 
 struct ServicePlan<'a> {
     input: &'a PlanInput<'a>,
+    assessor: &'a Assessor<'a>,
     service: &'a ServiceRecord,
     /// The version to use when starting missing copies.
     target: u64,
@@ -279,6 +280,7 @@ struct ServicePlan<'a> {
 impl<'a> ServicePlan<'a> {
     fn new(
         input: &'a PlanInput<'a>,
+        assessor: &'a Assessor<'a>,
         service: &'a ServiceRecord,
         room: &FreeCapacity<'a>,
     ) -> ServicePlan<'a> {
@@ -294,7 +296,17 @@ impl<'a> ServicePlan<'a> {
                 .completed_spec()
                 .is_some_and(|old| state.changed_volumes(&service.name, old).is_empty())
         };
-        let earlier = || older.or_else(|| service.last_completed.filter(may_start_again));
+        // An earlier job has done its work. After a failed restart, the earlier version is no better,
+        // and a task of the newest one completes the update as soon as it runs.
+        let has_fallback = || {
+            let is_failed_restart = service.has_worked() && !state.is_held_back(service);
+            !assessor.is_job(service) && !is_failed_restart
+        };
+        let earlier = || {
+            older.or_else(|| {
+                service.last_completed.filter(|last| has_fallback() && may_start_again(last))
+            })
+        };
         let target = if stopped { earlier().filter(|v| service.may_start(*v)) } else { None };
         let target = target.unwrap_or(service.version);
         // Two tasks in one network would need the same ports.
@@ -303,6 +315,7 @@ impl<'a> ServicePlan<'a> {
             || state.tasks_of(&service.name).any(|task| state.is_kept_for_successor(task));
         let mut look = ServicePlan {
             input,
+            assessor,
             service,
             target,
             stays: vec![],
@@ -350,8 +363,15 @@ impl<'a> ServicePlan<'a> {
                 && !keeps_files
                 && input.observed.failed_starts.is_stuck(task, input.now.mono)
                 && look.has_better_node(room);
+            // A restart has no reason to keep a task that has failed.
+            let is_retried = !stopped
+                && task.version != service.version
+                && !task.is_up()
+                && (task.seen.restarts >= TRIES || task.seen.state == TaskState::Failed)
+                && state.spec_of(task) == Some(service.spec());
             if failed_update
                 || is_stuck
+                || is_retried
                 || (must_move
                     && !task.is_up()
                     && look.fits(moved.get_or_insert_with(|| room.clone())))
@@ -509,7 +529,7 @@ impl<'a> ServicePlan<'a> {
                 Ok(_) if task.is_up() && self.member_out.is_some() => {
                     self.unplaced.extend(self.member_out.clone())
                 }
-                Ok(_) if lacks_next_image(self.input.state, task) => {
+                Ok(_) if self.input.state.lacks_next_image(task) => {
                     self.stays(task, "its node does not have the new image yet")
                 }
                 Ok(_) => {
@@ -739,7 +759,8 @@ impl<'a> ServicePlan<'a> {
             && self.stays.iter().all(|t| t.is_up());
         let done = all_up
             && service.migration.is_none()
-            && self.stays.iter().all(|t| t.version == service.version);
+            && self.stays.iter().all(|t| t.version == service.version)
+            && self.assessor.does_its_work(service);
         match &service.roll {
             Rollout::Done => {}
             Rollout::InProgress | Rollout::Stopped(_) if done => self.end_rollout(Rollout::Done),
@@ -787,10 +808,13 @@ impl<'a> ServicePlan<'a> {
             .rolling_since(&self.service.name, self.service.version)
             .unwrap_or(self.input.now.mono);
         let took_ms = self.input.now.mono.saturating_sub(began);
-        let deadline_ms = self.service.spec().update_deadline_ms();
+        let deadline_ms = self.assessor.deadline_ms(self.service);
         let may_hurry = self.service.last_completed.is_some() && self.service.spec().goes_back();
+        // A job or a server may count as running for a while in each try, without ever doing its work.
+        let has_work = self.assessor.is_job(self.service) || self.service.served_ports.is_some();
         if let Some(task) = new().find(|t| {
             has_failed(t)
+                || (has_work && keeps_ending(t) && t.seen.restarts >= TRIES)
                 || (may_hurry && fails_slowly(t, took_ms.min(self.input.waited_ms(t.placed_ms))))
         }) {
             let node = self.input.state.nodes.get(&task.node).map_or("a node", |n| n.name.as_str());
@@ -802,14 +826,16 @@ impl<'a> ServicePlan<'a> {
             ));
         }
         (took_ms > deadline_ms).then(|| {
-            let unhealthy = || new().filter(|t| !t.is_up()).find_map(|t| trouble(t));
+            let unhealthy = || new().filter(|t| !t.is_up()).find_map(|t| t.trouble());
             let is_next_image = |t: &&&TaskRecord| {
                 matches!(t.seen.note, Some(TaskNote::NextImageNotFetched { .. }))
             };
-            let unfetched = self.leaves.iter().find(is_next_image).and_then(|t| trouble(t));
+            let unfetched = self.leaves.iter().find(is_next_image).and_then(|t| t.trouble());
+            let closed = self.input.state.closed_port(self.service);
             let why = unfetched
                 .or(self.unplaced.first().map(String::as_str))
                 .or_else(unhealthy)
+                .or(closed.as_deref())
                 .map(|why| format!(": {why}"))
                 .unwrap_or_default();
             format!("it was not complete after {} s (`update.deadline`){why}", deadline_ms / 1000)

@@ -1,15 +1,10 @@
 //! How a task stands: whether it is over, has failed, or is tied to its node.
 
-use crate::logic::state::State;
+use crate::logic::state::{State, TRIES};
 use disco_model::services::{
     service::{Replicas, RestartPolicy},
     task::{TaskRecord, TaskState},
 };
-
-/// An update stops if a new task has ended this many times without ever being up. With the default
-/// `backoff`, that takes 8 s. This gives some time to a program that exits because its database is
-/// not ready yet, but a broken program is still noticed soon.
-const TRIES: u32 = 5;
 
 /// Whether the task has finished, and its service has a fixed number of copies (not one on every
 /// node). Such a task no longer needs its node, so it does not run again if the node is drained,
@@ -44,12 +39,6 @@ pub(super) fn bound(state: &State, task: &TaskRecord) -> Option<String> {
     ))
 }
 
-/// Why the task does not run, or is not healthy.
-pub(super) fn trouble(task: &TaskRecord) -> Option<&str> {
-    let error = Some(task.seen.error.as_str()).filter(|error| !error.is_empty());
-    error.or(task.seen.unhealthy.as_deref())
-}
-
 /// Whether the task was up at some point, has been restarted, and is not up now.
 pub(super) fn keeps_ending(task: &TaskRecord) -> bool {
     task.started && !task.is_up() && task.seen.restarts > 0
@@ -69,12 +58,4 @@ pub(super) fn fails_slowly(task: &TaskRecord, took_ms: u64) -> bool {
         && !task.started
         && !task.is_up()
         && took_ms >= 20_000
-}
-
-/// Whether the service would be down until its node has fetched the image of the new version.
-/// Returns false if the task is not running, because then the node does not fetch the image in
-/// advance, and the service is down already.
-pub(super) fn lacks_next_image(state: &State, task: &TaskRecord) -> bool {
-    let next = state.next_image(task).filter(|_| task.seen.state == TaskState::Running);
-    next.is_some_and(|next| task.seen.ready_for != Some(next.version))
 }

@@ -232,6 +232,27 @@ impl State {
         }
     }
 
+    /// Called when an update is complete. A commit that has failed but is still in force, for example
+    /// for lack of a secret, is deployed once all its services have been ready.
+    pub(in crate::logic::state) fn note_late_success(&mut self, service: &str) {
+        let project = &ProjectName::of(service);
+        let script = self.script_of(project).filter(|script| script.applied == script.version);
+        let Some(commit) = script.and_then(|script| script.in_force()?.commit.clone()) else {
+            return;
+        };
+        let works = self
+            .services_of(project)
+            .all(|service| service.has_worked() || !self.is_declared_by(project, &service.name));
+        let Some(record) = self.deploy_mut(project) else { return };
+        let is_open = record.building.is_none() && record.deployed.as_ref() != Some(&commit);
+        if works && is_open && record.failed.is_some() {
+            // The failure may be that of a later commit, which has made no version.
+            record.failed.take_if(|(failed, _)| *failed == commit);
+            record.deployed = Some(commit.clone());
+            self.event("deploy.done", project.name(), &commit);
+        }
+    }
+
     /// Refuses the version of an attempt that was called off.
     pub(super) fn check_commit(
         &self,

@@ -195,6 +195,9 @@ impl State {
                 self.with_services(project, &names, State::recreate_services)
             }
             ProjectChange::Run(run) => self.run_as_planned(project, index, *run),
+            ProjectChange::ServicesAccept(names) => {
+                self.with_services(project, &names, State::accept_closed_ports)
+            }
             ProjectChange::PortsRetry => self.ports_retry(project),
             ProjectChange::PreviewsDue => self.update_previews(),
             ProjectChange::Remove => {

@@ -4,7 +4,7 @@
 //! not affect a running process (the number of copies, the restart policy) also creates a version,
 //! but the existing tasks move to that version without a restart.
 
-use super::migrations::note_unmigrated;
+use super::{condition::Assessor, migrations::note_unmigrated};
 use crate::logic::{
     kinds,
     state::{State, apply::CommandOutcome, events::bounded, projects::records::no_project},
@@ -189,6 +189,7 @@ impl State {
                     deploy: None,
                     origin: None,
                     changed_data: None,
+                    served_ports: None,
                 };
                 self.services.insert(name.clone(), record);
                 self.number_users();
@@ -211,6 +212,7 @@ impl State {
     /// process, the task moves to the new version without a restart. For any other `cause`, all
     /// tasks are replaced.
     fn add_version(&mut self, name: &str, spec: ServiceSpec, cause: VersionCause) -> u64 {
+        self.note_ports_of_predecessors(name);
         let remembers_restart = self.allows(kinds::VERSION_HISTORY);
         let stops_first = self.allows(kinds::HAND_OVER);
         let takes_back = self.allows(kinds::FAILED_UPDATES);
@@ -572,6 +574,7 @@ impl State {
     ) -> CommandOutcome {
         let attempt = self.attempt_of(name);
         let shown = self.version_text(name, version);
+        let has_conditions = self.allows(kinds::CONDITIONS);
         let takes_back = self.allows(kinds::FAILED_UPDATES);
         let Some(service) = self.services.get_mut(name) else { return no_service(name) };
         if service.version != version {
@@ -603,8 +606,15 @@ impl State {
                     }
                     self.forget_failure(name);
                     self.forget_other_writers(name);
+                    if has_conditions {
+                        self.update_health_of(Some(name));
+                        self.note_late_success(name);
+                    }
                 }
                 Rollout::Stopped(why) => {
+                    if has_conditions {
+                        service.healthy = false;
+                    }
                     self.give_up_migration(name);
                     self.event(
                         "service.degraded",
@@ -628,7 +638,7 @@ impl State {
     }
 
     /// Adds an event when a service drops below its desired number of copies, and another when it
-    /// reaches that number again.
+    /// has them all and is ready.
     pub(in crate::logic::state) fn update_service_health(&mut self) {
         self.update_health_of(None);
     }
@@ -639,6 +649,8 @@ impl State {
         let only = only.filter(|_| self.allows(kinds::CAPACITY));
         let services =
             self.services.values().filter(|service| only.is_none_or(|name| service.name == name));
+        let assessor = self.allows(kinds::CONDITIONS).then(|| Assessor::new(self));
+        let is_ready = |service| assessor.as_ref().is_none_or(|it| it.is_ready(service));
         let mut changed = Vec::new();
         for service in
             services.filter(|s| s.spec().schedule.is_none() && single_of(&s.name).is_none())
@@ -657,7 +669,7 @@ impl State {
             };
             if service.healthy && service.halt.is_none() && up + coming < desired {
                 changed.push((service.name.clone(), false, text()));
-            } else if !service.healthy && up >= desired {
+            } else if !service.healthy && up >= desired && is_ready(service) {
                 changed.push((service.name.clone(), true, text()));
             }
         }

@@ -116,8 +116,11 @@ impl State {
         }
     }
 
-    /// Why a service that was started is still stopped.
-    pub(crate) fn waits_to_start(&self, service: &ServiceRecord) -> Option<String> {
+    /// For which service one that was started is still stopped, and a sentence.
+    pub(crate) fn waits_to_start<'a>(
+        &self,
+        service: &'a ServiceRecord,
+    ) -> Option<(&'a str, String)> {
         service.halt.filter(|halt| *halt == ManualStop::Starting)?;
         // A held task has started once, which is enough for an update.
         let is_held = |name: &&str| {
@@ -131,7 +134,7 @@ impl State {
                 .spec()
                 .awaited()
                 .find(is_held)
-                .map(|name| format!("it waits for {name} to start"))
+                .map(|name| (name, format!("it waits for {name} to start")))
         })
     }
 

@@ -4,6 +4,7 @@
 use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
     base::{codec::fingerprint_of, limits::VERSIONS_KEPT},
+    cluster::node::NodeState,
     services::{
         migration::{Migration, migrated_by, migration_name},
         service::ServiceSpec,
@@ -75,6 +76,20 @@ impl State {
             && service.roll == Rollout::InProgress
             && !self.waits_for_copies_or_others(service)
             && is_free(migration_name(&service.name))
+    }
+
+    /// Says so if the service waits for a migration of which nobody knows whether it still runs.
+    pub(crate) fn migration_out_of_reach(&self, service: &ServiceRecord) -> Option<String> {
+        service.migration?;
+        let node = self
+            .tasks_of(&migration_name(&service.name))
+            .find(|task| !task.seen.state.ended())?
+            .node;
+        let name = &self.nodes.get(&node).filter(|node| node.state == NodeState::Lost)?.name;
+        Some(format!(
+            "`update.before` may still run on the lost node {name}; if that is gone for good: `disco \
+             node rm {name}`"
+        ))
     }
 
     /// Adds the job, unless the service has changed meanwhile so that it must not begin.

@@ -1,6 +1,7 @@
 //! Services and their tasks: images, placement, health and updates.
 
 pub(super) mod architectures;
+pub(super) mod condition;
 pub(super) mod declarations;
 pub(super) mod docker;
 pub(super) mod docker_api;
@@ -14,6 +15,7 @@ pub(super) mod removal;
 pub(super) mod rolling_updates;
 pub(super) mod runs;
 pub(super) mod schedules;
+pub(super) mod served_ports;
 pub(super) mod sleep;
 pub(super) mod start_order;
 pub(super) mod task_table;

@@ -83,11 +83,12 @@ impl State {
         if service.roll == Rollout::Done {
             return None;
         }
-        self.unreached(service)
+        self.unreached(service).map(|(_, why)| why)
     }
 
-    /// The first milestone of another service that this one needs, and that is not reached.
-    pub(super) fn unreached(&self, service: &ServiceRecord) -> Option<String> {
+    /// The first milestone of another service that this one needs, and that is not reached: that
+    /// service's name, and a sentence.
+    pub(crate) fn unreached<'a>(&self, service: &'a ServiceRecord) -> Option<(&'a str, String)> {
         let after = service
             .spec()
             .after
@@ -105,12 +106,12 @@ impl State {
             .linked()
             .filter(|name| self.is_container_sought(name))
             .map(|name| (name, WaitCondition::Started));
-        let (name, milestone) = after
+        let (other, milestone) = after
             .chain(owner)
             .chain(sought)
             .find(|(name, milestone)| !self.has_reached(name, *milestone))?;
-        let name = ProjectName::of(&service.name).short_name(name).into_owned();
-        Some(match milestone {
+        let name = ProjectName::of(&service.name).short_name(other).into_owned();
+        let why = match milestone {
             WaitCondition::Started => format!("it waits for {name} to start"),
             WaitCondition::Healthy => format!("it waits for {name} to be healthy"),
             WaitCondition::Done => format!("it waits for {name} to end with exit code 0"),
@@ -118,7 +119,8 @@ impl State {
                 format!("it waits for {name} to be healthy, or to fail")
             }
             WaitCondition::DoneOrFailed => format!("it waits for {name} to end"),
-        })
+        };
+        Some((other, why))
     }
 
     /// Whether the service has reached the milestone. Only tasks of the newest version are

@@ -143,6 +143,14 @@ impl State {
             .then_some(next)
     }
 
+    /// Whether the service would be down until its node has fetched the image of the new version.
+    /// Returns false if the task is not running, because then the node does not fetch the image in
+    /// advance, and the service is down already.
+    pub(crate) fn lacks_next_image(&self, task: &TaskRecord) -> bool {
+        task.seen.state == TaskState::Running
+            && self.next_image(task).is_some_and(|next| task.seen.ready_for != Some(next.version))
+    }
+
     /// `next_image` of each task on this node.
     pub fn next_images_of(&self, node: NodeId) -> Vec<NextImage> {
         self.tasks.on(node).filter_map(|task| self.next_image(task)).collect()
@@ -368,6 +376,7 @@ impl State {
             if wanted {
                 self.note_held_files(&service, version, &now);
                 self.note_migration(&service, &now);
+                self.note_served_ports(now.number, &before);
             }
             self.run_ended(&service, &now);
             self.mark_volumes_of(now.number);

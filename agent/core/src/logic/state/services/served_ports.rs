@@ -1,0 +1,81 @@
+//! A new task must listen on the published TCP ports on which its predecessor listened. The service
+//! remembers them, because the predecessor often stops first.
+
+use crate::logic::{kinds, state::State};
+use disco_model::services::{
+    service::ServiceSpec,
+    service_record::ServiceRecord,
+    task::{TaskNumber, TaskRecord, TaskReport, TaskState},
+};
+
+impl State {
+    /// Called after a task's report. A port that a running program closes was open only for a
+    /// while, like one for passive FTP, and is forgotten.
+    pub(super) fn note_served_ports(&mut self, number: TaskNumber, before: &TaskReport) {
+        let Some(task) = self.tasks.get(&number) else { return };
+        if !self.allows(kinds::CONDITIONS) || !runs(task) || task.seen.listening.is_none() {
+            return;
+        }
+        let Some(service) = self.services.get_mut(&task.service) else { return };
+        let Some(spec) = service.specs.get(&task.version) else { return };
+        let has_closed = |port| before.pid == task.seen.pid && listens(before, port);
+        let is_served = |&(port, public): &(u16, u16)| {
+            listens(&task.seen, port) || was_served(service, (port, public)) && !has_closed(port)
+        };
+        let served: Vec<_> = published(spec).filter(is_served).collect();
+        service.served_ports = Some(served).filter(|ports| !ports.is_empty());
+    }
+
+    /// Called before an update. The tasks may have made their last report to an earlier release.
+    pub(super) fn note_ports_of_predecessors(&mut self, service: &str) {
+        let reports: Vec<TaskReport> =
+            self.tasks_of(service).map(|task| task.seen.clone()).collect();
+        for report in reports {
+            self.note_served_ports(report.number, &report);
+        }
+    }
+
+    /// `disco service accept`.
+    pub(in crate::logic::state) fn accept_closed_ports(&mut self, names: &[String]) {
+        for name in names {
+            if let Some(service) = self.services.get_mut(name) {
+                service.served_ports = None;
+            }
+        }
+        self.update_service_health();
+    }
+
+    /// Says so if the newest version runs, but none of its tasks listens on such a port.
+    pub(crate) fn closed_port(&self, service: &ServiceRecord) -> Option<String> {
+        let name = &service.name;
+        let new =
+            || self.tasks_of(name).filter(|task| runs(task) && task.version == service.version);
+        service.served_ports.as_ref()?;
+        new().next()?;
+        let is_closed =
+            |port| new().all(|task| task.seen.listening.is_some() && !listens(&task.seen, port));
+        let (port, public) = published(service.spec())
+            .find(|&(port, public)| was_served(service, (port, public)) && is_closed(port))?;
+        Some(format!(
+            "nothing listens on port {port} (published as {public}), unlike before; if that is \
+             intended: `disco service accept {name}`"
+        ))
+    }
+}
+
+fn runs(task: &TaskRecord) -> bool {
+    task.wanted && task.seen.state == TaskState::Running
+}
+
+fn listens(report: &TaskReport, port: u16) -> bool {
+    report.listening.as_ref().is_some_and(|ports| ports.contains(&port))
+}
+
+fn published(spec: &ServiceSpec) -> impl Iterator<Item = (u16, u16)> {
+    spec.ports.iter().filter(|port| !port.udp).filter_map(|port| Some((port.port, port.public?)))
+}
+
+/// An update may change either number.
+fn was_served(service: &ServiceRecord, (port, public): (u16, u16)) -> bool {
+    service.served_ports.iter().flatten().any(|served| served.0 == port || served.1 == public)
+}

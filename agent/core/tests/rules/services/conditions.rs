@@ -1,0 +1,210 @@
+//! Tests the one answer to "does this service run as declared?".
+
+use super::start_order::{after, ends, job};
+use crate::support::cluster::{Cluster, container, spec};
+use disco_model::{
+    base::ids::NodeId,
+    cluster::condition::NodeCondition,
+    command::{Command, ProjectChange},
+    network::public::{PublicName, PublicSpec},
+    projects::project::ProjectName,
+    services::{
+        health::WaitCondition,
+        service::{PortSpec, ServiceSpec},
+        service_record::Rollout,
+        task::{ProcessExit, TaskState},
+    },
+};
+
+/// Like `blocked db crashing`. Also checks that a service in trouble leaves no clean status.
+fn told(cluster: &Cluster, service: &str) -> String {
+    let condition = cluster.condition(service);
+    assert!(condition.trouble().is_none() || !cluster.problems().is_empty(), "{condition:?}");
+    let phase = condition.phase().as_str();
+    match condition.cause() {
+        Some(cause) => format!("{phase} {} {}", cause.service, cause.reason.as_str()),
+        None => phase.into(),
+    }
+}
+
+fn pass(cluster: &mut Cluster, seconds: u64) {
+    cluster.plan();
+    cluster.plan();
+    cluster.advance(seconds * 1_000);
+    cluster.plan();
+    cluster.plan();
+}
+
+fn change(cluster: &mut Cluster, change: fn(Vec<String>) -> ProjectChange, service: &str) {
+    cluster.apply(Command::within(ProjectName::FIRST, change(vec![service.into()])));
+}
+
+fn end_job(cluster: &mut Cluster, code: i32) {
+    let state = if code == 0 { TaskState::Exited } else { TaskState::Failed };
+    ends(cluster, cluster.newest("migrate").number, ProcessExit::Code(code), state);
+    pass(cluster, 0);
+}
+
+/// The job `migrate` runs, `web` waits for its end, and `proxy` for `web`.
+fn migrating() -> Cluster {
+    let mut cluster = Cluster::new(1);
+    let mut web = after("web", 1, "migrate", WaitCondition::Done);
+    web.update.deadline_ms = 900_000;
+    cluster.set("migrate", job("one"));
+    cluster.set("web", web);
+    cluster.run("proxy", after("proxy", 1, "web", WaitCondition::Healthy));
+    cluster
+}
+
+#[test]
+fn a_job_is_ready_when_it_has_ended_with_0_and_those_that_wait_have_its_reason() {
+    let mut cluster = migrating();
+    pass(&mut cluster, 800);
+    for service in ["migrate", "web", "proxy"] {
+        assert_eq!(told(&cluster, service), "progressing migrate job_runs");
+    }
+    assert!(cluster.state.events.iter().all(|event| event.name != "service.healthy"));
+    pass(&mut cluster, 101);
+    assert_eq!(told(&cluster, "migrate"), "failed migrate job_runs");
+    end_job(&mut cluster, 0);
+    assert_eq!(told(&cluster, "migrate"), "ready");
+    assert_eq!(told(&cluster, "proxy"), "progressing web starting");
+}
+
+#[test]
+fn a_job_that_fails_late_blocks_the_others_even_after_a_stop_until_it_is_tried_again() {
+    let mut cluster = migrating();
+    end_job(&mut cluster, 1);
+    assert_eq!(told(&cluster, "migrate"), "failed migrate update_stopped");
+    change(&mut cluster, ProjectChange::ServicesStop, "web");
+    assert_eq!(told(&cluster, "web"), "stopped");
+    change(&mut cluster, ProjectChange::ServicesStart, "web");
+    assert_eq!(told(&cluster, "web"), "blocked migrate update_stopped");
+    cluster.apply(Command::ServiceRestart("migrate".into()));
+    pass(&mut cluster, 0);
+    assert_eq!(told(&cluster, "web"), "progressing migrate starting");
+}
+
+#[test]
+fn the_earlier_version_of_a_failed_job_does_not_run_again() {
+    let mut cluster = migrating();
+    end_job(&mut cluster, 0);
+    cluster.run("migrate", job("two"));
+    end_job(&mut cluster, 1);
+    assert_eq!(cluster.tasks("migrate"), ["1:two"]);
+}
+
+#[test]
+fn a_service_that_keeps_ending_has_failed_and_heals_by_itself_even_after_a_failed_retry() {
+    let mut cluster = Cluster::new(1);
+    let crash = |cluster: &mut Cluster, restarts| {
+        cluster.report(cluster.newest("web").number, TaskState::Starting, restarts, "exit code 1");
+        pass(cluster, 0);
+        told(cluster, "web")
+    };
+    cluster.run("web", spec("a", 1));
+    assert_eq!(crash(&mut cluster, 1), "progressing web starting");
+    assert_eq!(crash(&mut cluster, 5), "failed web crashing");
+    cluster.apply(Command::ServiceRestart("web".into()));
+    pass(&mut cluster, 0);
+    assert_eq!(crash(&mut cluster, 5), "failed web update_stopped");
+    cluster.settle();
+    assert_eq!((told(&cluster, "web"), cluster.problems()), ("ready".into(), vec![]));
+}
+
+#[test]
+fn no_service_is_progressing_for_longer_than_its_deadline() {
+    let mut cluster = Cluster::new(1);
+    cluster.run("db", spec("db", 1));
+    cluster.report(cluster.newest("db").number, TaskState::Starting, 0, "");
+    pass(&mut cluster, 299);
+    assert_eq!(told(&cluster, "db"), "progressing db starting");
+    pass(&mut cluster, 60);
+    assert_eq!(told(&cluster, "db"), "failed db starting");
+}
+
+#[test]
+fn an_obstacle_that_lasts_blocks_the_service() {
+    let secret = Some([("KEY".into(), "api".into())].into());
+    for (web, reason) in [
+        (ServiceSpec { memory: Some(1 << 50), ..spec("b", 1) }, "unplaced"),
+        (ServiceSpec { env_secrets: secret, ..spec("b", 1) }, "secret_missing"),
+        (after("b", 1, "db", WaitCondition::Healthy), "dependency_idle"),
+    ] {
+        let mut cluster = Cluster::new(1);
+        cluster.run("db", spec("db", 0));
+        cluster.run("web", spec("a", 1));
+        cluster.set("web", web);
+        pass(&mut cluster, 4);
+        assert_eq!(told(&cluster, "web"), format!("progressing web {reason}"));
+        pass(&mut cluster, 1);
+        assert_eq!(told(&cluster, "web"), format!("blocked web {reason}"));
+    }
+}
+
+#[test]
+fn a_site_is_blocked_while_no_node_can_open_the_port_for_clients() {
+    let mut cluster = Cluster::new(2);
+    let public = PublicSpec { names: vec![PublicName::of_nodes()], ..PublicSpec::default() };
+    cluster.run("web", ServiceSpec { public: Some(public.into()), ..published("a", 80) });
+    for (node, expected) in [(1, "ready"), (2, "blocked web ingress_closed")] {
+        let closed = vec![NodeCondition::PortClosed("cannot open port 80".into())];
+        cluster.observed.conditions.set(NodeId(node), closed, cluster.now.mono);
+        pass(&mut cluster, 5);
+        assert_eq!(told(&cluster, "web"), expected);
+    }
+}
+
+fn published(program: &str, port: u16) -> ServiceSpec {
+    let port = PortSpec { port, public: Some(8081), udp: false, at: None, scope: None };
+    ServiceSpec { ports: vec![port], ..container(program, 1) }
+}
+
+fn listen(cluster: &mut Cluster, ports: &[u16]) {
+    cluster.report_change(cluster.newest("web").number, |seen| {
+        seen.state = TaskState::Running;
+        seen.listening = Some(ports.to_vec());
+    });
+    cluster.plan();
+}
+
+/// The old task has listened as in `before`, and is gone. The new one runs, and listens nowhere.
+fn updated(before: &[&[u16]], port: u16) -> Cluster {
+    let mut cluster = Cluster::new(1);
+    cluster.run("web", published("a", 80));
+    for ports in before {
+        listen(&mut cluster, ports);
+    }
+    cluster.set("web", published("b", port));
+    cluster.plan();
+    cluster.run_orders();
+    pass(&mut cluster, 0);
+    assert_eq!(cluster.tasks("web"), ["1:b"]);
+    listen(&mut cluster, &[]);
+    cluster
+}
+
+#[test]
+fn a_new_task_must_listen_where_its_predecessor_did() {
+    for port in [80, 8080] {
+        let mut cluster = updated(&[&[80]], port);
+        assert_eq!(told(&cluster, "web"), "progressing web not_listening");
+        assert!(cluster.problems()[0].contains("`disco service accept web`"));
+        listen(&mut cluster, &[port]);
+        assert_eq!(told(&cluster, "web"), "ready");
+    }
+    assert_eq!(told(&updated(&[&[]], 80), "web"), "ready", "it has never listened");
+    assert_eq!(told(&updated(&[&[80], &[]], 80), "web"), "ready", "it has closed the port itself");
+}
+
+#[test]
+fn a_port_that_stays_closed_stops_the_update_until_a_person_accepts_it() {
+    let mut cluster = updated(&[&[80]], 80);
+    pass(&mut cluster, 301);
+    assert_eq!(told(&cluster, "web"), "failed web update_stopped");
+    assert!(cluster.problems()[0].ends_with("`disco service accept web`"));
+    change(&mut cluster, ProjectChange::ServicesAccept, "web");
+    cluster.plan();
+    assert_eq!((&cluster.service("web").roll, cluster.problems()), (&Rollout::Done, vec![]));
+    assert_eq!(told(&cluster, "web"), "ready");
+}

@@ -1,0 +1,582 @@
+//! Turns the statuses of a wait into lines of progress, and at its end into a result.
+
+use super::{KEEPS_TRYING, Wait, is_worth_a_retry, scope::find};
+use crate::{
+    cluster::mirrors,
+    compat::conditions::Patience,
+    compat::status::is_healthy,
+    terminal::{message::Failure, meter::ProgressBar, text::plain},
+};
+use disco_model::services::{
+    condition::{Cause, Condition, Reason},
+    migration::migration_name,
+};
+use proto::{
+    states::{NodeState, Roll, TaskState},
+    v1,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+/// A service that is quicker than this needs no reason for the wait. After a reason, the next one
+/// comes no sooner than this either.
+const REASON_AFTER: Duration = Duration::from_secs(2);
+/// An error names at most this many services, one per line.
+pub(super) const TOLD_MAX: usize = 10;
+
+/// The progress that was reported so far.
+#[derive(Default)]
+pub(super) struct Reported {
+    services: BTreeMap<String, Awaited>,
+    /// The services that have had their attempt during this wait.
+    tried: BTreeSet<String>,
+    patience: Patience,
+}
+
+/// What the wait has seen of one service.
+struct Awaited {
+    /// The version whose update is awaited. If another one replaces it, the wait fails.
+    version: Option<u64>,
+    /// The last line about its progress.
+    line: String,
+    copy_notes: BTreeSet<String>,
+    /// The last reason for the wait that was reported, and when.
+    reason: (String, Instant),
+    /// A task that has ended by mistake. After a rollback, the status no longer has it. Empty: no
+    /// status had it.
+    crashed: Option<String>,
+}
+
+#[derive(Default)]
+pub(super) struct RolloutProgress {
+    pub lines: Vec<String>,
+    pub settled: bool,
+    pub failure: Option<Failure>,
+    /// The services that have failed, each with a task whose log may say why.
+    pub crashed: Vec<(String, String)>,
+    /// The services to restart before the next status is read.
+    pub retries: Vec<String>,
+}
+
+impl Reported {
+    /// Compares a new status with what was reported so far. If a service cannot run, the wait for
+    /// the other services continues. At the end, one error names every service that does not run.
+    pub(super) fn compare(
+        &mut self,
+        status: &v1::Status,
+        wait: &Wait,
+        now: Instant,
+    ) -> RolloutProgress {
+        let mut seen =
+            RolloutProgress { retries: self.retries(status, wait), ..RolloutProgress::default() };
+        if !seen.retries.is_empty() {
+            // The restarts make new versions, also of the services with `restart.with`.
+            self.services.retain(|name, awaited| {
+                find(status, name).is_some_and(|service| awaited.is_replaced(service))
+            });
+            return seen;
+        }
+        let services: Vec<&v1::Service> =
+            wait.names().filter_map(|name| find(status, name)).collect();
+        let gives_up = self.patience.has_ended(status, &services, now);
+        let mut failed = Vec::new();
+        let mut goes_on = false;
+        for name in wait.names() {
+            let service = find(status, name);
+            let updated = service
+                .filter(|service| wait.changed.contains(name) || service.roll() == Roll::Going);
+            let version = updated.map(|service| service.version);
+            let awaited =
+                self.services.entry(name.clone()).or_insert_with(|| Awaited::new(version, now));
+            let Some(service) = service else {
+                awaited.tell(&mut seen, format!("{name} was removed"));
+                continue;
+            };
+            awaited.note(&mut seen, service);
+            let failure = match service.condition() {
+                _ if awaited.is_replaced(service) => replaced(service),
+                Condition::Ready | Condition::Stopped => {
+                    if awaited.version.is_some() || !awaited.line.is_empty() {
+                        awaited.tell(&mut seen, line(service, status));
+                    }
+                    continue;
+                }
+                Condition::Progressing(cause) if !gives_up => {
+                    awaited.tell(&mut seen, line(service, status));
+                    awaited.explain(&mut seen, name, &cause, status, now);
+                    goes_on = true;
+                    continue;
+                }
+                Condition::Progressing(cause)
+                | Condition::Blocked(cause)
+                | Condition::Failed(cause) => not_running(service, &cause, status),
+            };
+            awaited.tell(&mut seen, failure.what().to_owned());
+            failed.push((service, failure));
+        }
+        if !goes_on {
+            seen.settled = failed.is_empty();
+            let names = failed.iter().map(|(service, _)| &service.name);
+            seen.crashed = names
+                .filter_map(|name| Some((name.clone(), self.services[name].crashed.clone()?)))
+                .collect();
+            seen.failure = result(&failed, wait);
+        }
+        seen
+    }
+
+    /// An update that was under way during this wait counts as the attempt.
+    fn retries(&mut self, status: &v1::Status, wait: &Wait) -> Vec<String> {
+        let mut due = Vec::new();
+        for service in wait.unchanged.iter().filter_map(|name| find(status, name)) {
+            if service.roll() == Roll::Going {
+                self.tried.insert(service.name.clone());
+            } else if wait.retries
+                && is_worth_a_retry(service)
+                && self.tried.insert(service.name.clone())
+            {
+                due.push(service.name.clone());
+            }
+        }
+        due
+    }
+}
+
+impl Awaited {
+    fn new(version: Option<u64>, now: Instant) -> Awaited {
+        Awaited {
+            version,
+            line: String::new(),
+            copy_notes: BTreeSet::new(),
+            reason: (String::new(), now),
+            crashed: None,
+        }
+    }
+
+    fn is_replaced(&self, service: &v1::Service) -> bool {
+        self.version.is_some_and(|version| version != service.version)
+    }
+
+    fn tell(&mut self, seen: &mut RolloutProgress, line: String) {
+        if self.line != line {
+            self.line.clone_from(&line);
+            seen.lines.push(line);
+        }
+    }
+
+    /// Reports each step of the copies before an update once, and remembers whose log to show.
+    fn note(&mut self, seen: &mut RolloutProgress, service: &v1::Service) {
+        for note in &service.copy_notes {
+            if service.roll() == Roll::Going && self.copy_notes.insert(note.clone()) {
+                seen.lines.push(plain(&format!("{}: {note}", service.name)));
+            }
+        }
+        let version = self.version.unwrap_or(service.version);
+        let crashed =
+            service.tasks.iter().find(|task| task.version == version && has_crashed(task));
+        if !service.failed_migration.is_empty() {
+            self.crashed = Some(service.failed_migration.clone());
+        } else if let Some(task) = crashed {
+            self.crashed = Some(task.id.clone());
+        } else if !service.roll_problem.is_empty() {
+            // A task can crash and be forgotten between two statuses.
+            self.crashed.get_or_insert_default();
+        }
+    }
+
+    /// Says why the service is late.
+    fn explain(
+        &mut self,
+        seen: &mut RolloutProgress,
+        name: &str,
+        cause: &Cause,
+        status: &v1::Status,
+        now: Instant,
+    ) {
+        let names_its_task =
+            cause.service == name && matches!(cause.reason, Reason::Starting | Reason::Fetching);
+        let reason = match mirrors::why_waiting(status, name) {
+            Some(why) => why,
+            None if cause.message.is_empty() => return,
+            None if names_its_task => cause.message.clone(),
+            None => format!("{name}: {}", cause.message),
+        };
+        if reason != self.reason.0 && now - self.reason.1 >= REASON_AFTER {
+            seen.lines.push(plain(&reason));
+            self.reason = (reason, now);
+        }
+    }
+}
+
+/// One error for all. A service that only waits for another one among them is named in the error of
+/// that one.
+fn result(failed: &[(&v1::Service, Failure)], wait: &Wait) -> Option<Failure> {
+    let waits_for = |service: &v1::Service, other: &v1::Service| {
+        service.name != other.name
+            && service.condition().cause().is_some_and(|cause| cause.service == other.name)
+    };
+    let mut roots = Vec::new();
+    for (root, failure) in failed {
+        if !failed.iter().any(|(other, _)| waits_for(root, other)) {
+            let waiting = failed.iter().filter(|(other, _)| waits_for(other, root));
+            let lines = waiting.map(|(other, _)| format!("{} waits for {}", other.name, root.name));
+            roots.push(lines.take(TOLD_MAX).fold(failure.clone(), Failure::because));
+        }
+    }
+    let failure = combined(roots)?;
+    let is_to_blame = failed.iter().any(|(service, _)| wait.changed.contains(&service.name));
+    if wait.version.is_none() || is_to_blame {
+        return Some(failure);
+    }
+    Some(
+        failure.inside(
+            "your changes were applied, but a service that they do not change does not run",
+        ),
+    )
+}
+
+fn has_crashed(task: &v1::Task) -> bool {
+    task.restarts > 0 || task.wanted && task.is(TaskState::Failed)
+}
+
+/// Combines several failures into one error. A single failure is returned unchanged.
+fn combined(mut failed: Vec<Failure>) -> Option<Failure> {
+    if failed.len() < 2 {
+        return failed.pop();
+    }
+    let mut all = Failure::negative(format!("{} services do not run as they should", failed.len()));
+    for failure in failed.iter().take(TOLD_MAX) {
+        all = all.because(failure.in_one_line());
+    }
+    if failed.len() > TOLD_MAX {
+        all = all.because(format!("and {} more", failed.len() - TOLD_MAX));
+    }
+    Some(all.hint("`disco service inspect` and `disco logs` show the details of each"))
+}
+
+/// The service whose log says why this one has failed.
+fn logged(service: &v1::Service) -> String {
+    if service.failed_migration.is_empty() {
+        service.name.clone()
+    } else {
+        migration_name(&service.name)
+    }
+}
+
+fn replaced(service: &v1::Service) -> Failure {
+    Failure::negative(format!("the update of service `{}` has failed", service.name))
+        .because(match service.roll_problem.as_str() {
+            "" => "another change of the service has replaced it".into(),
+            why => format!("the service went back: {why}"),
+        })
+        .hint(format!("`disco logs {}` shows the output of its tasks", logged(service)))
+}
+
+fn not_running(service: &v1::Service, cause: &Cause, status: &v1::Status) -> Failure {
+    let root = find(status, &cause.service).unwrap_or(service);
+    let name = &root.name;
+    let logged = logged(root);
+    if cause.reason == Reason::UpdateStopped && root.name == service.name {
+        let has_old = Progress::of(service, &status.nodes).old > 0 && service.running > 0;
+        let goes_on = if has_old { "tasks of older versions keep running; " } else { "" };
+        return Failure::negative(format!("the update of service `{name}` stopped"))
+            .because(&cause.message)
+            .hint(format!(
+                "{goes_on}`disco logs {logged}` shows the output of the new task, `disco service \
+                 restart {name}` tries again, `disco apply --rollback` takes an apply back"
+            ));
+    }
+    let mut failure =
+        Failure::negative(format!("service `{}` does not run as declared", service.name))
+            .because(line(service, status));
+    if !cause.message.is_empty() {
+        failure = failure.because(&cause.message);
+    }
+    if is_worth_a_retry(root) {
+        failure.hint(format!(
+            "`disco logs {logged}` shows its output, `disco service restart {name}` tries again"
+        ))
+    } else {
+        failure.hint(KEEPS_TRYING)
+    }
+}
+
+fn line(service: &v1::Service, status: &v1::Status) -> String {
+    if service.roll() == Roll::Going && find(status, &migration_name(&service.name)).is_some() {
+        return format!("{} waits for `update.before`", service.name);
+    }
+    Progress::of(service, &status.nodes).line(service)
+}
+
+/// Shows the slowest download, or else how many tasks run.
+pub(super) fn show_bar(meter: &ProgressBar, status: &v1::Status, wait: &Wait) {
+    let services = || wait.names().filter_map(|name| find(status, name));
+    let downloads = services().flat_map(|service| {
+        service.tasks.iter().filter_map(|task| Some((task.fetched?, &service.image_name)))
+    });
+    match downloads.min() {
+        Some((percent, image)) => {
+            meter.show(&format!("fetching {image}"), Some((percent.into(), 100)))
+        }
+        None => {
+            let ready: u32 =
+                services().map(|service| Progress::of(service, &status.nodes).new).sum();
+            meter.show(
+                &format!(
+                    "{ready} of {} tasks are ready",
+                    services().map(|service| service.desired).sum::<u32>()
+                ),
+                None,
+            );
+        }
+    }
+}
+
+/// The numbers of a line of progress.
+#[derive(Debug, PartialEq, Eq)]
+struct Progress {
+    /// Healthy tasks of the newest version, including those that have ended as intended.
+    new: u32,
+    /// How many of the `new` tasks have ended.
+    ended: u32,
+    /// Wanted tasks of older versions, except those on lost nodes.
+    old: u32,
+    /// Tasks that are no longer wanted and have not ended yet, except those on lost nodes.
+    ending: u32,
+}
+
+impl Progress {
+    fn of(service: &v1::Service, nodes: &[v1::Node]) -> Progress {
+        let count = |is: &dyn Fn(&v1::Task) -> bool| {
+            u32::try_from(service.tasks.iter().filter(|t| is(t)).count()).unwrap_or(u32::MAX)
+        };
+        let lost = |t: &v1::Task| nodes.iter().any(|n| n.id == t.node && n.is(NodeState::Lost));
+        Progress {
+            new: count(&|t| t.wanted && t.version == service.version && is_healthy(t, nodes)),
+            ended: count(&|t| {
+                t.wanted
+                    && t.version == service.version
+                    && is_healthy(t, nodes)
+                    && t.is(TaskState::Exited)
+            }),
+            old: count(&|t| t.wanted && t.version != service.version && !lost(t)),
+            ending: count(&|t| !t.wanted && !t.has_ended() && !lost(t)),
+        }
+    }
+
+    /// Returns a line like `web 2/3 running, 1 of the previous version`. As in `disco status`, a
+    /// task that has ended as intended does not count as running.
+    fn line(&self, service: &v1::Service) -> String {
+        if service.stopped {
+            return format!("{} is stopped; `disco start` starts it", service.name);
+        }
+        if !service.schedule.is_empty() {
+            return format!("{} has a schedule: {}", service.name, service.schedule);
+        }
+        let some = |many: u32, what: &str| {
+            if many == 0 { String::new() } else { format!(", {many} {what}") }
+        };
+        let old = some(self.old, "of the previous version");
+        let ending = some(self.ending, "ending");
+        let ended = some(self.ended, "ended well");
+        format!(
+            "{} {}/{} running{ended}{old}{ending}",
+            service.name,
+            self.new - self.ended,
+            service.desired
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{compat::conditions::complete, render::samples};
+
+    fn changed(names: &[&str]) -> Wait<'static> {
+        Wait { changed: names.iter().map(|name| (*name).into()).collect(), ..Wait::default() }
+    }
+
+    impl Reported {
+        /// For a status of an earlier release, and a wait for `web`.
+        fn look(&mut self, status: &v1::Status, now: Instant) -> RolloutProgress {
+            self.compare(&complete(status.clone()), &changed(&["web"]), now)
+        }
+    }
+
+    fn cause(service: &str, reason: Reason, message: &str) -> Cause {
+        Cause { service: service.into(), reason, message: message.into() }
+    }
+
+    fn status_of(services: &[(&str, &Condition)]) -> v1::Status {
+        let service = |(name, condition): &(&str, &Condition)| v1::Service {
+            condition: Some((*condition).clone().into()),
+            ..samples::service(name, 1, "done", &[])
+        };
+        v1::Status {
+            services: services.iter().map(service).collect(),
+            knows_conditions: true,
+            ..samples::status()
+        }
+    }
+
+    #[test]
+    fn an_update_is_reported_step_by_step_until_the_last_old_task_has_ended() {
+        let mut status = samples::status();
+        let mut reported = Reported::default();
+        let steps = [
+            (
+                "going",
+                [("running", 1, true), ("running", 1, true), ("pending", 2, true)],
+                "web 0/2 running, 2 of the previous version",
+            ),
+            (
+                "going",
+                [("running", 1, true), ("stopping", 1, false), ("running", 2, true)],
+                "web 1/2 running, 1 of the previous version, 1 ending",
+            ),
+            (
+                "done",
+                [("running", 2, true), ("stopping", 1, false), ("running", 2, true)],
+                "web 2/2 running, 1 ending",
+            ),
+        ];
+        for (roll, tasks, line) in steps {
+            status.services = vec![samples::service("web", 2, roll, &tasks)];
+            let seen = reported.look(&status, Instant::now());
+            assert_eq!(
+                (seen.lines, seen.settled, seen.failure),
+                (vec![line.to_owned()], false, None)
+            );
+        }
+        status.services =
+            vec![samples::service("web", 2, "done", &[("running", 2, true), ("exited", 2, true)])];
+        let seen = reported.look(&status, Instant::now());
+        assert_eq!(
+            (seen.lines, seen.settled),
+            (vec!["web 1/2 running, 1 ended well".to_owned()], true)
+        );
+        let mut service = samples::service(
+            "web",
+            2,
+            "done",
+            &[("running", 2, true), ("exited", 2, true), ("stopping", 2, false)],
+        );
+        service.tasks[2].node = status.nodes[1].id.clone();
+        status.services = vec![service];
+        assert_eq!(status.nodes[1].state, "lost");
+        assert!(
+            reported.look(&status, Instant::now()).settled,
+            "tasks on a lost node must not count"
+        );
+    }
+
+    #[test]
+    fn a_stopped_or_rolled_back_update_ends_the_wait_with_the_reason() {
+        let mut status = samples::status();
+        let mut reported = Reported::default();
+        let mut service =
+            samples::service("web", 2, "stopped", &[("running", 1, true), ("running", 1, true)]);
+        service.roll_problem = "task web.7 on n1 did not stay up: exit 3".into();
+        status.services = vec![service.clone()];
+        let failure =
+            reported.look(&status, Instant::now()).failure.expect("the rollout has stopped");
+        assert_eq!(
+            failure.in_one_line(),
+            "the update of service `web` stopped: task web.7 on n1 did not stay up: exit 3"
+        );
+        (service.version, service.roll) = (3, "going".into());
+        status.services = vec![service];
+        let failure = reported
+            .look(&status, Instant::now())
+            .failure
+            .expect("another version has replaced it");
+        let expected = "the update of service `web` has failed: the service went back: task web.7 \
+                        on n1 did not stay up: exit 3";
+        assert_eq!(failure.in_one_line(), expected);
+    }
+
+    #[test]
+    fn the_wait_lasts_as_long_as_a_service_is_progressing() {
+        let wait = changed(&["web", "api", "big"]);
+        let web = Condition::Failed(cause("web", Reason::UpdateStopped, "exit 3"));
+        let big = Condition::Blocked(cause("big", Reason::Unplaced, "no node has 1 TiB free"));
+        let api = Condition::Progressing(cause("api", Reason::Starting, ""));
+        let status = status_of(&[("web", &web), ("api", &api), ("big", &big)]);
+        let mut reported = Reported::default();
+        let start = Instant::now();
+        assert_eq!(
+            reported.compare(&status, &wait, start).lines[0],
+            "the update of service `web` stopped"
+        );
+        let seen = reported.compare(&status, &wait, start + Duration::from_secs(3_600));
+        assert_eq!((seen.lines, seen.settled, seen.failure), (vec![], false, None));
+        let status = status_of(&[("web", &web), ("api", &Condition::Ready), ("big", &big)]);
+        assert_eq!(
+            reported.compare(&status, &wait, start).failure.expect("two do not run").in_one_line(),
+            "2 services do not run as they should: the update of service `web` stopped: exit 3: \
+             service `big` does not run as declared: big 0/1 running: no node has 1 TiB free"
+        );
+    }
+
+    #[test]
+    fn an_unchanged_service_that_has_failed_gets_one_attempt_and_is_not_blamed_on_the_change() {
+        let project = disco_model::projects::project::ProjectName::FIRST;
+        let unchanged = vec!["db".into(), "api".into()];
+        let wait =
+            Wait { version: Some((&project, 7)), unchanged, retries: true, ..changed(&["web"]) };
+        let crash = cause("db", Reason::Crashing, "exit 3");
+        let status = status_of(&[
+            ("web", &Condition::Ready),
+            ("db", &Condition::Failed(crash.clone())),
+            ("api", &Condition::Blocked(crash)),
+        ]);
+        let mut reported = Reported::default();
+        let seen = reported.compare(&status, &wait, Instant::now());
+        assert_eq!((seen.retries, seen.failure), (vec!["db".to_owned()], None));
+        assert_eq!(
+            reported
+                .compare(&status, &wait, Instant::now())
+                .failure
+                .expect("db fails")
+                .in_one_line(),
+            "your changes were applied, but a service that they do not change does not run: service \
+             `db` does not run as declared: db 0/1 running: exit 3: api waits for db"
+        );
+        let late = status_of(&[("db", &Condition::Failed(cause("db", Reason::JobRuns, "")))]);
+        assert!(Reported::default().compare(&late, &wait, Instant::now()).retries.is_empty());
+    }
+
+    #[test]
+    fn a_late_service_says_why_and_a_download_is_progress() {
+        let mut status = samples::status();
+        let start = Instant::now();
+        let mut reported = Reported::default();
+        status.services = vec![samples::service("web", 1, "done", &[("starting", 2, true)])];
+        let task = status.services[0].tasks[0].id.clone();
+        for (second, fetched, error, expected) in [
+            (0, Some(0), "", Some("web 0/1 running".to_owned())),
+            (1, Some(10), "", None),
+            (100, Some(20), "", Some(format!("{task} fetches the image: 20 %"))),
+            (200, Some(90), "", Some(format!("{task} fetches the image: 90 %"))),
+            (
+                210,
+                None,
+                "not healthy yet: no table",
+                Some(format!("{task}: not healthy yet: no table")),
+            ),
+            (220, Some(0), "not healthy yet: no table", None),
+        ] {
+            (status.services[0].tasks[0].fetched, status.services[0].tasks[0].last_error) =
+                (fetched, error.into());
+            let seen = reported.look(&status, start + Duration::from_secs(second));
+            assert_eq!(
+                (seen.lines, seen.failure),
+                (Vec::from_iter(expected), None),
+                "after {second} s"
+            );
+        }
+    }
+}

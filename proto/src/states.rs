@@ -1,0 +1,115 @@
+//! The states in a status, as enums. On the wire they are words, so that a later release can add
+//! some.
+
+use crate::v1;
+use disco_model::{
+    machines::instance::InstanceState,
+    services::condition::{Cause, Condition, Phase, Reason},
+    worded,
+};
+
+worded! {
+    /// How far the update to a service's newest version is.
+    pub enum Roll {
+        Going = "going",
+        Done = "done",
+        Stopped = "stopped",
+    }
+}
+
+worded! {
+    pub enum TaskState {
+        Pending = "pending",
+        Starting = "starting",
+        Running = "running",
+        Asleep = "asleep",
+        Stopping = "stopping",
+        Exited = "exited",
+        Failed = "failed",
+        Paused = "paused",
+        Held = "held",
+    }
+}
+
+worded! {
+    pub enum NodeState {
+        Joining = "joining",
+        Ready = "ready",
+        Unreachable = "unreachable",
+        Draining = "draining",
+        Lost = "lost",
+        Left = "left",
+    }
+}
+
+impl v1::Service {
+    pub fn roll(&self) -> Roll {
+        Roll::parse(&self.roll).unwrap_or(Roll::Going)
+    }
+
+    /// A state that this build does not know is neither a success, nor worth a wait.
+    pub fn condition(&self) -> Condition {
+        let v1::Condition { state, reason, service, message } =
+            self.condition.clone().unwrap_or_default();
+        let reason = Reason::parse(&reason).unwrap_or(Reason::Other);
+        let cause = Cause { service, reason, message };
+        match Phase::parse(&state) {
+            Some(Phase::Ready) => Condition::Ready,
+            Some(Phase::Stopped) => Condition::Stopped,
+            Some(Phase::Progressing) => Condition::Progressing(cause),
+            Some(Phase::Blocked) | None => Condition::Blocked(cause),
+            Some(Phase::Failed) => Condition::Failed(cause),
+        }
+    }
+}
+
+impl From<Condition> for v1::Condition {
+    fn from(condition: Condition) -> v1::Condition {
+        let state = condition.phase().as_str().into();
+        match condition.cause().cloned() {
+            Some(Cause { service, reason, message }) => {
+                v1::Condition { state, reason: reason.as_str().into(), service, message }
+            }
+            None => v1::Condition { state, ..Default::default() },
+        }
+    }
+}
+
+impl v1::Task {
+    pub fn is(&self, state: TaskState) -> bool {
+        self.state == state.as_str()
+    }
+
+    /// Whether it has ended, and does not start again.
+    pub fn has_ended(&self) -> bool {
+        self.is(TaskState::Exited) || self.is(TaskState::Failed)
+    }
+}
+
+impl v1::Node {
+    /// `None`: a state of a later release.
+    pub fn state(&self) -> Option<NodeState> {
+        NodeState::parse(&self.state)
+    }
+
+    /// Whether it has joined, and still reports to the leader.
+    pub fn is_alive(&self) -> bool {
+        matches!(
+            self.state(),
+            Some(NodeState::Ready | NodeState::Unreachable | NodeState::Draining)
+        )
+    }
+
+    pub fn is(&self, state: NodeState) -> bool {
+        self.state == state.as_str()
+    }
+}
+
+impl v1::Instance {
+    /// Whether its machine is gone, or has never come.
+    pub fn is_over(&self) -> bool {
+        [InstanceState::Terminated, InstanceState::Failed]
+            .iter()
+            .any(|state| self.state == state.as_str())
+    }
+}
