@@ -270,6 +270,7 @@ impl MainLoop {
                     .carry_out(TaskCall::Lease { since_ms: boot_ms.saturating_sub(age_ms) });
             }
             Effect::Task(call) => {
+                crate::drivers::moved_folder::exit_if_moved();
                 self.api.activity.note(ActivityKind::Asked);
                 self.key_sockets.follow(&self.api, &call);
                 self.runtime.carry_out(call);

@@ -45,6 +45,7 @@ use crate::drivers::{
     images::Images,
     inbox,
     inbox::ReplicaHandle,
+    moved_folder,
     peers::Peers,
     programs::{ProgramInfo, ProgramStore},
     runtime::{RunnerLocation, TaskRuntime},
@@ -229,6 +230,9 @@ fn live(config: Config, build: BuildFeatures) -> Result<(), RunError> {
     syscall::give_back_memory();
     data_dir.write_pid()?;
     telemetry::start(config.log.clone());
+    if matches!(config.provider, Some(ProviderConfig::Local { .. })) {
+        moved_folder::watch(data_dir.path());
+    }
     let programs =
         ProgramStore::open(data_dir.path(), build.kinds_known).map_err(RunError::Programs)?;
     upgrade::become_chosen(&programs).map_err(RunError::Programs)?;
@@ -485,9 +489,7 @@ fn begin(
     if damage.is_some() {
         runtime.fetches.keep_all();
     }
-    let is_local = matches!(config.provider, Some(ProviderConfig::Local { .. }));
     let self_test = SelfTest {
-        movable: if is_local { File::open(data_dir.path()).ok() } else { None },
         data_dir: data_dir.path().to_owned(),
         runner: runtime.runner.clone(),
         links: links.clone(),

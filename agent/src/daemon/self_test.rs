@@ -4,6 +4,7 @@
 use crate::drivers::{
     disk_space::SpaceRequests,
     inbox::ReplicaHandle,
+    moved_folder::exit_if_moved,
     runtime::{Fetches, exec::RunnerHandle},
 };
 use async_io::Timer;
@@ -16,14 +17,13 @@ use disco_model::{
     services::runner::ResidentProcess,
 };
 use disco_net::{ingress::Ingress, links::Links};
-use disco_os::{disk, free_space, helpers, process::ProcessRecord, reserve::DiskReserve, syscall};
+use disco_os::{disk, free_space, helpers, reserve::DiskReserve, syscall};
 use futures_lite::{FutureExt, future::zip};
 use proto::{Spawner, with_timeout};
 use std::{
     fs::File,
     io,
     mem::discriminant,
-    os::fd::AsRawFd,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
@@ -42,8 +42,6 @@ const STEP_BYTES: u64 = 1 << 20;
 
 pub(super) struct SelfTest {
     pub data_dir: PathBuf,
-    /// The open data dir of a local instance, which moves with the folder of its project.
-    pub movable: Option<File>,
     pub runner: Arc<RunnerHandle>,
     pub links: Links,
     pub ingress: Ingress,
@@ -110,17 +108,7 @@ impl SelfTest {
         let mut mirrors = None;
         let began = Instant::now();
         loop {
-            if let Some(path) = self.moved_to() {
-                // It would make the old folder again, with empty volumes.
-                log::error!(
-                    "the data dir is now {}: `disco up` starts the node there",
-                    path.display()
-                );
-                if let Ok(Some(own)) = ProcessRecord::of(std::process::id()) {
-                    let _ = own.ask_to_end();
-                }
-                return;
-            }
+            exit_if_moved();
             round += 1;
             if tested_at.is_none_or(|at| at.elapsed() >= EVERY - SOON) {
                 tested_at = Some(Instant::now());
@@ -205,12 +193,6 @@ impl SelfTest {
                 .or(self.ingress.port_news())
                 .await;
         }
-    }
-
-    fn moved_to(&self) -> Option<PathBuf> {
-        let link = format!("/proc/self/fd/{}", self.movable.as_ref()?.as_raw_fd());
-        let path = std::fs::read_link(link).ok()?;
-        (path != self.data_dir && path.join("lock").exists()).then_some(path)
     }
 
     fn free(&self) -> u64 {

@@ -15,6 +15,7 @@ pub(crate) mod file_access;
 pub mod images;
 pub mod inbox;
 pub(crate) mod memory_limit;
+pub(crate) mod moved_folder;
 pub mod notify;
 pub mod peers;
 pub mod programs;

@@ -1,10 +1,11 @@
 //! Connects to the runner, and starts it if it is not running.
 
 use super::RunnerLocation;
+use crate::drivers::moved_folder::exit_if_moved;
 use disco_model::{base::ids::NodeId, services::runner::ResidentProcess};
 use disco_os::{helpers, resident, syscall::ChildSetup};
 use smol::Async;
-use std::{io, os::unix::net::UnixStream, path::Path};
+use std::{io, os::unix::net::UnixStream};
 
 /// Connects to the runner. If the runner is not running, starts it first, unless the service
 /// manager is responsible for starting it.
@@ -14,10 +15,10 @@ use std::{io, os::unix::net::UnixStream, path::Path};
 pub(super) async fn connect(place: &RunnerLocation, node: NodeId) -> io::Result<Async<UnixStream>> {
     let socket = place.socket();
     match resident::connect(&socket).await {
-        // If the data dir is gone, a new runner would make it again, and start each task twice.
-        Err(_) if place.service.is_none() && place.tasks.parent().is_some_and(Path::exists) => {}
+        Err(_) if place.service.is_none() => {}
         connected => return connected,
     }
+    exit_if_moved();
     let mut command =
         resident::command(&place.program, ResidentProcess::Runner, ChildSetup::default());
     command

@@ -1,0 +1,33 @@
+//! Ends the daemon of a local instance whose project folder was renamed.
+//!
+//! The node's processes know only the old path. They would make that folder again, and start tasks
+//! there on empty volumes. Running tasks go on, until `disco` restarts the node in its new place.
+
+use std::{
+    fs::{self, File},
+    os::fd::AsRawFd,
+    path::{Path, PathBuf},
+    sync::OnceLock,
+};
+
+static DATA_DIR: OnceLock<(File, PathBuf)> = OnceLock::new();
+
+/// `data_dir` has no symbolic links.
+pub(crate) fn watch(data_dir: &Path) {
+    if let Ok(open) = File::open(data_dir) {
+        DATA_DIR.get_or_init(|| (open, data_dir.to_owned()));
+    }
+}
+
+/// Call it before work that makes folders. The process ends as in a crash, because an orderly end
+/// would write to the old path too.
+pub(crate) fn exit_if_moved() {
+    if let Some((open, known)) = DATA_DIR.get()
+        && let Ok(path) = fs::read_link(format!("/proc/self/fd/{}", open.as_raw_fd()))
+        && path != *known
+        && path.join("lock").exists()
+    {
+        log::error!("the data dir is now {}: `disco up` starts the node there", path.display());
+        std::process::exit(2);
+    }
+}
