@@ -189,7 +189,10 @@ impl State {
                 self.with_services(project, &names, State::start_services)
             }
             ProjectChange::ServicesRemove(names) => {
-                self.with_services(project, &names, State::remove_services)
+                self.with_services(project, &names, |state, names| {
+                    names.iter().for_each(|name| state.blame_versions(name));
+                    state.remove_services(names);
+                })
             }
             ProjectChange::ServicesRecreate(names) => {
                 self.with_services(project, &names, State::recreate_services)

@@ -42,7 +42,7 @@ impl State {
             });
         } else {
             for name in effect.changed.keys() {
-                self.blame_versions(project, name);
+                self.blame_versions(name);
             }
         }
         let Some(script) = self.script_mut(project) else { return };
@@ -134,9 +134,10 @@ impl State {
         changed
     }
 
-    /// Call it before a service is changed. If its declared spec has only ever failed, so have all
+    /// Call it before a service is changed or removed. If its declared spec has only ever failed, so have all
     /// versions that have it: also one that was corrected before its update had stopped.
-    fn blame_versions(&mut self, project: &ProjectName, name: &str) {
+    pub(super) fn blame_versions(&mut self, name: &str) {
+        let project = &ProjectName::of(name);
         if !self.services.get(name).is_some_and(|service| self.has_only_failed(service)) {
             return;
         }

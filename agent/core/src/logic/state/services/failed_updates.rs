@@ -390,7 +390,15 @@ impl State {
         let Some(script) = self.script_of(&project).filter(|script| script.failed.is_none()) else {
             return;
         };
+        // A service that was removed, or has gone back by itself, has proved nothing.
+        let is_proved = |name: &String| {
+            self.services
+                .get(name)
+                .is_some_and(|service| service.roll == Rollout::Done && service.went_back.is_none())
+        };
+        let effect = script.in_force().and_then(|set| set.effect.as_ref());
         if let Some(number) = script.in_force().and_then(|set| set.failure.as_ref().and(set.number))
+            && effect.is_none_or(|effect| effect.services.keys().all(is_proved))
             && self
                 .services_of(&project)
                 .all(|service| !matches!(service.roll, Rollout::Stopped(_)))
