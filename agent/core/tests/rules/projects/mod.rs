@@ -8,5 +8,6 @@ pub mod previews;
 pub mod scopes;
 pub mod scripts;
 pub mod secrets;
+mod sequences;
 pub mod task_keys;
 pub mod versions;

@@ -475,3 +475,36 @@ fn pieces_take_effect_only_if_all_of_them_follow_each_other() {
         assert_eq!((state.script.sets.len(), &state.pieces), (versions, &None), "{log:?}");
     }
 }
+
+#[test]
+fn a_plan_for_one_service_keeps_the_secrets_of_the_others() {
+    let mut world = World::new();
+    let db = vec![("db".to_owned(), spec("db", 1))];
+    apply(&mut world, draft("a", &[("shop-KEY", "1")]), [web("a"), db.clone()].concat());
+    let mut partial = draft("a", &[]);
+    partial.files.insert(disco_model::projects::scope::MODULE.into(), "only db".into());
+    assert_eq!(plan(&mut world, PlanSubject::Draft(partial), db).changes, []);
+}
+
+#[test]
+fn a_batch_gives_nobody_a_further_permission_and_a_refused_one_changes_nothing() {
+    let mut world = World::new();
+    apply(&mut world, draft("a", &[("shop-KEY", "1")]), web("a"));
+    let node = world.replica.state().nodes.keys().next().expect("it has one").to_string();
+    let restart = |name: &str| WriteOp::Command(Command::ServiceRestart(name.into()));
+    let script = Principal::Script { term: world.term(), project: ProjectName::FIRST };
+    let deployer = Principal::Deploy(ProjectName::FIRST, Default::default());
+    for (sender, last, expected) in [
+        (Principal::Admin, restart("nothing"), "not_found"),
+        (Principal::Admin, WriteOp::NodeRemove(node), "invalid"),
+        (Principal::Admin, WriteOp::Command(Command::KindsAllow(99)), "invalid"),
+        (Principal::Admin, WriteOp::Batch(Vec::new()), "invalid"),
+        (script, restart("shop-web"), "denied"),
+        (deployer, restart("shop-web"), "denied"),
+    ] {
+        let answer = world.ask(sender, WriteOp::Batch(vec![restart("shop-web"), last]));
+        assert!(matches!(answer, Answer::Refused { code, .. } if code == expected), "{answer:?}");
+    }
+    world.advance(5_000);
+    assert_eq!(world.started, 1);
+}

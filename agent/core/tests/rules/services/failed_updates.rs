@@ -8,7 +8,8 @@ use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     command::Command,
     projects::{
-        change::ProjectChange, project::ProjectName, script::Declaration, version::ProjectVersion,
+        change::ProjectChange, project::ProjectName, scope, script::Declaration,
+        version::ProjectVersion,
     },
     services::{
         service::{Replicas, ServiceSpec},
@@ -24,18 +25,18 @@ use std::collections::BTreeMap;
 
 /// A cluster whose versions declare what was given for them, as the leader's runs of their scripts
 /// would.
-struct Site {
-    cluster: Cluster,
+pub struct Site {
+    pub cluster: Cluster,
     versions: Vec<Declaration>,
     backups: Option<Box<BackupOptions>>,
 }
 
 impl Site {
-    fn new(nodes: u64) -> Site {
+    pub fn new(nodes: u64) -> Site {
         Site { cluster: Cluster::new(nodes), versions: Vec::new(), backups: None }
     }
 
-    fn change(&mut self, change: ProjectChange) {
+    pub fn change(&mut self, change: ProjectChange) {
         self.cluster.advance(1_000);
         assert_eq!(
             self.cluster.apply(Command::within(ProjectName::FIRST, change)),
@@ -43,12 +44,25 @@ impl Site {
         );
     }
 
-    fn begin(&mut self, services: &[(&str, &ServiceSpec)]) {
+    pub fn begin(&mut self, services: &[(&str, &ServiceSpec)]) {
+        self.begin_in(String::new(), services);
+    }
+
+    /// `disco up NAME`.
+    pub fn up(&mut self, name: &str, spec: &ServiceSpec) {
+        self.begin_in(format!("only {name}"), &[(name, spec)]);
+        self.settle();
+    }
+
+    fn begin_in(&mut self, scope: String, services: &[(&str, &ServiceSpec)]) {
         let services =
             services.iter().map(|(name, spec)| ((*name).to_owned(), (*spec).clone())).collect();
         let backups = self.backups.clone();
         self.versions.push(Declaration { services, backups, ..Declaration::default() });
-        let files = BTreeMap::from([("cluster.js".into(), self.versions.len().to_string())]);
+        let files = BTreeMap::from([
+            ("cluster.js".into(), self.versions.len().to_string()),
+            (scope::MODULE.into(), scope),
+        ]);
         self.change(ProjectChange::Apply(Box::new(ProjectVersion {
             files,
             ..ProjectVersion::default()
@@ -56,18 +70,26 @@ impl Site {
         self.step();
     }
 
-    fn apply(&mut self, services: &[(&str, &ServiceSpec)]) {
+    pub fn apply(&mut self, services: &[(&str, &ServiceSpec)]) {
         self.begin(services);
         self.settle();
     }
 
     /// Runs the script if it is due, makes the copies and fetches the images that updates wait for,
     /// and plans once.
-    fn step(&mut self) {
+    pub fn step(&mut self) {
         let script = &self.cluster.state.script;
         if let Some(set) = script.current().filter(|_| script.applied != script.version) {
-            let declaration =
+            let mut declaration =
                 Box::new(self.versions[set.number.expect("it has a number") as usize - 1].clone());
+            if !set.scope().only.is_empty() {
+                self.cluster.state.complete_version(
+                    &ProjectName::FIRST,
+                    set,
+                    None,
+                    &mut declaration,
+                );
+            }
             self.change(ProjectChange::Declare { version: set.version, declaration });
         }
         let due: Vec<u64> = self
@@ -94,7 +116,7 @@ impl Site {
         self.cluster.plan();
     }
 
-    fn settle(&mut self) {
+    pub fn settle(&mut self) {
         for _ in 0..20 {
             self.cluster.run_orders();
             self.step();
@@ -110,7 +132,7 @@ impl Site {
     }
 
     /// The program of each wanted task.
-    fn programs(&self) -> String {
+    pub fn programs(&self) -> String {
         let tasks = self.cluster.state.services.keys().flat_map(|name| self.cluster.tasks(name));
         tasks.map(|task| task[2..].to_owned()).collect::<Vec<_>>().join(" ")
     }
@@ -154,7 +176,7 @@ impl Site {
 }
 
 /// Its image has the name of its program.
-fn database(program: &str) -> ServiceSpec {
+pub fn database(program: &str) -> ServiceSpec {
     let mut spec = with(program, &["data"]);
     spec.container.iter_mut().for_each(|container| container.image.name = program.into());
     spec

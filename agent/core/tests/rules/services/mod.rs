@@ -4,7 +4,7 @@
 mod conditions;
 mod docker;
 mod events;
-mod failed_updates;
+pub mod failed_updates;
 pub mod hand_over;
 mod health;
 pub mod image_removal;
