@@ -466,7 +466,7 @@ interface ServiceSpec {
   /** the folder in which the program starts, an absolute path (default "/") */
   cwd?: string;
   user?: string;
-  /** how a task is ended: with `signal` (default SIGTERM), and with SIGKILL after `timeout` (default 10 s) */
+  /** how a task is ended: with `signal` (default: the image's, or SIGTERM), and with SIGKILL after `timeout` (default 10 s) */
   stop?: { signal?: "SIGHUP" | "SIGINT" | "SIGQUIT" | "SIGKILL" | "SIGUSR1" | "SIGUSR2" | "SIGTERM" | "SIGWINCH"; timeout?: Duration };
   /** a service waits until all secrets that it names are set; when a secret changes, the service's tasks are replaced */
   env?: Record<string, string | Secret>;
