@@ -14,6 +14,7 @@ def parts(*jobs: Job) -> list[str]:
 GATE = [
     *parts(*BASIC, SEEDS, *CHECKS),
     "sim:mirrors",
+    "sim:everyday",
     # These need no release, so they use the second core while the first one links `discod`.
     "node",
     "root",

@@ -213,6 +213,16 @@ mutants! {
     StatesNotCompared "states-not-compared" |o| *o = Options { forks: true, duplicate: o.duplicate, ..Options::calm() },
     // A node that does not report its load counts as a node without visitors.
     SilentNodeIsIdle "silent-node-is-idle" |o| *o = Options { load: true, duplicate: o.duplicate, ..Options::calm() },
+    // A job that others wait for counts as done as soon as it runs.
+    RunningJobIsReady "running-job-is-ready" everyday,
+    // An undo declares all services of the earlier version.
+    UndoTakesWholeVersion "undo-takes-whole-version" everyday,
+    // After a stop, the old version runs while the update waits.
+    OldVersionAfterStop "old-version-after-stop" everyday,
+    // The writes of a command take effect up to the one that is refused.
+    RefusedHalfway "refused-halfway" everyday,
+    // After a power cut, the runner first reports its dead tasks as running.
+    DeadTaskIsUp "dead-task-is-up" everyday,
     // All processes of a node report the same process id (`boot`), so two running copies of the
     // node cannot be distinguished.
     OneProcessNumber "one-process-number" |o| { group(o); calm(o); o.ending_is_doubled = true },
@@ -313,6 +323,19 @@ fn mirrors(options: &mut Options) {
     let Options { duplicate, call_loss, delay_ms, disk_ms, .. } = *options;
     *options =
         Options { mirrors: true, duplicate, call_loss, delay_ms, disk_ms, ..Options::calm() };
+}
+
+fn everyday(options: &mut Options) {
+    let Options { duplicate, delay_ms, disk_ms, .. } = *options;
+    *options = Options {
+        everyday: true,
+        services: true,
+        containers: true,
+        duplicate,
+        delay_ms,
+        disk_ms,
+        ..Options::calm()
+    };
 }
 
 fn links(options: &mut Options) {

@@ -118,6 +118,8 @@ pub struct Options {
     pub load: bool,
     /// Whether the history consists of faults around mirrored volumes (`volumes/mirrors.rs`).
     pub mirrors: bool,
+    /// Whether the history consists of a user's everyday commands (`projects/everyday.rs`).
+    pub everyday: bool,
     /// Whether removed members start again at the very end of the history.
     pub members_return: bool,
     /// Whether the history ends with a service that has a schedule.
@@ -301,6 +303,7 @@ impl Options {
             forks: false,
             load: false,
             mirrors: false,
+            everyday: false,
             members_return: false,
             old_disk_every_ms: 0,
             double_every_ms: 0,

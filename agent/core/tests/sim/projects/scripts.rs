@@ -221,6 +221,10 @@ impl World {
             Ok(match &call.hook {
                 ScriptHook::Configure => {
                     let mut declared = declaration(&text);
+                    if self.options.everyday {
+                        declared = crate::projects::everyday::declaration(&text);
+                    }
+                    call.modules.scope().narrow(&mut declared.services);
                     if self.options.secrets && project.is_first() {
                         crate::projects::secrets::declare(&mut declared);
                     }

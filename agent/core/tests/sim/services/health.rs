@@ -46,7 +46,7 @@ pub struct Patient {
     /// True if the program has stopped working. Only a restart repairs it.
     is_stuck: bool,
     /// `passed`: whether any check has passed. `fails`: whether the latest check failed.
-    passed: bool,
+    pub passed: bool,
     fails: bool,
 }
 
@@ -55,7 +55,7 @@ pub struct Patient {
 pub struct Truth {
     /// All tasks that have worked at some point, and their services.
     tasks: BTreeSet<TaskNumber>,
-    services: BTreeSet<String>,
+    pub services: BTreeSet<String>,
     /// For each running task: the time stamp at which the state recorded it as running.
     runs_since: BTreeMap<TaskNumber, u64>,
     /// For each service: how many copies an update must keep, over time. The key is the time stamp

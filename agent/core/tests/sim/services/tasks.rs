@@ -130,7 +130,14 @@ impl World {
                 None if runtime.sleepers.asleep.contains(number) => {
                     TaskEvent::Failed { exit: ProcessExit::Unknown, why: ASLEEP.into() }
                 }
-                None => TaskEvent::Ended(ProcessExit::Unknown),
+                None if self.stack.finished.contains(number) => {
+                    TaskEvent::Ended(ProcessExit::Code(0))
+                }
+                None => {
+                    let event = self.found_dead();
+                    inputs.extend(event.map(|event| Input::Task { number: *number, event }));
+                    TaskEvent::Ended(ProcessExit::Unknown)
+                }
             };
             inputs.push(Input::Task { number: *number, event });
         }
@@ -379,6 +386,7 @@ impl World {
                         },
                     );
                 }
+                self.stack_starts(host, &order, pid);
                 let broken = order.spec.command[0] == BROKEN;
                 if broken || self.rng.chance(self.options.task_trouble) {
                     let exit = if self.rng.chance(500) {
@@ -424,6 +432,9 @@ impl World {
                     return;
                 }
                 self.counts.add(Count::TasksEnded);
+                if self.options.everyday && exit == ProcessExit::Code(0) {
+                    self.stack.finished.insert(number);
+                }
                 self.machines[host].runtime.end(number);
                 match self.machines[host].runtime.failures.remove(&number) {
                     Some(why) => {

@@ -14,6 +14,7 @@ use crate::{
     },
     mutants::Mutant,
     network::authority::{Authority, ORDER_WAITS_MS, apply_and_forget_certificates},
+    projects::everyday,
     services::{schedules::JOB, tasks::Runtime},
     volumes::mirrors::apply_wrongly,
     world::{clock::Clock, disk::Disk, network::Endpoint},
@@ -390,6 +391,10 @@ impl Machine {
             Some(Mutant::NodeRemovedWithItsData) => apply_and_forget_volumes,
             Some(Mutant::MoveLosesWrites) => apply_and_keep_early_copy,
             Some(Mutant::CopyBesideItsVolume) => apply_and_keep_tasks,
+            Some(Mutant::RunningJobIsReady) => everyday::apply_and_finish_jobs,
+            Some(Mutant::UndoTakesWholeVersion) => everyday::apply_and_forget_scope,
+            Some(Mutant::OldVersionAfterStop) => everyday::apply_and_forget_stop,
+            Some(Mutant::RefusedHalfway) => everyday::apply_one_by_one,
             _ => State::apply,
         };
         BuildFeatures { kinds_known: self.kinds_known, apply }
