@@ -167,6 +167,8 @@ pub enum WriteOp {
     NodeRemove(String),
     /// All of these writes, or none. Only some writes can be part of a batch.
     Batch(Vec<WriteOp>),
+    /// Changes nothing, but is refused if the state would refuse this batch.
+    DryRun(Vec<WriteOp>),
     /// Node id or name.
     NodeDrain {
         node: String,
@@ -214,6 +216,7 @@ impl WriteOp {
             WriteOp::TokenCreate { .. }
             | WriteOp::NodeRemove(_)
             | WriteOp::Batch(_)
+            | WriteOp::DryRun(_)
             | WriteOp::NodeDrain { .. }
             | WriteOp::NodePrefer { .. } => CommandTopic::Cluster,
             WriteOp::CaRotate(_)

@@ -64,6 +64,7 @@ pub fn write(
         Wire::TokenCreate(create) => tokens::create(role(&create.role)?, &create),
         Wire::TokenRevoke(revoke) => WriteOp::Command(Command::TokenRevoke(revoke.id)),
         Wire::Batch(batch) => WriteOp::Batch(batch_of(batch, id)?),
+        Wire::DryRun(batch) => WriteOp::DryRun(batch_of(batch, id)?),
         Wire::NodeRemove(remove) => WriteOp::NodeRemove(remove.node),
         Wire::InstanceSet(set) => WriteOp::Command(Command::InstanceSet {
             id: set.instance,
@@ -172,9 +173,10 @@ pub fn write(
 }
 
 fn batch_of(batch: v1::WriteBatch, id: RequestId) -> Result<Vec<WriteOp>, Status> {
+    use v1::write_request::Op;
     let no_keys = || Err(invalid("writes", "ca_rotate"));
     let part = |part: v1::WriteRequest| match part.op {
-        Some(v1::write_request::Op::Batch(_)) => Err(invalid("writes", "batch")),
+        Some(Op::Batch(_) | Op::DryRun(_)) => Err(invalid("writes", "batch")),
         _ => write(v1::WriteRequest { client: id.client, ..part }, no_keys).map(|(_, op)| op),
     };
     batch.writes.into_iter().map(part).collect()

@@ -8,14 +8,21 @@ impl Client {
     /// which writes it takes.
     pub async fn write_all(&mut self, ops: Vec<Op>) -> Result<v1::WriteReply, CallError> {
         if ops.len() > 1 {
-            let part = |op: &Op| v1::WriteRequest { op: Some(op.clone()), ..Default::default() };
-            let batch = v1::WriteBatch { writes: ops.iter().map(part).collect() };
-            match self.write(Op::Batch(batch)).await.map_err(explained) {
+            match self.write(Op::Batch(batch(&ops))).await.map_err(explained) {
                 Err(CallError::Refused { coded, .. }) if coded.code == "too_old" => {}
                 answer => return answer,
             }
         }
         self.write_each(ops).await
+    }
+
+    /// Fails if the cluster would refuse one of these writes, and changes nothing. It is for a
+    /// command that must wait between them. An earlier release cannot tell.
+    pub async fn check_all(&mut self, ops: &[Op]) -> Result<(), CallError> {
+        match self.write(Op::DryRun(batch(ops))).await.map_err(explained) {
+            Err(CallError::Refused { coded, .. }) if coded.code == "too_old" => Ok(()),
+            answer => answer.map(drop),
+        }
     }
 
     /// Several writes come here only for 88f832cc and earlier releases, and until an upgrade from
@@ -34,4 +41,9 @@ impl Client {
         }
         Ok(reply)
     }
+}
+
+fn batch(ops: &[Op]) -> v1::WriteBatch {
+    let part = |op: &Op| v1::WriteRequest { op: Some(op.clone()), ..Default::default() };
+    v1::WriteBatch { writes: ops.iter().map(part).collect() }
 }

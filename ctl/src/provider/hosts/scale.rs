@@ -52,21 +52,23 @@ pub async fn scale(
         .hint("add machines to `hosts`"));
     }
     ssh_install(project).await?;
+    let refused = format!("cannot scale to {nodes}");
+    let (wanted, surplus) = listed.split_at(nodes as usize);
+    // client.js may replace a host. The new one must join first, so that the data can move.
+    if options.is_none() {
+        dismissible(project, surplus, &refused).await?;
+    }
     let client = project.cluster_client()?;
     if let Some(options) = options {
         let configured = client.write(write_request::Op::Configure(options.configure())).await;
         configured.map_err(|e| first_call_failure(e, "the cluster does not accept its options"))?;
     }
-    let refused = format!("cannot scale to {nodes}");
     let reply =
         node_count::set(client, nodes).await.map_err(|e| first_call_failure(e, &refused))?;
-    let (wanted, surplus) = listed.split_at(nodes as usize);
     ensure(project, wanted).await?;
     super::labels::give(project, wanted).await?;
-    let known = Inventory::read(&project.context)?;
-    let unlisted = known.hosts.iter().filter(|entry| !entry.listed && entry.touched);
-    for entry in surplus.iter().chain(unlisted) {
-        dismiss(project, entry).await?;
+    for entry in dismissible(project, surplus, &refused).await? {
+        dismiss(project, &entry).await?;
     }
     let progress = project.progress;
     let reached =
@@ -74,6 +76,33 @@ pub async fn scale(
             .await;
     project.remember(&reached.map_err(|e| e.failure(nodes))?)?;
     Ok(reply)
+}
+
+/// The hosts that are surplus or no longer listed.
+///
+/// # Errors
+/// The cluster would refuse to remove one of their nodes, so none of them is to go.
+async fn dismissible(
+    project: &mut Project,
+    surplus: &[Entry],
+    what: &str,
+) -> Result<Vec<Entry>, Failure> {
+    let known = Inventory::read(&project.context)?;
+    let unlisted = known.hosts.iter().filter(|entry| !entry.listed && entry.touched);
+    let entries: Vec<Entry> = surplus.iter().chain(unlisted).cloned().collect();
+    if !entries.is_empty() {
+        let client = project.cluster_client()?;
+        let nodes = client.status(false).await.map_err(|e| first_call_failure(e, what))?.nodes;
+        let removals: Vec<_> = nodes
+            .into_iter()
+            .filter(|node| {
+                node.state != "left" && entries.iter().any(|entry| ownership::is_at(entry, node))
+            })
+            .map(|node| write_request::Op::NodeRemove(v1::NodeRemove { node: node.id }))
+            .collect();
+        client.check_all(&removals).await.map_err(|e| e.failure(what))?;
+    }
+    Ok(entries)
 }
 
 /// Until now, `disco` has reached the nodes over SSH only.

@@ -305,6 +305,7 @@ impl Replica {
                     | WriteOp::CaRotate(_)
                     | WriteOp::UpgradeFinish
                     | WriteOp::Batch(_)
+                    | WriteOp::DryRun(_)
                     | WriteOp::Command(Command::Volume(VolumeChange::Promote { .. }))
             );
         if needs_state && !self.leads_settled() {
@@ -349,11 +350,18 @@ impl Replica {
                 };
                 Command::NodeRemove(node)
             }
-            WriteOp::Batch(writes) => {
-                match writes.into_iter().map(|write| part_of_batch(&self.state, write)).collect() {
-                    Ok(commands) => Command::Batch(commands),
-                    Err(refused) => return self.outbox.reply(ticket, *refused),
-                }
+            WriteOp::Batch(writes) => match batch_of(&self.state, writes) {
+                Ok(commands) => Command::Batch(commands),
+                Err(refused) => return self.outbox.reply(ticket, *refused),
+            },
+            WriteOp::DryRun(writes) => {
+                let answer = match batch_of(&self.state, writes)
+                    .and_then(|all| dry_run(&self.state, all))
+                {
+                    Ok(()) => Answer::Written { index: self.applied(), result: WriteResult::Done },
+                    Err(refused) => *refused,
+                };
+                return self.outbox.reply(ticket, answer);
             }
             WriteOp::NodeDrain { node, drain } => {
                 let Some(node) = self.state.find_node(&node).map(|n| n.id) else {
@@ -474,10 +482,8 @@ impl Replica {
             return self.outbox.refuse(ticket, "invalid", ONLY_MANAGER.into());
         }
         // A request that the next leader would refuse must not cost this one its place.
-        if let Err(CommandOutcome::Refused { code, why, reason }) =
-            self.state.after_all(0, commands)
-        {
-            return self.outbox.reply(ticket, Answer::Refused { code, why, reason });
+        if let Err(refused) = dry_run(&self.state, commands) {
+            return self.outbox.reply(ticket, *refused);
         }
         match successor {
             Some(successor) => consensus.transfer(successor),
@@ -802,6 +808,19 @@ fn may_write(
             denied("a script may change only keys, services and the number of nodes")
         }
     }
+}
+
+fn dry_run(state: &State, commands: Vec<Command>) -> Result<(), Box<Answer>> {
+    match state.after_all(0, commands) {
+        Err(CommandOutcome::Refused { code, why, reason }) => {
+            Err(Box::new(Answer::Refused { code, why, reason }))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn batch_of(state: &State, writes: Vec<WriteOp>) -> Result<Vec<Command>, Box<Answer>> {
+    writes.into_iter().map(|write| part_of_batch(state, write)).collect()
 }
 
 /// A batch takes only writes of administrators that need nothing of the leader but its state.

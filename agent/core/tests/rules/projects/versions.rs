@@ -505,6 +505,10 @@ fn a_batch_gives_nobody_a_further_permission_and_a_refused_one_changes_nothing()
         let answer = world.ask(sender, WriteOp::Batch(vec![restart("shop-web"), last]));
         assert!(matches!(answer, Answer::Refused { code, .. } if code == expected), "{answer:?}");
     }
+    for (name, is_refused) in [("shop-web", false), ("nothing", true)] {
+        let answer = world.ask(Principal::Admin, WriteOp::DryRun(vec![restart(name)]));
+        assert_eq!(matches!(answer, Answer::Refused { .. }), is_refused, "{answer:?}");
+    }
     world.advance(5_000);
     assert_eq!(world.started, 1);
 }
