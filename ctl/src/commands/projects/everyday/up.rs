@@ -102,14 +102,13 @@ pub async fn run(
             .filter(has_ended)
             .map(|service| service.name.clone())
             .collect();
+        let yes = wish.yes || is_empty;
+        let style = ApplyStyle { waits, ..manner };
+        let mut planned = apply::Apply::plan(&mut session, modules, style, yes).await?;
+        planned.ask(&mut session, yes).await?;
         selection::change(&mut session, &ended, Change::ServicesRemove).await?;
-        let applied = apply::run_with(
-            &mut session,
-            modules,
-            ApplyStyle { waits, ..manner },
-            wish.yes || is_empty,
-        )
-        .await?;
+        let sent = planned.send(&mut session).await?;
+        let applied = planned.wait(&mut session, sent).await?;
         let status = rollout::until_loaded(&mut session.client, &project, applied.index).await?;
         let is_chosen = |name: &str| applied.modules.concerns(&project.short_name(name));
         let is_due = |service: &&v1::Service| {
