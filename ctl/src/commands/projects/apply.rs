@@ -113,7 +113,7 @@ pub struct Apply {
 
 pub struct Sent {
     /// `None`: no version was stored.
-    index: Option<u64>,
+    pub index: Option<u64>,
     before: v1::Status,
 }
 

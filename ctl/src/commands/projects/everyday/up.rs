@@ -13,7 +13,7 @@ use crate::{
         session::ClusterSession,
     },
     folder::{context::Context, modules::Modules},
-    render::plan::is_weighty,
+    render::plan::{is_weighty, service as service_of},
     terminal::{
         message::{Exit, Failure},
         out::Out,
@@ -102,33 +102,37 @@ pub async fn run(
             .filter(has_ended)
             .map(|service| service.name.clone())
             .collect();
+        let mut chosen = selection::names(&before);
+        chosen.retain(|name| modules.concerns(&project.short_name(name)));
         let yes = wish.yes || is_empty;
         let style = ApplyStyle { waits, ..manner };
         let mut planned = apply::Apply::plan(&mut session, modules, style, yes).await?;
         planned.ask(&mut session, yes).await?;
         selection::change(&mut session, &ended, Change::ServicesRemove).await?;
         let sent = planned.send(&mut session).await?;
+        let index = sent.index.unwrap_or_default();
+        // Before the wait, because a service may fail for the files in its container.
+        if wish.recreates {
+            let status = rollout::until_loaded(&mut session.client, &project, index).await?;
+            let due = status.services.iter().filter(|service| {
+                chosen.contains(&service.name) && has_same_tasks(service, &before)
+            });
+            let due: Vec<String> = due.map(|service| service.name.clone()).collect();
+            selection::change(&mut session, &due, Change::ServicesRecreate).await?;
+        }
         let applied = planned.wait(&mut session, sent).await?;
-        let status = rollout::until_loaded(&mut session.client, &project, applied.index).await?;
-        let is_chosen = |name: &str| applied.modules.concerns(&project.short_name(name));
-        let is_due = |service: &&v1::Service| {
-            is_chosen(&service.name) && wish.recreates && has_same_tasks(service, &before)
-        };
-        let due: Vec<String> =
-            status.services.iter().filter(is_due).map(|service| service.name.clone()).collect();
-        selection::change(&mut session, &due, Change::ServicesRecreate).await?;
-        let progress = Progress::new(out);
         if !waits {
+            let progress = Progress::new(out);
+            let status =
+                rollout::until_loaded(&mut session.client, &project, applied.index).await?;
             let failed = rollout::scope::declared(&status, &project).filter(|service| {
-                is_chosen(&service.name)
+                chosen.contains(&service.name)
                     && rollout::is_worth_a_retry(service)
                     && !rollout::scope::has_changed(service, &before)
                     && !ended.contains(&service.name)
             });
             let failed: Vec<String> = failed.map(|service| service.name.clone()).collect();
             rollout::retry(&mut session.client, &failed, |words| progress.line(words)).await?;
-        } else if !due.is_empty() {
-            rollout::until_rolled(&mut session.client, &due, |words| progress.line(words)).await?;
         }
         Ok(applied.modules)
     };
@@ -213,6 +217,18 @@ async fn modules(
             names = plan::with_dependencies(session, &modules, names).await?;
         }
         modules.choose(names, !wish.no_deps);
+    }
+    if !modules.scope.removed.is_empty() {
+        // An earlier release would keep them, perhaps beside their successors on one volume.
+        let planned =
+            plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
+        if !planned.changes.iter().any(|change| change.sign == "-" && service_of(change).is_some())
+        {
+            return Err(Failure::negative(
+                "this cluster cannot remove orphans beside named services",
+            )
+            .hint("run `disco up --remove-orphans` without names"));
+        }
     }
     for orphan in
         modules.scope.stay.iter().filter(|name| !modules.stack_services.contains_key(*name))
