@@ -125,7 +125,8 @@ fn a_late_failure_does_not_take_back_the_apply_of_another_service() {
 
 #[test]
 fn a_rollback_skips_each_version_with_a_service_that_has_only_failed() {
-    let sequences: [fn(&mut Site); 4] = [
+    let sequences: [fn(&mut Site); 5] = [
+        |site| site.up("web", &ServiceSpec { memory: Some(1 << 40), ..one("large") }),
         |site| site.up("web", &staying("broken")),
         |site| {
             site.up("web", &staying("broken"));
@@ -201,4 +202,29 @@ fn a_node_goes_with_all_of_its_volumes_or_keeps_them_all() {
     assert_eq!(cluster.apply(remove(node)), CommandOutcome::Done);
     assert!(cluster.state.volume("data").is_none());
     assert!(cluster.state.nodes.get(&node).is_none_or(|node| node.leaving));
+}
+
+#[test]
+fn an_undo_does_not_start_the_image_from_before_a_stop() {
+    let mut site = site();
+    site.change(ServicesStop(names("web")));
+    let mut web = one("broken");
+    web.container.iter_mut().for_each(|container| container.image.name = "newer".into());
+    site.up("web", &web);
+    assert_eq!((site.programs(), is_stopped(&site, "web")), ("mail a".into(), true));
+}
+
+#[test]
+fn a_new_optional_service_that_fails_takes_nothing_back_and_spoils_no_later_version() {
+    let mut site = Site::new(1);
+    let web = |program| ServiceSpec {
+        after: Some([("metrics".into(), WaitCondition::HealthyOrFailed)].into()),
+        ..one(program)
+    };
+    site.apply(&[("web", &one("a"))]);
+    site.apply(&[("metrics", &one("broken")), ("web", &web("b"))]);
+    assert_eq!(site.programs(), "broken b");
+    site.up("web", &web("c"));
+    site.apply(&[("web", &one("d"))]);
+    assert_eq!(roll_back(&mut site), "broken c");
 }

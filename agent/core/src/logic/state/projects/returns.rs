@@ -14,6 +14,7 @@ use disco_model::{
         script::{Declaration, ModuleSet, ScriptRecord},
     },
     services::{
+        condition::Reason,
         halt::ManualStop,
         service::ServiceSpec,
         service_record::{Rollout, ServiceRecord},
@@ -141,16 +142,21 @@ impl State {
         if !self.services.get(name).is_some_and(|service| self.has_only_failed(service)) {
             return;
         }
-        let Some(script) = self.script_mut(project) else { return };
+        let Some(script) = self.script_of(project) else { return };
         let Some(in_force) = script.in_force() else { return };
         let spec_in = |set: &ModuleSet| set.effect.as_ref()?.services.get(name).copied();
         let Some(spec) = spec_in(in_force) else { return };
         let with_spec: Vec<_> =
             script.lineage(in_force).take_while(|set| spec_in(set) == Some(spec)).collect();
-        let first = with_spec.last().and_then(|set| set.failure.clone());
-        let numbers: Vec<_> = with_spec.iter().map(|set| set.number).collect();
-        // Otherwise a change by hand has failed, which is no fault of these versions.
-        let is_of_apply = matches!(self.services[name].origin, Some(UpdateOrigin::Apply { .. }));
+        let Some(oldest) = with_spec.last() else { return };
+        // A service that was added and has never worked does not spoil the updates of the others.
+        let is_added = script.lineage(oldest).nth(1).and_then(spec_in).is_none();
+        let blamed = if is_added { &[*oldest][..] } else { &with_spec[..] };
+        let numbers: Vec<_> = blamed.iter().map(|set| set.number).collect();
+        let first = oldest.failure.clone();
+        // Otherwise a change by hand has failed, or a spec that has worked before `disco down`.
+        let is_of_apply = !is_applied_again(oldest)
+            && matches!(self.services[name].origin, Some(UpdateOrigin::Apply { number, .. }) if Some(number) == oldest.number);
         let never_ready = || format!("service {}: it was never ready", project.short_name(name));
         let Some(failure) = first.or_else(|| is_of_apply.then(never_ready)) else { return };
         let Some(script) = self.script_mut(project) else { return };
@@ -163,11 +169,17 @@ impl State {
         let is_failing = match service.roll {
             Rollout::Done => false,
             Rollout::Stopped(_) => true,
-            Rollout::InProgress => self.tasks_of(&service.name).any(|task| {
-                task.version == service.version
-                    && !task.started
-                    && (task.seen.restarts > 0 || task.seen.unhealthy.is_some())
-            }),
+            Rollout::InProgress => {
+                let is_stuck = self.condition(service).cause().is_some_and(|cause| {
+                    cause.reason.is_obstacle() || cause.reason == Reason::NotListening
+                });
+                let mut tasks = self.tasks_of(&service.name);
+                is_stuck
+                    || tasks.any(|task| {
+                        task.version == service.version
+                            && (task.seen.restarts > 0 || !task.is_up() && task.trouble().is_some())
+                    })
+            }
         };
         is_failing && service.completed_spec() != Some(service.spec())
             || service.origin == Some(UpdateOrigin::WentBack)
@@ -278,16 +290,20 @@ impl State {
         }
     }
 
-    /// Gives a service that an undo has just declared what a person had set for it.
-    pub(super) fn restore_by_hand(&mut self, name: &str, prior: PriorService) {
+    /// Gives a service the spec of a return, and what a person had set for it.
+    pub(super) fn return_service(&mut self, name: &str, spec: ServiceSpec, prior: PriorService) {
+        // A person who stops a service and gives it a new image may have migrated its database.
+        let stays_stopped = prior.was_stopped
+            && self.services.get(name).is_none_or(|service| {
+                service.spec().image_fingerprint() != spec.image_fingerprint()
+            });
+        self.return_to_spec(name.to_owned(), spec);
         if let Some(replicas) = prior.replicas_by_hand {
             self.service_scale(name, replicas);
         }
-        if prior.is_removed
-            && prior.was_stopped
-            && let Some(service) = self.services.get_mut(name)
-        {
+        if stays_stopped && let Some(service) = self.services.get_mut(name) {
             service.halt = Some(ManualStop::Stopped);
+            self.event("service.updated", name, "stopped, as before the update");
         }
     }
 }
@@ -317,6 +333,11 @@ fn differs(old: &ModuleSet, new: &ModuleSet) -> bool {
         new.scope().only.is_empty() && modules.any(|(name, text)| old.files.get(name) != Some(text))
     };
     before.services != after.services || before.rest != after.rest || has_other_modules()
+}
+
+/// See `VersionEffect::is_applied_again`.
+pub(in crate::logic::state) fn is_applied_again(set: &ModuleSet) -> bool {
+    set.effect.as_ref().is_some_and(|effect| effect.is_applied_again)
 }
 
 /// The versions that have taken effect since `target`, newest first. `None`: not all are known.

@@ -140,10 +140,8 @@ impl State {
                 }
             }
             if is_return {
-                self.return_to_spec(name.clone(), spec);
-                if let Some(prior) = return_scope.as_ref().and_then(|scope| scope.get(&name)) {
-                    self.restore_by_hand(&name, *prior);
-                }
+                let prior = return_scope.as_ref().and_then(|scope| scope.get(&name).copied());
+                self.return_service(&name, spec, prior.unwrap_or_default());
             } else {
                 self.set_spec(name, spec);
             }

@@ -207,7 +207,7 @@ impl State {
                     None => "there are no earlier modules to go back to",
                     Some(_) => {
                         "each earlier version has failed, or equals this one; `disco history` \
-                                lists them, and `disco apply --rollback NUMBER` chooses one"
+                         lists them, and `disco apply --rollback NUMBER` chooses one"
                     }
                 };
                 CommandOutcome::refused("not_found", why.into())

@@ -6,7 +6,11 @@
 
 use crate::logic::{
     kinds,
-    state::{State, events::bounded, projects::compose_secrets::SecretChanges},
+    state::{
+        State,
+        events::bounded,
+        projects::{compose_secrets::SecretChanges, returns::is_applied_again},
+    },
 };
 use disco_model::{
     base::limits::EVENT_TEXT_BYTES_MAX,
@@ -84,15 +88,22 @@ impl State {
             service.completed_spec().map(|old| self.changed_volumes(name, old)).unwrap_or_default();
         let has_worked = service.last_completed.is_some();
         let is_same = service.completed_spec() == Some(spec);
-        let can_return = !is_same && changed.is_empty() && service.rollback_target().is_some();
+        let can_return = !is_same
+            && changed.is_empty()
+            && service.rollback_target().is_some_and(|version| service.may_start(version));
         self.keep_new_image(name, changed);
         match self.services.get(name).and_then(|service| service.origin.clone()) {
+            Some(UpdateOrigin::Apply { is_new: true, .. }) if self.is_optional(name) => {}
             Some(UpdateOrigin::Apply { number, is_new }) => {
                 let failure = bounded(
                     &format!("service {}: {why}", project.short_name(name)),
                     EVENT_TEXT_BYTES_MAX * 2,
                 );
-                self.change_version(&project, number, |set| _ = set.failure.get_or_insert(failure));
+                self.change_version(&project, number, |set| {
+                    if !is_applied_again(set) {
+                        set.failure.get_or_insert(failure);
+                    }
+                });
                 // A new service that fails harms nobody, unless others were changed to use it.
                 let changes_others = self.services_of(&project).any(|other| {
                     other.origin == Some(UpdateOrigin::Apply { number, is_new: false })
@@ -141,6 +152,15 @@ impl State {
             self.service_rollback(name);
             self.note_return(name, why.into());
         }
+    }
+
+    /// Whether services wait for this one, and all of them can do without it (`required: false`).
+    fn is_optional(&self, name: &str) -> bool {
+        let waits =
+            || self.services.values().filter_map(|other| other.spec().after.as_ref()?.get(name));
+        self.allows(kinds::NAMED_CHANGES)
+            && waits().next().is_some()
+            && waits().all(|until| until.accepts_failure())
     }
 
     fn note_return(&mut self, name: &str, why: String) {
@@ -306,6 +326,7 @@ impl State {
             .values_mut()
             .filter(|service| project.owns(&service.name) && !untouched.contains(&service.name))
             .for_each(|service| service.changed_data = None);
+        // From now on the scope is what a person's rollback has left to do.
         if let Some(scope) =
             self.script_mut(project).and_then(|script| script.return_scope.as_mut())
         {
