@@ -155,7 +155,14 @@ impl Apply {
         {
             planned = plan::ask(client, &project, &modules).await?;
         }
-
+        // `--yes` removes the orphan of a renamed service, also if the command names services.
+        let orphans: Vec<String> =
+            planned.changes.iter().filter_map(plan::sharing_orphan).collect();
+        if yes && !orphans.is_empty() {
+            modules.scope.stay.retain(|name| !orphans.contains(name));
+            modules.scope.removed.extend(orphans);
+            planned = plan::ask(client, &project, &modules).await?;
+        }
         Ok(Apply { project, modules, style, planned, files, agreed, shown: Vec::new(), role: None })
     }
 

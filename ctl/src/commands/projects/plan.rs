@@ -200,15 +200,18 @@ pub async fn with_dependencies(
     Ok(planned.chosen.keys().map(|name| project.short_name(name).into_owned()).collect())
 }
 
+/// The orphan on whose volume this line starts another service.
+pub fn sharing_orphan(change: &v1::PlannedChange) -> Option<String> {
+    match PlannedChange::read(&change.coded.as_ref()?.into())? {
+        PlannedChange::VolumeShared { orphan, .. } => Some(orphan),
+        _ => None,
+    }
+}
+
 fn checked(mut reply: v1::PlanReply, modules: &Modules) -> Result<v1::PlanReply, Failure> {
     // The cluster does not see the other profiles of a Compose file, whose services are no orphans.
     reply.changes.retain(|change| {
-        match change.coded.as_ref().and_then(|coded| PlannedChange::read(&coded.into())) {
-            Some(PlannedChange::VolumeShared { orphan, .. }) => {
-                !modules.stack_services.contains_key(&orphan)
-            }
-            _ => true,
-        }
+        sharing_orphan(change).is_none_or(|orphan| !modules.stack_services.contains_key(&orphan))
     });
     if !modules.scope.only.is_empty() && !reply.knows_scopes {
         let failure = Failure::negative("this cluster takes only all services at once")
