@@ -1,7 +1,7 @@
 //! `disco apply`: sends cluster.js to the cluster, and waits until the declared services are
 //! running.
 
-use super::{history, overwritten_files, plan};
+use super::{everyday::selection, history, overwritten_files, plan};
 use crate::{
     cluster::{
         client::{CallError, Client},
@@ -306,8 +306,9 @@ impl Apply {
             )
             .await;
         }
-        warn_of_the_rest(session.out, project, &rolled?);
-        Ok(())
+        let status = rolled?;
+        warn_of_the_rest(session.out, project, &status);
+        until_removed(session, project, &sent.before, &status).await
     }
 
     /// `status`: with the new version in force.
@@ -324,6 +325,25 @@ impl Apply {
         names.retain(|name| modules.concerns(&project.short_name(name)));
         Wait { retries: style.retries, ..Wait::after_change(project, before, status, names) }
     }
+}
+
+/// Waits for the end of the services that the project has lost between the two statuses.
+async fn until_removed(
+    session: &mut ClusterSession,
+    project: &ProjectName,
+    before: &v1::Status,
+    status: &v1::Status,
+) -> Result<(), Failure> {
+    let ending = scope::declared(before, project)
+        .filter(|service| status.ending_services.contains(&service.name));
+    let removed = v1::Status { services: ending.cloned().collect(), ..Default::default() };
+    if removed.services.is_empty() {
+        return Ok(());
+    }
+    let left = |status: &v1::Status| {
+        selection::ending_tasks(status, |name| scope::find(&removed, name).is_some())
+    };
+    selection::until_ended(session, &removed, left).await
 }
 
 /// Whether the task of `cluster.deploy` runs this command. Nobody answers its questions, and its

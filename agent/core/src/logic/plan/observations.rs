@@ -8,7 +8,10 @@ use super::{
         conditions::Conditions,
         reachability::{ConnectAttempt, Reachability},
     },
-    services::{conditions::ProgressClocks, failed_starts::FailedStarts, rebalance::NodeStability},
+    services::{
+        conditions::ProgressClocks, failed_starts::FailedStarts, rebalance::NodeStability,
+        unconfirmed_tasks::UnconfirmedTasks,
+    },
     volumes::{disk_space, disk_space::DiskCleanupSteps, host_paths::HostPaths},
 };
 use crate::logic::{
@@ -208,6 +211,7 @@ pub struct LeaderObservations {
     pub conditions: Conditions,
     pub(super) failed_starts: FailedStarts,
     pub(super) progress: ProgressClocks,
+    pub unconfirmed: UnconfirmedTasks,
     pub host_paths: HostPaths,
     pub(super) steadiness: NodeStability,
     pub(super) room_steps: DiskCleanupSteps,

@@ -348,6 +348,12 @@ impl Replica {
             self.contact.conditions.list().to_vec(),
             self.now.mono,
         );
+        leading.observed.unconfirmed.hear(
+            &self.state,
+            self.config.node,
+            &self.tasks.seen(),
+            self.now.mono,
+        );
         let queued = leading.begin_plan(&self.state, &self.seat, self.now.mono);
         let mut decisions = self.with_plan_input(plan::decide).unwrap_or_default();
         decisions.extend(

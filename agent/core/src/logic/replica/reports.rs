@@ -183,6 +183,9 @@ impl Replica {
         }
         self.hear_departure(reporter, report.departs);
         self.check_reported_data(&report);
+        if let Some(leading) = &mut self.leading {
+            leading.observed.unconfirmed.hear(&self.state, reporter, &report.tasks, self.now.mono);
+        }
         if is_recorded {
             self.monitors.moved.confirm_address(reporter);
         }

@@ -105,6 +105,9 @@ fn a_service_that_keeps_ending_has_failed_and_heals_by_itself_even_after_a_faile
     cluster.run("web", spec("a", 1));
     assert_eq!(crash(&mut cluster, 1), "progressing web starting");
     assert_eq!(crash(&mut cluster, 5), "failed web crashing");
+    change(&mut cluster, ProjectChange::ServicesStop, "web");
+    assert_eq!((told(&cluster, "web"), cluster.problems()), ("stopped".into(), vec![]));
+    change(&mut cluster, ProjectChange::ServicesStart, "web");
     cluster.apply(Command::ServiceRestart("web".into()));
     pass(&mut cluster, 0);
     assert_eq!(crash(&mut cluster, 5), "failed web update_stopped");
@@ -121,6 +124,20 @@ fn no_service_is_progressing_for_longer_than_its_deadline() {
     assert_eq!(told(&cluster, "db"), "progressing db starting");
     pass(&mut cluster, 60);
     assert_eq!(told(&cluster, "db"), "failed db starting");
+}
+
+#[test]
+fn after_a_power_cut_a_service_is_ready_only_when_its_node_says_so() {
+    let mut cluster = Cluster::new(2);
+    cluster.run("web", spec("a", 2));
+    cluster.change_leader(0);
+    assert_eq!(told(&cluster, "web"), "progressing web starting");
+    cluster.advance(1);
+    let task = cluster.newest("web");
+    for (reports, expected) in [(vec![], "progressing web starting"), (vec![task.seen], "ready")] {
+        cluster.observed.unconfirmed.hear(&cluster.state, task.node, &reports, cluster.now.mono);
+        assert_eq!(told(&cluster, "web"), expected);
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //!
 //! No service is progressing for ever, so a client that waits needs no timer.
 
-use super::rollout::UnplacedReplicas;
+use super::{rollout::UnplacedReplicas, unconfirmed_tasks::doubted_node};
 use crate::logic::{
     plan::{PlanInput, cluster::conditions::Conditions},
     state::{Assessor, Finding, State},
@@ -114,6 +114,13 @@ pub fn conditions(input: &PlanInput, unplaced: &UnplacedReplicas) -> BTreeMap<St
     let now = input.now.mono;
     let assessor = Assessor::new(state);
     let refine = |service: &ServiceRecord, own| {
+        if own == Condition::Ready
+            && let Some(node) = doubted_node(input, &service.name)
+        {
+            let service = service.name.clone();
+            let message = format!("node {node} has not confirmed that {service} runs");
+            return Condition::Progressing(Cause { service, reason: Reason::Starting, message });
+        }
         let mut cause = match with_ingress(state, &observed.conditions, service, own) {
             Condition::Progressing(cause) => cause,
             settled => return settled,

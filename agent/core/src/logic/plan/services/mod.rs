@@ -13,3 +13,4 @@ pub(super) mod replica_range;
 pub(super) mod rollout;
 pub(super) mod schedules;
 pub(super) mod task_status;
+pub(super) mod unconfirmed_tasks;

@@ -70,7 +70,9 @@ pub(in crate::logic::plan) fn problems(
                 .missing_secret(name, service.spec())
                 .filter(|_| service.roll == Rollout::InProgress && desired > 0)
         };
-        if up < desired as usize {
+        if conditions[name] == Condition::Stopped {
+            // It lacks nothing until it starts.
+        } else if up < desired as usize {
             let migrates = (service.migration == Some(Migration::Running))
                 .then(|| "`update.before` runs first".to_owned());
             let failing = || wanted().filter(|t| !t.is_up()).find_map(TaskRecord::trouble);

@@ -290,6 +290,10 @@ impl NodeTasks {
         (!tasks.is_empty()).then_some(Command::TaskSeen { node: config.node, tasks })
     }
 
+    pub(in crate::logic::replica) fn seen(&self) -> Vec<TaskReport> {
+        self.supervisor.seen()
+    }
+
     /// The state of this node's tasks, for a report.
     pub(in crate::logic::replica) fn report(&mut self, now: u64) -> Vec<TaskReport> {
         self.reported = self.supervisor.seen();
