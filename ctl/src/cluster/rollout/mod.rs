@@ -110,6 +110,8 @@ pub struct Wait<'a> {
     pub unchanged: Vec<String>,
     /// Those of `unchanged` that have failed get one more attempt, because the cause may be gone.
     pub retries: bool,
+    /// Those of `changed` that may fail: dependencies with `required: false`.
+    pub optional: Vec<String>,
 }
 
 impl Wait<'_> {
@@ -219,7 +221,9 @@ fn failed_version(
 
 /// Whether a restart may mend the service. A late job is left to finish: half a migration is worse.
 pub fn is_worth_a_retry(service: &v1::Service) -> bool {
-    matches!(service.condition(), Condition::Failed(cause) if cause.reason != Reason::JobRuns)
+    use Reason::{Crashing, Exited, NotListening, Starting, UpdateStopped};
+    let Condition::Failed(cause) = service.condition() else { return false };
+    matches!(cause.reason, UpdateStopped | Exited | Crashing | Starting | NotListening)
 }
 
 pub async fn retry(

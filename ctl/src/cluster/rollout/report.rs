@@ -114,7 +114,9 @@ impl Reported {
                 | Condition::Failed(cause) => not_running(service, &cause, status),
             };
             awaited.tell(&mut seen, failure.what().to_owned());
-            failed.push((service, failure));
+            if !wait.optional.contains(name) {
+                failed.push((service, failure));
+            }
         }
         if !goes_on {
             seen.settled = failed.is_empty();
@@ -298,6 +300,8 @@ fn not_running(service: &v1::Service, cause: &Cause, status: &v1::Status) -> Fai
         failure.hint(format!(
             "`disco logs {logged}` shows its output, `disco service restart {name}` tries again"
         ))
+    } else if cause.reason == Reason::DependencyIdle {
+        failure.hint("it starts by itself once that service runs")
     } else {
         failure.hint(KEEPS_TRYING)
     }

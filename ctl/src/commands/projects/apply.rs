@@ -1,7 +1,7 @@
 //! `disco apply`: sends cluster.js to the cluster, and waits until the declared services are
 //! running.
 
-use super::{everyday::selection, history, overwritten_files, plan};
+use super::{deploy, everyday::selection, history, overwritten_files, plan};
 use crate::{
     cluster::{
         client::{CallError, Client},
@@ -115,6 +115,8 @@ pub struct Sent {
     /// `None`: no version was stored.
     pub index: Option<u64>,
     before: v1::Status,
+    /// This is a commit, and the version in force was that of one which has not been deployed.
+    follows_attempt: bool,
 }
 
 impl Apply {
@@ -214,8 +216,10 @@ impl Apply {
 
     pub async fn send(&mut self, session: &mut ClusterSession) -> Result<Sent, Failure> {
         let before = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+        let follows_attempt =
+            is_commit() && has_open_attempt(&mut session.client, &self.project, &before).await?;
         if self.stores_nothing() {
-            return Ok(Sent { index: None, before });
+            return Ok(Sent { index: None, before, follows_attempt });
         }
         let Apply { project, modules, planned, files, role, .. } = self;
         // Give only the permissions that the user has seen. Give them first, because IAM needs some
@@ -230,7 +234,7 @@ impl Apply {
             .map_err(not_stored)?;
         session.note_pushed(modules);
         version::note_seen(&mut session.client, &session.context, session.out, project, None).await;
-        Ok(Sent { index: Some(index), before })
+        Ok(Sent { index: Some(index), before, follows_attempt })
     }
 
     /// Waits as far as the command asks for it, and says the result.
@@ -265,7 +269,7 @@ impl Apply {
         let progress = Progress::new(session.out);
         let tell = |words: &str| progress.line(words);
         let Some(index) = sent.index else {
-            let wait = self.awaited(&sent.before, &sent.before);
+            let wait = self.awaited(sent, &sent.before);
             return rollout::until_settled(&mut session.client, &wait, tell).await.map(drop);
         };
         let status = rollout::until_loaded(&mut session.client, project, index).await?;
@@ -273,7 +277,7 @@ impl Apply {
         progress.line(format!("loaded {}", self.modules.summary()));
         provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
         retry_ports(session, project, &status).await?;
-        let wait = Wait { version: Some((project, index)), ..self.awaited(&sent.before, &status) };
+        let wait = Wait { version: Some((project, index)), ..self.awaited(sent, &status) };
         let mut rolled = rollout::until_settled(&mut session.client, &wait, tell).await;
         // Repair the provider's resources after the rollout, even if that has failed.
         provider::repair_or_warning(&session.context, session.out);
@@ -312,10 +316,10 @@ impl Apply {
     }
 
     /// `status`: with the new version in force.
-    fn awaited(&self, before: &v1::Status, status: &v1::Status) -> Wait<'static> {
+    fn awaited(&self, sent: &Sent, status: &v1::Status) -> Wait<'static> {
         let Apply { project, modules, style, .. } = self;
         let mut names = match &style.named {
-            _ if is_commit() => unfinished(project, status),
+            _ if is_commit() => unfinished(project, &sent.before, sent.follows_attempt),
             Some(named) => {
                 let named: Vec<String> = named.iter().map(|name| project.full_name(name)).collect();
                 scope::with_needed(status, &named)
@@ -323,7 +327,14 @@ impl Apply {
             None => scope::of_project(status, project),
         };
         names.retain(|name| modules.concerns(&project.short_name(name)));
-        Wait { retries: style.retries, ..Wait::after_change(project, before, status, names) }
+        let mut wait = Wait::after_change(project, &sent.before, status, names.clone());
+        if style.named.is_some() && status.knows_conditions {
+            let is_optional = |name: &&String| {
+                modules.concerns(&project.short_name(name)) && !names.contains(name)
+            };
+            wait.optional = wait.changed.iter().filter(is_optional).cloned().collect();
+        }
+        Wait { retries: style.retries, ..wait }
     }
 }
 
@@ -352,10 +363,30 @@ fn is_commit() -> bool {
     std::env::var_os(version::COMMIT_VARIABLE).is_some()
 }
 
-/// What a commit answers for beside its changes: the work of an attempt that has failed or was cut
-/// short. A service that has worked and broke later is not its fault.
-fn unfinished(project: &ProjectName, status: &v1::Status) -> Vec<String> {
-    let unproven = scope::declared(status, project).filter(|service| !service.has_worked);
+async fn has_open_attempt(
+    client: &mut Client,
+    project: &ProjectName,
+    status: &v1::Status,
+) -> Result<bool, Failure> {
+    let Some(number) = rollout::script_of(status, project).number else { return Ok(false) };
+    let deploy =
+        deploy::requests::read(client, project, false).await.map_err(|e| e.failure(CANNOT))?;
+    let versions = history::read(client, project, false).await?;
+    let commit = versions
+        .into_iter()
+        .find(|version| version.number == number)
+        .and_then(|version| version.commit);
+    Ok(commit.is_some() && commit != deploy.deployed)
+}
+
+/// What a commit answers for beside its changes: what a commit that has failed or was cut short has
+/// left behind. Any other service that was broken before is not its fault.
+fn unfinished(project: &ProjectName, before: &v1::Status, follows_attempt: bool) -> Vec<String> {
+    let in_force = rollout::script_of(before, project).number;
+    // After an undo, a service may have stayed at the failed version.
+    let unproven = scope::declared(before, project).filter(|service| {
+        !service.has_worked && (follows_attempt || service.project_version != in_force)
+    });
     unproven.map(|service| service.name.clone()).collect()
 }
 
@@ -591,10 +622,11 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_answers_for_what_it_changes_and_for_what_has_never_worked() {
+    fn a_commit_answers_for_what_it_changes_and_for_what_a_failed_one_has_left() {
         let project = ProjectName::FIRST;
         let service = |name, has_worked| v1::Service {
             has_worked,
+            project_version: None,
             ..samples::service(name, 1, "stopped", &[])
         };
         let services = vec![
@@ -606,8 +638,10 @@ mod tests {
         let before = v1::Status { services, ..samples::status() };
         let mut status = before.clone();
         status.services[0].version += 1;
-        let wait = Wait::after_change(&project, &before, &status, unfinished(&project, &status));
+        let wait =
+            Wait::after_change(&project, &before, &status, unfinished(&project, &before, true));
         assert_eq!(wait.changed, ["web"]);
         assert_eq!(wait.unchanged, ["never"]);
+        assert!(unfinished(&project, &before, false).is_empty());
     }
 }

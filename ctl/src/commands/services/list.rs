@@ -90,9 +90,8 @@ fn of_task<'a>(status: &'a v1::Status, service: &'a v1::Service, task: &'a v1::T
         protocol: "tcp".into(),
     }));
     let state = node
-        .map(|node| &node.state)
-        .filter(|state| *state == "lost")
-        .unwrap_or(&task.state)
+        .filter(|node| node.is(proto::states::NodeState::Lost))
+        .map_or(&task.state, |node| &node.state)
         .clone();
     let name = task.id.clone();
     let image = service.image_name.clone();

@@ -9,8 +9,8 @@ use super::{
         reachability::{ConnectAttempt, Reachability},
     },
     services::{
-        conditions::ProgressClocks, failed_starts::FailedStarts, rebalance::NodeStability,
-        unconfirmed_tasks::UnconfirmedTasks,
+        conditions::ProgressClocks, crash_loops::CrashLoops, failed_starts::FailedStarts,
+        rebalance::NodeStability, unconfirmed_tasks::UnconfirmedTasks,
     },
     volumes::{disk_space, disk_space::DiskCleanupSteps, host_paths::HostPaths},
 };
@@ -211,6 +211,7 @@ pub struct LeaderObservations {
     pub conditions: Conditions,
     pub(super) failed_starts: FailedStarts,
     pub(super) progress: ProgressClocks,
+    pub(super) crash_loops: CrashLoops,
     pub unconfirmed: UnconfirmedTasks,
     pub host_paths: HostPaths,
     pub(super) steadiness: NodeStability,
@@ -599,6 +600,7 @@ impl LeaderObservations {
         self.watch_rollouts(state, now);
         self.watch_images(state, now);
         self.watch_nodes(state, now);
+        self.crash_loops.watch(state, now);
         self.progress.watch(state, &self.conditions, now);
     }
 

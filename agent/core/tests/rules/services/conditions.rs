@@ -141,6 +141,31 @@ fn after_a_power_cut_a_service_is_ready_only_when_its_node_says_so() {
 }
 
 #[test]
+fn a_task_that_crashes_after_each_short_run_is_not_ready_in_between() {
+    let mut cluster = Cluster::new(1);
+    let crash_after = |cluster: &mut Cluster, seconds| {
+        pass(cluster, seconds);
+        let task = cluster.newest("web");
+        for (state, error) in [(TaskState::Starting, "exit code 1"), (TaskState::Running, "")] {
+            cluster.report(task.number, state, task.seen.restarts + 1, error);
+            cluster.plan();
+        }
+        cluster.condition("web").phase().as_str()
+    };
+    cluster.run("web", spec("a", 1));
+    assert_eq!([3_600; 6].map(|seconds| crash_after(&mut cluster, seconds)), ["ready"; 6]);
+    assert_eq!(
+        [3; 5].map(|seconds| crash_after(&mut cluster, seconds)),
+        ["ready", "progressing", "progressing", "progressing", "failed"]
+    );
+    cluster.apply(Command::ServiceRestart("web".into()));
+    cluster.settle();
+    assert_eq!(told(&cluster, "web"), "progressing web crashing");
+    pass(&mut cluster, 8);
+    assert_eq!(told(&cluster, "web"), "ready");
+}
+
+#[test]
 fn an_obstacle_that_lasts_blocks_the_service() {
     let secret = Some([("KEY".into(), "api".into())].into());
     for (web, reason) in [

@@ -163,7 +163,9 @@ async fn finish(
         };
         let (changed, unchanged) =
             scope::with_needed(&status, &names).into_iter().partition(is_restarted);
-        let wait = Wait { version: None, changed, unchanged, retries: true };
+        // A mere restart leaves the services alone that it does not name.
+        let retries = !names.iter().all(is_restarted);
+        let wait = Wait { changed, unchanged, retries, ..Wait::default() };
         rollout::until_settled(&mut session.client, &wait, |words| progress.line(words)).await?;
     }
     session

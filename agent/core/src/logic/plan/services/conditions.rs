@@ -3,7 +3,7 @@
 //!
 //! No service is progressing for ever, so a client that waits needs no timer.
 
-use super::{rollout::UnplacedReplicas, unconfirmed_tasks::doubted_node};
+use super::{rollout::UnplacedReplicas, unconfirmed_tasks::doubt};
 use crate::logic::{
     plan::{PlanInput, cluster::conditions::Conditions},
     state::{Assessor, Finding, State},
@@ -114,18 +114,17 @@ pub fn conditions(input: &PlanInput, unplaced: &UnplacedReplicas) -> BTreeMap<St
     let now = input.now.mono;
     let assessor = Assessor::new(state);
     let refine = |service: &ServiceRecord, own| {
+        let own = observed.crash_loops.refine(state, service, own);
         if own == Condition::Ready
-            && let Some(node) = doubted_node(input, &service.name)
+            && let Some(doubted) = doubt(input, &service.name)
         {
-            let service = service.name.clone();
-            let message = format!("node {node} has not confirmed that {service} runs");
-            return Condition::Progressing(Cause { service, reason: Reason::Starting, message });
+            return doubted;
         }
         let mut cause = match with_ingress(state, &observed.conditions, service, own) {
             Condition::Progressing(cause) => cause,
             settled => return settled,
         };
-        if matches!(cause.reason, Reason::Unplaced | Reason::Queued) {
+        if matches!(cause.reason, Reason::Unplaced | Reason::Queued) && cause.message.is_empty() {
             let why = unplaced.get(&service.name).and_then(|whys| whys.first());
             cause.message = why.cloned().unwrap_or_default();
         }
@@ -142,7 +141,7 @@ pub fn conditions(input: &PlanInput, unplaced: &UnplacedReplicas) -> BTreeMap<St
         let has_obstacle = cause.reason.is_obstacle() && !cause.message.is_empty();
         if has_obstacle && (clock.is_blocked(now) || is_late) {
             Condition::Blocked(cause)
-        } else if is_late && !clock.is_blocked(now) {
+        } else if is_late {
             let late =
                 format!("it has taken more than {} s (`update.deadline`)", deadline_ms / 1000);
             cause.message =

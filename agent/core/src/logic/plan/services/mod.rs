@@ -1,6 +1,7 @@
 //! Services and their tasks: images, placement, health and updates.
 
 pub(super) mod conditions;
+pub(super) mod crash_loops;
 pub(super) mod failed_starts;
 pub(super) mod gauges;
 pub(super) mod images;

@@ -36,7 +36,8 @@ pub(in crate::logic::plan) fn problems(
     {
         let name = &service.name;
         let version = service.version;
-        if let Rollout::Stopped(why) = &service.roll {
+        let is_stopped = conditions[name] == Condition::Stopped;
+        if !is_stopped && let Rollout::Stopped(why) = &service.roll {
             problems.push(Problem::UpdateStopped {
                 service: name.clone(),
                 version,
@@ -70,7 +71,7 @@ pub(in crate::logic::plan) fn problems(
                 .missing_secret(name, service.spec())
                 .filter(|_| service.roll == Rollout::InProgress && desired > 0)
         };
-        if conditions[name] == Condition::Stopped {
+        if is_stopped {
             // It lacks nothing until it starts.
         } else if up < desired as usize {
             let migrates = (service.migration == Some(Migration::Running))

@@ -4,11 +4,14 @@
 use crate::logic::{plan::PlanInput, state::State};
 use disco_model::{
     base::{ids::NodeId, limits::REPORT_INTERVAL_MS},
-    services::task::{TaskNumber, TaskRecord, TaskReport, TaskState},
+    services::{
+        condition::{Cause, Condition, Reason},
+        task::{TaskNumber, TaskRecord, TaskReport, TaskState},
+    },
 };
 use std::collections::BTreeMap;
 
-/// A node that cannot find its tasks for this long has a problem of its own.
+/// A node that cannot find its tasks for this long blocks their services.
 const DOUBTED_MS: u64 = 30_000;
 
 /// By node: since when its reports lack running tasks, and which.
@@ -25,30 +28,36 @@ impl UnconfirmedTasks {
         };
         let doubted = state.tasks.on(node).filter(|task| runs(task) && !is_confirmed(task));
         let doubted: Vec<TaskNumber> = doubted.map(|task| task.number).collect();
-        let since = self.0.remove(&node).map_or(now, |(since, _)| since);
+        let since = self
+            .0
+            .remove(&node)
+            .filter(|(_, before)| *before == doubted)
+            .map_or(now, |(since, _)| since);
         if !doubted.is_empty() {
             self.0.insert(node, (since, doubted));
         }
     }
 }
 
-/// The name of a node that has yet to confirm a task of this service.
-pub(super) fn doubted_node<'a>(input: &PlanInput<'a>, service: &str) -> Option<&'a str> {
+/// The condition of a service that seems ready, if a node has yet to confirm one of its tasks.
+pub(super) fn doubt(input: &PlanInput, service: &str) -> Option<Condition> {
     let PlanInput { state, observed, now, .. } = *input;
     let is_silent = |node| {
         node != input.me
             && (!observed.has_heard(node)
                 || now.mono > observed.heard_at(node) + 2 * REPORT_INTERVAL_MS)
     };
-    let is_left_out = |task: &TaskRecord| {
-        let doubted = observed.unconfirmed.0.get(&task.node);
-        doubted.is_some_and(|(since, tasks)| {
-            now.mono < since + DOUBTED_MS && tasks.contains(&task.number)
-        })
+    let left_out_since = |task: &TaskRecord| {
+        let (since, tasks) = observed.unconfirmed.0.get(&task.node)?;
+        tasks.contains(&task.number).then_some(*since)
     };
     let mut running = state.tasks_of(service).filter(|task| runs(task) && state.is_alive(task));
-    let task = running.find(|task| is_silent(task.node) || is_left_out(task))?;
-    Some(&state.nodes.get(&task.node)?.name)
+    let task = running.find(|task| is_silent(task.node) || left_out_since(task).is_some())?;
+    let node = &state.nodes.get(&task.node)?.name;
+    let message = format!("node {node} has not confirmed that {service} runs");
+    let cause = Cause { service: service.into(), reason: Reason::Starting, message };
+    let is_late = left_out_since(task).is_some_and(|since| now.mono >= since + DOUBTED_MS);
+    Some(if is_late { Condition::Blocked(cause) } else { Condition::Progressing(cause) })
 }
 
 fn runs(task: &TaskRecord) -> bool {

@@ -176,7 +176,7 @@ impl<'a> Assessor<'a> {
             Rollout::InProgress => None,
             Rollout::Stopped(why) => {
                 let runs = |task: &TaskRecord| {
-                    task.seen.state == TaskState::Running && task.seen.restarts == 0
+                    task.seen.state == TaskState::Running && task.seen.restarts < TRIES
                 };
                 let is_late_job = self.is_job(service) && self.current(service).any(runs);
                 Some((
@@ -184,16 +184,12 @@ impl<'a> Assessor<'a> {
                     why.clone(),
                 ))
             }
-            Rollout::Done => self.current(service).find_map(|task| {
-                let is_down = !task.is_up() && !task.seen.error.is_empty();
-                if task.seen.state == TaskState::Failed {
-                    Some((Reason::Exited, about(task, "has failed")))
-                } else if is_down && task.seen.restarts >= TRIES {
-                    Some((Reason::Crashing, about(task, "keeps ending")))
-                } else {
-                    None
-                }
-            }),
+            Rollout::Done => {
+                let task =
+                    self.current(service).find(|task| task.seen.state == TaskState::Failed)?;
+                let why = task.trouble().unwrap_or("it ended");
+                Some((Reason::Exited, format!("task {} has failed: {why}", id(task))))
+            }
         }
     }
 
@@ -230,6 +226,9 @@ impl<'a> Assessor<'a> {
         }
         if let Some(why) = state.migration_out_of_reach(service) {
             return Some((Reason::NodeLost, why));
+        }
+        if service.changed_data.as_ref().is_some_and(|data| data.is_being_restored) {
+            return Some((Reason::Unplaced, "it waits until all its volumes are restored".into()));
         }
         for (name, volume) in spec.data().filter_map(|name| Some((name, state.volume(name)?))) {
             if state.nodes.get(&volume.node).is_some_and(|node| node.state == NodeState::Lost) {
@@ -318,8 +317,4 @@ fn cause(service: &ServiceRecord, reason: Reason, message: String) -> Cause {
 
 fn id(task: &TaskRecord) -> String {
     format!("{}.{}", task.service, task.number.0)
-}
-
-fn about(task: &TaskRecord, what: &str) -> String {
-    format!("task {} {what}: {}", id(task), task.trouble().unwrap_or("it ended"))
 }

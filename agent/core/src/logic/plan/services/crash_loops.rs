@@ -1,0 +1,120 @@
+//! Finds the services whose tasks keep ending. A task reports only its restarts of all time, and
+//! counts as running between two crashes, so the leader keeps track of the ends in a row.
+
+use crate::logic::{
+    state::{State, TRIES},
+    task::STEADY_AFTER_MS,
+};
+use disco_model::{
+    base::codec::fingerprint_of,
+    services::{
+        condition::{Cause, Condition, Reason},
+        service_record::{Rollout, ServiceRecord},
+        task::{ProcessExit, TaskNumber, TaskRecord, TaskState},
+    },
+};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::logic::plan) struct CrashLoops {
+    tasks: BTreeMap<TaskNumber, Runs>,
+    /// The services with a task that has crashed after two short runs in a row: the fingerprint of
+    /// the spec, and `Runs::steady_ms`. A new task of that spec must last as long.
+    suspects: BTreeMap<String, (u64, u64)>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Runs {
+    restarts: u32,
+    ends_in_a_row: u32,
+    running_since: Option<u64>,
+    /// A run of this length ends the row: well over the length of the last one.
+    steady_ms: u64,
+}
+
+impl Runs {
+    fn has_lasted(&self, ms: u64, now: u64) -> bool {
+        self.running_since.is_some_and(|since| now >= since + ms)
+    }
+}
+
+impl CrashLoops {
+    pub(in crate::logic::plan) fn watch(&mut self, state: &State, now: u64) {
+        self.tasks.retain(|number, _| state.tasks.get(number).is_some_and(|task| task.wanted));
+        for task in state.tasks.values().filter(|task| task.wanted) {
+            let runs = self.tasks.entry(task.number).or_default();
+            let ends = task.seen.restarts.saturating_sub(runs.restarts);
+            runs.restarts = task.seen.restarts;
+            runs.ends_in_a_row += ends;
+            if ends > 0
+                && let Some(since) = runs.running_since.take()
+            {
+                let run_ms = now.saturating_sub(since);
+                let is_short =
+                    run_ms < STEADY_AFTER_MS && task.seen.exit != Some(ProcessExit::Code(0));
+                let was_short = runs.steady_ms > 0;
+                runs.steady_ms = if is_short { STEADY_AFTER_MS.min(2 * run_ms + 2_000) } else { 0 };
+                if is_short
+                    && was_short
+                    && let Some(spec) = state.spec_of(task)
+                {
+                    self.suspects
+                        .insert(task.service.clone(), (fingerprint_of(spec), runs.steady_ms));
+                }
+            }
+            match task.seen.state {
+                TaskState::Running => _ = runs.running_since.get_or_insert(now),
+                // Its end is still to come.
+                TaskState::Stopping => {}
+                _ => runs.running_since = None,
+            }
+            if runs.has_lasted(runs.steady_ms, now) || task.is_up() && runs.running_since.is_none()
+            {
+                runs.ends_in_a_row = 0;
+                runs.steady_ms = 0;
+            }
+        }
+        self.suspects.retain(|name, (spec, steady_ms)| {
+            let Some(service) = state.services.get(name) else { return false };
+            let is_steady = |task: &TaskRecord| {
+                task.seen.state.ended()
+                    || self
+                        .tasks
+                        .get(&task.number)
+                        .is_some_and(|runs| runs.has_lasted(*steady_ms, now))
+            };
+            let is_cleared = service.roll == Rollout::Done
+                && state.tasks_of(name).filter(|task| task.wanted).all(is_steady);
+            !is_cleared && fingerprint_of(service.spec()) == *spec
+        });
+    }
+
+    /// Corrects a condition that rests on one moment. An update has its own rules for failure.
+    pub(super) fn refine(
+        &self,
+        state: &State,
+        service: &ServiceRecord,
+        own: Condition,
+    ) -> Condition {
+        if service.roll != Rollout::Done || service.halt.is_some() || own.trouble().is_some() {
+            return own;
+        }
+        let name = &service.name;
+        let cause = |message| Cause { service: name.clone(), reason: Reason::Crashing, message };
+        let keeps_ending = |task: &&TaskRecord| {
+            self.tasks.get(&task.number).is_some_and(|runs| runs.ends_in_a_row >= TRIES)
+        };
+        if let Some(task) =
+            state.tasks_of(name).filter(|task| state.is_alive(task)).find(keeps_ending)
+        {
+            let why = task.trouble().map(|why| format!(": {why}")).unwrap_or_default();
+            Condition::Failed(cause(format!("task {name}.{} keeps ending{why}", task.number.0)))
+        } else if own == Condition::Ready && self.suspects.contains_key(name) {
+            Condition::Progressing(cause(
+                "it has crashed repeatedly, and must first stay up".into(),
+            ))
+        } else {
+            own
+        }
+    }
+}
