@@ -301,7 +301,7 @@ fn not_running(service: &v1::Service, cause: &Cause, status: &v1::Status) -> Fai
             "`disco logs {logged}` shows its output, `disco service restart {name}` tries again"
         ))
     } else if cause.reason == Reason::DependencyIdle {
-        failure.hint("it starts by itself once that service runs")
+        failure.hint("`disco up` starts a service together with those that it needs")
     } else {
         failure.hint(KEEPS_TRYING)
     }

@@ -53,7 +53,11 @@ pub async fn start(
 ) -> Result<Exit, Failure> {
     let names = selection::names(&selection::status(&mut session, typed, false).await?);
     let before = selection::status(&mut session, &[], false).await?;
-    let reply = selection::change(&mut session, &names, Change::ServicesStart).await?;
+    // The cluster starts only what a stopped service needs, and one of these may run.
+    let mut all = scope::with_needed(&before, &names);
+    all.retain(|name| !names.contains(name));
+    all.extend_from_slice(&names);
+    let reply = selection::change(&mut session, &all, Change::ServicesStart).await?;
     finish(session, &before, names, &reply, wait, "start").await
 }
 
