@@ -466,7 +466,7 @@ interface ServiceSpec {
   /** the folder in which the program starts, an absolute path (default "/") */
   cwd?: string;
   user?: string;
-  /** how a task is ended: with `signal` (default SIGTERM), and with SIGKILL after `timeout` (default 10 s) */
+  /** how a task is ended: with `signal` (default: the image's, or SIGTERM), and with SIGKILL after `timeout` (default 10 s) */
   stop?: { signal?: "SIGHUP" | "SIGINT" | "SIGQUIT" | "SIGKILL" | "SIGUSR1" | "SIGUSR2" | "SIGTERM" | "SIGWINCH"; timeout?: Duration };
   /** a service waits until all secrets that it names are set; when a secret changes, the service's tasks are replaced */
   env?: Record<string, string | Secret>;
@@ -681,6 +681,7 @@ interface NodeUsage {
  */
 interface ServiceStatus {
   name: string; project: string; desired: number; running: number; asleep: number; healthy: number; version: number; command: string[];
+  condition: { state: "ready" | "stopped" | "progressing" | "blocked" | "failed"; reason: string | null; service: string | null; message: string | null };
   image: string | null; roll: "going" | "done" | "stopped"; roll_problem: string | null; unplaced: string[]; scaled_by_hand: boolean; stopped: boolean; public: string[]; tasks: TaskStatus[];
   /**
    * For a service with a schedule: `next_run_ms` is the time of its next run. `runs` has its newest runs, oldest first. `failure` says why

@@ -165,6 +165,10 @@ pub enum WriteOp {
     },
     /// Removes the node with this id or name. The leader looks the node up.
     NodeRemove(String),
+    /// All of these writes, or none. Only some writes can be part of a batch.
+    Batch(Vec<WriteOp>),
+    /// Changes nothing, but is refused if the state would refuse this batch.
+    DryRun(Vec<WriteOp>),
     /// Node id or name.
     NodeDrain {
         node: String,
@@ -211,6 +215,8 @@ impl WriteOp {
             WriteOp::Apply { project, .. } => CommandTopic::Modules(project.clone()),
             WriteOp::TokenCreate { .. }
             | WriteOp::NodeRemove(_)
+            | WriteOp::Batch(_)
+            | WriteOp::DryRun(_)
             | WriteOp::NodeDrain { .. }
             | WriteOp::NodePrefer { .. } => CommandTopic::Cluster,
             WriteOp::CaRotate(_)
@@ -510,8 +516,10 @@ pub struct StatusView {
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,
     pub services: Vec<ServiceView>,
-    /// How many tasks of removed services have not ended yet.
-    pub ending_tasks: u32,
+    /// The service of each task that has not ended yet, although that service is removed.
+    pub ending_tasks: Vec<String>,
+    /// The longest `stop.timeout` of any task.
+    pub stop_timeout_ms: u64,
     /// With the full name of each volume.
     pub copying: Vec<(String, CopyProgress)>,
     /// The first project comes first.
@@ -586,6 +594,7 @@ pub struct ServiceView {
     pub tasks: Vec<TaskRecord>,
     /// Why copies are missing, one sentence each.
     pub unplaced: Vec<String>,
+    pub condition: crate::services::condition::Condition,
 }
 
 /// A service whose tasks will run as another Unix user after a later step: the end of an upgrade,

@@ -45,6 +45,7 @@ use crate::drivers::{
     images::Images,
     inbox,
     inbox::ReplicaHandle,
+    moved_folder,
     peers::Peers,
     programs::{ProgramInfo, ProgramStore},
     runtime::{RunnerLocation, TaskRuntime},
@@ -229,6 +230,9 @@ fn live(config: Config, build: BuildFeatures) -> Result<(), RunError> {
     syscall::give_back_memory();
     data_dir.write_pid()?;
     telemetry::start(config.log.clone());
+    if matches!(config.provider, Some(ProviderConfig::Local { .. })) {
+        moved_folder::watch(data_dir.path());
+    }
     let programs =
         ProgramStore::open(data_dir.path(), build.kinds_known).map_err(RunError::Programs)?;
     upgrade::become_chosen(&programs).map_err(RunError::Programs)?;

@@ -85,6 +85,10 @@ pub struct ServiceRecord {
     /// Set from `disco stop` until the service runs again (kind 8).
     #[n(31)]
     pub halt: Option<ManualStop>,
+    /// Its version when it last started after a stop. No older one starts again, because the data
+    /// may have been migrated meanwhile (kind 10).
+    #[n(40)]
+    pub resumed_version: Option<u64>,
     /// See `ServiceSpec::deploy`.
     #[n(18)]
     pub deploy: Option<Box<DeployRecord>>,
@@ -100,6 +104,10 @@ pub struct ServiceRecord {
     /// Kind 9.
     #[n(35)]
     pub changed_data: Option<Box<ChangedData>>,
+    /// The published TCP ports on which its tasks have last listened, each as the port in the
+    /// container and the public one. The next task must listen there too (kind 10).
+    #[n(36)]
+    pub served_ports: Option<Vec<(u16, u16)>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -119,9 +127,19 @@ impl ServiceRecord {
         self.specs.get(&self.version).expect("the newest version's spec is always kept")
     }
 
+    /// Whether a new task may have this version.
+    pub fn may_start(&self, version: u64) -> bool {
+        self.specs.contains_key(&version) && Some(version) >= self.resumed_version
+    }
+
     /// The spec of `last_completed`.
     pub fn completed_spec(&self) -> Option<&ServiceSpec> {
         self.specs.get(&self.last_completed?).map(Box::as_ref)
+    }
+
+    /// Whether it has ever been ready as it is declared now.
+    pub fn has_worked(&self) -> bool {
+        self.roll == Rollout::Done || self.completed_spec() == Some(self.spec())
     }
 
     /// The copies of its volumes that were asked for when it last got a new image.

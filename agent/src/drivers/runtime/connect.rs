@@ -1,6 +1,7 @@
 //! Connects to the runner, and starts it if it is not running.
 
 use super::RunnerLocation;
+use crate::drivers::moved_folder::exit_if_moved;
 use disco_model::{base::ids::NodeId, services::runner::ResidentProcess};
 use disco_os::{helpers, resident, syscall::ChildSetup};
 use smol::Async;
@@ -17,6 +18,7 @@ pub(super) async fn connect(place: &RunnerLocation, node: NodeId) -> io::Result<
         Err(_) if place.service.is_none() => {}
         connected => return connected,
     }
+    exit_if_moved();
     let mut command =
         resident::command(&place.program, ResidentProcess::Runner, ChildSetup::default());
     command

@@ -10,6 +10,7 @@
 //! no connection, a lost answer, a busy node, no leader. It does not repeat a request that was
 //! refused.
 
+mod batch;
 mod compat;
 pub mod projects;
 mod requests;
@@ -27,6 +28,7 @@ use disco_model::{
 use disco_pki::{ExpectedServer, KnownManagers, PkiError, TlsTrust};
 use proto::{
     Channel, ChannelLimits, Spawner, TransportError,
+    states::NodeState,
     v1::{self, disco_client::DiscoClient},
     wire::refusal::code_of,
     with_timeout,
@@ -208,7 +210,7 @@ impl ManagerList {
         if status.leader.is_none() {
             nodes.clear();
         }
-        nodes.sort_by_key(|node| (node.state == "lost", node.role != "manager", !node.leader));
+        nodes.sort_by_key(|node| (node.is(NodeState::Lost), node.role != "manager", !node.leader));
         ManagerList {
             ids: nodes.iter().filter_map(|node| node.id.parse().ok()).collect(),
             addresses: nodes.into_iter().map(|node| node.address.clone()).collect(),
@@ -304,6 +306,10 @@ impl Client {
                  cost money",
             ));
         };
+        if !disco_provider::LocalProvider::moved_instances(&context.disco()).is_empty() {
+            return Err(Failure::negative("this folder was moved since its nodes started")
+                .hint("`disco up` or `disco bootstrap` restarts them here, with their data"));
+        }
         let seeds = context.seeds()?;
         let client = Client {
             knows_only_seeds: addresses.is_empty() && !seeds.is_empty(),

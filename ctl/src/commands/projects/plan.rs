@@ -185,7 +185,34 @@ async fn send(
     client.plan(modules.request(project)).await.map_err(|e| e.failure("cannot plan").into_no())
 }
 
-fn checked(reply: v1::PlanReply, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+/// These services and those that they need, by their names in the project. Fails if the cluster
+/// would refuse one of them.
+pub async fn with_dependencies(
+    session: &mut ClusterSession,
+    modules: &Modules,
+    names: Vec<String>,
+) -> Result<Vec<String>, Failure> {
+    let project = session.project()?;
+    let mut modules = modules.clone();
+    modules.choose(names, true);
+    modules.scope.adds_dependencies = true;
+    let planned = ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
+    Ok(planned.chosen.keys().map(|name| project.short_name(name).into_owned()).collect())
+}
+
+/// The orphan on whose volume this line starts another service.
+pub fn sharing_orphan(change: &v1::PlannedChange) -> Option<String> {
+    match PlannedChange::read(&change.coded.as_ref()?.into())? {
+        PlannedChange::VolumeShared { orphan, .. } => Some(orphan),
+        _ => None,
+    }
+}
+
+fn checked(mut reply: v1::PlanReply, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+    // The cluster does not see the other profiles of a Compose file, whose services are no orphans.
+    reply.changes.retain(|change| {
+        sharing_orphan(change).is_none_or(|orphan| !modules.stack_services.contains_key(&orphan))
+    });
     if !modules.scope.only.is_empty() && !reply.knows_scopes {
         let failure = Failure::negative("this cluster takes only all services at once")
             .coded(ErrorCode::own(NO_SCOPES));

@@ -85,6 +85,7 @@ samples! {
     TokenRevoke: [Command::TokenRevoke("t1".into())],
     NodeRemove: [Command::NodeRemove(NodeId(2))],
     InstanceSet: [instance_set(InstanceDesired::Stopped)],
+    Batch: [Command::Batch(vec![Command::ServiceRestart("web".into()), Command::StateCheck])],
     Destroy: [Command::Destroy],
     Join: [join(JoinCredential::Token("t1".into()))],
     NodeUpdate: [Command::NodeUpdate { node: NodeId(2), address: "10.0.0.2:5080".into(), cpus: 2, memory: 1 << 30, commands_known: 5 }],
@@ -99,10 +100,10 @@ samples! {
     Leading: [Command::Leading(NodeId(1))],
     ModulesPut: [Command::ModulesPut(texts("cluster.js"))],
     ModulesRollback: [Command::ModulesRollback],
-    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), with_range()), declare_all(super::specs::spec_of_kind_9(), with_range())],
+    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), with_range()), declare_all(super::specs::spec_of_kind_9(), with_range()), declare_all(super::specs::spec_of_kind_10(), with_range())],
     ScriptError: [Command::ScriptError("cluster.js:3: no such thing".into())],
     ScriptLed: [Command::ScriptLed(4)],
-    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_kind_7()), service_set(full_spec()), service_set(super::specs::spec_of_kind_9())],
+    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_kind_7()), service_set(full_spec()), service_set(super::specs::spec_of_kind_9()), service_set(super::specs::spec_of_kind_10())],
     ServiceScale: [Command::ServiceScale { name: "web".into(), replicas: 3 }],
     ServiceRestart: [Command::ServiceRestart("web".into())],
     ServiceRollback: [Command::ServiceRollback("web".into())],
@@ -262,7 +263,7 @@ fn in_project(change: ProjectChange) -> Command {
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
-fn project_changes() -> [(&'static str, ProjectChange); 29] {
+fn project_changes() -> [(&'static str, ProjectChange); 30] {
     use ProjectChange::*;
     let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
     let declaration = Declaration {
@@ -322,6 +323,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 29] {
             has_ports: true,
         })),
         ServicesRecreate(vec!["blog/web".into()]),
+        ServicesAccept(vec!["blog/web".into()]),
         DeployReport(deploy::DeployReport::End {
             attempt: 7,
             fault: Some(deploy::DeployFailure::default()),
@@ -369,6 +371,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 29] {
             SecretsRollback(_) => "ProjectChange::SecretsRollback",
             Run(_) => "ProjectChange::Run",
             ServicesRecreate(_) => "ProjectChange::ServicesRecreate",
+            ServicesAccept(_) => "ProjectChange::ServicesAccept",
             PreviewsDue => "ProjectChange::PreviewsDue",
             PortsRetry => "ProjectChange::PortsRetry",
             LimitedReturn { .. } => "ProjectChange::LimitedReturn",

@@ -1,9 +1,10 @@
 //! Tests services without network, disk or real clocks: the rules of the state and the decisions of
 //! the plan, command by command.
 
+mod conditions;
 mod docker;
 mod events;
-mod failed_updates;
+pub mod failed_updates;
 pub mod hand_over;
 mod health;
 pub mod image_removal;

@@ -2,7 +2,10 @@
 
 use super::selection;
 use crate::{
-    cluster::{local_files::LocalFiles, rollout},
+    cluster::{
+        local_files::LocalFiles,
+        rollout::{self, Wait, scope},
+    },
     commands::{projects::plan, session::ClusterSession},
     folder::modules::Modules,
     terminal::{
@@ -50,7 +53,11 @@ pub async fn start(
 ) -> Result<Exit, Failure> {
     let names = selection::names(&selection::status(&mut session, typed, false).await?);
     let before = selection::status(&mut session, &[], false).await?;
-    let reply = selection::change(&mut session, &names, Change::ServicesStart).await?;
+    // The cluster starts only what a stopped service needs, and one of these may run.
+    let mut all = scope::with_needed(&before, &names);
+    all.retain(|name| !names.contains(name));
+    all.extend_from_slice(&names);
+    let reply = selection::change(&mut session, &all, Change::ServicesStart).await?;
     finish(session, &before, names, &reply, wait, "start").await
 }
 
@@ -107,7 +114,6 @@ pub async fn restart_as_declared(
         .services
         .retain(|service| !typed.is_empty() || service.schedule.is_empty() || service.stopped);
     let before = selection::status(&mut session, &[], false).await?;
-    let mut reply = v1::WriteReply::default();
     // In one change, or else a service that another one has started would be restarted.
     let stopped: Vec<String> = status
         .services
@@ -115,18 +121,17 @@ pub async fn restart_as_declared(
         .filter(|service| service.stopped)
         .map(|service| service.name.clone())
         .collect();
-    for v1::Service { name, .. } in status.services.iter().filter(|service| !service.stopped) {
-        let written =
-            session.client.write(Op::ServiceRestart(v1::ServiceName { name: name.clone() })).await;
-        reply = written.map_err(|e| e.failure(format!("cannot restart service `{name}`")))?;
-    }
-    if !stopped.is_empty() {
-        reply = selection::change(&mut session, &stopped, Change::ServicesStart).await?;
-    }
+    let running = status.services.iter().filter(|service| !service.stopped);
+    let writes = running
+        .map(|service| Op::ServiceRestart(v1::ServiceName { name: service.name.clone() }))
+        .chain(selection::writes(&stopped, Change::ServicesStart));
+    let cannot = format!("cannot restart service `{}`", selection::names(&status).join("`, `"));
+    let reply = session.client.write_all(writes.collect()).await.map_err(|e| e.failure(cannot))?;
     finish(session, &before, selection::names(&status), &reply, wait, "restart").await
 }
 
-/// Waits for these services, and for those that start or restart with them.
+/// Waits for these services, for those that start or restart with them, and for those that they
+/// need.
 async fn finish(
     mut session: ClusterSession,
     before: &v1::Status,
@@ -138,7 +143,8 @@ async fn finish(
     if names.is_empty() {
         return Err(selection::none());
     }
-    let status = selection::status(&mut session, &[], false).await?;
+    let status =
+        session.client.status(false).await.map_err(|e| e.failure("cannot list the services"))?;
     let progress = Progress::new(session.out);
     let was_stopped = |name: &String| {
         before.services.iter().any(|service| service.name == *name && service.stopped)
@@ -151,11 +157,20 @@ async fn finish(
             .map(|service| service.name.clone())
             .filter(was_stopped),
     );
-    names.extend(rollout::restarted_with(&status, &names));
+    names.extend(scope::restarted_with(&status, &names));
     names.sort();
     names.dedup();
     if wait {
-        rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;
+        let is_restarted = |name: &String| {
+            names.contains(name)
+                && scope::find(&status, name).is_some_and(|now| scope::has_changed(now, before))
+        };
+        let (changed, unchanged) =
+            scope::with_needed(&status, &names).into_iter().partition(is_restarted);
+        // A mere restart leaves the services alone that it does not name.
+        let retries = !names.iter().all(is_restarted);
+        let wait = Wait { changed, unchanged, retries, ..Wait::default() };
+        rollout::until_settled(&mut session.client, &wait, |words| progress.line(words)).await?;
     }
     session
         .changed(reply, format!("{verb}{} {}", if wait { "ed" } else { "ing" }, names.join(", ")))

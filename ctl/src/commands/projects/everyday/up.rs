@@ -9,18 +9,21 @@ use crate::{
     },
     cluster::{rollout, status_watch::StatusWatch},
     commands::{
-        projects::{apply, apply::ApplyStyle},
+        projects::{apply, apply::ApplyStyle, plan},
         session::ClusterSession,
     },
     folder::{context::Context, modules::Modules},
-    render::plan::is_weighty,
+    render::plan::{is_weighty, service as service_of},
     terminal::{
         message::{Exit, Failure},
         out::Out,
         progress::Progress,
     },
 };
-use disco_model::projects::project::ProjectName;
+use disco_model::{
+    projects::project::ProjectName,
+    services::condition::{Cause, Reason},
+};
 use futures_lite::FutureExt as _;
 use proto::{
     Spawner,
@@ -63,11 +66,14 @@ pub async fn run(
     }
     let project = session.project()?;
     let before = selection::status(&mut session, &[], false).await?;
-    let modules = modules(&session, &wish, &before)?;
+    let modules = modules(&mut session, &wish, &before).await?;
     // As with `disco bootstrap`, the first services of a cluster need no question.
     let is_empty = is_new && before.projects.iter().all(|project| project.version == 0);
     let asks = if wish.removes_orphans { apply::loses_data } else { is_weighty };
+    let typed =
+        wish.services.iter().map(|name| modules.service(name)).collect::<Result<Vec<_>, _>>()?;
     let manner = ApplyStyle {
+        named: Some(typed).filter(|names| !names.is_empty()),
         asks: if is_empty { |_| false } else { asks },
         retries: true,
         ..ApplyStyle::default()
@@ -96,25 +102,37 @@ pub async fn run(
             .filter(has_ended)
             .map(|service| service.name.clone())
             .collect();
+        let mut chosen = selection::names(&before);
+        chosen.retain(|name| modules.concerns(&project.short_name(name)));
+        let yes = wish.yes || is_empty;
+        let style = ApplyStyle { waits, ..manner };
+        let mut planned = apply::Apply::plan(&mut session, modules, style, yes).await?;
+        planned.ask(&mut session, yes).await?;
         selection::change(&mut session, &ended, Change::ServicesRemove).await?;
-        let applied = apply::run_with(
-            &mut session,
-            modules,
-            ApplyStyle { waits, ..manner },
-            wish.yes || is_empty,
-        )
-        .await?;
-        let status = rollout::until_loaded(&mut session.client, &project, applied.index).await?;
-        let is_chosen = |name: &str| applied.modules.concerns(&project.short_name(name));
-        let is_due = |service: &&v1::Service| {
-            is_chosen(&service.name) && wish.recreates && has_same_tasks(service, &before)
-        };
-        let due: Vec<String> =
-            status.services.iter().filter(is_due).map(|service| service.name.clone()).collect();
-        selection::change(&mut session, &due, Change::ServicesRecreate).await?;
-        if waits && !due.is_empty() {
+        let sent = planned.send(&mut session).await?;
+        let index = sent.index.unwrap_or_default();
+        // Before the wait, because a service may fail for the files in its container.
+        if wish.recreates {
+            let status = rollout::until_loaded(&mut session.client, &project, index).await?;
+            let due = status.services.iter().filter(|service| {
+                chosen.contains(&service.name) && has_same_tasks(service, &before)
+            });
+            let due: Vec<String> = due.map(|service| service.name.clone()).collect();
+            selection::change(&mut session, &due, Change::ServicesRecreate).await?;
+        }
+        let applied = planned.wait(&mut session, sent).await?;
+        if !waits {
             let progress = Progress::new(out);
-            rollout::until_rolled(&mut session.client, &due, |words| progress.line(words)).await?;
+            let status =
+                rollout::until_loaded(&mut session.client, &project, applied.index).await?;
+            let failed = rollout::scope::declared(&status, &project).filter(|service| {
+                chosen.contains(&service.name)
+                    && rollout::is_worth_a_retry(service)
+                    && !rollout::scope::has_changed(service, &before)
+                    && !ended.contains(&service.name)
+            });
+            let failed: Vec<String> = failed.map(|service| service.name.clone()).collect();
+            rollout::retry(&mut session.client, &failed, |words| progress.line(words)).await?;
         }
         Ok(applied.modules)
     };
@@ -163,8 +181,8 @@ pub async fn run(
 }
 
 /// The folder's modules, with the scope of this command. `before`: the project's services.
-fn modules(
-    session: &ClusterSession,
+async fn modules(
+    session: &mut ClusterSession,
     wish: &UpArgs,
     before: &v1::Status,
 ) -> Result<Modules, Failure> {
@@ -176,22 +194,40 @@ fn modules(
     let of_stacks = before.services.iter().filter(|service| modules.is_of_stack(&project, service));
     let existing: Vec<String> =
         of_stacks.map(|service| project.short_name(&service.name).into_owned()).collect();
-    if !wish.services.is_empty() {
-        let names = wish
+    modules.scope.keeps_images = wish.keeps_images;
+    let is_whole = wish.services.is_empty();
+    let removes_orphans = wish.removes_orphans || wish.yes && is_whole;
+    for name in existing.into_iter().filter(|name| !modules.needs.contains_key(name)) {
+        // Another call may have other files or profiles.
+        if modules.stack_services.contains_key(&name) || !removes_orphans {
+            modules.scope.stay.insert(name);
+        } else if !is_whole {
+            modules.scope.removed.insert(name);
+        }
+    }
+    if !is_whole {
+        let mut names = wish
             .services
             .iter()
             .chain(&wish.exit_code_from)
             .map(|name| modules.service(name))
             .collect::<Result<Vec<_>, _>>()?;
+        // Only the cluster runs cluster.js, and so knows what its services need.
+        if !wish.no_deps && names.iter().any(|name| !modules.needs.contains_key(name)) {
+            names = plan::with_dependencies(session, &modules, names).await?;
+        }
         modules.choose(names, !wish.no_deps);
     }
-    modules.scope.keeps_images = wish.keeps_images;
-    for name in
-        existing.into_iter().filter(|name| !modules.needs.contains_key(name)).collect::<Vec<_>>()
-    {
-        // Another call may have other files or profiles.
-        if modules.stack_services.contains_key(&name) || !(wish.removes_orphans || wish.yes) {
-            modules.scope.stay.insert(name);
+    if !modules.scope.removed.is_empty() {
+        // An earlier release would keep them, perhaps beside their successors on one volume.
+        let planned =
+            plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
+        if !planned.changes.iter().any(|change| change.sign == "-" && service_of(change).is_some())
+        {
+            return Err(Failure::negative(
+                "this cluster cannot remove orphans beside named services",
+            )
+            .hint("run `disco up --remove-orphans` without names"));
         }
     }
     for orphan in
@@ -233,23 +269,30 @@ async fn until_one_ends(
             .await
             .map_err(|e| e.failure("cannot see whether the services have ended"))?;
         let mut codes = Vec::new();
-        for service in status.services.iter().filter(|service| project.owns(&service.name)) {
+        let mut failure = None;
+        for service in rollout::scope::declared(status, project) {
             let name = project.short_name(&service.name);
-            let newest = service.tasks.iter().filter(|task| {
-                task.version == service.version && ["exited", "failed"].contains(&&*task.state)
-            });
+            let newest = service
+                .tasks
+                .iter()
+                .filter(|task| task.version == service.version && task.has_ended());
             let code = newest
                 .filter_map(|task| task.exit_code.or(task.exit_signal.map(|signal| 128 + signal)))
                 .max();
             let counts = named
                 .as_ref()
                 .map_or(modules.concerns(&name) && !is_job(&name), |named| *named == name);
-            match code {
-                Some(code) if counts => codes.push(code),
-                _ if service.roll == "stopped" && modules.concerns(&name) => {
-                    async_io::Timer::after(LAST_LINES).await;
-                    return Err(Failure::negative(format!("service {name} does not run"))
-                        .because(service.roll_problem.clone()));
+            // The failure of a job shows in the services that need it.
+            let has_not_started = |cause: &Cause| {
+                cause.reason == Reason::UpdateStopped && modules.concerns(&name) && !is_job(&name)
+            };
+            match (code, service.condition().trouble()) {
+                (Some(code), _) if counts => codes.push(code),
+                (_, Some(cause)) if counts || has_not_started(cause) => {
+                    failure = Some(
+                        Failure::negative(format!("service {name} does not run"))
+                            .because(&cause.message),
+                    );
                 }
                 _ => {}
             }
@@ -258,6 +301,10 @@ async fn until_one_ends(
         if let Some(code) = codes.into_iter().max() {
             async_io::Timer::after(LAST_LINES).await;
             return Ok(Exit::Program(code as u8));
+        }
+        if let Some(failure) = failure {
+            async_io::Timer::after(LAST_LINES).await;
+            return Err(failure);
         }
     }
 }

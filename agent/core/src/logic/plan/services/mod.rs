@@ -1,5 +1,7 @@
 //! Services and their tasks: images, placement, health and updates.
 
+pub(super) mod conditions;
+pub(super) mod crash_loops;
 pub(super) mod failed_starts;
 pub(super) mod gauges;
 pub(super) mod images;
@@ -12,3 +14,4 @@ pub(super) mod replica_range;
 pub(super) mod rollout;
 pub(super) mod schedules;
 pub(super) mod task_status;
+pub(super) mod unconfirmed_tasks;

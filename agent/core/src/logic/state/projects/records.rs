@@ -189,12 +189,18 @@ impl State {
                 self.with_services(project, &names, State::start_services)
             }
             ProjectChange::ServicesRemove(names) => {
-                self.with_services(project, &names, State::remove_services)
+                self.with_services(project, &names, |state, names| {
+                    names.iter().for_each(|name| state.blame_versions(name));
+                    state.remove_services(names);
+                })
             }
             ProjectChange::ServicesRecreate(names) => {
                 self.with_services(project, &names, State::recreate_services)
             }
             ProjectChange::Run(run) => self.run_as_planned(project, index, *run),
+            ProjectChange::ServicesAccept(names) => {
+                self.with_services(project, &names, State::accept_closed_ports)
+            }
             ProjectChange::PortsRetry => self.ports_retry(project),
             ProjectChange::PreviewsDue => self.update_previews(),
             ProjectChange::Remove => {

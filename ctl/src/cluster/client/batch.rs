@@ -1,0 +1,49 @@
+//! Sends the writes of one command together, so that a refusal has changed nothing.
+
+use super::{CallError, Client, projects::explained};
+use proto::v1::{self, write_request::Op};
+
+impl Client {
+    /// The cluster applies all of these writes in order, or none. `WriteBatch` in disco.proto says
+    /// which writes it takes.
+    pub async fn write_all(&mut self, ops: Vec<Op>) -> Result<v1::WriteReply, CallError> {
+        if ops.len() > 1 {
+            match self.write(Op::Batch(batch(&ops))).await.map_err(explained) {
+                Err(CallError::Refused { coded, .. }) if coded.code == "too_old" => {}
+                answer => return answer,
+            }
+        }
+        self.write_each(ops).await
+    }
+
+    /// Fails if the cluster would refuse one of these writes, and changes nothing. It is for a
+    /// command that must wait between them. An earlier release cannot tell.
+    pub async fn check_all(&mut self, ops: &[Op]) -> Result<(), CallError> {
+        match self.write(Op::DryRun(batch(ops))).await.map_err(explained) {
+            Err(CallError::Refused { coded, .. }) if coded.code == "too_old" => Ok(()),
+            answer => answer.map(drop),
+        }
+    }
+
+    /// Several writes come here only for 88f832cc and earlier releases, and until an upgrade from
+    /// them is finished.
+    async fn write_each(&mut self, ops: Vec<Op>) -> Result<v1::WriteReply, CallError> {
+        // Give up a node's data only if that is what keeps the node.
+        if let [_, .., removal @ Op::NodeRemove(_)] = &ops[..] {
+            match self.write(removal.clone()).await {
+                Err(CallError::Refused { coded, .. }) if coded.code == "has_volumes" => {}
+                answer => return answer,
+            }
+        }
+        let mut reply = v1::WriteReply::default();
+        for op in ops {
+            reply = self.write(op).await.map_err(explained)?;
+        }
+        Ok(reply)
+    }
+}
+
+fn batch(ops: &[Op]) -> v1::WriteBatch {
+    let part = |op: &Op| v1::WriteRequest { op: Some(op.clone()), ..Default::default() };
+    v1::WriteBatch { writes: ops.iter().map(part).collect() }
+}
