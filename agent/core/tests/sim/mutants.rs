@@ -167,6 +167,10 @@ mutants! {
     RestartedMirrorCounts "restarted-mirror-counts" mirrors,
     // After a reboot, a writer acts as if it had only lost its link.
     RestartedWriterGoesOn "restarted-writer-goes-on" mirrors,
+    // A mirror reports the end of a resync that is not on its disk.
+    InStepWithoutFlush "in-step-without-flush" mirrors,
+    // After a power cut, a mirror gets only the blocks that DRBD has not counted as copied.
+    ResyncOutlastsPowerCut "resync-outlasts-power-cut" mirrors,
     // The runtime reports a program as healthy as soon as it runs.
     HealthyTooEarly "healthy-too-early" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
     // A service waits only for another service to start, although it should wait for that service

@@ -277,7 +277,8 @@ pub enum MirrorDisk {
     Missing,
     #[n(1)]
     Failed,
-    /// A resync has begun and not ended, so the file has no usable file system.
+    /// A resync has begun, and has not ended or not reached the disk. So the file has no usable
+    /// file system.
     #[n(2)]
     Inconsistent,
     #[n(3)]
@@ -297,6 +298,12 @@ impl MirrorStatus {
 
     pub fn may_write(&self) -> bool {
         self.is_primary && !self.is_frozen && self.disk != MirrorDisk::Failed
+    }
+
+    /// Whether DRBD's record of the blocks that this mirror lacks is true. DRBD counts a block as
+    /// copied before it is on the disk, so a resync may go on only in the attachment that began it.
+    pub fn knows_missing_blocks(&self, pairing: u64) -> bool {
+        self.pairing == pairing && (self.is_whole() || self.attachment.is_some())
     }
 
     /// Whether the node's file has a usable file system, however old.

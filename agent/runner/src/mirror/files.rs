@@ -2,7 +2,10 @@
 //! the leader's orders.
 
 use crate::storage::paths::{MIRROR, SPARE, beside, remove};
-use disco_model::{base::units, volumes::mirror::MirrorDisk};
+use disco_model::{
+    base::{codec, units},
+    volumes::mirror::MirrorDisk,
+};
 use disco_os::{free_space, process::sync_folder_of};
 use rustix::{
     fs::{FallocateFlags, fallocate},
@@ -16,6 +19,7 @@ use std::{
 };
 
 /// The offsets and values are those of `struct meta_data_on_disk` in the kernel's `drbd_main.c`.
+const UUIDS_AT: u64 = 8;
 const FLAGS_AT: u64 = 56;
 const CONSISTENT: u32 = 1;
 const ACTIVITY_LOG_CLEAN: u32 = 128;
@@ -29,21 +33,26 @@ pub(super) struct Note {
     pub turn: u64,
     pub pairing: u64,
     pub steps: u64,
+    /// Set from a `Listen` until its resync is on the disk: the [`generation`] of the last flush.
+    pub flushed: Option<u64>,
 }
 
 impl Note {
     pub(super) fn open(volume: &Path, number: u64) -> io::Result<Note> {
         let file = private().open(volume.with_file_name(format!(".{number}.turn")))?;
         file.try_lock().map_err(|_| io::Error::other("an earlier step has not ended yet"))?;
-        let mut words = [[0; 8]; 3];
+        let mut words = [[0; 8]; 5];
         file.read_at(words.as_flattened_mut(), 0)?;
-        let [turn, pairing, steps] = words.map(u64::from_le_bytes);
-        Ok(Note { file, turn, pairing, steps })
+        let [turn, pairing, steps, generation, at_step] = words.map(u64::from_le_bytes);
+        // Release 88f832cc writes only the first three words, so a step of it outdates the others.
+        let flushed = (generation != 0 && at_step == steps).then_some(generation);
+        Ok(Note { file, turn, pairing, steps, flushed })
     }
 
     /// In place, so that a full disk does not prevent it.
     pub(super) fn write(&self) -> io::Result<()> {
-        let words = [self.turn, self.pairing, self.steps].map(u64::to_le_bytes);
+        let words = [self.turn, self.pairing, self.steps, self.flushed.unwrap_or(0), self.steps]
+            .map(u64::to_le_bytes);
         self.file.write_all_at(words.as_flattened(), 0)?;
         self.file.sync_data()
     }
@@ -83,7 +92,7 @@ pub(super) fn reset_metadata(volume: &Path, bytes: u64) -> io::Result<()> {
     let file = private().open(&new)?;
     // From `flags` on: the places of the activity log and the bitmap, as drbdmeta makes them.
     let fields = [ACTIVITY_LOG_CLEAN, MAGIC, (length / 512) as u32, 8, 257, 72, 4096, 0, 1, 8];
-    file.write_all_at(&JUST_CREATED.to_be_bytes(), 8)?;
+    file.write_all_at(&JUST_CREATED.to_be_bytes(), UUIDS_AT)?;
     file.write_all_at(fields.map(u32::to_be_bytes).as_flattened(), FLAGS_AT)?;
     file.sync_all()?;
     fs::rename(new, beside(volume, MIRROR))?;
@@ -99,17 +108,54 @@ pub(super) fn clean_metadata(volume: &Path) -> io::Result<()> {
 }
 
 /// The state of a file that is not attached.
-pub(super) fn disk(volume: &Path) -> io::Result<MirrorDisk> {
-    match File::open(beside(volume, MIRROR)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(MirrorDisk::Missing),
-        file => Ok(match flags(&file?)? & CONSISTENT != 0 && volume.is_file() {
-            true => MirrorDisk::Consistent,
-            false => MirrorDisk::Inconsistent,
-        }),
-    }
+pub(super) fn disk(volume: &Path, note: &Note) -> io::Result<MirrorDisk> {
+    let metadata = match File::open(beside(volume, MIRROR)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(MirrorDisk::Missing),
+        metadata => metadata?,
+    };
+    // DRBD may have noted the end of a resync whose blocks a power cut has taken.
+    let is_flushed = note.flushed.is_none() || note.flushed == Some(generation(volume)?);
+    let is_whole = flags(&metadata)? & CONSISTENT != 0 && is_flushed && volume.is_file();
+    Ok(if is_whole { MirrorDisk::Consistent } else { MirrorDisk::Inconsistent })
+}
+
+/// A number that changes with each resync, because that gives the data new UUIDs.
+pub(super) fn generation(volume: &Path) -> io::Result<u64> {
+    let mut uuids = [[0; 8]; 4];
+    File::open(beside(volume, MIRROR))?.read_exact_at(uuids.as_flattened_mut(), UUIDS_AT)?;
+    // The lowest bit is the node's role.
+    Ok(codec::fingerprint_of(&uuids.map(|uuid| u64::from_be_bytes(uuid) >> 1)))
 }
 
 fn flags(metadata: &File) -> io::Result<u32> {
     let mut flags = [0; 4];
     metadata.read_exact_at(&mut flags, FLAGS_AT).map(|()| u32::from_be_bytes(flags))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_whole_unless_a_resync_has_followed_its_last_flush() -> io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let volume = folder.path().join("db.1");
+        fs::write(&volume, [])?;
+        let metadata = private().open(beside(&volume, MIRROR))?;
+        metadata.write_all_at(&CONSISTENT.to_be_bytes(), FLAGS_AT)?;
+        let mut note = Note::open(&volume, 1)?;
+        note.flushed = Some(generation(&volume)?);
+        note.write()?;
+        note.file.unlock()?;
+        let after_reboot = || {
+            let note = Note::open(&volume, 1)?;
+            note.file.unlock().and_then(|()| disk(&volume, &note))
+        };
+        assert_eq!(after_reboot()?, MirrorDisk::Consistent, "it has only listened");
+        metadata.write_all_at(&6_u64.to_be_bytes(), UUIDS_AT)?;
+        assert_eq!(after_reboot()?, MirrorDisk::Inconsistent);
+        note.file.write_all_at(&1_u64.to_le_bytes(), 16)?;
+        assert_eq!(after_reboot()?, MirrorDisk::Consistent, "an older runner has taken a step");
+        Ok(())
+    }
 }

@@ -32,6 +32,7 @@ use files::Note;
 use std::{
     fs::{self, DirBuilder, File},
     io::{self, ErrorKind},
+    mem,
     os::unix::{ffi::OsStrExt, fs::DirBuilderExt},
     path::{Path, PathBuf},
     thread,
@@ -88,7 +89,9 @@ pub(crate) fn carry_out(
     let note = Note::open(&path, order.number)?;
     let prefix = format!("{}{}-{}-", prefix_of(runner), node.cluster, order.number);
     let mut work = Work { runner, path, prefix, order, note, kill };
-    let done = work.take_step(daemon);
+    // A node whose disk fails must still be able to stop.
+    let flushed = work.flush_resync();
+    let done = work.take_step(daemon).and(flushed);
     Ok(MirrorAnswer { status: work.status()?, failure: done.err().map(|error| error.to_string()) })
 }
 
@@ -108,11 +111,14 @@ impl Work<'_> {
 
     fn status(&self) -> io::Result<MirrorStatus> {
         let status = match self.resource()? {
-            Some(Resource { name, status, .. }) => {
+            Some(Resource { name, mut status, .. }) => {
+                if status.link == MirrorLink::Connected && self.note.flushed.is_some() {
+                    status.link = MirrorLink::Syncing;
+                }
                 MirrorStatus { attachment: name[self.prefix.len()..].parse().ok(), ..status }
             }
             None => MirrorStatus {
-                disk: files::disk(&self.path)?,
+                disk: files::disk(&self.path, &self.note)?,
                 lacks_file: !self.path.try_exists()?,
                 ..MirrorStatus::default()
             },
@@ -122,6 +128,37 @@ impl Work<'_> {
 
     fn steps(&self) -> io::Result<u64> {
         Ok(codec::fingerprint_of(&(process::boot()?, self.note.steps)))
+    }
+
+    /// DRBD ends a resync without a flush, and a file system may forget new blocks until its next
+    /// journal commit. So a mirror reports `Connected` only after this.
+    fn flush_resync(&mut self) -> io::Result<()> {
+        if self.note.flushed.is_none() {
+            return Ok(());
+        }
+        // Read first, so that it is not newer than what the flush covers.
+        let generation = files::generation(&self.path);
+        let Some(resource) = self.resource()?.filter(|one| one.status.is_whole()) else {
+            return Ok(());
+        };
+        let flushed = match resource.status.link {
+            MirrorLink::Syncing => return Ok(()),
+            MirrorLink::Connected => None,
+            // The writer may have died just after the resync, and then this is the only copy.
+            MirrorLink::StandAlone | MirrorLink::Unconnected => Some(generation?),
+        };
+        if flushed == self.note.flushed { Ok(()) } else { self.flush(flushed) }
+    }
+
+    /// Brings the attached file to the disk, and then sets `Note::flushed`.
+    fn flush(&mut self, flushed: Option<u64>) -> io::Result<()> {
+        if let Err(error) = File::open(&self.path)?.sync_all() {
+            // A second attempt would succeed, without the blocks.
+            self.attached()?.fail_disk()?;
+            return Err(error);
+        }
+        let before = mem::replace(&mut self.note.flushed, flushed);
+        self.note.write().inspect_err(|_| self.note.flushed = before)
     }
 
     fn take_step(&mut self, daemon: (String, (u32, u32))) -> io::Result<()> {
@@ -144,7 +181,11 @@ impl Work<'_> {
         match order.step {
             Look => Ok(()),
             Adopt | Create | Write => self.write(status),
-            Listen => self.listen(status).and_then(|()| self.connect(daemon)),
+            Listen => {
+                self.listen(status)?;
+                self.flush(Some(files::generation(&self.path)?))?;
+                self.connect(daemon)
+            }
             Connect => files::reserve(path, order.bytes).and_then(|()| self.connect(daemon)),
             Disconnect => {
                 resource.map_or(Ok(()), |one| one.disconnect())?;
@@ -178,7 +219,7 @@ impl Work<'_> {
         )
     }
 
-    fn write(&self, status: MirrorStatus) -> io::Result<()> {
+    fn write(&mut self, status: MirrorStatus) -> io::Result<()> {
         let (path, order) = (&self.path, self.order);
         let is_first = order.step != MirrorStep::Write;
         if !status.is_whole() && !is_first || !path.exists() && order.step != MirrorStep::Create {
@@ -197,6 +238,9 @@ impl Work<'_> {
             }
             self.attach()?;
         }
+        if self.note.flushed.is_some() {
+            self.flush(None)?;
+        }
         if !status.is_primary {
             self.attached()?.promote()?;
         }
@@ -205,8 +249,7 @@ impl Work<'_> {
     }
 
     fn listen(&self, status: MirrorStatus) -> io::Result<()> {
-        let is_known =
-            self.note.pairing == self.order.pairing && status.disk != MirrorDisk::Missing;
+        let is_known = status.knows_missing_blocks(self.order.pairing);
         match self.resource()? {
             Some(resource) if is_known => return resource.disconnect(),
             Some(resource) => detach(self.runner, &resource, self.kill)?,

@@ -39,6 +39,10 @@ pub struct Device {
     notices_at: Option<u64>,
     /// Whether its file was whole before the disk failed.
     was_whole: bool,
+    /// Blocks of a resync are not on the disk yet.
+    is_unflushed: bool,
+    /// It lacks blocks that DRBD counts as copied, until it gets new metadata.
+    has_holes: bool,
     /// Its files were deleted behind the node's back.
     is_wiped: bool,
     /// For a mutant: its first attachment as a mirror.
@@ -77,6 +81,7 @@ impl Device {
             self.status.is_whole() || self.status.disk == MirrorDisk::Failed && self.was_whole;
         let disk = match self.status.disk {
             MirrorDisk::Missing => MirrorDisk::Missing,
+            _ if self.is_unflushed => MirrorDisk::Inconsistent,
             _ if is_whole => MirrorDisk::Consistent,
             _ => MirrorDisk::Inconsistent,
         };
@@ -159,6 +164,9 @@ impl World {
     /// Simulates `disco_runner::mirror::carry_out`.
     fn carry_out_mirror(&mut self, host: usize, order: &MirrorOrder) -> MirrorAnswer {
         let number = order.number;
+        let flushes = self.mutant != Some(Mutant::InStepWithoutFlush);
+        let device = self.device(number, host);
+        device.is_unflushed &= !(flushes && device.status.is_whole());
         let before = self.reported(number, host);
         let ignores_turns = self.mutant == Some(Mutant::LateMirrorOrderCounts);
         let device = self.device(number, host);
@@ -191,11 +199,14 @@ impl World {
         if matches!(order.step, Detach | Delete) && self.device(number, host).status.is_primary {
             self.kill_writers(number, host);
         }
+        let resumes = self.mutant == Some(Mutant::ResyncOutlastsPowerCut);
         let device = self.device(number, host);
         match order.step {
             Look | Disconnect => {}
             Adopt | Create | Write => {
                 if order.step != Write {
+                    device.is_unflushed = false;
+                    device.has_holes = false;
                     (device.status.disk, device.has_all) = (MirrorDisk::Consistent, true);
                 }
                 if !device.status.is_whole() {
@@ -206,9 +217,8 @@ impl World {
                 device.status.disk = MirrorDisk::UpToDate;
             }
             Listen => {
-                if device.status.pairing != order.pairing
-                    || device.status.disk == MirrorDisk::Missing
-                {
+                if !device.status.knows_missing_blocks(order.pairing) {
+                    device.has_holes &= resumes;
                     device.detach();
                     (device.status.disk, device.has_all) = (MirrorDisk::Inconsistent, false);
                 }
@@ -254,6 +264,7 @@ impl World {
             device.listens = None;
         }
         let target = self.device(number, mirror);
+        target.is_unflushed = true;
         (target.status.disk, target.has_all) = (MirrorDisk::Inconsistent, false);
     }
 
@@ -302,7 +313,8 @@ impl World {
                     let side = self.device(number, one);
                     (side.status.link, side.status.disk) =
                         (MirrorLink::Connected, MirrorDisk::UpToDate);
-                    (side.status.is_peer_up_to_date, side.has_all) = (true, device.has_all);
+                    side.status.is_peer_up_to_date = true;
+                    side.has_all = device.has_all && !side.has_holes;
                 }
             }
             if self.mutant == Some(Mutant::KernelConnectsAgain) {
@@ -345,6 +357,10 @@ impl World {
                 is_old || !is_eligible || self.device(number, host).has_all,
                 "violation: n{host} counts as in step with volume {number}, but lacks writes"
             );
+            assert!(
+                is_old || !is_eligible || !self.device(number, host).is_unflushed,
+                "violation: n{host} counts as in step with volume {number} before a flush"
+            );
         }
     }
 
@@ -378,7 +394,7 @@ impl World {
     }
 
     /// The machine loses its power. A mirror's disk may then lack the last writes, unless it has
-    /// been flushed at a `Disconnect`.
+    /// been flushed at a `Disconnect`. DRBD sends those again, but not the lost blocks of a resync.
     pub fn kernel_ends(&mut self, host: usize) {
         for (number, _) in self.drbd.keys().copied().filter(|key| key.1 == host).collect::<Vec<_>>()
         {
@@ -388,6 +404,7 @@ impl World {
             self.cut_link(number, host, MirrorLink::StandAlone);
             let device = self.device(number, host);
             device.has_all &= before.is_primary || before.link == MirrorLink::StandAlone;
+            device.has_holes |= device.is_unflushed;
             device.steps += 1;
             device.detach();
             (device.status.is_primary, device.status.is_frozen) = (keeps_role, keeps_role);

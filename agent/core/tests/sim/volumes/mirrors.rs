@@ -73,12 +73,13 @@ pub fn play_in(world: &mut World) {
     apply(world, 2, 1);
     for _ in 0..ROUNDS {
         let (writer, mirror) = at_rest(world);
-        match world.rng.below(11) {
+        match world.rng.below(13) {
             0 | 1 => one_fault(world, writer, mirror),
             2 => stale_mirror(world, writer, mirror),
             3 => disk_fails(world, writer, mirror),
             4 => lone_disk_fails(world, writer, mirror),
             5 => writer_is_wiped(world, writer, mirror),
+            6 | 7 => power_cut_in_resync(world, mirror),
             _ => many_faults(world, writer, mirror),
         }
         heal(world);
@@ -238,6 +239,15 @@ fn stale_mirror(world: &mut World, writer: usize, mirror: usize) {
     switch_off(world, writer);
     world.network.heal();
     must_wait(world);
+}
+
+/// The mirror loses its power during a resync, or just after it.
+fn power_cut_in_resync(world: &mut World, mirror: usize) {
+    let key = (numbers(world).expect("they are in step")[0], mirror);
+    world.cut_link(key.0, mirror, MirrorLink::Unconnected);
+    until(world, "no resync begins", |world| world.drbd[&key].peer.is_some());
+    wait(world, 0, 3_000);
+    switch_off(world, mirror);
 }
 
 /// The machine may restart before the leader has heard of its disk.

@@ -8,6 +8,8 @@
 //! 5. Nodes connect only while the mirror is not in step, because a resync spoils it meanwhile.
 //! 6. A mirror that has attached its file again is not in step, whatever DRBD says.
 //! 7. A writer that has restarted or lost its disk yields to a mirror that may be in step.
+//! 8. A resync counts only when it is on the mirror's disk. If the mirror restarts before that, all
+//!    blocks are compared. The runner sees to this.
 //!
 //! So the writer has every acknowledged write, or else the mirror has them and may take over.
 
