@@ -1,7 +1,10 @@
 //! Waits until the mirrors of volumes are in step.
 
 use super::{client::Client, status_watch::StatusWatch};
-use crate::{render::volumes, terminal::message::Failure};
+use crate::{
+    render::volumes,
+    terminal::{message::Failure, out::Out},
+};
 use disco_model::volumes::mirror::MirrorState;
 use proto::v1;
 use std::time::{Duration, Instant};
@@ -17,6 +20,15 @@ pub fn is_in(volume: &v1::Volume, state: MirrorState) -> bool {
 /// Whether the volume is mirrored, and this node is its writer or its mirror.
 pub fn is_on(volume: &v1::Volume, node: &str) -> bool {
     volume.mirror.as_ref().is_some_and(|mirror| mirror.node == node || volume.node == node)
+}
+
+/// Warns of each volume for which `counts` is true, if its mirror cannot begin.
+pub fn warn_of_postponed(out: Out, status: &v1::Status, counts: impl Fn(&str) -> bool) {
+    for volume in status.volumes.iter().filter(|volume| counts(&volume.name)) {
+        if let Some(v1::Mirror { postponed: true, why, .. }) = &volume.mirror {
+            out.say(format!("warning: volume {} has no mirror: {why}", volume.name));
+        }
+    }
 }
 
 /// Why a mirrored volume of this service takes no writes.

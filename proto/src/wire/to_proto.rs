@@ -206,12 +206,18 @@ pub fn status(view: StatusView) -> v1::Status {
     let first = view.projects.first().cloned().unwrap_or_default();
     let places: BTreeMap<_, _> =
         view.nodes.iter().map(|node| (node.id, (node.state, node.address.clone()))).collect();
+    let has_mirrors = view.volumes.iter().any(|volume| volume.mirror.is_some());
     let shown = |record: NodeRecord| {
         let why = view.unreachable.get(&record.id);
         let old_processes =
             view.old_processes.get(&record.id).map(|all| old_processes(all)).unwrap_or_default();
+        let lack = if has_mirrors {
+            disco_model::volumes::mirror::check_support(&record).err()
+        } else {
+            None
+        };
         let node = node(record, leader, &voters, &view.wrong_clocks, &view.task_users);
-        with_reach(v1::Node { old_processes, ..node }, why)
+        with_reach(v1::Node { old_processes, cannot_mirror: lack.unwrap_or_default(), ..node }, why)
     };
     v1::Status {
         seeds: view.seeds,
@@ -307,6 +313,7 @@ fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
             state: mirror.state.as_str().into(),
             percent: mirror.percent.map(u32::from),
             why: mirror.why,
+            postponed: mirror.is_postponed,
             behind_since_ms: mirror.behind_since_ms.unwrap_or_default(),
         }),
         ..Default::default()
@@ -709,6 +716,7 @@ fn node(
             .find(|clock| clock.node == record.id)
             .map_or(0, |clock| clock.ahead_ms),
         old_processes: Vec::new(),
+        cannot_mirror: String::new(),
         task_users: task_users.get(&record.id).copied().unwrap_or_default().as_str().into(),
         id: record.id.to_string(),
         name: record.name,

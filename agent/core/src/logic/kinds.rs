@@ -120,3 +120,6 @@ pub(crate) const SCOPES: u32 = 9;
 pub(crate) const POLL_SIGNALS: u32 = 9;
 /// Volumes can have mirrors, and nodes say whether they can keep them.
 pub(crate) const MIRRORS: u32 = 9;
+
+/// No service stops for a mirror until two nodes have loaded the module.
+pub(crate) const POSTPONED_MIRRORS: u32 = 10;

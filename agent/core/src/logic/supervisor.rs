@@ -71,6 +71,7 @@ impl TaskSupervisor {
     /// Sets all orders of this node. Earlier orders that are not among them no longer apply.
     pub fn set_orders(&mut self, orders: impl IntoIterator<Item = TaskOrder>) {
         self.orders = orders.into_iter().map(|order| (order.number, order)).collect();
+        let had_lease = self.lease_due().is_some();
         for (number, order) in &self.orders {
             if let Some(entry) = self.entries.get_mut(number) {
                 // A task that must stop keeps the stop settings that it was started with.
@@ -80,6 +81,11 @@ impl TaskSupervisor {
                     entry.order.wanted = false;
                 }
             }
+        }
+        // A running task gets a lease when `mirrors` is declared. What is left of the lease of
+        // earlier tasks would stop it at once.
+        if !had_lease && self.lease_due().is_some() {
+            self.lease = HeldLease::default();
         }
     }
 

@@ -7,10 +7,12 @@
 
 use crate::{
     base::{codec, ids::NodeId},
+    cluster::node::NodeRecord,
+    machines::node_image::is_volunteer,
     projects::secret::SecretValue,
     services::container::Image,
 };
-use alloc::{string::String, vec::Vec};
+use alloc::{format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// The lease of a task with a mirrored volume: the mirror takes over after this long.
@@ -22,6 +24,7 @@ pub const MIRROR_LISTENS_MS: u64 = 20_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum MirrorSupport {
+    /// It has the module. Whether that loads shows only when a volume needs it.
     #[n(0)]
     Ready,
     #[n(1)]
@@ -31,6 +34,26 @@ pub enum MirrorSupport {
     /// The module is loaded, but in another version, for other software, or outside a container.
     #[n(3)]
     Unusable,
+}
+
+/// # Errors
+/// What the node lacks to be a writer or a mirror, for the user.
+pub fn check_support(node: &NodeRecord) -> Result<(), String> {
+    let name = &node.name;
+    match node.offer().mirrors {
+        // Its owner could read the data, and change it on the other node.
+        _ if is_volunteer(node) => Err(format!("{name} is a volunteer's node")),
+        Some(MirrorSupport::Ready) => Ok(()),
+        Some(MirrorSupport::LacksRoot) => Err(format!("{name} runs without root")),
+        Some(MirrorSupport::LacksModule) => {
+            Err(format!("the kernel of {name} lacks the module `drbd`"))
+        }
+        Some(MirrorSupport::Unusable) => Err(format!(
+            "{name} cannot use its module `drbd`: it is not version 8.4, other software has \
+                 loaded it, or the node is in a container"
+        )),
+        None => Err(format!("{name} has not said yet whether it has the module `drbd`")),
+    }
 }
 
 /// The mirror of a volume, in the replicated state.
@@ -96,6 +119,9 @@ pub enum MirrorStage {
     /// The record stays for its turn, and for `former`.
     #[n(3)]
     Off,
+    /// The volume is an ordinary one, until two nodes have loaded the module.
+    #[n(4)]
+    Postponed,
 }
 
 /// A change of mirrors, in the log.
@@ -126,6 +152,24 @@ pub enum MirrorChange {
     /// This former mirror has deleted its files.
     #[n(8)]
     Deleted(#[n(0)] NodeId),
+    /// The module has loaded on two nodes, so the services restart for a postponed mirror.
+    #[n(9)]
+    Loaded,
+    /// The module does not load on the writer.
+    #[n(10)]
+    Postpone,
+}
+
+impl MirrorChange {
+    /// See `Command::kind`.
+    pub(crate) fn kind(&self) -> u32 {
+        use MirrorChange::*;
+        match self {
+            Alone(_) | InStep(_) | Takeover | Started | Ended | Assign(_) | Yield | Doubt
+            | Deleted(_) => 9,
+            Loaded | Postpone => 10,
+        }
+    }
 }
 
 /// What the leader asks of a node.
@@ -201,6 +245,9 @@ pub enum MirrorStep {
     /// Like `Detach`, and delete the file.
     #[n(10)]
     Delete,
+    /// Load the module. Only for a node that reports [`MirrorStatus::is_loaded`].
+    #[n(11)]
+    Load,
 }
 
 impl MirrorOrder {
@@ -211,7 +258,7 @@ impl MirrorOrder {
 }
 
 /// A node's answer to an order.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct MirrorAnswer {
     #[n(0)]
     pub status: MirrorStatus,
@@ -250,6 +297,10 @@ pub struct MirrorStatus {
     /// The node has neither the volume's file nor a folder for it.
     #[n(9)]
     pub lacks_file: bool,
+    /// Whether the module is loaded, in a version that the node can drive. `None`: its runner is of
+    /// release 88f832cc, which loads the module when it attaches a file.
+    #[n(10)]
+    pub is_loaded: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -323,6 +374,7 @@ pub struct MirrorView {
     pub why: String,
     pub behind_since_ms: Option<u64>,
     pub is_moving: bool,
+    pub is_postponed: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -490,7 +490,8 @@ impl VolumeChange {
         use self::VolumeChange::*;
         match self {
             Pruned { .. } | Waited(_) | MoveCopies { .. } | CopiesMoved { .. } => 9,
-            Mirror { .. } | MoveMirror { .. } | Promote { .. } => 9,
+            Mirror { change, .. } => change.kind(),
+            MoveMirror { .. } | Promote { .. } => 9,
             Damaged { .. } | Rename { .. } | Accept(_) | Standby { .. } | Unpacked { .. } => 8,
             Copied { copy, .. } if copy.facts.is_some() => 8,
             Remove { .. }

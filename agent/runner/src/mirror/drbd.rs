@@ -66,6 +66,11 @@ pub(super) fn load() -> io::Result<()> {
         let line = format!("modprobe drbd minor_count=1 usermode_helper={HELPER}");
         tool::run(tool::command(&line), &File::open("/dev/null")?, 0)?;
     }
+    check()
+}
+
+/// Fails unless the module is loaded, and these functions can drive it.
+pub(super) fn check() -> io::Result<()> {
     match fs::read_to_string(format!("{MODULE}/parameters/usermode_helper"))?.trim() {
         HELPER => family().map(drop),
         other => Err(io::Error::other(format!(

@@ -51,7 +51,7 @@ pub fn support() -> MirrorSupport {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let folder = Path::new("/lib/modules").join(release).join("kernel/drivers/block/drbd");
     match (syscall::effective_uid(), drbd::is_loaded() || folder.exists()) {
-        (0, true) if drbd::is_loaded() && drbd::load().is_err() => MirrorSupport::Unusable,
+        (0, true) if drbd::is_loaded() && drbd::check().is_err() => MirrorSupport::Unusable,
         (0, true) => MirrorSupport::Ready,
         (0, false) => MirrorSupport::LacksModule,
         _ => MirrorSupport::LacksRoot,
@@ -123,7 +123,8 @@ impl Work<'_> {
                 ..MirrorStatus::default()
             },
         };
-        Ok(MirrorStatus { pairing: self.note.pairing, ..status }.stamped(self.steps()?))
+        let is_loaded = Some(status.attachment.is_some() || drbd::check().is_ok());
+        Ok(MirrorStatus { pairing: self.note.pairing, is_loaded, ..status }.stamped(self.steps()?))
     }
 
     fn steps(&self) -> io::Result<u64> {
@@ -180,6 +181,7 @@ impl Work<'_> {
         let path = &self.path;
         match order.step {
             Look => Ok(()),
+            Load => drbd::load(),
             Adopt | Create | Write => self.write(status),
             Listen => {
                 self.listen(status)?;

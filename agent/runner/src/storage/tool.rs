@@ -44,6 +44,9 @@ pub(super) fn code(mut command: Command, input: &File, fine: i32) -> io::Result<
         ErrorKind::NotFound if name == "mkfs.xfs" => {
             io::Error::other("this node lacks the package xfsprogs")
         }
+        ErrorKind::NotFound if name == "modprobe" => {
+            io::Error::other("this node lacks the package kmod")
+        }
         ErrorKind::NotFound => io::Error::other(format!(
             "this node lacks `{name}`: install the packages e2fsprogs, util-linux and coreutils"
         )),

@@ -250,6 +250,7 @@ pub async fn run_with(
         overwritten_files::settle(session, &project, &mut modules, &planned, held, overwrite)
             .await?
     };
+    crate::cluster::mirrors::warn_of_postponed(session.out, &status, |name| project.owns(name));
     ports_in_use(&project, &status)
         .for_each(|problem| session.out.say(format!("warning: {problem}")));
     let names = unfinished(&project, &status);

@@ -300,6 +300,12 @@ pub async fn restore(
     if let Some(warning) = volumes::doubt(volume).filter(|_| !is_chosen) {
         session.out.say(warning);
     }
+    if name == volume.name && volume.mirror.is_some() && !node.cannot_mirror.is_empty() {
+        let why = &node.cannot_mirror;
+        session.out.say(format!(
+            "warning: volume {name} will have no mirror: {why}; `--to` chooses another node"
+        ));
+    }
     if name == volume.name && !volume.node.is_empty() {
         let lost = format!(
             "Later writes to {name} are not in the backup; they stay on {}",

@@ -1,7 +1,7 @@
 //! Waits for the services of a volume that has moved, or has got other data.
 
 use crate::{
-    cluster::rollout,
+    cluster::{mirrors, rollout},
     commands::session::ClusterSession,
     terminal::{message::Failure, progress::Progress},
 };
@@ -41,7 +41,13 @@ pub(super) async fn until_used(
             awaited.push(service.clone());
         }
     }
-    until_running(session, &status, awaited).await.map_err(|failure| failure.inside(what))
+    until_running(session, &status, awaited).await.map_err(|failure| failure.inside(what))?;
+    if volume.mirror.is_some()
+        && let Ok(status) = session.client.status(false).await
+    {
+        mirrors::warn_of_postponed(session.out, &status, |other| other == name);
+    }
+    Ok(())
 }
 
 /// An update that had stopped before says nothing about the move or the restore, and never ends.

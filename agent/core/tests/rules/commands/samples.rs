@@ -446,6 +446,7 @@ fn volume_changes() -> [(&'static str, VolumeChange); 30] {
         MoveCopies { repository: 3, node: NodeId(1) },
         CopiesMoved { to: 4, problem: Some("the disk is full".into()) },
         Mirror { parts: vec![(3, 7)], change: MirrorChange::Alone(9) },
+        Mirror { parts: vec![(3, 7)], change: MirrorChange::Loaded },
         MoveMirror { name: "data".into(), node: NodeId(1) },
         Promote { name: "data".into(), node: NodeId(1) },
     ];

@@ -5,17 +5,20 @@ use crate::{
     support::{cluster::Cluster, log::code},
     volumes::placement::{with, with_db},
 };
-use disco_core::logic::state::CommandOutcome;
+use disco_core::logic::{plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
     cluster::share::ShareOffer,
     command::Command,
     machines::node_image::{LABEL, VOLUNTEER},
     projects::{project::ProjectName, script::Declaration},
-    services::task::TaskState,
+    services::{service_record::Rollout, task::TaskState},
     volumes::{
         backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions},
-        mirror::{MirrorChange, MirrorRecord, MirrorStage, MirrorSupport},
+        mirror::{
+            MirrorAnswer, MirrorChange, MirrorOrder, MirrorRecord, MirrorStage, MirrorStep,
+            MirrorSupport,
+        },
         volume::VolumeChange,
     },
 };
@@ -27,9 +30,13 @@ fn offer(cluster: &mut Cluster, node: u64, support: MirrorSupport) {
 
 /// Declares `db` with these volumes, of which `data` has a mirror.
 fn declare(cluster: &mut Cluster, volumes: &[&str]) -> CommandOutcome {
+    declare_with(cluster, volumes, Some(2))
+}
+
+fn declare_with(cluster: &mut Cluster, volumes: &[&str], mirrors: Option<u8>) -> CommandOutcome {
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into()));
     let version = cluster.state.script_of(&ProjectName::FIRST).expect("it has modules").version;
-    let how = VolumeBackupOptions { mirrors: Some(2), ..NIGHTLY.clone() };
+    let how = VolumeBackupOptions { mirrors, ..NIGHTLY.clone() };
     let declaration = Box::new(Declaration {
         services: [("db".to_owned(), with("a", volumes))].into(),
         backups: Some(Box::new(BackupOptions {
@@ -73,11 +80,88 @@ fn a_volume_whose_node_cannot_mirror_works_and_is_a_problem() {
     offer(&mut cluster, 1, MirrorSupport::LacksModule);
     declare(&mut cluster, &["data"]);
     cluster.settle();
-    assert_eq!((cluster.tasks("db"), cluster.state.mirrors().count()), (vec!["1:a".into()], 0));
+    assert_eq!(
+        (cluster.tasks("db"), record(&cluster).1.stage),
+        (vec!["1:a".into()], MirrorStage::Postponed)
+    );
     let problem = "volume data is on one node only: the kernel of n1 lacks the module `drbd`";
     assert!(cluster.problems().contains(&problem.into()), "{:?}", cluster.problems());
-    offer(&mut cluster, 1, MirrorSupport::Ready);
+}
+
+/// Lets a second pass. `reply` completes each node's answer. Returns the steps other than looks.
+fn second(
+    cluster: &mut Cluster,
+    mut reply: impl FnMut(u64, &MirrorOrder, &mut MirrorAnswer),
+) -> Vec<(u64, MirrorStep)> {
+    cluster.now.mono += 1_000;
+    let now = cluster.now.mono;
+    let mut steps = Vec::new();
+    for call in cluster.calls() {
+        let PlannedCall::OrderMirror(node, order) = call else { continue };
+        let mut answer = MirrorAnswer::default();
+        reply(node.0, &order, &mut answer);
+        cluster.observed.mirrors.asked(node, &order, now);
+        cluster.observed.mirrors.answered(order.number, node, Ok(answer), now);
+        if order.step != MirrorStep::Look {
+            steps.push((node.0, order.step));
+        }
+    }
+    cluster.plan();
+    steps
+}
+
+/// Lets a minute pass, in which the module loads only on these nodes.
+fn load_on(cluster: &mut Cluster, nodes: &[u64]) {
+    let mut loaded = Vec::new();
+    for _ in 0..60 {
+        second(cluster, |node, order, answer| {
+            match order.step {
+                MirrorStep::Load if nodes.contains(&node) => loaded.push(node),
+                MirrorStep::Load => answer.failure = Some("not permitted".into()),
+                _ => {}
+            }
+            answer.status.is_loaded = Some(loaded.contains(&node));
+        });
+    }
+}
+
+fn has_problem(cluster: &Cluster, words: &str) {
+    let all = cluster.problems();
+    assert!(all.iter().any(|problem| problem.contains(words)), "{all:?}");
+}
+
+#[test]
+fn no_task_stops_until_two_nodes_have_loaded_the_module() {
+    let mut cluster = with_db();
+    (1..=3).for_each(|node| offer(&mut cluster, node, MirrorSupport::Ready));
+    declare_with(&mut cluster, &["data"], None);
+    cluster.settle();
+    let task = cluster.newest("db").number;
+    declare(&mut cluster, &["data"]);
+    cluster.plan();
+    assert_eq!(cluster.state.services["db"].roll, Rollout::InProgress, "a restart may follow");
+    for (nodes, failed) in [(&[2, 3][..], "n1"), (&[1], "n3")] {
+        load_on(&mut cluster, nodes);
+        assert!(cluster.state.tasks[&task].wanted);
+        assert_eq!(cluster.state.services["db"].roll, Rollout::Done);
+        has_problem(&cluster, &format!("{failed} cannot load the module `drbd`: not permitted"));
+    }
+    load_on(&mut cluster, &[1, 3]);
     assert_eq!(record(&cluster).1.stage, MirrorStage::Starting);
+    assert!(!cluster.state.tasks[&task].wanted);
+}
+
+#[test]
+fn a_new_service_waits_for_the_module_and_starts_also_without_it() {
+    let mut cluster = Cluster::new(3);
+    (1..=3).for_each(|node| offer(&mut cluster, node, MirrorSupport::Ready));
+    declare(&mut cluster, &["data"]);
+    cluster.plan();
+    let node = NodeId(writer(&cluster));
+    assert_eq!(cluster.state.orders_of(node).len(), 0);
+    load_on(&mut cluster, &[]);
+    assert_eq!(cluster.state.orders_of(node).len(), 1);
+    has_problem(&cluster, "cannot load the module");
 }
 
 #[test]

@@ -43,6 +43,8 @@ pub struct Device {
     is_unflushed: bool,
     /// It lacks blocks that DRBD counts as copied, until it gets new metadata.
     has_holes: bool,
+    is_loaded: bool,
+    pub fails_to_load: bool,
     /// Its files were deleted behind the node's back.
     is_wiped: bool,
     /// For a mutant: its first attachment as a mirror.
@@ -149,8 +151,12 @@ impl World {
     fn reported(&mut self, number: u64, host: usize) -> MirrorStatus {
         let mutant = self.mutant;
         let device = self.device(number, host);
-        let mut status =
-            MirrorStatus { lacks_file: device.is_wiped, ..device.status }.stamped(device.steps);
+        let mut status = MirrorStatus {
+            lacks_file: device.is_wiped,
+            is_loaded: Some(device.is_loaded),
+            ..device.status
+        }
+        .stamped(device.steps);
         match mutant {
             Some(Mutant::OneAloneForAllFreezes) if status.is_frozen => status.stamp = 1,
             Some(Mutant::RestartedMirrorCounts) if !status.is_primary && status.is_whole() => {
@@ -201,8 +207,14 @@ impl World {
         }
         let resumes = self.mutant == Some(Mutant::ResyncOutlastsPowerCut);
         let device = self.device(number, host);
+        if matches!(order.step, Load | Adopt | Create | Write | Listen) {
+            if device.fails_to_load {
+                return Err("`modprobe` has failed");
+            }
+            device.is_loaded = true;
+        }
         match order.step {
-            Look | Disconnect => {}
+            Look | Load | Disconnect => {}
             Adopt | Create | Write => {
                 if order.step != Write {
                     device.is_unflushed = false;
@@ -404,6 +416,7 @@ impl World {
             self.cut_link(number, host, MirrorLink::StandAlone);
             let device = self.device(number, host);
             device.has_all &= before.is_primary || before.link == MirrorLink::StandAlone;
+            device.is_loaded = false;
             device.has_holes |= device.is_unflushed;
             device.steps += 1;
             device.detach();

@@ -69,6 +69,9 @@ pub fn play_in(world: &mut World) {
     if world.rng.chance(500) {
         apply(world, 1, 1);
         until(world, "the service does not run", |world| serves(world).is_some());
+        if world.rng.chance(500) {
+            module_does_not_load(world);
+        }
     }
     apply(world, 2, 1);
     for _ in 0..ROUNDS {
@@ -219,6 +222,31 @@ fn until_alone(world: &mut World) {
         };
         numbers(world).is_some_and(|all| all.iter().all(is_alone)) && serves(world).is_some()
     });
+}
+
+/// On the service's own machine, or on all others.
+fn module_does_not_load(world: &mut World) {
+    wait(world, 3_000, 5_000);
+    let (numbers, writer) = numbers(world).zip(serves(world)).expect("it runs");
+    let is_on_writer = world.rng.chance(500);
+    for host in world.hosts() {
+        for number in numbers {
+            world.drbd.entry((number, host)).or_default().fails_to_load =
+                (host == writer) == is_on_writer;
+        }
+    }
+    let before = world.machines[writer].runtime.running.clone();
+    apply(world, 2, 1);
+    world.run_until(world.now + BACK_WITHIN_MS);
+    assert!(
+        world.machines[writer].runtime.running == before,
+        "violation: a service stops for a mirror that cannot begin"
+    );
+    until(world, "a module fails without a problem", |world| {
+        problems(world)
+            .is_some_and(|all| all.iter().any(|one| one.to_string().contains("modprobe")))
+    });
+    world.drbd.values_mut().for_each(|device| device.fails_to_load = false);
 }
 
 fn one_fault(world: &mut World, writer: usize, mirror: usize) {

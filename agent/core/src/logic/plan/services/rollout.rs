@@ -164,6 +164,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
             .extend(input.state.waits_to_start(service).filter(|_| service.roll == Rollout::Done));
         // Tasks without processes say nothing about their version.
         if service.halt.is_none()
+            && !crate::logic::plan::mirrors::is_about_to_restart(input, service.spec())
             && (input.state.hold().is_some()
                 || !look.stays.iter().any(|task| task.seen.state == TaskState::Held))
         {

@@ -4,7 +4,8 @@ use crate::logic::{plan::retries::RetryBackoff, state::State};
 use disco_model::{
     base::ids::NodeId,
     volumes::mirror::{
-        MIRROR_LISTENS_MS, MirrorAnswer, MirrorLink, MirrorOrder, MirrorStatus, MirrorStep,
+        MIRROR_LISTENS_MS, MirrorAnswer, MirrorLink, MirrorOrder, MirrorRecord, MirrorStage,
+        MirrorStatus, MirrorStep,
     },
 };
 use std::collections::BTreeMap;
@@ -116,9 +117,10 @@ impl MirrorAnswers {
 
     pub(in crate::logic::plan) fn watch(&mut self, state: &State) {
         self.0.retain(|(number, node), _| {
-            let is_writer = || state.mirrored_volume(*number).is_some_and(|one| one.node == *node);
-            state.mirrors().any(|(other, record)| other == *number && record.has_file_on(*node))
-                || state.mirror(*number).is_some() && is_writer()
+            // Any node may be asked to load the module.
+            let counts =
+                |one: &MirrorRecord| one.stage != MirrorStage::Off || one.has_file_on(*node);
+            state.nodes.contains_key(node) && state.mirror_record(*number).is_some_and(counts)
         });
     }
 

@@ -217,6 +217,7 @@ impl State {
             .replica_range()
             .zip(self.services.get(name))
             .map(|(range, old)| self.desired(old).clamp(range.min, range.max));
+        let unleased = self.without_mirror_lease(&spec);
         let Some(service) = self.services.get_mut(name) else { return 0 };
         service.replicas_for_load = count;
         service
@@ -256,7 +257,9 @@ impl State {
                 .values_mut()
                 .filter(|t| t.service == name && t.wanted && Some(t.version) >= service.renewed)
             {
-                if service.specs.get(&task.version).is_some_and(|runs| task.outlasts(runs, &spec)) {
+                if service.specs.get(&task.version).is_some_and(|runs| {
+                    unleased.iter().chain([&spec]).any(|next| task.outlasts(runs, next))
+                }) {
                     task.version = next;
                 }
             }

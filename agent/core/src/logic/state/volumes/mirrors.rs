@@ -4,15 +4,21 @@
 //! Each change names the turn that its author saw, fails on another, and raises it. So of a writer
 //! that wants to go on alone and a mirror that wants to take over, only one succeeds.
 
-use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
+use crate::logic::{
+    kinds,
+    state::{State, apply::CommandOutcome, events::bounded},
+};
 use disco_model::{
     base::{ids::NodeId, limits::NAME_BYTES_MAX, units::size},
     cluster::node::NodeRecord,
     projects::script::Declaration,
     refusal::RefusalReason,
-    services::{service::ServiceSpec, task::TaskState},
+    services::{
+        service::ServiceSpec,
+        task::{TaskRecord, TaskState},
+    },
     volumes::{
-        mirror::{MirrorChange, MirrorRecord, MirrorStage, MirrorSupport},
+        mirror::{MirrorChange, MirrorRecord, MirrorStage, check_support},
         volume::VolumeRecord,
     },
 };
@@ -24,10 +30,18 @@ impl State {
         all.map(|(number, record)| (*number, record))
     }
 
-    /// The mirror of the volume with this number, unless it is off.
+    pub(crate) fn mirror_record(&self, number: u64) -> Option<&MirrorRecord> {
+        self.volumes.as_ref()?.mirrors.as_ref()?.get(&number)
+    }
+
+    /// The mirror of the volume with this number, unless it is off or postponed.
     pub fn mirror(&self, number: u64) -> Option<&MirrorRecord> {
-        let record = self.volumes.as_ref()?.mirrors.as_ref()?.get(&number);
-        record.filter(|record| record.stage != MirrorStage::Off)
+        let record = self.mirror_record(number);
+        record.filter(|record| !matches!(record.stage, MirrorStage::Off | MirrorStage::Postponed))
+    }
+
+    pub(crate) fn is_mirror_postponed(&self, number: u64) -> bool {
+        self.mirror_record(number).is_some_and(|record| record.stage == MirrorStage::Postponed)
     }
 
     /// The volume with this number. It may be a given-up one, unless its data is being deleted.
@@ -43,9 +57,46 @@ impl State {
 
     /// The numbers of this mirrored volume and of those that change roles together with it.
     pub(crate) fn mirrored_with(&self, number: u64) -> Vec<u64> {
+        self.numbers_used_with(number, |other| self.mirror(other).is_some())
+    }
+
+    /// The numbers of this volume and of those whose postponed mirrors begin together with its own.
+    pub(crate) fn postponed_with(&self, number: u64) -> Vec<u64> {
+        self.numbers_used_with(number, |other| self.is_mirror_postponed(other))
+    }
+
+    fn numbers_used_with(&self, number: u64, counts: impl Fn(u64) -> bool) -> Vec<u64> {
         let Some((name, volume)) = self.volume_by_number(number) else { return vec![number] };
         let all = self.used_with(name, volume.node).into_iter().map(|(_, other)| other.number);
-        all.filter(|number| self.mirror(*number).is_some()).collect()
+        all.filter(|number| counts(*number)).collect()
+    }
+
+    /// # Errors
+    /// Why the volume's own node cannot begin a mirror now.
+    pub(crate) fn check_writer(&self, number: u64) -> Result<(), String> {
+        let (name, volume) = self.volume_by_number(number).ok_or("it was removed")?;
+        if self.moving().is_some_and(|moving| moving.has(name)) {
+            return Err("its data is on its way".into());
+        }
+        check_support(self.nodes.get(&volume.node).ok_or("its node was removed")?)
+    }
+
+    /// The spec without the lease that it has for `mirrors`. No task is replaced for that lease
+    /// alone, because all are when the mirror begins, and that may never happen.
+    pub(in crate::logic::state) fn without_mirror_lease(
+        &self,
+        spec: &ServiceSpec,
+    ) -> Option<ServiceSpec> {
+        let is_to_come = |name: &str| {
+            self.declared_mirror(name).is_some()
+                && self.volume(name).is_some_and(|volume| self.mirror(volume.number).is_none())
+        };
+        if !self.allows(kinds::POSTPONED_MIRRORS) || !spec.data().any(is_to_come) {
+            return None;
+        }
+        let mut spec = spec.clone();
+        spec.container.as_mut()?.lease_ms = None;
+        Some(spec)
     }
 
     /// The names of the volumes whose mirror keeps this node in the cluster. The mirror on a lost
@@ -60,28 +111,6 @@ impl State {
                 && !record.is_doubted;
             (!is_left).then_some(name)
         })
-    }
-
-    /// # Errors
-    /// What the node lacks to be a writer or a mirror, for the user.
-    pub(crate) fn check_mirrors_on(&self, node: &NodeRecord) -> Result<(), String> {
-        let name = &node.name;
-        match node.offer().mirrors {
-            // Its owner could read the data, and change it on the other node.
-            _ if disco_model::machines::node_image::is_volunteer(node) => {
-                Err(format!("{name} is a volunteer's node"))
-            }
-            Some(MirrorSupport::Ready) => Ok(()),
-            Some(MirrorSupport::LacksRoot) => Err(format!("{name} runs without root")),
-            Some(MirrorSupport::LacksModule) => {
-                Err(format!("the kernel of {name} lacks the module `drbd`"))
-            }
-            Some(MirrorSupport::Unusable) => Err(format!(
-                "{name} cannot use its module `drbd`: it is not version 8.4, other software has \
-                 loaded it, or the node is in a container"
-            )),
-            None => Err(format!("{name} has not said yet whether it has the module `drbd`")),
-        }
     }
 
     /// # Errors
@@ -156,19 +185,18 @@ impl State {
         }
         let begins = |(name, volume): (&str, &VolumeRecord)| {
             let bytes = self.declared_mirror(name)?;
-            let is_free = self.mirror(volume.number).is_none()
-                && !self.moving().is_some_and(|moving| moving.has(name));
-            self.check_mirrors_on(self.nodes.get(&volume.node).filter(|_| is_free)?).ok()?;
-            Some((name.to_owned(), volume.number, bytes))
+            Some((name.to_owned(), volume.number, bytes, self.first_stage(name, volume)?))
         };
-        for (name, number, bytes) in self.volumes().filter_map(begins).collect::<Vec<_>>() {
-            self.restart_users_of(&name);
+        for (name, number, bytes, stage) in self.volumes().filter_map(begins).collect::<Vec<_>>() {
+            if stage == MirrorStage::Starting {
+                self.restart_users_of(&name);
+            }
             let all = self.volumes.get_or_insert_default().mirrors.get_or_insert_default();
             let (turn, former) =
                 all.remove(&number).map(|m| (m.turn, m.former)).unwrap_or_default();
             let record = MirrorRecord {
                 name,
-                stage: MirrorStage::Starting,
+                stage,
                 turn: turn + 1,
                 bytes,
                 mirror: None,
@@ -185,8 +213,26 @@ impl State {
         }
     }
 
+    /// How a declared mirror begins. `None`: not now, or it has begun.
+    fn first_stage(&self, name: &str, volume: &VolumeRecord) -> Option<MirrorStage> {
+        if self.mirror_record(volume.number).is_some_and(|old| old.stage != MirrorStage::Off) {
+            return None;
+        }
+        let is_able = self.check_writer(volume.number).is_ok();
+        if !self.allows(kinds::POSTPONED_MIRRORS) {
+            return is_able.then_some(MirrorStage::Starting);
+        }
+        let would_stop = |task: &TaskRecord| {
+            let uses = self.spec_of(task).is_some_and(|spec| spec.data().any(|used| used == name));
+            uses && task.wanted && task.has_run() && !task.seen.state.ended()
+        };
+        // Tasks that are yet to start wait for the writer's module, which spares them a restart.
+        let begins = is_able && !self.tasks.on(volume.node).any(would_stop);
+        Some(if begins { MirrorStage::Starting } else { MirrorStage::Postponed })
+    }
+
     fn update_mirror(&mut self, number: u64) {
-        let Some((_, record)) = self.mirrors().find(|(other, _)| *other == number) else { return };
+        let Some(record) = self.mirror_record(number) else { return };
         let is_gone = |node: &NodeId| !self.nodes.contains_key(node);
         let former: Vec<NodeId> = record.former.iter().copied().filter(|n| !is_gone(n)).collect();
         let name = self.volume_by_number(number).map(|(name, _)| name.to_owned());
@@ -205,6 +251,13 @@ impl State {
                     pair(record, None);
                 }
             });
+        } else if record.stage == MirrorStage::Postponed && declared != Some(record.bytes) {
+            self.turn_mirror(number, |record| record.stage = MirrorStage::Off);
+            // `on_loss` relies on the lease, and the tasks may have started without it.
+            if let Some(name) = name.filter(|name| self.backup_of(name).restore_after_ms.is_some())
+            {
+                self.restart_users_of(&name);
+            }
         } else if is_deleted && record.stage != MirrorStage::Off {
             let trashed = self.given_up_volumes().find(|old| old.record.number == number);
             let writer = trashed.map(|old| old.record.node);
@@ -248,7 +301,13 @@ impl State {
                             record.in_step.is_some() && is_whole()
                         }
                         MirrorChange::InStep(_) => record.mirror.is_some(),
-                        MirrorChange::Started => record.stage == MirrorStage::Starting,
+                        MirrorChange::Loaded => {
+                            record.stage == MirrorStage::Postponed
+                                && self.check_writer(*number).is_ok()
+                        }
+                        MirrorChange::Started | MirrorChange::Postpone => {
+                            record.stage == MirrorStage::Starting
+                        }
                         MirrorChange::Ended => record.stage == MirrorStage::Ending,
                         MirrorChange::Assign(node) => {
                             self.nodes.contains_key(&node)
@@ -275,6 +334,8 @@ impl State {
             }
             MirrorChange::InStep(attachment) => record.in_step = Some(attachment),
             MirrorChange::Takeover => {}
+            MirrorChange::Loaded => record.stage = MirrorStage::Starting,
+            MirrorChange::Postpone => record.stage = MirrorStage::Postponed,
             MirrorChange::Started => record.stage = MirrorStage::Active,
             MirrorChange::Ended => {
                 pair(record, None);
@@ -288,7 +349,9 @@ impl State {
         let name = self.volume_by_number(number).map(|(name, _)| name.to_owned());
         match (change, name) {
             (MirrorChange::Takeover, _) => self.change_roles(number, "its mirror"),
-            (MirrorChange::Yield, Some(name)) => self.restart_users_of(&name),
+            (MirrorChange::Yield | MirrorChange::Loaded, Some(name)) => {
+                self.restart_users_of(&name)
+            }
             (MirrorChange::Alone(_), Some(name)) if was_in_step => {
                 self.event("volume.alone", &name, "")
             }
@@ -385,7 +448,7 @@ impl State {
             Some(_) if !self.is_present(writer) || records().any(is_busy) => {
                 Err("no node writes to it now; `disco status` says why".into())
             }
-            Some(node) => self.check_mirrors_on(node),
+            Some(node) => check_support(node),
         };
         if let Err(why) = checked {
             return CommandOutcome::refused("invalid", why);

@@ -16,7 +16,10 @@
 mod nodes;
 pub(crate) mod report;
 
-use crate::logic::plan::{CallKey, Decision, PlanInput, PlannedCall};
+use crate::logic::{
+    kinds,
+    plan::{CallKey, Decision, PlanInput, PlannedCall},
+};
 use disco_model::{
     base::ids::NodeId,
     command::Command,
@@ -52,17 +55,21 @@ type Steps = BTreeMap<(u64, NodeId), MirrorStep>;
 impl<'a> Pair<'a> {
     fn of(input: &PlanInput<'a>, number: u64) -> Option<Pair<'a>> {
         let (record, volume) =
-            input.state.mirror(number).zip(input.state.mirrored_volume(number))?;
+            input.state.mirror_record(number).zip(input.state.mirrored_volume(number))?;
         let status =
             |node| input.observed.mirrors.status(number, node, record.turn, input.now.mono);
         let (writer, mirror) = (status(volume.node), record.mirror.and_then(status));
         Some(Pair { number, volume, record, writer, mirror })
     }
 
-    /// This volume and those that change roles together with it.
+    /// This volume and those that change roles, or begin their mirrors, together with it.
     fn group(input: &PlanInput<'a>, number: u64) -> Vec<Pair<'a>> {
-        let numbers = input.state.mirrored_with(number).into_iter();
-        numbers.filter_map(|number| Pair::of(input, number)).collect()
+        let numbers = if input.state.is_mirror_postponed(number) {
+            input.state.postponed_with(number)
+        } else {
+            input.state.mirrored_with(number)
+        };
+        numbers.into_iter().filter_map(|number| Pair::of(input, number)).collect()
     }
 
     /// Rules 2 and 6. A mirror that has not answered may be eligible.
@@ -98,12 +105,16 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     let mut steps = Steps::new();
     let mut planned = BTreeSet::new();
     for (number, record) in input.state.mirrors() {
-        if input.state.mirror(number).is_some() && !planned.contains(&number) {
+        if record.stage != MirrorStage::Off && !planned.contains(&number) {
             let group = Pair::group(input, number);
             planned.extend(group.iter().map(|pair| pair.number));
-            plan_group(input, &group, &mut steps, decisions);
+            if record.stage != MirrorStage::Postponed {
+                plan_group(input, &group, &mut steps, decisions);
+            } else if nodes::load_on_both(input, &group, &mut steps) == Ok(true) {
+                decisions.push(propose(parts(&group), MirrorChange::Loaded));
+            }
         }
-        let is_replaced = record.in_step.is_some() || record.stage == MirrorStage::Off;
+        let is_replaced = record.in_step.is_some() || input.state.mirror(number).is_none();
         for node in record.former.iter().copied().filter(|node| input.has_alive(*node)) {
             let step =
                 match input.observed.mirrors.status(number, node, record.turn, input.now.mono) {
@@ -117,7 +128,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
                     }
                     // Until then, its old data is better than none.
                     Some(_) if is_replaced => MirrorStep::Delete,
-                    _ => MirrorStep::Look,
+                    _ => steps.get(&(number, node)).copied().unwrap_or(MirrorStep::Look),
                 };
             steps.insert((number, node), step);
         }
@@ -128,7 +139,6 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
 }
 
 fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &mut Vec<Decision>) {
-    let parts = |pairs: &[Pair]| pairs.iter().map(|pair| (pair.number, pair.record.turn)).collect();
     for pair in group {
         let nodes = [pair.volume.node].into_iter().chain(pair.record.mirror);
         steps.extend(nodes.map(|node| ((pair.number, node), MirrorStep::Look)));
@@ -149,7 +159,7 @@ fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &
             return decisions.push(propose(parts(group), MirrorChange::Yield));
         }
     }
-    if let Some((pairs, node)) = nodes::new_mirror(input, group) {
+    if let Some((pairs, node)) = nodes::new_mirror(input, group, steps) {
         return decisions.push(propose(parts(&pairs), MirrorChange::Assign(node)));
     }
     for pair in group {
@@ -230,6 +240,12 @@ fn for_writer(
         // The mirror may have the only copy, so it must not end either.
         return Some(Change(Doubt));
     }
+    let is_untouched = record.stage == MirrorStage::Starting && writer.disk == MirrorDisk::Missing;
+    if is_untouched && writer.is_loaded == Some(false) {
+        let failure = input.observed.mirrors.failure(pair.number, pair.volume.node, input.now.mono);
+        let gives_up = failure.is_some() && input.state.allows(kinds::POSTPONED_MIRRORS);
+        return Some(if gives_up { Change(Postpone) } else { Step(Load) });
+    }
     let is_ending = record.stage == MirrorStage::Ending;
     if is_ending && record.in_step.is_none() && !writer.is_frozen && !is_linked {
         let is_released = writer.disk == MirrorDisk::Missing && writer.attachment.is_none();
@@ -276,6 +292,10 @@ fn for_mirror(input: &PlanInput, pair: &Pair) -> Option<MirrorStep> {
     is_due.then_some(MirrorStep::Listen)
 }
 
+fn parts(pairs: &[Pair]) -> Vec<(u64, u64)> {
+    pairs.iter().map(|pair| (pair.number, pair.record.turn)).collect()
+}
+
 fn propose(parts: Vec<(u64, u64)>, change: MirrorChange) -> Decision {
     Decision::Propose(Command::Volume(VolumeChange::Mirror { parts, change }))
 }
@@ -283,7 +303,7 @@ fn propose(parts: Vec<(u64, u64)>, change: MirrorChange) -> Decision {
 /// A step that has just failed waits, but the leader keeps looking.
 fn call(input: &PlanInput, number: u64, node: NodeId, step: MirrorStep) -> Option<PlannedCall> {
     let (answers, now) = (&input.observed.mirrors, input.now.mono);
-    let (_, record) = input.state.mirrors().find(|(other, _)| *other == number)?;
+    let record = input.state.mirror_record(number)?;
     let step = if answers.may_try(number, node, step, now) { step } else { MirrorStep::Look };
     let is_due = step != MirrorStep::Look || answers.is_look_due(number, node, record.turn, now);
     let order = MirrorOrder {

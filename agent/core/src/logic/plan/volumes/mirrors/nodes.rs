@@ -1,6 +1,6 @@
 //! Chooses the node for a mirror, and the moment for a planned change of roles.
 
-use super::Pair;
+use super::{Pair, Steps};
 use crate::logic::{
     plan::{PlanInput, services::placement::FreeCapacity},
     state::State,
@@ -9,7 +9,7 @@ use disco_model::{
     base::ids::NodeId,
     cluster::node::{NodeRecord, NodeState},
     services::service_record::ServiceRecord,
-    volumes::mirror::{MirrorStage, MirrorStatus},
+    volumes::mirror::{MirrorStage, MirrorStatus, MirrorStep, check_support},
 };
 
 /// Another node gets a mirror that has had no connection for this long.
@@ -19,6 +19,7 @@ const REPLACED_AFTER_MS: u64 = 600_000;
 pub(super) fn new_mirror<'a>(
     input: &PlanInput,
     group: &[Pair<'a>],
+    steps: &mut Steps,
 ) -> Option<(Vec<Pair<'a>>, NodeId)> {
     let writes = |pair: &Pair| {
         pair.record.stage == MirrorStage::Active
@@ -34,13 +35,56 @@ pub(super) fn new_mirror<'a>(
     };
     let node = match present.filter(|_| !group.iter().any(is_stalled)) {
         Some(node) => node,
-        None => choose(input, group, present).ok().or(present)?,
+        None => choose(input, group, present, steps).ok().flatten().or(present)?,
     };
     let pairs: Vec<_> = group.iter().filter(|p| p.record.mirror != Some(node)).copied().collect();
     (!pairs.is_empty()).then_some((pairs, node))
 }
 
-/// The best node for the mirror, other than `except`.
+/// Has the writer of postponed mirrors load the module, and then a node for the mirror. Returns
+/// whether both have done so.
+///
+/// # Errors
+/// Why the mirrors cannot begin.
+pub(super) fn load_on_both(
+    input: &PlanInput,
+    group: &[Pair],
+    steps: &mut Steps,
+) -> Result<bool, String> {
+    let (state, first) = (input.state, &group[0]);
+    group.iter().try_for_each(|pair| state.check_writer(pair.number))?;
+    if !load(input, first, &state.nodes[&first.volume.node], steps)? {
+        return Ok(false);
+    }
+    // A takeover must not leave these behind, if their service's other volumes have a mirror.
+    let joins_others = !state.mirrored_with(first.number).is_empty();
+    Ok(joins_others || choose(input, group, None, steps)?.is_some())
+}
+
+/// Has the node load the module, which takes memory, and returns whether it has done so.
+///
+/// # Errors
+/// The last attempt has failed. More follow, because a person may mend it.
+fn load(
+    input: &PlanInput,
+    pair: &Pair,
+    node: &NodeRecord,
+    steps: &mut Steps,
+) -> Result<bool, String> {
+    let (answers, now) = (&input.observed.mirrors, input.now.mono);
+    let status = answers.status(pair.number, node.id, pair.record.turn, now);
+    let lacks = status.is_some_and(|status| status.is_loaded == Some(false));
+    steps.insert((pair.number, node.id), if lacks { MirrorStep::Load } else { MirrorStep::Look });
+    if status.is_some() && !lacks {
+        return Ok(true);
+    }
+    match answers.failure(pair.number, node.id, now) {
+        Some(why) => Err(format!("{} cannot load the module `drbd`: {why}", node.name)),
+        None => Ok(false),
+    }
+}
+
+/// The best node for the mirror, other than `except`. `None`: it is still loading the module.
 ///
 /// # Errors
 /// Why there is none.
@@ -48,7 +92,8 @@ pub(super) fn choose(
     input: &PlanInput,
     group: &[Pair],
     except: Option<NodeId>,
-) -> Result<NodeId, String> {
+    steps: &mut Steps,
+) -> Result<Option<NodeId>, String> {
     let state = input.state;
     let mut why = "no other node is ready".to_owned();
     let is_other = |node: &&NodeRecord| node.id != group[0].volume.node && Some(node.id) != except;
@@ -57,19 +102,26 @@ pub(super) fn choose(
             && input.can_take_part(node)
             && check(state, group, node).map_err(|lack| why = lack).is_ok()
     });
+    let mut fit: Vec<&NodeRecord> = fit.collect();
     // A former mirror has most blocks already. If a mirror is replaced, it has had its chance.
-    let best = fit.min_by_key(|node| {
+    fit.sort_by_key(|node| {
         let load = state.volumes_on(node.id).count() + state.mirrors_on(node.id).count();
         (group[0].record.former.contains(&node.id) == except.is_some(), load)
     });
-    best.map(|node| node.id).ok_or(why)
+    for node in fit {
+        match load(input, &group[0], node, steps) {
+            Ok(is_loaded) => return Ok(is_loaded.then_some(node.id)),
+            Err(failure) => why = failure,
+        }
+    }
+    Err(why)
 }
 
 /// # Errors
 /// Why the node cannot get the mirror.
 pub(super) fn check(state: &State, group: &[Pair], node: &NodeRecord) -> Result<(), String> {
     let bytes = group.iter().map(|pair| pair.record.bytes).sum();
-    state.check_mirrors_on(node)?;
+    check_support(node)?;
     state.check_room_for_mirror(node, bytes, |name| has(state, group, name))?;
     check_services(state, group, node)
 }

@@ -1,6 +1,6 @@
 //! What the status and `disco plan` say about mirrors, and whether a person may choose a writer.
 
-use super::{Pair, may_take_over, nodes, takes_over_in_ms};
+use super::{Pair, Steps, may_take_over, nodes, takes_over_in_ms};
 use crate::logic::{
     plan::{PlanInput, volumes::on_loss::needed_manager},
     state::{State, rough},
@@ -10,8 +10,12 @@ use disco_model::{
     cluster::node::{NodeRecord, NodeState},
     problem::Problem,
     projects::{project::ProjectName, script::Declaration},
+    services::service::ServiceSpec,
     volumes::{
-        mirror::{MIRROR_LEASE_MS, MirrorLink, MirrorStage, MirrorState, MirrorStatus, MirrorView},
+        mirror::{
+            MIRROR_LEASE_MS, MirrorLink, MirrorStage, MirrorState, MirrorStatus, MirrorView,
+            check_support,
+        },
         volume::{VolumeChange, VolumeRecord},
     },
 };
@@ -24,11 +28,19 @@ pub(crate) fn view(
     volume: &VolumeRecord,
 ) -> Option<MirrorView> {
     let record = state.mirror(volume.number);
+    let is_postponed = state.is_mirror_postponed(volume.number);
     let (mirror_state, percent, why) = match (record, input) {
         (None, _) => {
             state.declared_mirror(name)?;
-            let lack = state.nodes.get(&volume.node).and_then(|n| state.check_mirrors_on(n).err());
-            (MirrorState::Alone, None, lack.unwrap_or_else(|| "its data is on its way".into()))
+            let lack = match input {
+                Some(input) if is_postponed => obstacle(input, volume.number),
+                _ => state.check_writer(volume.number).err(),
+            };
+            (
+                MirrorState::Alone,
+                None,
+                lack.unwrap_or_else(|| "it waits for two nodes to load the module `drbd`".into()),
+            )
         }
         (Some(_), Some(input)) => judge(input, name, volume.number)?,
         (Some(record), None) if record.in_step.is_some() => (MirrorState::InStep, None, "".into()),
@@ -41,6 +53,20 @@ pub(crate) fn view(
         why,
         behind_since_ms: record.and_then(|record| record.behind_since_ms),
         is_moving: record.is_some_and(|record| record.is_moving || record.is_yielding),
+        is_postponed,
+    })
+}
+
+/// Why a postponed mirror cannot begin.
+fn obstacle(input: &PlanInput, number: u64) -> Option<String> {
+    nodes::load_on_both(input, &Pair::group(input, number), &mut Steps::new()).err()
+}
+
+/// Whether a mirror is about to begin, so that an update of this service is not complete yet.
+pub(in crate::logic::plan) fn is_about_to_restart(input: &PlanInput, spec: &ServiceSpec) -> bool {
+    let mut volumes = spec.data().filter_map(|name| input.state.volume(name));
+    volumes.any(|one| {
+        input.state.is_mirror_postponed(one.number) && obstacle(input, one.number).is_none()
     })
 }
 
@@ -80,7 +106,7 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
         return Some((MirrorState::Waiting, None, why));
     }
     let Some(mirror) = pair.record.mirror else {
-        let why = nodes::choose(input, &group, None).err();
+        let why = nodes::choose(input, &group, None, &mut Steps::new()).err();
         return Some((MirrorState::Alone, None, why.unwrap_or_else(|| "its mirror begins".into())));
     };
     let is_joined = pair.writer.is_none_or(|writer| writer.is_peer_up_to_date);
@@ -252,7 +278,7 @@ pub(crate) fn warnings(
     let Some(all) = &declared.backups else { return warnings };
     for (name, bytes) in all.sizes.iter().filter(|(name, _)| all.of(name).mirrors.is_some()) {
         let check = |node: &NodeRecord| {
-            state.check_mirrors_on(node)?;
+            check_support(node)?;
             // The other volumes of this declaration may change their sizes too.
             let others = state.volumes_on(node.id).chain(state.mirrors_on(node.id));
             let theirs: u64 = others.filter(|n| n != name).filter_map(|n| all.sizes.get(n)).sum();
