@@ -103,6 +103,8 @@ coded! {
         VolumeWritesDropped = "volume_writes_dropped" { volume: String, copy_age_ms: u64, newer: Option<String> },
         /// A volume with `mirrors` is whole on one node only.
         VolumeAlone = "volume_alone" { volume: String, why: String },
+        /// A volume and its mirror differ, or cannot be compared.
+        VolumeDiffers = "volume_differs" { volume: String, why: String },
         /// No node may write to a volume with `mirrors`.
         VolumeWaits = "volume_waits" { volume: String, why: String },
         VolumeLacksFailover = "volume_lacks_failover" { volume: String, why: String },
@@ -246,6 +248,7 @@ impl Problem {
             VolumeShrunk { volume, .. } => format!("data of {volume}"),
             VolumeWritesDropped { volume, .. } => format!("writes to {volume}"),
             VolumeAlone { volume, .. }
+            | VolumeDiffers { volume, .. }
             | VolumeWaits { volume, .. }
             | VolumeLacksFailover { volume, .. } => format!("mirror of {volume}"),
             BucketKeyMissing { bucket, .. } => format!("copies to s3://{bucket}"),
@@ -785,6 +788,7 @@ impl fmt::Display for Problem {
                 write!(f, "; `disco volume accept {volume}` says that you have seen this")
             }
             VolumeAlone { volume, why } => write!(f, "volume {volume} is on one node only: {why}"),
+            VolumeDiffers { volume, why } => write!(f, "volume {volume} may be damaged: {why}"),
             VolumeWaits { volume, why } => write!(f, "volume {volume} takes no writes: {why}"),
             VolumeLacksFailover { volume, why } => {
                 write!(f, "the mirror of volume {volume} could not take over: {why}")

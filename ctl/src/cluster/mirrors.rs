@@ -59,6 +59,10 @@ pub async fn until_in_step(
             return Ok(());
         };
         let state = volumes::mirror(volume, status).unwrap_or_default();
+        if is_in(volume, MirrorState::Differs) {
+            let what = format!("volume `{}` waits for your choice", volume.name);
+            return Err(Failure::negative(what).because(state));
+        }
         if state != told {
             tell(&format!("waiting for volume {}: {state}", volume.name));
             told = state;

@@ -86,10 +86,10 @@ fn of_nodes(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
 }
 
 fn of_mirrors(page: &mut Page, status: &v1::Status) {
-    use MirrorState::{Alone, CatchingUp, InStep, Waiting};
+    use MirrorState::{Alone, CatchingUp, Differs, InStep, Waiting};
     let all = || status.volumes.iter().filter_map(|one| Some((&*one.name, one.mirror.as_ref()?)));
     let states = all().flat_map(|(name, mirror)| {
-        [InStep, CatchingUp, Alone, Waiting]
+        [InStep, CatchingUp, Alone, Waiting, Differs]
             .map(MirrorState::as_str)
             .map(|state| ([("volume", name), ("state", state)], u8::from(mirror.state == state)))
     });

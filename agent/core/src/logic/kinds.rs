@@ -123,3 +123,5 @@ pub(crate) const MIRRORS: u32 = 9;
 
 /// No service stops for a mirror until two nodes have loaded the module.
 pub(crate) const POSTPONED_MIRRORS: u32 = 10;
+/// The mirrors of earlier kinds are compared once, because a power cut may have left zeros in them.
+pub(crate) const COMPARED_MIRRORS: u32 = 10;

@@ -19,6 +19,10 @@ use minicbor::{Decode, Encode};
 pub const MIRROR_LEASE_MS: u64 = 30_000;
 /// How long the tunnel of a mirror waits for that of the writer.
 pub const MIRROR_LISTENS_MS: u64 = 20_000;
+/// The unit in which a volume is written, and compared.
+pub const MIRROR_BLOCK_BYTES: u64 = 4096;
+/// How much a node reads for one order of a comparison. It gets about one order a second.
+pub const MIRROR_RANGE_BYTES: u64 = 8 << 20;
 
 /// Whether a node can mirror volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -96,9 +100,32 @@ pub struct MirrorRecord {
     /// Nodes that may have files of an earlier mirror.
     #[n(12)]
     pub former: Vec<NodeId>,
+    /// Set for a pair of release 88f832cc, until both files have proved to be the same.
+    #[n(13)]
+    pub comparison: Option<MirrorComparison>,
+}
+
+/// What a comparison of the writer's file and the mirror's has found so far. All are bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct MirrorComparison {
+    /// All before this offset is compared.
+    #[n(0)]
+    pub offset: u64,
+    #[n(1)]
+    pub differing: u64,
+    /// Where the writer has zeros, and the mirror data.
+    #[n(2)]
+    pub writer_zeros: u64,
+    #[n(3)]
+    pub mirror_zeros: u64,
 }
 
 impl MirrorRecord {
+    /// Whether either file may be damaged, so that none may replace the other without a person.
+    pub fn differs(&self) -> bool {
+        self.stage == MirrorStage::Active && self.comparison.is_some_and(|it| it.differing > 0)
+    }
+
     /// Whether this node is the mirror, or a former one.
     pub fn has_file_on(&self, node: NodeId) -> bool {
         self.mirror == Some(node) || self.former.contains(&node)
@@ -158,6 +185,8 @@ pub enum MirrorChange {
     /// The module does not load on the writer.
     #[n(10)]
     Postpone,
+    #[n(11)]
+    Compared(#[n(0)] MirrorComparison),
 }
 
 impl MirrorChange {
@@ -167,7 +196,7 @@ impl MirrorChange {
         match self {
             Alone(_) | InStep(_) | Takeover | Started | Ended | Assign(_) | Yield | Doubt
             | Deleted(_) => 9,
-            Loaded | Postpone => 10,
+            Loaded | Postpone | Compared(_) => 10,
         }
     }
 }
@@ -197,6 +226,9 @@ pub struct MirrorOrder {
     /// login for its registry.
     #[n(8)]
     pub images: Vec<(Image, Option<SecretValue>)>,
+    /// Asks for the checksums of [`MIRROR_RANGE_BYTES`] from this offset.
+    #[n(9)]
+    pub checksums_at: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -265,6 +297,10 @@ pub struct MirrorAnswer {
     /// Why the step has failed, as a message for the user.
     #[n(1)]
     pub failure: Option<String>,
+    /// One for each block of the range; 0 stands for zeros. `None`: the order has not asked for
+    /// them, or the runner is of release 88f832cc.
+    #[n(2)]
+    pub checksums: Option<Result<Vec<u32>, String>>,
 }
 
 /// What a node's kernel says about a mirrored volume.
@@ -384,6 +420,8 @@ pub enum MirrorState {
     Alone,
     /// No node may write.
     Waiting,
+    /// See [`MirrorRecord::differs`].
+    Differs,
 }
 
 impl MirrorState {
@@ -394,6 +432,7 @@ impl MirrorState {
             MirrorState::CatchingUp => "catching_up",
             MirrorState::Alone => "alone",
             MirrorState::Waiting => "waiting",
+            MirrorState::Differs => "differs",
         }
     }
 }

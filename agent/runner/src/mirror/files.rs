@@ -4,7 +4,7 @@
 use crate::storage::paths::{MIRROR, SPARE, beside, remove};
 use disco_model::{
     base::{codec, units},
-    volumes::mirror::MirrorDisk,
+    volumes::mirror::{MIRROR_BLOCK_BYTES, MIRROR_RANGE_BYTES, MirrorDisk},
 };
 use disco_os::{free_space, process::sync_folder_of};
 use rustix::{
@@ -125,6 +125,32 @@ pub(super) fn generation(volume: &Path) -> io::Result<u64> {
     File::open(beside(volume, MIRROR))?.read_exact_at(uuids.as_flattened_mut(), UUIDS_AT)?;
     // The lowest bit is the node's role.
     Ok(codec::fingerprint_of(&uuids.map(|uuid| u64::from_be_bytes(uuid) >> 1)))
+}
+
+/// See `MirrorAnswer::checksums`. `bytes`: the volume's size.
+pub(super) fn checksums(volume: &Path, mut offset: u64, bytes: u64) -> io::Result<Vec<u32>> {
+    const BLOCK_BYTES: usize = MIRROR_BLOCK_BYTES as usize;
+    const READ_BYTES: usize = 256 << 10;
+    // The loop device writes past the page cache, unless the file system cannot do that.
+    let file = match File::options().read(true).custom_flags(libc::O_DIRECT).open(volume) {
+        Err(error) if error.kind() == ErrorKind::InvalidInput => File::open(volume)?,
+        file => file?,
+    };
+    let end = (bytes - bytes % MIRROR_BLOCK_BYTES).min(offset.saturating_add(MIRROR_RANGE_BYTES));
+    let mut room = vec![0_u8; READ_BYTES + BLOCK_BYTES];
+    let aligned = room.as_ptr().align_offset(BLOCK_BYTES);
+    let mut checksums = Vec::new();
+    while offset < end {
+        let buffer = &mut room[aligned..][..READ_BYTES.min((end - offset) as usize)];
+        file.read_exact_at(buffer, offset)?;
+        offset += buffer.len() as u64;
+        for block in buffer.chunks(BLOCK_BYTES) {
+            let mut crc = flate2::Crc::new();
+            crc.update(block);
+            checksums.push(if block == [0; BLOCK_BYTES] { 0 } else { crc.sum().max(1) });
+        }
+    }
+    Ok(checksums)
 }
 
 fn flags(metadata: &File) -> io::Result<u32> {

@@ -92,7 +92,13 @@ pub(crate) fn carry_out(
     // A node whose disk fails must still be able to stop.
     let flushed = work.flush_resync();
     let done = work.take_step(daemon).and(flushed);
-    Ok(MirrorAnswer { status: work.status()?, failure: done.err().map(|error| error.to_string()) })
+    let status = work.status()?;
+    // A slow read must not keep the next order waiting.
+    drop(work.note);
+    let read =
+        |at| files::checksums(&work.path, at, order.bytes).map_err(|error| error.to_string());
+    let checksums = order.checksums_at.map(read);
+    Ok(MirrorAnswer { status, failure: done.err().map(|error| error.to_string()), checksums })
 }
 
 /// Several nodes may share a kernel.

@@ -276,7 +276,8 @@ A volume with `mirrors` first gets its mirror on NODE, while its services run. T
         flags: &[YES],
         summary: "choose the node that goes on with a mirrored volume",
         about: "For a volume that waits because no node is known to have all its writes. NODE is the volume's node or its mirror's.
-Writes that only the other node has are lost. To lose nothing, bring both nodes back instead.",
+Writes that only the other node has are lost. To lose nothing, bring both nodes back instead.
+Also for a volume that differs from its mirror: its services restart on NODE, whose data replaces the other node's.",
         parse: |w| {
             Ok(Command::Volume(VolumeCommand::Promote {
                 name: w.required(0),

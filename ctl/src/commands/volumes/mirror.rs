@@ -27,7 +27,8 @@ pub(super) async fn promote(
     let Some(mirror) = &volume.mirror else {
         return Err(Failure::negative(what).because("it has no `mirrors`"));
     };
-    if mirror.state != MirrorState::Waiting.as_str() {
+    let differs = mirror.state == MirrorState::Differs.as_str();
+    if mirror.state != MirrorState::Waiting.as_str() && !differs {
         return Err(Failure::negative(what)
             .because(format!("{} writes to it", name_of(&volume.node, &status.nodes)))
             .hint(format!("`disco volume move {name} NODE` moves it without a loss")));
@@ -35,13 +36,19 @@ pub(super) async fn promote(
     let is_writer = node.id == volume.node;
     let lost = match mirror.behind_since_ms {
         _ if is_writer => "Writes that only its mirror has".to_owned(),
+        0 if differs => "Data that only its present node has".to_owned(),
         0 => "The last writes".to_owned(),
         since_ms => format!("The writes of the last {}", age(now_ms(), since_ms)),
     };
     let other = name_of(if is_writer { &mirror.node } else { &volume.node }, &status.nodes);
+    let when = if differs {
+        "now, also that of its services' other volumes"
+    } else {
+        "when that node is back"
+    };
     let question = format!(
-        "{lost} may be LOST, because the data on {other} is overwritten when that node is back. Go \
-         on with volume {} as it is on {}?",
+        "{lost} may be LOST, because the data on {other} is overwritten {when}. Go on with volume \
+         {} as it is on {}?",
         volume.name, node.name
     );
     if !ask(session.out, yes, &question).await? {

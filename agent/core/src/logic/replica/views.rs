@@ -104,6 +104,7 @@ impl Replica {
         status.notes.extend(self.with_plan_input(plan::upgrade_note).flatten());
         status.notes.extend(self.with_plan_input(plan::users_note).flatten());
         status.notes.extend(self.with_plan_input(plan::load_notes).unwrap_or_default());
+        status.notes.extend(self.with_plan_input(plan::mirrors::notes).unwrap_or_default());
         status.notes.extend(
             self.leading
                 .as_ref()

@@ -265,6 +265,7 @@ impl State {
         if kinds > self.kinds_allowed() {
             let is_new = !self.allows(kinds::DESCRIPTIONS) && kinds >= kinds::DESCRIPTIONS;
             self.mark_older_volumes(kinds);
+            self.mark_older_mirrors(kinds);
             self.kinds_allowed = Some(kinds);
             if is_new {
                 self.limit_labels();

@@ -377,7 +377,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 29] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 30] {
+fn volume_changes() -> [(&'static str, VolumeChange); 31] {
     use VolumeChange::*;
     let facts = CopyFacts {
         files: 3,

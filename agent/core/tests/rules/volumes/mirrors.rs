@@ -16,8 +16,8 @@ use disco_model::{
     volumes::{
         backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions},
         mirror::{
-            MirrorAnswer, MirrorChange, MirrorOrder, MirrorRecord, MirrorStage, MirrorStep,
-            MirrorSupport,
+            MIRROR_RANGE_BYTES, MirrorAnswer, MirrorChange, MirrorDisk, MirrorLink, MirrorOrder,
+            MirrorRecord, MirrorStage, MirrorStatus, MirrorStep, MirrorSupport,
         },
         volume::VolumeChange,
     },
@@ -37,15 +37,18 @@ fn declare_with(cluster: &mut Cluster, volumes: &[&str], mirrors: Option<u8>) ->
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into()));
     let version = cluster.state.script_of(&ProjectName::FIRST).expect("it has modules").version;
     let how = VolumeBackupOptions { mirrors, ..NIGHTLY.clone() };
-    let declaration = Box::new(Declaration {
-        services: [("db".to_owned(), with("a", volumes))].into(),
-        backups: Some(Box::new(BackupOptions {
-            volumes: [("data".into(), how)].into(),
-            sizes: [("data".into(), 1 << 30)].into(),
-            ..BackupOptions::default()
-        })),
-        ..Declaration::default()
-    });
+    let declaration = Box::new(
+        Declaration {
+            services: [("db".to_owned(), with("a", volumes))].into(),
+            backups: Some(Box::new(BackupOptions {
+                volumes: [("data".into(), how)].into(),
+                sizes: [("data".into(), 1 << 30)].into(),
+                ..BackupOptions::default()
+            })),
+            ..Declaration::default()
+        }
+        .with_full_names(&ProjectName::FIRST),
+    );
     cluster.apply(Command::Declare { version, declaration })
 }
 
@@ -271,4 +274,109 @@ fn a_former_mirror_can_be_chosen_while_the_new_one_catches_up() {
         assert_eq!(cluster.apply(Command::Volume(change)), CommandOutcome::Done);
     }
     assert_eq!((writer(&cluster), &record(&cluster).1.former), (2, &vec![NodeId(3)]));
+}
+
+/// `mirrored`, by release 88f832cc and after the upgrade.
+fn upgraded() -> Cluster {
+    let mut cluster = mirrored();
+    cluster.settle();
+    assert_eq!(record(&cluster).1.comparison, None);
+    cluster.state.kinds_allowed = Some(9);
+    assert_eq!(cluster.apply(Command::KindsAllow(10)), CommandOutcome::Done);
+    cluster
+}
+
+fn in_step(node: u64, order: &MirrorOrder) -> MirrorStatus {
+    MirrorStatus {
+        attachment: Some(7),
+        pairing: order.pairing,
+        is_primary: node == 1,
+        link: MirrorLink::Connected,
+        disk: MirrorDisk::UpToDate,
+        is_peer_up_to_date: true,
+        ..MirrorStatus::default()
+    }
+}
+
+/// `read` gets the node and the number of the range.
+fn compare(
+    cluster: &mut Cluster,
+    seconds: u32,
+    mut read: impl FnMut(u64, u64) -> Option<Result<Vec<u32>, String>>,
+) {
+    for _ in 0..seconds {
+        let steps = second(cluster, |node, order, answer| {
+            answer.status = in_step(node, order);
+            answer.checksums =
+                order.checksums_at.and_then(|at| read(node, at / MIRROR_RANGE_BYTES));
+        });
+        assert_eq!(steps, [], "a comparison only reads");
+    }
+}
+
+#[test]
+fn an_older_mirror_is_compared_once_and_writes_on_their_way_are_no_difference() {
+    let mut cluster = upgraded();
+    let mut reads = 0;
+    let mut ranges = std::collections::BTreeSet::new();
+    compare(&mut cluster, 300, |node, range| {
+        reads += 1;
+        ranges.insert((node, range));
+        // One block changes all the time, and the other reaches the mirror 14 s late.
+        Some(Ok(vec![reads, u32::from(node == 1 || reads > 28)]))
+    });
+    assert_eq!((record(&cluster).1.comparison, ranges.len()), (None, 2 * 128));
+    compare(&mut cluster, 5, |_, _| panic!("it is compared again"));
+}
+
+#[test]
+fn a_file_that_cannot_be_compared_is_a_problem_until_it_can() {
+    let mut cluster = upgraded();
+    for (answer, why) in [(None, "its runner is of an earlier"), (Some(Err("EIO".into())), "EIO")] {
+        compare(
+            &mut cluster,
+            70,
+            |node, _| if node == 2 { answer.clone() } else { Some(Ok(vec![1])) },
+        );
+        has_problem(&cluster, &format!("n2 cannot read it for a comparison: {why}"));
+    }
+    compare(&mut cluster, 200, |_, _| Some(Ok(vec![1])));
+    assert_eq!(record(&cluster).1.comparison, None);
+}
+
+#[test]
+fn of_two_files_that_differ_none_replaces_the_other_until_a_person_chooses() {
+    for (damaged, good) in [(1, 2), (2, 1)] {
+        let mut cluster = upgraded();
+        compare(&mut cluster, 160, |node, range| {
+            Some(Ok(vec![5, u32::from(node != damaged || ![3, 127].contains(&range))]))
+        });
+        has_problem(&cluster, &format!("differ in 8 KiB; n{damaged} has 8 KiB of zeros"));
+        let moves = VolumeChange::Move { name: "data".into(), node: NodeId(3) };
+        assert_eq!(code(&cluster.apply(Command::Volume(moves))), "invalid");
+        declare_with(&mut cluster, &["data"], None);
+        assert_eq!(record(&cluster).1.stage, MirrorStage::Active);
+        declare(&mut cluster, &["data"]);
+        // The writer has restarted. Then it is alone for so long that a mirror would be replaced.
+        for (writes, seconds) in [(false, 5), (true, 700)] {
+            for _ in 0..seconds {
+                let steps = second(&mut cluster, |node, order, answer| {
+                    answer.status = in_step(node, order);
+                    answer.status.link = MirrorLink::StandAlone;
+                    answer.status.is_primary &= writes;
+                });
+                assert_eq!(steps, []);
+            }
+            assert_eq!((writer(&cluster), record(&cluster).1.mirror), (1, Some(NodeId(2))));
+            has_problem(&cluster, "`disco volume promote data NODE`");
+        }
+        let pairing = record(&cluster).1.pairing;
+        cluster.apply(Command::Volume(VolumeChange::Promote {
+            name: "data".into(),
+            node: NodeId(good),
+        }));
+        let (_, after) = record(&cluster);
+        assert_eq!((writer(&cluster), after.comparison), (good, None));
+        assert!(after.pairing > pairing, "all blocks must be sent again");
+    }
 }

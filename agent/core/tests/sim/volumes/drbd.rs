@@ -188,7 +188,7 @@ impl World {
                 format!("n{host} {step:?} of {number}: {failure:?} {status:?}")
             });
         }
-        MirrorAnswer { status, failure: failure.map(String::from) }
+        MirrorAnswer { status, failure: failure.map(String::from), checksums: None }
     }
 
     fn take_mirror_step(&mut self, host: usize, order: &MirrorOrder) -> Result<(), &'static str> {

@@ -1,5 +1,6 @@
 //! What the nodes have told this leader about their mirrored volumes.
 
+use super::mirrors::comparison::Scan;
 use crate::logic::{plan::retries::RetryBackoff, state::State};
 use disco_model::{
     base::ids::NodeId,
@@ -18,14 +19,20 @@ const BACKOFF_MAX_MS: u64 = 30_000;
 /// A connection that lasts this long was no failed attempt.
 const STEADY_AFTER_MS: u64 = 60_000;
 
-/// By the volume's number and the node.
 #[derive(Clone, Debug, Default)]
-pub struct MirrorAnswers(BTreeMap<(u64, NodeId), NodeAnswers>);
+pub struct MirrorAnswers {
+    /// By the volume's number and the node.
+    nodes: BTreeMap<(u64, NodeId), NodeAnswers>,
+    /// By the volume's number.
+    pub(super) scans: BTreeMap<u64, Scan>,
+}
 
 #[derive(Clone, Debug, Default)]
 struct NodeAnswers {
     /// The step and the turn of the newest order, and when it was sent.
     asked: Option<(MirrorStep, u64, u64)>,
+    /// Whether that order asks for checksums.
+    is_comparing: bool,
     /// `None`: the newest order has got no answer.
     status: Option<MirrorStatus>,
     status_turn: u64,
@@ -47,13 +54,14 @@ impl MirrorAnswers {
     pub fn asked(&mut self, node: NodeId, order: &MirrorOrder, now: u64) {
         let MirrorOrder { number, step, turn, pairing, .. } = *order;
         let new = || NodeAnswers { answered_at: now, ..NodeAnswers::default() };
-        let known = self.0.entry((number, node)).or_insert_with(new);
+        let known = self.nodes.entry((number, node)).or_insert_with(new);
         if known.pairing != pairing {
             (known.pairing, known.alone_since) = (pairing, now);
         }
         known.asked = Some((step, turn, now));
+        known.is_comparing = order.checksums_at.is_some();
         if step == MirrorStep::Connect {
-            self.0
+            self.nodes
                 .iter_mut()
                 .filter(|(key, _)| key.0 == number)
                 .for_each(|(_, n)| n.listens = None);
@@ -62,7 +70,7 @@ impl MirrorAnswers {
 
     /// Whether the order that was just `asked` should name the images.
     pub(crate) fn take_images_turn(&mut self, number: u64, node: NodeId, now: u64) -> bool {
-        let due = self.0.get_mut(&(number, node)).filter(|known| known.images_due_at <= now);
+        let due = self.nodes.get_mut(&(number, node)).filter(|known| known.images_due_at <= now);
         due.map(|known| known.images_due_at = now + IMAGES_EVERY_MS).is_some()
     }
 
@@ -71,11 +79,24 @@ impl MirrorAnswers {
         &mut self,
         number: u64,
         node: NodeId,
-        answer: Result<MirrorAnswer, String>,
+        mut answer: Result<MirrorAnswer, String>,
         now: u64,
     ) -> bool {
-        let Some(known) = self.0.get_mut(&(number, node)) else { return false };
+        let Some(known) = self.nodes.get_mut(&(number, node)) else { return false };
         let Some((step, turn, _)) = known.asked else { return false };
+        if known.is_comparing
+            && let Some(scan) = self.scans.get_mut(&number).filter(|scan| scan.turn == turn)
+        {
+            match &mut answer {
+                // Without the link, the files differ for a good reason.
+                Ok(one) if one.status.link != MirrorLink::Connected => {}
+                Ok(one) => {
+                    let too_old = || Err("its runner is of an earlier release".into());
+                    scan.handle_checksums(node, one.checksums.take().unwrap_or_else(too_old), now)
+                }
+                Err(why) => scan.handle_checksums(node, Err(why.clone()), now),
+            }
+        }
         let before = (known.status, known.status_turn);
         let (status, failure) =
             answer.map_or_else(|why| (None, Some(why)), |one| (Some(one.status), one.failure));
@@ -116,7 +137,15 @@ impl MirrorAnswers {
     }
 
     pub(in crate::logic::plan) fn watch(&mut self, state: &State) {
-        self.0.retain(|(number, node), _| {
+        self.scans
+            .retain(|number, scan| state.mirror(*number).is_some_and(|m| m.turn == scan.turn));
+        for (number, record) in state.mirrors().filter(|(_, record)| record.comparison.is_some()) {
+            if let Some(scan) = state.mirrored_volume(number).and_then(|v| Scan::of(record, v.node))
+            {
+                self.scans.entry(number).or_insert(scan);
+            }
+        }
+        self.nodes.retain(|(number, node), _| {
             // Any node may be asked to load the module.
             let counts =
                 |one: &MirrorRecord| one.stage != MirrorStage::Off || one.has_file_on(*node);
@@ -132,27 +161,27 @@ impl MirrorAnswers {
         turn: u64,
         now: u64,
     ) -> Option<&MirrorStatus> {
-        let known = self.0.get(&(number, node)).filter(|known| known.status_turn == turn)?;
+        let known = self.nodes.get(&(number, node)).filter(|known| known.status_turn == turn)?;
         known.status.as_ref().filter(|_| now < known.answered_at + STATUS_COUNTS_MS)
     }
 
     /// Like `status`, of any turn. It also counts while a step takes its time.
     pub(super) fn last_status(&self, number: u64, node: NodeId, now: u64) -> Option<&MirrorStatus> {
-        let known = self.0.get(&(number, node))?;
+        let known = self.nodes.get(&(number, node))?;
         let works = known.asked.is_some_and(|(step, ..)| step != MirrorStep::Look);
         known.status.as_ref().filter(|_| works || now < known.answered_at + STATUS_COUNTS_MS)
     }
 
     pub(super) fn silent_since(&self, number: u64, node: NodeId) -> Option<u64> {
-        Some(self.0.get(&(number, node))?.answered_at)
+        Some(self.nodes.get(&(number, node))?.answered_at)
     }
 
     pub(super) fn alone_ms(&self, number: u64, writer: NodeId, now: u64) -> u64 {
-        self.0.get(&(number, writer)).map_or(0, |known| now - known.alone_since)
+        self.nodes.get(&(number, writer)).map_or(0, |known| now - known.alone_since)
     }
 
     pub(super) fn listens(&self, number: u64, node: NodeId, now: u64) -> bool {
-        self.0.get(&(number, node)).is_some_and(|known| {
+        self.nodes.get(&(number, node)).is_some_and(|known| {
             let is_fresh =
                 |(turn, at)| turn == known.status_turn && now < at + MIRROR_LISTENS_MS / 2;
             known.listens.is_some_and(is_fresh)
@@ -160,12 +189,12 @@ impl MirrorAnswers {
     }
 
     pub(super) fn is_look_due(&self, number: u64, node: NodeId, turn: u64, now: u64) -> bool {
-        let asked = self.0.get(&(number, node)).and_then(|known| known.asked);
+        let asked = self.nodes.get(&(number, node)).and_then(|known| known.asked);
         asked.is_none_or(|(_, asked_turn, at)| asked_turn != turn || now >= at + LOOK_EVERY_MS)
     }
 
     pub(super) fn may_try(&self, number: u64, node: NodeId, step: MirrorStep, now: u64) -> bool {
-        self.0.get(&(number, node)).is_none_or(|known| match step {
+        self.nodes.get(&(number, node)).is_none_or(|known| match step {
             MirrorStep::Connect => now >= known.connects.not_before,
             _ => now >= known.retries.not_before || known.failure.iter().all(|one| one.0 != step),
         })
@@ -173,7 +202,7 @@ impl MirrorAnswers {
 
     /// Why a recent order has failed.
     pub(super) fn failure(&self, number: u64, node: NodeId, now: u64) -> Option<&str> {
-        let known = self.0.get(&(number, node))?;
+        let known = self.nodes.get(&(number, node))?;
         let (_, why) = known.failure.as_ref()?;
         (now < known.retries.not_before + BACKOFF_MAX_MS).then_some(why)
     }

@@ -55,7 +55,11 @@ impl Replica {
         };
         let short = |why: String| bounded(&why, EVENT_TEXT_BYTES_MAX);
         let answer = answer
-            .map(|one| MirrorAnswer { failure: one.failure.map(short), ..one })
+            .map(|one| MirrorAnswer {
+                failure: one.failure.map(short),
+                checksums: one.checksums.map(|read| read.map_err(short)),
+                ..one
+            })
             .map_err(short);
         if let Ok(MirrorAnswer { failure: Some(why), .. }) = &answer {
             let text = format!("the mirror of volume {number} on node {node}: {why}");

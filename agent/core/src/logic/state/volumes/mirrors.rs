@@ -18,7 +18,7 @@ use disco_model::{
         task::{TaskRecord, TaskState},
     },
     volumes::{
-        mirror::{MirrorChange, MirrorRecord, MirrorStage, check_support},
+        mirror::{MirrorChange, MirrorComparison, MirrorRecord, MirrorStage, check_support},
         volume::VolumeRecord,
     },
 };
@@ -63,6 +63,12 @@ impl State {
     /// The numbers of this volume and of those whose postponed mirrors begin together with its own.
     pub(crate) fn postponed_with(&self, number: u64) -> Vec<u64> {
         self.numbers_used_with(number, |other| self.is_mirror_postponed(other))
+    }
+
+    /// Whether this volume differs from its mirror, or one that changes roles together with it.
+    pub(crate) fn mirror_differs(&self, number: u64) -> bool {
+        let all = self.mirrored_with(number).into_iter();
+        all.filter_map(|number| self.mirror(number)).any(MirrorRecord::differs)
     }
 
     fn numbers_used_with(&self, number: u64, counts: impl Fn(u64) -> bool) -> Vec<u64> {
@@ -208,6 +214,7 @@ impl State {
                 is_yielding: false,
                 is_doubted: false,
                 former,
+                comparison: None,
             };
             all.insert(number, record);
         }
@@ -273,6 +280,8 @@ impl State {
             return;
         } else if matches!(record.stage, MirrorStage::Starting | MirrorStage::Active)
             && declared != Some(record.bytes)
+            // The end would delete the mirror's file, which may be the good one.
+            && !(name.is_some() && self.mirror_differs(number))
         {
             // Another size ends the mirror too: the writer resizes its file, and begins again.
             self.turn_mirror(number, |record| {
@@ -301,6 +310,7 @@ impl State {
                             record.in_step.is_some() && is_whole()
                         }
                         MirrorChange::InStep(_) => record.mirror.is_some(),
+                        MirrorChange::Compared(_) => record.comparison.is_some(),
                         MirrorChange::Loaded => {
                             record.stage == MirrorStage::Postponed
                                 && self.check_writer(*number).is_ok()
@@ -344,6 +354,10 @@ impl State {
             MirrorChange::Assign(node) => pair(record, Some(node)),
             MirrorChange::Yield => record.is_yielding = true,
             MirrorChange::Doubt => record.is_doubted = true,
+            MirrorChange::Compared(found) => {
+                let is_sound = found.offset >= record.bytes && found.differing == 0;
+                record.comparison = if is_sound { None } else { Some(found) };
+            }
             MirrorChange::Deleted(node) => record.former.retain(|former| *former != node),
         });
         let name = self.volume_by_number(number).map(|(name, _)| name.to_owned());
@@ -445,6 +459,9 @@ impl State {
         let checked = match self.nodes.get(&to).filter(|node| self.takes_tasks(node)) {
             None => Err(format!("it cannot move to {}", self.why_not_there(to))),
             Some(node) if to == writer => Err(format!("{} has the volume itself", node.name)),
+            Some(_) if records().any(MirrorRecord::differs) => {
+                Err("it differs from its mirror; `disco status` says how to choose one".into())
+            }
             Some(_) if !self.is_present(writer) || records().any(is_busy) => {
                 Err("no node writes to it now; `disco status` says why".into())
             }
@@ -473,6 +490,17 @@ impl State {
         }
     }
 
+    /// Has all pairs compared, if the ceiling is about to rise to `ceiling`.
+    pub(in crate::logic::state) fn mark_older_mirrors(&mut self, ceiling: u32) {
+        if self.allows(kinds::COMPARED_MIRRORS) || ceiling < kinds::COMPARED_MIRRORS {
+            return;
+        }
+        let all = self.volumes.iter_mut().flat_map(|volumes| volumes.mirrors.iter_mut().flatten());
+        for (_, record) in all.filter(|(_, record)| record.mirror.is_some()) {
+            record.comparison = Some(MirrorComparison::default());
+        }
+    }
+
     /// The log entries that were lost in a recovery may have changed the roles.
     pub(in crate::logic::state) fn recover_mirrors(&mut self, jump: u64) {
         for number in self.mirrors().map(|(number, _)| number).collect::<Vec<_>>() {
@@ -495,4 +523,5 @@ fn pair(record: &mut MirrorRecord, node: Option<NodeId>) {
     }
     (record.mirror, record.pairing) = (node, record.turn);
     (record.in_step, record.is_moving) = (None, false);
+    record.comparison = None;
 }

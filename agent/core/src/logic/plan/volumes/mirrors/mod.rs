@@ -10,9 +10,11 @@
 //! 7. A writer that has restarted or lost its disk yields to a mirror that may be in step.
 //! 8. A resync counts only when it is on the mirror's disk. If the mirror restarts before that, all
 //!    blocks are compared. The runner sees to this.
+//! 9. Of two files that are known to differ, none replaces the other until a person has chosen.
 //!
 //! So the writer has every acknowledged write, or else the mirror has them and may take over.
 
+pub(super) mod comparison;
 mod nodes;
 pub(crate) mod report;
 
@@ -20,6 +22,7 @@ use crate::logic::{
     kinds,
     plan::{CallKey, Decision, PlanInput, PlannedCall},
 };
+use comparison::Scan;
 use disco_model::{
     base::ids::NodeId,
     command::Command,
@@ -133,9 +136,32 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             steps.insert((number, node), step);
         }
     }
-    let calls =
-        steps.into_iter().filter_map(|((number, node), step)| call(input, number, node, step));
-    decisions.extend(calls.map(Decision::Call));
+    let scan = due_scan(input);
+    if let Some((number, scan)) = scan.filter(|(_, scan)| scan.has_news()) {
+        decisions.push(propose(vec![(number, scan.turn)], MirrorChange::Compared(scan.found)));
+    }
+    for ((number, node), step) in steps {
+        let Some(mut order) = order(input, number, node, step) else { continue };
+        if let Some((_, scan)) = scan.filter(|(of, _)| *of == number)
+            && step == MirrorStep::Look
+        {
+            order.checksums_at = scan.wanted_from(node);
+        }
+        decisions.push(Decision::Call(PlannedCall::OrderMirror(node, order)));
+    }
+}
+
+/// One volume at a time is compared, while its mirror is in step.
+fn due_scan<'a>(input: &PlanInput<'a>) -> Option<(u64, &'a Scan)> {
+    input.observed.mirrors.scans.iter().find_map(|(number, scan)| {
+        let pair = Pair::of(input, *number)?;
+        let is_due = pair.record.turn == scan.turn
+            && pair.record.in_step == Some(pair.caught_up()?)
+            && pair.writer?.may_write()
+            && input.state.is_usable(*number)
+            && !scan.is_paused(input.now.mono);
+        is_due.then_some((*number, scan))
+    })
 }
 
 fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &mut Vec<Decision>) {
@@ -144,7 +170,8 @@ fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &
         steps.extend(nodes.map(|node| ((pair.number, node), MirrorStep::Look)));
     }
     let may_take_over = may_take_over(group);
-    if may_take_over && group.iter().all(|pair| pair.mirror.is_some()) {
+    let differs = group.iter().any(|pair| pair.record.differs());
+    if may_take_over && !differs && group.iter().all(|pair| pair.mirror.is_some()) {
         if must_take_over(input, group) {
             let is_linked = |pair: &&Pair| {
                 pair.mirror.is_some_and(|mirror| mirror.link != MirrorLink::StandAlone)
@@ -159,7 +186,7 @@ fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &
             return decisions.push(propose(parts(group), MirrorChange::Yield));
         }
     }
-    if let Some((pairs, node)) = nodes::new_mirror(input, group, steps) {
+    if !differs && let Some((pairs, node)) = nodes::new_mirror(input, group, steps) {
         return decisions.push(propose(parts(&pairs), MirrorChange::Assign(node)));
     }
     for pair in group {
@@ -285,6 +312,7 @@ fn for_mirror(input: &PlanInput, pair: &Pair) -> Option<MirrorStep> {
     let is_due = record.stage == MirrorStage::Active
         && record.in_step.is_none()
         && !record.is_doubted
+        && !record.differs()
         && pair.writer.is_some_and(is_alone)
         && !answers.listens(pair.number, node, now)
         && !input.observed.is_under_way(CallKey::Mirror(pair.number, pair.volume.node))
@@ -301,7 +329,7 @@ fn propose(parts: Vec<(u64, u64)>, change: MirrorChange) -> Decision {
 }
 
 /// A step that has just failed waits, but the leader keeps looking.
-fn call(input: &PlanInput, number: u64, node: NodeId, step: MirrorStep) -> Option<PlannedCall> {
+fn order(input: &PlanInput, number: u64, node: NodeId, step: MirrorStep) -> Option<MirrorOrder> {
     let (answers, now) = (&input.observed.mirrors, input.now.mono);
     let record = input.state.mirror_record(number)?;
     let step = if answers.may_try(number, node, step, now) { step } else { MirrorStep::Look };
@@ -316,7 +344,7 @@ fn call(input: &PlanInput, number: u64, node: NodeId, step: MirrorStep) -> Optio
         step,
         peer: None,
         images: Vec::new(),
+        checksums_at: None,
     };
-    (is_due && input.observed.may_call(CallKey::Mirror(number, node), now))
-        .then_some(PlannedCall::OrderMirror(node, order))
+    (is_due && input.observed.may_call(CallKey::Mirror(number, node), now)).then_some(order)
 }

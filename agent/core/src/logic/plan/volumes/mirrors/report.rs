@@ -6,7 +6,7 @@ use crate::logic::{
     state::{State, rough},
 };
 use disco_model::{
-    base::ids::NodeId,
+    base::{ids::NodeId, units::size},
     cluster::node::{NodeRecord, NodeState},
     problem::Problem,
     projects::{project::ProjectName, script::Declaration},
@@ -43,6 +43,9 @@ pub(crate) fn view(
             )
         }
         (Some(_), Some(input)) => judge(input, name, volume.number)?,
+        (Some(record), None) if record.differs() => {
+            (MirrorState::Differs, None, "only the leader knows how".into())
+        }
         (Some(record), None) if record.in_step.is_some() => (MirrorState::InStep, None, "".into()),
         (Some(_), None) => (MirrorState::Alone, None, "only the leader knows why".into()),
     };
@@ -100,7 +103,19 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
         let why = input.observed.mirrors.failure(number, node, input.now.mono)?;
         Some(format!("{}: {why}", name_of(state, node)))
     };
-    if let Some(why) = why_waiting(input, name, &pair, &group) {
+    let waits = why_waiting(input, name, &pair, &group);
+    if let Some(why) = difference(input, name, &pair) {
+        return Some((
+            if waits.is_some() { MirrorState::Waiting } else { MirrorState::Differs },
+            None,
+            why,
+        ));
+    }
+    if waits.is_some() && state.mirror_differs(number) {
+        let why = "another volume of its services differs from its mirror".into();
+        return Some((MirrorState::Waiting, None, why));
+    }
+    if let Some(why) = waits {
         let failed = failure(pair.volume.node).filter(|_| state.is_present(pair.volume.node));
         let why = failed.map_or(why.clone(), |failed| format!("{why} ({failed})"));
         return Some((MirrorState::Waiting, None, why));
@@ -127,6 +142,39 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
             (MirrorState::Alone, None, why.unwrap_or_else(connects))
         }
     })
+}
+
+/// How the two files differ, and the way out.
+fn difference(input: &PlanInput, name: &str, pair: &Pair) -> Option<String> {
+    if !pair.record.differs() {
+        return None;
+    }
+    let found = pair.record.comparison?;
+    let [writer, mirror] =
+        [pair.volume.node, pair.record.mirror?].map(|node| name_of(input.state, node));
+    let mut why = format!("its files on {writer} and {mirror} differ in {}", size(found.differing));
+    if found.offset < pair.record.bytes {
+        why += &format!(" of the first {}", size(found.offset));
+    }
+    for (node, zeros) in [(writer, found.writer_zeros), (mirror, found.mirror_zeros)] {
+        if zeros > 0 {
+            why += &format!("; {node} has {} of zeros in place of data", size(zeros));
+        }
+    }
+    if pair.record.in_step.is_none() {
+        why += &format!("; {mirror} gets no more writes");
+    }
+    Some(format!("{why}: choose the good one with `disco volume promote {name} NODE`"))
+}
+
+/// A note for each volume whose comparison has not ended.
+pub(crate) fn notes(input: &PlanInput) -> Vec<String> {
+    let notes = input.observed.mirrors.scans.iter().filter_map(|(number, scan)| {
+        let (name, _) = input.state.volume_by_number(*number)?;
+        let percent = scan.found.offset * 100 / input.state.mirror(*number)?.bytes;
+        Some(format!("volume {name} is being compared with its mirror ({percent} %)"))
+    });
+    notes.collect()
 }
 
 /// Why no node may write now.
@@ -190,8 +238,17 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
     for (name, record) in input.state.volumes() {
         let Some(view) = view(input.state, Some(input), name, record) else { continue };
         let (volume, why) = (name.to_owned(), view.why);
+        let scan = input.observed.mirrors.scans.get(&record.number);
+        if view.state == MirrorState::InStep
+            && let Some((node, why)) = scan.and_then(|scan| scan.failure.as_ref())
+        {
+            let why =
+                format!("{} cannot read it for a comparison: {why}", name_of(input.state, *node));
+            problems.push(Problem::VolumeDiffers { volume: volume.clone(), why });
+        }
         problems.extend(match view.state {
             MirrorState::Waiting => Some(Problem::VolumeWaits { volume, why }),
+            MirrorState::Differs => Some(Problem::VolumeDiffers { volume, why }),
             MirrorState::Alone | MirrorState::CatchingUp => {
                 Some(Problem::VolumeAlone { volume, why })
             }
@@ -239,6 +296,7 @@ fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), St
     let (state, now) = (input.state, input.now.mono);
     let group = group_of(input, name);
     let works = group.iter().all(|pair| pair.writer.is_some_and(MirrorStatus::may_write));
+    let differs = group.iter().any(|pair| pair.record.differs());
     for pair in group {
         let writer = pair.volume.node;
         let chosen = last_status(input, &pair, node);
@@ -249,7 +307,7 @@ fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), St
             _ if node != writer && !pair.record.has_file_on(node) => {
                 format!("{chosen_name} has neither the volume nor its mirror")
             }
-            _ if works => {
+            _ if works && !differs => {
                 format!("{writer_name} writes to it; `disco volume move` changes its node")
             }
             (_, None) => format!("{chosen_name} does not answer"),

@@ -1,0 +1,124 @@
+//! Compares a writer's file with its mirror's, while the services go on writing.
+//!
+//! DRBD's own verification would mark what differs, and the next connection would overwrite it on
+//! the mirror. But the writer may be the damaged one. So the leader asks both nodes for the
+//! checksums of one range after the other. They read at different moments, so a block differs only
+//! if it also stays the same on each node. One that changes is written on both, which mends it.
+
+use disco_model::{
+    base::ids::NodeId,
+    volumes::mirror::{MIRROR_BLOCK_BYTES, MIRROR_RANGE_BYTES, MirrorComparison, MirrorRecord},
+};
+
+/// How often a block must differ. That takes longer than DRBD waits for a write to the mirror.
+const READS: u32 = 20;
+/// Once a difference is certain, the others only add to its size.
+const READS_OF_DAMAGED: u32 = 2;
+/// A new leader, or a new turn, goes on from the last result in the log.
+const LOGGED_EVERY_BYTES: u64 = 1 << 30;
+const RETRY_AFTER_MS: u64 = 60_000;
+
+/// The leader's work on one volume in one turn. Each array has the writer first, then the mirror.
+#[derive(Clone, Debug)]
+pub(in crate::logic::plan) struct Scan {
+    pub turn: u64,
+    pub found: MirrorComparison,
+    nodes: [NodeId; 2],
+    bytes: u64,
+    logged: MirrorComparison,
+    checksums: [Option<Vec<u32>>; 2],
+    /// How often both nodes have read the present range.
+    reads: u32,
+    /// The blocks of the range that have differed each time, with their checksums.
+    suspects: Vec<(usize, [u32; 2])>,
+    /// The node that cannot read its file, and why.
+    pub failure: Option<(NodeId, String)>,
+    retry_at: Option<u64>,
+}
+
+impl Scan {
+    /// `None`: there is nothing left to compare.
+    pub(crate) fn of(record: &MirrorRecord, writer: NodeId) -> Option<Scan> {
+        let logged = record.comparison.filter(|found| found.offset < record.bytes)?;
+        Some(Scan {
+            turn: record.turn,
+            found: logged,
+            nodes: [writer, record.mirror?],
+            bytes: record.bytes,
+            logged,
+            checksums: [None, None],
+            reads: 0,
+            suspects: Vec::new(),
+            failure: None,
+            retry_at: None,
+        })
+    }
+
+    pub(crate) fn is_paused(&self, now: u64) -> bool {
+        self.retry_at.is_some_and(|at| now < at)
+    }
+
+    /// Whether `found` must get into the log before the scan goes on.
+    pub(crate) fn has_news(&self) -> bool {
+        self.found.offset >= self.bytes.min(self.logged.offset + LOGGED_EVERY_BYTES)
+            || self.found.differing > 0 && self.logged.differing == 0
+    }
+
+    /// The offset of the range that this node is to read.
+    pub(crate) fn wanted_from(&self, node: NodeId) -> Option<u64> {
+        let is_missing = self.checksums[self.side_of(node)?].is_none();
+        (is_missing && !self.has_news()).then_some(self.found.offset)
+    }
+
+    fn side_of(&self, node: NodeId) -> Option<usize> {
+        self.nodes.iter().position(|one| *one == node)
+    }
+
+    /// Takes a node's answer for the wanted range.
+    pub(crate) fn handle_checksums(
+        &mut self,
+        node: NodeId,
+        answer: Result<Vec<u32>, String>,
+        now: u64,
+    ) {
+        let Some(side) = self.side_of(node) else { return };
+        match answer {
+            Ok(checksums) => self.checksums[side] = Some(checksums),
+            Err(why) => {
+                // A single failure is no problem: a daemon may just have restarted.
+                if self.retry_at.is_some_and(|at| at <= now) {
+                    self.failure = Some((node, why));
+                }
+                self.retry_at = Some(now + RETRY_AFTER_MS);
+            }
+        }
+        let [Some(writer), Some(mirror)] = &self.checksums else { return };
+        let blocks: Vec<[u32; 2]> = writer.iter().zip(mirror).map(|(a, b)| [*a, *b]).collect();
+        self.checksums = [None, None];
+        self.failure = None;
+        self.retry_at = None;
+        if self.reads == 0 {
+            self.suspects = blocks.into_iter().enumerate().filter(|(_, [a, b])| a != b).collect();
+        } else {
+            self.suspects.retain(|(index, before)| blocks.get(*index) == Some(before));
+        }
+        self.reads += 1;
+        let reads_max = if self.found.differing == 0 { READS } else { READS_OF_DAMAGED };
+        if self.suspects.is_empty() || self.reads >= reads_max {
+            self.end_range();
+        }
+    }
+
+    fn end_range(&mut self) {
+        for (_, checksums) in self.suspects.drain(..) {
+            self.found.differing += MIRROR_BLOCK_BYTES;
+            match checksums {
+                [0, _] => self.found.writer_zeros += MIRROR_BLOCK_BYTES,
+                [_, 0] => self.found.mirror_zeros += MIRROR_BLOCK_BYTES,
+                _ => {}
+            }
+        }
+        self.found.offset = self.bytes.min(self.found.offset + MIRROR_RANGE_BYTES);
+        self.reads = 0;
+    }
+}
