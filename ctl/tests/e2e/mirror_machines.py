@@ -22,14 +22,15 @@ from world import ROOT, Failed, eventually, programs, run
 
 SYSTEM = TOOLS / "server"
 SHELL_PORT = "23"
-# The kernel's command line sets $name, $address and $gateway.
+NEXT_PROGRAM = "usr/local/bin/discod.next"
+# The kernel's command line sets $name, $address and $gateway. `commit=30` is the setting of Ubuntu's cloud images.
 INIT = """#!/busybox sh
 b=/busybox
 $b mount -t devtmpfs dev /dev
 for module in /modules/*; do $b insmod $module; done
 exec </dev/hvc0 >/dev/hvc0 2>&1
 $b dmesg -n 7
-$b mount -t ext4 /dev/vda /new && $b mount -t ext4 /dev/vdb /new/var/lib || exit
+$b mount -t ext4 /dev/vda /new && $b mount -t ext4 -o commit=30 /dev/vdb /new/var/lib || exit
 $b ip link set eth0 up && $b ip address add $address/24 dev eth0 && $b ip route add default via $gateway || exit
 echo $name >/new/etc/hostname
 echo $name | $b md5sum | $b cut -c-32 >/new/etc/machine-id
@@ -67,8 +68,8 @@ def make_disk(tree: Path, disk: Path) -> None:
     shutil.rmtree(tree)
 
 
-def make_system(folder: Path) -> None:
-    """Makes what all machines boot from: `kernel`, `initrd` and `system`."""
+def make_system(folder: Path, next_program: Path | None) -> None:
+    """Makes what all machines boot from: `kernel`, `initrd` and `system`. `next_program`: for an upgrade."""
     tree, first = folder / "tree", folder / "first"
     run("cp", "-r", SYSTEM, tree)
     packed = next(tree.glob("boot/vmlinuz-*")).read_bytes()
@@ -92,6 +93,8 @@ def make_system(folder: Path) -> None:
         cp "$1" usr/local/bin; ln usr/local/bin/discod usr/local/lib/disco; ln -s /var/lib/disco.toml etc/disco
         for applet in $(bin/busybox --list); do [ -e bin/$applet ] || [ -e sbin/$applet ] || ln -sf busybox bin/$applet; done"""
     run("sh", "-ec", script, "-", programs() / "discod", cwd=tree)
+    if next_program:
+        shutil.copy(next_program, tree / NEXT_PROGRAM)
     make_disk(tree, folder / "system")
 
 

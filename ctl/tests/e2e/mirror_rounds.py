@@ -24,17 +24,16 @@ SECONDS_MAX = 600
 HOLD_SECONDS = 45
 
 
-class Trio:
+class Managers:
     """Two machines that can have the volume, and a third manager. `writer` and `mirror` are the roles at the beginning of a round."""
 
     writer: Machine
     mirror: Machine
 
-    def __init__(self, lan: Lan, postgres: Postgres, machines: list[Machine]) -> None:
-        self.lan, self.postgres, self.machines, self.third = lan, postgres, machines, lan.servers[0]
-        self.bench = Bench(postgres, machines, lan.problems)
-        # Whether the service had to wait in this round, so that its pause has no bound.
-        self.has_waited = False
+    def __init__(self, lan: Lan, machines: list[Machine]) -> None:
+        self.lan, self.machines, self.third = lan, machines, lan.servers[0]
+        # What a witness has found.
+        self.findings: list[str] = []
 
     def say(self, text: str) -> None:
         print(line := stamped(text))
@@ -42,17 +41,14 @@ class Trio:
             print(line, file=log)
 
     def wait(self, what: str, test: Callable[[], object]) -> None:
-        if not eventually(lambda: self.bench.findings or test(), SECONDS_MAX):
+        if not eventually(lambda: self.findings or test(), SECONDS_MAX):
             raise Failed(f"waited in vain until {what}: {outcome(test)}")
-        if self.bench.findings:
-            raise Failed(f"the witness says: {self.bench.findings[0]}")
+        if self.findings:
+            raise Failed(f"the witness says: {self.findings[0]}")
         self.say(f"  {what}")
 
-    def declare(self, mirrors: bool, service: str = SERVICE, has_size: bool = True) -> None:
-        volume = f'cluster.volume("db", {{ size: "{VOLUME_MIB}MiB"{", mirrors: 2" * mirrors} }});' * has_size
-        (self.lan.project / "cluster.js").write_text(f"{self.lan.init()}export function configure(cluster) {{\n{volume}\n{service}\n}}\n")
-        self.bench.is_mirrored &= mirrors
-        self.lan.disco("apply", "--yes", "--no-wait")
+    def configure(self, body: str) -> None:
+        (self.lan.project / "cluster.js").write_text(f"{self.lan.init()}export function configure(cluster) {{\n{body}\n}}\n")
 
     def volume(self) -> Any:
         return json.loads(self.lan.disco("volume", "ls", "--json"))[0]
@@ -60,11 +56,6 @@ class Trio:
     def file_on(self, machine: Machine) -> str:
         """Empty if the machine has no file for the volume."""
         return machine.sh(f"find /var/lib/disco-runner/volumes -type f -name db.{self.volume()['number']} 2>/dev/null || true")
-
-    def serves(self) -> Machine:
-        now = time.monotonic()
-        self.wait("the database serves", lambda: len(self.bench.writers_since(now)) >= 10)
-        return self.bench.commits[-1][1]
 
     def has_problem(self, code: str) -> None:
         self.wait(f"the status has the problem {code}", lambda: code in self.lan.problems())
@@ -75,6 +66,34 @@ class Trio:
             return False
         return not self.lan.problems() and self.volume()["mirror"]["state"] == "in_step"
 
+    def boot(self, machine: Machine) -> None:
+        machine.boot()
+        machine.wait_for_boot()
+        self.say(f"  {machine.name} has booted")
+
+
+class Trio(Managers):
+    """With PostgreSQL on the volume."""
+
+    def __init__(self, lan: Lan, postgres: Postgres, machines: list[Machine]) -> None:
+        super().__init__(lan, machines)
+        self.postgres = postgres
+        self.bench = Bench(postgres, machines, lan.problems)
+        self.findings = self.bench.findings
+        # Whether the service had to wait in this round, so that its pause has no bound.
+        self.has_waited = False
+
+    def declare(self, mirrors: bool, service: str = SERVICE, has_size: bool = True) -> None:
+        volume = f'cluster.volume("db", {{ size: "{VOLUME_MIB}MiB"{", mirrors: 2" * mirrors} }});' * has_size
+        self.configure(f"{volume}\n{service}")
+        self.bench.is_mirrored &= mirrors
+        self.lan.disco("apply", "--yes", "--no-wait")
+
+    def serves(self) -> Machine:
+        now = time.monotonic()
+        self.wait("the database serves", lambda: len(self.bench.writers_since(now)) >= 10)
+        return self.bench.commits[-1][1]
+
     def settle(self) -> None:
         self.wait("the mirror is in step, and the status has no problem", self.is_in_step)
         self.bench.is_mirrored = True
@@ -83,11 +102,6 @@ class Trio:
         volume, ids = self.volume(), {node["name"]: node["id"] for node in self.lan.status()["nodes"]}
         same("writer and mirror", (volume["node"], volume["mirror"]["node"]), (ids[self.writer.name], ids[self.mirror.name]))
         self.bench.check(self.writer)
-
-    def boot(self, machine: Machine) -> None:
-        machine.boot()
-        machine.wait_for_boot()
-        self.say(f"  {machine.name} has booted")
 
     def must_wait(self) -> None:
         self.has_waited, began = True, time.monotonic()
