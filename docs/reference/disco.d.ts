@@ -387,6 +387,7 @@ type EventName =
   | "volume.created" | "volume.removed" | "volume.restored" | "volume.deleted" // a removed volume keeps its data until "volume.deleted"
   | "volume.moved" | "volume.not_moved" | "volume.not_copied" | "volume.not_restored" // `text` says where to, or why not
   | "volume.alone" | "volume.in_step" // its mirror has fallen behind, or has caught up
+  | "volume.not_compared" // a mirror of release 88f832cc has lost its chance to be compared
   | "node.room" // a node that is short of room has deleted images; `text` says which
   | "managers.changed" // `text` names the nodes that vote now
   | "image.pushed" | "image.removed"

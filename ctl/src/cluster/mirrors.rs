@@ -59,7 +59,7 @@ pub async fn until_in_step(
             return Ok(());
         };
         let state = volumes::mirror(volume, status).unwrap_or_default();
-        if is_in(volume, MirrorState::Differs) {
+        if volume.mirror.as_ref().is_some_and(|mirror| mirror.differs) {
             let what = format!("volume `{}` waits for your choice", volume.name);
             return Err(Failure::negative(what).because(state));
         }

@@ -314,6 +314,7 @@ fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
             percent: mirror.percent.map(u32::from),
             why: mirror.why,
             postponed: mirror.is_postponed,
+            differs: mirror.differs,
             behind_since_ms: mirror.behind_since_ms.unwrap_or_default(),
         }),
         ..Default::default()

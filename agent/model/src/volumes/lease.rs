@@ -42,3 +42,14 @@ impl Lease {
         self.0 / 6 * 5
     }
 }
+
+impl ServiceSpec {
+    /// For comparing two specs but for their leases.
+    pub fn with_lease_of(&self, other: &ServiceSpec) -> ServiceSpec {
+        let mut spec = self.clone();
+        if let Some(container) = &mut spec.container {
+            container.lease_ms = Lease::of(other).map(|lease| lease.0);
+        }
+        spec
+    }
+}

@@ -411,6 +411,8 @@ pub struct MirrorView {
     pub behind_since_ms: Option<u64>,
     pub is_moving: bool,
     pub is_postponed: bool,
+    /// Also while its state is `Waiting`, and for the volumes that are used with one that differs.
+    pub differs: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -34,7 +34,7 @@ pub(super) struct Note {
     pub pairing: u64,
     pub steps: u64,
     /// Set from a `Listen` until its resync is on the disk: the [`generation`] of the last flush.
-    pub flushed: Option<u64>,
+    pub resync_from: Option<u64>,
 }
 
 impl Note {
@@ -45,14 +45,15 @@ impl Note {
         file.read_at(words.as_flattened_mut(), 0)?;
         let [turn, pairing, steps, generation, at_step] = words.map(u64::from_le_bytes);
         // Release 88f832cc writes only the first three words, so a step of it outdates the others.
-        let flushed = (generation != 0 && at_step == steps).then_some(generation);
-        Ok(Note { file, turn, pairing, steps, flushed })
+        let resync_from = (generation != 0 && at_step == steps).then_some(generation);
+        Ok(Note { file, turn, pairing, steps, resync_from })
     }
 
     /// In place, so that a full disk does not prevent it.
     pub(super) fn write(&self) -> io::Result<()> {
-        let words = [self.turn, self.pairing, self.steps, self.flushed.unwrap_or(0), self.steps]
-            .map(u64::to_le_bytes);
+        let words =
+            [self.turn, self.pairing, self.steps, self.resync_from.unwrap_or(0), self.steps]
+                .map(u64::to_le_bytes);
         self.file.write_all_at(words.as_flattened(), 0)?;
         self.file.sync_data()
     }
@@ -114,7 +115,7 @@ pub(super) fn disk(volume: &Path, note: &Note) -> io::Result<MirrorDisk> {
         metadata => metadata?,
     };
     // DRBD may have noted the end of a resync whose blocks a power cut has taken.
-    let is_flushed = note.flushed.is_none() || note.flushed == Some(generation(volume)?);
+    let is_flushed = note.resync_from.is_none() || note.resync_from == Some(generation(volume)?);
     let is_whole = flags(&metadata)? & CONSISTENT != 0 && is_flushed && volume.is_file();
     Ok(if is_whole { MirrorDisk::Consistent } else { MirrorDisk::Inconsistent })
 }
@@ -170,7 +171,7 @@ mod tests {
         let metadata = private().open(beside(&volume, MIRROR))?;
         metadata.write_all_at(&CONSISTENT.to_be_bytes(), FLAGS_AT)?;
         let mut note = Note::open(&volume, 1)?;
-        note.flushed = Some(generation(&volume)?);
+        note.resync_from = Some(generation(&volume)?);
         note.write()?;
         note.file.unlock()?;
         let after_reboot = || {

@@ -89,11 +89,11 @@ pub(crate) fn carry_out(
     let note = Note::open(&path, order.number)?;
     let prefix = format!("{}{}-{}-", prefix_of(runner), node.cluster, order.number);
     let mut work = Work { runner, path, prefix, order, note, kill };
-    // A node whose disk fails must still be able to stop.
+    // The step follows also a failed flush, because it may be the one that detaches the disk.
     let flushed = work.flush_resync();
     let done = work.take_step(daemon).and(flushed);
     let status = work.status()?;
-    // A slow read must not keep the next order waiting.
+    // A read that hangs must not hold the lock against later orders.
     drop(work.note);
     let read =
         |at| files::checksums(&work.path, at, order.bytes).map_err(|error| error.to_string());
@@ -118,7 +118,8 @@ impl Work<'_> {
     fn status(&self) -> io::Result<MirrorStatus> {
         let status = match self.resource()? {
             Some(Resource { name, mut status, .. }) => {
-                if status.link == MirrorLink::Connected && self.note.flushed.is_some() {
+                // The resync has ended since `flush_resync` looked.
+                if status.link == MirrorLink::Connected && self.note.resync_from.is_some() {
                     status.link = MirrorLink::Syncing;
                 }
                 MirrorStatus { attachment: name[self.prefix.len()..].parse().ok(), ..status }
@@ -140,7 +141,7 @@ impl Work<'_> {
     /// DRBD ends a resync without a flush, and a file system may forget new blocks until its next
     /// journal commit. So a mirror reports `Connected` only after this.
     fn flush_resync(&mut self) -> io::Result<()> {
-        if self.note.flushed.is_none() {
+        if self.note.resync_from.is_none() {
             return Ok(());
         }
         // Read first, so that it is not newer than what the flush covers.
@@ -148,24 +149,24 @@ impl Work<'_> {
         let Some(resource) = self.resource()?.filter(|one| one.status.is_whole()) else {
             return Ok(());
         };
-        let flushed = match resource.status.link {
+        let from = match resource.status.link {
             MirrorLink::Syncing => return Ok(()),
             MirrorLink::Connected => None,
             // The writer may have died just after the resync, and then this is the only copy.
             MirrorLink::StandAlone | MirrorLink::Unconnected => Some(generation?),
         };
-        if flushed == self.note.flushed { Ok(()) } else { self.flush(flushed) }
+        if from == self.note.resync_from { Ok(()) } else { self.flush(from) }
     }
 
-    /// Brings the attached file to the disk, and then sets `Note::flushed`.
-    fn flush(&mut self, flushed: Option<u64>) -> io::Result<()> {
+    /// Brings the attached file to the disk, and then sets `Note::resync_from`.
+    fn flush(&mut self, resync_from: Option<u64>) -> io::Result<()> {
         if let Err(error) = File::open(&self.path)?.sync_all() {
             // A second attempt would succeed, without the blocks.
             self.attached()?.fail_disk()?;
             return Err(error);
         }
-        let before = mem::replace(&mut self.note.flushed, flushed);
-        self.note.write().inspect_err(|_| self.note.flushed = before)
+        let before = mem::replace(&mut self.note.resync_from, resync_from);
+        self.note.write().inspect_err(|_| self.note.resync_from = before)
     }
 
     fn take_step(&mut self, daemon: (String, (u32, u32))) -> io::Result<()> {
@@ -246,7 +247,7 @@ impl Work<'_> {
             }
             self.attach()?;
         }
-        if self.note.flushed.is_some() {
+        if self.note.resync_from.is_some() {
             self.flush(None)?;
         }
         if !status.is_primary {

@@ -27,7 +27,7 @@ pub(super) async fn promote(
     let Some(mirror) = &volume.mirror else {
         return Err(Failure::negative(what).because("it has no `mirrors`"));
     };
-    let differs = mirror.state == MirrorState::Differs.as_str();
+    let differs = mirror.differs;
     if mirror.state != MirrorState::Waiting.as_str() && !differs {
         return Err(Failure::negative(what)
             .because(format!("{} writes to it", name_of(&volume.node, &status.nodes)))
@@ -42,7 +42,7 @@ pub(super) async fn promote(
     };
     let other = name_of(if is_writer { &mirror.node } else { &volume.node }, &status.nodes);
     let when = if differs {
-        "now, also that of its services' other volumes"
+        "as soon as possible, also that of its services' other volumes"
     } else {
         "when that node is back"
     };
@@ -51,6 +51,9 @@ pub(super) async fn promote(
          {} as it is on {}?",
         volume.name, node.name
     );
+    if differs && !mirror.why.is_empty() {
+        session.out.say(format!("volume {name}: {}", mirror.why));
+    }
     if !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was changed"));
     }

@@ -138,7 +138,10 @@ fn no_task_stops_until_two_nodes_have_loaded_the_module() {
     let mut cluster = with_db();
     (1..=3).for_each(|node| offer(&mut cluster, node, MirrorSupport::Ready));
     declare_with(&mut cluster, &["data"], None);
-    cluster.settle();
+    // As with `on_loss`.
+    let mut leased = with("a", &["data"]);
+    leased.container.as_mut().expect("it has a volume").lease_ms = Some(3_600_000);
+    cluster.run("db", leased);
     let task = cluster.newest("db").number;
     declare(&mut cluster, &["data"]);
     cluster.plan();
@@ -379,4 +382,53 @@ fn of_two_files_that_differ_none_replaces_the_other_until_a_person_chooses() {
         assert_eq!((writer(&cluster), after.comparison), (good, None));
         assert!(after.pairing > pairing, "all blocks must be sent again");
     }
+}
+
+#[test]
+fn a_mirror_that_is_not_compared_yet_is_not_given_up_in_silence() {
+    let mut cluster = upgraded();
+    let moves = Command::Volume(VolumeChange::MoveMirror { name: "data".into(), node: NodeId(3) });
+    assert_eq!(code(&cluster.apply(moves.clone())), "invalid");
+    let alone = |node, order: &MirrorOrder, answer: &mut MirrorAnswer| {
+        answer.status = MirrorStatus { link: MirrorLink::StandAlone, ..in_step(node, order) };
+    };
+    for _ in 0..700 {
+        second(&mut cluster, alone);
+    }
+    assert_eq!(record(&cluster).1.mirror, Some(NodeId(2)));
+    assert_eq!(cluster.apply(moves), CommandOutcome::Done);
+    assert!(format!("{:?}", cluster.state.events).contains("volume.not_compared"));
+}
+
+#[test]
+fn a_mirror_that_differs_keeps_its_lost_node_and_its_file_in_the_trash() {
+    let mut cluster = upgraded();
+    compare(&mut cluster, 30, |node, _| Some(Ok(vec![node as u32 - 1])));
+    has_problem(&cluster, "wait until all is compared");
+    cluster.mark_lost(2);
+    change(&mut cluster, MirrorChange::Alone(1));
+    assert!(cluster.state.keeps_data(NodeId(2)).is_some_and(|why| why.contains("the mirror")));
+    cluster.mark_lost(1);
+    let remove = VolumeChange::Remove { name: "data".into(), used: true };
+    assert_eq!(cluster.apply(Command::Volume(remove)), CommandOutcome::Done);
+    assert!(record(&cluster).1.differs());
+}
+
+#[test]
+fn a_mirror_soon_leaves_a_chosen_node_whose_module_does_not_load() {
+    let mut cluster = mirrored();
+    cluster
+        .apply(Command::Volume(VolumeChange::MoveMirror { name: "data".into(), node: NodeId(3) }));
+    assert_eq!(record(&cluster).1.mirror, Some(NodeId(3)));
+    for _ in 0..10 {
+        second(&mut cluster, |node, order, answer| match node {
+            1 => answer.status = MirrorStatus { link: MirrorLink::StandAlone, ..in_step(1, order) },
+            3 if order.step == MirrorStep::Listen => {
+                answer.status.is_loaded = Some(false);
+                answer.failure = Some("not permitted".into());
+            }
+            _ => answer.status.is_loaded = Some(node == 2),
+        });
+    }
+    assert_eq!(record(&cluster).1.mirror, Some(NodeId(2)));
 }

@@ -217,7 +217,7 @@ impl State {
             .replica_range()
             .zip(self.services.get(name))
             .map(|(range, old)| self.desired(old).clamp(range.min, range.max));
-        let unleased = self.without_mirror_lease(&spec);
+        let has_early_lease = self.has_early_lease(&spec);
         let Some(service) = self.services.get_mut(name) else { return 0 };
         service.replicas_for_load = count;
         service
@@ -258,7 +258,8 @@ impl State {
                 .filter(|t| t.service == name && t.wanted && Some(t.version) >= service.renewed)
             {
                 if service.specs.get(&task.version).is_some_and(|runs| {
-                    unleased.iter().chain([&spec]).any(|next| task.outlasts(runs, next))
+                    task.outlasts(runs, &spec)
+                        || has_early_lease && task.outlasts(runs, &spec.with_lease_of(runs))
                 }) {
                     task.version = next;
                 }

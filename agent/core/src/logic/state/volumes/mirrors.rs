@@ -87,22 +87,14 @@ impl State {
         check_support(self.nodes.get(&volume.node).ok_or("its node was removed")?)
     }
 
-    /// The spec without the lease that it has for `mirrors`. No task is replaced for that lease
-    /// alone, because all are when the mirror begins, and that may never happen.
-    pub(in crate::logic::state) fn without_mirror_lease(
-        &self,
-        spec: &ServiceSpec,
-    ) -> Option<ServiceSpec> {
+    /// Whether the spec has its lease for a mirror that has not begun. No task is replaced for that
+    /// lease alone, because all are when the mirror begins, and that may never happen.
+    pub(in crate::logic::state) fn has_early_lease(&self, spec: &ServiceSpec) -> bool {
         let is_to_come = |name: &str| {
             self.declared_mirror(name).is_some()
                 && self.volume(name).is_some_and(|volume| self.mirror(volume.number).is_none())
         };
-        if !self.allows(kinds::POSTPONED_MIRRORS) || !spec.data().any(is_to_come) {
-            return None;
-        }
-        let mut spec = spec.clone();
-        spec.container.as_mut()?.lease_ms = None;
-        Some(spec)
+        self.allows(kinds::POSTPONED_MIRRORS) && spec.data().any(is_to_come)
     }
 
     /// The names of the volumes whose mirror keeps this node in the cluster. The mirror on a lost
@@ -114,7 +106,8 @@ impl State {
             let is_left = !self.is_present(node)
                 && self.is_present(volume.node)
                 && record.in_step.is_none()
-                && !record.is_doubted;
+                && !record.is_doubted
+                && !self.mirror_differs(number);
             (!is_left).then_some(name)
         })
     }
@@ -176,12 +169,23 @@ impl State {
         let all = self.volumes.as_mut().and_then(|volumes| volumes.mirrors.as_mut());
         let Some(record) = all.and_then(|all| all.get_mut(&number)) else { return };
         let was_in_step = record.in_step.is_some();
+        let was_uncompared = record.comparison.is_some() && !record.differs();
+        let pairing = record.pairing;
         (record.turn, record.released) = (record.turn + 1, None);
         change(record);
         if was_in_step != record.in_step.is_some() {
             record.behind_since_ms = was_in_step.then_some(now_ms);
         }
         record.is_yielding &= record.in_step.is_some();
+        if was_uncompared && record.pairing != pairing {
+            self.note_not_compared(number);
+        }
+    }
+
+    fn note_not_compared(&mut self, number: u64) {
+        if let Some(name) = self.volume_by_number(number).map(|(name, _)| name.to_owned()) {
+            self.event("volume.not_compared", &name, "one of its two files replaces the other");
+        }
     }
 
     /// Begins and ends mirrors as the declarations, the volumes and the nodes demand.
@@ -280,8 +284,9 @@ impl State {
             return;
         } else if matches!(record.stage, MirrorStage::Starting | MirrorStage::Active)
             && declared != Some(record.bytes)
-            // The end would delete the mirror's file, which may be the good one.
-            && !(name.is_some() && self.mirror_differs(number))
+            // The end would delete the mirror's file, which may be the good one. So the trash
+            // keeps both files, too.
+            && !self.mirror_differs(number)
         {
             // Another size ends the mirror too: the writer resizes its file, and begins again.
             self.turn_mirror(number, |record| {
@@ -337,6 +342,11 @@ impl State {
     }
 
     fn change_mirror(&mut self, number: u64, change: MirrorChange) {
+        // A writer that has crashed gets all blocks of its successor.
+        let is_sudden = |one: &MirrorRecord| one.comparison.is_some() && !one.is_yielding;
+        if change == MirrorChange::Takeover && self.mirror(number).is_some_and(is_sudden) {
+            self.note_not_compared(number);
+        }
         let was_in_step = self.mirror(number).is_some_and(|record| record.in_step.is_some());
         self.turn_mirror(number, |record| match change {
             MirrorChange::Alone(stamp) => {
@@ -456,12 +466,19 @@ impl State {
                 || one.is_doubted
                 || one.is_yielding && one.mirror != Some(to)
         };
+        let ends_comparison = |one: &MirrorRecord| {
+            one.comparison.is_some() && one.in_step.is_some() && one.mirror != Some(to)
+        };
         let checked = match self.nodes.get(&to).filter(|node| self.takes_tasks(node)) {
             None => Err(format!("it cannot move to {}", self.why_not_there(to))),
             Some(node) if to == writer => Err(format!("{} has the volume itself", node.name)),
             Some(_) if records().any(MirrorRecord::differs) => {
                 Err("it differs from its mirror; `disco status` says how to choose one".into())
             }
+            Some(_) if records().any(ends_comparison) => Err(
+                "it must first be compared with its mirror; `disco status` says how far that is"
+                    .into(),
+            ),
             Some(_) if !self.is_present(writer) || records().any(is_busy) => {
                 Err("no node writes to it now; `disco status` says why".into())
             }

@@ -92,6 +92,11 @@ impl<'a> Pair<'a> {
         self.mirror.filter(is_connected).filter(|one| one.disk == MirrorDisk::UpToDate)?.attachment
     }
 
+    /// Whether either file may have the damage of release 88f832cc.
+    fn is_unproven(&self, input: &PlanInput) -> bool {
+        self.record.comparison.is_some() || !input.state.allows(kinds::COMPARED_MIRRORS)
+    }
+
     /// Whether a task on the writer may still use the volume.
     fn is_in_use(&self, input: &PlanInput) -> bool {
         let state = input.state;
@@ -117,7 +122,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
                 decisions.push(propose(parts(&group), MirrorChange::Loaded));
             }
         }
-        let is_replaced = record.in_step.is_some() || input.state.mirror(number).is_none();
+        let is_replaced = record.in_step.is_some() || record.stage == MirrorStage::Off;
         for node in record.former.iter().copied().filter(|node| input.has_alive(*node)) {
             let step =
                 match input.observed.mirrors.status(number, node, record.turn, input.now.mono) {

@@ -29,13 +29,23 @@ pub(super) fn new_mirror<'a>(
     let first =
         group.iter().min_by_key(|p| (p.record.in_step.is_none(), p.record.mirror.is_none()));
     let present = first.filter(|_| group.iter().all(writes))?.record.mirror;
+    let (answers, now) = (&input.observed.mirrors, input.now.mono);
     let is_stalled = |pair: &Pair| {
-        input.observed.mirrors.alone_ms(pair.number, pair.volume.node, input.now.mono)
-            >= REPLACED_AFTER_MS
+        let has_failed = |node| answers.failure(pair.number, node, now).is_some();
+        // A person may have chosen a node that had never tried its module. One that has had the
+        // mirror before may just have rebooted.
+        let is_unable =
+            |one: &MirrorStatus| one.is_loaded == Some(false) && one.pairing != pair.record.pairing;
+        pair.mirror.is_some_and(is_unable) && pair.record.mirror.is_some_and(has_failed)
+            || answers.alone_ms(pair.number, pair.volume.node, now) >= REPLACED_AFTER_MS
     };
-    let node = match present.filter(|_| !group.iter().any(is_stalled)) {
-        Some(node) => node,
-        None => choose(input, group, present, steps).ok().flatten().or(present)?,
+    let stays = !group.iter().any(is_stalled) || group.iter().any(|pair| pair.is_unproven(input));
+    let node = match present {
+        Some(node) if stays => node,
+        _ => match choose(input, group, present, steps) {
+            Ok(Some(other)) => other,
+            Ok(None) | Err(_) => present?,
+        },
     };
     let pairs: Vec<_> = group.iter().filter(|p| p.record.mirror != Some(node)).copied().collect();
     (!pairs.is_empty()).then_some((pairs, node))
@@ -75,12 +85,17 @@ fn load(
     let status = answers.status(pair.number, node.id, pair.record.turn, now);
     let lacks = status.is_some_and(|status| status.is_loaded == Some(false));
     steps.insert((pair.number, node.id), if lacks { MirrorStep::Load } else { MirrorStep::Look });
-    if status.is_some() && !lacks {
-        return Ok(true);
-    }
-    match answers.failure(pair.number, node.id, now) {
-        Some(why) => Err(format!("{} cannot load the module `drbd`: {why}", node.name)),
-        None => Ok(false),
+    let name = &node.name;
+    match (status.map(|status| status.is_loaded), answers.failure(pair.number, node.id, now)) {
+        (Some(None), _) if pair.record.stage == MirrorStage::Postponed => {
+            Err(format!("the runner of {name} is of an earlier release"))
+        }
+        (Some(None | Some(true)), _) => Ok(true),
+        (Some(Some(false)), Some(why)) => {
+            Err(format!("{name} cannot load the module `drbd`: {why}"))
+        }
+        (None, Some(why)) => Err(format!("{name}: {why}")),
+        (_, None) => Ok(false),
     }
 }
 

@@ -1,7 +1,8 @@
 //! What the status and `disco plan` say about mirrors, and whether a person may choose a writer.
 
-use super::{Pair, Steps, may_take_over, nodes, takes_over_in_ms};
+use super::{Pair, Steps, due_scan, may_take_over, nodes, takes_over_in_ms};
 use crate::logic::{
+    kinds,
     plan::{PlanInput, volumes::on_loss::needed_manager},
     state::{State, rough},
 };
@@ -57,6 +58,7 @@ pub(crate) fn view(
         behind_since_ms: record.and_then(|record| record.behind_since_ms),
         is_moving: record.is_some_and(|record| record.is_moving || record.is_yielding),
         is_postponed,
+        differs: state.mirror_differs(volume.number),
     })
 }
 
@@ -104,16 +106,17 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
         Some(format!("{}: {why}", name_of(state, node)))
     };
     let waits = why_waiting(input, name, &pair, &group);
-    if let Some(why) = difference(input, name, &pair) {
-        return Some((
-            if waits.is_some() { MirrorState::Waiting } else { MirrorState::Differs },
-            None,
-            why,
-        ));
-    }
+    let difference = difference(input, name, &pair, &group);
     if waits.is_some() && state.mirror_differs(number) {
-        let why = "another volume of its services differs from its mirror".into();
-        return Some((MirrorState::Waiting, None, why));
+        let writer = name_of(state, pair.volume.node);
+        let cause = if pair.writer.is_some() { "has stopped writing" } else { "does not answer" };
+        let why = difference
+            .as_deref()
+            .unwrap_or("another volume of its services differs from its mirror");
+        return Some((MirrorState::Waiting, None, format!("{writer} {cause}, and {why}")));
+    }
+    if let Some(why) = difference {
+        return Some((MirrorState::Differs, None, why));
     }
     if let Some(why) = waits {
         let failed = failure(pair.volume.node).filter(|_| state.is_present(pair.volume.node));
@@ -134,7 +137,11 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
             (MirrorState::CatchingUp, Some(percent), why)
         }
         _ if !state.is_present(mirror) => {
-            (MirrorState::Alone, None, format!("its mirror is on {}", state.why_not_there(mirror)))
+            let mut why = format!("its mirror is on {}", state.why_not_there(mirror));
+            if pair.is_unproven(input) {
+                why += "; it is not compared yet, so only `disco node rm` gives it to another node";
+            }
+            (MirrorState::Alone, None, why)
         }
         _ => {
             let why = failure(mirror).or_else(|| failure(pair.volume.node));
@@ -145,7 +152,7 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
 }
 
 /// How the two files differ, and the way out.
-fn difference(input: &PlanInput, name: &str, pair: &Pair) -> Option<String> {
+fn difference(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Option<String> {
     if !pair.record.differs() {
         return None;
     }
@@ -162,17 +169,33 @@ fn difference(input: &PlanInput, name: &str, pair: &Pair) -> Option<String> {
         }
     }
     if pair.record.in_step.is_none() {
-        why += &format!("; {mirror} gets no more writes");
+        why += &format!("; {mirror} LACKS all writes since its link was lost");
     }
-    Some(format!("{why}: choose the good one with `disco volume promote {name} NODE`"))
+    // The choice holds for the whole group.
+    let all = || group.iter().filter_map(|pair| pair.record.comparison);
+    let goes_on = |pair: &Pair| {
+        pair.caught_up().is_some()
+            && pair.record.comparison.is_some_and(|found| found.offset < pair.record.bytes)
+    };
+    let advice = match (all().any(|it| it.writer_zeros > 0), all().any(|it| it.mirror_zeros > 0)) {
+        _ if group.iter().any(goes_on) => "wait until all is compared, and then choose",
+        (true, true) => "both nodes have zeros, so copy their files before you choose",
+        (false, false) => "without zeros, the volume's own node is the usual choice; make it",
+        _ => "choose the good one",
+    };
+    Some(format!(
+        "{why}. The mirror does not take over: {advice} with `disco volume promote {name} NODE`"
+    ))
 }
 
 /// A note for each volume whose comparison has not ended.
 pub(crate) fn notes(input: &PlanInput) -> Vec<String> {
+    let due = due_scan(input).map(|(number, _)| number);
     let notes = input.observed.mirrors.scans.iter().filter_map(|(number, scan)| {
         let (name, _) = input.state.volume_by_number(*number)?;
         let percent = scan.found.offset * 100 / input.state.mirror(*number)?.bytes;
-        Some(format!("volume {name} is being compared with its mirror ({percent} %)"))
+        let verb = if due == Some(*number) { "is being" } else { "waits to be" };
+        Some(format!("volume {name} {verb} compared with its mirror ({percent} %)"))
     });
     notes.collect()
 }
@@ -326,6 +349,20 @@ fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), St
     Ok(())
 }
 
+/// `bytes`: the size that is about to be declared with `mirrors`.
+fn risk_of_change(state: &State, number: u64, bytes: Option<u64>) -> Option<&'static str> {
+    let record = state.mirror(number);
+    if record.map(|record| record.bytes) == bytes {
+        None
+    } else if !state.allows(kinds::COMPARED_MIRRORS) {
+        Some("changes its mirror without this release's checks: first run `disco upgrade --finish`")
+    } else if state.mirror_differs(number) {
+        Some("keeps its mirror and its size until you choose a node: see `disco status`")
+    } else {
+        record?.comparison.map(|_| "gives up its mirror's file, with which it is not compared yet")
+    }
+}
+
 /// What the cluster lacks for the mirrors of a declaration.
 pub(crate) fn warnings(
     state: &State,
@@ -333,6 +370,13 @@ pub(crate) fn warnings(
     declared: &Declaration,
 ) -> Vec<String> {
     let mut warnings = Vec::new();
+    for (name, volume) in state.volumes().filter(|(name, _)| project.owns(name)) {
+        let all = declared.backups.as_ref().filter(|all| all.of(name).mirrors.is_some());
+        let bytes = all.and_then(|all| all.sizes.get(name)).copied();
+        if let Some(risk) = risk_of_change(state, volume.number, bytes) {
+            warnings.push(format!("volume {} {risk}", project.short_name(name)));
+        }
+    }
     let Some(all) = &declared.backups else { return warnings };
     for (name, bytes) in all.sizes.iter().filter(|(name, _)| all.of(name).mirrors.is_some()) {
         let check = |node: &NodeRecord| {
