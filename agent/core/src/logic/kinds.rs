@@ -129,3 +129,7 @@ pub(crate) const DECLARED_SIGTERM: u32 = 10;
 /// `service.healthy` and the result of a commit follow the conditions of services. A service
 /// remembers the published ports on which it has listened.
 pub(crate) const CONDITIONS: u32 = 10;
+/// No service stops for a mirror until two nodes have loaded the module.
+pub(crate) const POSTPONED_MIRRORS: u32 = 10;
+/// The mirrors of earlier kinds are compared once, because a power cut may have left zeros in them.
+pub(crate) const COMPARED_MIRRORS: u32 = 10;

@@ -7,21 +7,28 @@
 
 use crate::{
     base::{codec, ids::NodeId},
+    cluster::node::NodeRecord,
+    machines::node_image::is_volunteer,
     projects::secret::SecretValue,
     services::container::Image,
 };
-use alloc::{string::String, vec::Vec};
+use alloc::{format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// The lease of a task with a mirrored volume: the mirror takes over after this long.
 pub const MIRROR_LEASE_MS: u64 = 30_000;
 /// How long the tunnel of a mirror waits for that of the writer.
 pub const MIRROR_LISTENS_MS: u64 = 20_000;
+/// The unit in which a volume is written, and compared.
+pub const MIRROR_BLOCK_BYTES: u64 = 4096;
+/// How much a node reads for one order of a comparison. It gets about one order a second.
+pub const MIRROR_RANGE_BYTES: u64 = 8 << 20;
 
 /// Whether a node can mirror volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum MirrorSupport {
+    /// It has the module. Whether that loads shows only when a volume needs it.
     #[n(0)]
     Ready,
     #[n(1)]
@@ -31,6 +38,26 @@ pub enum MirrorSupport {
     /// The module is loaded, but in another version, for other software, or outside a container.
     #[n(3)]
     Unusable,
+}
+
+/// # Errors
+/// What the node lacks to be a writer or a mirror, for the user.
+pub fn check_support(node: &NodeRecord) -> Result<(), String> {
+    let name = &node.name;
+    match node.offer().mirrors {
+        // Its owner could read the data, and change it on the other node.
+        _ if is_volunteer(node) => Err(format!("{name} is a volunteer's node")),
+        Some(MirrorSupport::Ready) => Ok(()),
+        Some(MirrorSupport::LacksRoot) => Err(format!("{name} runs without root")),
+        Some(MirrorSupport::LacksModule) => {
+            Err(format!("the kernel of {name} lacks the module `drbd`"))
+        }
+        Some(MirrorSupport::Unusable) => Err(format!(
+            "{name} cannot use its module `drbd`: it is not version 8.4, other software has \
+                 loaded it, or the node is in a container"
+        )),
+        None => Err(format!("{name} has not said yet whether it has the module `drbd`")),
+    }
 }
 
 /// The mirror of a volume, in the replicated state.
@@ -73,9 +100,32 @@ pub struct MirrorRecord {
     /// Nodes that may have files of an earlier mirror.
     #[n(12)]
     pub former: Vec<NodeId>,
+    /// Set for a pair of release 88f832cc, until both files have proved to be the same.
+    #[n(13)]
+    pub comparison: Option<MirrorComparison>,
+}
+
+/// What a comparison of the writer's file and the mirror's has found so far. All are bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct MirrorComparison {
+    /// All before this offset is compared.
+    #[n(0)]
+    pub offset: u64,
+    #[n(1)]
+    pub differing: u64,
+    /// Where the writer has zeros, and the mirror data.
+    #[n(2)]
+    pub writer_zeros: u64,
+    #[n(3)]
+    pub mirror_zeros: u64,
 }
 
 impl MirrorRecord {
+    /// Whether either file may be damaged, so that none may replace the other without a person.
+    pub fn differs(&self) -> bool {
+        self.stage == MirrorStage::Active && self.comparison.is_some_and(|it| it.differing > 0)
+    }
+
     /// Whether this node is the mirror, or a former one.
     pub fn has_file_on(&self, node: NodeId) -> bool {
         self.mirror == Some(node) || self.former.contains(&node)
@@ -96,6 +146,9 @@ pub enum MirrorStage {
     /// The record stays for its turn, and for `former`.
     #[n(3)]
     Off,
+    /// The volume is an ordinary one, until two nodes have loaded the module.
+    #[n(4)]
+    Postponed,
 }
 
 /// A change of mirrors, in the log.
@@ -126,6 +179,26 @@ pub enum MirrorChange {
     /// This former mirror has deleted its files.
     #[n(8)]
     Deleted(#[n(0)] NodeId),
+    /// The module has loaded on two nodes, so the services restart for a postponed mirror.
+    #[n(9)]
+    Loaded,
+    /// The module does not load on the writer.
+    #[n(10)]
+    Postpone,
+    #[n(11)]
+    Compared(#[n(0)] MirrorComparison),
+}
+
+impl MirrorChange {
+    /// See `Command::kind`.
+    pub(crate) fn kind(&self) -> u32 {
+        use MirrorChange::*;
+        match self {
+            Alone(_) | InStep(_) | Takeover | Started | Ended | Assign(_) | Yield | Doubt
+            | Deleted(_) => 9,
+            Loaded | Postpone | Compared(_) => 10,
+        }
+    }
 }
 
 /// What the leader asks of a node.
@@ -153,6 +226,9 @@ pub struct MirrorOrder {
     /// login for its registry.
     #[n(8)]
     pub images: Vec<(Image, Option<SecretValue>)>,
+    /// Asks for the checksums of [`MIRROR_RANGE_BYTES`] from this offset.
+    #[n(9)]
+    pub checksums_at: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -201,6 +277,9 @@ pub enum MirrorStep {
     /// Like `Detach`, and delete the file.
     #[n(10)]
     Delete,
+    /// Load the module. Only for a node that reports [`MirrorStatus::is_loaded`].
+    #[n(11)]
+    Load,
 }
 
 impl MirrorOrder {
@@ -211,13 +290,17 @@ impl MirrorOrder {
 }
 
 /// A node's answer to an order.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct MirrorAnswer {
     #[n(0)]
     pub status: MirrorStatus,
     /// Why the step has failed, as a message for the user.
     #[n(1)]
     pub failure: Option<String>,
+    /// One for each block of the range; 0 stands for zeros. `None`: the order has not asked for
+    /// them, or the runner is of release 88f832cc.
+    #[n(2)]
+    pub checksums: Option<Result<Vec<u32>, String>>,
 }
 
 /// What a node's kernel says about a mirrored volume.
@@ -250,6 +333,10 @@ pub struct MirrorStatus {
     /// The node has neither the volume's file nor a folder for it.
     #[n(9)]
     pub lacks_file: bool,
+    /// Whether the module is loaded, in a version that the node can drive. `None`: its runner is of
+    /// release 88f832cc, which loads the module when it attaches a file.
+    #[n(10)]
+    pub is_loaded: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -277,7 +364,8 @@ pub enum MirrorDisk {
     Missing,
     #[n(1)]
     Failed,
-    /// A resync has begun and not ended, so the file has no usable file system.
+    /// A resync has begun, and has not ended or not reached the disk. So the file has no usable
+    /// file system.
     #[n(2)]
     Inconsistent,
     #[n(3)]
@@ -299,6 +387,12 @@ impl MirrorStatus {
         self.is_primary && !self.is_frozen && self.disk != MirrorDisk::Failed
     }
 
+    /// Whether DRBD's record of the blocks that this mirror lacks is true. DRBD counts a block as
+    /// copied before it is on the disk, so a resync may go on only in the attachment that began it.
+    pub fn knows_missing_blocks(&self, pairing: u64) -> bool {
+        self.pairing == pairing && (self.is_whole() || self.attachment.is_some())
+    }
+
     /// Whether the node's file has a usable file system, however old.
     pub fn is_whole(&self) -> bool {
         matches!(self.disk, MirrorDisk::Consistent | MirrorDisk::UpToDate)
@@ -316,6 +410,9 @@ pub struct MirrorView {
     pub why: String,
     pub behind_since_ms: Option<u64>,
     pub is_moving: bool,
+    pub is_postponed: bool,
+    /// Also while its state is `Waiting`, and for the volumes that are used with one that differs.
+    pub differs: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -325,6 +422,8 @@ pub enum MirrorState {
     Alone,
     /// No node may write.
     Waiting,
+    /// See [`MirrorRecord::differs`].
+    Differs,
 }
 
 impl MirrorState {
@@ -335,6 +434,7 @@ impl MirrorState {
             MirrorState::CatchingUp => "catching_up",
             MirrorState::Alone => "alone",
             MirrorState::Waiting => "waiting",
+            MirrorState::Differs => "differs",
         }
     }
 }

@@ -392,6 +392,7 @@ fn unfinished(project: &ProjectName, before: &v1::Status, follows_attempt: bool)
 
 /// Names the project's troubles that have not made the command fail.
 fn warn_of_the_rest(out: Out, project: &ProjectName, status: &v1::Status) {
+    crate::cluster::mirrors::warn_of_postponed(out, status, |name| project.owns(name));
     for problem in ports_in_use(project, status) {
         out.say(format!("warning: {problem}"));
     }

@@ -5,17 +5,20 @@ use crate::{
     support::{cluster::Cluster, log::code},
     volumes::placement::{with, with_db},
 };
-use disco_core::logic::state::CommandOutcome;
+use disco_core::logic::{plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
     cluster::share::ShareOffer,
     command::Command,
     machines::node_image::{LABEL, VOLUNTEER},
     projects::{project::ProjectName, script::Declaration},
-    services::task::TaskState,
+    services::{service_record::Rollout, task::TaskState},
     volumes::{
         backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions},
-        mirror::{MirrorChange, MirrorRecord, MirrorStage, MirrorSupport},
+        mirror::{
+            MIRROR_RANGE_BYTES, MirrorAnswer, MirrorChange, MirrorDisk, MirrorLink, MirrorOrder,
+            MirrorRecord, MirrorStage, MirrorStatus, MirrorStep, MirrorSupport,
+        },
         volume::VolumeChange,
     },
 };
@@ -27,18 +30,25 @@ fn offer(cluster: &mut Cluster, node: u64, support: MirrorSupport) {
 
 /// Declares `db` with these volumes, of which `data` has a mirror.
 fn declare(cluster: &mut Cluster, volumes: &[&str]) -> CommandOutcome {
+    declare_with(cluster, volumes, Some(2))
+}
+
+fn declare_with(cluster: &mut Cluster, volumes: &[&str], mirrors: Option<u8>) -> CommandOutcome {
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into()));
     let version = cluster.state.script_of(&ProjectName::FIRST).expect("it has modules").version;
-    let how = VolumeBackupOptions { mirrors: Some(2), ..NIGHTLY.clone() };
-    let declaration = Box::new(Declaration {
-        services: [("db".to_owned(), with("a", volumes))].into(),
-        backups: Some(Box::new(BackupOptions {
-            volumes: [("data".into(), how)].into(),
-            sizes: [("data".into(), 1 << 30)].into(),
-            ..BackupOptions::default()
-        })),
-        ..Declaration::default()
-    });
+    let how = VolumeBackupOptions { mirrors, ..NIGHTLY.clone() };
+    let declaration = Box::new(
+        Declaration {
+            services: [("db".to_owned(), with("a", volumes))].into(),
+            backups: Some(Box::new(BackupOptions {
+                volumes: [("data".into(), how)].into(),
+                sizes: [("data".into(), 1 << 30)].into(),
+                ..BackupOptions::default()
+            })),
+            ..Declaration::default()
+        }
+        .with_full_names(&ProjectName::FIRST),
+    );
     cluster.apply(Command::Declare { version, declaration })
 }
 
@@ -73,11 +83,91 @@ fn a_volume_whose_node_cannot_mirror_works_and_is_a_problem() {
     offer(&mut cluster, 1, MirrorSupport::LacksModule);
     declare(&mut cluster, &["data"]);
     cluster.settle();
-    assert_eq!((cluster.tasks("db"), cluster.state.mirrors().count()), (vec!["1:a".into()], 0));
+    assert_eq!(
+        (cluster.tasks("db"), record(&cluster).1.stage),
+        (vec!["1:a".into()], MirrorStage::Postponed)
+    );
     let problem = "volume data is on one node only: the kernel of n1 lacks the module `drbd`";
     assert!(cluster.problems().contains(&problem.into()), "{:?}", cluster.problems());
-    offer(&mut cluster, 1, MirrorSupport::Ready);
+}
+
+/// Lets a second pass. `reply` completes each node's answer. Returns the steps other than looks.
+fn second(
+    cluster: &mut Cluster,
+    mut reply: impl FnMut(u64, &MirrorOrder, &mut MirrorAnswer),
+) -> Vec<(u64, MirrorStep)> {
+    cluster.now.mono += 1_000;
+    let now = cluster.now.mono;
+    let mut steps = Vec::new();
+    for call in cluster.calls() {
+        let PlannedCall::OrderMirror(node, order) = call else { continue };
+        let mut answer = MirrorAnswer::default();
+        reply(node.0, &order, &mut answer);
+        cluster.observed.mirrors.asked(node, &order, now);
+        cluster.observed.mirrors.answered(order.number, node, Ok(answer), now);
+        if order.step != MirrorStep::Look {
+            steps.push((node.0, order.step));
+        }
+    }
+    cluster.plan();
+    steps
+}
+
+/// Lets a minute pass, in which the module loads only on these nodes.
+fn load_on(cluster: &mut Cluster, nodes: &[u64]) {
+    let mut loaded = Vec::new();
+    for _ in 0..60 {
+        second(cluster, |node, order, answer| {
+            match order.step {
+                MirrorStep::Load if nodes.contains(&node) => loaded.push(node),
+                MirrorStep::Load => answer.failure = Some("not permitted".into()),
+                _ => {}
+            }
+            answer.status.is_loaded = Some(loaded.contains(&node));
+        });
+    }
+}
+
+fn has_problem(cluster: &Cluster, words: &str) {
+    let all = cluster.problems();
+    assert!(all.iter().any(|problem| problem.contains(words)), "{all:?}");
+}
+
+#[test]
+fn no_task_stops_until_two_nodes_have_loaded_the_module() {
+    let mut cluster = with_db();
+    (1..=3).for_each(|node| offer(&mut cluster, node, MirrorSupport::Ready));
+    declare_with(&mut cluster, &["data"], None);
+    // As with `on_loss`.
+    let mut leased = with("a", &["data"]);
+    leased.container.as_mut().expect("it has a volume").lease_ms = Some(3_600_000);
+    cluster.run("db", leased);
+    let task = cluster.newest("db").number;
+    declare(&mut cluster, &["data"]);
+    cluster.plan();
+    assert_eq!(cluster.state.services["db"].roll, Rollout::InProgress, "a restart may follow");
+    for (nodes, failed) in [(&[2, 3][..], "n1"), (&[1], "n3")] {
+        load_on(&mut cluster, nodes);
+        assert!(cluster.state.tasks[&task].wanted);
+        assert_eq!(cluster.state.services["db"].roll, Rollout::Done);
+        has_problem(&cluster, &format!("{failed} cannot load the module `drbd`: not permitted"));
+    }
+    load_on(&mut cluster, &[1, 3]);
     assert_eq!(record(&cluster).1.stage, MirrorStage::Starting);
+    assert!(!cluster.state.tasks[&task].wanted);
+}
+
+#[test]
+fn a_new_service_waits_for_the_module_and_starts_also_without_it() {
+    let mut cluster = Cluster::new(3);
+    (1..=3).for_each(|node| offer(&mut cluster, node, MirrorSupport::Ready));
+    declare(&mut cluster, &["data"]);
+    cluster.plan();
+    let node = NodeId(writer(&cluster));
+    assert_eq!(cluster.state.orders_of(node).len(), 0);
+    load_on(&mut cluster, &[]);
+    assert_eq!(cluster.state.orders_of(node).len(), 1);
+    has_problem(&cluster, "cannot load the module");
 }
 
 #[test]
@@ -187,4 +277,158 @@ fn a_former_mirror_can_be_chosen_while_the_new_one_catches_up() {
         assert_eq!(cluster.apply(Command::Volume(change)), CommandOutcome::Done);
     }
     assert_eq!((writer(&cluster), &record(&cluster).1.former), (2, &vec![NodeId(3)]));
+}
+
+/// `mirrored`, by release 88f832cc and after the upgrade.
+fn upgraded() -> Cluster {
+    let mut cluster = mirrored();
+    cluster.settle();
+    assert_eq!(record(&cluster).1.comparison, None);
+    cluster.state.kinds_allowed = Some(9);
+    assert_eq!(cluster.apply(Command::KindsAllow(10)), CommandOutcome::Done);
+    cluster
+}
+
+fn in_step(node: u64, order: &MirrorOrder) -> MirrorStatus {
+    MirrorStatus {
+        attachment: Some(7),
+        pairing: order.pairing,
+        is_primary: node == 1,
+        link: MirrorLink::Connected,
+        disk: MirrorDisk::UpToDate,
+        is_peer_up_to_date: true,
+        ..MirrorStatus::default()
+    }
+}
+
+/// `read` gets the node and the number of the range.
+fn compare(
+    cluster: &mut Cluster,
+    seconds: u32,
+    mut read: impl FnMut(u64, u64) -> Option<Result<Vec<u32>, String>>,
+) {
+    for _ in 0..seconds {
+        let steps = second(cluster, |node, order, answer| {
+            answer.status = in_step(node, order);
+            answer.checksums =
+                order.checksums_at.and_then(|at| read(node, at / MIRROR_RANGE_BYTES));
+        });
+        assert_eq!(steps, [], "a comparison only reads");
+    }
+}
+
+#[test]
+fn an_older_mirror_is_compared_once_and_writes_on_their_way_are_no_difference() {
+    let mut cluster = upgraded();
+    let mut reads = 0;
+    let mut ranges = std::collections::BTreeSet::new();
+    compare(&mut cluster, 300, |node, range| {
+        reads += 1;
+        ranges.insert((node, range));
+        // One block changes all the time, and the other reaches the mirror 14 s late.
+        Some(Ok(vec![reads, u32::from(node == 1 || reads > 28)]))
+    });
+    assert_eq!((record(&cluster).1.comparison, ranges.len()), (None, 2 * 128));
+    compare(&mut cluster, 5, |_, _| panic!("it is compared again"));
+}
+
+#[test]
+fn a_file_that_cannot_be_compared_is_a_problem_until_it_can() {
+    let mut cluster = upgraded();
+    for (answer, why) in [(None, "its runner is of an earlier"), (Some(Err("EIO".into())), "EIO")] {
+        compare(
+            &mut cluster,
+            70,
+            |node, _| if node == 2 { answer.clone() } else { Some(Ok(vec![1])) },
+        );
+        has_problem(&cluster, &format!("n2 cannot read it for a comparison: {why}"));
+    }
+    compare(&mut cluster, 200, |_, _| Some(Ok(vec![1])));
+    assert_eq!(record(&cluster).1.comparison, None);
+}
+
+#[test]
+fn of_two_files_that_differ_none_replaces_the_other_until_a_person_chooses() {
+    for (damaged, good) in [(1, 2), (2, 1)] {
+        let mut cluster = upgraded();
+        compare(&mut cluster, 160, |node, range| {
+            Some(Ok(vec![5, u32::from(node != damaged || ![3, 127].contains(&range))]))
+        });
+        has_problem(&cluster, &format!("differ in 8 KiB; n{damaged} has 8 KiB of zeros"));
+        let moves = VolumeChange::Move { name: "data".into(), node: NodeId(3) };
+        assert_eq!(code(&cluster.apply(Command::Volume(moves))), "invalid");
+        declare_with(&mut cluster, &["data"], None);
+        assert_eq!(record(&cluster).1.stage, MirrorStage::Active);
+        declare(&mut cluster, &["data"]);
+        // The writer has restarted. Then it is alone for so long that a mirror would be replaced.
+        for (writes, seconds) in [(false, 5), (true, 700)] {
+            for _ in 0..seconds {
+                let steps = second(&mut cluster, |node, order, answer| {
+                    answer.status = in_step(node, order);
+                    answer.status.link = MirrorLink::StandAlone;
+                    answer.status.is_primary &= writes;
+                });
+                assert_eq!(steps, []);
+            }
+            assert_eq!((writer(&cluster), record(&cluster).1.mirror), (1, Some(NodeId(2))));
+            has_problem(&cluster, "`disco volume promote data NODE`");
+        }
+        let pairing = record(&cluster).1.pairing;
+        cluster.apply(Command::Volume(VolumeChange::Promote {
+            name: "data".into(),
+            node: NodeId(good),
+        }));
+        let (_, after) = record(&cluster);
+        assert_eq!((writer(&cluster), after.comparison), (good, None));
+        assert!(after.pairing > pairing, "all blocks must be sent again");
+    }
+}
+
+#[test]
+fn a_mirror_that_is_not_compared_yet_is_not_given_up_in_silence() {
+    let mut cluster = upgraded();
+    let moves = Command::Volume(VolumeChange::MoveMirror { name: "data".into(), node: NodeId(3) });
+    assert_eq!(code(&cluster.apply(moves.clone())), "invalid");
+    let alone = |node, order: &MirrorOrder, answer: &mut MirrorAnswer| {
+        answer.status = MirrorStatus { link: MirrorLink::StandAlone, ..in_step(node, order) };
+    };
+    for _ in 0..700 {
+        second(&mut cluster, alone);
+    }
+    assert_eq!(record(&cluster).1.mirror, Some(NodeId(2)));
+    assert_eq!(cluster.apply(moves), CommandOutcome::Done);
+    assert!(format!("{:?}", cluster.state.events).contains("volume.not_compared"));
+}
+
+#[test]
+fn a_mirror_that_differs_keeps_its_lost_node_and_its_file_in_the_trash() {
+    let mut cluster = upgraded();
+    compare(&mut cluster, 30, |node, _| Some(Ok(vec![node as u32 - 1])));
+    has_problem(&cluster, "wait until all is compared");
+    cluster.mark_lost(2);
+    change(&mut cluster, MirrorChange::Alone(1));
+    assert!(cluster.state.keeps_data(NodeId(2)).is_some_and(|why| why.contains("the mirror")));
+    cluster.mark_lost(1);
+    let remove = VolumeChange::Remove { name: "data".into(), used: true };
+    assert_eq!(cluster.apply(Command::Volume(remove)), CommandOutcome::Done);
+    assert!(record(&cluster).1.differs());
+}
+
+#[test]
+fn a_mirror_soon_leaves_a_chosen_node_whose_module_does_not_load() {
+    let mut cluster = mirrored();
+    cluster
+        .apply(Command::Volume(VolumeChange::MoveMirror { name: "data".into(), node: NodeId(3) }));
+    assert_eq!(record(&cluster).1.mirror, Some(NodeId(3)));
+    for _ in 0..10 {
+        second(&mut cluster, |node, order, answer| match node {
+            1 => answer.status = MirrorStatus { link: MirrorLink::StandAlone, ..in_step(1, order) },
+            3 if order.step == MirrorStep::Listen => {
+                answer.status.is_loaded = Some(false);
+                answer.failure = Some("not permitted".into());
+            }
+            _ => answer.status.is_loaded = Some(node == 2),
+        });
+    }
+    assert_eq!(record(&cluster).1.mirror, Some(NodeId(2)));
 }

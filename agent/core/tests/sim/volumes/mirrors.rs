@@ -69,16 +69,20 @@ pub fn play_in(world: &mut World) {
     if world.rng.chance(500) {
         apply(world, 1, 1);
         until(world, "the service does not run", |world| serves(world).is_some());
+        if world.rng.chance(500) {
+            module_does_not_load(world);
+        }
     }
     apply(world, 2, 1);
     for _ in 0..ROUNDS {
         let (writer, mirror) = at_rest(world);
-        match world.rng.below(11) {
+        match world.rng.below(13) {
             0 | 1 => one_fault(world, writer, mirror),
             2 => stale_mirror(world, writer, mirror),
             3 => disk_fails(world, writer, mirror),
             4 => lone_disk_fails(world, writer, mirror),
             5 => writer_is_wiped(world, writer, mirror),
+            6 | 7 => power_cut_in_resync(world, mirror),
             _ => many_faults(world, writer, mirror),
         }
         heal(world);
@@ -220,6 +224,31 @@ fn until_alone(world: &mut World) {
     });
 }
 
+/// On the service's own machine, or on all others.
+fn module_does_not_load(world: &mut World) {
+    wait(world, 3_000, 5_000);
+    let (numbers, writer) = numbers(world).zip(serves(world)).expect("it runs");
+    let is_on_writer = world.rng.chance(500);
+    for host in world.hosts() {
+        for number in numbers {
+            world.drbd.entry((number, host)).or_default().fails_to_load =
+                (host == writer) == is_on_writer;
+        }
+    }
+    let before = world.machines[writer].runtime.running.clone();
+    apply(world, 2, 1);
+    world.run_until(world.now + BACK_WITHIN_MS);
+    assert!(
+        world.machines[writer].runtime.running == before,
+        "violation: a service stops for a mirror that cannot begin"
+    );
+    until(world, "a module fails without a problem", |world| {
+        problems(world)
+            .is_some_and(|all| all.iter().any(|one| one.to_string().contains("modprobe")))
+    });
+    world.drbd.values_mut().for_each(|device| device.fails_to_load = false);
+}
+
 fn one_fault(world: &mut World, writer: usize, mirror: usize) {
     let (victim, other) = if world.rng.chance(700) { (writer, mirror) } else { (mirror, writer) };
     if world.rng.chance(500) {
@@ -238,6 +267,15 @@ fn stale_mirror(world: &mut World, writer: usize, mirror: usize) {
     switch_off(world, writer);
     world.network.heal();
     must_wait(world);
+}
+
+/// The mirror loses its power during a resync, or just after it.
+fn power_cut_in_resync(world: &mut World, mirror: usize) {
+    let key = (numbers(world).expect("they are in step")[0], mirror);
+    world.cut_link(key.0, mirror, MirrorLink::Unconnected);
+    until(world, "no resync begins", |world| world.drbd[&key].peer.is_some());
+    wait(world, 0, 3_000);
+    switch_off(world, mirror);
 }
 
 /// The machine may restart before the leader has heard of its disk.

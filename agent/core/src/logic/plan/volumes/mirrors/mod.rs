@@ -8,13 +8,21 @@
 //! 5. Nodes connect only while the mirror is not in step, because a resync spoils it meanwhile.
 //! 6. A mirror that has attached its file again is not in step, whatever DRBD says.
 //! 7. A writer that has restarted or lost its disk yields to a mirror that may be in step.
+//! 8. A resync counts only when it is on the mirror's disk. If the mirror restarts before that, all
+//!    blocks are compared. The runner sees to this.
+//! 9. Of two files that are known to differ, none replaces the other until a person has chosen.
 //!
 //! So the writer has every acknowledged write, or else the mirror has them and may take over.
 
+pub(super) mod comparison;
 mod nodes;
 pub(crate) mod report;
 
-use crate::logic::plan::{CallKey, Decision, PlanInput, PlannedCall};
+use crate::logic::{
+    kinds,
+    plan::{CallKey, Decision, PlanInput, PlannedCall},
+};
+use comparison::Scan;
 use disco_model::{
     base::ids::NodeId,
     command::Command,
@@ -50,17 +58,21 @@ type Steps = BTreeMap<(u64, NodeId), MirrorStep>;
 impl<'a> Pair<'a> {
     fn of(input: &PlanInput<'a>, number: u64) -> Option<Pair<'a>> {
         let (record, volume) =
-            input.state.mirror(number).zip(input.state.mirrored_volume(number))?;
+            input.state.mirror_record(number).zip(input.state.mirrored_volume(number))?;
         let status =
             |node| input.observed.mirrors.status(number, node, record.turn, input.now.mono);
         let (writer, mirror) = (status(volume.node), record.mirror.and_then(status));
         Some(Pair { number, volume, record, writer, mirror })
     }
 
-    /// This volume and those that change roles together with it.
+    /// This volume and those that change roles, or begin their mirrors, together with it.
     fn group(input: &PlanInput<'a>, number: u64) -> Vec<Pair<'a>> {
-        let numbers = input.state.mirrored_with(number).into_iter();
-        numbers.filter_map(|number| Pair::of(input, number)).collect()
+        let numbers = if input.state.is_mirror_postponed(number) {
+            input.state.postponed_with(number)
+        } else {
+            input.state.mirrored_with(number)
+        };
+        numbers.into_iter().filter_map(|number| Pair::of(input, number)).collect()
     }
 
     /// Rules 2 and 6. A mirror that has not answered may be eligible.
@@ -80,6 +92,11 @@ impl<'a> Pair<'a> {
         self.mirror.filter(is_connected).filter(|one| one.disk == MirrorDisk::UpToDate)?.attachment
     }
 
+    /// Whether either file may have the damage of release 88f832cc.
+    fn is_unproven(&self, input: &PlanInput) -> bool {
+        self.record.comparison.is_some() || !input.state.allows(kinds::COMPARED_MIRRORS)
+    }
+
     /// Whether a task on the writer may still use the volume.
     fn is_in_use(&self, input: &PlanInput) -> bool {
         let state = input.state;
@@ -96,10 +113,14 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     let mut steps = Steps::new();
     let mut planned = BTreeSet::new();
     for (number, record) in input.state.mirrors() {
-        if input.state.mirror(number).is_some() && !planned.contains(&number) {
+        if record.stage != MirrorStage::Off && !planned.contains(&number) {
             let group = Pair::group(input, number);
             planned.extend(group.iter().map(|pair| pair.number));
-            plan_group(input, &group, &mut steps, decisions);
+            if record.stage != MirrorStage::Postponed {
+                plan_group(input, &group, &mut steps, decisions);
+            } else if nodes::load_on_both(input, &group, &mut steps) == Ok(true) {
+                decisions.push(propose(parts(&group), MirrorChange::Loaded));
+            }
         }
         let is_replaced = record.in_step.is_some() || record.stage == MirrorStage::Off;
         for node in record.former.iter().copied().filter(|node| input.has_alive(*node)) {
@@ -115,24 +136,47 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
                     }
                     // Until then, its old data is better than none.
                     Some(_) if is_replaced => MirrorStep::Delete,
-                    _ => MirrorStep::Look,
+                    _ => steps.get(&(number, node)).copied().unwrap_or(MirrorStep::Look),
                 };
             steps.insert((number, node), step);
         }
     }
-    let calls =
-        steps.into_iter().filter_map(|((number, node), step)| call(input, number, node, step));
-    decisions.extend(calls.map(Decision::Call));
+    let scan = due_scan(input);
+    if let Some((number, scan)) = scan.filter(|(_, scan)| scan.has_news()) {
+        decisions.push(propose(vec![(number, scan.turn)], MirrorChange::Compared(scan.found)));
+    }
+    for ((number, node), step) in steps {
+        let Some(mut order) = order(input, number, node, step) else { continue };
+        if let Some((_, scan)) = scan.filter(|(of, _)| *of == number)
+            && step == MirrorStep::Look
+        {
+            order.checksums_at = scan.wanted_from(node);
+        }
+        decisions.push(Decision::Call(PlannedCall::OrderMirror(node, order)));
+    }
+}
+
+/// One volume at a time is compared, while its mirror is in step.
+fn due_scan<'a>(input: &PlanInput<'a>) -> Option<(u64, &'a Scan)> {
+    input.observed.mirrors.scans.iter().find_map(|(number, scan)| {
+        let pair = Pair::of(input, *number)?;
+        let is_due = pair.record.turn == scan.turn
+            && pair.record.in_step == Some(pair.caught_up()?)
+            && pair.writer?.may_write()
+            && input.state.is_usable(*number)
+            && !scan.is_paused(input.now.mono);
+        is_due.then_some((*number, scan))
+    })
 }
 
 fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &mut Vec<Decision>) {
-    let parts = |pairs: &[Pair]| pairs.iter().map(|pair| (pair.number, pair.record.turn)).collect();
     for pair in group {
         let nodes = [pair.volume.node].into_iter().chain(pair.record.mirror);
         steps.extend(nodes.map(|node| ((pair.number, node), MirrorStep::Look)));
     }
     let may_take_over = may_take_over(group);
-    if may_take_over && group.iter().all(|pair| pair.mirror.is_some()) {
+    let differs = group.iter().any(|pair| pair.record.differs());
+    if may_take_over && !differs && group.iter().all(|pair| pair.mirror.is_some()) {
         if must_take_over(input, group) {
             let is_linked = |pair: &&Pair| {
                 pair.mirror.is_some_and(|mirror| mirror.link != MirrorLink::StandAlone)
@@ -147,7 +191,7 @@ fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &
             return decisions.push(propose(parts(group), MirrorChange::Yield));
         }
     }
-    if let Some((pairs, node)) = nodes::new_mirror(input, group) {
+    if !differs && let Some((pairs, node)) = nodes::new_mirror(input, group, steps) {
         return decisions.push(propose(parts(&pairs), MirrorChange::Assign(node)));
     }
     for pair in group {
@@ -228,6 +272,12 @@ fn for_writer(
         // The mirror may have the only copy, so it must not end either.
         return Some(Change(Doubt));
     }
+    let is_untouched = record.stage == MirrorStage::Starting && writer.disk == MirrorDisk::Missing;
+    if is_untouched && writer.is_loaded == Some(false) {
+        let failure = input.observed.mirrors.failure(pair.number, pair.volume.node, input.now.mono);
+        let gives_up = failure.is_some() && input.state.allows(kinds::POSTPONED_MIRRORS);
+        return Some(if gives_up { Change(Postpone) } else { Step(Load) });
+    }
     let is_ending = record.stage == MirrorStage::Ending;
     if is_ending && record.in_step.is_none() && !writer.is_frozen && !is_linked {
         let is_released = writer.disk == MirrorDisk::Missing && writer.attachment.is_none();
@@ -267,6 +317,7 @@ fn for_mirror(input: &PlanInput, pair: &Pair) -> Option<MirrorStep> {
     let is_due = record.stage == MirrorStage::Active
         && record.in_step.is_none()
         && !record.is_doubted
+        && !record.differs()
         && pair.writer.is_some_and(is_alone)
         && !answers.listens(pair.number, node, now)
         && !input.observed.is_under_way(CallKey::Mirror(pair.number, pair.volume.node))
@@ -274,14 +325,18 @@ fn for_mirror(input: &PlanInput, pair: &Pair) -> Option<MirrorStep> {
     is_due.then_some(MirrorStep::Listen)
 }
 
+fn parts(pairs: &[Pair]) -> Vec<(u64, u64)> {
+    pairs.iter().map(|pair| (pair.number, pair.record.turn)).collect()
+}
+
 fn propose(parts: Vec<(u64, u64)>, change: MirrorChange) -> Decision {
     Decision::Propose(Command::Volume(VolumeChange::Mirror { parts, change }))
 }
 
 /// A step that has just failed waits, but the leader keeps looking.
-fn call(input: &PlanInput, number: u64, node: NodeId, step: MirrorStep) -> Option<PlannedCall> {
+fn order(input: &PlanInput, number: u64, node: NodeId, step: MirrorStep) -> Option<MirrorOrder> {
     let (answers, now) = (&input.observed.mirrors, input.now.mono);
-    let (_, record) = input.state.mirrors().find(|(other, _)| *other == number)?;
+    let record = input.state.mirror_record(number)?;
     let step = if answers.may_try(number, node, step, now) { step } else { MirrorStep::Look };
     let is_due = step != MirrorStep::Look || answers.is_look_due(number, node, record.turn, now);
     let order = MirrorOrder {
@@ -294,7 +349,7 @@ fn call(input: &PlanInput, number: u64, node: NodeId, step: MirrorStep) -> Optio
         step,
         peer: None,
         images: Vec::new(),
+        checksums_at: None,
     };
-    (is_due && input.observed.may_call(CallKey::Mirror(number, node), now))
-        .then_some(PlannedCall::OrderMirror(node, order))
+    (is_due && input.observed.may_call(CallKey::Mirror(number, node), now)).then_some(order)
 }

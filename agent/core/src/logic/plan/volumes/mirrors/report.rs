@@ -1,17 +1,22 @@
 //! What the status and `disco plan` say about mirrors, and whether a person may choose a writer.
 
-use super::{Pair, may_take_over, nodes, takes_over_in_ms};
+use super::{Pair, Steps, due_scan, may_take_over, nodes, takes_over_in_ms};
 use crate::logic::{
+    kinds,
     plan::{PlanInput, volumes::on_loss::needed_manager},
     state::{State, rough},
 };
 use disco_model::{
-    base::ids::NodeId,
+    base::{ids::NodeId, units::size},
     cluster::node::{NodeRecord, NodeState},
     problem::Problem,
     projects::{project::ProjectName, script::Declaration},
+    services::service::ServiceSpec,
     volumes::{
-        mirror::{MIRROR_LEASE_MS, MirrorLink, MirrorStage, MirrorState, MirrorStatus, MirrorView},
+        mirror::{
+            MIRROR_LEASE_MS, MirrorLink, MirrorStage, MirrorState, MirrorStatus, MirrorView,
+            check_support,
+        },
         volume::{VolumeChange, VolumeRecord},
     },
 };
@@ -24,13 +29,24 @@ pub(crate) fn view(
     volume: &VolumeRecord,
 ) -> Option<MirrorView> {
     let record = state.mirror(volume.number);
+    let is_postponed = state.is_mirror_postponed(volume.number);
     let (mirror_state, percent, why) = match (record, input) {
         (None, _) => {
             state.declared_mirror(name)?;
-            let lack = state.nodes.get(&volume.node).and_then(|n| state.check_mirrors_on(n).err());
-            (MirrorState::Alone, None, lack.unwrap_or_else(|| "its data is on its way".into()))
+            let lack = match input {
+                Some(input) if is_postponed => obstacle(input, volume.number),
+                _ => state.check_writer(volume.number).err(),
+            };
+            (
+                MirrorState::Alone,
+                None,
+                lack.unwrap_or_else(|| "it waits for two nodes to load the module `drbd`".into()),
+            )
         }
         (Some(_), Some(input)) => judge(input, name, volume.number)?,
+        (Some(record), None) if record.differs() => {
+            (MirrorState::Differs, None, "only the leader knows how".into())
+        }
         (Some(record), None) if record.in_step.is_some() => (MirrorState::InStep, None, "".into()),
         (Some(_), None) => (MirrorState::Alone, None, "only the leader knows why".into()),
     };
@@ -41,6 +57,21 @@ pub(crate) fn view(
         why,
         behind_since_ms: record.and_then(|record| record.behind_since_ms),
         is_moving: record.is_some_and(|record| record.is_moving || record.is_yielding),
+        is_postponed,
+        differs: state.mirror_differs(volume.number),
+    })
+}
+
+/// Why a postponed mirror cannot begin.
+fn obstacle(input: &PlanInput, number: u64) -> Option<String> {
+    nodes::load_on_both(input, &Pair::group(input, number), &mut Steps::new()).err()
+}
+
+/// Whether a mirror is about to begin, so that an update of this service is not complete yet.
+pub(in crate::logic::plan) fn is_about_to_restart(input: &PlanInput, spec: &ServiceSpec) -> bool {
+    let mut volumes = spec.data().filter_map(|name| input.state.volume(name));
+    volumes.any(|one| {
+        input.state.is_mirror_postponed(one.number) && obstacle(input, one.number).is_none()
     })
 }
 
@@ -74,13 +105,26 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
         let why = input.observed.mirrors.failure(number, node, input.now.mono)?;
         Some(format!("{}: {why}", name_of(state, node)))
     };
-    if let Some(why) = why_waiting(input, name, &pair, &group) {
+    let waits = why_waiting(input, name, &pair, &group);
+    let difference = difference(input, name, &pair, &group);
+    if waits.is_some() && state.mirror_differs(number) {
+        let writer = name_of(state, pair.volume.node);
+        let cause = if pair.writer.is_some() { "has stopped writing" } else { "does not answer" };
+        let why = difference
+            .as_deref()
+            .unwrap_or("another volume of its services differs from its mirror");
+        return Some((MirrorState::Waiting, None, format!("{writer} {cause}, and {why}")));
+    }
+    if let Some(why) = difference {
+        return Some((MirrorState::Differs, None, why));
+    }
+    if let Some(why) = waits {
         let failed = failure(pair.volume.node).filter(|_| state.is_present(pair.volume.node));
         let why = failed.map_or(why.clone(), |failed| format!("{why} ({failed})"));
         return Some((MirrorState::Waiting, None, why));
     }
     let Some(mirror) = pair.record.mirror else {
-        let why = nodes::choose(input, &group, None).err();
+        let why = nodes::choose(input, &group, None, &mut Steps::new()).err();
         return Some((MirrorState::Alone, None, why.unwrap_or_else(|| "its mirror begins".into())));
     };
     let is_joined = pair.writer.is_none_or(|writer| writer.is_peer_up_to_date);
@@ -93,7 +137,11 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
             (MirrorState::CatchingUp, Some(percent), why)
         }
         _ if !state.is_present(mirror) => {
-            (MirrorState::Alone, None, format!("its mirror is on {}", state.why_not_there(mirror)))
+            let mut why = format!("its mirror is on {}", state.why_not_there(mirror));
+            if pair.is_unproven(input) {
+                why += "; it is not compared yet, so only `disco node rm` gives it to another node";
+            }
+            (MirrorState::Alone, None, why)
         }
         _ => {
             let why = failure(mirror).or_else(|| failure(pair.volume.node));
@@ -101,6 +149,55 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
             (MirrorState::Alone, None, why.unwrap_or_else(connects))
         }
     })
+}
+
+/// How the two files differ, and the way out.
+fn difference(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Option<String> {
+    if !pair.record.differs() {
+        return None;
+    }
+    let found = pair.record.comparison?;
+    let [writer, mirror] =
+        [pair.volume.node, pair.record.mirror?].map(|node| name_of(input.state, node));
+    let mut why = format!("its files on {writer} and {mirror} differ in {}", size(found.differing));
+    if found.offset < pair.record.bytes {
+        why += &format!(" of the first {}", size(found.offset));
+    }
+    for (node, zeros) in [(writer, found.writer_zeros), (mirror, found.mirror_zeros)] {
+        if zeros > 0 {
+            why += &format!("; {node} has {} of zeros in place of data", size(zeros));
+        }
+    }
+    if pair.record.in_step.is_none() {
+        why += &format!("; {mirror} LACKS all writes since its link was lost");
+    }
+    // The choice holds for the whole group.
+    let all = || group.iter().filter_map(|pair| pair.record.comparison);
+    let goes_on = |pair: &Pair| {
+        pair.caught_up().is_some()
+            && pair.record.comparison.is_some_and(|found| found.offset < pair.record.bytes)
+    };
+    let advice = match (all().any(|it| it.writer_zeros > 0), all().any(|it| it.mirror_zeros > 0)) {
+        _ if group.iter().any(goes_on) => "wait until all is compared, and then choose",
+        (true, true) => "both nodes have zeros, so copy their files before you choose",
+        (false, false) => "without zeros, the volume's own node is the usual choice; make it",
+        _ => "choose the good one",
+    };
+    Some(format!(
+        "{why}. The mirror does not take over: {advice} with `disco volume promote {name} NODE`"
+    ))
+}
+
+/// A note for each volume whose comparison has not ended.
+pub(crate) fn notes(input: &PlanInput) -> Vec<String> {
+    let due = due_scan(input).map(|(number, _)| number);
+    let notes = input.observed.mirrors.scans.iter().filter_map(|(number, scan)| {
+        let (name, _) = input.state.volume_by_number(*number)?;
+        let percent = scan.found.offset * 100 / input.state.mirror(*number)?.bytes;
+        let verb = if due == Some(*number) { "is being" } else { "waits to be" };
+        Some(format!("volume {name} {verb} compared with its mirror ({percent} %)"))
+    });
+    notes.collect()
 }
 
 /// Why no node may write now.
@@ -164,8 +261,17 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
     for (name, record) in input.state.volumes() {
         let Some(view) = view(input.state, Some(input), name, record) else { continue };
         let (volume, why) = (name.to_owned(), view.why);
+        let scan = input.observed.mirrors.scans.get(&record.number);
+        if view.state == MirrorState::InStep
+            && let Some((node, why)) = scan.and_then(|scan| scan.failure.as_ref())
+        {
+            let why =
+                format!("{} cannot read it for a comparison: {why}", name_of(input.state, *node));
+            problems.push(Problem::VolumeDiffers { volume: volume.clone(), why });
+        }
         problems.extend(match view.state {
             MirrorState::Waiting => Some(Problem::VolumeWaits { volume, why }),
+            MirrorState::Differs => Some(Problem::VolumeDiffers { volume, why }),
             MirrorState::Alone | MirrorState::CatchingUp => {
                 Some(Problem::VolumeAlone { volume, why })
             }
@@ -213,6 +319,7 @@ fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), St
     let (state, now) = (input.state, input.now.mono);
     let group = group_of(input, name);
     let works = group.iter().all(|pair| pair.writer.is_some_and(MirrorStatus::may_write));
+    let differs = group.iter().any(|pair| pair.record.differs());
     for pair in group {
         let writer = pair.volume.node;
         let chosen = last_status(input, &pair, node);
@@ -223,7 +330,7 @@ fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), St
             _ if node != writer && !pair.record.has_file_on(node) => {
                 format!("{chosen_name} has neither the volume nor its mirror")
             }
-            _ if works => {
+            _ if works && !differs => {
                 format!("{writer_name} writes to it; `disco volume move` changes its node")
             }
             (_, None) => format!("{chosen_name} does not answer"),
@@ -242,6 +349,20 @@ fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), St
     Ok(())
 }
 
+/// `bytes`: the size that is about to be declared with `mirrors`.
+fn risk_of_change(state: &State, number: u64, bytes: Option<u64>) -> Option<&'static str> {
+    let record = state.mirror(number);
+    if record.map(|record| record.bytes) == bytes {
+        None
+    } else if !state.allows(kinds::COMPARED_MIRRORS) {
+        Some("changes its mirror without this release's checks: first run `disco upgrade --finish`")
+    } else if state.mirror_differs(number) {
+        Some("keeps its mirror and its size until you choose a node: see `disco status`")
+    } else {
+        record?.comparison.map(|_| "gives up its mirror's file, with which it is not compared yet")
+    }
+}
+
 /// What the cluster lacks for the mirrors of a declaration.
 pub(crate) fn warnings(
     state: &State,
@@ -249,10 +370,17 @@ pub(crate) fn warnings(
     declared: &Declaration,
 ) -> Vec<String> {
     let mut warnings = Vec::new();
+    for (name, volume) in state.volumes().filter(|(name, _)| project.owns(name)) {
+        let all = declared.backups.as_ref().filter(|all| all.of(name).mirrors.is_some());
+        let bytes = all.and_then(|all| all.sizes.get(name)).copied();
+        if let Some(risk) = risk_of_change(state, volume.number, bytes) {
+            warnings.push(format!("volume {} {risk}", project.short_name(name)));
+        }
+    }
     let Some(all) = &declared.backups else { return warnings };
     for (name, bytes) in all.sizes.iter().filter(|(name, _)| all.of(name).mirrors.is_some()) {
         let check = |node: &NodeRecord| {
-            state.check_mirrors_on(node)?;
+            check_support(node)?;
             // The other volumes of this declaration may change their sizes too.
             let others = state.volumes_on(node.id).chain(state.mirrors_on(node.id));
             let theirs: u64 = others.filter(|n| n != name).filter_map(|n| all.sizes.get(n)).sum();
