@@ -102,7 +102,7 @@ pub enum NetworkAttachment {
     /// Packets from all nodes reach its address.
     #[n(0)]
     Routed,
-    /// Its node lacks root or a TUN device. The proxy carries its TCP connections, in both
+    /// It is not in a switch with a TUN device. The proxy carries its TCP connections, in both
     /// directions.
     #[n(1)]
     Proxied,

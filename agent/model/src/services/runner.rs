@@ -437,7 +437,7 @@ pub enum LinkRequest {
         pid: u32,
     },
     /// Make the switch, unless it exists, and keep it while this connection is open. The answer is
-    /// [`LinkAnswer::Switch`], or `Done` on a node without root, which has none. Then any number of
+    /// [`LinkAnswer::Switch`], or `Done` on a node that may make no namespace. Then any number of
     /// `SwitchOrder`s follow, each answered with `Done` or `Refused`. The program of a task with an
     /// address starts when an order has named its seat.
     #[n(9)]
@@ -589,7 +589,7 @@ pub enum LinkAnswer {
     /// The reason for the failure, as a message for the user.
     #[n(4)]
     Refused(#[n(0)] String),
-    /// The task is a container on a node without root. The node can reach the task only through
+    /// The task is a container with a relay of its own (up to kind 9), which reaches it through
     /// ports of the node. The map gives the node's port for each port that the task declares.
     #[n(5)]
     Ports(#[n(0)] BTreeMap<u16, u16>),
