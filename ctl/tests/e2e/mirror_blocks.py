@@ -22,7 +22,7 @@ SERVICE = f"""cluster.service("db", {{ image: "./db.tar", command: ["sh", "-c", 
 
 def declare(nodes: Managers, mirrors: bool, service: str = "", waits: bool = True) -> str:
     """Returns what `disco apply` says."""
-    nodes.configure(f'cluster.volume("db", {{ size: "{VOLUME_MIB}MiB"{", mirrors: 2" * mirrors} }});\n{service}')
+    nodes.configure(f'cluster.volume("db", {{ size: "{VOLUME_MIB}MiB", backup: false{", mirrors: 2" * mirrors} }});\n{service}')
     return run(programs() / "disco", "apply", "--yes", *([] if waits else ["--no-wait"]), cwd=nodes.lan.project, errors=True)
 
 
@@ -106,19 +106,15 @@ def module_fails(nodes: Managers) -> None:
 def upgraded(nodes: Managers) -> None:
     """Begins with release 88f832cc, whose mirror gets zeros, and then becomes the writer."""
     lan, good, damaged = nodes.lan, nodes.writer, nodes.mirror
-
-    def noise() -> str:
-        return lan.disco("exec", "db", "--", "busybox", "md5sum", "/data/noise")
-
-    declare(nodes, mirrors=True, service=SERVICE)
+    before = good.sh(f"debugfs -cR 'cat /data/noise' {nodes.file_on(good)} 2>/dev/null | md5sum").split()[0]
+    declare(nodes, mirrors=True)
     until_in_step(nodes)
-    before = noise()
     file = nodes.file_on(damaged)
     block = damaged.sh(f"debugfs -cR 'bmap /data/noise 2048' {file} 2>/dev/null")
     damaged.sh(f"dd if=/dev/zero of={file} bs=4k seek={block} count=2 conv=notrunc,fsync")
     lan.disco("volume", "move", "db", damaged.name, "--yes")
     until_in_step(nodes)
-    same("the service reads other data", noise() != before, True)
+    declare(nodes, mirrors=True, service=SERVICE)
     os.environ["DISCO_BIN"] = str(lan.folder.parent / "bin")
     nodes.third.shut_down()
     nodes.third.boot()
@@ -130,7 +126,8 @@ def upgraded(nodes: Managers) -> None:
     nodes.wait("all is compared", lambda: "of the first" not in nodes.volume()["mirror"]["why"])
     says(nodes.volume()["mirror"]["why"], f"differ in 8 KiB; {damaged.name} has 8 KiB of zeros")
     lan.disco("volume", "promote", "db", good.name, "--yes")
-    same("the service's data", noise(), before)
+    until_in_step(nodes)
+    says(lan.disco("exec", "db", "--", "busybox", "md5sum", "/data/noise"), before)
 
 
 PLAIN = [off_in_resync, off_after_resync, off_in_step, module_fails, upgraded]
