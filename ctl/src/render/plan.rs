@@ -103,6 +103,6 @@ mod tests {
 ";
         assert_eq!(lines(&changes, Paint::off()), expected);
         assert_eq!(summary(&changes), "1 to add, 2 to change, 1 to remove");
-        assert_eq!(services(&changes), ["web", "api"]);
+        assert_eq!(Vec::from_iter(changes.iter().filter_map(service)), ["web", "api"]);
     }
 }
