@@ -27,7 +27,7 @@ HABITS = {
     "<reshape> (<edit>|) <up>": 3,
     "<command>": 5,
     "(stop|stop:<server>|down) <edit> (run|) (<up>|start)": 3,
-    "(stop:worker|) (<edit>|) tag:<role>:<broken> <up> (<up>|rollback|stop start|restart|) mend (rollback|)": 4,
+    "(stop:worker|stop||) (<edit>|) tag:<role>:<broken> <up> (<up>|rollback|stop start|restart|) mend (rollback|)": 4,
     "<edit> up (run|restart|stop start|) rollback": 2,
     "outage:job setting:job:(d|e|f) <up> (stop start|) relief <up>": 1,
     "(outage:web crash:web|outage:db crash:db) (setting:worker:(d|e)|) (<up>|start|restart) relief (<up>|start|restart)": 2,

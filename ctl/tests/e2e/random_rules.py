@@ -17,10 +17,9 @@ def servers_of(processes: list[Process], name: str) -> list[Process]:
     return [process for process in processes if process.mode == "serve" and process.version.name == name]
 
 
-def must_listen(service: Service, outcome: Outcome) -> bool:
-    """Without a check, a task is ready after a second. But a new version must listen at a published port if its predecessor did."""
-    replaces_listener = any(old.listens and old.version != service.version for old in servers_of(outcome.before, service.name))
-    return service.has_check or (bool(service.port) and replaces_listener and outcome.was_at_rest)
+def must_listen(user: User, service: Service) -> bool:
+    """Without a check, a task is ready after a second. But it must listen at a published port if its predecessor did."""
+    return service.has_check or (bool(service.port) and service.name in user.have_listened)
 
 
 def success_is_true(user: User, outcome: Outcome, scope: Stack, rule: str = "false-success") -> None:
@@ -29,10 +28,11 @@ def success_is_true(user: User, outcome: Outcome, scope: Stack, rule: str = "fal
         found = servers_of(outcome.after, service.name)
         if role == "job":
             is_true = any(report.event == "done" and report.version == service.version for report in user.outside.reports)
-        elif must_listen(service, outcome):
+        elif must_listen(user, service):
             is_true = {(process.version, process.listens) for process in found} == {(service.version, True)}
         else:
-            is_true = {process.version for process in found} == {service.version} or service.tag == "late"
+            # On a busy machine, even a program that fails at once may last for that second.
+            is_true = {process.version for process in found} == {service.version} or role in user.unsound(scope)
         if not is_true:
             user.alarm(rule, f"{service.version} is not ready; running: {outcome.after}")
             return
@@ -43,11 +43,12 @@ def success_is_true(user: User, outcome: Outcome, scope: Stack, rule: str = "fal
                 user.alarm("no-answer", f"all runs, but the site does not answer at {address}")
 
 
-def exit_code_is_true(user: User, outcome: Outcome, scope: Stack) -> None:
-    """Also the other way round: what is sound succeeds, however slow it is, and whatever has failed before."""
+def exit_code_is_true(user: User, outcome: Outcome, scope: Stack, retries: bool) -> None:
+    """Also the other way round: what is sound succeeds, however slow it is. With `retries`, whatever has failed before."""
+    had_failure = "failed" in user.status.states.values() or "update_stopped" in user.status.problems
     if outcome.code == 0:
         success_is_true(user, outcome, scope)
-    elif not user.unsound(scope):
+    elif not user.unsound(scope) and (retries or not had_failure):
         user.alarm("false-failure", outcome.last_words)
 
 
@@ -64,8 +65,10 @@ def others_are_untouched(user: User, outcome: Outcome, touched: Collection[str])
 
 
 def only_declared_versions_start(user: User, outcome: Outcome, scope: Stack, were_stopped: set[str]) -> None:
-    for start in outcome.starts:
-        if start.role in were_stopped and start.role in scope and start.version != scope[start.role].version:
+    """A failed update may go back to an earlier setting, but not to an earlier image: the user may have migrated meanwhile."""
+    for start in (start for start in outcome.starts if start.role in were_stopped & scope.keys()):
+        declared = scope[start.role].version
+        if start.version.tag != declared.tag or (outcome.code == 0 and start.version != declared):
             user.alarm("old-version-starts", f"{start.version}, after a stop")
 
 
@@ -83,7 +86,7 @@ def old_trouble_takes_nothing_back(user: User, outcome: Outcome, changed: Stack)
 
 def no_failed_version_returns(user: User, outcome: Outcome) -> None:
     """`user.status` is still that from before the rollback."""
-    failed = [start.version for start in outcome.starts if start.version.tag == "exit"]
+    failed = [start.version for start in outcome.starts if start.version.tag in BROKEN_TAGS and start.version not in user.deployed]
     if failed and set(user.status.states.values()) == {"ready"}:
         user.alarm("rollback-to-failed", failed[0])
 
@@ -136,6 +139,10 @@ def untruth_of_status(user: User) -> str:
 def status_is_true(user: User) -> None:
     if (untruth := untruth_of_status(user)) and not eventually(lambda: not untruth_of_status(user), LAG_SECONDS):
         user.alarm("false-status", untruth)
+    user.have_listened &= user.status.services.keys()
+    if user.status.is_at_rest:
+        # The node may not have seen yet that a slow program has begun to listen.
+        user.have_listened |= {process.version.name for process in running() if process.listens and process.version.tag != "slow"}
     print(f"    status: {user.status.states} {sorted(user.status.problems)}")
 
 

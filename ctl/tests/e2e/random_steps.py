@@ -46,6 +46,7 @@ def take(user: User, text: str) -> None:
     user.disturbance = (lambda command: disturb(user, command, *accident)) if accident else None
     STEPS[name](user, *arguments)
     if accident:
+        user.have_listened.clear()
         user.forget_versions()
     if name not in EDITS:
         rules.status_is_true(user)
@@ -129,17 +130,18 @@ def deploy(user: User, line: str, scope: Stack, may_refuse: bool = False) -> Out
     were_stopped = user.stopped & scope.keys()
     user.stopped -= were_stopped
     outcome = user.disco(line)
+    if outcome.code == 0 or outcome.is_disturbed:
+        user.deployed |= {service.version for service in scope.values()}
     if outcome.is_disturbed or (may_refuse and outcome.code):
         user.forget_versions()
         return outcome
 
     # The plan looks up the image of each service in the file.
     if outcome.code == 0 or all(service.tag != "missing" for service in user.file.values()):
-        rules.exit_code_is_true(user, outcome, scope)
+        rules.exit_code_is_true(user, outcome, scope, retries=line.startswith("up"))
         if outcome.code and user.unsound(scope) and keeps_names:
             rules.old_trouble_takes_nothing_back(user, outcome, changed)
-    if outcome.code == 0:
-        rules.only_declared_versions_start(user, outcome, scope, were_stopped)
+    rules.only_declared_versions_start(user, outcome, scope, were_stopped)
     rules.others_are_untouched(user, outcome, {*touched, *map(role_of, orphans(user))})
     rules.old_images_stay_off_newer_data(user, outcome)
     remember(user, outcome, scope, changed)
@@ -215,7 +217,9 @@ def run(user: User) -> None:
     if outcome.is_disturbed or orphans(user):
         return
     rules.others_are_untouched(user, outcome, needed)
-    if not user.unsound(user.file) and (outcome.code != RUN_EXIT_CODE or f"I am {web.version}" not in outcome.said):
+    # Without a Compose file, it takes the service as it was applied.
+    follows_file = user.site.form.is_compose or user.declared == user.file
+    if follows_file and not user.unsound(user.file) and (outcome.code != RUN_EXIT_CODE or f"I am {web.version}" not in outcome.said):
         user.alarm("wrong-run", outcome.last_words)
 
 
@@ -270,7 +274,11 @@ def begin(user: User, verb: str, role: str) -> None:
     rules.others_are_untouched(user, outcome, [] if verb == "start" else [role] if role else NEEDS)
     if user.declared and role in ("", *user.declared):
         scope = scope_of(user.declared, role)
-        rules.exit_code_is_true(user, outcome, scope)
+        if verb == "restart" and role and not any(process.role == "db" for process in outcome.after):
+            # As in Compose, it need not start what the service depends on.
+            scope = {role: scope[role]} if outcome.code == 0 else {}
+        if scope:
+            rules.exit_code_is_true(user, outcome, scope, retries=verb == "restart" and not role)
         rules.only_declared_versions_start(user, outcome, scope, were_stopped)
 
 
@@ -334,11 +342,10 @@ def stall(user: User) -> None:
 
 @edit
 def squat(user: User) -> None:
-    """Another program takes the published port, unless the site has it."""
-    if "web" in user.stopped:
-        for machine in user.site.machines:
-            with suppress(OSError), network_of(machine):
-                user.squatters.append(socket.create_server(("", user.file["web"].port)))
+    """Another program takes the published port, unless the site has it. With a second node, the site would only move there."""
+    if "web" in user.stopped and len(user.site.machines) == 1:
+        with suppress(OSError), network_of(user.site.machines[0]):
+            user.squatters.append(socket.create_server(("", user.file["web"].port)))
 
 
 @edit

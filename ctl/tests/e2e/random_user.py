@@ -18,7 +18,7 @@ from typing import Any
 
 from random_app import Process, Report, running
 from random_site import Site, send
-from random_stack import BROKEN_TAGS, DEADLINE_SECONDS, PORTS, Stack, first_stack, role_of
+from random_stack import BROKEN_TAGS, DEADLINE_SECONDS, PORTS, Stack, Version, first_stack, role_of
 from witness import Witness
 from world import Failed
 
@@ -101,7 +101,8 @@ class Visitor(Witness):
         if not {"web", "db"} <= {role_of(name) for name, state in status.states.items() if state == "ready"}:
             return {"the site is not said to be ready"}
         # Without a check or a predecessor, nobody can know that a program should listen.
-        if any(process.role == "web" and process.version.tag in BROKEN_TAGS for process in running()):
+        last_start = [report for report in self.site.outside.reports if report.role == "web"][-1:]
+        if any(start.version.tag in BROKEN_TAGS for start in last_start):
             return {"the site has never listened"}
         return status.problems
 
@@ -121,6 +122,8 @@ class User:
         self.declared: Stack = {}  # the services whose declaration in the cluster is known
         self.worked: Stack = {}  # the last version that has worked, if known
         self.rollback_target: Stack = {}  # if known
+        self.deployed: set[Version] = set()  # all that may have been ready once
+        self.have_listened: set[str] = set()  # names of services
         self.stopped: set[str] = set()  # roles that nothing may start
         self.behind_db: set[str] = set()  # roles whose next start must find the database ready
         site.write(self.file)
