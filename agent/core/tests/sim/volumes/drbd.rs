@@ -51,6 +51,7 @@ pub struct Device {
     first: Option<u64>,
 }
 
+#[expect(clippy::large_enum_variant, reason = "only a few of these exist at a time")]
 pub enum MirrorEvent {
     Arrives {
         to: usize,
