@@ -213,7 +213,7 @@ pub fn status(view: StatusView) -> v1::Status {
         let old_processes =
             view.old_processes.get(&record.id).map(|all| old_processes(all)).unwrap_or_default();
         let lack = if has_mirrors {
-            disco_model::volumes::mirror::check_support(&record).err()
+            disco_model::volumes::mirror_support::check_support(&record).err()
         } else {
             None
         };

@@ -7,12 +7,10 @@
 
 use crate::{
     base::{codec, ids::NodeId},
-    cluster::node::NodeRecord,
-    machines::node_image::is_volunteer,
     projects::secret::SecretValue,
     services::container::Image,
 };
-use alloc::{format, string::String, vec::Vec};
+use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// The lease of a task with a mirrored volume: the mirror takes over after this long.
@@ -38,26 +36,6 @@ pub enum MirrorSupport {
     /// The module is loaded, but in another version, for other software, or outside a container.
     #[n(3)]
     Unusable,
-}
-
-/// # Errors
-/// What the node lacks to be a writer or a mirror, for the user.
-pub fn check_support(node: &NodeRecord) -> Result<(), String> {
-    let name = &node.name;
-    match node.offer().mirrors {
-        // Its owner could read the data, and change it on the other node.
-        _ if is_volunteer(node) => Err(format!("{name} is a volunteer's node")),
-        Some(MirrorSupport::Ready) => Ok(()),
-        Some(MirrorSupport::LacksRoot) => Err(format!("{name} runs without root")),
-        Some(MirrorSupport::LacksModule) => {
-            Err(format!("the kernel of {name} lacks the module `drbd`"))
-        }
-        Some(MirrorSupport::Unusable) => Err(format!(
-            "{name} cannot use its module `drbd`: it is not version 8.4, other software has \
-                 loaded it, or the node is in a container"
-        )),
-        None => Err(format!("{name} has not said yet whether it has the module `drbd`")),
-    }
 }
 
 /// The mirror of a volume, in the replicated state.

@@ -13,6 +13,7 @@ pub mod local_files;
 pub(super) mod local_part;
 pub mod local_volumes;
 pub mod mirror;
+pub mod mirror_support;
 pub mod nfs;
 pub mod update_copy;
 pub mod volume;

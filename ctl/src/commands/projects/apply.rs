@@ -1,7 +1,7 @@
 //! `disco apply`: sends cluster.js to the cluster, and waits until the declared services are
 //! running.
 
-use super::{deploy, everyday::selection, history, overwritten_files, plan};
+use super::{deploy, history, overwritten_files, plan, selection};
 use crate::{
     cluster::{
         client::{CallError, Client},

@@ -1,7 +1,7 @@
 //! `disco destroy` in a folder of the machine's node: ends the folder's projects, and the node with
 //! its last one.
 
-use super::everyday::{prepare, selection};
+use super::{everyday::prepare, selection};
 use crate::{
     args::GlobalFlags,
     cluster::client::projects::write_of,

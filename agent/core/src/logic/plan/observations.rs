@@ -9,7 +9,7 @@ use super::{
         reachability::{ConnectAttempt, Reachability},
     },
     services::{
-        conditions::ProgressClocks, crash_loops::CrashLoops, failed_starts::FailedStarts,
+        crash_loops::CrashLoops, failed_starts::FailedStarts, progress_clocks::ProgressClocks,
         rebalance::NodeStability, unconfirmed_tasks::UnconfirmedTasks,
     },
     volumes::{disk_space, disk_space::DiskCleanupSteps, host_paths::HostPaths},

@@ -221,6 +221,11 @@ impl Walker {
         let number = self.below(1_000);
         let one_in = |n: usize| number.is_multiple_of(n);
         match command {
+            Command::Batch(commands) => {
+                for command in commands {
+                    self.fit(command);
+                }
+            }
             Command::Scale(nodes) => *nodes = number as u32 % 9,
             Command::Configure(change) => {
                 change.managers = change.managers.map(|_| [1, 3, 4, 5, 7][number % 5]);

@@ -1,6 +1,6 @@
 //! `disco logs` for several services: one after the other, or with `-f` all at once.
 
-use super::selection;
+use crate::commands::projects::selection;
 use crate::{
     args::table::LogsArgs,
     cluster::client::Client,

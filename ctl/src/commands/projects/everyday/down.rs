@@ -1,6 +1,6 @@
 //! `disco down`: removes services, and says what becomes of their data.
 
-use super::selection;
+use crate::commands::projects::selection;
 use crate::{
     commands::session::ClusterSession,
     folder::modules::Modules,

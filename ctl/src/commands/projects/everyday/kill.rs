@@ -1,6 +1,7 @@
 //! `disco kill`: sends a signal to the tasks of services.
 
-use super::{selection, start_stop};
+use super::start_stop;
+use crate::commands::projects::selection;
 use crate::{
     commands::session::ClusterSession,
     terminal::message::{Exit, Failure},

@@ -10,7 +10,6 @@ mod kill;
 pub mod prepare;
 mod ps;
 mod pull;
-pub mod selection;
 mod start_stop;
 pub mod up;
 mod watch;

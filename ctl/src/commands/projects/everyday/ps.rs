@@ -1,6 +1,6 @@
 //! `disco ps`: lists tasks.
 
-use super::selection;
+use crate::commands::projects::selection;
 use crate::{
     args::table::PsArgs,
     commands::{cluster::status::public, session::ClusterSession},

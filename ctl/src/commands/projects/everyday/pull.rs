@@ -1,7 +1,7 @@
 //! `disco pull`: says which services have a newer image. As with Compose, nothing restarts before
 //! the next `up`.
 
-use super::selection;
+use crate::commands::projects::selection;
 use crate::{
     commands::session::ClusterSession,
     terminal::{

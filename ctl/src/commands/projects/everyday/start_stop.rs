@@ -1,6 +1,6 @@
 //! `disco stop`, `disco start` and `disco restart`. The cluster keeps the order among the services.
 
-use super::selection;
+use crate::commands::projects::selection;
 use crate::{
     cluster::{
         local_files::LocalFiles,

@@ -1,7 +1,8 @@
 //! `disco up`: does what is left of `disco init`, `disco bootstrap` and `disco apply`, for all
 //! services or for some.
 
-use super::{all_logs, build, prepare, ps, selection, start_stop, watch};
+use super::{all_logs, build, prepare, ps, start_stop, watch};
+use crate::commands::projects::selection;
 use crate::{
     args::{
         GlobalFlags,

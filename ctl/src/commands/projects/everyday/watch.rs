@@ -1,6 +1,7 @@
 //! `disco up --watch`: brings each edit to the services.
 
-use super::{selection, start_stop};
+use super::start_stop;
+use crate::commands::projects::selection;
 use crate::{
     commands::{
         files::cp,

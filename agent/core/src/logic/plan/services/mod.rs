@@ -9,6 +9,7 @@ pub(super) mod migrations;
 pub(super) mod one_off_tasks;
 pub mod placement;
 pub(super) mod problems;
+pub(super) mod progress_clocks;
 pub(super) mod rebalance;
 pub(super) mod replica_range;
 pub(super) mod rollout;

@@ -611,7 +611,7 @@ impl<'a> FreeCapacity<'a> {
         }
         let is_new = |name: &&str| !self.volumes.contains_key(name);
         if spec.data().filter(is_new).any(|name| self.state.declared_mirror(name).is_some()) {
-            let check = |s: &&Slot| disco_model::volumes::mirror::check_support(s.node);
+            let check = |s: &&Slot| disco_model::volumes::mirror_support::check_support(s.node);
             if fit.iter().any(|s| check(s).is_ok()) {
                 fit.retain(|s| check(s).is_ok());
             } else if let Some(unknown) = fit.iter().find(|s| s.node.offer().mirrors.is_none()) {

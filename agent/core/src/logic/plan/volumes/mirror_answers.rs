@@ -1,6 +1,6 @@
 //! What the nodes have told this leader about their mirrored volumes.
 
-use super::mirrors::comparison::Scan;
+use super::mirror_comparison::Scan;
 use crate::logic::{plan::retries::RetryBackoff, state::State};
 use disco_model::{
     base::ids::NodeId,

@@ -8,6 +8,7 @@ pub(super) mod disk_space;
 pub(super) mod disks;
 pub(super) mod host_paths;
 pub(super) mod mirror_answers;
+mod mirror_comparison;
 pub(super) mod mirrors;
 pub(super) mod moves;
 pub(super) mod on_loss;

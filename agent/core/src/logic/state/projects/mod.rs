@@ -11,4 +11,5 @@ pub(super) mod returns;
 pub(super) mod scopes;
 pub(super) mod script;
 pub(super) mod secrets;
+mod version_diff;
 pub(super) mod versions;

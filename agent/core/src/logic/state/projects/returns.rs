@@ -4,7 +4,7 @@
 //! failed apply has changed. A person's *rollback* touches those that the reverted applies have
 //! named.
 
-use super::{compose_secrets::SecretChanges, versions::has_other_content};
+use super::{compose_secrets::SecretChanges, version_diff::has_other_content};
 use crate::logic::{kinds, state::State};
 use disco_model::{
     base::codec::fingerprint_of,

@@ -18,7 +18,8 @@ use disco_model::{
         task::{TaskRecord, TaskState},
     },
     volumes::{
-        mirror::{MirrorChange, MirrorComparison, MirrorRecord, MirrorStage, check_support},
+        mirror::{MirrorChange, MirrorComparison, MirrorRecord, MirrorStage},
+        mirror_support::check_support,
         volume::VolumeRecord,
     },
 };

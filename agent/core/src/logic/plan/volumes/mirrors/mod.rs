@@ -14,15 +14,14 @@
 //!
 //! So the writer has every acknowledged write, or else the mirror has them and may take over.
 
-pub(super) mod comparison;
 mod nodes;
 pub(crate) mod report;
 
+use super::mirror_comparison::Scan;
 use crate::logic::{
     kinds,
     plan::{CallKey, Decision, PlanInput, PlannedCall},
 };
-use comparison::Scan;
 use disco_model::{
     base::ids::NodeId,
     command::Command,

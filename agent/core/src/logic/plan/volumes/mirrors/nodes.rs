@@ -9,7 +9,10 @@ use disco_model::{
     base::ids::NodeId,
     cluster::node::{NodeRecord, NodeState},
     services::service_record::ServiceRecord,
-    volumes::mirror::{MirrorStage, MirrorStatus, MirrorStep, check_support},
+    volumes::{
+        mirror::{MirrorStage, MirrorStatus, MirrorStep},
+        mirror_support::check_support,
+    },
 };
 
 /// Another node gets a mirror that has had no connection for this long.

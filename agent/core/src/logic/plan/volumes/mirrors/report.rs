@@ -13,10 +13,8 @@ use disco_model::{
     projects::{project::ProjectName, script::Declaration},
     services::service::ServiceSpec,
     volumes::{
-        mirror::{
-            MIRROR_LEASE_MS, MirrorLink, MirrorStage, MirrorState, MirrorStatus, MirrorView,
-            check_support,
-        },
+        mirror::{MIRROR_LEASE_MS, MirrorLink, MirrorStage, MirrorState, MirrorStatus, MirrorView},
+        mirror_support::check_support,
         volume::{VolumeChange, VolumeRecord},
     },
 };
