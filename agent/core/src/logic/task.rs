@@ -319,10 +319,8 @@ impl SupervisedTask {
                 true
             }
             (TaskPhase::Up { .. }, WaitCondition::Done | WaitCondition::DoneOrFailed) => true,
-            (
-                TaskPhase::Up { ready, .. },
-                WaitCondition::Healthy | WaitCondition::HealthyOrFailed,
-            ) => !ready,
+            // Not `HealthyOrFailed`: a task that fails its check stays in this phase for minutes.
+            (TaskPhase::Up { ready, .. }, WaitCondition::Healthy) => !ready,
             _ => false,
         };
         is_coming && self.restarts <= 1 && self.failed_fetches == 0 && !self.has_slept
