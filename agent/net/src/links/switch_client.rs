@@ -144,11 +144,8 @@ impl Client {
         let tcp = Async::new(next().await?.into())?;
         let proxy = Async::new(next().await?.into())?;
         let tracked = File::from(next().await?);
-        let tun = if has_tun {
-            Some(Rc::new(Async::new(Tun::new(next().await?.into())?)?))
-        } else {
-            None
-        };
+        let tun =
+            if has_tun { Some(Rc::new(Async::new(Tun::new(next().await?.into()))?)) } else { None };
         self.serving = vec![
             shared.executor.spawn(name_server::serve_udp(shared.clone(), udp)),
             shared.executor.spawn(name_server::serve_tcp(shared.clone(), tcp)),

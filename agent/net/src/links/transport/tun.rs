@@ -5,13 +5,11 @@
 
 use super::packets::VIRTIO_BYTES;
 use disco_os::syscall::PACKET_PEER;
+use rustix::net::{SocketType, sockopt};
 use std::{
     fs::File,
     io::{self, ErrorKind, IoSlice, IoSliceMut, Read, Write},
-    os::{
-        fd::{AsFd, BorrowedFd},
-        unix::fs::FileTypeExt,
-    },
+    os::fd::{AsFd, BorrowedFd},
 };
 
 const ETHERNET_BYTES: usize = 14;
@@ -19,16 +17,16 @@ const TYPE_IPV4: [u8; 2] = [8, 0];
 
 pub(in crate::links) struct Tun {
     file: File,
-    is_socket: bool,
+    is_packet_socket: bool,
 }
 
 impl Tun {
-    pub(in crate::links) fn new(file: File) -> io::Result<Tun> {
-        Ok(Tun { is_socket: file.metadata()?.file_type().is_socket(), file })
+    pub(in crate::links) fn new(file: File) -> Tun {
+        Tun { is_packet_socket: sockopt::socket_type(&file) == Ok(SocketType::RAW), file }
     }
 
     pub(in crate::links) fn read(&self, packet: &mut [u8]) -> io::Result<usize> {
-        if !self.is_socket {
+        if !self.is_packet_socket {
             return (&self.file).read(packet);
         }
         let (virtio, ip) =
@@ -41,7 +39,7 @@ impl Tun {
     }
 
     pub(in crate::links) fn write(&self, packet: &[u8]) -> io::Result<usize> {
-        if !self.is_socket {
+        if !self.is_packet_socket {
             return (&self.file).write(packet);
         }
         let (virtio, ip) = packet.split_first_chunk().ok_or(ErrorKind::InvalidInput)?;
