@@ -212,7 +212,7 @@ fn tasks_outlive_a_killed_daemon_and_are_found_with_their_pids() {
         );
         // The runner records the end first, but reports it only when the task's last output is in
         // its log.
-        if matches!(third, (3, TaskEvent::Up { .. })) {
+        if matches!(third, (3, TaskEvent::Up { .. } | TaskEvent::Building)) {
             third = rig.event().await;
         }
         assert_eq!(
@@ -258,6 +258,8 @@ fn tasks_outlive_a_killed_runner_and_lose_no_output() {
                 // before confirming the call. The daemon then repeats the call, and the next runner
                 // answers that the task is already running.
                 (2, TaskEvent::Up { ready: true, .. }) => {}
+                // A runner that finds the task dead says this until it has read the last output.
+                (2, TaskEvent::Building) => {}
                 (2, TaskEvent::Ended(exit)) => break exit,
                 other => panic!("task 2 should have ended: {other:?}"),
             }

@@ -107,7 +107,7 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
             );
             while let Ok(input) = rig.inputs.try_recv() {
                 match input {
-                    Input::Task { event: TaskEvent::Up { .. }, .. } => {}
+                    Input::Task { event: TaskEvent::Up { .. } | TaskEvent::Building, .. } => {}
                     Input::Task { number, event: TaskEvent::Ended(exit) } => {
                         _ = ends.insert(number.0, exit);
                     }

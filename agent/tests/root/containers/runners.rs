@@ -36,7 +36,7 @@ fn a_container_outlives_its_runner_with_its_port() {
         ports[&80]
     );
     assert_eq!(ground.network.text(&page), "fine\n");
-    if matches!(rig.found[&2], TaskEvent::Up { .. }) {
+    if matches!(rig.found[&2], TaskEvent::Up { .. } | TaskEvent::Building) {
         assert!([ProcessExit::Code(7), ProcessExit::Unknown].contains(&rig.ended()));
     }
     assert_eq!(ground.exec(1, &["echo", "in"], None), Ok(("in\n".into(), ProcessExit::Code(0))));
