@@ -130,6 +130,10 @@ def deploy(user: User, line: str, scope: Stack, may_refuse: bool = False) -> Out
     were_stopped = user.stopped & scope.keys()
     user.stopped -= were_stopped
     outcome = user.disco(line)
+    if outcome.code == 0:
+        user.may_be_stopped -= scope.keys()
+    else:
+        user.may_be_stopped |= were_stopped
     if outcome.code == 0 or outcome.is_disturbed:
         user.deployed |= {service.version for service in scope.values()}
     if outcome.is_disturbed or (may_refuse and outcome.code):
@@ -191,8 +195,9 @@ def unconfirmed(user: User) -> None:
 
 @step
 def rollback(user: User) -> None:
-    target = {role: service for role, service in user.rollback_target.items() if role not in user.stopped}
-    is_all_started = not user.stopped
+    stopped = user.stopped | user.may_be_stopped
+    target = {role: service for role, service in user.rollback_target.items() if role not in stopped}
+    is_all_started = not stopped
     user.stopped.clear()
     outcome = user.disco("apply --rollback --yes")
     user.forget_versions()

@@ -125,6 +125,7 @@ class User:
         self.deployed: set[Version] = set()  # all that may have been ready once
         self.have_listened: set[str] = set()  # names of services
         self.stopped: set[str] = set()  # roles that nothing may start
+        self.may_be_stopped: set[str] = set()  # roles that were stopped before a failed `up`
         self.behind_db: set[str] = set()  # roles whose next start must find the database ready
         site.write(self.file)
 
