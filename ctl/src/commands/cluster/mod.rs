@@ -16,6 +16,7 @@ pub mod node;
 pub(super) mod node_df;
 pub mod recover;
 pub(super) mod restore;
+mod restoring;
 pub mod status;
 pub mod token;
 pub mod top;

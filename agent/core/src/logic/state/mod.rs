@@ -20,7 +20,8 @@ pub(crate) use cluster::command_pieces::into_pieces;
 pub use cluster::{
     clients::ClientReplies,
     leader_history::LeaderHistory,
-    restore::{ClusterBackup, ClusterBackupError, RestoreOrigin},
+    restore::{ClusterBackup, ClusterBackupError},
+    restoring::RestoreOrigin,
     time::ClockSetBack,
 };
 pub use disco_model::base::units::rough;

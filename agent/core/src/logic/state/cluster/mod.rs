@@ -11,6 +11,7 @@ pub(super) mod leader_history;
 pub(super) mod node_description;
 pub(super) mod recovery;
 pub(super) mod restore;
+pub(super) mod restoring;
 pub(super) mod shares;
 pub(super) mod stranded_nodes;
 pub(super) mod time;

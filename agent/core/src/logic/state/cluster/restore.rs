@@ -1,9 +1,5 @@
-//! Defines the backup of a whole cluster, and restores a backup into a new cluster (`disco backup`,
-//! `disco restore`).
-//!
-//! The new cluster keeps its own id, CA, node and machine. As a result, neither the old nor the new
-//! cluster recognizes the other's nodes and machines. The new cluster takes over the user data of
-//! the old cluster: services, scripts, keys, secrets, certificates, and the records of volumes.
+//! Defines the backup of a whole cluster (`disco backup`). `restoring.rs` fills a new cluster from
+//! one.
 
 use crate::logic::{
     kinds,
@@ -11,13 +7,7 @@ use crate::logic::{
     state::State,
 };
 use disco_model::{
-    base::{
-        codec,
-        digest::Digest,
-        ids::{ClusterId, MemberId, NodeId},
-        units::utc,
-    },
-    cluster::node::NodeState,
+    base::{codec, digest::Digest, ids::ClusterId},
     command::KINDS_KNOWN,
     projects::{
         project::ProjectName,
@@ -25,7 +15,6 @@ use disco_model::{
     },
     services::{
         container::{LocalFiles, MountSource, PackedContent, image_name},
-        service::single_of,
         service_record::ServiceRecord,
     },
     volumes::{
@@ -60,20 +49,6 @@ pub struct ClusterBackup {
     pub secrets_key: SecretValue,
     #[n(3)]
     pub state: State,
-}
-
-/// The backup from which a cluster was restored.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct RestoreOrigin {
-    #[n(0)]
-    pub cluster: ClusterId,
-    /// See [`ClusterBackup::index`].
-    #[n(1)]
-    pub index: u64,
-    /// No task is placed until this many nodes are ready. Otherwise all tasks would start on the
-    /// first node and stay there.
-    #[n(2)]
-    pub awaited_nodes: u32,
 }
 
 /// Why the content of a file cannot be used as a [`ClusterBackup`].
@@ -264,112 +239,9 @@ impl State {
         }
     }
 
-    pub(crate) fn is_restored_from(&self, backup: &ClusterBackup) -> bool {
-        self.origin.as_ref().is_some_and(|origin| {
-            (origin.cluster, origin.index) == (backup.state.cluster, backup.index)
-        })
-    }
-
-    /// Why a backup cannot be restored into this cluster. `None` if the cluster is new and has only
-    /// one node.
-    pub(crate) fn why_not_new(&self) -> Option<&'static str> {
-        let has_volumes =
-            self.volumes().next().is_some() || self.given_up_volumes().next().is_some();
-        if self.origin.is_some() {
-            Some("it was restored from another backup")
-        } else if self.nodes.len() > 1 || self.instances.len() > 1 {
-            Some("it has more than one node")
-        } else if !self.services.is_empty()
-            || self.script.version != 0
-            || self.projects.is_some()
-            || self.secrets.is_some()
-            || has_volumes
-        {
-            Some("it has services, secrets or volumes of its own")
-        } else {
-            None
-        }
-    }
-
-    /// Restores a backup into this state. Gives a new seat to `me`, the only node, and returns the
-    /// seat. `nodes`: see [`RestoreOrigin::awaited_nodes`].
-    ///
-    /// The code lists every field of the state on purpose. If a field is added, this function fails
-    /// to compile until the author decides whether to restore the field.
-    pub fn restore(&mut self, me: NodeId, backup: ClusterBackup, nodes: u32) -> MemberId {
-        #[rustfmt::skip]
-        let State {
-            cluster, name, settings, kv, kv_bytes, kinds_in_use, services, tasks, last_task, script, projects, users, volumes, secrets,
-            certificates, dns_names,
-            // These belong to the old nodes and machines, or to the old CA. `disco restore` pushes
-            // the images again.
-            ca: _, epoch: _, desired_nodes: _, nodes: _, removed: _, next_member: _, instances: _, next_ordinal: _, launches: _, tokens: _,
-            retiring: _,
-            clients: _, events: _, next_event: _, stamp_ms: _, destroying: _, has_too_few_nodes: _, rotation: _, ca_version: _, launch: _,
-            kinds_allowed: _, admins: _, images, noticed: _, origin: _, pieces: _, lineage: _, lost_before: _, addresses: _,
-        } = backup.state;
-        (self.settings, self.kv, self.kv_bytes, self.script, self.projects) =
-            (settings, kv, kv_bytes, script, projects);
-        (self.services, self.tasks, self.last_task, self.users, self.volumes) =
-            (services, tasks, last_task, users, volumes);
-        (self.secrets, self.certificates, self.dns_names) = (secrets, certificates, dns_names);
-        self.kinds_in_use = self.kinds_in_use.max(kinds_in_use);
-        self.origin = Some(RestoreOrigin { cluster, index: backup.index, awaited_nodes: nodes });
-        self.count_awaited_nodes(nodes);
-        self.restore_services();
-        self.tasks.values_mut().for_each(|task| task.address = None);
-        self.update_addresses();
-        self.forget_images_of_versions(|name| {
-            images.iter().any(|images| images.contains_key(name))
-        });
-        self.restore_volumes(cluster);
-        self.event(
-            "cluster.recovered",
-            "",
-            &format!(
-                "restored from the backup of cluster {name} ({cluster}) of {}",
-                utc(backup.at_ms)
-            ),
-        );
-        let member = MemberId(self.next_member);
-        self.next_member += 1;
-        self.nodes.entry(me).and_modify(|node| node.member = Some(member));
-        member
-    }
-
-    fn restore_services(&mut self) {
-        self.remove_previews();
-        self.services.retain(|name, _| single_of(name).is_none());
-        self.services
-            .values_mut()
-            .for_each(|service| (service.healthy, service.update_copies) = (false, None));
-        // The images of the deployed commits may be lost.
-        self.services
-            .values_mut()
-            .flat_map(|service| &mut service.deploy)
-            .for_each(|record| record.reconsider());
-        // Finished tasks stay, so that jobs do not run again.
-        let unfinished: Vec<_> = self
-            .tasks
-            .values()
-            .filter(|task| !task.wanted || !task.seen.state.ended())
-            .cloned()
-            .collect();
-        unfinished.iter().for_each(|task| self.tasks.remove(task.number));
-        unfinished.iter().for_each(|task| self.give_up_run(&task.service, task.number, task.node));
-        // The Raft terms of the old cluster mean nothing in this one.
-        self.scripts_mut().for_each(|script| script.led_term = 0);
-    }
-
-    /// Keeps each volume assigned to its old node, although that node is not in this cluster. This
-    /// makes the volume's services wait until the data is restored, so they never start with an
-    /// empty volume.
-    fn restore_volumes(&mut self, from: ClusterId) {
+    /// Keeps the repositories that outlive the cluster `from`.
+    pub(super) fn restore_repositories(&mut self, from: ClusterId) {
         let Some(volumes) = &mut self.volumes else { return };
-        // The disks belong to the old cluster, which may still use them.
-        (volumes.given_up, volumes.zones, volumes.moving, volumes.disks, volumes.standbys) =
-            Default::default();
-        volumes.mirrors = None;
         volumes.repositories.retain(|_, copies| outlives_cluster(copies));
         for copies in volumes.repositories.values_mut() {
             copies.origin.get_or_insert(from);
@@ -402,28 +274,6 @@ impl State {
                 || is_present
                 || volumes.given_up.contains_key(&copies.volume)
         });
-    }
-
-    /// Ends the wait for nodes if enough are ready. Also lowers the number of awaited nodes to
-    /// `wanted`, because a user who scales down does not want to wait for more.
-    pub(in crate::logic::state) fn count_awaited_nodes(&mut self, wanted: u32) {
-        let ready =
-            self.nodes.values().filter(|node| node.state == NodeState::Ready).count() as u32;
-        if let Some(RestoreOrigin { awaited_nodes, .. }) = &mut self.origin {
-            *awaited_nodes =
-                Some(wanted.min(*awaited_nodes)).filter(|awaited| *awaited > ready).unwrap_or(0);
-        }
-    }
-
-    /// Why no task may be placed yet in a restored cluster.
-    pub(crate) fn waits_for_nodes(&self) -> Option<String> {
-        let awaited = self.origin.as_ref()?.awaited_nodes;
-        (awaited > 0).then(|| {
-            format!(
-                "the restored cluster waits until {awaited} nodes are ready; `disco scale` sets a \
-                 lower number"
-            )
-        })
     }
 }
 
