@@ -39,6 +39,7 @@
 //!   each other; certificates and DNS records for public names
 
 mod applied_log;
+mod batches;
 mod cluster;
 mod config;
 mod leader;

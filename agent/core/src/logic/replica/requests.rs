@@ -3,6 +3,7 @@
 
 use super::{
     Replica,
+    batches::{batch_of, dry_run},
     cluster::{join::admission, own_seat::OwnSeat},
     outbox::Outbox,
     projects::secret_encryption::{seal_all, seal_secret, seal_secrets, seal_version},
@@ -807,50 +808,5 @@ fn may_write(
         | CommandTopic::Leader => {
             denied("a script may change only keys, services and the number of nodes")
         }
-    }
-}
-
-fn dry_run(state: &State, commands: Vec<Command>) -> Result<(), Box<Answer>> {
-    match state.after_all(0, commands) {
-        Err(CommandOutcome::Refused { code, why, reason }) => {
-            Err(Box::new(Answer::Refused { code, why, reason }))
-        }
-        _ => Ok(()),
-    }
-}
-
-fn batch_of(state: &State, writes: Vec<WriteOp>) -> Result<Vec<Command>, Box<Answer>> {
-    writes.into_iter().map(|write| part_of_batch(state, write)).collect()
-}
-
-/// A batch takes only writes of administrators that need nothing of the leader but its state.
-fn part_of_batch(state: &State, write: WriteOp) -> Result<Command, Box<Answer>> {
-    use ProjectChange::{ServicesRecreate, ServicesRemove, ServicesStart, ServicesStop};
-    use VolumeChange::{Accept, Copy, Delete, Remove};
-    let is_for_admins = write.topic() != CommandTopic::Leader;
-    match write {
-        WriteOp::NodeRemove(text) => match state.find_node(&text) {
-            Some(node) => Ok(Command::NodeRemove(node.id)),
-            None => Err(Box::new(RefusalReason::NoNode { node: text }.into())),
-        },
-        WriteOp::Command(
-            command @ (Command::ServiceRestart(_)
-            | Command::ServiceImage { .. }
-            | Command::Volume(Remove { .. } | Delete { .. } | Accept(_) | Copy { .. })
-            | Command::Project {
-                change:
-                    ProjectChange::Remove
-                    | ServicesStop(_)
-                    | ServicesStart(_)
-                    | ServicesRemove(_)
-                    | ServicesRecreate(_),
-                ..
-            }),
-        ) if is_for_admins => Ok(command),
-        _ => Err(Box::new(Answer::Refused {
-            code: "invalid",
-            why: "one of these writes cannot be part of a batch; send it by itself".into(),
-            reason: None,
-        })),
     }
 }

@@ -1,0 +1,55 @@
+//! Several writes that take effect together, or not at all (`Command::Batch`).
+
+use crate::logic::state::{CommandOutcome, State};
+use disco_model::{
+    command::{Command, ProjectChange},
+    query::{Answer, WriteOp},
+    refusal::RefusalReason,
+    topic::CommandTopic,
+    volumes::volume::VolumeChange,
+};
+
+pub(super) fn dry_run(state: &State, commands: Vec<Command>) -> Result<(), Box<Answer>> {
+    match state.after_all(0, commands) {
+        Err(CommandOutcome::Refused { code, why, reason }) => {
+            Err(Box::new(Answer::Refused { code, why, reason }))
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn batch_of(state: &State, writes: Vec<WriteOp>) -> Result<Vec<Command>, Box<Answer>> {
+    writes.into_iter().map(|write| part_of_batch(state, write)).collect()
+}
+
+/// A batch takes only writes of administrators that need nothing of the leader but its state.
+fn part_of_batch(state: &State, write: WriteOp) -> Result<Command, Box<Answer>> {
+    use ProjectChange::{ServicesRecreate, ServicesRemove, ServicesStart, ServicesStop};
+    use VolumeChange::{Accept, Copy, Delete, Remove};
+    let is_for_admins = write.topic() != CommandTopic::Leader;
+    match write {
+        WriteOp::NodeRemove(text) => match state.find_node(&text) {
+            Some(node) => Ok(Command::NodeRemove(node.id)),
+            None => Err(Box::new(RefusalReason::NoNode { node: text }.into())),
+        },
+        WriteOp::Command(
+            command @ (Command::ServiceRestart(_)
+            | Command::ServiceImage { .. }
+            | Command::Volume(Remove { .. } | Delete { .. } | Accept(_) | Copy { .. })
+            | Command::Project {
+                change:
+                    ProjectChange::Remove
+                    | ServicesStop(_)
+                    | ServicesStart(_)
+                    | ServicesRemove(_)
+                    | ServicesRecreate(_),
+                ..
+            }),
+        ) if is_for_admins => Ok(command),
+        _ => Err(Box::new(Answer::Refused {
+            code: "invalid",
+            why: "one of these writes cannot be part of a batch; send it by itself".into(),
+            reason: None,
+        })),
+    }
+}
