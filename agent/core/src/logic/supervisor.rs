@@ -48,6 +48,8 @@ pub use super::task::{BACKOFF_MS_MAX, STEADY_AFTER_MS};
 
 /// The wait after the first failed attempt to fetch an image.
 const FETCH_AGAIN_MS: u64 = 500;
+/// How long the order for a task may take after its predecessor was forgotten.
+const SUCCESSOR_MS: u64 = 3_000;
 
 #[derive(Default)]
 pub struct TaskSupervisor {
@@ -187,6 +189,7 @@ impl TaskSupervisor {
             let order = self.orders.get(&number).filter(|o| o.wanted).cloned().unwrap_or(order);
             let mut entry = SupervisedTask::new(order, now);
             entry.order.wanted = self.orders.get(&number).is_none_or(|o| o.wanted);
+            entry.was_found = true;
             self.entries.entry(number).or_insert(entry);
         }
         for (number, event) in std::mem::take(&mut self.early) {
@@ -306,7 +309,7 @@ impl TaskSupervisor {
         if !self.found {
             return calls;
         }
-        self.forget_without_order(&mut calls);
+        self.forget_without_order(now, &mut calls);
         self.stop_unwanted(now, &mut calls);
         self.stop_lapsed(now, &mut calls);
         if self.trusted {
@@ -345,15 +348,24 @@ impl TaskSupervisor {
     }
 
     /// Forgets tasks that are not running and no longer have an order.
-    fn forget_without_order(&mut self, calls: &mut Vec<TaskCall>) {
+    fn forget_without_order(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
         if !self.trusted {
             return;
         }
         let orders = &self.orders;
-        let obsolete = self
+        let obsolete: Vec<_> = self
             .entries
-            .extract_if(.., |number, entry| !orders.contains_key(number) && !entry.runs());
-        calls.extend(obsolete.map(|(number, _)| TaskCall::Forget { number }));
+            .extract_if(.., |number, entry| !orders.contains_key(number) && !entry.runs())
+            .collect();
+        for (number, old) in obsolete {
+            calls.push(TaskCall::Forget { number });
+            let service = &old.order.service;
+            if !old.order.wanted && orders.values().all(|order| order.service != *service) {
+                for entry in self.entries.values_mut() {
+                    entry.wait_for_successor(service, now + SUCCESSOR_MS);
+                }
+            }
+        }
     }
 
     fn stop_unwanted(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
@@ -588,17 +600,20 @@ impl TaskSupervisor {
 /// of a task that does not run, or it comes `after` a service that is only just returning on this
 /// node, as after a boot.
 fn must_wait(entries: &BTreeMap<TaskNumber, SupervisedTask>, order: &TaskOrder) -> bool {
+    let own = entries.get(&order.number);
     let is_returning = |(service, milestone): (&String, &WaitCondition)| {
-        let mut tasks = entries
-            .values()
-            .filter(|entry| entry.order.wanted && entry.order.service == *service)
-            .peekable();
+        let tasks = || entries.values().filter(|entry| entry.order.service == *service);
+        let mut wanted = tasks().filter(|entry| entry.order.wanted).peekable();
+        let is_coming = if wanted.peek().is_some() {
+            wanted.all(|entry| entry.is_on_its_way_to(*milestone))
+        } else {
+            // An update may be replacing its task.
+            own.is_some_and(|entry| entry.was_found) && tasks().next().is_some()
+        };
         // A rollback can close a circle of services. None of them may wait then.
-        tasks.peek().is_some()
-            && tasks.all(|entry| entry.is_on_its_way_to(*milestone))
-            && !leads_back(entries, service, &order.service)
+        is_coming && !leads_back(entries, service, &order.service)
     };
-    let is_first = entries.get(&order.number).is_some_and(|entry| entry.waits_until.is_some());
+    let is_first = own.is_some_and(|entry| entry.waits_until.is_some());
     order.joins.is_some_and(|owner| !is_up(entries, owner))
         || is_first && order.spec.after.iter().flatten().any(is_returning)
 }

@@ -49,6 +49,8 @@ pub(super) struct SupervisedTask {
     /// Until then, its first start under this daemon waits for the tasks of this node that it comes
     /// `after`.
     pub waits_until: Option<u64>,
+    /// The task was on disk when the daemon started, so no leader has chosen the moment of its start.
+    pub was_found: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -82,6 +84,7 @@ impl SupervisedTask {
         let phase = TaskPhase::Waiting { until: now, has_image: false };
         SupervisedTask {
             waits_until: order.spec.after.as_ref().map(|_| now + order.spec.update.deadline_ms),
+            was_found: false,
             order,
             phase,
             restarts: 0,
@@ -309,6 +312,18 @@ impl SupervisedTask {
             false,
             at,
         );
+    }
+
+    /// Delays a start after a boot, if it comes `after` this service.
+    pub(super) fn wait_for_successor(&mut self, service: &str, due: u64) {
+        let follows = self.spec().after.as_ref().is_some_and(|after| after.contains_key(service));
+        if follows
+            && self.was_found
+            && self.waits_until.is_some()
+            && let TaskPhase::Waiting { until, .. } = &mut self.phase
+        {
+            *until = due.max(*until);
+        }
     }
 
     /// Whether the task is about to reach the milestone. A power cut counts as one restart; a task

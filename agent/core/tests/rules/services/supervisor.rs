@@ -110,6 +110,31 @@ fn after_a_shutdown_tasks_return_whatever_their_policy_and_in_their_order() {
 }
 
 #[test]
+fn after_a_boot_a_task_waits_for_the_successor_of_its_dependency_if_one_comes() {
+    let db = |number, wanted| TaskOrder { service: "db".into(), ..order(number, wanted) };
+    let mut app = order(2, true);
+    app.spec.after = Some([("db".into(), WaitCondition::Healthy)].into());
+    for has_successor in [true, false] {
+        let mut supervisor = supervisor(vec![db(1, true), app.clone()]);
+        supervisor.handle_found(vec![db(1, true), app.clone()], 0);
+        assert_eq!(calls(&mut supervisor, 0), ["start 1"]);
+        supervisor.handle(FIRST, up(false), 0);
+        supervisor.set_orders([db(1, false), app.clone()]);
+        assert_eq!(calls(&mut supervisor, 100), ["stop 1"]);
+        supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Signal(9)), 10_000);
+        supervisor.set_orders([app.clone()]);
+        assert_eq!(calls(&mut supervisor, 10_000), ["forget 1"]);
+        if has_successor {
+            supervisor.set_orders([app.clone(), db(3, true)]);
+            assert_eq!(calls(&mut supervisor, 10_100), ["start 3"]);
+            assert_eq!(calls(&mut supervisor, 19_000), Vec::<String>::new());
+            supervisor.handle(TaskNumber(3), up(false), 19_000);
+        }
+        assert_eq!(calls(&mut supervisor, 20_000), ["start 2"]);
+    }
+}
+
+#[test]
 fn a_task_goes_through_all_states_from_start_to_removal() {
     let mut supervisor = supervisor(vec![order(1, true)]);
     assert_eq!(calls(&mut supervisor, 0), ["start 1"]);
