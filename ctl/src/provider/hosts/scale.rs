@@ -96,7 +96,8 @@ async fn dismissible(
         let removals: Vec<_> = nodes
             .into_iter()
             .filter(|node| {
-                node.state != "left" && entries.iter().any(|entry| ownership::is_at(entry, node))
+                !node.is(NodeState::Left)
+                    && entries.iter().any(|entry| ownership::is_at(entry, node))
             })
             .map(|node| write_request::Op::NodeRemove(v1::NodeRemove { node: node.id }))
             .collect();
