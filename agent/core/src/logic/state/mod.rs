@@ -36,7 +36,7 @@ pub use projects::{
     versions::ENTRY,
 };
 pub(crate) use services::{
-    condition::{Assessor, Finding, TRIES},
+    condition::{Assessor, Finding, TRIES, is_out_of_tries},
     declarations::has_labels,
 };
 pub use services::{task_table::TaskTable, users::ServiceUsers};

@@ -228,3 +228,25 @@ fn a_new_optional_service_that_fails_takes_nothing_back_and_spoils_no_later_vers
     site.apply(&[("web", &one("d"))]);
     assert_eq!(roll_back(&mut site), "broken c");
 }
+
+#[test]
+fn a_rollback_skips_a_failed_version_that_was_applied_again_after_its_undo() {
+    let mut site = Site::new(1);
+    site.apply(&[("db", &database("a"))]);
+    site.apply(&[("db", &database("broken"))]);
+    assert!(site.cluster.service("db").changed_data.is_some());
+    site.apply(&[("db", &database("broken"))]);
+    site.apply(&[("db", &database("c"))]);
+    assert_eq!(roll_back(&mut site), "a");
+}
+
+#[test]
+fn a_change_that_keeps_tasks_does_not_inherit_their_failures() {
+    let mut site = site();
+    let old = site.cluster.newest("web").number;
+    site.cluster.report(old, TaskState::Failed, 5, "exit code 1");
+    site.begin(&[("mailer", &one("mail")), ("web", &container("a", 2))]);
+    site.settle();
+    assert_eq!((site.programs(), site.cluster.problems()), ("mail a a".into(), vec![]));
+    assert!(site.cluster.state.tasks.get(&old).is_none());
+}

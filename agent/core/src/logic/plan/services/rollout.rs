@@ -25,7 +25,7 @@ use super::{
 use crate::logic::{
     kinds,
     plan::{Decision, PlanInput},
-    state::{Assessor, State, TRIES, bounded},
+    state::{Assessor, State, bounded, is_out_of_tries},
 };
 use disco_model::{
     base::{ids::NodeId, limits::EVENT_TEXT_BYTES_MAX},
@@ -364,12 +364,11 @@ impl<'a> ServicePlan<'a> {
                 && !keeps_files
                 && input.observed.failed_starts.is_stuck(task, input.now.mono)
                 && look.has_better_node(room);
-            // A restart has no reason to keep a task that has failed.
+            // A failed task is nothing to fall back on if its successor runs the same.
             let is_retried = !stopped
                 && task.version != service.version
-                && !task.is_up()
-                && (task.seen.restarts >= TRIES || task.seen.state == TaskState::Failed)
-                && state.spec_of(task) == Some(service.spec());
+                && is_out_of_tries(task)
+                && state.spec_of(task).is_some_and(|runs| task.outlasts(runs, service.spec()));
             if failed_update
                 || is_stuck
                 || is_retried
@@ -815,7 +814,7 @@ impl<'a> ServicePlan<'a> {
         let has_work = self.assessor.is_job(self.service) || self.service.served_ports.is_some();
         if let Some(task) = new().find(|t| {
             has_failed(t)
-                || (has_work && keeps_ending(t) && t.seen.restarts >= TRIES)
+                || (has_work && is_out_of_tries(t))
                 || (may_hurry && fails_slowly(t, took_ms.min(self.input.waited_ms(t.placed_ms))))
         }) {
             let node = self.input.state.nodes.get(&task.node).map_or("a node", |n| n.name.as_str());

@@ -1,6 +1,6 @@
 //! How a task stands: whether it is over, has failed, or is tied to its node.
 
-use crate::logic::state::{State, TRIES};
+use crate::logic::state::{State, is_out_of_tries};
 use disco_model::services::{
     service::{Replicas, RestartPolicy},
     task::{TaskRecord, TaskState},
@@ -46,8 +46,7 @@ pub(super) fn keeps_ending(task: &TaskRecord) -> bool {
 
 /// Whether the task has ended `TRIES` times without ever being up, or has failed for good.
 pub(in crate::logic::plan) fn has_failed(task: &TaskRecord) -> bool {
-    task.seen.state == TaskState::Failed
-        || (task.seen.restarts >= TRIES && !task.started && !task.is_up())
+    task.seen.state == TaskState::Failed || is_out_of_tries(task) && !task.started
 }
 
 /// Whether the task has just ended a second time without ever being up, after more than twice the

@@ -153,12 +153,21 @@ impl State {
         let is_added = script.lineage(oldest).nth(1).and_then(spec_in).is_none();
         let blamed = if is_added { &[*oldest][..] } else { &with_spec[..] };
         let numbers: Vec<_> = blamed.iter().map(|set| set.number).collect();
-        let first = oldest.failure.clone();
         // Otherwise a change by hand has failed, or a spec that has worked before `disco down`.
         let is_of_apply = !is_applied_again(oldest)
             && matches!(self.services[name].origin, Some(UpdateOrigin::Apply { number, .. }) if Some(number) == oldest.number);
-        let never_ready = || format!("service {}: it was never ready", project.short_name(name));
-        let Some(failure) = first.or_else(|| is_of_apply.then(never_ready)) else { return };
+        // The version has declared a spec that was there already, like an image that an undo has left.
+        let service = &self.services[name];
+        let is_adopted = service.last_completed.is_some()
+            && oldest.effect.as_ref().is_some_and(|effect| !effect.changed.contains_key(name))
+            && self.service_fingerprint(project, service.spec(), &SecretChanges::default()) == spec;
+        let failure = match &oldest.failure {
+            Some(known) => known.clone(),
+            None if is_of_apply || is_adopted => {
+                format!("service {}: it was never ready", project.short_name(name))
+            }
+            None => return,
+        };
         let Some(script) = self.script_mut(project) else { return };
         for set in script.sets.iter_mut().filter(|set| numbers.contains(&set.number)) {
             set.failure.get_or_insert_with(|| failure.clone());

@@ -25,6 +25,11 @@ use std::collections::BTreeMap;
 /// but a broken program is still noticed soon.
 pub(crate) const TRIES: u32 = 5;
 
+/// Whether the task is down, and has no tries left that an update would wait for.
+pub(crate) fn is_out_of_tries(task: &TaskRecord) -> bool {
+    task.seen.state == TaskState::Failed || task.seen.restarts >= TRIES && !task.is_up()
+}
+
 /// Judges the services of one state.
 pub(crate) struct Assessor<'a> {
     state: &'a State,

@@ -4,7 +4,10 @@
 //! not affect a running process (the number of copies, the restart policy) also creates a version,
 //! but the existing tasks move to that version without a restart.
 
-use super::{condition::Assessor, migrations::note_unmigrated};
+use super::{
+    condition::{Assessor, is_out_of_tries},
+    migrations::note_unmigrated,
+};
 use crate::logic::{
     kinds,
     state::{State, apply::CommandOutcome, events::bounded, projects::records::no_project},
@@ -23,7 +26,7 @@ use disco_model::{
         service,
         service::{Replicas, ServiceSpec, single_of},
         service_record::{Rollout, ServiceRecord},
-        task::{TaskRecord, TaskState},
+        task::{HandOver, TaskRecord, TaskState},
     },
     volumes::update_copy::UpdateCopyStep,
 };
@@ -216,6 +219,7 @@ impl State {
         let remembers_restart = self.allows(kinds::VERSION_HISTORY);
         let stops_first = self.allows(kinds::HAND_OVER);
         let takes_back = self.allows(kinds::FAILED_UPDATES);
+        let retries = self.allows(kinds::CONDITIONS) && spec.schedule.is_none();
         let migration = self.next_migration(name, &spec);
         let count = spec
             .replica_range()
@@ -261,11 +265,16 @@ impl State {
                 .values_mut()
                 .filter(|t| t.service == name && t.wanted && Some(t.version) >= service.renewed)
             {
-                if service.specs.get(&task.version).is_some_and(|runs| {
+                let outlasts = service.specs.get(&task.version).is_some_and(|runs| {
                     task.outlasts(runs, &spec)
                         || has_early_lease && task.outlasts(runs, &spec.with_lease_of(runs))
-                }) {
+                });
+                // Its old failures would stop the new version at once, so it gets a successor.
+                let is_retried = retries && is_out_of_tries(task);
+                if outlasts && !is_retried {
                     task.version = next;
+                } else if outlasts && (task.has_run() || task.follows.is_some()) {
+                    task.hands_over = Some(HandOver::All);
                 }
             }
         } else if remembers_restart {
