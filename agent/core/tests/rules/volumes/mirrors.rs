@@ -34,6 +34,15 @@ fn declare(cluster: &mut Cluster, volumes: &[&str]) -> CommandOutcome {
 }
 
 fn declare_with(cluster: &mut Cluster, volumes: &[&str], mirrors: Option<u8>) -> CommandOutcome {
+    declare_sized(cluster, volumes, mirrors, 1 << 30)
+}
+
+fn declare_sized(
+    cluster: &mut Cluster,
+    volumes: &[&str],
+    mirrors: Option<u8>,
+    bytes: u64,
+) -> CommandOutcome {
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into()));
     let version = cluster.state.script_of(&ProjectName::FIRST).expect("it has modules").version;
     let how = VolumeBackupOptions { mirrors, ..NIGHTLY.clone() };
@@ -42,7 +51,7 @@ fn declare_with(cluster: &mut Cluster, volumes: &[&str], mirrors: Option<u8>) ->
             services: [("db".to_owned(), with("a", volumes))].into(),
             backups: Some(Box::new(BackupOptions {
                 volumes: [("data".into(), how)].into(),
-                sizes: [("data".into(), 1 << 30)].into(),
+                sizes: [("data".into(), bytes)].into(),
                 ..BackupOptions::default()
             })),
             ..Declaration::default()
@@ -412,6 +421,117 @@ fn a_mirror_that_differs_keeps_its_lost_node_and_its_file_in_the_trash() {
     let remove = VolumeChange::Remove { name: "data".into(), used: true };
     assert_eq!(cluster.apply(Command::Volume(remove)), CommandOutcome::Done);
     assert!(record(&cluster).1.differs());
+}
+
+/// Why a mirror is behind. After all but the first, DRBD would send each block that differs.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Fault {
+    LinkLost,
+    WriterRestarted,
+    TakenOver,
+    ResyncCutShort,
+}
+
+/// Returns whether a resync begins. `last`: the last block of the writer, and that of the mirror.
+fn resyncs(cluster: &mut Cluster, fault: Fault, last: [Result<u32, &str>; 2]) -> bool {
+    if record(cluster).1.in_step.is_some() {
+        compare(cluster, 3, |_, _| Some(Ok(vec![1])));
+        let is_taken = fault == Fault::TakenOver;
+        change(cluster, if is_taken { MirrorChange::Takeover } else { MirrorChange::Alone(0) });
+    }
+    let writer = writer(cluster);
+    // The nodes have not connected since.
+    let pairing = record(&mirrored()).1.pairing;
+    let reply = |node, order: &MirrorOrder, answer: &mut MirrorAnswer| {
+        let is_writer = node == writer;
+        let is_spoiled = fault == Fault::ResyncCutShort && !is_writer;
+        answer.status = MirrorStatus {
+            attachment: is_writer.then_some(if fault == Fault::WriterRestarted { 8 } else { 7 }),
+            pairing,
+            is_primary: is_writer,
+            disk: if is_spoiled { MirrorDisk::Inconsistent } else { MirrorDisk::Consistent },
+            is_loaded: Some(true),
+            ..MirrorStatus::default()
+        };
+        answer.checksums = order.checksums_at.map(|at| {
+            let is_last = at + MIRROR_RANGE_BYTES == order.bytes;
+            // The first block of each range has been written since.
+            Ok(vec![node as u32, if is_last { last[usize::from(!is_writer)]? } else { 1 }])
+        });
+    };
+    (0..300).any(|_| second(cluster, reply).contains(&(3 - writer, MirrorStep::Listen)))
+}
+
+fn promote_writer(cluster: &mut Cluster) {
+    let promote = VolumeChange::Promote { name: "data".into(), node: NodeId(writer(cluster)) };
+    assert_eq!(cluster.apply(Command::Volume(promote)), CommandOutcome::Done);
+}
+
+#[test]
+fn no_resync_puts_an_older_writers_zeros_over_data_until_a_person_chooses() {
+    for fault in [Fault::WriterRestarted, Fault::TakenOver, Fault::ResyncCutShort] {
+        let mut unfinished = mirrored();
+        unfinished.settle();
+        unfinished.state.kinds_allowed = Some(9);
+        for mut cluster in [upgraded(), unfinished] {
+            for _leader in 0..2 {
+                cluster.observed.mirrors = Default::default();
+                assert!(!resyncs(&mut cluster, fault, [Ok(0), Ok(5)]), "{fault:?}");
+                has_problem(
+                    &cluster,
+                    &format!("in 4 KiB; n{} has 4 KiB of zeros", writer(&cluster)),
+                );
+                has_problem(&cluster, "copy both files");
+            }
+            promote_writer(&mut cluster);
+            assert!(resyncs(&mut cluster, fault, [Ok(0), Ok(5)]), "{fault:?}");
+        }
+    }
+}
+
+#[test]
+fn a_resync_that_destroys_nothing_needs_no_person_and_the_comparison_follows() {
+    for (fault, last) in [
+        (Fault::LinkLost, [0, 5]),
+        (Fault::WriterRestarted, [5, 0]),
+        (Fault::TakenOver, [0, 0]),
+        (Fault::ResyncCutShort, [5, 5]),
+    ] {
+        let mut cluster = upgraded();
+        assert!(resyncs(&mut cluster, fault, last.map(Ok)), "{fault:?}");
+        assert_eq!(record(&cluster).1.comparison, Some(Default::default()));
+    }
+}
+
+#[test]
+fn an_older_file_that_cannot_be_read_is_not_overwritten() {
+    let mut cluster = upgraded();
+    assert!(!resyncs(&mut cluster, Fault::TakenOver, [Ok(5), Err("EIO")]));
+    has_problem(&cluster, "n1 cannot read it for a comparison: EIO; mend that, or choose");
+    assert!(resyncs(&mut cluster, Fault::TakenOver, [Ok(5), Ok(5)]));
+}
+
+#[test]
+fn an_older_mirror_ends_or_changes_its_size_only_when_it_has_proved_sound() {
+    for (mirrors, bytes) in [(None, 1 << 30), (Some(2), 2 << 30)] {
+        for (block, stage) in [(0, MirrorStage::Active), (5, MirrorStage::Ending)] {
+            let mut cluster = upgraded();
+            assert_eq!(
+                declare_sized(&mut cluster, &["data"], mirrors, bytes),
+                CommandOutcome::Done
+            );
+            let is_pending = |one: &MirrorRecord| one.comparison.is_some() && !one.differs();
+            for _ in 0..200 {
+                if is_pending(record(&cluster).1) {
+                    assert_eq!(record(&cluster).1.stage, MirrorStage::Active);
+                    compare(&mut cluster, 1, |node, _| {
+                        Some(Ok(vec![if node == 1 { block } else { 5 }]))
+                    });
+                }
+            }
+            assert_eq!((record(&cluster).1.stage, is_pending(record(&cluster).1)), (stage, false));
+        }
+    }
 }
 
 #[test]

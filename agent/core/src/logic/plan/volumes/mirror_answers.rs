@@ -36,6 +36,8 @@ struct NodeAnswers {
     /// `None`: the newest order has got no answer.
     status: Option<MirrorStatus>,
     status_turn: u64,
+    /// The attachment in which it was last seen writing to a mirror that was up to date.
+    joined: Option<u64>,
     /// When the node last answered, or else was first asked.
     answered_at: u64,
     /// Since when it has been writing without a connection, in this pairing.
@@ -84,12 +86,14 @@ impl MirrorAnswers {
     ) -> bool {
         let Some(known) = self.nodes.get_mut(&(number, node)) else { return false };
         let Some((step, turn, _)) = known.asked else { return false };
+        let mut reads_on = false;
         if known.is_comparing
             && let Some(scan) = self.scans.get_mut(&number).filter(|scan| scan.turn == turn)
         {
+            reads_on = scan.is_behind;
             match &mut answer {
                 // Without the link, the files differ for a good reason.
-                Ok(one) if one.status.link != MirrorLink::Connected => {}
+                Ok(one) if one.status.link != MirrorLink::Connected && !scan.is_behind => {}
                 Ok(one) => {
                     let too_old = || Err("its runner is of an earlier release".into());
                     scan.handle_checksums(node, one.checksums.take().unwrap_or_else(too_old), now)
@@ -108,6 +112,12 @@ impl MirrorAnswers {
             }
             if is_linked && now > known.connects.not_before + STEADY_AFTER_MS {
                 known.connects = RetryBackoff::default();
+            }
+            if status.may_write()
+                && status.link == MirrorLink::Connected
+                && status.is_peer_up_to_date
+            {
+                known.joined = status.attachment;
             }
             known.answered_at = now;
         }
@@ -133,17 +143,20 @@ impl MirrorAnswers {
             None if has_failed(known) == Some(step) => known.failure = None,
             None => {}
         }
-        step != MirrorStep::Look || before != (status, turn)
+        step != MirrorStep::Look || before != (status, turn) || reads_on
     }
 
     pub(in crate::logic::plan) fn watch(&mut self, state: &State) {
-        self.scans
-            .retain(|number, scan| state.mirror(*number).is_some_and(|m| m.turn == scan.turn));
-        for (number, record) in state.mirrors().filter(|(_, record)| record.comparison.is_some()) {
-            if let Some(scan) = state.mirrored_volume(number).and_then(|v| Scan::of(record, v.node))
-            {
-                self.scans.entry(number).or_insert(scan);
+        let mut earlier = std::mem::take(&mut self.scans);
+        for (number, record) in state.mirrors().filter(|(_, record)| state.is_unproven(record)) {
+            let volume = state.mirrored_volume(number);
+            let Some(mut scan) = volume.and_then(|one| Scan::of(record, one.node)) else {
+                continue;
+            };
+            if let Some(earlier) = earlier.remove(&number) {
+                scan = scan.after(earlier);
             }
+            self.scans.insert(number, scan);
         }
         self.nodes.retain(|(number, node), _| {
             // Any node may be asked to load the module.
@@ -170,6 +183,13 @@ impl MirrorAnswers {
         let known = self.nodes.get(&(number, node))?;
         let works = known.asked.is_some_and(|(step, ..)| step != MirrorStep::Look);
         known.status.as_ref().filter(|_| works || now < known.answered_at + STATUS_COUNTS_MS)
+    }
+
+    /// Whether the writer has had its file attached ever since its mirror was up to date.
+    pub(super) fn has_kept_writing(&self, number: u64, writer: NodeId) -> bool {
+        self.nodes.get(&(number, writer)).is_some_and(|known| {
+            known.joined.is_some() && known.joined == known.status.and_then(|one| one.attachment)
+        })
     }
 
     pub(super) fn silent_since(&self, number: u64, node: NodeId) -> Option<u64> {

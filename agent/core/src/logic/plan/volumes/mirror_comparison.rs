@@ -4,6 +4,9 @@
 //! the mirror. But the writer may be the damaged one. So the leader asks both nodes for the
 //! checksums of one range after the other. They read at different moments, so a block differs only
 //! if it also stays the same on each node. One that changes is written on both, which mends it.
+//!
+//! While the mirror is behind, the files differ for a good reason. Then the scan looks only for what
+//! a resync would destroy: data on the mirror, where the writer has zeros.
 
 use disco_model::{
     base::ids::NodeId,
@@ -18,14 +21,17 @@ const READS_OF_DAMAGED: u32 = 2;
 const LOGGED_EVERY_BYTES: u64 = 1 << 30;
 const RETRY_AFTER_MS: u64 = 60_000;
 
-/// The leader's work on one volume in one turn. Each array has the writer first, then the mirror.
+/// The leader's work on one volume. Each array has the writer first, then the mirror.
 #[derive(Clone, Debug)]
 pub(in crate::logic::plan) struct Scan {
     pub turn: u64,
     pub found: MirrorComparison,
+    pub is_behind: bool,
     nodes: [NodeId; 2],
+    pairing: u64,
     bytes: u64,
-    logged: MirrorComparison,
+    /// `None`: the log takes no result until the upgrade is finished.
+    logged: Option<MirrorComparison>,
     checksums: [Option<Vec<u32>>; 2],
     /// How often both nodes have read the present range.
     reads: u32,
@@ -37,12 +43,18 @@ pub(in crate::logic::plan) struct Scan {
 }
 
 impl Scan {
-    /// `None`: there is nothing left to compare.
+    /// `None`: there is nothing to compare now.
     pub(crate) fn of(record: &MirrorRecord, writer: NodeId) -> Option<Scan> {
-        let logged = record.comparison.filter(|found| found.offset < record.bytes)?;
+        let (logged, is_behind) = (record.comparison, record.in_step.is_none());
+        let found = logged.unwrap_or_default();
+        if found.offset >= record.bytes || logged.is_none() && !is_behind {
+            return None;
+        }
         Some(Scan {
             turn: record.turn,
-            found: logged,
+            found,
+            is_behind,
+            pairing: record.pairing,
             nodes: [writer, record.mirror?],
             bytes: record.bytes,
             logged,
@@ -54,14 +66,37 @@ impl Scan {
         })
     }
 
+    /// Keeps the progress of an earlier scan, if that still holds.
+    pub(crate) fn after(self, earlier: Scan) -> Scan {
+        let is_same_pair = (self.nodes, self.pairing) == (earlier.nodes, earlier.pairing);
+        if self.turn == earlier.turn || is_same_pair && self.is_behind && earlier.is_behind {
+            Scan { turn: self.turn, logged: self.logged, ..earlier }
+        } else {
+            self
+        }
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.found.offset >= self.bytes
+    }
+
+    pub(crate) fn percent(&self) -> u8 {
+        (self.found.offset * 100 / self.bytes) as u8
+    }
+
     pub(crate) fn is_paused(&self, now: u64) -> bool {
         self.retry_at.is_some_and(|at| now < at)
     }
 
     /// Whether `found` must get into the log before the scan goes on.
     pub(crate) fn has_news(&self) -> bool {
-        self.found.offset >= self.bytes.min(self.logged.offset + LOGGED_EVERY_BYTES)
-            || self.found.differing > 0 && self.logged.differing == 0
+        let Some(logged) = self.logged else { return false };
+        if self.is_behind && self.found.differing == 0 {
+            // That clears the writer alone. The mirror's own zeros show when it is in step.
+            return false;
+        }
+        self.found.offset >= self.bytes.min(logged.offset + LOGGED_EVERY_BYTES)
+            || self.found.differing > 0 && logged.differing == 0
     }
 
     /// The offset of the range that this node is to read.
@@ -98,7 +133,10 @@ impl Scan {
         self.failure = None;
         self.retry_at = None;
         if self.reads == 0 {
-            self.suspects = blocks.into_iter().enumerate().filter(|(_, [a, b])| a != b).collect();
+            let is_suspect = |(_, [writer, mirror]): &(usize, [u32; 2])| {
+                writer != mirror && (*writer == 0 || !self.is_behind)
+            };
+            self.suspects = blocks.into_iter().enumerate().filter(is_suspect).collect();
         } else {
             self.suspects.retain(|(index, before)| blocks.get(*index) == Some(before));
         }

@@ -72,6 +72,49 @@ impl State {
         all.filter_map(|number| self.mirror(number)).any(MirrorRecord::differs)
     }
 
+    /// Whether either file may have the damage of release 88f832cc.
+    pub(crate) fn is_unproven(&self, record: &MirrorRecord) -> bool {
+        record.mirror.is_some()
+            && (record.comparison.is_some() || !self.allows(kinds::COMPARED_MIRRORS))
+    }
+
+    /// Whether the node has a file that may be the good one, and no person has given it up.
+    pub(super) fn has_unproven_mirror(&self, node: NodeId) -> bool {
+        self.mirrors().any(|(_, record)| record.mirror == Some(node) && self.is_unproven(record))
+            && self.nodes.get(&node).is_some_and(|node| !self.is_leaving(node))
+    }
+
+    /// Why an unproven pair cannot end, for the user.
+    pub(crate) fn why_mirror_stays(&self, number: u64) -> &'static str {
+        if self.mirror_differs(number) {
+            "it differs from its mirror; `disco status` says how to choose one"
+        } else if self.allows(kinds::COMPARED_MIRRORS) {
+            "it must first be compared with its mirror; `disco status` says how far that is"
+        } else {
+            "it must first be compared with its mirror, which begins with `disco upgrade --finish`"
+        }
+    }
+
+    /// Only for a plan, because earlier releases apply such a declaration.
+    ///
+    /// # Errors
+    /// A new size would let one file of an unproven pair replace the other.
+    pub(crate) fn check_sizes_of_mirrors(&self, declaration: &Declaration) -> Result<(), String> {
+        let Some(all) = &declaration.backups else { return Ok(()) };
+        for (name, bytes) in all.sizes.iter().filter(|(name, _)| all.of(name).mirrors.is_some()) {
+            if let Some(volume) = self.volume(name)
+                && let Some(record) = self.mirror(volume.number)
+                && self.is_unproven(record)
+                && record.bytes != *bytes
+                && self.size_of(name) != Some(*bytes)
+            {
+                let why = self.why_mirror_stays(volume.number);
+                return Err(format!("volume `{name}` cannot change its size yet: {why}"));
+            }
+        }
+        Ok(())
+    }
+
     fn numbers_used_with(&self, number: u64, counts: impl Fn(u64) -> bool) -> Vec<u64> {
         let Some((name, volume)) = self.volume_by_number(number) else { return vec![number] };
         let all = self.used_with(name, volume.node).into_iter().map(|(_, other)| other.number);
@@ -178,13 +221,10 @@ impl State {
             record.behind_since_ms = was_in_step.then_some(now_ms);
         }
         record.is_yielding &= record.in_step.is_some();
-        if was_uncompared && record.pairing != pairing {
-            self.note_not_compared(number);
-        }
-    }
-
-    fn note_not_compared(&mut self, number: u64) {
-        if let Some(name) = self.volume_by_number(number).map(|(name, _)| name.to_owned()) {
+        if was_uncompared
+            && record.pairing != pairing
+            && let Some(name) = self.volume_by_number(number).map(|(name, _)| name.to_owned())
+        {
             self.event("volume.not_compared", &name, "one of its two files replaces the other");
         }
     }
@@ -253,6 +293,7 @@ impl State {
             let former = volume.former_names.iter().flatten().map(String::as_str);
             [name].into_iter().chain(former).find_map(|name| self.declared_mirror(name))
         });
+        let awaits_comparison = |one| self.mirror(one).is_some_and(|it| it.comparison.is_some());
         let is_deleted = self.mirrored_volume(number).is_none();
         if record.mirror.as_ref().is_some_and(is_gone) || former != record.former {
             let mirror = record.mirror.filter(|node| !is_gone(node));
@@ -287,7 +328,7 @@ impl State {
             && declared != Some(record.bytes)
             // The end would delete the mirror's file, which may be the good one. So the trash
             // keeps both files, too.
-            && !self.mirror_differs(number)
+            && !self.mirrored_with(number).into_iter().any(awaits_comparison)
         {
             // Another size ends the mirror too: the writer resizes its file, and begins again.
             self.turn_mirror(number, |record| {
@@ -343,11 +384,6 @@ impl State {
     }
 
     fn change_mirror(&mut self, number: u64, change: MirrorChange) {
-        // A writer that has crashed gets all blocks of its successor.
-        let is_sudden = |one: &MirrorRecord| one.comparison.is_some() && !one.is_yielding;
-        if change == MirrorChange::Takeover && self.mirror(number).is_some_and(is_sudden) {
-            self.note_not_compared(number);
-        }
         let was_in_step = self.mirror(number).is_some_and(|record| record.in_step.is_some());
         self.turn_mirror(number, |record| match change {
             MirrorChange::Alone(stamp) => {
@@ -473,13 +509,9 @@ impl State {
         let checked = match self.nodes.get(&to).filter(|node| self.takes_tasks(node)) {
             None => Err(format!("it cannot move to {}", self.why_not_there(to))),
             Some(node) if to == writer => Err(format!("{} has the volume itself", node.name)),
-            Some(_) if records().any(MirrorRecord::differs) => {
-                Err("it differs from its mirror; `disco status` says how to choose one".into())
+            Some(_) if records().any(|one| one.differs() || ends_comparison(one)) => {
+                Err(self.why_mirror_stays(all[0]).into())
             }
-            Some(_) if records().any(ends_comparison) => Err(
-                "it must first be compared with its mirror; `disco status` says how far that is"
-                    .into(),
-            ),
             Some(_) if !self.is_present(writer) || records().any(is_busy) => {
                 Err("no node writes to it now; `disco status` says why".into())
             }

@@ -129,7 +129,9 @@ impl State {
             .chain(self.mirrors_on(node))
             .chain(self.last_copies_on(node))
             .chain(self.last_data_on(node).map(Repository::volume_name));
-        names.next().is_some() || self.kept_aside_on(node).next().is_some()
+        names.next().is_some()
+            || self.kept_aside_on(node).next().is_some()
+            || self.has_unproven_mirror(node)
     }
 
     /// Names the data of a node for which `holds_data` is true.

@@ -10,7 +10,8 @@
 //! 7. A writer that has restarted or lost its disk yields to a mirror that may be in step.
 //! 8. A resync counts only when it is on the mirror's disk. If the mirror restarts before that, all
 //!    blocks are compared. The runner sees to this.
-//! 9. Of two files that are known to differ, none replaces the other until a person has chosen.
+//! 9. Of two files that are known to differ, none replaces the other until a person has chosen. Nor
+//!    does one that is not compared yet, unless it has no zeros in place of the other's data.
 //!
 //! So the writer has every acknowledged write, or else the mirror has them and may take over.
 
@@ -28,8 +29,8 @@ use disco_model::{
     services::task::TaskRecord,
     volumes::{
         mirror::{
-            MIRROR_LEASE_MS, MirrorChange, MirrorDisk, MirrorLink, MirrorOrder, MirrorRecord,
-            MirrorStage, MirrorStatus, MirrorStep,
+            MIRROR_LEASE_MS, MirrorChange, MirrorComparison, MirrorDisk, MirrorLink, MirrorOrder,
+            MirrorRecord, MirrorStage, MirrorStatus, MirrorStep,
         },
         volume::{VolumeChange, VolumeRecord},
     },
@@ -44,6 +45,7 @@ struct Pair<'a> {
     record: &'a MirrorRecord,
     writer: Option<&'a MirrorStatus>,
     mirror: Option<&'a MirrorStatus>,
+    scan: Option<&'a Scan>,
 }
 
 enum Next {
@@ -61,7 +63,8 @@ impl<'a> Pair<'a> {
         let status =
             |node| input.observed.mirrors.status(number, node, record.turn, input.now.mono);
         let (writer, mirror) = (status(volume.node), record.mirror.and_then(status));
-        Some(Pair { number, volume, record, writer, mirror })
+        let scan = input.observed.mirrors.scans.get(&number).filter(|one| one.turn == record.turn);
+        Some(Pair { number, volume, record, writer, mirror, scan })
     }
 
     /// This volume and those that change roles, or begin their mirrors, together with it.
@@ -91,9 +94,38 @@ impl<'a> Pair<'a> {
         self.mirror.filter(is_connected).filter(|one| one.disk == MirrorDisk::UpToDate)?.attachment
     }
 
-    /// Whether either file may have the damage of release 88f832cc.
-    fn is_unproven(&self, input: &PlanInput) -> bool {
-        self.record.comparison.is_some() || !input.state.allows(kinds::COMPARED_MIRRORS)
+    /// Until the upgrade is finished, only the leader knows this.
+    fn found(&self) -> Option<MirrorComparison> {
+        self.record.comparison.or(self.scan.map(|scan| scan.found))
+    }
+
+    fn differs(&self) -> bool {
+        self.record.stage == MirrorStage::Active && self.found().is_some_and(|it| it.differing > 0)
+    }
+
+    /// Whether the mirror's file may have data in place of which the writer has zeros.
+    fn may_need_mirror(&self, input: &PlanInput) -> bool {
+        // A new pair has no common past, or a person has chosen its writer.
+        let has_nothing = |one: &MirrorStatus| one.lacks_file || one.pairing != self.record.pairing;
+        let clears_writer = |scan: &Scan| scan.has_ended() && scan.found.differing == 0;
+        input.state.is_unproven(self.record)
+            && !self.mirror.is_some_and(has_nothing)
+            && !self.scan.is_some_and(clears_writer)
+    }
+
+    /// Rule 9. After a crash of the writer, or with new metadata, DRBD sends all blocks that differ.
+    fn holds_resync(&self, input: &PlanInput) -> bool {
+        let sends_only_new_writes = self.mirror.is_some_and(MirrorStatus::is_whole)
+            && input.observed.mirrors.has_kept_writing(self.number, self.volume.node);
+        let has_begun = self.record.in_step.is_some()
+            || self
+                .writer
+                .is_some_and(|one| matches!(one.link, MirrorLink::Syncing | MirrorLink::Connected));
+        // A runner of 88f832cc gives no checksums, and its upgrade waits for the resync.
+        let is_too_early = self.record.comparison.is_none()
+            && self.writer.iter().chain(&self.mirror).any(|one| one.is_loaded.is_none());
+        self.differs()
+            || self.may_need_mirror(input) && !(sends_only_new_writes || has_begun || is_too_early)
     }
 
     /// Whether a task on the writer may still use the volume.
@@ -145,27 +177,30 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         decisions.push(propose(vec![(number, scan.turn)], MirrorChange::Compared(scan.found)));
     }
     for ((number, node), step) in steps {
-        let Some(mut order) = order(input, number, node, step) else { continue };
-        if let Some((_, scan)) = scan.filter(|(of, _)| *of == number)
-            && step == MirrorStep::Look
-        {
-            order.checksums_at = scan.wanted_from(node);
+        let scan = scan.filter(|(of, _)| *of == number).map(|(_, scan)| scan);
+        if let Some(order) = order(input, number, node, step, scan) {
+            decisions.push(Decision::Call(PlannedCall::OrderMirror(node, order)));
         }
-        decisions.push(Decision::Call(PlannedCall::OrderMirror(node, order)));
     }
 }
 
-/// One volume at a time is compared, while its mirror is in step.
+/// One volume at a time is compared: first those whose resync waits, then those that are in step.
 fn due_scan<'a>(input: &PlanInput<'a>) -> Option<(u64, &'a Scan)> {
-    input.observed.mirrors.scans.iter().find_map(|(number, scan)| {
+    let due = input.observed.mirrors.scans.keys().filter_map(|number| {
         let pair = Pair::of(input, *number)?;
-        let is_due = pair.record.turn == scan.turn
-            && pair.record.in_step == Some(pair.caught_up()?)
+        let scan = pair.scan?;
+        let is_ready = match pair.record.in_step {
+            Some(attachment) => pair.caught_up() == Some(attachment),
+            None => !pair.mirror?.is_primary && pair.holds_resync(input),
+        };
+        let is_due = is_ready
             && pair.writer?.may_write()
             && input.state.is_usable(*number)
-            && !scan.is_paused(input.now.mono);
+            && !scan.is_paused(input.now.mono)
+            && (!scan.has_ended() || scan.has_news());
         is_due.then_some((*number, scan))
-    })
+    });
+    due.min_by_key(|(_, scan)| !scan.is_behind)
 }
 
 fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &mut Vec<Decision>) {
@@ -174,7 +209,7 @@ fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &
         steps.extend(nodes.map(|node| ((pair.number, node), MirrorStep::Look)));
     }
     let may_take_over = may_take_over(group);
-    let differs = group.iter().any(|pair| pair.record.differs());
+    let differs = group.iter().any(Pair::differs);
     if may_take_over && !differs && group.iter().all(|pair| pair.mirror.is_some()) {
         if must_take_over(input, group) {
             let is_linked = |pair: &&Pair| {
@@ -199,7 +234,7 @@ fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &
             Some(Next::Step(step)) => _ = steps.insert((pair.number, pair.volume.node), step),
             None => {}
         }
-        if let (Some(node), Some(step)) = (pair.record.mirror, for_mirror(input, pair)) {
+        if let (Some(node), Some(step)) = (pair.record.mirror, for_mirror(input, pair, group)) {
             steps.insert((pair.number, node), step);
         }
     }
@@ -306,7 +341,7 @@ fn for_writer(
     }
 }
 
-fn for_mirror(input: &PlanInput, pair: &Pair) -> Option<MirrorStep> {
+fn for_mirror(input: &PlanInput, pair: &Pair, group: &[Pair]) -> Option<MirrorStep> {
     let (record, answers, now) = (pair.record, &input.observed.mirrors, input.now.mono);
     let (node, mirror) = record.mirror.zip(pair.mirror)?;
     if mirror.is_primary || mirror.disk == MirrorDisk::Failed {
@@ -316,7 +351,8 @@ fn for_mirror(input: &PlanInput, pair: &Pair) -> Option<MirrorStep> {
     let is_due = record.stage == MirrorStage::Active
         && record.in_step.is_none()
         && !record.is_doubted
-        && !record.differs()
+        // A person chooses for the whole group, so its files must stay of the same age.
+        && !group.iter().any(|pair| pair.holds_resync(input))
         && pair.writer.is_some_and(is_alone)
         && !answers.listens(pair.number, node, now)
         && !input.observed.is_under_way(CallKey::Mirror(pair.number, pair.volume.node))
@@ -333,11 +369,25 @@ fn propose(parts: Vec<(u64, u64)>, change: MirrorChange) -> Decision {
 }
 
 /// A step that has just failed waits, but the leader keeps looking.
-fn order(input: &PlanInput, number: u64, node: NodeId, step: MirrorStep) -> Option<MirrorOrder> {
+fn order(
+    input: &PlanInput,
+    number: u64,
+    node: NodeId,
+    step: MirrorStep,
+    scan: Option<&Scan>,
+) -> Option<MirrorOrder> {
     let (answers, now) = (&input.observed.mirrors, input.now.mono);
     let record = input.state.mirror_record(number)?;
+    let checksums_at = match scan {
+        Some(scan) if step == MirrorStep::Look => scan.wanted_from(node),
+        _ => None,
+    };
+    // The volume is alone meanwhile, so the nodes read without a pause.
+    let is_urgent = checksums_at.is_some() && record.in_step.is_none();
     let step = if answers.may_try(number, node, step, now) { step } else { MirrorStep::Look };
-    let is_due = step != MirrorStep::Look || answers.is_look_due(number, node, record.turn, now);
+    let is_due = step != MirrorStep::Look
+        || is_urgent
+        || answers.is_look_due(number, node, record.turn, now);
     let order = MirrorOrder {
         name: record.name.clone(),
         number,
@@ -348,7 +398,7 @@ fn order(input: &PlanInput, number: u64, node: NodeId, step: MirrorStep) -> Opti
         step,
         peer: None,
         images: Vec::new(),
-        checksums_at: None,
+        checksums_at,
     };
     (is_due && input.observed.may_call(CallKey::Mirror(number, node), now)).then_some(order)
 }

@@ -42,7 +42,8 @@ pub(super) fn new_mirror<'a>(
         pair.mirror.is_some_and(is_unable) && pair.record.mirror.is_some_and(has_failed)
             || answers.alone_ms(pair.number, pair.volume.node, now) >= REPLACED_AFTER_MS
     };
-    let stays = !group.iter().any(is_stalled) || group.iter().any(|pair| pair.is_unproven(input));
+    let stays =
+        !group.iter().any(is_stalled) || group.iter().any(|pair| pair.may_need_mirror(input));
     let node = match present {
         Some(node) if stays => node,
         _ => match choose(input, group, present, steps) {
@@ -50,7 +51,8 @@ pub(super) fn new_mirror<'a>(
             Ok(None) | Err(_) => present?,
         },
     };
-    let pairs: Vec<_> = group.iter().filter(|p| p.record.mirror != Some(node)).copied().collect();
+    let moves = |pair: &&Pair| pair.record.mirror != Some(node) && !pair.may_need_mirror(input);
+    let pairs: Vec<_> = group.iter().filter(moves).copied().collect();
     (!pairs.is_empty()).then_some((pairs, node))
 }
 

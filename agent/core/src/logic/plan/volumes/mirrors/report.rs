@@ -56,8 +56,26 @@ pub(crate) fn view(
         behind_since_ms: record.and_then(|record| record.behind_since_ms),
         is_moving: record.is_some_and(|record| record.is_moving || record.is_yielding),
         is_postponed,
-        differs: state.mirror_differs(volume.number),
+        differs: match input {
+            Some(input) => group(input, volume.number).iter().any(needs_choice),
+            None => state.mirror_differs(volume.number),
+        },
     })
+}
+
+/// Whether the files differ, or cannot be compared.
+fn needs_choice(pair: &Pair) -> bool {
+    pair.differs() || pair.scan.is_some_and(|scan| scan.failure.is_some())
+}
+
+/// Why the comparison does not go on, and the way out.
+fn unreadable(state: &State, name: &str, pair: &Pair) -> Option<String> {
+    let (node, why) = pair.scan?.failure.as_ref()?;
+    Some(format!(
+        "{} cannot read it for a comparison: {why}; mend that, or choose a file with `disco volume \
+         promote {name} NODE`",
+        name_of(state, *node)
+    ))
 }
 
 /// Why a postponed mirror cannot begin.
@@ -136,10 +154,21 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
         }
         _ if !state.is_present(mirror) => {
             let mut why = format!("its mirror is on {}", state.why_not_there(mirror));
-            if pair.is_unproven(input) {
+            if pair.may_need_mirror(input) {
                 why += "; it is not compared yet, so only `disco node rm` gives it to another node";
             }
             (MirrorState::Alone, None, why)
+        }
+        _ if group.iter().any(needs_choice) => {
+            let other = || "another volume of its services waits for your choice".into();
+            (MirrorState::Alone, None, unreadable(state, name, &pair).unwrap_or_else(other))
+        }
+        _ if pair.mirror.is_some() && group.iter().any(|pair| pair.holds_resync(input)) => {
+            let why = format!(
+                "its mirror on {} is compared before it catches up",
+                name_of(state, mirror)
+            );
+            (MirrorState::CatchingUp, Some(0), why)
         }
         _ => {
             let why = failure(mirror).or_else(|| failure(pair.volume.node));
@@ -151,10 +180,10 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
 
 /// How the two files differ, and the way out.
 fn difference(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Option<String> {
-    if !pair.record.differs() {
+    if !pair.differs() {
         return None;
     }
-    let found = pair.record.comparison?;
+    let found = pair.found()?;
     let [writer, mirror] =
         [pair.volume.node, pair.record.mirror?].map(|node| name_of(input.state, node));
     let mut why = format!("its files on {writer} and {mirror} differ in {}", size(found.differing));
@@ -170,14 +199,19 @@ fn difference(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Opt
         why += &format!("; {mirror} LACKS all writes since its link was lost");
     }
     // The choice holds for the whole group.
-    let all = || group.iter().filter_map(|pair| pair.record.comparison);
+    let all = || group.iter().filter_map(Pair::found);
     let goes_on = |pair: &Pair| {
-        pair.caught_up().is_some()
-            && pair.record.comparison.is_some_and(|found| found.offset < pair.record.bytes)
+        pair.writer.is_some_and(MirrorStatus::may_write)
+            && pair.mirror.is_some()
+            && (pair.caught_up().is_some() || pair.holds_resync(input))
+            && pair.scan.is_some_and(|scan| !scan.has_ended() && scan.failure.is_none())
     };
     let advice = match (all().any(|it| it.writer_zeros > 0), all().any(|it| it.mirror_zeros > 0)) {
         _ if group.iter().any(goes_on) => "wait until all is compared, and then choose",
         (true, true) => "both nodes have zeros, so copy their files before you choose",
+        (true, false) if pair.record.in_step.is_none() => {
+            "each may have data that the other lacks, so copy both files before you choose"
+        }
         (false, false) => "without zeros, the volume's own node is the usual choice; make it",
         _ => "choose the good one",
     };
@@ -191,7 +225,8 @@ pub(crate) fn notes(input: &PlanInput) -> Vec<String> {
     let due = due_scan(input).map(|(number, _)| number);
     let notes = input.observed.mirrors.scans.iter().filter_map(|(number, scan)| {
         let (name, _) = input.state.volume_by_number(*number)?;
-        let percent = scan.found.offset * 100 / input.state.mirror(*number)?.bytes;
+        // One that has cleared the writer begins again after the resync.
+        let percent = if scan.has_ended() { 0 } else { scan.percent() };
         let verb = if due == Some(*number) { "is being" } else { "waits to be" };
         Some(format!("volume {name} {verb} compared with its mirror ({percent} %)"))
     });
@@ -259,12 +294,10 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
     for (name, record) in input.state.volumes() {
         let Some(view) = view(input.state, Some(input), name, record) else { continue };
         let (volume, why) = (name.to_owned(), view.why);
-        let scan = input.observed.mirrors.scans.get(&record.number);
         if view.state == MirrorState::InStep
-            && let Some((node, why)) = scan.and_then(|scan| scan.failure.as_ref())
+            && let Some(pair) = Pair::of(input, record.number)
+            && let Some(why) = unreadable(input.state, name, &pair)
         {
-            let why =
-                format!("{} cannot read it for a comparison: {why}", name_of(input.state, *node));
             problems.push(Problem::VolumeDiffers { volume: volume.clone(), why });
         }
         problems.extend(match view.state {
@@ -302,6 +335,9 @@ pub(crate) fn check_request(input: &PlanInput, change: &VolumeChange) -> Result<
             let group = group_of(input, name);
             let is_new =
                 |pair: &Pair| pair.volume.node != *node && pair.record.mirror != Some(*node);
+            if group.iter().any(|pair| is_new(pair) && pair.may_need_mirror(input)) {
+                return Err(input.state.why_mirror_stays(group[0].number).into());
+            }
             let new = input.state.nodes.get(node).filter(|_| group.iter().any(is_new));
             new.map_or(Ok(()), |node| nodes::check(input.state, &group, node))
         }
@@ -317,7 +353,7 @@ fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), St
     let (state, now) = (input.state, input.now.mono);
     let group = group_of(input, name);
     let works = group.iter().all(|pair| pair.writer.is_some_and(MirrorStatus::may_write));
-    let differs = group.iter().any(|pair| pair.record.differs());
+    let differs = group.iter().any(needs_choice);
     for pair in group {
         let writer = pair.volume.node;
         let chosen = last_status(input, &pair, node);
@@ -357,7 +393,7 @@ fn risk_of_change(state: &State, number: u64, bytes: Option<u64>) -> Option<&'st
     } else if state.mirror_differs(number) {
         Some("keeps its mirror and its size until you choose a node: see `disco status`")
     } else {
-        record?.comparison.map(|_| "gives up its mirror's file, with which it is not compared yet")
+        record?.comparison.map(|_| "keeps its mirror and its size until the two files are compared")
     }
 }
 

@@ -242,6 +242,7 @@ impl Replica {
             question.is_return && question.is_admin,
         );
         let checked = checked
+            .and_then(|()| state.check_sizes_of_mirrors(&declared))
             .and_then(|()| state.with_settings(&declared.settings))
             .and_then(|_| check_room(state, &self.seat));
         let checked = checked.and_then(|()| {
