@@ -347,6 +347,7 @@ LONG = [
     longer("mirrors", "mirrors", f"mirrors {os.environ.get('SCENES', '')}"),
     longer("resyncs", "mirrors", "mirrors module_fails off_in_step" + " off_in_resync off_after_resync" * 5),
     longer("old-mirrors", "mirrors", "mirrors upgraded"),
+    longer("old-mirrors-killed", "mirrors", "mirrors upgraded_and_killed"),
     longer("old-volumes", "docker:kept", "kept upgrade"),
     longer("old-network", "network", "network upgrade"),
 ]

@@ -9,9 +9,9 @@ import os
 import threading
 from collections.abc import Callable
 
-from mirror_machines import NEXT_PROGRAM
+from mirror_machines import Machine
 from mirror_rounds import Managers
-from scene import same, says
+from scene import outcome, same, says
 from world import programs, run
 
 VOLUME_MIB, NOISE_MIB = 40, 26
@@ -20,9 +20,9 @@ SERVICE = f"""cluster.service("db", {{ image: "./db.tar", command: ["sh", "-c", 
     stop: {{ signal: "SIGKILL" }} }});"""
 
 
-def declare(nodes: Managers, mirrors: bool, service: str = "", waits: bool = True) -> str:
+def declare(nodes: Managers, mirrors: bool, service: str = "", waits: bool = True, mib: int = VOLUME_MIB) -> str:
     """Returns what `disco apply` says."""
-    nodes.configure(f'cluster.volume("db", {{ size: "{VOLUME_MIB}MiB", backup: false{", mirrors: 2" * mirrors} }});\n{service}')
+    nodes.configure(f'cluster.volume("db", {{ size: "{mib}MiB", backup: false{", mirrors: 2" * mirrors} }});\n{service}')
     return run(programs() / "disco", "apply", "--yes", *([] if waits else ["--no-wait"]), cwd=nodes.lan.project, errors=True)
 
 
@@ -103,34 +103,69 @@ def module_fails(nodes: Managers) -> None:
     nodes.mirror.sh("rm /etc/modprobe.d/drbd.conf")
 
 
-def upgraded(nodes: Managers) -> None:
-    """Begins with release 88f832cc, whose mirror gets zeros, and then becomes the writer."""
-    lan, good, damaged = nodes.lan, nodes.writer, nodes.mirror
-    before = good.sh(f"debugfs -cR 'cat /data/noise' {nodes.file_on(good)} 2>/dev/null | md5sum").split()[0]
+def noise_on(nodes: Managers, machine: Machine) -> str:
+    return machine.sh(f"debugfs -cR 'cat /data/noise' {nodes.file_on(machine)} 2>/dev/null | md5sum").split()[0]
+
+
+def damage_mirror(nodes: Managers) -> None:
     declare(nodes, mirrors=True)
     until_in_step(nodes)
-    file = nodes.file_on(damaged)
-    block = damaged.sh(f"debugfs -cR 'bmap /data/noise 2048' {file} 2>/dev/null")
-    damaged.sh(f"dd if=/dev/zero of={file} bs=4k seek={block} count=2 conv=notrunc,fsync")
-    lan.disco("volume", "move", "db", damaged.name, "--yes")
-    until_in_step(nodes)
-    declare(nodes, mirrors=True, service=SERVICE)
-    os.environ["DISCO_BIN"] = str(lan.folder.parent / "bin")
+    file = nodes.file_on(nodes.mirror)
+    block = nodes.mirror.sh(f"debugfs -cR 'bmap /data/noise 2048' {file} 2>/dev/null")
+    nodes.mirror.sh(f"dd if=/dev/zero of={file} bs=4k seek={block} count=2 conv=notrunc,fsync")
+
+
+def upgrade_programs(nodes: Managers) -> None:
+    os.environ["DISCO_BIN"] = str(nodes.lan.folder.parent / "bin")
     nodes.third.shut_down()
     nodes.third.boot()
     for machine in nodes.machines:
         until_in_step(nodes)
-        machine.sh(f"for to in bin lib/disco; do ln -f /{NEXT_PROGRAM} /usr/local/$to/discod; done; systemctl restart disco-runner disco")
+        machine.upgrade()
+
+
+def finish_and_choose(nodes: Managers) -> None:
+    lan, good, damaged = nodes.lan, nodes.writer, nodes.mirror
     nodes.wait("the upgrade is finished", lambda: lan.disco("upgrade", "--finish", "--yes") is not None)
     nodes.has_problem("volume_differs")
-    nodes.wait("all is compared", lambda: "of the first" not in nodes.volume()["mirror"]["why"])
-    says(nodes.volume()["mirror"]["why"], f"differ in 8 KiB; {damaged.name} has 8 KiB of zeros")
+    found = f"differ in 8 KiB; {damaged.name} has 8 KiB of zeros"
+    nodes.wait("all is compared", lambda: found in nodes.volume()["mirror"]["why"])
     lan.disco("volume", "promote", "db", good.name, "--yes")
     until_in_step(nodes)
-    says(lan.disco("exec", "db", "--", "busybox", "md5sum", "/data/noise"), before)
 
 
-PLAIN = [off_in_resync, off_after_resync, off_in_step, module_fails, upgraded]
+def upgraded(nodes: Managers) -> None:
+    """Begins with release 88f832cc, whose mirror gets zeros, and then becomes the writer."""
+    before = noise_on(nodes, nodes.writer)
+    damage_mirror(nodes)
+    nodes.lan.disco("volume", "move", "db", nodes.mirror.name, "--yes")
+    until_in_step(nodes)
+    declare(nodes, mirrors=True, service=SERVICE)
+    upgrade_programs(nodes)
+    finish_and_choose(nodes)
+    says(nodes.lan.disco("exec", "db", "--", "busybox", "md5sum", "/data/noise"), before)
+
+
+def upgraded_and_killed(nodes: Managers) -> None:
+    """The mirror with the zeros takes over before the comparison, and DRBD would send them to the crashed writer."""
+    before = noise_on(nodes, nodes.writer)
+    damage_mirror(nodes)
+    upgrade_programs(nodes)
+    until_in_step(nodes)
+    refusal = "cannot change its size yet"
+    nodes.wait("a new size is refused", lambda: refusal in str(outcome(lambda: declare(nodes, mirrors=True, mib=2 * VOLUME_MIB))))
+    move = ("volume", "move", "db", nodes.third.name, "--yes")
+    nodes.wait("a third node is refused", lambda: "must first be compared" in str(outcome(lambda: nodes.lan.disco(*move))))
+    first = nodes.volume()["node"]
+    nodes.writer.cut_power()
+    nodes.wait("the mirror has taken over", lambda: nodes.volume()["node"] != first)
+    nodes.boot(nodes.writer)
+    nodes.has_problem("volume_differs")
+    finish_and_choose(nodes)
+    same("the data", [noise_on(nodes, machine) for machine in nodes.machines], [before] * 2)
+
+
+PLAIN = [off_in_resync, off_after_resync, off_in_step, module_fails, upgraded, upgraded_and_killed]
 BLOCK_ROUNDS: dict[str, Callable[[Managers], None]] = {one.__name__: one for one in PLAIN}
 
 

@@ -24,7 +24,7 @@ SYSTEM = TOOLS / "server"
 SHELL_PORT = "23"
 NEXT_PROGRAM = "usr/local/bin/discod.next"
 # The kernel's command line sets $name, $address and $gateway. `commit=30` is the setting of Ubuntu's cloud images.
-INIT = """#!/busybox sh
+INIT = f"""#!/busybox sh
 b=/busybox
 $b mount -t devtmpfs dev /dev
 for module in /modules/*; do $b insmod $module; done
@@ -32,6 +32,7 @@ exec </dev/hvc0 >/dev/hvc0 2>&1
 $b dmesg -n 7
 $b mount -t ext4 /dev/vda /new && $b mount -t ext4 -o commit=30 /dev/vdb /new/var/lib || exit
 $b ip link set eth0 up && $b ip address add $address/24 dev eth0 && $b ip route add default via $gateway || exit
+[ -e /new/var/lib/upgraded ] && for to in bin lib/disco; do $b ln -f /new/{NEXT_PROGRAM} /new/usr/local/$to/discod; done
 echo $name >/new/etc/hostname
 echo $name | $b md5sum | $b cut -c-32 >/new/etc/machine-id
 exec $b switch_root /new /lib/systemd/systemd --unit=multi-user.target --show-status=false
@@ -156,6 +157,11 @@ class Machine:
         if not said.endswith("exit 0\n"):
             raise Failed(f"`{script}` on {self.name}: {said}")
         return said.removesuffix("exit 0\n").strip()
+
+    def upgrade(self) -> None:
+        """Changes to the next program, also for later boots."""
+        self.sh(f"touch /var/lib/upgraded; sync; for to in bin lib/disco; do ln -f /{NEXT_PROGRAM} /usr/local/$to/discod; done")
+        self.sh("systemctl restart disco-runner disco")
 
     def cut_power(self) -> None:
         if self.process:
