@@ -240,6 +240,14 @@ fn a_new_task_must_listen_where_its_predecessor_did() {
 }
 
 #[test]
+fn an_update_is_not_complete_while_the_ports_of_its_task_are_unknown() {
+    let mut cluster = updated(&[&[80]], 80);
+    cluster.report_change(cluster.newest("web").number, |seen| seen.listening = None);
+    cluster.plan();
+    assert_eq!(told(&cluster, "web"), "progressing web not_listening");
+}
+
+#[test]
 fn a_port_that_stays_closed_stops_the_update_until_a_person_accepts_it() {
     let mut cluster = updated(&[&[80]], 80);
     pass(&mut cluster, 301);

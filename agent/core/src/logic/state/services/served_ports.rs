@@ -4,7 +4,7 @@
 use crate::logic::{kinds, state::State};
 use disco_model::services::{
     service::ServiceSpec,
-    service_record::ServiceRecord,
+    service_record::{Rollout, ServiceRecord},
     task::{TaskNumber, TaskRecord, TaskReport, TaskState},
 };
 
@@ -52,8 +52,14 @@ impl State {
             || self.tasks_of(name).filter(|task| runs(task) && task.version == service.version);
         service.served_ports.as_ref()?;
         new().next()?;
-        let is_closed =
-            |port| new().all(|task| task.seen.listening.is_some() && !listens(&task.seen, port));
+        // A program may end before its node has looked at its ports, so an update waits for that look.
+        let awaits_look = service.roll != Rollout::Done && service.spec().has_own_network();
+        let is_closed = |port| {
+            new().all(|task| match &task.seen.listening {
+                Some(ports) => !ports.contains(&port),
+                None => awaits_look,
+            })
+        };
         let (port, public) = published(service.spec())
             .find(|&(port, public)| was_served(service, (port, public)) && is_closed(port))?;
         Some(format!(
