@@ -7,6 +7,7 @@
 //! before the first bootstrap.
 
 mod args;
+mod backups;
 mod cluster;
 mod commands;
 mod compat;

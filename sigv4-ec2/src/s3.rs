@@ -26,8 +26,10 @@ const STYLE: Style = Style {
 };
 /// The time limit for one attempt. It is enough to transfer 16 MiB at 30 kB a second.
 const ATTEMPT_MAX: Duration = Duration::from_secs(600);
-/// The pauses before the second, third and fourth attempts, in seconds.
-const WAITS: [u64; 3] = [1, 3, 9];
+/// The pauses between attempts, in seconds. Limits on requests count by the minute, so a throttled
+/// call goes through all of them. Other failures end it after the first `QUICK_WAITS`.
+const WAITS: [u64; 14] = [1, 3, 9, 15, 30, 30, 60, 60, 60, 60, 60, 60, 60, 60];
+const QUICK_WAITS: usize = 3;
 /// The number of objects in one page of a list. `TEXT_BYTES_MAX` limits the size of such a page,
 /// and of an error response.
 const PAGE: u32 = 200;
@@ -47,6 +49,8 @@ pub struct S3 {
 pub struct Objects {
     /// Keys and lengths.
     pub objects: Vec<(String, u64)>,
+    /// From [`S3::list_folder`]: the prefixes of deeper keys, each with a `/` at its end.
+    pub folders: Vec<String>,
     /// The token of the next page, if there is one.
     pub next: Option<String>,
 }
@@ -125,12 +129,24 @@ impl S3 {
     /// # Errors
     /// As for `put`, or the answer is not a list.
     pub fn list(&self, prefix: &str, page: Option<&str>) -> io::Result<Objects> {
+        self.list_with("", prefix, page)
+    }
+
+    /// Like [`S3::list`], but does not go into subfolders.
+    ///
+    /// # Errors
+    /// As for `list`.
+    pub fn list_folder(&self, prefix: &str, page: Option<&str>) -> io::Result<Objects> {
+        self.list_with("delimiter=%2F&", prefix, page)
+    }
+
+    fn list_with(&self, query: &str, prefix: &str, page: Option<&str>) -> io::Result<Objects> {
         const ACTION: &str = "ListObjectsV2";
         let page = page
             .map(|token| format!("continuation-token={}&", encoded(token, b"")))
             .unwrap_or_default();
         let url = format!(
-            "{}?{page}list-type=2&max-keys={PAGE}&prefix={}",
+            "{}?{page}{query}list-type=2&max-keys={PAGE}&prefix={}",
             self.url,
             encoded(prefix, b"")
         );
@@ -147,7 +163,11 @@ impl S3 {
                 .need_parsed::<bool>("IsTruncated")?
                 .then(|| list.need("NextContinuationToken"))
                 .transpose()?;
-            Ok(Objects { objects: objects.collect::<Result<_, crate::Error>>()?, next })
+            let folders = list
+                .children("CommonPrefixes")
+                .map(|folder| folder.need("Prefix"))
+                .collect::<Result<_, _>>()?;
+            Ok(Objects { folders, objects: objects.collect::<Result<_, crate::Error>>()?, next })
         };
         read().map_err(io::Error::other)
     }
@@ -163,8 +183,11 @@ impl S3 {
 
     fn call(&self, call: &Call<'_>) -> io::Result<Vec<u8>> {
         let mut waits = WAITS.into_iter();
+        let mut failures = 0;
         loop {
-            let error = match self.attempt(call) {
+            let answer = self.attempt(call);
+            let is_throttled = matches!(answer, Ok((429 | 503, _)));
+            let error = match answer {
                 Ok((200, _)) if call.range.is_some_and(|(from, _)| from > 0) => {
                     return Err(io::Error::other(format!(
                         "{} cannot send a part of an object",
@@ -186,6 +209,10 @@ impl S3 {
                 Ok((status, text)) => return Err(self.refusal(status, &text)),
                 Err(error) => io::Error::other(format!("cannot reach {}: {error}", self.url)),
             };
+            failures += usize::from(!is_throttled);
+            if failures > QUICK_WAITS {
+                return Err(error);
+            }
             std::thread::sleep(Duration::from_secs(waits.next().ok_or(error)?));
         }
     }
@@ -252,6 +279,8 @@ impl S3 {
             ["Code", "Message"].map(|name| Element::root("S3", document.as_ref()?).string(name));
         let kind = if code.as_deref() == Some("NoSuchKey") {
             ErrorKind::NotFound
+        } else if matches!(status, 401 | 403) {
+            ErrorKind::PermissionDenied
         } else {
             ErrorKind::Other
         };

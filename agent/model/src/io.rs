@@ -43,7 +43,8 @@ use super::{
     volumes::{
         backup_options::PlainBackup,
         copies::{
-            BucketAccess, CopyOrder, CopyOutcome, MoveStep, PruneError, PruneOrder, TransferOrder,
+            BucketAccess, CopyOrder, CopyOutcome, MoveStep, PruneError, PruneOrder,
+            RepositoryAccess, TransferOrder,
         },
         copy_progress::CopyProgress,
         disk::{DiskAnswer, DiskCall, DiskOrder},
@@ -429,11 +430,11 @@ pub enum Effect {
     },
     /// Delete this repository, given by its number, from its bucket; answered by `VolumeDeleted`.
     DeleteFromBucket(u64, Box<BucketAccess>),
-    /// Encrypt the cluster's own backup, and store it in this folder of a bucket; answered by
+    /// Encrypt the cluster's own backup, and store it in this folder of a place; answered by
     /// `BackupUploaded { id }`.
     UploadBackup {
         id: u64,
-        backup: Box<(BucketAccess, PlainBackup)>,
+        backup: Box<(RepositoryAccess, PlainBackup)>,
     },
     /// Provider calls; each is answered by one `ProviderResult { id }`. They are never emitted for
     /// replayed entries.

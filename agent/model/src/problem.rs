@@ -112,6 +112,9 @@ coded! {
         VolumeLacksFailover = "volume_lacks_failover" { volume: String, why: String },
         BucketKeyMissing = "bucket_key_missing" { bucket: String, why: String },
         BackupFails = "backup_fails" { bucket: String, why: String },
+        BackupToFolderFails = "backup_to_folder_fails" { folder: String, node: String, why: String },
+        /// `needs_file`: no place gets the cluster backup.
+        BackupKeysNotSaved = "backup_keys_not_saved" { volumes: String, needs_file: bool },
         CertificateFails = "certificate_fails" { name: String, why: String },
         DnsFails = "dns_fails" { name: String, why: String },
         DnsNeedsAddress = "dns_needs_address" { node: String },
@@ -256,6 +259,8 @@ impl Problem {
             | VolumeLacksFailover { volume, .. } => format!("mirror of {volume}"),
             BucketKeyMissing { bucket, .. } => format!("copies to s3://{bucket}"),
             BackupFails { .. } => "backup".into(),
+            BackupToFolderFails { folder, node, .. } => format!("backup in {folder} on {node}"),
+            BackupKeysNotSaved { .. } => "keys of backups".into(),
             CertificateFails { name, .. } => format!("certificate for {name}"),
             DnsFails { name, .. } => format!("dns of {name}"),
             DnsNeedsAddress { node } => format!("dns of node {node}"),
@@ -802,6 +807,15 @@ impl fmt::Display for Problem {
             BucketKeyMissing { bucket, why } => {
                 write!(f, "backups to s3://{bucket} need a key: {why}")
             }
+            BackupToFolderFails { folder, node, why } => {
+                write!(f, "cannot store the cluster's backup in {folder} on {node}: {why}")
+            }
+            BackupKeysNotSaved { volumes, needs_file } => write!(
+                f,
+                "only this cluster has the keys to the backups of {volumes}: `disco backup{}` \
+                 saves them under a passphrase",
+                if *needs_file { " FILE" } else { "" }
+            ),
             BackupFails { bucket, why } => {
                 write!(f, "cannot store the cluster's backup in s3://{bucket}: {why}")
             }

@@ -510,6 +510,7 @@ pub struct StatusView {
     pub notes: Vec<String>,
     /// There is a bucket for backups, and the leader has not stored all pushed images in it.
     pub bucket_lacks_images: bool,
+    pub cluster_backup: crate::volumes::backup_options::UploadState,
     /// The public ports that the end of this upgrade opens for IPv6, like `port 22/tcp of git`.
     pub finishing_opens: Vec<String>,
     pub answered_by: NodeId,

@@ -45,8 +45,11 @@ pub(super) async fn serve(
 ) -> io::Result<()> {
     let folder = runner.join(VOLUMES);
     let provided = helpers::unblock(move || device::provide(&folder, device.as_deref())).await;
-    // A folder of the node can only be copied. For other work, `path_of` refuses its name.
-    let of_node = Some(name).filter(|name| name.starts_with('/') && work == VolumeWork::Copy);
+    // A folder of the node can only be copied and filled from a copy. A deletion removes only what
+    // the runner has kept about it. For other work, `path_of` refuses its name.
+    let of_node = Some(name).filter(|name| {
+        name.starts_with('/') && matches!(work, VolumeWork::Copy | VolumeWork::Delete)
+    });
     let name = if of_node.is_some() { NODE_FOLDER } else { name };
     let path = match provided.and_then(|()| Ok(folders::path_of(runner, cluster, name, number)?)) {
         Ok(path) => path,

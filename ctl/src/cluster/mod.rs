@@ -20,6 +20,6 @@ mod node_builder;
 pub mod node_count;
 pub mod rollout;
 pub mod status_watch;
-pub mod stored_images;
+
 pub mod version;
 pub mod watcher;

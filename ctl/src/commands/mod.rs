@@ -68,10 +68,8 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Bootstrap { yes, take_over } => {
             cluster::bootstrap::run(&global, out, spawner, ConsentFlags { yes, take_over }).await
         }
-        Command::Backup(file) => cluster::backup_file::run(session()?, &file).await,
-        Command::Restore { file, yes } => {
-            cluster::restore::run(&global, out, spawner, &file, yes).await
-        }
+        Command::Backup(file) => cluster::backup_file::run(session()?, file.as_deref()).await,
+        Command::Restore(wish) => cluster::restore::run(&global, out, spawner, &wish).await,
         Command::Destroy { yes } => {
             match &projects::destroy_projects::of(&Context::new(&global)?)[..] {
                 [] => cluster::destroy::run(&global, out, spawner, yes).await,

@@ -180,6 +180,19 @@ impl Machine {
         &self.session.machine
     }
 
+    /// Runs a script as root, with `path` in `$path`. Returns up to `bytes_max` of its output.
+    pub async fn with_path(
+        &self,
+        path: &str,
+        script: &str,
+        bytes_max: usize,
+    ) -> Result<String, SshError> {
+        let mut machine = self.clone();
+        machine.session.output_bytes_max = bytes_max;
+        let script = format!("path='{}'; {script}", path.replace('\'', r"'\''"));
+        machine.as_root(&format!("use {path}"), &script, Vec::new(), OWN_SETUP_MAX).await
+    }
+
     /// Finds out what is already installed on the machine.
     pub async fn look(&self) -> Result<ExistingInstall, SshError> {
         let output = self

@@ -26,7 +26,7 @@ use crate::{
         programs::Program,
         setup,
     },
-    install::socket_forward,
+    install::{socket_forward, target::SshTarget},
     project::{
         intent::{Finding, PlannedSteps, PreflightReport},
         options::Options,
@@ -73,6 +73,8 @@ pub struct Project {
     pub skips_steps: bool,
     /// Set by `disco restore`, until the cluster has the backup.
     pub backup: Option<ClusterBackup>,
+    /// What `disco restore` has found beside `backup`.
+    pub places: restore::RestorePlaces,
     /// What takes the place of `backup` once the cluster has it.
     pub restored: Option<restore::RestoreSource>,
     /// What client.js is going to ask for, as far as a rehearsal has shown it. Only set if
@@ -262,6 +264,21 @@ pub trait ProviderBackend: Sync {
         Ok(None)
     }
 
+    /// The user's credentials at AWS, before there is a cluster.
+    fn aws_client(&self, _: &Context, _: &Options) -> Result<Option<sigv4_ec2::Client>, Failure> {
+        Ok(None)
+    }
+
+    /// The logins of the machines that exist before a bootstrap.
+    fn servers(
+        &self,
+        _: &Context,
+        _: &Options,
+        _: &PlannedSteps,
+    ) -> Result<Vec<SshTarget>, Failure> {
+        Ok(Vec::new())
+    }
+
     /// Prepares the buckets of `to: "s3"` for a restore. Returns the user's credentials for the old
     /// ones.
     fn adopt_buckets(
@@ -390,6 +407,7 @@ impl Project {
             consent: ConsentFlags::default(),
             skips_steps: false,
             backup: None,
+            places: Default::default(),
             restored: None,
             intent: PlannedSteps::default(),
             sites,

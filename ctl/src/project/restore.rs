@@ -2,18 +2,33 @@
 //! before more nodes join.
 
 use crate::{
-    cluster::stored_images::StoredImages,
-    folder::{modules, upload::PackedFiles},
+    backups::{images::StoredImages, storage::Storage},
+    folder::{files::replace_file, modules, upload::PackedFiles},
     project::{Project, options::Options},
     terminal::{message::Failure, text::plain},
 };
 use disco_core::logic::state::{ClusterBackup, State};
-use disco_model::base::codec;
+use disco_model::{
+    base::codec,
+    projects::secret::{SecretName, SecretValue},
+};
+use proto::v1::{self, project_write::Change};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The step's name in the journal. The step begins before the first machine is made, and is done
 /// when the cluster has the backup.
 const STEP: &str = "restore";
+
+#[derive(Default)]
+pub struct RestorePlaces {
+    /// Those that this machine can read.
+    pub open: Vec<Arc<Storage>>,
+    /// The keys that replace those which a bucket refuses.
+    pub new_keys: Vec<(SecretName, SecretValue)>,
+    /// A name in `.disco/`, and the encrypted backup. A repeated restore goes on with that file,
+    /// although the place may have a newer one by then.
+    pub chosen: Option<(String, Vec<u8>)>,
+}
 
 pub struct RestoreSource {
     /// The backup's state, as the cluster has got it.
@@ -101,18 +116,20 @@ impl Project {
         if self.client()?.is_none() {
             self.kind()?.ssh_install(self).await?;
         }
-        let folder = backup.folder().filter(|_| backup.state.pushed_images().next().is_some());
+        let own_bucket = backup.own_buckets().next().cloned();
         let aws = self.kind()?.adopt_buckets(self, &mut backup)?;
-        let images = folder
-            .map(|folder| StoredImages::open(&folder, &backup, aws))
-            .transpose()
-            .unwrap_or_else(|error| {
-                self.progress.line(format!(
-                    "warning: cannot read the images in the bucket: {}",
-                    plain(&error.to_string())
-                ));
-                None
-            });
+        let mut open = self.places.open.clone();
+        // Without a rehearsal of client.js, the credentials are known only now.
+        if let (Some(bucket), Some(aws), []) = (own_bucket, aws, &open[..]) {
+            open.extend(Storage::at_aws(&bucket, &aws).map(Arc::new));
+        }
+        let images = (!open.is_empty()).then(|| StoredImages::new(open, &backup));
+        if !self.is_restored()
+            && let Some((name, file)) = &self.places.chosen
+        {
+            replace_file(&self.context.file(name), file, 0o600)
+                .map_err(|e| Failure::error("cannot keep the backup in .disco").caused_by(&e))?;
+        }
         self.adopt_files(&mut backup, images.as_ref());
         let sent = self.cluster_client()?.restore(&codec::encode(&backup), nodes).await;
         self.end(
@@ -120,6 +137,11 @@ impl Project {
             sent.map_err(|e| e.failure("the cluster does not accept the backup")),
             |()| String::new(),
         )?;
+        for (SecretName { project, name }, key) in std::mem::take(&mut self.places.new_keys) {
+            let set = Change::SecretSet(v1::SecretSet { name, value: key.as_bytes().into() });
+            let written = self.cluster_client()?.change(&project, set).await;
+            written.map_err(|e| e.failure("the cluster does not take the bucket's new key"))?;
+        }
         (self.backup, self.restored) =
             (None, Some(RestoreSource { state: backup.state, images: images.map(Arc::new) }));
         self.progress.line("the cluster has the services, keys and secrets of the backup");

@@ -78,6 +78,9 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
                     Some(copies) if copies.of_other_data => {
                         "its data was replaced after this backup".into()
                     }
+                    Some(copies) if copies.unverified_ms > 0 => {
+                        "this backup is not verified".into()
+                    }
                     Some(copies) if is_on_own_disk(volume, copies) => {
                         "this backup does not survive the volume's disk".into()
                     }
@@ -177,6 +180,10 @@ pub struct ListedCopy<'a> {
 }
 
 impl ListedCopy<'_> {
+    pub fn is_unverified(&self) -> bool {
+        (1..=self.at_ms).contains(&self.place.unverified_ms)
+    }
+
     /// `the copy 4f1c09aa of 2026-12-21 03:12:40.518`
     pub fn describe(&self) -> String {
         let time = local_time::written(self.at_ms, local_time::zone(self.at_ms));
@@ -275,9 +282,15 @@ pub fn copies(volume: &v1::Volume) -> Vec<ListedCopy<'_>> {
 /// selects exactly that copy.
 pub fn copies_table(volume: &v1::Volume, status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     let mut table = Table::new(&["TIME", "AGE", "ON", "SNAPSHOT"]);
-    for ListedCopy { at_ms, snapshot, place } in copies(volume) {
-        let snapshot =
-            format!("{}{}", short(snapshot), if place.damaged { " (may be damaged)" } else { "" });
+    for copy @ ListedCopy { at_ms, snapshot, place } in copies(volume) {
+        let doubt = if place.damaged {
+            " (may be damaged)"
+        } else if copy.is_unverified() {
+            " (not verified)"
+        } else {
+            ""
+        };
+        let snapshot = format!("{}{doubt}", short(snapshot));
         table.row(&[
             &local_time::written(at_ms, local_time::zone(at_ms)),
             &age(now_ms, at_ms),
@@ -293,6 +306,7 @@ pub fn keeper_of(copies: &v1::VolumeCopies, status: &v1::Status) -> String {
     let node = name_of(&copies.node, &status.nodes);
     // The path ends with the cluster's id and the repository's number.
     match copies.folder.rsplitn(3, '/').nth(2) {
+        Some(folder) if copies.node.is_empty() => folder.into(),
         Some(folder) => format!("{node}:{folder}"),
         None if copies.node.is_empty() => "S3".into(),
         None => node.into(),

@@ -80,8 +80,11 @@ impl HostOps for Stand {
     }
 }
 
-async fn play(context: &Context, stand: &Stand) -> Result<Options, Failure> {
-    let failed = |e: ScriptError| Failure::negative("cannot plan").caused_by(&e);
+fn failed(error: ScriptError) -> Failure {
+    Failure::negative("cannot plan").caused_by(&error)
+}
+
+async fn init(context: &Context, stand: &Stand) -> Result<(ScriptHost, Options), Failure> {
     let options = ScriptOptions {
         rehearsal: true,
         ..ScriptOptions::new(Modules::Folder(context.folder.clone()))
@@ -92,6 +95,11 @@ async fn play(context: &Context, stand: &Stand) -> Result<Options, Failure> {
     let options = Options::read(&value).ok_or_else(|| {
         Failure::negative("cannot plan").because("init() of client.js returned no cluster")
     })?;
+    Ok((host, options))
+}
+
+async fn play(context: &Context, stand: &Stand) -> Result<Options, Failure> {
+    let (mut host, options) = init(context, stand).await?;
     options.setup(context)?;
     host.call("bootstrap", vec![Arg::Handle], stand).await.map_err(failed)?;
     Ok(options)
@@ -121,6 +129,14 @@ pub async fn rehearse(
 ) -> Result<(Options, PlannedSteps), Failure> {
     let stand = Stand { asked: RefCell::default(), out };
     Ok((play(context, &stand).await?, stand.asked.into_inner()))
+}
+
+/// Like [`rehearse`], but only `init()` must succeed.
+pub async fn machines(context: &Context) -> Result<(Options, PlannedSteps), Failure> {
+    let stand = Stand { asked: RefCell::default(), out: None };
+    let (mut host, options) = init(context, &stand).await?;
+    proto::with_timeout(SILENT_MAX, host.call("bootstrap", vec![Arg::Handle], &stand)).await;
+    Ok((options, stand.asked.into_inner()))
 }
 
 /// The steps that client.js asks for until it ends, fails or takes too long. Prints nothing: the

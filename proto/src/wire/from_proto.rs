@@ -119,6 +119,9 @@ pub fn write(
         Wire::VolumeRename(v1::VolumeRename { name, to, replace }) => {
             volume(VolumeChange::Rename { name, to, replace })
         }
+        Wire::VolumePasswordSaved(v1::VolumeAccept { name }) => {
+            volume(VolumeChange::PasswordSaved(name))
+        }
         Wire::VolumeAccept(v1::VolumeAccept { name }) => volume(VolumeChange::Accept(name)),
         Wire::VolumeDelete(v1::VolumeDelete { number }) => {
             volume(VolumeChange::Delete { number, early: true })

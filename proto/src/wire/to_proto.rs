@@ -244,6 +244,7 @@ pub fn status(view: StatusView) -> v1::Status {
         problem_codes: view.problems.iter().map(|problem| problem.coded().into()).collect(),
         notes: view.notes,
         bucket_lacks_images: view.bucket_lacks_images,
+        cluster_backup: view.cluster_backup.as_str().into(),
         answered_by: view.answered_by.to_string(),
         voters: voters.into_iter().map(|member| member.0).collect(),
         learners: view.learners.into_iter().map(|member| member.0).collect(),
@@ -352,8 +353,8 @@ fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::Vo
         .folder(cluster, repository)
         .map(|folder| format!("s3:{}/{}", folder.endpoint, folder.path))
         .unwrap_or_default();
-    let folder =
-        copies.path(cluster).map(|path| format!("{path}/{repository}")).unwrap_or_default();
+    let folder = copies.path_on_node(cluster, repository).unwrap_or_default();
+    let unverified_ms = copies.unverified_ms.map_or(0, |(first_ms, _)| first_ms);
     let moving = copies.moves_to.is_some();
     let earlier = copies
         .earlier
@@ -395,6 +396,7 @@ fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::Vo
         paused_ms: facts.map(|facts| facts.paused_ms),
         cloned: facts.is_some_and(|facts| facts.is_cloned),
         of_other_data: former.is_some(),
+        unverified_ms,
     }
 }
 

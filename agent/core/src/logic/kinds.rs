@@ -133,3 +133,6 @@ pub(crate) const CONDITIONS: u32 = 10;
 pub(crate) const POSTPONED_MIRRORS: u32 = 10;
 /// The mirrors of earlier kinds are compared once, because a power cut may have left zeros in them.
 pub(crate) const COMPARED_MIRRORS: u32 = 10;
+/// The cluster's place of backups is the default of its projects, and folders get the cluster
+/// backup too. A copy in a bucket is read back less often, and counts even if that fails.
+pub(crate) const PLACES: u32 = 10;

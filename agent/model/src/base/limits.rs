@@ -363,6 +363,8 @@ pub const REPOSITORIES_PER_VOLUME_MAX: usize = 12;
 pub const COPY_UNASKED_BYTES_MAX: u64 = 10 << 30;
 /// All stored data of a repository is read back within this time, a share after each copy.
 pub const COPIES_READ_WITHIN_MS: u64 = 7 * 24 * 3_600_000;
+/// The same for a bucket, whose downloads may cost money: half of it in the longest month.
+pub const BUCKET_READ_WITHIN_MS: u64 = 62 * 24 * 3_600_000;
 /// A copy is deleted at this age. `keep` in cluster.js overrides this duration, and must lie
 /// between the two limits below.
 pub const COPIES_KEPT_MS: u64 = 60 * 24 * 3_600_000;

@@ -37,7 +37,9 @@ coded! {
         SourceChanged = "source_changed" { image: String },
         KeyAdded = "key_added" { key: String, value: String },
         KeyChanged = "key_changed" { key: String, from: String, to: String },
-        CopiesChanged = "copies_changed" { bucket: Option<String>, endpoint: Option<String>, folder: Option<String>, rate: u64, kept_ms: u64 },
+        CopiesChanged = "copies_changed" { bucket: Option<String>, endpoint: Option<String>, folder: Option<String>, rate: u64, kept_ms: u64, verify_ms: Option<u64> },
+        /// Where the backups of projects without a place of their own go. `None`: to another node.
+        DefaultPlaceChanged = "default_place_changed" { projects: Vec<String>, place: Option<String> },
         VolumeCopiesChanged = "volume_copies_changed" { volume: String, options: String },
         /// The service has data in `volume`, and would begin on `new`: a volume that does not exist
         /// yet, or a path of its node.
@@ -103,6 +105,7 @@ impl PlannedChange {
             SourceChanged { image } => format!("image {image}"),
             KeyAdded { key, .. } | KeyChanged { key, .. } => format!("key {key}"),
             CopiesChanged { .. } => "backups of volumes".into(),
+            DefaultPlaceChanged { projects, .. } => format!("backups of {}", projects.join(", ")),
             VolumeCopiesChanged { volume, .. }
             | VolumeLeft { volume, .. }
             | VolumeShared { volume, .. }
@@ -174,7 +177,13 @@ impl PlannedChange {
             FilesHeld { files, .. } => format!("held back, because they would replace {files}"),
             SourceChanged { .. } => "its source has changed".into(),
             KeyChanged { from, to, .. } => format!("{from} -> {to}"),
-            CopiesChanged { bucket, endpoint, folder, rate, kept_ms } => {
+            DefaultPlaceChanged { place: Some(place), .. } => {
+                format!("to the cluster's place {place}; earlier backups stay where they are")
+            }
+            DefaultPlaceChanged { place: None, .. } => {
+                "NO longer to the cluster's place, but to another node if there is one".into()
+            }
+            CopiesChanged { bucket, endpoint, folder, rate, kept_ms, verify_ms } => {
                 let on_node = folder.as_ref().map_or("another node".into(), |folder| {
                     format!("{folder} on each volume's own node")
                 });
@@ -182,7 +191,13 @@ impl PlannedChange {
                     .as_ref()
                     .zip(endpoint.as_ref())
                     .map_or(on_node, |(path, at)| format!("s3://{path} at {at}"));
-                format!("to {to}, at most {} a second, kept for {}", size(*rate), rough(*kept_ms))
+                let verified = verify_ms
+                    .map_or(String::new(), |ms| format!(", verified within {}", rough(ms)));
+                format!(
+                    "to {to}, at most {} a second, kept for {}{verified}",
+                    size(*rate),
+                    rough(*kept_ms)
+                )
             }
             VolumeLeft { service, new, .. } if new.starts_with('/') => format!(
                 "{service} LEAVES this data behind, and begins on the bind mount {new}; `disco \

@@ -162,6 +162,12 @@ pub struct ScriptRecord {
     /// out. `None`: all (kind 10).
     #[n(20)]
     pub return_scope: Option<PriorServices>,
+    /// Set once the cluster's place of backups is the default of this project (kind 10).
+    #[n(21)]
+    pub takes_default_place: Option<bool>,
+    /// Whether an administrator has named the place in `backups`. `None`: before kind 10.
+    #[n(22)]
+    pub is_place_of_admin: Option<bool>,
 }
 
 impl ScriptRecord {
@@ -282,6 +288,11 @@ impl Declaration {
         let mut volumes = self.backups.iter().flat_map(|backups| backups.volumes.values());
         let has_mirrors = volumes.any(|how| how.mirrors.is_some());
         let of_storage = (has_mirrors || self.backups_folder().is_some()).then_some(9);
+        let of_places = self
+            .backups
+            .iter()
+            .filter(|backups| backups.verify_ms.is_some() || backups.stays_on_nodes.is_some())
+            .map(|_| 10);
         let of_rest =
             [self.builds.as_ref().map(|_| 8), self.untouched.as_ref().map(|_| 9), of_storage]
                 .into_iter()
@@ -291,6 +302,7 @@ impl Declaration {
             .map(ServiceSpec::kind)
             .chain(of_volumes)
             .chain(of_rest)
+            .chain(of_places)
             .chain(self.generated_secrets.as_ref().map(|_| 9))
             .fold(of_settings, u32::max)
     }

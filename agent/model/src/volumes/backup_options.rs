@@ -12,14 +12,17 @@ use crate::{
         },
         units::{duration, size},
     },
-    projects::secret::{SecretValue, is_secret_name},
+    projects::{
+        project::ProjectName,
+        secret::{SecretName, SecretValue, is_secret_name},
+    },
     services::container::Image,
 };
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// The file name of the cluster's own backup, within the cluster's folder in the bucket.
+/// The file name of the cluster's own backup, within the cluster's folder in a place.
 pub const FILE: &str = "cluster.age";
 pub const DAY_MS: u64 = 24 * 3_600_000;
 /// How long a bucket that `disco` has made keeps what was deleted or replaced.
@@ -27,6 +30,7 @@ pub const OLD_VERSIONS_DAYS: u32 = 30;
 /// The texts in a `Bucket`, and a folder's path, must be short, because the record of each
 /// repository there repeats them.
 const BUCKET_TEXT_BYTES_MAX: usize = 128;
+const VERIFY_DAYS_MAX: u64 = 3650;
 
 /// The options of `cluster.backups()` and `cluster.volume()`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -54,6 +58,64 @@ pub struct BackupOptions {
     /// The copies go into this folder of each volume's own node (kind 9).
     #[n(13)]
     pub folder: Option<String>,
+    /// The time within which a whole repository is read back (kind 10, as is the next field).
+    #[n(14)]
+    pub verify_ms: Option<u64>,
+    /// Set by `to: "node"`: the project does not take the cluster's place.
+    #[n(15)]
+    pub stays_on_nodes: Option<bool>,
+}
+
+/// Where backups outlive their cluster. Each cluster has a folder there, named by its id.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BackupPlace {
+    Bucket(Bucket),
+    /// A path on the nodes.
+    Folder(String),
+}
+
+impl BackupPlace {
+    /// Whether both are the same place, whichever keys they use.
+    pub fn has_address_of(&self, other: &BackupPlace) -> bool {
+        match (self, other) {
+            (Self::Bucket(one), Self::Bucket(other)) => {
+                one.path == other.path && one.endpoint == other.endpoint
+            }
+            _ => self == other,
+        }
+    }
+}
+
+impl fmt::Display for BackupPlace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Bucket(bucket) => write!(f, "s3://{}", bucket.path),
+            Self::Folder(path) => f.write_str(path),
+        }
+    }
+}
+
+/// How far the leader has come with storing the cluster's own backup in its places.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum UploadState {
+    #[default]
+    NoPlace,
+    NoPassphrase,
+    Pending,
+    Failed,
+    Stored,
+}
+
+impl UploadState {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::NoPlace => "no_place",
+            Self::NoPassphrase => "no_passphrase",
+            Self::Pending => "pending",
+            Self::Failed => "failed",
+            Self::Stored => "stored",
+        }
+    }
 }
 
 /// How one volume is copied.
@@ -127,6 +189,10 @@ pub struct Bucket {
     /// [`Bucket::uses_role`].
     #[n(3)]
     pub key: String,
+    /// The project that has this secret, if it is not that of the backups. No script can set this
+    /// (kind 10).
+    #[n(4)]
+    pub key_owner: Option<ProjectName>,
 }
 
 /// The cluster's own backup, which a driver still has to encrypt.
@@ -160,6 +226,11 @@ impl BackupOptions {
             backup.every_ms.is_some_and(|every| every < crate::base::limits::COPY_OFTEN_MS)
         };
         self.volumes.iter().any(|(name, backup)| name.starts_with('/') || is_often(backup))
+    }
+
+    pub fn place(&self) -> Option<BackupPlace> {
+        let bucket = self.bucket.clone().map(BackupPlace::Bucket);
+        bucket.or_else(|| self.folder.clone().map(BackupPlace::Folder))
     }
 
     /// The bucket, if it is that of `to: "s3"`.
@@ -208,6 +279,9 @@ impl BackupOptions {
         if !(COPIES_KEPT_MS_MIN..=COPIES_KEPT_MS_MAX).contains(&self.kept_ms()) {
             return Err(BackupsError::Keep);
         }
+        if self.verify_ms.is_some_and(|ms| !(DAY_MS..=VERIFY_DAYS_MAX * DAY_MS).contains(&ms)) {
+            return Err(BackupsError::Verify);
+        }
         for backup in self.volumes.values() {
             if backup.restore_after_ms.is_some_and(|after| after < RESTORE_AFTER_MS_MIN) {
                 return Err(BackupsError::RestoreAfter);
@@ -245,13 +319,21 @@ impl Bucket {
         self.key.is_empty()
     }
 
+    /// The secret with which backups of this project get there.
+    pub fn secret(&self, project: &ProjectName) -> SecretName {
+        SecretName::new(self.key_owner.as_ref().unwrap_or(project).clone(), &self.key)
+    }
+
     /// The folder of one cluster in this bucket. Several clusters may share a bucket.
     pub fn folder_of(&self, cluster: ClusterId) -> Bucket {
         Bucket { path: format!("{}/{cluster}", self.path), ..self.clone() }
     }
 
     /// Allows only characters that need no escaping in a URL.
-    fn check(&self) -> Result<(), BackupsError> {
+    ///
+    /// # Errors
+    /// Which part is wrong.
+    pub fn check(&self) -> Result<(), BackupsError> {
         let is_plain = |text: &str, signs: &str| {
             (1..=BUCKET_TEXT_BYTES_MAX).contains(&text.len())
                 && text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
@@ -271,7 +353,7 @@ impl Bucket {
         if !host.is_some_and(|host| is_plain(host, "-_.:[]")) {
             return Err(BackupsError::BucketEndpoint);
         }
-        if self.uses_role() || is_secret_name(&self.key) {
+        if self.key_owner.is_none() && (self.uses_role() || is_secret_name(&self.key)) {
             Ok(())
         } else {
             Err(BackupsError::BucketKey)
@@ -317,6 +399,7 @@ pub enum BackupsError {
     MirrorsWithOnLoss(String),
     Rate,
     Keep,
+    Verify,
     RestoreAfter,
     Every,
     Pause,
@@ -366,6 +449,7 @@ impl fmt::Display for BackupsError {
                 COPIES_KEPT_MS_MIN / DAY_MS,
                 COPIES_KEPT_MS_MAX / DAY_MS
             ),
+            Self::Verify => write!(f, "`verify` must be from \"1d\" to \"{VERIFY_DAYS_MAX}d\""),
             Self::RestoreAfter => {
                 write!(f, "`on_loss.restore` must be at least {}", duration(RESTORE_AFTER_MS_MIN))
             }

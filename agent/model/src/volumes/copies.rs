@@ -1,7 +1,7 @@
 //! Copies of volumes. On a node or in a bucket, the copies of one volume are stored in a folder
 //! that is a `restic` repository.
 
-use super::backup_options::{Bucket, VolumeBackupOptions};
+use super::backup_options::{BackupPlace, Bucket, VolumeBackupOptions};
 pub use super::copy_record::{CopyFacts, CopyRecord, EarlierCopy, restore_command};
 use crate::{
     base::ids::{ClusterId, NodeId},
@@ -107,6 +107,16 @@ pub struct Repository {
     /// one has neither a name nor a volume until it takes this one's place.
     #[n(27)]
     pub moves_to: Option<u64>,
+    /// The times of the first and the last copy that could not be read back. Later copies may share
+    /// their data, so none from the first on is verified (kind 10, as are the next fields).
+    #[n(28)]
+    pub unverified_ms: Option<(u64, u64)>,
+    /// Where `disco restore` has found it, relative to its place.
+    #[n(29)]
+    pub found_at: Option<String>,
+    /// Set if a person has said that the password is kept outside of the cluster.
+    #[n(30)]
+    pub is_password_saved: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -168,6 +178,9 @@ pub enum RepositoryLocation {
     /// A folder of this node that cluster.js has named (kind 9).
     #[n(2)]
     Folder(#[n(0)] NodeId, #[n(1)] String),
+    /// The folder of an earlier cluster, which is read on whichever node has it (kind 10).
+    #[n(3)]
+    Mounted(#[n(0)] String),
 }
 
 impl Repository {
@@ -198,6 +211,9 @@ impl Repository {
             pruning: None,
             waited_ms: None,
             moves_to: None,
+            unverified_ms: None,
+            found_at: None,
+            is_password_saved: None,
         }
     }
 
@@ -216,12 +232,43 @@ impl Repository {
         self.earlier.iter().copied().chain(self.newest.as_ref().and_then(EarlierCopy::of))
     }
 
-    /// The node that has the repository; `None`: it is in a bucket.
+    /// The node that has the repository; `None`: it depends on no particular node.
     pub fn node(&self) -> Option<NodeId> {
         match self.keeper {
             RepositoryLocation::Node(node) | RepositoryLocation::Folder(node, _) => Some(node),
-            RepositoryLocation::Bucket(_) => None,
+            RepositoryLocation::Bucket(_) | RepositoryLocation::Mounted(_) => None,
         }
+    }
+
+    /// `None`: it is in a node's data folder, and ends with the cluster.
+    pub fn place(&self) -> Option<BackupPlace> {
+        match &self.keeper {
+            RepositoryLocation::Node(_) => None,
+            RepositoryLocation::Bucket(bucket) => Some(BackupPlace::Bucket((**bucket).clone())),
+            RepositoryLocation::Folder(_, path) | RepositoryLocation::Mounted(path) => {
+                Some(BackupPlace::Folder(path.clone()))
+            }
+        }
+    }
+
+    /// Its path, relative to its place.
+    pub fn path_in_place(&self, cluster: ClusterId, number: u64) -> String {
+        let cluster = self.origin.unwrap_or(cluster);
+        match &self.found_at {
+            Some(path) => path.clone(),
+            None if self.is_in_bucket() => format!("{cluster}/{}.{number}", self.name),
+            None => format!("{cluster}/{number}"),
+        }
+    }
+
+    /// Its whole path, if its place is a folder.
+    pub fn path_on_node(&self, cluster: ClusterId, number: u64) -> Option<String> {
+        let BackupPlace::Folder(place) = self.place()? else { return None };
+        Some(format!("{place}/{}", self.path_in_place(cluster, number)))
+    }
+
+    pub fn is_in_bucket(&self) -> bool {
+        matches!(self.keeper, RepositoryLocation::Bucket(_))
     }
 
     pub fn is_in_folder(&self) -> bool {
@@ -239,8 +286,8 @@ impl Repository {
     /// is on a node.
     pub fn folder(&self, cluster: ClusterId, number: u64) -> Option<Bucket> {
         let RepositoryLocation::Bucket(bucket) = &self.keeper else { return None };
-        let folder = bucket.folder_of(self.origin.unwrap_or(cluster));
-        Some(Bucket { path: format!("{}/{}.{number}", folder.path, self.name), ..folder })
+        let path = format!("{}/{}", bucket.path, self.path_in_place(cluster, number));
+        Some(Bucket { path, ..(**bucket).clone() })
     }
 
     /// Returns the snapshot id of the copy that was made at `at_ms`, or by default of the newest
@@ -352,6 +399,8 @@ pub enum RepositoryAccess {
     /// A node and its address, and [`Repository::path`].
     Node((NodeId, String), Option<String>),
     Bucket(BucketAccess),
+    /// The nodes that may have [`Repository::path_on_node`].
+    Mounted(Vec<(NodeId, String)>, String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -421,6 +470,8 @@ pub struct CopyOrder {
     pub reports_damage: bool,
     /// If the snapshot is damaged, fill the volume with the files that are readable.
     pub may_lack_files: bool,
+    /// A stored copy counts even if it cannot be read back: see [`CopyFacts::is_unverified`].
+    pub may_stay_unverified: bool,
     /// The volume has no copy yet in any repository.
     pub is_first: bool,
     /// The volume's size limit in bytes.

@@ -58,6 +58,9 @@ pub struct CopyFacts {
     /// `Repository::read_until_ms`.
     #[n(4)]
     pub read_until_ms: Option<u64>,
+    /// Set if the copy is stored, but its bucket did not give it back (kind 10).
+    #[n(5)]
+    pub is_unverified: Option<bool>,
 }
 
 /// A compact record of a copy. It must be small, because the state lists many copies.

@@ -6,7 +6,10 @@
 //! (`LIST`), so it has the same version as the script. This ensures that `disco plan`, a new leader
 //! and a rollback all get exactly the files that belong to that version.
 
-use super::local_volumes::{LocalVolumes, VolumeRoots, below};
+use super::{
+    backup_options::BackupOptions,
+    local_volumes::{LocalVolumes, VolumeRoots, below},
+};
 use crate::{
     base::{digest::Digest, limits::NAME_BYTES_MAX},
     projects::project::ProjectName,
@@ -160,6 +163,19 @@ impl FileList {
             .chain(on_node)
             .chain(hidden)
             .collect()
+    }
+
+    /// Gives the options of `cluster.volume("./data")` to the bind mount or the volume that stands
+    /// for this path.
+    pub fn resolve_options(&self, options: &mut BackupOptions) {
+        for (name, how) in core::mem::take(&mut options.volumes) {
+            let name = match self.on_node.get(&name) {
+                Some(there) => there.clone(),
+                None if name.starts_with("./") => volume_name(&name),
+                None => name,
+            };
+            options.volumes.insert(name, how);
+        }
     }
 
     /// Lets the container mount the paths of `on_node` themselves.

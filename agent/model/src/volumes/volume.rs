@@ -482,6 +482,9 @@ pub enum VolumeChange {
         #[n(1)]
         node: NodeId,
     },
+    /// A person keeps the password of this volume's copies outside of the cluster.
+    #[n(55)]
+    PasswordSaved(#[n(0)] String),
 }
 
 impl VolumeChange {
@@ -489,6 +492,12 @@ impl VolumeChange {
     pub(crate) fn kind(&self) -> u32 {
         use self::VolumeChange::*;
         match self {
+            PasswordSaved(_) => 10,
+            Copied { copy, .. }
+                if copy.facts.is_some_and(|facts| facts.is_unverified.is_some()) =>
+            {
+                10
+            }
             Pruned { .. } | Waited(_) | MoveCopies { .. } | CopiesMoved { .. } => 9,
             Mirror { change, .. } => change.kind(),
             MoveMirror { .. } | Promote { .. } => 9,
@@ -523,7 +532,9 @@ impl VolumeChange {
             | Copy { .. }
             | FromCopy { .. }
             | Move { .. } => CommandTopic::Cluster,
-            Rename { .. } | Accept(_) | MoveCopies { .. } => CommandTopic::Cluster,
+            PasswordSaved(_) | Rename { .. } | Accept(_) | MoveCopies { .. } => {
+                CommandTopic::Cluster
+            }
             MoveMirror { .. } | Promote { .. } => CommandTopic::Cluster,
             // The leader proposes these changes when a node reports the result of its work.
             Forget(_)

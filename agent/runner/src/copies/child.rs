@@ -7,7 +7,7 @@
 
 use super::{
     files::{FOLDER, RemoteRepository},
-    fill::fill,
+    fill::{fill, fill_bind_mount},
     message::{ChildOrder, FromChild},
     node_folder::NodeFolder,
 };
@@ -112,8 +112,8 @@ fn carry_out(
         owners::enter_to_read(path).map_err(cannot("get access to the files of containers"))?;
     }
     let (path, hidden) = &match (&order.fill_from, of_node) {
-        (Some(_), Some(_)) => {
-            return Err("a backup never replaces a bind mount: restore it with `--as NAME`".into());
+        (Some(snapshot), Some(folder)) => {
+            return fill_bind_mount(&folder, snapshot, path, files, &secret);
         }
         (Some(snapshot), None) => return fill(order, snapshot, path, files, &secret),
         (None, Some(folder)) => folder.enter()?,
@@ -173,19 +173,30 @@ fn carry_out(
         order.is_to_prove.then_some(&*copied.snapshot),
         share.as_ref(),
     );
-    read.map_err(|error| format!("the backup cannot be read back: {}", files.failed(&error)))?;
+    let is_read = match read {
+        Ok(_) => true,
+        // A bucket may take uploads while it refuses downloads, as above a daily cap.
+        Err(error @ disco_copies::Error::Place { .. }) if order.may_stay_unverified => {
+            log::warn!("the backup of {} is not verified: {}", order.name, files.failed(&error));
+            false
+        }
+        Err(error) => {
+            return Err(format!("the backup cannot be read back: {}", files.failed(&error)).into());
+        }
+    };
     let paused_ms = copied.paused.as_millis() as u64;
     let since = paused_at.unwrap_or_default().as_millis() as u64;
     Ok(CopyOutcome::Copied(CopyRecord {
         snapshot: copied.snapshot,
         at_ms: order.at_ms + since,
         bytes: copied.bytes,
-        is_proved: order.is_to_prove,
+        is_proved: order.is_to_prove && is_read,
         facts: Some(CopyFacts {
             files: copied.files,
             paused_ms,
             is_cloned: copied.is_cloned,
-            is_share_read: share.is_some(),
+            is_share_read: share.is_some() && is_read,
+            is_unverified: (!is_read).then_some(true),
             read_until_ms: None,
         }),
     }))

@@ -7,6 +7,7 @@
 use super::{
     files::{FOLDER, RemoteRepository},
     message::ChildOrder,
+    node_folder::NodeFolder,
 };
 use crate::{
     error::{RunnerError, cannot},
@@ -25,17 +26,21 @@ use disco_model::{
 use disco_os::{
     folder, free_space,
     process::sync_folder_of,
-    user_namespace::{IdMap, IdRanges, is_rootless},
+    user_namespace::{IdMap, IdRanges, Owner, is_rootless},
 };
 use std::{
     fs::{self, DirBuilder, File},
     io::{self, BufRead, BufReader, ErrorKind, Write},
-    os::unix::fs::DirBuilderExt,
+    os::unix::fs::{DirBuilderExt, MetadataExt, chown},
     path::{Path, PathBuf},
 };
 
 /// A message names at most this many of the files that a restore has left out.
 const LOST_NAMES_MAX: usize = 8;
+/// The work folder of a bind mount. It is inside, because the bind mount may be a disk of its own.
+const WORK_INSIDE: &str = ".disco-restore";
+/// What a new disk or a new checkout has in a folder without data.
+const NOT_DATA: [&str; 5] = [WORK_INSIDE, "lost+found", ".gitkeep", ".gitignore", ".keep"];
 
 /// The caller holds the volume's lock.
 pub(super) fn fill(
@@ -75,6 +80,72 @@ pub(super) fn fill(
         salvaged(&lost)
             .map_err(|source| RunnerError::Failed { what: lost.display().to_string(), source })
     })
+}
+
+/// Fills a folder of the node, if that has no data. `path` stands for it among the volumes.
+pub(super) fn fill_bind_mount(
+    target: &NodeFolder,
+    snapshot: &str,
+    path: &Path,
+    files: &mut RemoteRepository,
+    secret: &RepositorySecret,
+) -> Result<CopyOutcome, RunnerError> {
+    // The leader repeats its order if it did not get the answer.
+    let finished = beside(path, "new");
+    if finished.exists() {
+        return Ok(CopyOutcome::Filled);
+    }
+    let shown = target.path.display();
+    if is_rootless() {
+        let id = whole_id(files, snapshot)?;
+        let map = match disco_copies::snapshot_owner(files, secret, (&id, FOLDER)) {
+            // Its containers run with the id of the node's user, who must own the files again.
+            Ok(SnapshotOwner::OfContainer(uid)) if uid == Owner::current().uid => IdMap::KeepId,
+            _ => ids_in(files, secret, snapshot)?,
+        };
+        owners::enter_to_fill(path, map).map_err(unwritten)?;
+    }
+    fs::create_dir_all(&target.path).map_err(cannot(format!("make the folder {shown}")))?;
+    let (top, _) = target.enter()?;
+    let work = Work { folder: top.join(WORK_INSIDE), size: None, lost: None, is_move: false };
+    // Someone who may write to the folder could have prepared a link that leads elsewhere.
+    if fs::symlink_metadata(&work.folder)
+        .is_ok_and(|about| !about.is_dir() || about.uid() != Owner::current().uid)
+    {
+        return Err(format!("{shown}/{WORK_INSIDE} is in the way: remove it").into());
+    }
+    let complete = work.folder.join("complete");
+    if !complete.exists() {
+        let mut entries = fs::read_dir(&top).map_err(unwritten)?.flatten();
+        if entries.any(|entry| NOT_DATA.iter().all(|name| entry.file_name() != *name)) {
+            return Err(format!(
+                "the folder has files, which no backup replaces: move them away, or go on with \
+                 them by `disco volume accept {shown}`"
+            )
+            .into());
+        }
+        work.catch_up(files, secret, snapshot)?;
+        fs::rename(work.volume(), &complete).map_err(unwritten)?;
+    }
+    move_content(&complete, &top)
+        .and_then(|()| fs::write(finished, []))
+        .and_then(|()| work.delete())
+        .map_err(unwritten)?;
+    Ok(CopyOutcome::Filled)
+}
+
+/// Gives `to` the entries, the owner and the mode of `from`. It can be repeated after a crash.
+fn move_content(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        if entry.file_name() != WORK_INSIDE {
+            fs::rename(entry.path(), to.join(entry.file_name()))?;
+        }
+    }
+    let about = fs::metadata(from)?;
+    chown(to, Some(about.uid()), Some(about.gid()))?;
+    fs::set_permissions(to, about.permissions())?;
+    File::open(to)?.sync_all()
 }
 
 /// The map under which the owners in a snapshot are right.

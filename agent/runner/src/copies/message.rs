@@ -77,6 +77,10 @@ pub struct ChildOrder {
     #[n(24)]
     #[cbor(default)]
     pub reports_progress: bool,
+    /// See [`CopyOrder::may_stay_unverified`].
+    #[n(25)]
+    #[cbor(default)]
+    pub may_stay_unverified: bool,
 }
 
 impl ChildOrder {
@@ -107,6 +111,7 @@ impl ChildOrder {
             size: order.size,
             reports_damage: order.reports_damage,
             may_lack_files: order.may_lack_files,
+            may_stay_unverified: order.may_stay_unverified,
             share: order.share,
             parent: order.parent.clone(),
             is_standby: order.is_standby,

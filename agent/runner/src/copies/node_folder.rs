@@ -5,7 +5,7 @@ use crate::error::{RunnerError, cannot};
 use std::{env, ffi::OsString, path::PathBuf};
 
 pub(super) struct NodeFolder {
-    path: PathBuf,
+    pub path: PathBuf,
     /// See `container::own_folders`.
     own: Vec<PathBuf>,
 }

@@ -105,7 +105,8 @@ pub(crate) fn enter_to_read(volume: &Path) -> io::Result<()> {
     if needs_namespace() { user_namespace::enter_new(map) } else { Ok(()) }
 }
 
-/// Like [`enter_to_read`], for a volume that does not exist yet. `map` is not `KeepId`.
+/// Like [`enter_to_read`], for a volume that does not exist yet. Only a bind mount may have
+/// the map `KeepId`.
 pub(crate) fn enter_to_fill(volume: &Path, map: IdMap) -> io::Result<()> {
     if !needs_namespace() {
         return Ok(());

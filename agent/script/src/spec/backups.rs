@@ -31,7 +31,7 @@ pub(crate) fn read(declared: &Value) -> Result<Option<Box<BackupOptions>>, Strin
         .map_err(|why| format!("cluster.backups(): {why}"))?
         .unwrap_or_default();
     for (name, options) in declared["volumes"].as_object().into_iter().flatten() {
-        let is_folder = name.trim_end_matches('/').starts_with('/');
+        let is_folder = is_path(name.trim_end_matches('/'));
         if !is_name(name) && !is_folder {
             return Err(format!("`{}` is not a valid name for a volume", cut(name)));
         }
@@ -49,12 +49,17 @@ pub(crate) fn read(declared: &Value) -> Result<Option<Box<BackupOptions>>, Strin
             .disks
             .extend(fields.read("disk", disk).map_err(named)?.map(|gib| (name.clone(), gib)));
     }
-    backups.volumes.retain(|name, backup| name.starts_with('/') || *backup != NIGHTLY);
+    backups.volumes.retain(|name, backup| is_path(name) || *backup != NIGHTLY);
     backups.check(disco_model::base::limits::VOLUMES_MAX)?;
     if declared["backups"]["to"] == OWN {
         backups.bucket = Some(Bucket::default());
     }
     Ok((backups != BackupOptions::default()).then(|| Box::new(backups)))
+}
+
+/// Whether the name is that of a bind mount, or of a folder beside cluster.js.
+fn is_path(name: &str) -> bool {
+    name.starts_with('/') || name.starts_with("./")
 }
 
 /// Like [`read`], with the option `storage` of the cluster: it names the bucket of `to: "s3"`, and
@@ -123,9 +128,14 @@ fn backup(volume: &Fields) -> Result<VolumeBackupOptions, String> {
 }
 
 fn target(options: &Value) -> Result<BackupOptions, String> {
-    let fields =
-        Fields::of(options, "", &["to", "endpoint", "region", "key", "rate", "keep"], &[])?;
+    let fields = Fields::of(
+        options,
+        "",
+        &["to", "endpoint", "region", "key", "rate", "keep", "verify"],
+        &[],
+    )?;
     let to = fields.read("to", text)?;
+    let stays_on_nodes = (to.as_deref() == Some("node")).then_some(true);
     let folder = to
         .as_deref()
         .filter(|to| to.starts_with('/'))
@@ -144,6 +154,8 @@ fn target(options: &Value) -> Result<BackupOptions, String> {
             folder,
             rate: fields.read("rate", size)?,
             keep_ms: fields.read("keep", duration)?,
+            verify_ms: fields.read("verify", duration)?,
+            stays_on_nodes,
             ..BackupOptions::default()
         }),
     }
@@ -168,6 +180,7 @@ fn bucket(to: &str, fields: &Fields) -> Result<Bucket, String> {
         endpoint: endpoint.trim_end_matches('/').into(),
         region,
         key: key.into(),
+        key_owner: None,
     })
 }
 
@@ -180,7 +193,7 @@ mod tests {
     fn options_have_defaults() {
         assert_eq!(
             read(
-                &json!({ "volumes": { "data": { "backup": true, "on_loss": "wait" } }, "backups": { "to": "node" } })
+                &json!({ "volumes": { "data": { "backup": true, "on_loss": "wait" } }, "backups": {} })
             ),
             Ok(None)
         );
@@ -233,6 +246,7 @@ mod tests {
             (volume(json!({ "backup": { "before": "sync" } })), "`backup.before` must be a list"),
             (backups(json!({ "keep": { "days": 7 } })), "`keep` must be a duration"),
             (backups(json!({ "keep": 7 })), "`keep` must be from \"1d\" to \"366d\""),
+            (backups(json!({ "verify": "1h" })), "`verify` must be from"),
             (backups(json!({ "rate": 5 })), "`rate` must be at least"),
             (backups(json!({ "to": "bucket" })), "`to` must be"),
             (backups(json!({ "to": "s3://a/../b" })), "`to` must be"),

@@ -382,6 +382,9 @@ impl Runner {
                 }
                 let is_plan = is_plan(call);
                 let files = FileList::of(&call.modules.files);
+                if let Some(options) = &mut declaration.backups {
+                    files.resolve_options(options);
+                }
                 if (is_plan || !call.images.stay)
                     && let Err(why) = self.can_run_containers(&declaration).await
                 {

@@ -1,21 +1,30 @@
 //! Handles backups of the cluster's state. Encrypts backups for download by a user or for upload to
-//! the bucket. Also receives the backups that users want to restore.
+//! a place. Also receives the backups that users want to restore.
 
-use super::{Api, programs, tasks::logs::Replies};
-use crate::drivers::copies::bucket::BucketFiles;
+use super::{
+    Api,
+    copies::{CopyEndpoint, PLACE},
+    programs,
+    tasks::logs::Replies,
+};
+use crate::drivers::copies::{bucket::BucketFiles, place::PlaceFiles};
 use disco_model::{
-    base::limits::{BACKUP_BYTES_MAX, BACKUP_PIECE_BYTES},
+    base::{
+        codec,
+        limits::{BACKUP_BYTES_MAX, BACKUP_PIECE_BYTES},
+    },
     io::Input,
     projects::secret::{BACKUP_KEY, SecretValue},
     query::{Answer, Principal, Request},
     volumes::{
         backup_options::{FILE, PlainBackup},
-        copies::BucketAccess,
+        copies::RepositoryAccess,
     },
 };
 use disco_os::helpers;
 use disco_pki::age;
-use futures_lite::stream;
+use disco_runner::copies::message::{FileAnswer, FileRequest, FromChild, PIECE_BYTES};
+use futures_lite::{future, stream};
 use proto::{
     v1,
     wire::refusal::{into_status, refuse},
@@ -43,9 +52,9 @@ pub(super) async fn make(api: &Api, index: u64) -> Result<Replies<v1::BackupPiec
     Ok(Box::pin(stream::iter(starts.map(piece).map(Ok))))
 }
 
-/// Stores the backup and its images in the bucket, and reports the result to the replica as
+/// Stores the backup and its images in a place, and reports the result to the replica as
 /// `BackupUploaded`.
-pub fn upload(api: &Arc<Api>, id: u64, (access, backup): (BucketAccess, PlainBackup)) {
+pub fn upload(api: &Arc<Api>, id: u64, (access, backup): (RepositoryAccess, PlainBackup)) {
     let spawner = api.peers.spawner();
     let api = api.clone();
     let upload = async move {
@@ -55,16 +64,70 @@ pub fn upload(api: &Arc<Api>, id: u64, (access, backup): (BucketAccess, PlainBac
     spawner.0.spawn(upload).detach();
 }
 
-/// The images go first, so that the file in the bucket names none that is still on its way. If one
+/// The images go first, so that the stored file names none that is still on its way. If one
 /// fails, the file is stored without it.
-async fn store(api: &Api, access: &BucketAccess, backup: PlainBackup) -> Result<(), String> {
-    let bucket =
-        Arc::new(BucketFiles::new(access, api.copies.clone()).map_err(|error| error.to_string())?);
-    let images = api.images.back_up(&backup, bucket.clone()).await;
-    helpers::unblock(move || bucket.put_object(FILE, &sealed(backup)?))
+async fn store(
+    api: &Arc<Api>,
+    access: &RepositoryAccess,
+    backup: PlainBackup,
+) -> Result<(), String> {
+    let place: Arc<dyn PlaceFiles> = match access {
+        RepositoryAccess::Bucket(access) => Arc::new(
+            BucketFiles::new(access, api.copies.clone()).map_err(|error| error.to_string())?,
+        ),
+        _ => {
+            let node = CopyEndpoint::of_keeper(api, access, 0, PLACE).await;
+            Arc::new(FolderOfNode(node.map_err(|status| status.message().to_owned())?.into()))
+        }
+    };
+    let images = api.images.back_up(&backup, place.clone()).await;
+    helpers::unblock(move || place.put_object(FILE, &sealed(backup)?))
         .await
         .map_err(|error| error.to_string())
         .and(images)
+}
+
+/// The leader's side of a `PlaceFolder`.
+struct FolderOfNode(smol::lock::Mutex<CopyEndpoint>);
+
+impl FolderOfNode {
+    /// Returns the files that the answer lists.
+    fn ask(&self, request: FileRequest, content: &[u8]) -> io::Result<Vec<(String, u64)>> {
+        /// Enough for two terabytes of images.
+        const FILES_MAX: usize = 1 << 20;
+        let broken = |status: Status| io::Error::other(status.message().to_owned());
+        future::block_on(async {
+            let mut node = self.0.lock().await;
+            let pieces = content.chunks(PIECE_BYTES).map(|piece| FileRequest::Data(piece.to_vec()));
+            for message in [request].into_iter().chain(pieces) {
+                node.send(codec::encode(&FromChild::Ask(message))).await.map_err(broken)?;
+            }
+            let mut files = Vec::new();
+            loop {
+                match codec::decode(&node.answer().await.map_err(broken)?) {
+                    Ok(FileAnswer::Done) => return Ok(files),
+                    Ok(FileAnswer::Files(more)) if files.len() < FILES_MAX => files.extend(more),
+                    Ok(FileAnswer::Failed { why, .. }) => return Err(io::Error::other(why)),
+                    _ => return Err(io::ErrorKind::InvalidData.into()),
+                }
+            }
+        })
+    }
+}
+
+impl PlaceFiles for FolderOfNode {
+    fn put_object(&self, name: &str, content: &[u8]) -> io::Result<()> {
+        self.ask(FileRequest::Put { name: name.into(), length: content.len() as u64 }, content)
+            .map(drop)
+    }
+
+    fn delete_object(&self, name: &str) -> io::Result<()> {
+        self.ask(FileRequest::Delete(name.into()), &[]).map(drop)
+    }
+
+    fn objects(&self, below: &str) -> io::Result<Vec<(String, u64)>> {
+        self.ask(FileRequest::List(below.into()), &[])
+    }
 }
 
 fn sealed(PlainBackup { key, content, .. }: PlainBackup) -> io::Result<Vec<u8>> {

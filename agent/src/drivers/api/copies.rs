@@ -14,6 +14,7 @@ use crate::drivers::{
         bucket::BucketFiles,
         keeper,
         keeper::{NodeFiles, RepositoryStore},
+        place::PlaceFolder,
     },
     images::RegistryLogin,
     runtime::exec::VolumeConnection,
@@ -60,6 +61,11 @@ pub(super) const COPY: &str = "copy";
 pub(super) const KEEP: &str = "keep";
 pub(super) const PRUNE: &str = "prune";
 pub(super) const FETCH: &str = "fetch";
+/// Like `KEEP`, for the repository of an earlier cluster. `VolumeAsk.folder` is its whole path.
+const READ: &str = "read";
+/// Like `PRUNE`, for the cluster backup and its images.
+pub(super) const PLACE: &str = "place";
+pub(super) const WORKS: [&str; 6] = [COPY, KEEP, PRUNE, FETCH, READ, PLACE];
 /// How many messages may be queued in a channel. Each message has at most `PIECE_BYTES` of data.
 const AHEAD: usize = 4;
 /// How often an idle node sends a keepalive message, and how long a node may be silent before the
@@ -112,13 +118,19 @@ pub(super) async fn here(
         return Ok(with_signs(Box::pin(stream::once_future(fetched))));
     }
     let own = api.copies.clone();
-    let folder = helpers::unblock(move || {
-        keeper::folder_of(&own, &ask.folder, ask.number).map(|path| (path, ask.folder.is_empty()))
-    });
-    let (path, is_own) = folder.await.map_err(|error| refuse("unavailable", error.to_string()))?;
     // The node's own disk cannot make room on another one.
-    let room = if is_own { api.images.room.clone() } else { Arc::default() };
-    Ok(with_signs(keep(api, Box::new(NodeFiles::new(path, room)), ask.work == PRUNE, pieces)))
+    let room = if ask.folder.is_empty() { api.images.room.clone() } else { Arc::default() };
+    let may_delete = [PRUNE, PLACE].contains(&ask.work.as_str());
+    let open = move || -> std::io::Result<Box<dyn RepositoryStore + Send>> {
+        Ok(match ask.work.as_str() {
+            READ => Box::new(NodeFiles::read_only(&ask.folder)?),
+            PLACE => Box::new(PlaceFolder(keeper::folder_of_cluster(&own, &ask.folder)?)),
+            _ => Box::new(NodeFiles::new(keeper::folder_of(&own, &ask.folder, ask.number)?, room)),
+        })
+    };
+    let files =
+        helpers::unblock(open).await.map_err(|error| refuse("unavailable", error.to_string()))?;
+    Ok(with_signs(keep(api, files, may_delete, pieces)))
 }
 
 /// Fetches and unpacks `CopyOrder::images`. The answer is any piece that is not empty.
@@ -330,7 +342,7 @@ impl CopyEndpoint {
         CopyEndpoint { what, input, outputs: with_signs(serve(pieces)), heard: Instant::now() }
     }
 
-    /// `work`: `KEEP` or `PRUNE`.
+    /// `work`: `KEEP`, `PRUNE` or `PLACE`.
     pub(super) async fn of_keeper(
         api: &Arc<Api>,
         access: &RepositoryAccess,
@@ -346,6 +358,19 @@ impl CopyEndpoint {
                     v1::VolumeAsk { number, work: work.into(), folder, ..Default::default() },
                 )
                 .await
+            }
+            RepositoryAccess::Mounted(nodes, path) => {
+                let ask =
+                    v1::VolumeAsk { work: READ.into(), folder: path.clone(), ..Default::default() };
+                let mut opened =
+                    Err(refuse("unavailable", format!("no node is ready to read {path}")));
+                for node in nodes {
+                    opened = CopyEndpoint::open(api, node, ask.clone()).await;
+                    if opened.is_ok() {
+                        break;
+                    }
+                }
+                opened
             }
             RepositoryAccess::Bucket(access) => {
                 let files = BucketFiles::new(access, api.copies.clone())

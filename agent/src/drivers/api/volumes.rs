@@ -115,7 +115,7 @@ pub(super) async fn here(
 ) -> Result<VolumeReplies, Status> {
     let ask = ask_of(&mut input).await?;
     let pieces = pass_on(api, input);
-    if [copies::COPY, copies::KEEP, copies::PRUNE, copies::FETCH].contains(&ask.work.as_str()) {
+    if copies::WORKS.contains(&ask.work.as_str()) {
         return copies::here(api, ask, pieces).await;
     }
     if ask.work == FILES {

@@ -5,7 +5,7 @@
 //! of all volumes. The leader keeps each file on its own disk until S3 has stored it, so that a
 //! failed upload can be repeated.
 
-use super::keeper::RepositoryStore;
+use super::{keeper::RepositoryStore, place::PlaceFiles};
 use disco_copies::{GET_BYTES_MAX, RepositoryStorage, is_name};
 use disco_model::volumes::copies::BucketAccess;
 use ring::digest::{Context, SHA256};
@@ -81,30 +81,6 @@ impl BucketFiles {
         )
     }
 
-    /// Stores an object that is no file of a repository, like the cluster's own backup.
-    ///
-    /// # Errors
-    /// The storage refuses, or cannot be reached. An earlier object of this name then stays in
-    /// place.
-    pub(crate) fn put_object(&self, name: &str, mut content: &[u8]) -> io::Result<()> {
-        let (file, digest) = self.spooled(&mut content)?;
-        self.s3.put(&format!("{}{name}", self.prefix), &file, &digest)
-    }
-
-    pub(crate) fn delete_object(&self, name: &str) -> io::Result<()> {
-        self.s3.delete(&format!("{}{name}", self.prefix))
-    }
-
-    /// The names and lengths of the objects whose names begin with `below`.
-    pub(crate) fn objects(&self, below: &str) -> io::Result<Vec<(String, u64)>> {
-        let mut objects = Vec::new();
-        self.each_object(below, |name, length| {
-            objects.push((name.to_owned(), length));
-            if objects.len() > FILES_MAX { Err(too_many()) } else { Ok(()) }
-        })?;
-        Ok(objects)
-    }
-
     /// Writes the content to an unnamed temporary file. Returns the file and its SHA-256.
     fn spooled(&self, content: &mut dyn Read) -> io::Result<(File, String)> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.spool)?;
@@ -146,6 +122,26 @@ impl BucketFiles {
             }
         }
         Err(too_many())
+    }
+}
+
+impl PlaceFiles for BucketFiles {
+    fn put_object(&self, name: &str, mut content: &[u8]) -> io::Result<()> {
+        let (file, digest) = self.spooled(&mut content)?;
+        self.s3.put(&format!("{}{name}", self.prefix), &file, &digest)
+    }
+
+    fn delete_object(&self, name: &str) -> io::Result<()> {
+        self.s3.delete(&format!("{}{name}", self.prefix))
+    }
+
+    fn objects(&self, below: &str) -> io::Result<Vec<(String, u64)>> {
+        let mut objects = Vec::new();
+        self.each_object(below, |name, length| {
+            objects.push((name.to_owned(), length));
+            if objects.len() > FILES_MAX { Err(too_many()) } else { Ok(()) }
+        })?;
+        Ok(objects)
     }
 }
 
@@ -210,6 +206,7 @@ mod tests {
             endpoint: "http://127.0.0.1:1".into(),
             region: "r".into(),
             key: "s3".into(),
+            key_owner: None,
         };
         let access = BucketAccess { folder, key: SecretValue::new(b"id:word".to_vec()) };
         let mut files = BucketFiles::new(&access, spool.path().into()).expect("the key is valid");

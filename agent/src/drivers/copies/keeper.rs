@@ -21,11 +21,15 @@ use std::{
 /// # Errors
 /// The named folder cannot be used. The message says what to do.
 pub(crate) fn folder_of(own: &Path, named: &str, repository: u64) -> io::Result<PathBuf> {
-    let all = match Path::new(named).parent() {
-        Some(declared) => check_disk(declared, Path::new(named), own).map(|()| Path::new(named))?,
-        None => own,
-    };
-    Ok(all.join(repository.to_string()))
+    Ok(folder_of_cluster(own, named)?.join(repository.to_string()))
+}
+
+/// The folder around [`folder_of`].
+pub(crate) fn folder_of_cluster(own: &Path, named: &str) -> io::Result<PathBuf> {
+    match Path::new(named).parent() {
+        Some(declared) => check_disk(declared, Path::new(named), own).map(|()| named.into()),
+        None => Ok(own.to_owned()),
+    }
 }
 
 /// Makes the folder `of_cluster` in `declared`. That one is never made, and must be on a disk of
@@ -92,11 +96,27 @@ pub(crate) struct NodeFiles {
     folder: FolderStorage,
     room: Arc<SpaceRequests>,
     written: u64,
+    is_read_only: bool,
 }
 
 impl NodeFiles {
     pub(crate) fn new(folder: PathBuf, room: Arc<SpaceRequests>) -> NodeFiles {
-        NodeFiles { folder: FolderStorage(folder), room, written: 0 }
+        NodeFiles { folder: FolderStorage(folder), room, written: 0, is_read_only: false }
+    }
+
+    /// The repository of an earlier cluster.
+    ///
+    /// # Errors
+    /// This node does not have it. The message says what to do.
+    pub(crate) fn read_only(path: &str) -> io::Result<NodeFiles> {
+        fs::read_dir(path).map_err(|error| {
+            let remedy = match error.kind() {
+                ErrorKind::PermissionDenied => "the user disco must be able to read it",
+                _ => "mount its disk on a node, below /mnt or /media",
+            };
+            io::Error::other(format!("cannot read {path}: {error}; {remedy}"))
+        })?;
+        Ok(NodeFiles { is_read_only: true, ..NodeFiles::new(path.into(), Arc::default()) })
     }
 
     fn open(&self) -> io::Result<File> {
@@ -112,6 +132,9 @@ impl NodeFiles {
 
 impl RepositoryStorage for NodeFiles {
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()> {
+        if self.is_read_only {
+            return Err(ErrorKind::ReadOnlyFilesystem.into());
+        }
         self.written += length;
         self.folder.put(name, length, content)
     }

@@ -3,4 +3,5 @@
 pub(crate) mod browsing;
 pub mod bucket;
 pub(crate) mod keeper;
+pub(crate) mod place;
 pub(crate) mod pruning;

@@ -1,11 +1,11 @@
-//! Stores pushed images beside the cluster's backup in its bucket, in the form of
+//! Stores pushed images beside the cluster's backup in a bucket or a folder, in the form of
 //! [`disco_model::services::image_backup`].
 //!
 //! The bucket's listing is the only record of what is stored. So a new leader sends nothing twice,
 //! and a lost object is sent again.
 
 use super::{Images, blobs::BlobStore, manifest::Blob};
-use crate::drivers::copies::bucket::BucketFiles;
+use crate::drivers::copies::place::PlaceFiles;
 use disco_model::{
     base::{codec, digest::Digest},
     services::{
@@ -27,7 +27,7 @@ use std::{
 const WORK: u8 = 1;
 
 struct Folder {
-    bucket: Arc<BucketFiles>,
+    bucket: Arc<dyn PlaceFiles>,
     store: BlobStore,
     key: Key,
     /// The length of each object.
@@ -45,7 +45,7 @@ impl Images {
     pub(crate) async fn back_up(
         &self,
         backup: &PlainBackup,
-        bucket: Arc<BucketFiles>,
+        bucket: Arc<dyn PlaceFiles>,
     ) -> Result<(), String> {
         let store = self.store.clone();
         let key = Key::new(backup.images_passphrase.as_bytes(), WORK);
@@ -90,7 +90,7 @@ impl Images {
 }
 
 impl Folder {
-    fn open(bucket: Arc<BucketFiles>, store: BlobStore, key: Key) -> io::Result<Folder> {
+    fn open(bucket: Arc<dyn PlaceFiles>, store: BlobStore, key: Key) -> io::Result<Folder> {
         let objects = bucket
             .objects(FOLDER)?
             .into_iter()

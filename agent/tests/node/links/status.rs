@@ -93,6 +93,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         finishing_opens: Vec::new(),
         seeds: None,
         bucket_lacks_images: false,
+        cluster_backup: Default::default(),
         ending_tasks: vec![],
         stop_timeout_ms: 0,
         copying: vec![],

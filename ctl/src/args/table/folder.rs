@@ -1,6 +1,6 @@
 //! The commands that create, show, change and remove a project folder's cluster.
 
-use super::{Command, ComposeFiles, STALE, Spec, YES, may_have, needs, switch};
+use super::{Command, ComposeFiles, STALE, Spec, YES, may_have, needs, switch, valued};
 use crate::args::spec::{Flag, ParsedArguments};
 use crate::terminal::message::Failure;
 
@@ -13,6 +13,18 @@ pub struct NodeImage {
     pub architecture: Option<String>,
     /// `--provider` was given. It has no effect, but scripts may pass it.
     pub names_provider: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RestoreArgs {
+    /// A bucket, a folder, or a file of `disco backup`.
+    pub source: String,
+    pub endpoint: Option<String>,
+    pub region: Option<String>,
+    /// The beginning of an id, or a name.
+    pub cluster: Option<String>,
+    pub as_is: bool,
+    pub yes: bool,
 }
 
 const ARCH: Flag = Flag {
@@ -216,22 +228,39 @@ service has failed or the script fails; a failed script changes nothing. If you 
     },
     Spec {
         words: &["backup"],
-        operands: &[needs("FILE")],
+        operands: &[may_have("FILE")],
         flags: &[],
-        summary: "write the cluster's services, keys and secrets into an encrypted file",
-        about: "Asks for a passphrase, or reads it from standard input. The file also says where the backups of the volumes are.
-If cluster.js names a bucket, the cluster will also store such a file there every night, with this passphrase (docs/reference/backups.md).",
-        parse: |w| Ok(Command::Backup(w.required(0))),
+        summary: "save the cluster's services, keys and secrets under a passphrase",
+        about: "Asks for a passphrase, or reads it from standard input. From then on, each bucket or folder of `cluster.backups()` has a
+current cluster backup with this passphrase (docs/reference/backups.md). FILE gets one too.",
+        parse: |w| Ok(Command::Backup(w.operand(0).map(str::to_owned))),
     },
     Spec {
         words: &["restore"],
-        operands: &[needs("FILE")],
-        flags: &[YES],
-        summary: "create a new cluster from a backup",
-        about: "Checks the whole file, creates the cluster that client.js describes, gives it the backup, fills the volumes from their newest
-backups in the bucket, and waits until the services run. Asks for the passphrase, or reads it from standard input. Use a folder that
-has no cluster. Run it again to continue after an interruption. The exit status is 1 if a volume or an image is missing.",
-        parse: |w| Ok(Command::Restore { file: w.required(0), yes: w.switch("yes") }),
+        operands: &[needs("PLACE")],
+        flags: &[
+            valued("endpoint", "URL", "the address of a bucket that is not at AWS"),
+            valued("region", "REGION", "the bucket's region"),
+            valued("cluster", "ID", "which cluster, if the place has several"),
+            switch("as-is", "take the services of a file, although its place has a newer one"),
+            YES,
+        ],
+        summary: "create a new cluster from its backups",
+        about: "PLACE is s3://BUCKET/FOLDER, a folder on the new server, or a file of `disco backup`. Shows what is there, and asks. Then it
+creates the cluster that client.js describes, or in a Compose folder this machine's node, fills the volumes, and waits until the
+services run. Asks for the passphrase, or reads it from standard input. Asks for the bucket's key, or takes it from
+AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Use a folder that has no cluster. Run it again to continue after an interruption.
+The exit status is 1 if a volume or an image is missing.",
+        parse: |w| {
+            Ok(Command::Restore(RestoreArgs {
+                source: w.required(0),
+                endpoint: w.value("endpoint").map(str::to_owned),
+                region: w.value("region").map(str::to_owned),
+                cluster: w.value("cluster").map(str::to_owned),
+                as_is: w.switch("as-is"),
+                yes: w.switch("yes"),
+            }))
+        },
     },
     Spec {
         words: &["destroy"],
@@ -363,8 +392,15 @@ mod tests {
                     eject: false,
                 },
             ),
-            ("backup lab.age", Command::Backup("lab.age".into())),
-            ("restore lab.age --yes", Command::Restore { file: "lab.age".into(), yes: true }),
+            ("backup lab.age", Command::Backup(Some("lab.age".into()))),
+            (
+                "restore lab.age --yes",
+                Command::Restore(RestoreArgs {
+                    source: "lab.age".into(),
+                    yes: true,
+                    ..Default::default()
+                }),
+            ),
             ("destroy", Command::Destroy { yes: false }),
         ]);
     }

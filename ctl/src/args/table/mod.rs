@@ -16,7 +16,7 @@ mod values;
 mod volumes;
 
 pub use everyday::{Autostart, BuildArgs, ConfigOutput, EverydayCommand, PsArgs, UpArgs};
-pub use folder::NodeImage;
+pub use folder::{NodeImage, RestoreArgs};
 pub use images::ImageCommand;
 pub use links::LinkCommand;
 pub use machines::{CaCommand, InstanceCommand, NodeCommand, TokenCommand, UpgradeArgs};
@@ -89,11 +89,8 @@ pub enum Command {
         consent: Option<String>,
     },
     /// The file to which the backup of the cluster's state is written.
-    Backup(String),
-    Restore {
-        file: String,
-        yes: bool,
-    },
+    Backup(Option<String>),
+    Restore(RestoreArgs),
     Kv(KvCommand),
     Secret(SecretCommand),
     Volume(VolumeCommand),

@@ -52,6 +52,7 @@ pub enum VolumeCommand {
     },
     Password {
         name: String,
+        saved: bool,
     },
     Move {
         name: String,
@@ -324,12 +325,15 @@ A volume that has the new name already goes into the trash, as by `disco volume 
     Spec {
         words: &["volume", "password"],
         operands: &[needs("NAME")],
-        flags: &[],
+        flags: &[switch("saved", "you keep it outside of the cluster: end the status's problem")],
         summary: "show the password of a volume's backups, for the program `restic`",
         about: "The backups are in the folder copies/NUMBER in the data dir of the node that \
                 keeps them, or in a bucket.\nThe password stays the same for all later backups of \
                 the volume. See docs/reference/backups.md.",
-        parse: |w| Ok(Command::Volume(VolumeCommand::Password { name: w.required(0) })),
+        parse: |w| {
+            let saved = w.switch("saved");
+            Ok(Command::Volume(VolumeCommand::Password { name: w.required(0), saved }))
+        },
     },
     Spec {
         words: &["volume", "accept"],
@@ -428,7 +432,7 @@ mod tests {
             ("volume copies data", Command::Volume(VolumeCommand::Copies { name: "data".into() })),
             (
                 "volume password data",
-                Command::Volume(VolumeCommand::Password { name: "data".into() }),
+                Command::Volume(VolumeCommand::Password { name: "data".into(), saved: false }),
             ),
             ("volume accept data", Command::Volume(VolumeCommand::Accept { name: "data".into() })),
             (

@@ -1,10 +1,10 @@
-//! `disco backup FILE`: writes an encrypted backup of the cluster's state. `disco restore` reads
-//! such a file with [`read`].
+//! `disco backup [FILE]`: sets the passphrase of the cluster backup, and writes one into a file.
 //!
 //! This process derives a key from the passphrase, and never sends the passphrase itself. The
 //! cluster stores the key as a secret, and uses it to encrypt all later backups.
 
 use crate::{
+    cluster::{client::Client, status_watch::StatusWatch},
     commands::{projects::secret, session::ClusterSession},
     folder::files::{read_whole, replace_file},
     terminal::{
@@ -17,7 +17,9 @@ use crate::{
 use disco_core::logic::state::ClusterBackup;
 use disco_model::{
     base::limits::BACKUP_BYTES_MAX,
+    problem::Problem,
     projects::{project::ProjectName, secret::BACKUP_KEY},
+    volumes::backup_options::{FILE, UploadState},
 };
 use disco_os::syscall::{Resource, set_soft_limit};
 use disco_pki::age::{self, Key};
@@ -33,7 +35,95 @@ use std::{
 const PASSPHRASE_BYTES_MIN: usize = 12;
 const PIECE_MAX: Duration = Duration::from_secs(60);
 
-pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failure> {
+const CANNOT: &str = "cannot store the cluster backup";
+const KEEP_IT: &str = "keep the passphrase, and the key of a bucket, outside of the cluster: \
+                       `disco restore` needs them";
+
+pub async fn run(mut session: ClusterSession, file: Option<&str>) -> Result<Exit, Failure> {
+    if let Some(file) = file {
+        return write_file(session, file).await;
+    }
+    let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    if status.cluster_backup.is_empty() {
+        return Err(Failure::negative("this cluster's release needs a file")
+            .hint("run `disco backup FILE`"));
+    }
+    if status.cluster_backup == UploadState::NoPlace.as_str() {
+        return Err(Failure::negative(CANNOT).because("no administrator has named a place for it")
+.hint("apply `cluster.backups({ to })` with a bucket or a folder, or run `disco backup FILE`"));
+    }
+    let (_, reply) =
+        set_passphrase(&mut session.client, new_passphrase(session.out).await?).await?;
+    until_stored(&mut session.client, session.out).await.map_err(|failure| {
+        failure.hint("the passphrase is set, and the cluster tries again every minute")
+    })?;
+    session.changed(&reply, format!("the cluster backup is stored; {KEEP_IT}"))
+}
+
+/// Call this after an administrator has named a place. If the cluster has no passphrase, a person
+/// at a terminal is asked for one. The place works without, so nothing here is an error.
+pub(in crate::commands) async fn offer_passphrase(client: &mut Client, out: Out) {
+    let status = client.status(false).await;
+    if !status.is_ok_and(|status| status.cluster_backup == UploadState::NoPassphrase.as_str()) {
+        return;
+    }
+    if stdin().is_terminal() {
+        out.say("to restore these backups without this cluster, you need a passphrase; Ctrl-D leaves it for later");
+        let set = async { set_passphrase(client, new_passphrase(out).await?).await };
+        match set.await {
+            Ok(_) => return out.say(KEEP_IT),
+            Err(failure) => out.say(format!("no passphrase is set: {}", failure.what())),
+        }
+    }
+    out.say("warning: only this cluster has the keys to its backups, until `disco backup` sets a passphrase");
+}
+
+async fn set_passphrase(
+    client: &mut Client,
+    passphrase: Vec<u8>,
+) -> Result<(Key, v1::WriteReply), Failure> {
+    let key = smol::unblock(move || Key::new(&passphrase, age::WORK)).await;
+    let set = Change::SecretSet(v1::SecretSet { name: BACKUP_KEY.into(), value: key.to_bytes() });
+    let reply = client.change(&ProjectName::FIRST, set).await;
+    Ok((key, reply.map_err(|e| e.failure("cannot set the passphrase"))?))
+}
+
+/// Waits while the leader stores the cluster backup in its places.
+///
+/// # Errors
+/// That has failed, or the keys of some backups are saved nowhere.
+pub(in crate::commands) async fn until_stored(
+    client: &mut Client,
+    out: Out,
+) -> Result<(), Failure> {
+    let mut watch = StatusWatch::default();
+    let mut has_told = false;
+    loop {
+        let status = watch.next(client).await.map_err(|e| e.failure(CANNOT))?;
+        if status.cluster_backup != UploadState::Pending.as_str() {
+            let mut problems =
+                status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
+            let problem = problems.find(|problem| match problem {
+                Problem::BucketKeyMissing { .. } => {
+                    status.cluster_backup == UploadState::Failed.as_str()
+                }
+                Problem::BackupFails { .. }
+                | Problem::BackupToFolderFails { .. }
+                | Problem::BackupKeysNotSaved { .. } => true,
+                _ => false,
+            });
+            return problem
+                .map_or(Ok(()), |problem| Err(Failure::negative(plain(&problem.to_string()))));
+        }
+        if status.bucket_lacks_images && !std::mem::replace(&mut has_told, true) {
+            out.say(
+                "storing the cluster backup with its images; that goes on if you interrupt this",
+            );
+        }
+    }
+}
+
+async fn write_file(mut session: ClusterSession, file: &str) -> Result<Exit, Failure> {
     let what = format!("cannot write the backup {file}");
     let path = absolute(file).map_err(|e| Failure::error(what.as_str()).caused_by(&e))?;
     let earlier = check_place(&path).map_err(|failure| failure.inside(what.as_str()))?;
@@ -43,9 +133,12 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
         // instead of `restore`.
         let cluster =
             session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?.cluster_id;
-        if !open(earlier, passphrase.clone())
-            .await
-            .is_ok_and(|backup| backup.state.cluster.to_string() == cluster)
+        if !smol::unblock({
+            let passphrase = passphrase.clone();
+            move || open(&earlier, &passphrase)
+        })
+        .await
+        .is_ok_and(|backup| backup.state.cluster.to_string() == cluster)
         {
             let failure = Failure::negative(what).because(
                 "this file exists, and has a different passphrase or belongs to a different \
@@ -54,14 +147,8 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
             return Err(failure.hint("choose another name"));
         }
     }
-    let key = smol::unblock(move || Key::new(&passphrase, age::WORK)).await;
-    let set = Change::SecretSet(v1::SecretSet { name: BACKUP_KEY.into(), value: key.to_bytes() });
-    let index = session
-        .client
-        .change(&ProjectName::FIRST, set)
-        .await
-        .map_err(|e| e.failure(what.as_str()))?
-        .index;
+    let (key, v1::WriteReply { index, .. }) =
+        set_passphrase(&mut session.client, passphrase).await?;
     let what = format!("{what}; the nightly backups have the new passphrase already");
     let mut pieces = session.client.backup(index).await.map_err(|e| e.failure(what.as_str()))?;
     let failed = |why: &str| Failure::negative(what.as_str()).because(why);
@@ -81,14 +168,16 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
     let backup = ClusterBackup::read(&content).map_err(|error| failed(&error.to_string()))?;
     replace_file(&path, &bytes, 0o600).map_err(|e| Failure::error(what.as_str()).caused_by(&e))?;
 
-    let nightly = backup.folder().map(|folder| {
-        format!("s3://{}/{}", folder.path, disco_model::volumes::backup_options::FILE)
-    });
+    let places = backup.state.cluster_places();
+    let nightly: Vec<String> = places
+        .iter()
+        .map(|(_, place)| format!("{place}/{}/{FILE}", backup.state.cluster))
+        .collect();
     warn(session.out, &backup);
     if session.out.json {
         let missing: Vec<&str> = backup.volumes_without_copy().collect();
         session.out.document(&serde_json::json!({
-            "index": backup.index, "nightly": nightly, "volumes_without_copy": missing, "images_without_copy": images_without_copy(&backup),
+            "index": backup.index, "nightly": nightly.first(), "volumes_without_copy": missing, "images_without_copy": images_without_copy(&backup),
         }))?;
         return Ok(Exit::Done);
     }
@@ -98,9 +187,9 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
             .out
             .say(format!("every night, a backup with this passphrase goes to {}", plain(place)))
     });
-    if nightly.is_some() && backup.state.pushed_images().next().is_some() {
+    if !nightly.is_empty() && backup.state.pushed_images().next().is_some() {
         session.out.say(
-            "pushed images and files go only to that bucket; `disco status` has a note until all \
+            "pushed images and files go only to that place; `disco status` has a note until all \
              are there",
         );
     }
@@ -125,7 +214,7 @@ fn check_place(path: &Path) -> Result<Option<Vec<u8>>, Failure> {
     }
 }
 
-async fn passphrase(out: Out, what: &str) -> Result<Vec<u8>, Failure> {
+pub(super) async fn passphrase(out: Out, what: &str) -> Result<Vec<u8>, Failure> {
     // Disable core dumps, because they would contain the passphrase and all secrets. A process may
     // always lower its own limit.
     let _ = set_soft_limit(Resource::Core, Some(0));
@@ -133,7 +222,7 @@ async fn passphrase(out: Out, what: &str) -> Result<Vec<u8>, Failure> {
 }
 
 async fn new_passphrase(out: Out) -> Result<Vec<u8>, Failure> {
-    let first = passphrase(out, "passphrase for this backup and the nightly ones").await?;
+    let first = passphrase(out, "new passphrase for the backups").await?;
     // Refuse control characters, because the `age` tool reads a passphrase as one line from the
     // terminal.
     if first.len() < PASSPHRASE_BYTES_MIN || first.iter().any(u8::is_ascii_control) {
@@ -148,24 +237,12 @@ async fn new_passphrase(out: Out) -> Result<Vec<u8>, Failure> {
     Ok(first)
 }
 
-/// Asks for the passphrase, and checks the whole file. Returns the backup, and the bytes from which
-/// it was decoded.
-///
-/// # Errors
-/// The file cannot be read or is damaged, or the passphrase is wrong.
-pub(in crate::commands) async fn read(out: Out, file: &str) -> Result<ClusterBackup, Failure> {
-    let failed = || Failure::negative(format!("cannot use the backup {file}"));
-    let bytes =
-        read_whole(Path::new(file), BACKUP_BYTES_MAX as u64).map_err(|e| failed().caused_by(&e))?;
-    let passphrase = passphrase(out, &format!("passphrase of {file}")).await?;
-    open(bytes, passphrase).await.map_err(|error| failed().because(error.to_string()))
-}
-
-async fn open(
-    file: Vec<u8>,
-    passphrase: Vec<u8>,
+/// Decrypts and checks a whole file.
+pub(super) fn open(
+    file: &[u8],
+    passphrase: &[u8],
 ) -> Result<ClusterBackup, Box<dyn std::error::Error + Send + Sync>> {
-    let content = smol::unblock(move || Key::of(&file, &passphrase)?.open(&file)).await?;
+    let content = Key::of(file, passphrase)?.open(file)?;
     Ok(ClusterBackup::read(&content)?)
 }
 
@@ -181,7 +258,7 @@ pub(in crate::commands) fn summary(ClusterBackup { state, .. }: &ClusterBackup) 
 }
 
 fn images_without_copy(backup: &ClusterBackup) -> Vec<&str> {
-    if backup.folder().is_some() {
+    if !backup.state.cluster_places().is_empty() {
         Vec::new()
     } else {
         backup.state.pushed_images().map(|(name, _)| name).collect()
@@ -193,7 +270,7 @@ pub(in crate::commands) fn warn(out: Out, backup: &ClusterBackup) {
     let images = images_without_copy(backup).join(", ");
     if !images.is_empty() {
         out.say(format!(
-            "warning: without a bucket, these pushed images and files are not saved, so a restore \
+            "warning: without a place, these pushed images and files are not saved, so a restore \
              needs their sources: {}",
             plain(&images)
         ));
@@ -201,8 +278,8 @@ pub(in crate::commands) fn warn(out: Out, backup: &ClusterBackup) {
     let names = backup.volumes_without_copy().collect::<Vec<_>>().join(", ");
     if !names.is_empty() {
         out.say(format!(
-            "warning: these volumes have no backup in a bucket, so their data cannot be restored: \
-             {}",
+            "warning: these volumes have no backup in a bucket or a folder, so their data cannot \
+             be restored: {}",
             plain(&names)
         ));
     }

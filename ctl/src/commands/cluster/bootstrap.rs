@@ -28,7 +28,12 @@ pub async fn run(
     Script::must_be_there(&context)?;
     let mut project = Project::open(context, out, spawner, site_of)?;
     project.consent = consent;
-    show(run_scripts(project, true).await?).await
+    let is_new = project.context.pushed()?.is_none();
+    let mut project = run_scripts(project, true).await?;
+    if is_new && let Some(client) = project.client()? {
+        super::backup_file::offer_passphrase(client, out).await;
+    }
+    show(project).await
 }
 
 /// Runs client.js. If `loads` is true, also sends cluster.js to the cluster afterwards.

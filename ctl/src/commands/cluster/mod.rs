@@ -16,6 +16,7 @@ pub mod node;
 pub(super) mod node_df;
 pub mod recover;
 pub(super) mod restore;
+mod restore_source;
 mod restoring;
 pub mod status;
 pub mod token;

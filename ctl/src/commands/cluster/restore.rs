@@ -1,14 +1,15 @@
-//! `disco restore FILE`: creates a new cluster, as `disco bootstrap` does, and fills it from a
+//! `disco restore PLACE`: creates a new cluster, as `disco bootstrap` does, and fills it from a
 //! backup and the newest copies of the volumes.
 //!
 //! Each step can be repeated, so running the same command again continues an interrupted restore.
 
 use super::{
-    backup_file, bootstrap,
+    bootstrap,
+    restore_source::{self, Source, compose_folder::ComposeFolder},
     restoring::{self, CANNOT},
 };
 use crate::{
-    args::GlobalFlags,
+    args::{GlobalFlags, table::RestoreArgs},
     folder::{
         context::Context,
         modules::{self, Modules},
@@ -18,64 +19,109 @@ use crate::{
     script::hooks::Script,
     terminal::{
         message::{Exit, Failure},
-        out::{Out, now_ms},
+        out::Out,
         prompt::ask,
-        text::{age, plain},
+        text::plain,
     },
 };
-use disco_core::logic::state::ClusterBackup;
-use disco_model::base::digest::Digest;
+
+use disco_model::base::{digest::Digest, ids::ClusterId};
 use proto::Spawner;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub async fn run(
     global: &GlobalFlags,
     out: Out,
     spawner: &Spawner,
-    file: &str,
-    yes: bool,
+    wish: &RestoreArgs,
 ) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
-    Script::must_be_there(&context)?;
-    let backup = backup_file::read(out, file).await?;
+    let is_for_machine = context.is_for_machine();
+    if !is_for_machine {
+        Script::must_be_there(&context)?;
+    }
+    let mut source = restore_source::find(&context, out, wish).await?;
+    let compose = is_for_machine
+        .then(|| ComposeFolder::open(global, &context, &mut source.backup))
+        .transpose();
+    source.describe(out);
+    let compose = compose?;
+    let context = compose.as_ref().map_or(context, |compose| compose.home.clone());
     let mut project = Project::open(context, out, spawner, site_of)?;
-    if let Err(failure) = confirm(&project, &backup, yes).await {
+    if let Err(failure) = confirm(&project, &source, compose.as_ref(), wish.yes).await {
         project.leave_no_trace();
         return Err(failure);
     }
-    (project.consent, project.backup) = (ConsentFlags { yes, take_over: None }, Some(backup));
+    if let Some(compose) = &compose {
+        compose.claim()?;
+    }
+    let clusters = source.backup.clusters();
+    project.consent = ConsentFlags { yes: wish.yes, take_over: None };
+    project.backup = Some(source.backup);
+    project.places = source.places;
     let mut project = bootstrap::run_scripts(project, false).await?;
     // Make sure that the backup is sent: `scale()` sends it, but client.js may not have called
     // `scale()`.
     project.send_backup(1).await?;
     let backup = project.restored.take().expect("`send_backup` has succeeded");
+    if let Some(compose) = compose {
+        compose.write_script(&project).await?;
+    }
+    hand_over(&project, &clusters);
     send_images(&mut project, &backup).await?;
     restoring::finish(project, &backup.state).await
 }
 
-async fn confirm(project: &Project, backup: &ClusterBackup, yes: bool) -> Result<(), Failure> {
-    project.check_may_restore()?;
-    project.out.say(format!(
-        "the backup is {} old, and has {}",
-        age(now_ms(), backup.at_ms),
-        backup_file::summary(backup)
-    ));
-    backup_file::warn(project.out, backup);
+/// Lets the new nodes read the folders of these clusters.
+fn hand_over(project: &Project, clusters: &BTreeSet<ClusterId>) {
+    for place in &project.places.open {
+        if let Err(error) = clusters.iter().try_for_each(|cluster| place.hand_over(*cluster)) {
+            project.out.say(format!(
+                "warning: the user disco may be unable to read the backups: {}",
+                plain(&error.to_string())
+            ));
+        }
+    }
+}
+
+async fn confirm(
+    project: &Project,
+    source: &Source,
+    compose: Option<&ComposeFolder>,
+    yes: bool,
+) -> Result<(), Failure> {
+    project
+        .check_may_restore()
+        .map_err(|failure| compose.map_or(failure, ComposeFolder::has_node))?;
+    let Source { backup, older_images, .. } = source;
+    if !older_images.is_empty() {
+        let question = format!(
+            "The data of {} may be of a newer image than this backup has, and an older image can \
+             damage it. Start the backup's images on it?",
+            Vec::from_iter(older_images.iter().cloned()).join(", ")
+        );
+        if !ask(project.out, yes, &question).await? {
+            return Err(Failure::negative("nothing was changed"));
+        }
+    }
     if backup.state.sets_dns() {
         project.out.say(
             "warning: the new cluster at once points the DNS records of all public names to itself",
         );
     }
-    let question = "If the old cluster still runs, its services will run twice. Restore it on the \
-                    machines that client.js describes?";
-    if ask(project.out, yes, question).await? {
+    let machines =
+        if compose.is_some() { "this machine" } else { "the machines that client.js describes" };
+    let question = format!(
+        "If the old cluster still runs, its services will run twice. Restore it on {machines}?"
+    );
+    if ask(project.out, yes, &question).await? {
         Ok(())
     } else {
         Err(Failure::negative("nothing was changed"))
     }
 }
 
-/// Sends the images and files from the bucket, and what it lacks from this folder. `lacks` names
+/// Sends the images and files from the places, and what they lack from this folder. `lacks` names
 /// the rest.
 async fn send_images(project: &mut Project, backup: &RestoreSource) -> Result<(), Failure> {
     let images = backup.state.images_to_back_up();
@@ -92,7 +138,7 @@ async fn send_images(project: &mut Project, backup: &RestoreSource) -> Result<()
     Ok(())
 }
 
-/// Removes from `wanted` what the bucket cannot give.
+/// Removes from `wanted` what the places cannot give.
 async fn send_stored(
     project: &mut Project,
     backup: &RestoreSource,
@@ -110,7 +156,7 @@ async fn send_stored(
                 out.say(format!("warning: {}", failure.in_one_line()));
                 continue;
             }
-            out.say(format!("sent {} from the bucket", plain(name)));
+            out.say(format!("sent {} from the backups", plain(name)));
             there.insert(name.into(), digest.to_string());
         }
         wanted.push((name, digest));

@@ -10,7 +10,7 @@ use crate::{
         rollout::{self, Wait, scope},
         version,
     },
-    commands::session::ClusterSession,
+    commands::{cluster::backup_file, session::ClusterSession},
     folder::{context::Context, modules::Modules},
     provider,
     render::{json, plan as difference},
@@ -23,8 +23,9 @@ use crate::{
     },
 };
 use disco_model::{
+    base::codec,
     problem::Problem,
-    projects::{plan_line::PlannedChange, project::ProjectName},
+    projects::{builds::PlannedBuilds, plan_line::PlannedChange, project::ProjectName},
 };
 use proto::v1::{self, project_write::Change};
 use std::io::{self, IsTerminal as _};
@@ -168,6 +169,18 @@ impl Apply {
         Ok(Apply { project, modules, style, planned, files, agreed, shown: Vec::new(), role: None })
     }
 
+    /// Whether an administrator changes where backups go.
+    fn names_place(&self) -> bool {
+        let builds = codec::decode::<PlannedBuilds>(&self.planned.node_builds);
+        let mut changes = self
+            .planned
+            .changes
+            .iter()
+            .filter_map(|change| PlannedChange::read(&change.coded.as_ref()?.into()));
+        builds.is_ok_and(|builds| builds.is_admin)
+            && changes.any(|change| matches!(change, PlannedChange::CopiesChanged { .. }))
+    }
+
     fn stores_nothing(&self) -> bool {
         self.style.is_step && self.planned.changes.is_empty()
     }
@@ -277,6 +290,9 @@ impl Apply {
         progress.line(format!("loaded {}", self.modules.summary()));
         provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
         retry_ports(session, project, &status).await?;
+        if self.names_place() {
+            backup_file::offer_passphrase(&mut session.client, session.out).await;
+        }
         let wait = Wait { version: Some((project, index)), ..self.awaited(sent, &status) };
         let mut rolled = rollout::until_settled(&mut session.client, &wait, tell).await;
         // Repair the provider's resources after the rollout, even if that has failed.

@@ -7,6 +7,7 @@ use crate::{
     commands::session::ClusterSession,
     compose::is_compose,
     folder::{
+        context::Context,
         files::replace_file,
         guard,
         modules::sources::{Sources, folder_name},
@@ -100,6 +101,34 @@ pub(super) async fn run(
         ));
     }
     Ok(Exit::Done)
+}
+
+/// Gives a folder without cluster.js the project's files that it lacks.
+pub(in crate::commands) async fn write_missing(
+    session: &mut ClusterSession,
+    project: &ProjectName,
+    context: &Context,
+) -> Result<(), Failure> {
+    let stored = read(session, project, None).await?;
+    let Fetched { files, missing, .. } = Fetched::of(stored, project, &folder_name(context));
+    let is_missing = |name: &str| !context.folder.join(name).exists();
+    for (name, text) in files.iter().filter(|(name, _)| is_missing(name)) {
+        let written = check_inside(&context.folder, name)
+            .and_then(|()| write(&context.folder.join(name), text));
+        written
+            .map_err(|e| Failure::error(format!("cannot write {}", plain(name))).caused_by(&e))?;
+        session.out.say(format!("wrote {}", plain(name)));
+    }
+    let volumes = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?.volumes;
+    for (path, what) in missing.iter().filter(|(path, _)| is_missing(path)) {
+        if volumes.iter().all(|volume| Path::new(&volume.name) != context.folder.join(path)) {
+            session.out.say(format!(
+                "warning: `disco up` needs {}, which is in no backup: {what}",
+                plain(path)
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// `number`: `None` for the version in force, or the newest if none is.

@@ -6,7 +6,7 @@ pub mod deploy;
 pub(super) mod destroy_projects;
 pub mod eval;
 pub(super) mod everyday;
-mod fetch;
+pub(super) mod fetch;
 pub mod history;
 pub mod init;
 pub mod kv;

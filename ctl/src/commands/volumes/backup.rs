@@ -5,7 +5,8 @@
 
 use crate::{
     cluster::status_watch::StatusWatch,
-    commands::session::ClusterSession,
+    commands::{cluster::backup_file, session::ClusterSession},
+    compose::plain_path,
     render::volumes::{self, ListedCopy, keeper_of},
     terminal::{
         message::{Exit, Failure},
@@ -16,7 +17,10 @@ use crate::{
         text::{age, size},
     },
 };
-use disco_model::{refusal::RefusalReason, volumes::copies::LATEST};
+use disco_model::{
+    refusal::RefusalReason,
+    volumes::{copies::LATEST, local_files::volume_name},
+};
 use proto::v1::{self, write_request::Op};
 
 /// Copies the volume to another node, or to the project's bucket. `accept`: it may have lost most
@@ -28,7 +32,27 @@ pub async fn run(
     accept: bool,
 ) -> Result<Exit, Failure> {
     let (reply, words) = make(&mut session, name, to, accept).await?;
+    // A restore finds the copy through the cluster backup.
+    if let Err(failure) = backup_file::until_stored(&mut session.client, session.out).await {
+        session.out.say(format!("warning: {}", failure.in_one_line()));
+    }
     session.changed(&reply, words)
+}
+
+/// Replaces a path like `./data` with the name of its bind mount or volume.
+pub async fn resolve_path(session: &mut ClusterSession, name: &mut String) -> Result<(), Failure> {
+    if name.starts_with("./") {
+        let status = session
+            .client
+            .status(false)
+            .await
+            .map_err(|e| e.failure("cannot look at the volumes"))?;
+        let live = plain_path(&session.context.folder.join(&*name)).display().to_string();
+        let is_live =
+            status.volumes.iter().chain(&status.left_copies).any(|volume| volume.name == live);
+        *name = if is_live { live } else { volume_name(name.trim_end_matches('/')) };
+    }
+    Ok(())
 }
 
 /// Does the work of `run`, and returns what it prints.
@@ -148,6 +172,8 @@ pub async fn make(
         }
         let own = if volume.is_some_and(|volume| volumes::is_on_own_disk(volume, done)) {
             "; that is its own node, so this backup does not survive the disk"
+        } else if done.unverified_ms > 0 {
+            "; it is NOT verified, because the bucket did not give it back"
         } else {
             ""
         };

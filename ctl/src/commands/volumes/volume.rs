@@ -24,7 +24,16 @@ use disco_model::{
 use proto::v1::{self, volume_output::Output, write_request};
 use std::{path::Path, time::Instant};
 
-pub async fn run(mut session: ClusterSession, command: VolumeCommand) -> Result<Exit, Failure> {
+pub async fn run(mut session: ClusterSession, mut command: VolumeCommand) -> Result<Exit, Failure> {
+    if let VolumeCommand::Backup { name, .. }
+    | VolumeCommand::Copies { name }
+    | VolumeCommand::Password { name, .. }
+    | VolumeCommand::Restore { name, .. }
+    | VolumeCommand::Accept { name }
+    | VolumeCommand::Forget { name, .. } = &mut command
+    {
+        backup::resolve_path(&mut session, name).await?;
+    }
     match command {
         VolumeCommand::Ls { stale } => list(session, stale).await,
         VolumeCommand::Inspect { name } => inspect(session, &name).await,
@@ -50,7 +59,7 @@ pub async fn run(mut session: ClusterSession, command: VolumeCommand) -> Result<
         VolumeCommand::Rename { name, to, yes } => rename(session, &name, &to, yes).await,
         VolumeCommand::Forget { name, yes } => forget(session, &name, yes).await,
         VolumeCommand::Copies { name } => copies(session, &name).await,
-        VolumeCommand::Password { name } => password(session, &name).await,
+        VolumeCommand::Password { name, saved } => password(session, &name, saved).await,
         VolumeCommand::Restore { name, to, new_name, at, snapshot, yes } => {
             let at_ms = at.map(|at| at.at_ms(now_ms()));
             restore(
@@ -136,7 +145,7 @@ async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
         let one = |copy: screen::ListedCopy| {
             let [node, bucket, folder] = [&copy.place.node, &copy.place.bucket, &copy.place.folder]
                 .map(|text| Some(text).filter(|text| !text.is_empty()));
-            serde_json::json!({ "at_ms": copy.at_ms, "node": node, "bucket": bucket, "folder": folder, "snapshot": copy.snapshot, "damaged": copy.place.damaged })
+            serde_json::json!({ "at_ms": copy.at_ms, "node": node, "bucket": bucket, "folder": folder, "snapshot": copy.snapshot, "damaged": copy.place.damaged, "unverified": copy.is_unverified() })
         };
         session.out.document(&screen::copies(volume).into_iter().map(one).collect())?;
     } else {
@@ -146,7 +155,7 @@ async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
 }
 
 /// Shows the password for each repository that holds copies of the volume.
-async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
+async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Result<Exit, Failure> {
     let what = format!("cannot show the password of the backups of volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let volume = with_copies(&status, &session.project()?, name)?;
@@ -175,6 +184,15 @@ async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failu
             Err(status) => return Err(Failure::negative(what).because_of(&status)),
         }
     }
+    if saved {
+        let op =
+            write_request::Op::VolumePasswordSaved(v1::VolumeAccept { name: volume.name.clone() });
+        session
+            .client
+            .write(op)
+            .await
+            .map_err(|e| e.failure("cannot note that the password is saved"))?;
+    }
     if session.out.json {
         let one = |(copies, password): &(&v1::VolumeCopies, String)| {
             let [node, bucket, folder] = [&copies.node, &copies.bucket, &copies.folder]
@@ -184,6 +202,7 @@ async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failu
         session.out.document(&found.iter().map(one).collect())?;
     } else {
         let line = |(copies, password): &(&v1::VolumeCopies, String)| match copies.bucket.as_str() {
+            "" if copies.node.is_empty() => format!("{password}  {}\n", copies.folder),
             "" if !copies.folder.is_empty() => format!(
                 "{password}  {} on {}\n",
                 copies.folder,

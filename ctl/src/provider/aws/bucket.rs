@@ -1,14 +1,18 @@
 //! Makes the bucket of `cluster.backups({ to: "s3" })`, opens the old one for a restore, and names
 //! what `disco destroy` keeps.
 
-use super::{failed, notes::AwsRecord, provider};
+use super::{
+    failed,
+    notes::{AwsOptions, AwsRecord},
+    provider,
+};
 use crate::{
     folder::context::Context,
-    project::Project,
+    project::{Project, options::Options},
     terminal::{message::Failure, text::plain},
 };
 use disco_core::logic::state::ClusterBackup;
-use disco_model::volumes::backup_options::OLD_VERSIONS_DAYS;
+use disco_model::{base::ids::ClusterId, volumes::backup_options::OLD_VERSIONS_DAYS};
 use disco_provider::{AwsProvider, aws::parameter};
 
 /// Makes the bucket unless it exists, and lets the nodes use it. Returns lines for the user.
@@ -43,6 +47,15 @@ pub fn make(context: &Context, aws: &AwsProvider, name: &str) -> Result<Vec<Stri
         ));
     }
     Ok(lines)
+}
+
+/// The credentials that client.js names.
+pub fn client(context: &Context, options: &Options) -> Result<Option<sigv4_ec2::Client>, Failure> {
+    let Some(given) = options.of_provider::<AwsOptions>() else { return Ok(None) };
+    let mut notes = AwsRecord::default();
+    notes.set(given.with_region(&AwsRecord::read(context)?, sigv4_ec2::Environment::of_process())?);
+    let aws = AwsProvider::new(&notes.config(), ClusterId(0), options.name.clone());
+    Ok(Some(aws.map_err(failed("cannot use AWS"))?.client().clone()))
 }
 
 /// Lets the new cluster read the old copies, and gives it a bucket for new ones.

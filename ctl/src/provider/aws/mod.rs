@@ -290,6 +290,14 @@ impl ProviderBackend for Aws {
         of_folder(context)?.map(|(aws, _)| bucket::make(context, &aws, name)).transpose()
     }
 
+    fn aws_client(
+        &self,
+        context: &Context,
+        options: &Options,
+    ) -> Result<Option<sigv4_ec2::Client>, Failure> {
+        bucket::client(context, options)
+    }
+
     fn adopt_buckets(
         &self,
         project: &mut Project,

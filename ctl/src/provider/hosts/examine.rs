@@ -26,6 +26,19 @@ use std::{
 
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 
+/// The hosts as a bootstrap is going to store them.
+pub(super) fn inventory(
+    context: &Context,
+    options: &Options,
+    intent: &PlannedSteps,
+) -> Result<Inventory, Failure> {
+    let mut inventory = with_options(Inventory::read(context)?, options)?;
+    if let Some((private, _)) = &intent.key_pair {
+        inventory.key = Some(context.private_key(private)?);
+    }
+    Ok(inventory)
+}
+
 pub(super) async fn all(
     context: &Context,
     spawner: &Spawner,
@@ -33,10 +46,7 @@ pub(super) async fn all(
     intent: &PlannedSteps,
 ) -> Vec<Finding> {
     let begin = || {
-        let mut inventory = with_options(Inventory::read(context)?, options)?;
-        if let Some((private, _)) = &intent.key_pair {
-            inventory.key = Some(context.private_key(private)?);
-        }
+        let inventory = inventory(context, options, intent)?;
         let cluster = context.own_cluster()?.and_then(|cluster| cluster.cluster_id());
         let check = |entry: Entry| {
             Ok(spawner.0.spawn(one(inventory.target(&entry)?, entry, context.places(), cluster)))

@@ -85,6 +85,16 @@ impl ProviderBackend for Hosts {
         first_address(project)
     }
 
+    fn servers(
+        &self,
+        context: &Context,
+        options: &Options,
+        intent: &PlannedSteps,
+    ) -> Result<Vec<crate::install::target::SshTarget>, Failure> {
+        let inventory = examine::inventory(context, options, intent)?;
+        inventory.listed().iter().map(|entry| inventory.target(entry)).collect()
+    }
+
     async fn examine_machines(
         &self,
         context: &Context,

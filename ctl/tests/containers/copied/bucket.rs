@@ -48,6 +48,8 @@ fn a_volume_comes_back_from_its_bucket_with_disco_and_with_restic() {
     fs::write(folder_of(&project, "data").join("photo"), &photo).expect("the disk works");
     project.ok(&["volume", "backup", "data"]);
     assert!(project.ok(&["volume", "ls"]).contains(" ago on S3"));
+    project.ok(&["volume", "password", "data", "--saved"]);
+    project.ok(&["status"]);
     project.ok(&["volume", "restore", "data", "--as", "old"]);
     assert!(
         fs::read(folder_of(&project, "old").join("photo")).is_ok_and(|restored| restored == photo)

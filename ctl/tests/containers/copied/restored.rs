@@ -86,13 +86,13 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
 
     let path = files.path().join("lab.age");
     let file = path.to_str().expect("it is text");
-    let notes = || old.ok(&["status"]);
-    assert!(notes().contains("`disco backup FILE`"));
+    let notes = || text(&old.command(&["status"]).output().expect("disco starts").stdout);
+    assert!(notes().contains("only this cluster has the keys"));
     refused(&old, &["backup", file], "short", "at least 12");
     refused(&old, &["backup", image.to_str().expect("it is text")], PASSPHRASE, "is not a backup");
     let said = typed(&old, &["backup", file], PASSPHRASE);
     assert!(
-        said.contains("cannot be restored: first\n") && !notes().contains("`disco backup FILE`"),
+        said.contains("cannot be restored: first\n") && !notes().contains("`disco backup`"),
         "{said}"
     );
     refused(&old, &["backup", file], "another long passphrase", "belongs to a different cluster");

@@ -3,7 +3,7 @@
 use super::{
     Replica,
     applied_log::AppliedLog,
-    cluster::{backup::backup_note, own_seat::OwnSeat, stranded_nodes::stranded_notes},
+    cluster::{own_seat::OwnSeat, stranded_nodes::stranded_notes},
     network::certificates::certificates_view,
     projects::secret_encryption::open_version,
 };
@@ -117,9 +117,7 @@ impl Replica {
         status.notes.extend(plan::spreading_notes(&self.state));
         status.notes.extend(self.state.share_notes());
         status.notes.extend(self.state.deploy_notes());
-        status.notes.extend(
-            backup_note(&self.state).or_else(|| self.leading.as_ref()?.uploads.note(&self.state)),
-        );
+        status.notes.extend(self.backup_note());
         status.notes.extend(self.with_plan_input(plan::copies_notes).unwrap_or_default());
         self.explain(&mut status.services, unplaced);
         status
@@ -171,7 +169,7 @@ impl Replica {
         problems.extend(self.state.docker_problems());
         problems.extend(self.own_problems());
         if let Some(leading) = &self.leading {
-            problems.extend(leading.uploads.problem(&self.state));
+            problems.extend(leading.uploads.problems(&self.state));
             problems.extend(leading.old_data.problems(&self.state, &self.seat, self.now.mono));
         }
         problems.extend(self.monitors.processes.doubled_nodes(&self.state, self.now.mono));
@@ -208,6 +206,11 @@ impl Replica {
                 .leading
                 .as_ref()
                 .is_some_and(|leading| leading.uploads.lacks_images(&self.state)),
+            cluster_backup: self
+                .leading
+                .as_ref()
+                .map(|leading| leading.uploads.progress(&self.state))
+                .unwrap_or_default(),
             answered_by: self.config.node,
             // Until the group leaves a joint configuration, it cannot decide anything without the
             // old voters.

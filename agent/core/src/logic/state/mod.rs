@@ -20,6 +20,7 @@ pub(crate) use cluster::command_pieces::into_pieces;
 pub use cluster::{
     clients::ClientReplies,
     leader_history::LeaderHistory,
+    relocation::{Located, NewerContent, PlaceContent},
     restore::{ClusterBackup, ClusterBackupError},
     restoring::RestoreOrigin,
     time::ClockSetBack,

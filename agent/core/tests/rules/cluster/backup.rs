@@ -175,6 +175,7 @@ fn the_backup_goes_to_the_bucket_every_night_and_a_failure_is_a_problem() {
         endpoint: "https://s3.example.org".into(),
         region: "r".into(),
         key: "s3".into(),
+        key_owner: None,
     };
     let backups =
         Some(Box::new(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() }));
@@ -185,8 +186,7 @@ fn the_backup_goes_to_the_bucket_every_night_and_a_failure_is_a_problem() {
     set(&mut world, "s3");
     world.advance(2_000);
     assert!(
-        world.uploads.is_empty()
-            && world.status(Query::Status).notes[0].contains("`disco backup FILE`")
+        world.uploads.is_empty() && world.status(Query::Status).notes[0].contains("`disco backup`")
     );
 
     // Lets time pass, and answers the upload with `outcome`. Returns whether the leader has started

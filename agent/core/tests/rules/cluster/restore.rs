@@ -27,6 +27,7 @@ fn restored() -> Cluster {
         endpoint: "https://s3.example.org".into(),
         region: "r".into(),
         key: "s3".into(),
+        key_owner: None,
     };
     let mut old = declared(
         BackupOptions { bucket: Some(bucket), ..BackupOptions::default() },

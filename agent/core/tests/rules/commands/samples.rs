@@ -380,7 +380,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 30] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 31] {
+fn volume_changes() -> [(&'static str, VolumeChange); 32] {
     use VolumeChange::*;
     let facts = CopyFacts {
         files: 3,
@@ -388,6 +388,7 @@ fn volume_changes() -> [(&'static str, VolumeChange); 31] {
         is_cloned: true,
         is_share_read: true,
         read_until_ms: Some(6),
+        is_unverified: None,
     };
     let changes = [
         Remove { name: "data".into(), used: true },
@@ -442,6 +443,7 @@ fn volume_changes() -> [(&'static str, VolumeChange); 31] {
         },
         Rename { name: "data".into(), to: "rows".into(), replace: true },
         Accept("data".into()),
+        PasswordSaved("data".into()),
         Standby { name: "data".into(), node: Some(NodeId(1)) },
         Unpacked { number: 3, snapshot: "ab".into(), problem: "the disk is full".into() },
         Pruned { repository: 3, round: 1 },
@@ -475,6 +477,7 @@ fn volume_changes() -> [(&'static str, VolumeChange); 31] {
             Damaged { .. } => "VolumeChange::Damaged",
             Rename { .. } => "VolumeChange::Rename",
             Accept(_) => "VolumeChange::Accept",
+            PasswordSaved(_) => "VolumeChange::PasswordSaved",
             Standby { .. } => "VolumeChange::Standby",
             Pruned { .. } => "VolumeChange::Pruned",
             Waited(_) => "VolumeChange::Waited",
@@ -645,6 +648,7 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         endpoint: "https://s3.example.org".into(),
         region: "r".into(),
         key: "s3".into(),
+        key_owner: None,
     });
     let sizes = [("data".into(), 1 << 30)].into();
     let disks = [("more".into(), 10)].into();
@@ -656,6 +660,8 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         sizes,
         disks,
         folder: (spec.kind() >= 9).then(|| "/mnt/usb".into()),
+        verify_ms: (spec.kind() >= 10).then_some(1 << 30),
+        stays_on_nodes: None,
     }));
     let builds = (spec.kind() >= 8).then(|| build_options().into());
     let generated_secrets = (spec.kind() >= 9).then(|| [("db".into(), 32)].into());

@@ -486,6 +486,7 @@ impl Walker {
                     VolumeChange::Forget(number) => *number = self.pick(over, 99),
                     VolumeChange::Remove { name, .. }
                     | VolumeChange::Rename { name, .. }
+                    | VolumeChange::PasswordSaved(name)
                     | VolumeChange::Accept(name) => *name = self.pick(names, "none".into()),
                     VolumeChange::Mirror { .. } => {}
                     VolumeChange::MoveMirror { name, node }

@@ -271,6 +271,7 @@ fn the_cluster_itself_needs_a_permission_and_a_disk_an_administrator() {
         endpoint: "https://s3.example.org".into(),
         region: "r".into(),
         key: "key".into(),
+        key_owner: None,
     };
     let bucket = with(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() });
     assert_eq!(apply(&mut world, &Principal::Admin, &first, &nodes(9)), "");
@@ -411,6 +412,7 @@ fn another_project_uses_the_role_of_the_nodes_only_for_the_bucket_of_the_first_o
             endpoint: "https://s3.example.org".into(),
             region: "r".into(),
             key: String::new(),
+            key_owner: None,
         };
         Declaration {
             backups: Some(

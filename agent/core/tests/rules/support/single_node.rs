@@ -276,7 +276,12 @@ impl World {
                     assert!(other.is_none(), "only one DNS call may be pending: {other:?}");
                 }
                 Effect::UploadBackup { id, backup } => {
-                    self.uploads.push((id, backup.0.folder.path))
+                    use disco_model::volumes::copies::RepositoryAccess::{Bucket, Node};
+                    match backup.0 {
+                        Bucket(access) => self.uploads.push((id, access.folder.path)),
+                        Node(_, Some(folder)) => self.uploads.push((id, folder)),
+                        other => panic!("{other:?} is no place"),
+                    }
                 }
                 Effect::Task(call) => self.run(call),
                 Effect::Script { id, call } => {

@@ -305,6 +305,7 @@ fn until_an_upgrade_is_finished_repositories_are_replaced_and_deleted_whole() {
         endpoint: "https://s3.example.org".into(),
         region: "r".into(),
         key: "s3".into(),
+        key_owner: None,
     };
     let mut cluster = declared(
         BackupOptions { bucket: Some(bucket), ..BackupOptions::default() },

@@ -11,6 +11,7 @@ mod mirrors;
 pub mod moves;
 pub mod on_loss;
 pub mod placement;
+mod places;
 pub mod retention;
 pub mod sizes;
 pub mod update_copies;

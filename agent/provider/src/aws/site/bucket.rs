@@ -30,6 +30,7 @@ impl AwsProvider {
             endpoint: self.client.s3_endpoint(),
             region: self.client.region().into(),
             key: String::new(),
+            key_owner: None,
         }
     }
 

@@ -91,6 +91,22 @@ pub async fn cluster(
         ComposeFiles { at_localhost: true, ..remembered },
         Some(project.name()),
     )?;
+    let home = machine_folder(global, &machine)?;
+    let directory = wanted.call.directory.clone().unwrap_or_else(|| wanted.folder.clone());
+    machine.claim(project.name(), &Owner { folder: wanted.folder, directory })?;
+
+    if home.cluster()?.is_none() {
+        out.say(format!(
+            "a node starts in {}, for all your Compose folders; it ends with their last `disco \
+             destroy`",
+            machine.folder.display()
+        ));
+    }
+    start(home, out, spawner, yes).await
+}
+
+/// The folder of the machine's node, with its client.js. The caller holds the machine's lock.
+pub fn machine_folder(global: &GlobalFlags, machine: &Machine) -> Result<Context, Failure> {
     let home = GlobalFlags {
         dir: Some(machine.folder.clone()),
         compose: Default::default(),
@@ -116,17 +132,7 @@ pub async fn cluster(
             Failure::error(format!("cannot write to {}", machine.folder.display())).caused_by(&e)
         })?;
     }
-    let directory = wanted.call.directory.clone().unwrap_or_else(|| wanted.folder.clone());
-    machine.claim(project.name(), &Owner { folder: wanted.folder, directory })?;
-    let home = Context::new(&home)?;
-    if home.cluster()?.is_none() {
-        out.say(format!(
-            "a node starts in {}, for all your Compose folders; it ends with their last `disco \
-             destroy`",
-            machine.folder.display()
-        ));
-    }
-    start(home, out, spawner, yes).await
+    Context::new(&home)
 }
 
 /// Writes a cluster.js for the Compose file if the folder has none. `on_machine`: its project on

@@ -20,7 +20,10 @@ use disco_model::{
         service::{Replicas, ServiceSpec},
         service_record::ServiceRecord,
     },
-    volumes::{backup_options::BackupOptions, local_volumes::VolumeMerge},
+    volumes::{
+        backup_options::{BackupOptions, BackupPlace},
+        local_volumes::VolumeMerge,
+    },
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -174,22 +177,7 @@ pub fn changes(
     {
         changes.push(PlannedChange::BucketAdded { bucket: bucket.path.clone() });
     }
-    if (&before.bucket, &before.folder, before.rate, before.kept_ms())
-        != (&after.bucket, &after.folder, after.rate, after.kept_ms())
-    {
-        let (bucket, endpoint) = after
-            .bucket
-            .as_ref()
-            .map(|bucket| (bucket.path.clone(), bucket.endpoint.clone()))
-            .unzip();
-        changes.push(PlannedChange::CopiesChanged {
-            bucket,
-            endpoint,
-            folder: after.folder.clone(),
-            rate: after.rate.unwrap_or(COPY_RATE),
-            kept_ms: after.kept_ms(),
-        });
-    }
+    changes.extend(place_changes(state, project, before, after));
     let named: BTreeSet<&String> = before.volumes.keys().chain(after.volumes.keys()).collect();
     for name in named.into_iter().filter(|name| before.of(name) != after.of(name)) {
         let is_written = || {
@@ -225,6 +213,49 @@ pub fn changes(
     for (name, gib) in after.disks.iter().filter(|(name, gib)| before.disks.get(*name) != Some(gib))
     {
         changes.push(PlannedChange::DiskDeclared { volume: short(name), gib: *gib });
+    }
+    changes
+}
+
+/// Says where backups go from now on, also those of the projects that follow the first one.
+fn place_changes(
+    state: &State,
+    project: &ProjectName,
+    before: &BackupOptions,
+    after: &BackupOptions,
+) -> Vec<PlannedChange> {
+    let mut changes = Vec::new();
+    let [old, new] = [before, after].map(|options| {
+        (
+            state.place_with(project, Some(options)),
+            options.rate,
+            options.kept_ms(),
+            options.verify_ms,
+        )
+    });
+    if old != new {
+        let (place, rate, kept_ms, verify_ms) = new;
+        let (bucket, endpoint, folder) = match place {
+            Some(BackupPlace::Bucket(bucket)) => (Some(bucket.path), Some(bucket.endpoint), None),
+            Some(BackupPlace::Folder(folder)) => (None, None, Some(folder)),
+            None => (None, None, None),
+        };
+        let rate = rate.unwrap_or(COPY_RATE);
+        changes.push(PlannedChange::CopiesChanged {
+            bucket,
+            endpoint,
+            folder,
+            rate,
+            kept_ms,
+            verify_ms,
+        });
+    }
+    if project.is_first() {
+        let (projects, place) = state.default_place_change(Some(after));
+        if !projects.is_empty() {
+            let place = place.map(|place| place.to_string());
+            changes.push(PlannedChange::DefaultPlaceChanged { projects, place });
+        }
     }
     changes
 }

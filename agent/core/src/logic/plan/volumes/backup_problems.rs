@@ -86,9 +86,7 @@ fn damage(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<String
 /// Whether the cluster has a second node, a folder or a bucket for the volume's copies, even if
 /// that cannot accept copies now.
 fn has_second_disk(input: &PlanInput, name: &str) -> bool {
-    input.state.nodes.len() > 1
-        || input.state.folder_for(name).is_some()
-        || input.state.backups_of(name).is_some_and(|backups| backups.bucket.is_some())
+    input.state.nodes.len() > 1 || input.state.place_for(name).is_some()
 }
 
 /// Adds a problem for each volume whose newest copy is too old or lacks most of the data, and for
@@ -174,18 +172,36 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         Some(format!("volume {name} was not backed up: {}", last_failure(input, volume)?))
     });
     let damaged = state.volumes().filter_map(|(name, volume)| damage(input, name, volume));
+    let unverified = state.volumes().filter(|(_, volume)| state.unverified_since_ms(volume.number).is_some()).map(|(name, _)| format!(
+"the newest backup of volume {name} is not verified, because its bucket did not give \
+                 it back: `disco volume backup {name}` reads all of it"));
     let paused = copied
         .iter()
         .filter_map(|(name, volume, every_ms)| long_pause(state, name, volume, *every_ms));
-    let mut notes: Vec<String> =
-        failed.chain(damaged).chain(prune::notes(input)).chain(paused).take(NOTES_MAX).collect();
+    let mut notes: Vec<String> = failed
+        .chain(damaged)
+        .chain(unverified)
+        .chain(prune::notes(input))
+        .chain(paused)
+        .take(NOTES_MAX)
+        .collect();
     notes.extend(on_loss::notes(input).chain(standbys::notes(input).take(NOTES_MAX)));
     let mut name = |names: Vec<&str>, before: &str, after: &str| {
         notes.extend((!names.is_empty()).then(|| {
             format!("{before} ({}): {after}", bounded(&names.join(", "), EVENT_TEXT_BYTES_MAX))
         }));
     };
-    let alone = alone.iter().map(|(name, ..)| *name).collect();
+    let (without_default, alone) = alone.iter().map(|(name, ..)| *name).partition(|name| {
+        let project = state.project_of_volume(name);
+        state
+            .default_place(&project, state.backups_of(name), state.script.backups.as_deref())
+            .is_some()
+    });
+    name(
+        without_default,
+        "some volumes do not use the cluster's place of backups yet",
+        "`disco apply` in the folder of the first project begins that",
+    );
     name(
         alone,
         "there is no second disk for backups of volumes",

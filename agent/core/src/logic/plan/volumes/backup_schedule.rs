@@ -54,7 +54,7 @@ fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Comma
             let from_usual = state.nodes.range(usual..).chain(&state.nodes).map(|(_, node)| node);
             from_usual.filter(fits).map(|node| node.id).next().filter(|node| *node != usual)
         }
-        RepositoryLocation::Bucket(_) | RepositoryLocation::Folder(..) => None,
+        _ => None,
     };
     let copy =
         Command::Volume(VolumeChange::Copy { name: name.to_owned(), node, is_planned: true });

@@ -1,5 +1,5 @@
 //! Handles the backup of the cluster's own state. Any manager creates a backup when an
-//! administrator asks for one, and the leader uploads a backup to the bucket every night. The first
+//! administrator asks for one, and the leader uploads a backup to each place every night. The first
 //! node of a new cluster can restore a backup.
 //!
 //! The replicated state does not record the uploads. So a new leader uploads the backup again,
@@ -15,10 +15,11 @@ use crate::logic::{
 use disco_model::{
     base::{
         codec,
-        ids::RequestTicket,
+        ids::{NodeId, RequestTicket},
         limits::{COPIES_KEPT_MS, EVENT_TEXT_BYTES_MAX},
     },
     io::{Effect, LogLevel},
+    machines::node_image::is_volunteer,
     problem::Problem,
     projects::{
         project::ProjectName,
@@ -27,30 +28,58 @@ use disco_model::{
     query::{Answer, WriteResult},
     services::schedule::ZoneRules,
     volumes::{
-        backup_options::{Bucket, DAY_MS, PlainBackup},
-        copies::BucketAccess,
+        backup_options::{BackupPlace, Bucket, DAY_MS, PlainBackup, UploadState},
+        copies::{BucketAccess, RepositoryAccess},
     },
 };
+use std::collections::BTreeSet;
 
-/// The shortest time between two uploads.
+/// The shortest time between two uploads to one target, and the same after an urgent change.
 const UPLOAD_AGAIN_MS: u64 = 60_000;
+const URGENT_AGAIN_MS: u64 = 1_000;
 
-/// The status of this leader's backup uploads.
-#[derive(Default)]
-pub(in crate::logic::replica) struct BackupUploads {
-    /// The `backup_mark` and the `images_mark` of what is in the bucket.
-    stored: Option<(u64, u64)>,
-    /// The id and the marks of the upload that is under way.
-    under_way: Option<(u64, (u64, u64))>,
-    not_before: u64,
-    /// Why the last upload failed.
+/// Where one upload goes.
+#[derive(Clone, PartialEq)]
+enum UploadTarget {
+    /// With the secret that has its key.
+    Bucket(Bucket, SecretName),
+    Folder(NodeId, String),
+}
+
+/// Numbers that change when a place needs a new backup.
+#[derive(Clone, Copy, PartialEq)]
+struct Marks {
+    urgent: u64,
+    routine: u64,
+    images: u64,
+}
+
+/// The last upload to a target.
+struct Upload {
+    target: UploadTarget,
+    marks: Marks,
+    ended: u64,
     failure: Option<String>,
 }
 
+/// The status of this leader's backup uploads. One runs at a time, because each has the whole state
+/// in memory.
+#[derive(Default)]
+pub(in crate::logic::replica) struct BackupUploads {
+    finished: Vec<Upload>,
+    under_way: Option<(u64, UploadTarget, Marks)>,
+}
+
 impl BackupUploads {
-    /// Whether an upload may begin now.
-    fn is_free(&self, now: u64) -> bool {
-        self.under_way.is_none() && now >= self.not_before
+    fn last(&self, target: &UploadTarget) -> Option<&Upload> {
+        self.finished.iter().find(|upload| upload.target == *target)
+    }
+
+    fn is_due(&self, target: &UploadTarget, marks: Marks, now: u64) -> bool {
+        let Some(last) = self.last(target) else { return true };
+        let wait_ms =
+            if last.marks.urgent == marks.urgent { UPLOAD_AGAIN_MS } else { URGENT_AGAIN_MS };
+        (last.marks != marks || last.failure.is_some()) && now >= last.ended + wait_ms
     }
 
     pub(in crate::logic::replica) fn handle_uploaded(
@@ -61,42 +90,124 @@ impl BackupUploads {
         now: u64,
         outbox: &mut Outbox,
     ) {
-        let Some((_, mark)) = self.under_way.take_if(|(call, _)| *call == id) else { return };
+        let Some((_, target, marks)) = self.under_way.take_if(|(call, ..)| *call == id) else {
+            return;
+        };
         let failure = outcome.err().map(|why| bounded(&why, EVENT_TEXT_BYTES_MAX));
-        let is_news = self.failure.is_none();
-        let stored = failure.is_none().then_some(mark);
-        *self =
-            BackupUploads { stored, under_way: None, not_before: now + UPLOAD_AGAIN_MS, failure };
-        if let Some(problem) = self.problem(state).filter(|_| is_news) {
+        let is_news = self.last(&target).is_none_or(|last| last.failure.is_none());
+        let targets = upload_targets(state);
+        self.finished.retain(|last| last.target != target && targets.contains(&last.target));
+        let upload = Upload { target, marks, ended: now, failure };
+        if is_news && let Some(problem) = upload.problem(state) {
             outbox.log(LogLevel::Warn, problem.to_string());
         }
+        self.finished.push(upload);
     }
 
     pub(in crate::logic::replica) fn lacks_images(&self, state: &State) -> bool {
-        backup_bucket(state).is_some()
-            && state.pushed_images().next().is_some()
-            && self.stored.is_none_or(|(_, images)| images != images_mark(state))
+        let has_all =
+            |last: &Upload| last.failure.is_none() && last.marks.images == images_mark(state);
+        state.pushed_images().next().is_some()
+            && upload_targets(state).iter().any(|target| !self.last(target).is_some_and(has_all))
     }
 
-    pub(in crate::logic::replica) fn note(&self, state: &State) -> Option<String> {
-        let bucket =
-            backup_bucket(state).filter(|_| has_backup_key(state) && self.failure.is_none())?;
-        self.lacks_images(state).then(|| {
-            format!(
-                "s3://{} may not have all pushed images and files yet; the leader is storing them",
-                bucket.path
-            )
+    pub(in crate::logic::replica) fn progress(&self, state: &State) -> UploadState {
+        let targets = upload_targets(state);
+        if targets.is_empty() {
+            return UploadState::NoPlace;
+        }
+        if !has_backup_key(state) {
+            return UploadState::NoPassphrase;
+        }
+        let urgent = urgent_mark(state);
+        let mut progress = UploadState::Stored;
+        for target in &targets {
+            match self.last(target).filter(|last| last.marks.urgent == urgent) {
+                _ if target.lacks_key(state) => progress = UploadState::Failed,
+                None => return UploadState::Pending,
+                Some(last) if last.failure.is_some() => progress = UploadState::Failed,
+                Some(_) => {}
+            }
+        }
+        progress
+    }
+
+    pub(in crate::logic::replica) fn problems(&self, state: &State) -> Vec<Problem> {
+        let targets = upload_targets(state);
+        if has_backup_key(state) {
+            return targets.iter().filter_map(|target| self.last(target)?.problem(state)).collect();
+        }
+        let volumes =
+            bounded(&state.volumes_with_unsaved_password().join(", "), EVENT_TEXT_BYTES_MAX);
+        if volumes.is_empty() {
+            return Vec::new();
+        }
+        vec![Problem::BackupKeysNotSaved { volumes, needs_file: targets.is_empty() }]
+    }
+}
+
+impl Upload {
+    fn problem(&self, state: &State) -> Option<Problem> {
+        let why = self.failure.clone()?;
+        Some(match &self.target {
+            UploadTarget::Bucket(bucket, _) => {
+                Problem::BackupFails { bucket: bucket.path.clone(), why }
+            }
+            UploadTarget::Folder(node, folder) => Problem::BackupToFolderFails {
+                folder: folder.clone(),
+                node: state.nodes.get(node)?.name.clone(),
+                why,
+            },
         })
     }
+}
 
-    pub(in crate::logic::replica) fn problem(&self, state: &State) -> Option<Problem> {
-        let why = self.failure.as_ref()?;
-        let bucket = backup_bucket(state).filter(|_| has_backup_key(state))?;
-        Some(Problem::BackupFails { bucket: bucket.path.clone(), why: why.clone() })
+impl UploadTarget {
+    /// The plan reports this.
+    fn lacks_key(&self, state: &State) -> bool {
+        let UploadTarget::Bucket(bucket, key) = self else { return false };
+        !bucket.uses_role() && !state.secrets.iter().any(|secrets| secrets.contains_key(key))
+    }
+
+    fn access(&self, state: &State, config: &Config) -> Option<RepositoryAccess> {
+        Some(match self {
+            UploadTarget::Bucket(bucket, key) => {
+                let key = if bucket.uses_role() {
+                    SecretValue::new(Vec::new())
+                } else {
+                    open_named(key, state, config)?
+                };
+                RepositoryAccess::Bucket(BucketAccess {
+                    folder: bucket.folder_of(state.cluster),
+                    key,
+                })
+            }
+            UploadTarget::Folder(node, folder) => RepositoryAccess::Node(
+                (*node, state.nodes.get(node)?.address.clone()),
+                Some(format!("{folder}/{}", state.cluster)),
+            ),
+        })
     }
 }
 
 impl Replica {
+    pub(in crate::logic::replica) fn backup_note(&self) -> Option<String> {
+        let uploads = &self.leading.as_ref()?.uploads;
+        let places: Vec<String> =
+            self.state.cluster_places().iter().map(|(_, place)| place.to_string()).collect();
+        let places = places.join(", ");
+        match uploads.progress(&self.state) {
+            UploadState::NoPassphrase if uploads.problems(&self.state).is_empty() => Some(format!(
+                "{places} gets no backup of the cluster itself until `disco backup` has set a \
+                 passphrase"
+            )),
+            UploadState::Pending if uploads.lacks_images(&self.state) => Some(format!(
+                "{places} may not have all pushed images and files yet; the leader is storing them"
+            )),
+            _ => None,
+        }
+    }
+
     /// Answers a request for a backup. The backup must include the log entry at `index`.
     pub(in crate::logic::replica) fn handle_backup(&mut self, ticket: RequestTicket, index: u64) {
         if self.config.keyring.is_none() || self.applied.index() < index {
@@ -125,29 +236,22 @@ impl Replica {
 
     /// Called by the leader after each plan.
     pub(in crate::logic::replica) fn upload_backup(&mut self) {
-        let (Some(bucket), Some(leading)) = (backup_bucket(&self.state), &self.leading) else {
-            return;
-        };
-        if !leading.uploads.is_free(self.now.mono) || !has_backup_key(&self.state) {
-            return;
-        }
-        let mark = (
-            backup_mark(&self.state, &self.config, &self.time, self.now.mono),
-            images_mark(&self.state),
-        );
-        if leading.uploads.stored == Some(mark) {
+        let Some(leading) = &self.leading else { return };
+        let uploads = &leading.uploads;
+        if uploads.under_way.is_some() || !has_backup_key(&self.state) {
             return;
         }
-        // A missing access key for the bucket is not reported here, because the plan reports it.
-        let name = SecretName::new(ProjectName::FIRST, &bucket.key);
-        let Some(key) = bucket
-            .uses_role()
-            .then(|| SecretValue::new(Vec::new()))
-            .or_else(|| open_named(&name, &self.state, &self.config))
-        else {
-            return;
+        let marks = Marks {
+            urgent: urgent_mark(&self.state),
+            routine: routine_mark(&self.state, &self.config, &self.time, self.now.mono),
+            images: images_mark(&self.state),
         };
-        let access = BucketAccess { folder: bucket.folder_of(self.state.cluster), key };
+        let due = upload_targets(&self.state)
+            .into_iter()
+            .filter(|target| uploads.is_due(target, marks, self.now.mono))
+            .filter_map(|target| Some((target.access(&self.state, &self.config)?, target)))
+            .min_by_key(|(_, target)| uploads.last(target).map(|last| last.ended));
+        let Some((access, target)) = due else { return };
         let id = leading.call_id(0);
         let (Some(backup), Some(leading)) = (
             plain_backup(
@@ -161,7 +265,7 @@ impl Replica {
         ) else {
             return;
         };
-        leading.uploads.under_way = Some((id, mark));
+        leading.uploads.under_way = Some((id, target, marks));
         self.outbox.push(Effect::UploadBackup { id, backup: Box::new((access, backup)) });
     }
 
@@ -220,18 +324,24 @@ impl Replica {
     }
 }
 
-pub(in crate::logic::replica) fn backup_note(state: &State) -> Option<String> {
-    let bucket = backup_bucket(state).filter(|_| !has_backup_key(state))?;
-    Some(format!(
-        "s3://{} gets no backup of the cluster itself until `disco backup FILE` has set a \
-         passphrase",
-        bucket.path
-    ))
+fn mix(mark: u64, part: u64) -> u64 {
+    codec::fingerprint(&(mark ^ part).to_le_bytes())
 }
 
-/// A number that changes when the bucket needs a new backup: every night, and whenever a volume is
-/// copied to a bucket, a secret changes or new modules are applied.
-fn backup_mark(state: &State, config: &Config, time: &ClockTracker, now: u64) -> u64 {
+/// Changes with what a restore could not do without, and with a copy that a person has asked for.
+fn urgent_mark(state: &State) -> u64 {
+    let copies = state.repositories().filter(|(_, copies)| copies.place().is_some()).flat_map(
+        |(number, copies)| {
+            [number, if copies.is_planned { 0 } else { copies.at_ms().unwrap_or(0) }]
+        },
+    );
+    let secrets = state.secrets.iter().flatten().map(|(_, secret)| secret.changed_ms);
+    let scripts = state.projects().filter_map(|project| Some(state.script_of(project)?.applied));
+    copies.chain(secrets).chain(scripts).fold(images_mark(state), mix)
+}
+
+/// Changes every night, with each copy to a place, and with the services and volumes.
+fn routine_mark(state: &State, config: &Config, time: &ClockTracker, now: u64) -> u64 {
     let night = period_begin(
         time.reading(now),
         DAY_MS,
@@ -239,11 +349,11 @@ fn backup_mark(state: &State, config: &Config, time: &ClockTracker, now: u64) ->
     );
     let copies = state
         .repositories()
-        .filter(|(_, copies)| copies.node().is_none())
+        .filter(|(_, copies)| copies.place().is_some())
         .filter_map(|(_, copies)| copies.at_ms());
-    let secrets = state.secrets.iter().flatten().map(|(_, secret)| secret.changed_ms);
-    let scripts = state.projects().filter_map(|project| Some(state.script_of(project)?.applied));
-    copies.chain(secrets).chain(scripts).fold(night, |mark, part| mark.rotate_left(7) ^ part)
+    let volumes = state.volumes().map(|(_, volume)| volume.number);
+    let services = state.services.values().map(|service| service.version);
+    copies.chain(volumes).chain(services).fold(night, mix)
 }
 
 /// A number that changes when an image is pushed or removed.
@@ -253,10 +363,50 @@ fn images_mark(state: &State) -> u64 {
     })
 }
 
-/// The backup contains the secrets of all projects, so it goes only to the bucket of the first
-/// project.
-fn backup_bucket(state: &State) -> Option<&Bucket> {
-    state.script.backups.as_ref()?.bucket.as_ref().filter(|_| !state.destroying)
+fn upload_targets(state: &State) -> Vec<UploadTarget> {
+    let mut targets = Vec::new();
+    if state.destroying {
+        return targets;
+    }
+    for (project, place) in state.cluster_places() {
+        match place {
+            BackupPlace::Bucket(bucket) => {
+                let key = bucket.secret(project);
+                targets.push(UploadTarget::Bucket(bucket, key));
+            }
+            BackupPlace::Folder(folder) => targets.extend(
+                nodes_with_folder(state, &folder)
+                    .into_iter()
+                    .map(|node| UploadTarget::Folder(node, folder.clone())),
+            ),
+        }
+    }
+    targets
+}
+
+/// Each node has a disk of its own at this path. These are the nodes that back up volumes there, or
+/// else one that may.
+fn nodes_with_folder(state: &State, folder: &str) -> BTreeSet<NodeId> {
+    let is_fit = |id: &NodeId| {
+        state.is_present(*id) && state.nodes.get(id).is_some_and(|node| !is_volunteer(node))
+    };
+    let volumes = state.volumes().filter(|(name, volume)| {
+        state.folder_for(name).as_deref() == Some(folder)
+            && (state.backup_of(name).every_ms.is_some() || state.last_tried(volume).is_some())
+    });
+    let mut nodes: BTreeSet<NodeId> =
+        volumes.map(|(_, volume)| volume.node).filter(is_fit).collect();
+    if nodes.is_empty() {
+        nodes.extend(
+            state
+                .nodes
+                .values()
+                .filter(|node| is_fit(&node.id))
+                .min_by_key(|node| &node.name)
+                .map(|node| node.id),
+        );
+    }
+    nodes
 }
 
 fn has_backup_key(state: &State) -> bool {

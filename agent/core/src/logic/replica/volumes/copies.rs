@@ -19,7 +19,7 @@ use disco_model::{
     machines::node_image::is_volunteer,
     projects::{
         project::ProjectName,
-        secret::{self, SecretName, SecretValue},
+        secret::{self, SecretValue},
     },
     query::Answer,
     services::{container::Image, task::TaskState},
@@ -107,6 +107,17 @@ impl Replica {
                     copies.path(self.state.cluster),
                 ))
             }
+            RepositoryLocation::Mounted(_) => {
+                let nodes = self
+                    .state
+                    .nodes
+                    .values()
+                    .filter(|node| self.state.is_present(node.id) && !is_volunteer(node));
+                Ok(RepositoryAccess::Mounted(
+                    nodes.map(|node| (node.id, node.address.clone())).collect(),
+                    copies.path_on_node(self.state.cluster, repository)?,
+                ))
+            }
             RepositoryLocation::Bucket(_) => {
                 bucket_access(repository, &self.state, &self.config)?.map(RepositoryAccess::Bucket)
             }
@@ -133,11 +144,8 @@ impl Replica {
     }
 
     pub(in crate::logic::replica) fn delete_from_bucket(&mut self, repository: u64) {
-        let (Some(access), Some(leading)) =
-            (bucket_access(repository, &self.state, &self.config), &mut self.leading)
-        else {
-            return;
-        };
+        let access = bucket_access(repository, &self.state, &self.config);
+        let Some(leading) = &mut self.leading else { return };
         let key = CallKey::DeleteVolume(repository);
         leading.observed.begin(key, self.now.mono);
         let never_worked = self
@@ -147,7 +155,7 @@ impl Replica {
         let is_own =
             self.state.repository(repository).is_some_and(|copies| copies.origin.is_none());
         match access {
-            Ok(access) if is_own && !never_worked => {
+            Some(Ok(access)) if is_own && !never_worked => {
                 self.outbox.push(Effect::DeleteFromBucket(repository, Box::new(access)))
             }
             // The files are left in the bucket in three cases: the access key was removed, no copy
@@ -345,11 +353,10 @@ fn unpacked(
     Some(VolumeChange::Unpacked { number, snapshot, problem })
 }
 
-/// The packs to read back for the time from `from_ms` to `to_ms`. Each moment of the week has its
+/// The packs to read back for the time from `from_ms` to `to_ms`. Each moment of a round has its
 /// packs, so all get their turn however often copies are made, and whichever packs are added.
-fn share(from_ms: u64, to_ms: u64) -> (u16, u32) {
-    let [from, to] =
-        [from_ms, to_ms].map(|ms| (u128::from(ms) << 16) / u128::from(COPIES_READ_WITHIN_MS));
+fn share(from_ms: u64, to_ms: u64, round_ms: u64) -> (u16, u32) {
+    let [from, to] = [from_ms, to_ms].map(|ms| (u128::from(ms) << 16) / u128::from(round_ms));
     (from as u16, to.saturating_sub(from).min(1 << 16) as u32)
 }
 
@@ -387,6 +394,7 @@ fn copy_order(
         is_standby: false,
         reports_damage: state.allows(kinds::DAMAGED_COPIES),
         may_lack_files: false,
+        may_stay_unverified: false,
         is_first: false,
         size: state.size_of(name),
         how: VolumeBackupOptions { pause_ms: 0, ..NIGHTLY.clone() },
@@ -445,23 +453,16 @@ fn copy_order(
     let users = running.filter(|task| {
         !how.before.is_empty() && state.users_of_volume(name).any(|user| user == task.service)
     });
-    let bytes = copies.newest.as_ref().map_or(0, |copy| copy.bytes);
+    let verify_ms = state.verify_ms(copies);
     let is_awaited = state.awaited_volumes().contains(name);
-    let is_older =
-        |ms: Option<u64>, than: u64| ms.is_none_or(|ms| at_ms >= ms.saturating_add(than));
-    // A node of an earlier release reads no shares, so its copies are read back whole instead.
-    let is_unproved = is_older(copies.proved_ms.max(copies.read_until_ms), COPIES_READ_WITHIN_MS);
-    let is_cheap =
-        bytes <= DAILY_PROVED_BYTES_MAX && (is_awaited || is_older(copies.proved_ms, DAILY_MS));
     // An update does not wait for the share. The next copy makes up for it.
     let read_until_ms =
         if is_awaited { at_ms } else { copies.read_until_ms.unwrap_or(copies.made_ms) };
     Some(CopyOrder {
         is_planned: copies.is_planned,
-        is_to_prove: (is_unproved && !is_awaited)
-            || is_cheap
-            || (bytes <= ALWAYS_PROVED_BYTES_MAX && !copies.is_planned),
-        share: state.allows(kinds::HISTORY).then(|| share(read_until_ms, at_ms)),
+        is_to_prove: is_read_whole(copies, at_ms, verify_ms, is_awaited),
+        may_stay_unverified: copies.is_in_bucket() && state.allows(kinds::PLACES),
+        share: state.allows(kinds::HISTORY).then(|| share(read_until_ms, at_ms, verify_ms)),
         parent: copies.snapshot(None),
         is_first: state.repositories_of(volume).all(|(_, copies)| copies.newest.is_none()),
         task: users
@@ -471,6 +472,28 @@ fn copy_order(
         how,
         ..plain
     })
+}
+
+/// Whether all of the next copy is read back, and not only what it adds. `is_awaited`: an update
+/// waits for it.
+fn is_read_whole(copies: &Repository, at_ms: u64, verify_ms: u64, is_awaited: bool) -> bool {
+    let Some(newest) = &copies.newest else { return true };
+    if copies.unverified_ms.is_some() && !copies.is_planned {
+        return true;
+    }
+    // A long round is there to save downloads.
+    if verify_ms > COPIES_READ_WITHIN_MS {
+        return false;
+    }
+    let is_older =
+        |ms: Option<u64>, than: u64| ms.is_none_or(|ms| at_ms >= ms.saturating_add(than));
+    // A node of an earlier release reads no shares, so its copies are read back whole instead.
+    let is_unproved = is_older(copies.proved_ms.max(copies.read_until_ms), verify_ms);
+    let is_cheap = newest.bytes <= DAILY_PROVED_BYTES_MAX
+        && (is_awaited || is_older(copies.proved_ms, DAILY_MS));
+    (is_unproved && !is_awaited)
+        || is_cheap
+        || (newest.bytes <= ALWAYS_PROVED_BYTES_MAX && !copies.is_planned)
 }
 
 /// What this node needs to start the services whose volumes `comes` names.
@@ -522,7 +545,7 @@ fn bucket_access(
 ) -> Option<Result<BucketAccess, String>> {
     let repository = state.repository(number)?;
     let folder = repository.folder(state.cluster, number)?;
-    let name = SecretName::new(ProjectName::of(&repository.name), &folder.key);
+    let name = folder.secret(&ProjectName::of(&repository.name));
     let key = if folder.uses_role() {
         Some(SecretValue::new(Vec::new()))
     } else {
@@ -538,6 +561,28 @@ fn with_address(node: NodeId, state: &State) -> Option<(NodeId, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use disco_model::{base::limits::BUCKET_READ_WITHIN_MS, volumes::backup_options::DAY_MS};
+
+    #[test]
+    fn a_month_of_copies_reads_half_of_a_bucket_also_if_they_are_small_and_asked_for() {
+        let mut copies = Repository::new(1, "data", RepositoryLocation::Bucket(Box::default()), 0);
+        copies.newest = Some(CopyRecord {
+            snapshot: String::new(),
+            at_ms: 0,
+            bytes: 9,
+            is_proved: true,
+            facts: None,
+        });
+        let mut read = 0;
+        for at_ms in (1..=31).map(|day| day * DAY_MS) {
+            assert!(!is_read_whole(&copies, at_ms, BUCKET_READ_WITHIN_MS, false));
+            read += share(at_ms - DAY_MS, at_ms, BUCKET_READ_WITHIN_MS).1;
+        }
+        assert_eq!(read, 1 << 15);
+        assert!(is_read_whole(&copies, DAY_MS, COPIES_READ_WITHIN_MS, false));
+        copies.unverified_ms = Some((0, 0));
+        assert!(is_read_whole(&copies, DAY_MS, BUCKET_READ_WITHIN_MS, false));
+    }
 
     #[test]
     fn the_shares_of_a_week_cover_each_pack_once_however_often_copies_are_made() {
@@ -545,12 +590,12 @@ mod tests {
             let mut reads = vec![0; 1 << 16];
             let begin = 1_798_000_123_456;
             for at_ms in (begin..begin + COPIES_READ_WITHIN_MS).step_by(every_ms as usize) {
-                let (first, count) = share(at_ms, at_ms + every_ms);
+                let (first, count) = share(at_ms, at_ms + every_ms, COPIES_READ_WITHIN_MS);
                 (0..count)
                     .for_each(|step| reads[usize::from(first.wrapping_add(step as u16))] += 1);
             }
             assert!(reads.iter().all(|reads| *reads == 1), "every {every_ms} ms");
         }
-        assert_eq!([share(0, 9 * COPIES_READ_WITHIN_MS).1, share(86_400_000, 0).1], [1 << 16, 0]);
+        assert_eq!([share(0, 9_000, 1_000).1, share(500, 0, 1_000).1], [1 << 16, 0]);
     }
 }

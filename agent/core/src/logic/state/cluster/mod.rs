@@ -10,6 +10,7 @@ pub(super) mod join;
 pub(super) mod leader_history;
 pub(super) mod node_description;
 pub(super) mod recovery;
+pub(super) mod relocation;
 pub(super) mod restore;
 pub(super) mod restoring;
 pub(super) mod shares;

@@ -1,6 +1,7 @@
 //! Defines the backup of a whole cluster (`disco backup`). `restoring.rs` fills a new cluster from
 //! one.
 
+use super::relocation::expect_newer_copies;
 use crate::logic::{
     kinds,
     seal::{SecretCipher, derived_key},
@@ -19,7 +20,7 @@ use disco_model::{
     },
     volumes::{
         backup_options::Bucket,
-        copies::{CopyRecord, EarlierCopy, LATEST, Repository, RepositoryLocation},
+        copies::{Repository, RepositoryLocation},
         local_files::{FileList, LocalPathContent},
     },
 };
@@ -99,17 +100,10 @@ impl ClusterBackup {
         Ok(backup)
     }
 
-    /// The folder with the nightly file and the images.
-    pub fn folder(&self) -> Option<Bucket> {
-        Some(self.state.script.backups.as_ref()?.bucket.as_ref()?.folder_of(self.state.cluster))
-    }
-
-    /// The value of the secret with the key for [`ClusterBackup::folder`].
-    pub fn folder_key(&self) -> Option<SecretValue> {
-        let name = SecretName::new(ProjectName::FIRST, &self.folder()?.key);
-        let sealed = &self.state.secrets.as_ref()?.get(&name)?.sealed;
+    pub fn secret(&self, name: &SecretName) -> Option<SecretValue> {
+        let sealed = &self.state.secrets.as_ref()?.get(name)?.sealed;
         SecretCipher::new(self.secrets_key.as_bytes())
-            .open(&codec::encode(&name), sealed)
+            .open(&codec::encode(name), sealed)
             .map(SecretValue::new)
     }
 
@@ -196,7 +190,7 @@ impl ClusterBackup {
         state.forget_digests(changed);
     }
 
-    /// The volumes that a restore cannot fill, because they have no copy in a bucket.
+    /// The volumes that a restore cannot fill, because they have no copy in a place.
     pub fn volumes_without_copy(&self) -> impl Iterator<Item = &str> {
         let is_copied = |number: u64| {
             self.state.repositories_of(number).any(|(_, copies)| outlives_cluster(copies))
@@ -211,7 +205,7 @@ impl ClusterBackup {
 }
 
 fn outlives_cluster(copies: &Repository) -> bool {
-    copies.node().is_none() && copies.newest.is_some() && !copies.is_over
+    copies.place().is_some() && copies.newest.is_some() && !copies.is_over
 }
 
 impl State {
@@ -233,7 +227,7 @@ impl State {
     }
 
     /// Makes the scripts of these projects declare their services again.
-    fn forget_digests(&mut self, projects: BTreeSet<ProjectName>) {
+    pub(super) fn forget_digests(&mut self, projects: BTreeSet<ProjectName>) {
         for project in projects {
             self.script_mut(&project).into_iter().for_each(|script| script.digest = UNKNOWN_DIGEST);
         }
@@ -245,11 +239,14 @@ impl State {
         volumes.repositories.retain(|_, copies| outlives_cluster(copies));
         for copies in volumes.repositories.values_mut() {
             copies.origin.get_or_insert(from);
-            // The old cluster may have made further copies after the backup. List the newest known
-            // copy by its id, so that `--at` does not select one of those later copies.
-            copies.earlier.extend(copies.newest.as_ref().and_then(EarlierCopy::of));
-            copies.newest =
-                copies.newest.take().map(|copy| CopyRecord { snapshot: LATEST.into(), ..copy });
+            if let RepositoryLocation::Folder(_, path) = &copies.keeper {
+                copies.keeper = RepositoryLocation::Mounted(path.clone());
+            }
+            // Nobody has looked whether the old cluster has made further copies after the backup.
+            if copies.found_at.is_none() {
+                expect_newer_copies(copies);
+            }
+            copies.moves_to = None;
             (copies.is_due, copies.failures, copies.problem, copies.pruning) = Default::default();
         }
         self.begin_history();

@@ -124,6 +124,10 @@ impl State {
             for repository in volumes.repositories.values_mut() {
                 by.correct(&mut repository.changed_ms);
                 by.correct(&mut repository.made_ms);
+                if let Some((first_ms, last_ms)) = &mut repository.unverified_ms {
+                    by.correct(first_ms);
+                    by.correct(last_ms);
+                }
                 repository.proved_ms.iter_mut().for_each(|at| by.correct(at));
                 [&mut repository.damaged_ms, &mut repository.read_until_ms]
                     .into_iter()

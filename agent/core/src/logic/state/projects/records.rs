@@ -90,7 +90,10 @@ impl State {
         records.filter_map(|(project, record)| Some((project, record.preview.as_ref()?)))
     }
 
-    pub(super) fn preview_mark(&self, project: &ProjectName) -> Option<&PreviewMark> {
+    pub(in crate::logic::state) fn preview_mark(
+        &self,
+        project: &ProjectName,
+    ) -> Option<&PreviewMark> {
         self.record_of(project)?.preview.as_ref()
     }
 

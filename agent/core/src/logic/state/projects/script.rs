@@ -85,6 +85,7 @@ impl State {
         let images: BTreeMap<String, Digest> =
             declaration.images().map(|(name, digest)| (name.clone(), digest)).collect();
         let images = (!images.is_empty()).then_some(images);
+        self.record_place(project, &declaration, &set, new_modules && !is_undo);
         let before = self.services_before(project);
         if is_return {
             self.narrow_return(project, return_scope.as_ref(), &mut declaration, &mut secrets);

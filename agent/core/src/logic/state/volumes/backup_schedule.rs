@@ -5,9 +5,15 @@
 //! database is copied first, every file that it refers to is also in the later copy of the files,
 //! unless the file was deleted in between.
 
-use crate::logic::state::{State, apply::CommandOutcome};
+use crate::logic::{
+    kinds,
+    state::{State, apply::CommandOutcome},
+};
 use disco_model::{
-    base::{ids::NodeId, limits::ZONE_BYTES_MAX},
+    base::{
+        ids::NodeId,
+        limits::{BUCKET_READ_WITHIN_MS, COPIES_READ_WITHIN_MS, ZONE_BYTES_MAX},
+    },
     command::Command,
     projects::project::ProjectName,
     services::{
@@ -16,6 +22,7 @@ use disco_model::{
     },
     volumes::{
         backup_options::{BackupOptions, VolumeBackupOptions},
+        copies::Repository,
         volume::{VolumeChange, VolumeRecord},
     },
 };
@@ -28,12 +35,12 @@ const DATABASES: [&str; 6] = ["postgres", "postgis", "pgvecto", "mysql", "mariad
 impl State {
     /// The backup options of the volume's project.
     pub(crate) fn backups_of(&self, volume: &str) -> Option<&BackupOptions> {
-        self.script_of(&self.project_of_volume(volume))?.backups.as_deref()
+        self.backup_options(&self.project_of_volume(volume))
     }
 
     /// A folder of a node belongs to the project of its service. Another project must not say where
     /// its files go.
-    pub(super) fn project_of_volume(&self, volume: &str) -> ProjectName {
+    pub(crate) fn project_of_volume(&self, volume: &str) -> ProjectName {
         ProjectName::of(
             volume
                 .starts_with('/')
@@ -41,6 +48,20 @@ impl State {
                 .flatten()
                 .unwrap_or(volume),
         )
+    }
+
+    /// The time within which all of a repository is read back.
+    pub(crate) fn verify_ms(&self, copies: &Repository) -> u64 {
+        let own = self.backups_of(copies.volume_name()).and_then(|options| options.verify_ms);
+        let of_cluster = self.script.backups.as_ref().and_then(|options| options.verify_ms);
+        let usual = if copies.is_in_bucket() && self.allows(kinds::PLACES) {
+            BUCKET_READ_WITHIN_MS
+        } else {
+            COPIES_READ_WITHIN_MS
+        };
+        let has_own_place =
+            self.backups_of(copies.volume_name()).is_some_and(|options| options.place().is_some());
+        if has_own_place { own } else { own.or(of_cluster) }.unwrap_or(usual)
     }
 
     pub fn backup_of(&self, volume: &str) -> &VolumeBackupOptions {

@@ -14,13 +14,13 @@ use disco_model::{
     base::{
         codec::fingerprint,
         ids::NodeId,
-        limits::{COPIES_READ_WITHIN_MS, EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
+        limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
     },
     cluster::node::NodeRecord,
     machines::node_image::is_volunteer,
     refusal::RefusalReason,
     volumes::{
-        backup_options::BackupOptions,
+        backup_options::BackupPlace,
         copies::{CopyRecord, EarlierCopy, Repository, RepositoryLocation},
         volume::VolumeRecord,
     },
@@ -102,7 +102,7 @@ impl State {
             Some(node) => {
                 return CommandOutcome::refused("stale", format!("node {node} is not ready"));
             }
-            None => match self.any_keeper(self.backups_of(name), &volume) {
+            None => match self.any_keeper(self.place_for(name), &volume) {
                 Some(keeper) => keeper,
                 None => {
                     return CommandOutcome::refused(
@@ -127,7 +127,7 @@ impl State {
                 .repositories_of(record.number)
                 .any(|(_, copies)| copies.is_due && !copies.is_planned);
             if let Some(keeper) = self
-                .any_keeper(self.backups_of(other), record)
+                .any_keeper(self.place_for(other), record)
                 .filter(|keeper| !is_asked_for && self.has_repository_for(record, keeper))
             {
                 self.make_due(other, record, keeper, true, (first, place));
@@ -215,6 +215,10 @@ impl State {
                 _ => name.to_owned(),
             };
         Repository {
+            is_password_saved: self
+                .repositories()
+                .filter(|(_, copies)| copies.name == first_name)
+                .find_map(|(_, copies)| copies.is_password_saved),
             owner: (first_name != name).then(|| name.to_owned()),
             ..Repository::new(volume, &first_name, keeper, self.stamp_ms)
         }
@@ -231,8 +235,11 @@ impl State {
     }
 
     /// The folder that cluster.js names for this volume's copies.
-    pub(crate) fn folder_for(&self, name: &str) -> Option<&String> {
-        self.backups_of(name)?.folder.as_ref()
+    pub(crate) fn folder_for(&self, name: &str) -> Option<String> {
+        match self.place_for(name)? {
+            BackupPlace::Folder(folder) => Some(folder),
+            BackupPlace::Bucket(_) => None,
+        }
     }
 
     /// The repositories whose copies count for the schedule: never those on the volume's own disk.
@@ -260,10 +267,10 @@ impl State {
     /// helps against a bad update and a deleted file, so the schedule makes no such copies.
     pub(super) fn any_keeper(
         &self,
-        options: Option<&BackupOptions>,
+        place: Option<BackupPlace>,
         volume: &VolumeRecord,
     ) -> Option<RepositoryLocation> {
-        self.keeper_with(options, volume).or_else(|| {
+        self.keeper_with(place, volume).or_else(|| {
             let own = self.nodes.get(&volume.node)?;
             let has_room = self.is_present(own.id) && own.offer().lent.disk.is_none();
             (self.allows(kinds::LOCAL_COPIES) && has_room)
@@ -280,7 +287,7 @@ impl State {
         name: &str,
         volume: &VolumeRecord,
     ) -> Option<RepositoryLocation> {
-        self.keeper_with(self.backups_of(name), volume)
+        self.keeper_with(self.place_for(name), volume)
     }
 
     /// Whether the cluster may choose this node for copies. They could fill the share of a lent
@@ -290,20 +297,23 @@ impl State {
         self.takes_tasks(node) && node.offer().lent.disk.is_none() && !is_volunteer(node)
     }
 
-    /// Like `keeper_for`, with these options in force.
+    /// Like `keeper_for`, with this place in force.
     fn keeper_with(
         &self,
-        options: Option<&BackupOptions>,
+        place: Option<BackupPlace>,
         volume: &VolumeRecord,
     ) -> Option<RepositoryLocation> {
-        if let Some(bucket) = options.and_then(|backups| backups.bucket.clone()) {
-            return Some(RepositoryLocation::Bucket(Box::new(bucket)));
-        }
-        if let Some(folder) = options.and_then(|backups| backups.folder.clone()) {
-            return self
-                .nodes
-                .contains_key(&volume.node)
-                .then_some(RepositoryLocation::Folder(volume.node, folder));
+        match place {
+            Some(BackupPlace::Bucket(bucket)) => {
+                return Some(RepositoryLocation::Bucket(Box::new(bucket)));
+            }
+            Some(BackupPlace::Folder(folder)) => {
+                return self
+                    .nodes
+                    .contains_key(&volume.node)
+                    .then_some(RepositoryLocation::Folder(volume.node, folder));
+            }
+            None => {}
         }
         let nodes = || {
             self.nodes
@@ -334,22 +344,16 @@ impl State {
         let sound = self
             .repository(number)
             .filter(|repository| !repository.is_over && repository.damaged_ms.is_none());
-        let Some(volume) = sound.map(|repository| repository.volume) else {
+        let Some((volume, verify_ms)) = sound.map(|copies| (copies.volume, self.verify_ms(copies)))
+        else {
             return CommandOutcome::Done;
         };
         if has_history {
             self.hold_if_shrunk(volume, &copy);
         }
         let Some(repository) = self.change_repository(number) else { return CommandOutcome::Done };
-        if let Some(until_ms) = copy.facts.and_then(|facts| facts.read_until_ms) {
-            repository.read_until_ms = Some(until_ms);
-            repository.proved_ms = repository
-                .proved_ms
-                .map(|proved| proved.max(until_ms.saturating_sub(COPIES_READ_WITHIN_MS)));
-        }
-        if copy.is_proved {
-            repository.proved_ms = Some(copy.at_ms);
-        }
+        record_reading(repository, &copy, verify_ms);
+        let is_verified = repository.unverified_ms.is_none();
         // A request that arrived while this copy was being made asks for newer data, so in that
         // case another copy is still due.
         repository.is_due &= copy.at_ms < repository.changed_ms;
@@ -361,10 +365,10 @@ impl State {
             self.expire_copies(volume);
         }
         self.thin_out_lists();
-        if has_history {
-            self.end_old_repositories(volume, number);
-        } else {
+        if !has_history {
             self.end_third_repository(volume, number);
+        } else if is_verified {
+            self.end_old_repositories(volume, number);
         }
         CommandOutcome::Done
     }
@@ -487,5 +491,34 @@ impl State {
         self.change_repositories()
             .filter(|repository| repository.volume == volume)
             .for_each(|repository| repository.is_over = true);
+    }
+}
+
+/// Records what was read back after a new copy. `verify_ms`: the shares of this much time cover the
+/// whole repository.
+fn record_reading(repository: &mut Repository, copy: &CopyRecord, verify_ms: u64) {
+    let facts = copy.facts.unwrap_or_default();
+    if facts.is_unverified.is_some() {
+        let first_ms = repository.unverified_ms.map_or(copy.at_ms, |(first_ms, _)| first_ms);
+        repository.unverified_ms = Some((first_ms, copy.at_ms));
+        // The round begins anew. A share that grew with each failure would never fit under a daily cap.
+        repository.read_until_ms = Some(copy.at_ms);
+        return;
+    }
+    if let Some(until_ms) = facts.read_until_ms {
+        repository.read_until_ms = Some(until_ms);
+        let round_ms = until_ms.saturating_sub(verify_ms);
+        match repository.unverified_ms {
+            None => repository.proved_ms = repository.proved_ms.map(|ms| ms.max(round_ms)),
+            Some((_, last_ms)) if round_ms >= last_ms => {
+                repository.proved_ms = Some(round_ms);
+                repository.unverified_ms = None;
+            }
+            Some(_) => {}
+        }
+    }
+    if copy.is_proved {
+        repository.proved_ms = Some(copy.at_ms);
+        repository.unverified_ms = None;
     }
 }

@@ -37,7 +37,7 @@ impl State {
             return CommandOutcome::refused("limit", why.into());
         }
         let keeper = match self.folder_for(copies.volume_name()).filter(|_| copies.is_in_folder()) {
-            Some(folder) => RepositoryLocation::Folder(to, folder.clone()),
+            Some(folder) => RepositoryLocation::Folder(to, folder),
             None => RepositoryLocation::Node(to),
         };
         let volumes = self.volumes.get_or_insert_default();

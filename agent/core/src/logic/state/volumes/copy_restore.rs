@@ -77,6 +77,14 @@ impl State {
         }
     }
 
+    /// Whether this is a folder of a node that has left the cluster. Only such a bind mount is filled
+    /// from a copy.
+    pub(super) fn is_lost_bind_mount(&self, name: &str) -> bool {
+        self.allows(kinds::PLACES)
+            && name.starts_with('/')
+            && self.volume(name).is_some_and(|volume| !self.nodes.contains_key(&volume.node))
+    }
+
     /// Called when a restored volume is complete. The new volume gets its name, and the volume that
     /// had this name becomes a given-up volume (see `trash.rs`). The old volume's data may be newer
     /// than the copy, so that data stays until a user deletes it.

@@ -1,7 +1,6 @@
 //! Volumes: their data, disks, backups, restores and moves.
 
 pub(super) mod backup_schedule;
-pub(super) mod bucket;
 pub(super) mod content;
 pub(super) mod copies;
 pub(super) mod copy_history;
@@ -14,6 +13,7 @@ pub(super) mod local_volumes;
 pub(super) mod mirrors;
 pub(super) mod moves;
 pub(super) mod on_loss;
+pub(super) mod places;
 pub(super) mod records;
 pub(super) mod renames;
 pub(super) mod retention;

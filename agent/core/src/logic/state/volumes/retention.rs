@@ -4,7 +4,10 @@
 //! A copy first leaves the state's list, so that no restore can choose it. Then the leader prunes
 //! its repository.
 
-use crate::logic::state::{State, apply::CommandOutcome};
+use crate::logic::{
+    kinds,
+    state::{State, apply::CommandOutcome},
+};
 use disco_model::{
     base::units::utc,
     volumes::copies::{EarlierCopy, PruneState, Repository, RepositoryLocation, Retention},
@@ -42,14 +45,32 @@ impl State {
             .repositories_of(volume)
             .map(|(_, copies)| copies)
             .filter(|copies| copies.damaged_ms.is_none());
-        sound
-            .flat_map(|copies| {
-                copies
-                    .listed()
-                    .map(|copy| copy.at_ms)
-                    .filter(|at_ms| Some(*at_ms) <= copies.proved_ms)
-            })
-            .max()
+        let verified = |copies: &Repository| {
+            // Each copy reads back what it has stored, long before a whole round ends.
+            let facts = copies.newest.as_ref()?.facts.unwrap_or_default();
+            if self.allows(kinds::PLACES) && facts.is_share_read && copies.unverified_ms.is_none() {
+                return copies.at_ms();
+            }
+            copies
+                .listed()
+                .map(|copy| copy.at_ms)
+                .filter(|at_ms| Some(*at_ms) <= copies.proved_ms)
+                .max()
+        };
+        sound.filter_map(verified).max()
+    }
+
+    /// If the volume's newest copy is not verified: the time of the first copy that is not.
+    pub(crate) fn unverified_since_ms(&self, volume: u64) -> Option<u64> {
+        let (_, newest) = self.repositories_of(volume).max_by_key(|(_, copies)| copies.at_ms())?;
+        newest.unverified_ms.map(|(first_ms, _)| first_ms)
+    }
+
+    /// All copies up to this time stay, because the later ones lack most of the data, or are not
+    /// verified.
+    fn held_until_ms(&self, volume: u64) -> Option<u64> {
+        let verified_ms = self.unverified_since_ms(volume).map(|ms| ms.saturating_sub(1));
+        self.held_copy(volume).map(|held| held.at_ms).max(verified_ms)
     }
 
     fn protected(&self, volume: u64) -> Protected {
@@ -78,7 +99,7 @@ impl State {
         .flatten();
         Protected {
             named: own.chain(self.update_copy_times()).collect(),
-            held_ms: self.held_copy(volume).map(|held| held.at_ms),
+            held_ms: self.held_until_ms(volume),
         }
     }
 
@@ -167,7 +188,7 @@ impl State {
             .unwrap_or_default();
         let place: &str = match keeper {
             RepositoryLocation::Node(node) => self.nodes.get(node).map_or("", |node| &node.name),
-            RepositoryLocation::Folder(_, path) => path,
+            RepositoryLocation::Folder(_, path) | RepositoryLocation::Mounted(path) => path,
             RepositoryLocation::Bucket(bucket) => &bucket.path,
         };
         let newest = utc(spare[spare.len() - 1].at_ms);
@@ -195,7 +216,7 @@ impl State {
 
     /// What the pruning of this repository deletes.
     pub(crate) fn retention(&self, copies: &Repository) -> Retention {
-        let held_ms = self.held_copy(copies.volume).map(|held| held.at_ms);
+        let held_ms = self.held_until_ms(copies.volume);
         Retention {
             up_to: copies.pruning.and_then(|pruning| pruning.up_to).map(|copy| copy.snapshot()),
             held: copies

@@ -77,6 +77,7 @@ impl State {
             VolumeChange::Mirror { parts, change } => self.change_mirrors(&parts, change),
             VolumeChange::MoveMirror { name, node } => self.move_mirror(&name, node, false),
             VolumeChange::Promote { name, node } => self.promote_mirror(&name, node),
+            VolumeChange::PasswordSaved(name) => self.password_saved(&name),
             VolumeChange::Accept(name) => self.accept_loss(&name),
             VolumeChange::Standby { name, node } => self.set_standby(&name, node),
             VolumeChange::Unpacked { number, snapshot, problem } => {
@@ -265,9 +266,9 @@ impl State {
     ) -> Result<&mut TrashedVolume, CommandOutcome> {
         let volumes_max = self.capacity().volumes;
         let project = ProjectName::of(&name);
-        if !is_name(&project.short_name(&name))
-            || (name.starts_with('/') && self.allows(kinds::HISTORY))
-        {
+        let is_invalid = !is_name(&project.short_name(&name))
+            || (name.starts_with('/') && self.allows(kinds::HISTORY));
+        if is_invalid && !self.is_lost_bind_mount(&name) {
             let name = bounded(&name, NAME_BYTES_MAX);
             let why = format!(
                 "a volume's name has 1 to {NAME_BYTES_MAX} letters, digits, - and _, not `{name}`"

@@ -93,7 +93,7 @@ impl State {
             return Some(UpdateCopyPlan::NodeAway);
         }
         let keeper = self
-            .any_keeper(options, volume)
+            .any_keeper(self.place_with(&self.project_of_volume(name), options), volume)
             .filter(|keeper| self.has_repository_for(volume, keeper));
         let Some(keeper) = keeper else { return Some(UpdateCopyPlan::NoPlace) };
         let open = self.open_repository(volume, &keeper).and_then(|number| self.repository(number));

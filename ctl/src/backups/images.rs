@@ -1,8 +1,9 @@
-//! Reads the images that lie beside a backup in its bucket
+//! Reads the images that lie beside a backup in its places
 //! ([`disco_model::services::image_backup`]), and pushes them to the restored cluster.
 
-use super::{archive::Archive, client::Client};
+use super::storage::Storage;
 use crate::{
+    cluster::{archive::Archive, client::Client},
     folder::tar::{END, Header, Kind, padding},
     terminal::{message::Failure, out::Out, text::plain},
 };
@@ -10,51 +11,28 @@ use disco_core::logic::state::ClusterBackup;
 use disco_model::{
     base::{codec, digest::Digest},
     projects::secret::SecretValue,
-    services::image_backup::{FOLDER, PIECE_BYTES, list_name, pieces},
-    volumes::backup_options::Bucket,
+    services::image_backup::{FOLDER, list_name, pieces},
 };
 use disco_pki::age::Key;
-use sigv4_ec2::{Credentials, S3};
+
 use std::{
     io::{self, ErrorKind, Write},
     sync::Arc,
 };
 
 pub struct StoredImages {
-    s3: S3,
+    places: Vec<Arc<Storage>>,
     prefix: String,
     passphrase: SecretValue,
 }
 
 impl StoredImages {
-    /// `aws`: the user's credentials, for a bucket that has no key.
-    ///
-    /// # Errors
-    /// There is no key, or the storage refuses or does not answer.
-    pub fn open(
-        folder: &Bucket,
-        backup: &ClusterBackup,
-        aws: Option<sigv4_ec2::Client>,
-    ) -> io::Result<StoredImages> {
-        let (bucket, prefix) = folder.path.split_once('/').ok_or(ErrorKind::InvalidInput)?;
-        let s3 = match (
-            aws.filter(|_| folder.uses_role()),
-            backup.folder_key().as_ref().and_then(SecretValue::as_login),
-        ) {
-            // The old cluster does not get to say where the user's credentials go.
-            (Some(aws), _) => aws.objects(&folder.region, bucket).map_err(io::Error::other)?,
-            (None, Some((id, secret))) => S3::new(
-                &folder.endpoint,
-                &folder.region,
-                bucket,
-                Credentials::new(id.trim(), secret.trim(), None),
-            ),
-            (None, None) => return Err(io::Error::other("the backup has no key for it")),
-        };
-        let prefix = format!("{prefix}/{FOLDER}");
-        // Find out once whether the storage answers, and not for each image.
-        s3.list(&prefix, None)?;
-        Ok(StoredImages { s3, prefix, passphrase: backup.images_passphrase() })
+    pub fn new(places: Vec<Arc<Storage>>, backup: &ClusterBackup) -> StoredImages {
+        StoredImages {
+            places,
+            prefix: format!("{}/{FOLDER}", backup.state.cluster),
+            passphrase: backup.images_passphrase(),
+        }
     }
 
     /// Reads the whole image.
@@ -73,7 +51,7 @@ impl StoredImages {
         name: &str,
         image: Digest,
     ) -> Result<(), Failure> {
-        let what = format!("cannot take {} from the bucket", plain(name));
+        let what = format!("cannot take {} from the backups", plain(name));
         Archive::send_written(client, out, name, &what, move |to| self.write(image, to)).await
     }
 
@@ -105,9 +83,17 @@ impl StoredImages {
 
     fn read(&self, name: &str) -> io::Result<Vec<u8>> {
         let key = format!("{}{name}", self.prefix);
-        let file = self.s3.get(&key, 0, 2 * PIECE_BYTES)?;
-        Key::of(&file, self.passphrase.as_bytes())
-            .and_then(|key| key.open(&file))
-            .map_err(|_| io::Error::other(format!("{key} is damaged")))
+        let mut content = Err(ErrorKind::NotFound.into());
+        for place in &self.places {
+            content = place.read(&key).and_then(|file| {
+                let opened =
+                    Key::of(&file, self.passphrase.as_bytes()).and_then(|key| key.open(&file));
+                opened.map_err(|_| io::Error::other(format!("{key} is damaged")))
+            });
+            if content.is_ok() {
+                break;
+            }
+        }
+        content
     }
 }

@@ -1,0 +1,81 @@
+//! The files of a place that belong to no repository: the cluster backup and its images.
+
+use super::keeper::RepositoryStore;
+use disco_copies::RepositoryStorage;
+use disco_model::{services::image_backup::FOLDER, volumes::backup_options::FILE};
+use disco_os::free_space;
+use std::{
+    fs::{self, File},
+    io::{self, ErrorKind, Read},
+    path::PathBuf,
+};
+
+const UNFINISHED: &str = ".new-";
+
+/// A cluster's folder in a place, as the leader uses it. All calls block.
+pub(crate) trait PlaceFiles: Send + Sync {
+    /// After an error, an earlier file of this name is still there.
+    fn put_object(&self, name: &str, content: &[u8]) -> io::Result<()>;
+    fn delete_object(&self, name: &str) -> io::Result<()>;
+    /// The names and lengths of the files in the folder `below`, which ends with a slash.
+    fn objects(&self, below: &str) -> io::Result<Vec<(String, u64)>>;
+}
+
+/// A cluster's folder on a disk of this node, as it is served to the leader.
+pub(crate) struct PlaceFolder(pub PathBuf);
+
+impl PlaceFolder {
+    fn path(&self, name: &str) -> io::Result<PathBuf> {
+        let is_image = name
+            .strip_prefix(FOLDER)
+            .is_some_and(|name| !name.contains('/') && !name.starts_with('.'));
+        if name == FILE || is_image {
+            Ok(self.0.join(name))
+        } else {
+            Err(ErrorKind::InvalidInput.into())
+        }
+    }
+}
+
+impl RepositoryStorage for PlaceFolder {
+    fn put(&mut self, name: &str, _length: u64, content: &mut dyn Read) -> io::Result<()> {
+        let path = self.path(name)?;
+        fs::create_dir_all(self.0.join(FOLDER))?;
+        let mut file = tempfile::Builder::new().prefix(UNFINISHED).tempfile_in(&self.0)?;
+        io::copy(content, &mut file)?;
+        file.as_file().sync_all()?;
+        file.persist(&path)?;
+        disco_os::process::sync_folder_of(&path)
+    }
+
+    fn get(&mut self, _name: &str, _from: u64, _length: u64) -> io::Result<Vec<u8>> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {
+        let entries = match fs::read_dir(self.path(folder)?) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?,
+        };
+        entries
+            .map(|entry| {
+                let entry = entry?;
+                Ok((format!("{folder}{}", entry.file_name().display()), entry.metadata()?.len()))
+            })
+            .collect()
+    }
+
+    fn delete(&mut self, name: &str) -> io::Result<()> {
+        fs::remove_file(self.path(name)?)
+    }
+}
+
+impl RepositoryStore for PlaceFolder {
+    fn protects(&mut self, _name: &str) -> io::Result<bool> {
+        Ok(false)
+    }
+
+    fn room(&self, _prunes: bool) -> io::Result<u64> {
+        free_space::left(File::open(&self.0)?)
+    }
+}

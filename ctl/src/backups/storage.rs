@@ -1,0 +1,187 @@
+//! The files of a place of backups. Paths are relative to the place, and all calls block.
+
+use crate::install::machine::Machine;
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use disco_core::logic::state::PlaceContent;
+use disco_model::{
+    base::{ids::ClusterId, limits::BACKUP_BYTES_MAX},
+    volumes::backup_options::Bucket,
+};
+use sigv4_ec2::{Credentials, S3};
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{self, ErrorKind, Read as _},
+    path::PathBuf,
+};
+
+/// No file that `disco` reads from a place is longer.
+const FILE_BYTES_MAX: u64 = BACKUP_BYTES_MAX as u64;
+const PAGES_MAX: usize = 10_000;
+/// Gives a cluster's folder to the node's user, whose id may differ from that on the lost server.
+/// The place itself follows if the old user has owned it.
+const HAND_OVER: &str = r#"[ -d "$path" ] && new=$(id -u disco 2>/dev/null) || exit 0
+old=$(stat -c %u "$path"); [ "$old" != "$new" ] || exit 0
+[ "$old" = 0 ] || [ "$(stat -c %u "$path/..")" != "$old" ] || chown disco "$path/.."
+chown -hR disco "$path""#;
+
+pub enum Storage {
+    /// With the prefix of the place's keys.
+    Bucket(S3, String),
+    /// A folder of this machine.
+    Folder(PathBuf),
+    /// A folder of a server.
+    Server(Machine, String),
+}
+
+impl Storage {
+    pub fn with_key(bucket: &Bucket, key: Credentials) -> Storage {
+        let (name, prefix) = split(bucket);
+        Storage::Bucket(S3::new(&bucket.endpoint, &bucket.region, name, key), prefix)
+    }
+
+    /// Ignores the bucket's endpoint: a backup does not get to say where the user's credentials go.
+    pub fn at_aws(bucket: &Bucket, aws: &sigv4_ec2::Client) -> io::Result<Storage> {
+        let (name, prefix) = split(bucket);
+        Ok(Storage::Bucket(aws.objects(&bucket.region, name).map_err(io::Error::other)?, prefix))
+    }
+
+    /// # Errors
+    /// `NotFound` if there is no such file.
+    pub fn read(&self, path: &str) -> io::Result<Vec<u8>> {
+        match self {
+            Storage::Bucket(s3, prefix) => s3.get(&format!("{prefix}{path}"), 0, FILE_BYTES_MAX),
+            Storage::Folder(top) => {
+                let mut bytes = Vec::new();
+                fs::File::open(top.join(path))?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+                Ok(bytes)
+            }
+            Storage::Server(machine, top) => {
+                let text = run(machine, top, path, r#"[ ! -f "$path" ] || base64 "$path""#)?;
+                if text.is_empty() {
+                    return Err(ErrorKind::NotFound.into());
+                }
+                BASE64_STANDARD.decode(text.replace('\n', "")).map_err(io::Error::other)
+            }
+        }
+    }
+
+    /// The names in a folder, which is empty or ends with `/`. So do the names of its subfolders. A
+    /// missing folder has no names.
+    fn names(&self, folder: &str) -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        match self {
+            Storage::Bucket(s3, prefix) => {
+                let prefix = format!("{prefix}{folder}");
+                let mut next = None;
+                for _ in 0..PAGES_MAX {
+                    let page = s3.list_folder(&prefix, next.as_deref())?;
+                    let keys = page.objects.iter().map(|(key, _)| key).chain(&page.folders);
+                    names.extend(keys.filter_map(|key| {
+                        Some(key.strip_prefix(&prefix)?.split_inclusive('/').next()?.to_owned())
+                    }));
+                    next = page.next;
+                    if next.is_none() {
+                        names.dedup();
+                        return Ok(names);
+                    }
+                }
+                return Err(io::Error::other("the bucket lists too many files"));
+            }
+            Storage::Folder(top) if !top.join(folder).try_exists()? => {}
+            Storage::Folder(top) => {
+                for entry in fs::read_dir(top.join(folder))? {
+                    let entry = entry?;
+                    let end = if entry.path().is_dir() { "/" } else { "" };
+                    names.push(format!("{}{end}", entry.file_name().display()));
+                }
+            }
+            Storage::Server(machine, top) => {
+                let text = run(machine, top, folder, r#"[ ! -d "$path" ] || ls -1p "$path""#)?;
+                names.extend(text.lines().map(str::to_owned));
+            }
+        }
+        Ok(names)
+    }
+
+    /// The clusters that have a folder here.
+    pub fn clusters(&self) -> io::Result<BTreeSet<ClusterId>> {
+        Ok(self.names("")?.iter().filter_map(|name| cluster_id(name.strip_suffix('/')?)).collect())
+    }
+
+    /// The cluster's repositories that have snapshots. Each is `NUMBER`, `VOLUME.NUMBER` or
+    /// `PROJECT/VOLUME.NUMBER` in the cluster's folder.
+    pub fn repositories(&self, cluster: ClusterId) -> io::Result<PlaceContent> {
+        let mut found = PlaceContent::new();
+        let mut folders = vec![(format!("{cluster}/"), true)];
+        while let Some((folder, is_top)) = folders.pop() {
+            for name in self.names(&folder)?.iter().filter_map(|name| name.strip_suffix('/')) {
+                let path = format!("{folder}{name}");
+                let number = name.rsplit('.').next().and_then(|number| number.parse().ok());
+                let mut snapshots = if number.is_some() {
+                    self.names(&format!("{path}/snapshots/"))?
+                } else {
+                    Vec::new()
+                };
+                snapshots.retain(|id| id.len() == 64);
+                match number {
+                    Some(number) if !snapshots.is_empty() => {
+                        _ = found.insert((cluster, number), (path, snapshots))
+                    }
+                    // A project may also be named like a number, or like the folder of the images.
+                    _ if is_top => folders.push((format!("{path}/"), false)),
+                    _ => {}
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Call this when the server has its node. It changes nothing unless that has another user id.
+    pub fn hand_over(&self, cluster: ClusterId) -> io::Result<()> {
+        let Storage::Server(machine, top) = self else { return Ok(()) };
+        run(machine, top, &cluster.to_string(), HAND_OVER).map(drop)
+    }
+}
+
+/// The cluster whose folder has this name.
+pub fn cluster_id(name: &str) -> Option<ClusterId> {
+    name.parse().ok().filter(|id: &ClusterId| id.to_string() == name)
+}
+
+fn split(bucket: &Bucket) -> (&str, String) {
+    match bucket.path.split_once('/') {
+        Some((name, folder)) => (name, format!("{folder}/")),
+        None => (&bucket.path, String::new()),
+    }
+}
+
+fn run(machine: &Machine, top: &str, path: &str, script: &str) -> io::Result<String> {
+    let output =
+        smol::block_on(machine.with_path(&format!("{top}/{path}"), script, 2 * BACKUP_BYTES_MAX));
+    output.map_err(|error| io::Error::other(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repositories_are_found_in_the_layouts_of_folders_and_of_buckets() {
+        let place = tempfile::tempdir().expect("a temporary folder");
+        let cluster = ClusterId(7);
+        let paths = ["2", "data.3", "shop/data.4", "2024/data.5", "images/data.6"]
+            .map(|path| format!("{cluster}/{path}"));
+        for path in &paths {
+            let folder = place.path().join(path).join("snapshots");
+            fs::create_dir_all(&folder)
+                .and_then(|()| fs::write(folder.join("a".repeat(64)), ""))
+                .expect("the disk works");
+        }
+        fs::create_dir(place.path().join("cafe")).expect("the disk works");
+        let storage = Storage::Folder(place.path().into());
+        assert_eq!(storage.clusters().ok(), Some([cluster].into()));
+        let found = storage.repositories(cluster).expect("the folder is readable");
+        assert_eq!(Vec::from_iter(found.into_values().map(|(path, _)| path)), paths);
+    }
+}

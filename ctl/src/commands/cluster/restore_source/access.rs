@@ -1,0 +1,265 @@
+//! Opens a place of backups: reads its address, finds a key for a bucket, and finds the servers that
+//! have a folder.
+
+use crate::{
+    args::table::RestoreArgs,
+    backups::storage::{Storage, cluster_id},
+    compose::plain_path,
+    folder::context::Context,
+    install::machine::Machine,
+    project::{intent::PlannedSteps, options::Options},
+    provider::site_of,
+    script::{hooks::Script, rehearsal},
+    terminal::{message::Failure, out::Out, prompt::hidden, text::plain},
+};
+use disco_model::{
+    base::ids::ClusterId,
+    projects::secret::SecretValue,
+    volumes::backup_options::{BackupPlace, Bucket, FILE},
+};
+use sigv4_ec2::Credentials;
+use std::{
+    collections::BTreeSet,
+    io::{self, ErrorKind, IsTerminal as _},
+    sync::Arc,
+    time::Duration,
+};
+
+pub(super) const SET_KEY: &str =
+    "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to a key for the bucket";
+
+/// A place that answers. A folder is one for each server that has it.
+pub(super) struct OpenPlace {
+    pub address: BackupPlace,
+    pub storage: Arc<Storage>,
+    pub clusters: BTreeSet<ClusterId>,
+    /// The key that has opened it, if that can be given to the cluster.
+    pub key: Option<SecretValue>,
+}
+
+impl OpenPlace {
+    fn new(
+        address: &BackupPlace,
+        storage: Storage,
+        key: Option<SecretValue>,
+    ) -> io::Result<OpenPlace> {
+        Ok(OpenPlace {
+            address: address.clone(),
+            clusters: storage.clusters()?,
+            storage: Arc::new(storage),
+            key,
+        })
+    }
+
+    /// `key`: `ACCESS_KEY_ID:SECRET_ACCESS_KEY`. With a `token`, it expires.
+    pub fn with_key(
+        bucket: &Bucket,
+        key: SecretValue,
+        token: Option<String>,
+    ) -> io::Result<OpenPlace> {
+        let (id, secret) = key.as_login().ok_or_else(|| {
+            io::Error::new(ErrorKind::PermissionDenied, "a key is ACCESS_KEY_ID:SECRET_ACCESS_KEY")
+        })?;
+        let lasting = token.is_none().then(|| key.clone());
+        let storage = Storage::with_key(bucket, Credentials::new(id.trim(), secret.trim(), token));
+        OpenPlace::new(&BackupPlace::Bucket(bucket.clone()), storage, lasting)
+    }
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// The place that the user has typed, and the cluster if the path goes on into its folder.
+pub(super) fn address(wish: &RestoreArgs) -> Result<(BackupPlace, Option<ClusterId>), Failure> {
+    let invalid = || Failure::error(format!("{} is not a place of backups", plain(&wish.source)));
+    let whole = if wish.source.starts_with("s3:") {
+        wish.source.clone()
+    } else if wish.source.contains("://") || wish.endpoint.is_some() {
+        return Err(invalid().hint("write a bucket as s3://BUCKET/FOLDER --endpoint URL"));
+    } else {
+        plain_path(&std::path::absolute(&wish.source).map_err(|e| invalid().caused_by(&e))?)
+            .display()
+            .to_string()
+    };
+    let whole = whole.trim_end_matches('/');
+    let inner = whole.strip_suffix(&format!("/{FILE}")).unwrap_or(whole).rsplit_once('/');
+    let (text, cluster) = match inner.map(|(place, name)| (place, cluster_id(name))) {
+        Some((place, Some(cluster))) if place != "s3:/" => (place, Some(cluster)),
+        _ => (whole, None),
+    };
+    let Some(rest) = text.strip_prefix("s3:") else {
+        return Ok((BackupPlace::Folder(text.into()), cluster));
+    };
+    // `disco volume password` and restic write `s3:https://HOST/BUCKET`.
+    let (endpoint, path) = match (rest.strip_prefix("//"), rest.match_indices('/').nth(2)) {
+        (Some(path), _) => (None, path),
+        (None, Some((at, _))) => (Some(rest[..at].to_owned()), &rest[at + 1..]),
+        (None, None) => (None, ""),
+    };
+    let region = wish
+        .region
+        .clone()
+        .or_else(|| variable("AWS_REGION"))
+        .or_else(|| variable("AWS_DEFAULT_REGION"))
+        .unwrap_or_else(|| "us-east-1".into());
+    let endpoint = endpoint
+        .or(wish.endpoint.clone())
+        .or_else(|| variable("AWS_ENDPOINT_URL_S3"))
+        .or_else(|| variable("AWS_ENDPOINT_URL"))
+        .unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
+    let bucket = Bucket {
+        path: path.into(),
+        endpoint: endpoint.trim_end_matches('/').into(),
+        region,
+        key: "s3".into(),
+        key_owner: None,
+    };
+    bucket.check().map_err(|why| invalid().because(format!("as in cluster.js, {why}")))?;
+    Ok((BackupPlace::Bucket(bucket), cluster))
+}
+
+/// `known`: the key that a cluster backup has for the place. The user's own comes second.
+pub(super) async fn open(
+    context: &Context,
+    out: Out,
+    place: &BackupPlace,
+    known: Option<SecretValue>,
+) -> Result<Vec<OpenPlace>, Failure> {
+    let opened = match place {
+        BackupPlace::Bucket(bucket) => {
+            open_bucket(context, out, bucket, known).await.map(|one| vec![one])
+        }
+        BackupPlace::Folder(path) => open_folder(context, out, path).await,
+    };
+    opened.map_err(|failure| failure.inside(format!("cannot read {}", plain(&place.to_string()))))
+}
+
+fn unreadable(error: io::Error) -> Failure {
+    Failure::negative(plain(&error.to_string()))
+}
+
+async fn open_bucket(
+    context: &Context,
+    out: Out,
+    bucket: &Bucket,
+    known: Option<SecretValue>,
+) -> Result<OpenPlace, Failure> {
+    let of_variables = ["AWS_", ""].into_iter().filter_map(|prefix| {
+        let [id, secret, token] = ["ACCESS_KEY_ID", "SECRET_ACCESS_KEY", "SESSION_TOKEN"]
+            .map(|name| variable(&format!("{prefix}{name}")));
+        Some((SecretValue::new(format!("{}:{}", id?, secret?).into()), token))
+    });
+    let mut keys: Vec<_> = known.map(|key| (key, None)).into_iter().chain(of_variables).collect();
+    keys.dedup();
+    let is_at_aws = bucket.endpoint.ends_with(".amazonaws.com");
+    if (bucket.uses_role() || is_at_aws && keys.is_empty())
+        && let Some((options, _)) = machines(context).await?
+        && let Some(aws) = site_of(&options.provider)?.aws_client(context, &options)?
+    {
+        let address = BackupPlace::Bucket(bucket.clone());
+        let opened = Storage::at_aws(bucket, &aws)
+            .and_then(|storage| OpenPlace::new(&address, storage, None));
+        return opened
+            .map_err(|error| unreadable(error).hint("check the bucket's name and --region"));
+    }
+    if bucket.uses_role() {
+        return Err(Failure::negative("only a cluster on AWS can use it"));
+    }
+    let elsewhere =
+        "`disco restore s3://BUCKET/FOLDER --endpoint URL --region REGION` names its address";
+    let mut refusal = Failure::negative("it needs a key");
+    for (key, token) in keys {
+        match OpenPlace::with_key(bucket, key, token) {
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                refusal = unreadable(error)
+            }
+            opened => return opened.map_err(|error| unreadable(error).hint(elsewhere)),
+        }
+    }
+    if io::stdin().is_terminal() {
+        out.say(format!("s3://{}: {}", plain(&bucket.path), refusal.what()));
+        let key = hidden(out, "ACCESS_KEY_ID:SECRET_ACCESS_KEY").await?;
+        return OpenPlace::with_key(bucket, SecretValue::new(key), None)
+            .map_err(|error| unreadable(error).hint(elsewhere));
+    }
+    Err(refusal.hint(if is_at_aws {
+        format!("{SET_KEY}; one that is not at AWS needs --endpoint")
+    } else {
+        SET_KEY.into()
+    }))
+}
+
+/// The nodes must read the folder, so it counts only where they are going to run.
+async fn open_folder(context: &Context, out: Out, path: &str) -> Result<Vec<OpenPlace>, Failure> {
+    let address = BackupPlace::Folder(path.into());
+    let on_this_machine = || OpenPlace::new(&address, Storage::Folder(path.into()), None);
+    let missing = |machine: &str| {
+        Failure::negative(format!(
+            "it is neither a file here, nor a folder with backups on {machine}"
+        ))
+    };
+    let machines = machines(context).await?.filter(|(options, _)| options.provider != "local");
+    let Some((options, steps)) = machines else {
+        let place = on_this_machine()
+            .map_err(|error| unreadable(error).hint("your user must be able to read all of it"))?;
+        if place.clusters.is_empty() {
+            return Err(missing("this machine")
+                .hint("mount the disk, and name the folder that `cluster.backups()` had"));
+        }
+        return Ok(vec![place]);
+    };
+    let mut found = Vec::new();
+    for target in site_of(&options.provider)?.servers(context, &options, &steps)? {
+        match Machine::connect(target, Duration::ZERO).await {
+            Ok(machine) => found.push(
+                OpenPlace::new(&address, Storage::Server(machine, path.into()), None)
+                    .map_err(unreadable)?,
+            ),
+            Err(error) => out.say(format!(
+                "warning: {}",
+                error.failure("cannot look at a server").in_one_line()
+            )),
+        }
+    }
+    found.retain(|place| !place.clusters.is_empty());
+    if found.is_empty() {
+        return Err(missing("a server that client.js lists").hint("mount the disk on the new server, or copy the folder there, below /mnt; or copy it into a bucket"));
+    }
+    Ok(found)
+}
+
+/// What client.js says about the new machines. `None`: the folder has no client.js.
+async fn machines(context: &Context) -> Result<Option<(Options, PlannedSteps)>, Failure> {
+    if !Script::is_there(context) {
+        return Ok(None);
+    }
+    rehearsal::machines(context).await.map(Some)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_place_may_be_written_as_disco_or_restic_print_it() {
+        let read = |source: &str| {
+            let (place, cluster) =
+                address(&RestoreArgs { source: source.into(), ..Default::default() }).ok()?;
+            Some((place.to_string(), cluster.map(|id| id.0)))
+        };
+        for (source, place, cluster) in [
+            ("s3://b/f/", "s3://b/f", None),
+            ("s3://b/00000000000000ff/cluster.age", "s3://b", Some(255)),
+            ("s3://00000000000000ff", "s3://00000000000000ff", None),
+            ("s3:https://s3.example.com/b/f", "s3://b/f", None),
+            ("/mnt/usb/../disk/00000000000000ff", "/mnt/disk", Some(255)),
+        ] {
+            assert_eq!(read(source), Some((place.into(), cluster)), "{source}");
+        }
+        assert_eq!(
+            ["s3://", "s3:b", "s3://a/../b", "https://example.com/b"].map(read),
+            [const { None }; 4]
+        );
+    }
+}

@@ -1,0 +1,139 @@
+//! The clusters in a place: reads their backups, describes them, and takes the one that the user
+//! means.
+
+use super::access::OpenPlace;
+use crate::{
+    commands::cluster::backup_file,
+    terminal::{
+        message::Failure,
+        out::{Out, now_ms},
+        text::{age, host_of, plain, size},
+    },
+};
+use disco_core::logic::state::ClusterBackup;
+use disco_model::{
+    base::ids::ClusterId,
+    volumes::{backup_options::FILE, copies::LATEST},
+};
+use std::{collections::BTreeMap, io::ErrorKind};
+
+/// A cluster backup, and the encrypted file from which it was read.
+pub(super) struct BackupFile {
+    pub backup: ClusterBackup,
+    pub bytes: Vec<u8>,
+}
+
+/// For each cluster that has a cluster backup: the newest one, or why none can be used.
+pub(super) type Clusters = BTreeMap<ClusterId, Result<BackupFile, String>>;
+
+impl BackupFile {
+    pub fn open(bytes: Vec<u8>, passphrase: &[u8]) -> Result<BackupFile, String> {
+        let backup = backup_file::open(&bytes, passphrase).map_err(|error| error.to_string())?;
+        Ok(BackupFile { backup, bytes })
+    }
+}
+
+/// `own`: the cluster that an interrupted restore has made.
+pub(super) fn read(places: &[OpenPlace], passphrase: &[u8], own: Option<ClusterId>) -> Clusters {
+    let mut clusters = Clusters::new();
+    for place in places {
+        for id in place.clusters.iter().filter(|id| Some(**id) != own) {
+            let file = match place.storage.read(&format!("{id}/{FILE}")) {
+                Ok(bytes) => BackupFile::open(bytes, passphrase),
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                Err(error) => Err(error.to_string()),
+            };
+            let file = file.and_then(|file| match file.backup.state.cluster {
+                other if other != *id => {
+                    Err(format!("its folder has the backup of cluster {other}"))
+                }
+                _ => Ok(file),
+            });
+            let index = |file: &Result<BackupFile, String>| {
+                file.as_ref().ok().map(|file| file.backup.index)
+            };
+            if clusters.get(id).is_none_or(|known| index(known) < index(&file)) {
+                clusters.insert(*id, file);
+            }
+        }
+    }
+    clusters
+}
+
+/// `wanted`: the beginning of an id, or a name. A cluster whose backup has another passphrase counts
+/// too, because it may be the newer one.
+pub(super) fn choose(
+    out: Out,
+    clusters: &mut Clusters,
+    wanted: Option<&str>,
+) -> Result<BackupFile, Failure> {
+    if clusters.is_empty() {
+        return Err(Failure::negative("the place has no cluster backup").hint(
+            "name it as `cluster.backups()` did, with its folder. If no passphrase was ever set, \
+             only restic with a volume's password reads it (docs/reference/backups.md)",
+        ));
+    }
+    let fitting = clusters.iter().filter(|(id, file)| {
+        wanted.is_none_or(|wanted| {
+            id.to_string().starts_with(wanted)
+                || file.as_ref().is_ok_and(|file| file.backup.state.name == wanted)
+        })
+    });
+    let fitting: Vec<ClusterId> = fitting.map(|(id, _)| *id).collect();
+    if let [id] = fitting[..]
+        && let Some(file) = clusters.remove(&id)
+    {
+        return file.map_err(|why| {
+            Failure::negative(format!("cannot use the backup of cluster {id}")).because(plain(&why))
+        });
+    }
+    for (id, file) in clusters {
+        match file {
+            Ok(file) => describe(out, &file.backup),
+            Err(why) => out.say(format!("{id}: its backup cannot be read: {}", plain(why))),
+        }
+    }
+    let what = if fitting.is_empty() {
+        "the place has no such cluster"
+    } else {
+        "the place has several clusters"
+    };
+    Err(Failure::negative(what).hint("choose one with --cluster and the beginning of its id"))
+}
+
+pub(super) fn describe(out: Out, backup: &ClusterBackup) {
+    let state = &backup.state;
+    let servers: Vec<String> = state
+        .nodes
+        .values()
+        .map(|node| format!("{} ({})", node.name, host_of(&node.address)))
+        .collect();
+    let mut lines = vec![
+        format!(
+            "{}: the backup is {} old, and has {}",
+            state.cluster,
+            age(now_ms(), backup.at_ms),
+            backup_file::summary(backup)
+        ),
+        format!("  servers: {}", servers.join(", ")),
+    ];
+    lines.extend(
+        state.origin.as_ref().map(|origin| format!("  restored from cluster {}", origin.cluster)),
+    );
+    for (name, _) in state.volumes() {
+        let Some((copies, copy)) =
+            backup.source_of(name).and_then(|copies| Some((copies, copies.newest.as_ref()?)))
+        else {
+            lines.push(format!("  volume {name}: no backup"));
+            continue;
+        };
+        let at_most = if copy.snapshot == LATEST { "at most " } else { "" };
+        let doubt = if copies.unverified_ms.is_some() { ", not verified" } else { "" };
+        lines.push(format!(
+            "  volume {name}: {}, {at_most}{} old{doubt}",
+            size(copy.bytes),
+            age(now_ms(), copy.at_ms)
+        ));
+    }
+    lines.iter().for_each(|line| out.say(plain(line)));
+}

@@ -1,0 +1,119 @@
+//! A restore in a folder without client.js: the backup becomes the node of this machine, and the
+//! folder gets its project back.
+
+use crate::{
+    args::GlobalFlags,
+    commands::{
+        projects::{everyday::prepare, fetch},
+        session::ClusterSession,
+    },
+    compose::plain_path,
+    folder::{
+        context::Context,
+        machine::{Machine, Owner},
+        modules::{self, ENTRY, Modules},
+    },
+    project::Project,
+    provider::local,
+    terminal::{message::Failure, text::plain},
+};
+use disco_core::logic::state::ClusterBackup;
+use disco_model::projects::project::ProjectName;
+use std::fs::File;
+
+pub struct ComposeFolder {
+    context: Context,
+    project: ProjectName,
+    /// The project had a cluster.js, which says where its backups go.
+    had_script: bool,
+    machine: Machine,
+    /// The folder of the machine's node.
+    pub home: Context,
+    _lock: File,
+}
+
+impl ComposeFolder {
+    /// Moves the bind mounts of the folder's project here.
+    ///
+    /// # Errors
+    /// The backup is not of a machine's node, or does not have this folder's project.
+    pub fn open(
+        global: &GlobalFlags,
+        context: &Context,
+        backup: &mut ClusterBackup,
+    ) -> Result<ComposeFolder, Failure> {
+        let state = &backup.state;
+        if state.name != "local" {
+            return Err(Failure::negative(format!(
+                "there is no client.js in {}, which says where cluster `{}` runs",
+                context.folder.display(),
+                plain(&state.name)
+            ))
+            .hint(
+                "`disco init --provider hosts` writes one; then put the new server into hosts.js",
+            ));
+        }
+        let projects: Vec<&ProjectName> =
+            state.projects().filter(|project| !project.is_first()).collect();
+        let named_like_folder =
+            projects.iter().find(|project| context.folder.ends_with(project.name()));
+        let project = match (modules::project(context)?, named_like_folder, &projects[..]) {
+            (own, ..) if projects.contains(&&own) => own,
+            (own, Some(project), _) | (own, None, [project]) if own.is_first() => {
+                (*project).clone()
+            }
+            _ => {
+                let names: Vec<&str> = projects.iter().map(|project| project.name()).collect();
+                return Err(Failure::negative(format!(
+                    "this folder is none of the backup's projects: {}",
+                    plain(&names.join(", "))
+                ))
+                .hint("give the folder the name of its project, or name that with --project"));
+            }
+        };
+        let script =
+            state.script_of(&project).and_then(|script| script.in_force()?.files.get(ENTRY));
+        let had_script = script.is_some_and(|script| {
+            modules::stacks_of(script).iter().any(|(_, reading)| reading.at_localhost)
+        });
+        backup.move_project_folder(&project, |path| {
+            plain_path(&context.folder.join(path)).display().to_string()
+        });
+        local::check_containers()?;
+        let machine = Machine::of_user()?;
+        let lock = machine.lock()?;
+        let home = prepare::machine_folder(global, &machine)?;
+        Ok(ComposeFolder {
+            context: context.clone(),
+            project,
+            had_script,
+            machine,
+            home,
+            _lock: lock,
+        })
+    }
+
+    /// Explains why a machine that has a node takes no backup.
+    pub fn has_node(&self) -> Failure {
+        Failure::negative("this machine has a node already, and a restore makes a new one").hint(format!(
+"`disco --dir {} destroy` ends it with ALL its projects and volumes; for one volume, \
+             use `disco volume restore`", self.machine.folder.display()))
+    }
+
+    /// From now on, commands in the folder mean the machine's node.
+    pub fn claim(&self) -> Result<(), Failure> {
+        let folder = self.context.folder.clone();
+        let directory = self.context.call.directory.clone().unwrap_or_else(|| folder.clone());
+        self.machine.claim(self.project.name(), &Owner { folder, directory })
+    }
+
+    /// Without its cluster.js, `disco up` would write a new one, and so end the backups.
+    pub async fn write_script(self, node: &Project) -> Result<(), Failure> {
+        if !self.had_script || Modules::are_there(&self.context) {
+            return Ok(());
+        }
+        let home = GlobalFlags { dir: Some(self.home.folder), ..Default::default() };
+        let mut session = ClusterSession::open(&home, node.out, &node.spawner)?;
+        fetch::write_missing(&mut session, &self.project, &self.context).await
+    }
+}

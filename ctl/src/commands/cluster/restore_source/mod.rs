@@ -1,0 +1,271 @@
+//! Finds the cluster backup that `disco restore` starts from, and checks it against its places. It
+//! changes nothing, neither there nor on a machine.
+
+mod access;
+mod clusters;
+pub mod compose_folder;
+
+use super::backup_file;
+use crate::{
+    args::table::RestoreArgs,
+    folder::{context::Context, files::read_whole},
+    project::restore::RestorePlaces,
+    terminal::{
+        message::Failure,
+        out::{Out, now_ms},
+        text::{age, plain},
+    },
+};
+use access::{OpenPlace, SET_KEY};
+use clusters::{BackupFile, Clusters};
+use disco_core::logic::state::{ClusterBackup, Located, NewerContent, PlaceContent};
+use disco_model::{
+    base::{codec::fingerprint, limits::BACKUP_BYTES_MAX},
+    projects::secret::SecretName,
+    volumes::backup_options::BackupPlace,
+};
+use std::{collections::BTreeSet, path::Path};
+
+pub struct Source {
+    pub backup: ClusterBackup,
+    pub places: RestorePlaces,
+    /// The services whose data may have been written by a newer image than the backup has.
+    pub older_images: BTreeSet<String>,
+    warnings: Vec<String>,
+}
+
+pub async fn find(context: &Context, out: Out, wish: &RestoreArgs) -> Result<Source, Failure> {
+    let own = context.cluster()?.and_then(|cluster| cluster.cluster_id());
+    let ask_passphrase =
+        async || backup_file::passphrase(out, &format!("passphrase of {}", wish.source)).await;
+    let path = Path::new(&wish.source);
+    let is_file = path.exists() && !path.is_dir();
+    let mut places = Vec::new();
+    let mut others = Clusters::new();
+    let passphrase;
+    let given = if is_file {
+        let failed = || Failure::negative(format!("cannot use the backup {}", wish.source));
+        if wish.endpoint.is_some() || wish.region.is_some() || wish.cluster.is_some() {
+            return Err(Failure::error(
+                "--endpoint, --region and --cluster are for a place, not for a file",
+            )
+            .hint("a place needs no file: `disco restore s3://BUCKET/FOLDER`"));
+        }
+        let bytes =
+            read_whole(path, BACKUP_BYTES_MAX as u64).map_err(|e| failed().caused_by(&e))?;
+        passphrase = ask_passphrase().await?;
+        BackupFile::open(bytes, &passphrase).map_err(|why| failed().because(why))?
+    } else {
+        let (address, in_path) = access::address(wish)?;
+        places = access::open(context, out, &address, None).await?;
+        passphrase = ask_passphrase().await?;
+        others = clusters::read(&places, &passphrase, own);
+        let wanted = wish.cluster.clone().or(in_path.map(|id| id.to_string()));
+        clusters::choose(out, &mut others, wanted.as_deref())?
+    };
+    let cluster = given.backup.state.cluster;
+    let request = (cluster, is_file.then_some(given.backup.index), wish.as_is);
+    let kept = format!("restore-{:x}.age", fingerprint(format!("{request:?}").as_bytes()));
+    let begun = read_whole(&context.file(&kept), BACKUP_BYTES_MAX as u64)
+        .ok()
+        .and_then(|bytes| BackupFile::open(bytes, &passphrase).ok());
+    let may_take_newer = begun.is_none() && !wish.as_is;
+    let BackupFile { backup, bytes } = begun.unwrap_or(given);
+    let mut source = Source {
+        backup,
+        places: RestorePlaces { chosen: Some((kept, bytes)), ..Default::default() },
+        older_images: BTreeSet::new(),
+        warnings: Vec::new(),
+    };
+    // What was found in the given place says which of the cluster's places that is.
+    for place in &places {
+        source.locate(place)?;
+    }
+    let mut tried: Vec<BackupPlace> = places.iter().map(|place| place.address.clone()).collect();
+    let mut named = source.open_named(context, out, &mut tried, is_file).await;
+    if is_file {
+        others = clusters::read(&named, &passphrase, own);
+        if let Some(stored) = others.remove(&cluster) {
+            source.compare(out, stored, may_take_newer);
+        }
+        named.extend(source.open_named(context, out, &mut tried, is_file).await);
+    }
+    for place in &named {
+        source.locate(place)?;
+    }
+    source.name_successors(&others);
+    Ok(source)
+}
+
+impl Source {
+    /// Says what a restore would bring back, and what not.
+    pub fn describe(&self, out: Out) {
+        clusters::describe(out, &self.backup);
+        backup_file::warn(out, &self.backup);
+        for (name, _) in self.backup.state.volumes() {
+            if let Some(place) = self
+                .backup
+                .source_of(name)
+                .filter(|copies| copies.found_at.is_none())
+                .and_then(|copies| copies.place())
+            {
+                out.say(plain(&format!("warning: the backup of volume {name} was not found from here; the nodes look in {place}")));
+            }
+        }
+        self.warnings.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
+    }
+
+    /// Opens the places that the backup names, if they may have more than those that were `tried`. A
+    /// failure is only a warning, because the nodes may reach what this machine cannot.
+    async fn open_named(
+        &mut self,
+        context: &Context,
+        out: Out,
+        tried: &mut Vec<BackupPlace>,
+        is_file: bool,
+    ) -> Vec<OpenPlace> {
+        let state = &self.backup.state;
+        let mut places = Vec::new();
+        for (project, place) in state.cluster_places() {
+            let is_there = |volume: &&str| {
+                self.backup
+                    .source_of(volume)
+                    .and_then(|copies| copies.place())
+                    .is_some_and(|of| of.has_address_of(&place))
+            };
+            let volumes: Vec<&str> =
+                state.volumes().map(|(name, _)| name).filter(is_there).collect();
+            if tried.iter().any(|tried| tried.has_address_of(&place))
+                || !is_file && volumes.is_empty()
+            {
+                continue;
+            }
+            let key = match &place {
+                BackupPlace::Bucket(bucket) => self.backup.secret(&bucket.secret(project)),
+                BackupPlace::Folder(_) => None,
+            };
+            match access::open(context, out, &place, key).await {
+                Ok(opened) => places.extend(opened),
+                Err(failure) => {
+                    let remedy =
+                        failure.remedy().map(|remedy| format!("; {remedy}")).unwrap_or_default();
+                    self.warnings.push(format!(
+                        "there may be newer backups: {}{remedy}",
+                        failure.in_one_line()
+                    ));
+                    self.older_images.extend(
+                        volumes
+                            .iter()
+                            .flat_map(|volume| state.users_of_volume(volume))
+                            .map(str::to_owned),
+                    );
+                }
+            }
+            tried.push(place);
+        }
+        places
+    }
+
+    /// `stored`: what the places have of the cluster of a file. It replaces the file unless it lacks
+    /// something, which may be just what the user wants back.
+    fn compare(&mut self, out: Out, stored: Result<BackupFile, String>, may_take_newer: bool) {
+        let newer = match stored {
+            Ok(newer) if newer.backup.index > self.backup.index => newer,
+            Ok(_) => return,
+            Err(why) => {
+                return self
+                    .warnings
+                    .push(format!("the place's own cluster backup may be newer, but {why}"));
+            }
+        };
+        let NewerContent { added, removed, updated } = self.backup.compare(&newer.backup);
+        let mut text = format!(
+            "the place has a newer cluster backup, {} old",
+            age(now_ms(), newer.backup.at_ms)
+        );
+        for (words, names) in
+            [("with", &added), ("without", &removed), ("with another image for", &updated)]
+        {
+            if !names.is_empty() {
+                text += &format!(", {words} {}", names.join(", "));
+            }
+        }
+        if may_take_newer && removed.is_empty() {
+            out.say(plain(&format!("{text}: taking that one; --as-is takes the file's services")));
+            self.backup = newer.backup;
+            if let Some((_, bytes)) = &mut self.places.chosen {
+                *bytes = newer.bytes;
+            }
+        } else {
+            self.warnings.push(format!(
+                "{text}: only its data is taken; `disco restore PLACE` takes all of it"
+            ));
+            self.backup.take_copies_of(&newer.backup);
+            self.older_images.extend(updated);
+        }
+    }
+
+    fn name_successors(&mut self, others: &Clusters) {
+        let own = &self.backup;
+        // All clusters that descend from one another have the same key.
+        for other in others
+            .values()
+            .flatten()
+            .map(|file| &file.backup)
+            .filter(|other| other.secrets_key == own.secrets_key && other.at_ms > own.at_ms)
+        {
+            self.warnings.push(format!(
+                "the place also has a restored copy of this cluster with a newer backup, {} old: \
+                 `disco restore PLACE --cluster {}` takes that",
+                age(now_ms(), other.at_ms),
+                other.state.cluster
+            ));
+        }
+    }
+
+    fn locate(&mut self, place: &OpenPlace) -> Result<(), Failure> {
+        let address = &place.address;
+        let mut content = PlaceContent::new();
+        for cluster in self.backup.clusters().intersection(&place.clusters) {
+            let listed = place.storage.repositories(*cluster);
+            content.extend(listed.map_err(|e| {
+                Failure::negative(plain(&format!("cannot list {address}"))).caused_by(&e)
+            })?);
+        }
+        let Located { keys, moved_from, newer_data, unknown } =
+            self.backup.locate(address, &content);
+        keys.into_iter().try_for_each(|name| self.check_key(place, name))?;
+        self.warnings.extend(moved_from.map(|old| format!(
+"new backups go to the place's new address {address}: write that into cluster.js, or \
+             the next apply returns to that of {old}")));
+        if !unknown.is_empty() {
+            self.warnings.push(format!(
+                "{address} has newer repositories, which this backup does not know: {}",
+                unknown.join(", ")
+            ));
+        }
+        let users = newer_data.iter().flat_map(|volume| self.backup.state.users_of_volume(volume));
+        self.older_images.extend(users.map(str::to_owned));
+        self.places.open.push(place.storage.clone());
+        Ok(())
+    }
+
+    /// The cluster keeps its own key while that works: the user's may allow more, or less.
+    fn check_key(&mut self, place: &OpenPlace, name: SecretName) -> Result<(), Failure> {
+        let BackupPlace::Bucket(bucket) = &place.address else { return Ok(()) };
+        if self.backup.secret(&name).is_some_and(|old| {
+            Some(&old) == place.key.as_ref() || OpenPlace::with_key(bucket, old, None).is_ok()
+        }) {
+            return Ok(());
+        }
+        let lacks = format!("the backup has no key that {} accepts", place.address);
+        let key = place.key.clone().ok_or_else(|| {
+            Failure::negative(plain(&lacks))
+                .because("the nodes need one that does not expire")
+                .hint(SET_KEY)
+        })?;
+        self.warnings.push(format!("{lacks}: the secret `{}` gets yours", name.name));
+        self.places.new_keys.push((name, key));
+        Ok(())
+    }
+}
