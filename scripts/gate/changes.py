@@ -48,7 +48,7 @@ SUBJECTS = {
     ),
     "volumes": Subject(
         "volume copies backup restore bucket storage disk files archive",
-        "restic containers:copied:: containers:stored:: docker:kept scenes:files trouble memprof:copies",
+        "restic containers:copied:: containers:stored:: docker:kept scenes:files trouble total-loss memprof:copies",
     ),
     "mirrors": Subject("mirror lease", "mirrors sim:mirrors"),
     "network": Subject(

@@ -6,6 +6,7 @@ import os
 import platform
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from shlex import quote
 
@@ -114,6 +115,7 @@ BUILDS = [
     fetch("traefik", "", "micromamba"),
     fetch("visitors", "", "nodejs", "npm", "micromamba"),
     fetch("builder", f"scripts/tools ship builder-{ARCH}", "micromamba"),
+    fetch("weed", "conda_tool weed seaweedfs", "micromamba"),
     fetch("manual"),
     fetch("examples"),
 ]
@@ -218,6 +220,16 @@ FULL = [
     scenes("ship", after=["tools:images", "tools:builder", "tools:machines"], needs=SHIP),
     # One of these scenes on a single node: a push, a build, a migration and the new page.
     scenes("deploy", "ship --nodes 1 the_guestbook", after=["tools:images", "tools:builder", "tools:machines"], needs=SHIP),
+    # Server and laptop are wiped, and one restore brings all back from a real S3 server or a second disk.
+    *(
+        scenes(
+            f"total-loss:{way}-{place}",
+            f"total-loss {way} {place}",
+            after=["tools:images", "tools:builder", "tools:machines", "tools:weed"],
+            needs=[*SHIP, "e2fsprogs", "uidmap"],
+        )
+        for way, place in [*product(("up", "folder", "git"), ("s3", "disk")), ("up-without-root", "disk")]
+    ),
     # Follows the guides of the manual, and checks the links of all pages.
     scenes("guides", "examples docs/guides/", after=["tools:images", "tools:builder", "tools:machines", "tools:clouds"], needs=SHIP),
     # Nodes under Docker and beside it, load, lent machines, log shipping, sockets, and the commands of Compose.
