@@ -304,14 +304,16 @@ declare class Cluster {
   builds(options?: { image?: string; place?: { labels?: Record<string, string> }; memory?: Size; deadline?: Duration; cache?: Size }): void;
   /**
    * In configure(): sets where the backups of this project's volumes are stored.
-   * `to`: "node" (default) for another node, "s3" for a bucket that `disco` makes on AWS and that needs no key, or a bucket of yours.
+   * Without `to`, a project uses the first project's place, or else another node.
+   * `to`: "node" for another node, "s3" for a bucket that `disco` makes on AWS and that needs no key, or a bucket of yours.
    * A path like "/mnt/usb/disco" is a folder on a second disk of each volume's own node.
    * `endpoint`: the URL of the S3 service; default: Amazon's service in `region`. `region`: default "us-east-1".
    * `key`: a secret that contains ACCESS_KEY_ID:SECRET_ACCESS_KEY; default secret("s3").
    * `rate`: the speed limit of each backup, in bytes/s; default "20MiB".
    * `keep`: a backup is deleted at this age, or earlier if its node lacks room; default "60d", from "1d" to "366d".
+   * `verify`: all of a repository is read back within this time; default "7d", and "62d" in a bucket.
    */
-  backups(options: { to?: "node" | "s3" | `s3://${string}` | `/${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size; keep?: Duration }): void;
+  backups(options: { to?: "node" | "s3" | `s3://${string}` | `/${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size; keep?: Duration; verify?: Duration }): void;
   /**
    * In configure() of the first project: keeps `project` at the newest commit of a branch (docs/reference/deploy.md). This grants builds:
    * whoever can push to the branch gets root on the node that builds.

@@ -66,11 +66,6 @@ def run_workflow(stage: Stage, text: str) -> None:
     in_shop(stage)
 
 
-def push_script(stage: Stage, text: str) -> None:
-    stage.repo.push({"cluster.js": text})
-    stage.disco("deploy", "--retry")
-
-
 def on_laptop(stage: Stage) -> None:
     """The guide starts the machine's node itself, so its images come from a stand-in for Docker Hub."""
     forge = Forge(stage.stack, stage.work)

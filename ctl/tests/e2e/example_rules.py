@@ -56,6 +56,7 @@ BUILDERS = (
 )
 DB = 'cluster.service("db", { image: "postgres", volumes: ["data:/var/lib/postgresql/data"] });'
 NOTES = 'cluster.service("notes", { image: "notes", volumes: ["notes:/seed"] });'
+TO_BUCKET = f'cluster.backups({{ to: "s3://my-bucket", endpoint: "{S3}" }});'
 HAS_ROW = "disco exec db -- grep kept /var/lib/postgresql/data/row"
 COMPOSE = {"compose.yaml": "services:\n  web: { image: nginx, ports: [80] }\n  db: { image: postgres, healthcheck: { test: 'true' } }\n"}
 WEB = {"compose.yaml": f"services: {{ web: {{ image: '{BASE}' }} }}"}
@@ -103,10 +104,16 @@ RULES: dict[str, dict[str, Rule]] = {
     "docs/guides/git.md": {
         "cluster.deploy": Rule(repository={"compose.yaml": BLOG}, then="disco exec blog/blog-web -- true"),
         "key-2": Rule(then="disco exec blog/blog-web env | grep key-2"),
-        "cluster.backups": Rule(by=guides.push_script, bucket=True, swap={"https://s3.example.com": S3}),
+        "volume backup": Rule(bucket=True, before=f"""echo ann:key | disco secret set s3
+            sed -i '/function configure/a {TO_BUCKET}' cluster.js; disco apply --yes"""),
     },
     "docs/guides/jobs.md": {"services:": Rule(needs=guides.empty_shop, swap={"./manage.py": "serve"})},
     "docs/guides/local.md": {"name: site": Rule(needs=guides.on_laptop), "include:": Rule(needs=guides.running_shop)},
+    "docs/guides/recovery.md": {
+        "disco restore": Rule(bucket=True, given=DB + TO_BUCKET, swap={"https://s3.example.com": S3}, then=HAS_ROW, before="""
+            disco exec db -- sh -c 'echo kept >/var/lib/postgresql/data/row'; echo ann:key | disco secret set s3
+            echo correct horse battery staple | disco backup; disco volume backup data; disco destroy --yes"""),
+    },
     "docs/guides/rollback.md": {"services:": Rule(needs=guides.empty_shop, swap={"/up": "/cgi-bin/name"})},
     "docs/guides/servers.md": {
         "export const hosts": Rule(needs=guides.on_first_server),
@@ -148,10 +155,10 @@ RULES: dict[str, dict[str, Rule]] = {
         "pg_dumpall": Rule(beside=DB, swap={"pg_dumpall": "echo"}),
         "s3://my-bucket/disco\"": Rule(beside=DB, bucket=True, swap={"https://s3.example.com": S3}),
         "restore data --to n3": Rule(then=HAS_ROW),
-        "on_loss": Rule(beside=f'{DB} cluster.backups({{ to: "s3://my-bucket", endpoint: "{S3}" }});'),
+        "on_loss": Rule(beside=DB + TO_BUCKET),
         "--as old": Rule(swap={"2026-12-21 12:00": "1s"}),
         "disco backup": Rule(before="disco volume rm old --yes; disco volume backup data"),
-        "disco restore": Rule(before="disco destroy --yes; mv lab.age cluster.age", then=HAS_ROW),
+        "disco restore": Rule(before="disco destroy --yes", then=HAS_ROW),
         "restic": Rule(by=programs.restore_with_restic, given=DB, then=HAS_ROW, before="""
             if disco volume ls | grep '^data  *n3'; then disco volume move data n2 --yes; fi
             disco volume backup data --to n3; disco exec db -- rm /var/lib/postgresql/data/row"""),

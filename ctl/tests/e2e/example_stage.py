@@ -52,8 +52,6 @@ def scripts(text: str, rule: Rule, provider: str) -> list[str]:
 
 
 class Stage:
-    repo: Repo  # the newest one that a rule has asked for
-
     def __init__(self, stack: ExitStack, work: Path, page: str) -> None:
         self.stack, self.work, self.page, self.known = stack, work, page, set()
         self.provider = 'LocalProvider.init({ name: "local" })'
@@ -141,7 +139,7 @@ class Stage:
         if rule.bucket:
             start_bucket(self.cluster.forge if self.page in BUILDERS else Forge(self.stack, self.work))
         if rule.repository:
-            repo = self.repo = Repo(self.cluster.forge, re.findall(r'deploy\("([^"]+)"', text)[0])
+            repo = Repo(self.cluster.forge, re.findall(r'deploy\("([^"]+)"', text)[0])
             repo.push(rule.repository)
             for ref in rule.refs:
                 repo.git("push", "origin", f"HEAD:{ref}")
