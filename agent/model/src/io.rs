@@ -306,6 +306,11 @@ pub enum Input {
         id: u64,
         outcome: Result<(), String>,
     },
+    /// The answer to `Effect::Heartbeat`.
+    HeartbeatSent {
+        url: String,
+        outcome: Result<(), String>,
+    },
     /// SIGHUP: run the script's `configure` again.
     ReloadScript,
     /// Whether other managers still need pushed images that only this node has. A departing node
@@ -505,6 +510,8 @@ pub enum Effect {
     Ingress(IngressTable),
     /// The pushed images that this node must have. The driver gets missing ones from other nodes.
     Images(Vec<Image>),
+    /// Call this URL; answered by `HeartbeatSent`.
+    Heartbeat(String),
     /// Post this notice; answered by `Notified { id }`.
     Notify {
         id: u64,

@@ -124,6 +124,9 @@ coded! {
         DeployFailed = "deploy_failed" { project: String, commit: String, why: String },
         PreviewsRefused = "previews_refused" { project: String, branches: String, why: String },
         NoticesFail = "notices_fail" { url: String, why: String },
+        HeartbeatFails = "heartbeat_fails" { url: String, why: String },
+        /// An item that a restored cluster lacks. `reason`: that of the `services` that wait for it.
+        Restoring = "restoring" { reason: String, name: String, services: Vec<String>, why: String },
     }
 }
 
@@ -269,6 +272,8 @@ impl Problem {
             DeployFailed { project, commit, .. } => format!("commit {commit:.12} of {project}"),
             PreviewsRefused { project, .. } => format!("previews of {project}"),
             NoticesFail { .. } => "notices".into(),
+            HeartbeatFails { .. } => "heartbeat".into(),
+            Restoring { reason, name, .. } => format!("restoring {reason} {name}"),
         }
     }
 }
@@ -845,6 +850,14 @@ impl fmt::Display for Problem {
                      --build --project {project}`"
                 )
             }
+            Restoring { services, why, .. } if services.is_empty() => write!(f, "restoring: {why}"),
+            Restoring { services, why, .. } => {
+                write!(f, "restoring {}: {why}", services.join(", "))
+            }
+            HeartbeatFails { url, why } => write!(
+                f,
+                "cannot send the heartbeat to {url}: {why}; the URL is set by `heartbeat` in cluster.js"
+            ),
             NoticesFail { url, why } => write!(
                 f,
                 "cannot post problems to {url}: {why}; the URL is set by `notify` in cluster.js"

@@ -292,6 +292,14 @@ impl MainLoop {
             Effect::Drains { node, orders } => self.drains.set(&node, orders),
             Effect::AskForPolls(tasks) => self.polls = Some(polls::ask_for(&self.api, tasks)),
             Effect::Images(images) => self.runtime.images.have(images),
+            Effect::Heartbeat(url) => {
+                let replica = self.handle.clone();
+                let sent = async move {
+                    let outcome = notify::heartbeat(url.clone()).await;
+                    replica.report(Input::HeartbeatSent { url, outcome })
+                };
+                self.peers.spawner().0.spawn(sent).detach();
+            }
             Effect::Notify { id, notice } => {
                 let replica = self.handle.clone();
                 let posted = async move {

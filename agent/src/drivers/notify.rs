@@ -1,4 +1,4 @@
-//! Posts notices about problems to an address outside the cluster.
+//! Sends notices about problems, and the heartbeat, to addresses outside the cluster.
 //!
 //! The same JSON object works for several kinds of webhook receiver. Slack, Mattermost and others
 //! read `text`, and Discord reads `content`. Programs read the other fields.
@@ -17,20 +17,29 @@ const TEXT_CHARS_MAX: usize = 1900;
 /// The receiver cannot be reached, or does not accept the notice. The error message omits the
 /// secret parts of the URL.
 pub async fn post(notice: Notice) -> Result<(), String> {
-    helpers::unblock(move || send(&notice.url, &body(&notice))).await
+    helpers::unblock(move || send(&notice.url, Some(&body(&notice)))).await
 }
 
-fn send(url: &str, body: &Value) -> Result<(), String> {
+/// A GET request, which all watchers accept.
+///
+/// # Errors
+/// As [`post`].
+pub(crate) async fn heartbeat(url: String) -> Result<(), String> {
+    helpers::unblock(move || send(&url, None)).await
+}
+
+fn send(url: &str, body: Option<&Value>) -> Result<(), String> {
     // Follow no redirects, because a redirect would turn the POST into a GET without the notice.
     let config = ureq::Agent::config_builder()
         .timeout_global(Some(ANSWER_WITHIN))
         .max_redirects(0)
         .http_status_as_error(false);
-    let request =
-        config.user_agent("disco").build().new_agent().post(url).content_type("application/json");
-    let answer = request
-        .send(body.to_string())
-        .map_err(|error| error.to_string().replace(url, &shown(url)))?;
+    let agent = config.user_agent("disco").build().new_agent();
+    let answer = match body {
+        Some(body) => agent.post(url).content_type("application/json").send(body.to_string()),
+        None => agent.get(url).call(),
+    };
+    let answer = answer.map_err(|error| error.to_string().replace(url, &shown(url)))?;
     if answer.status().is_success() {
         Ok(())
     } else {

@@ -16,6 +16,8 @@
 //! - `seen.PROJECT`: the newest version that this folder knows of (`cluster/version.rs`)
 //! - `machine`: the only file in a folder of the machine's node (`machine.rs`), whose own `.disco/`
 //!   has all the others
+//! - `drill`, `drill-passed`: exist if the cluster is a drill, and once that has passed
+//! - `restoring`: exists from the beginning of a restore until the cluster has the backup
 //! - `lock` and `journal.jsonl`: see [`Context::lock`] and `journal.rs`
 //! - `instances/` for the provider `local`; for other providers, a file named after the provider:
 //!   `hosts.json`, `aws.json`
@@ -56,6 +58,9 @@ pub const JOURNAL: &str = "journal.jsonl";
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 pub const CLUSTER: &str = "cluster.json";
 pub const LOCK: &str = "lock";
+pub const DRILL: &str = "drill";
+pub const DRILL_PASSED: &str = "drill-passed";
+pub const RESTORING: &str = "restoring";
 const MANAGERS: &str = "managers";
 const UPGRADED: &str = "upgraded";
 
@@ -345,6 +350,31 @@ impl Context {
         }
         let text: String = managers.iter().map(|id| format!("{id}\n")).collect();
         self.write(MANAGERS, text.as_bytes(), 0o644)
+    }
+
+    pub fn is_drill(&self) -> bool {
+        self.file(DRILL).exists()
+    }
+
+    /// Makes or removes an empty file.
+    pub fn set_mark(&self, name: &str, is_set: bool) -> Result<(), Failure> {
+        if is_set { self.write(name, b"", 0o644) } else { self.remove(name) }
+    }
+
+    /// Removes the certificate and its key, which the cluster may have revoked.
+    pub fn remove_identity(&self) -> Result<(), Failure> {
+        self.remove("admin.crt")?;
+        self.remove("admin.key")
+    }
+
+    pub(super) fn remove(&self, name: &str) -> Result<(), Failure> {
+        let path = self.file(name);
+        match fs::remove_file(&path) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => {
+                Err(Failure::error(format!("cannot remove {}", path.display())).caused_by(&e))
+            }
+            _ => Ok(()),
+        }
     }
 
     pub fn is_upgraded(&self) -> bool {

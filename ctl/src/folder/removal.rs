@@ -11,7 +11,7 @@ use crate::{
 };
 use disco_os::folder;
 use std::{
-    fs, io,
+    fs,
     path::{Path, PathBuf},
 };
 
@@ -37,14 +37,8 @@ impl Context {
 
     /// Removes the files that an interrupted removal has left behind, except for the lock file.
     pub fn finish_removal(&self) -> Result<(), Failure> {
-        [CLUSTER, JOURNAL].iter().map(|name| self.file(name)).try_for_each(|path| {
-            match fs::remove_file(&path) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                    Err(Failure::error(format!("cannot remove {}", path.display())).caused_by(&e))
-                }
-                _ => Ok(()),
-            }
-        })
+        self.remove(CLUSTER)?;
+        self.remove(JOURNAL)
     }
 
     /// Removes `.disco/`. The lock file and the files that name the cluster are removed last, so

@@ -117,3 +117,40 @@ pub fn take(
     project.progress.line("the cluster exists, and this folder has a certificate");
     Ok(())
 }
+
+/// Makes an existing cluster answer this folder again: starts its nodes, and renews the certificate.
+pub async fn regain(project: &mut Project) -> Result<(), Failure> {
+    renew_if_refused(project).await?;
+    let revived = project.kind()?.revive(project).await;
+    // Nodes that were stopped refuse the certificate only now.
+    if revived.is_err() && renew_if_refused(project).await? {
+        return project.kind()?.revive(project).await;
+    }
+    revived
+}
+
+/// Replaces a certificate that has expired or was revoked. Whoever can be root on a manager may have
+/// one. If that fails, the folder keeps the old one. Returns whether it has a new one.
+async fn renew_if_refused(project: &mut Project) -> Result<bool, Failure> {
+    let Some(old) = project.context.identity()? else { return Ok(false) };
+    let client = project.cluster_client()?;
+    client.set_time_limits(TimeLimits {
+        answered: Duration::from_secs(2),
+        unreached: Duration::from_millis(300),
+    });
+    let answer = client.status(true).await;
+    project.forget_client();
+    if !answer.is_err_and(|error| error.is_certificate_refused()) {
+        return Ok(false);
+    }
+    project
+        .progress
+        .line("the cluster refuses this folder's certificate; asking a node for a new one");
+    project.context.remove_identity()?;
+    let outcome = project.kind()?.readmit(project).await;
+    if project.context.identity()?.is_none() {
+        project.context.write_identity(&old)?;
+    }
+    outcome.map_err(|failure| failure.inside("cannot get a new certificate for this folder"))?;
+    Ok(true)
+}

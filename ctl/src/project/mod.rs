@@ -7,6 +7,7 @@
 pub mod admission;
 pub mod bucket;
 pub mod disks;
+pub mod drill;
 pub mod fitness;
 pub mod intent;
 pub mod load;
@@ -21,7 +22,7 @@ pub mod take_over;
 use crate::{
     cluster::client::{Client, ManagerList, TimeLimits, distinct},
     folder::{
-        context::{ClusterFile, Context, JOURNAL, Lock},
+        context::{ClusterFile, Context, DRILL, JOURNAL, Lock},
         journal::{Journal, JournalEntryKind},
         programs::Program,
         setup,
@@ -77,6 +78,11 @@ pub struct Project {
     pub places: restore::RestorePlaces,
     /// What takes the place of `backup` once the cluster has it.
     pub restored: Option<restore::RestoreSource>,
+    /// Set by `disco restore --drill`.
+    pub drill: Option<drill::Drill>,
+    /// A step of client.js that has failed after the cluster got its backup. The restore goes on with
+    /// the nodes that it has.
+    pub failed_step: Option<Failure>,
     /// What client.js is going to ask for, as far as a rehearsal has shown it. Only set if
     /// [`ProviderBackend::checks_intent`].
     pub intent: PlannedSteps,
@@ -172,6 +178,10 @@ pub trait ProviderBackend: Sync {
 
     /// If the cluster does not answer, starts its nodes again.
     async fn revive(&self, project: &mut Project) -> Result<(), Failure>;
+
+    /// Gets a certificate for this folder, which has none, on a machine of its running cluster. Never
+    /// begins a cluster.
+    async fn readmit(&self, project: &mut Project) -> Result<(), Failure>;
 
     /// Called before machines are ended. Checks that the provider shows this cluster's machines.
     /// With another account's credentials, the provider would show no machines, as if they had all
@@ -409,6 +419,8 @@ impl Project {
             backup: None,
             places: Default::default(),
             restored: None,
+            drill: None,
+            failed_step: None,
             intent: PlannedSteps::default(),
             sites,
             client: None,
@@ -499,6 +511,7 @@ impl Project {
             name: name.to_owned(),
             provider: provider.to_owned(),
         };
+        self.context.set_mark(DRILL, self.drill.is_some())?;
         let mut journal = self.open_journal()?;
         let what = JournalEntryKind::Cluster {
             id: cluster.id.clone(),

@@ -54,6 +54,10 @@ impl Options {
                 Some(v1::CertificateAuthority { url: text("url")?, root: text("root") })
             }),
             notify: self.value.get("notify").map(|url| url.as_str().unwrap_or_default().to_owned()),
+            heartbeat: self
+                .value
+                .get("heartbeat")
+                .map(|url| url.as_str().unwrap_or_default().to_owned()),
             ..Default::default()
         }
     }

@@ -3,7 +3,7 @@
 
 use crate::{
     backups::{images::StoredImages, storage::Storage},
-    folder::{files::replace_file, modules, upload::PackedFiles},
+    folder::{context::RESTORING, files::replace_file, modules, upload::PackedFiles},
     project::{Project, options::Options},
     terminal::{message::Failure, text::plain},
 };
@@ -53,6 +53,10 @@ impl Project {
             ))
             .hint("restore with an AwsProvider in client.js, in the bucket's account"));
         }
+        if self.drill.is_some() {
+            // It runs no cluster.js.
+            return Ok(());
+        }
         let Some(wanted) = self
             .backup
             .as_ref()
@@ -96,7 +100,10 @@ impl Project {
     /// A plain bootstrap finds an unfinished restore, or the journal cannot be written.
     pub fn begin_restore(&mut self) -> Result<(), Failure> {
         match (self.is_restored(), self.backup.is_some()) {
-            (false, true) => self.begin(STEP),
+            (false, true) => {
+                self.begin(STEP)?;
+                self.context.set_mark(RESTORING, true)
+            }
             (false, false) if self.settled()?.journal.is_unfinished(STEP) => {
                 Err(Failure::negative("the restore of this cluster has not finished")
                     .hint("`disco restore FILE` continues it, and `disco destroy` abandons it"))
@@ -130,13 +137,17 @@ impl Project {
             replace_file(&self.context.file(name), file, 0o600)
                 .map_err(|e| Failure::error("cannot keep the backup in .disco").caused_by(&e))?;
         }
-        self.adopt_files(&mut backup, images.as_ref());
+        match &mut self.drill {
+            Some(drill) => drill.volumes = backup.state.make_drill(),
+            None => self.adopt_files(&mut backup, images.as_ref()),
+        }
         let sent = self.cluster_client()?.restore(&codec::encode(&backup), nodes).await;
         self.end(
             STEP,
             sent.map_err(|e| e.failure("the cluster does not accept the backup")),
             |()| String::new(),
         )?;
+        self.context.set_mark(RESTORING, false)?;
         for (SecretName { project, name }, key) in std::mem::take(&mut self.places.new_keys) {
             let set = Change::SecretSet(v1::SecretSet { name, value: key.as_bytes().into() });
             let written = self.cluster_client()?.change(&project, set).await;

@@ -68,6 +68,9 @@ impl Project {
         let name = stranger.name.clone().unwrap_or_else(|| own.name.clone());
         let shown = format!("`{}` ({id})", plain(&name));
         let found = Failure::negative(format!("{} of another cluster, {shown}", stranger.machines));
+        if self.drill.is_some() {
+            return Err(found.hint("a drill needs machines of its own; in a folder without client.js, it runs on this machine"));
+        }
         if self.backup.is_some() {
             return Err(found
                 .because(

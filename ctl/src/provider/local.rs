@@ -107,6 +107,17 @@ impl ProviderBackend for Local {
         scale(project, options, nodes).await
     }
 
+    async fn readmit(&self, project: &mut Project) -> Result<(), Failure> {
+        let mut admitted = Err(Failure::negative("no instance runs"));
+        for instance in project.seen()?.iter().filter(|seen| seen.state == InstanceState::Running) {
+            admitted = admit(project, instance).await;
+            if admitted.is_ok() {
+                break;
+            }
+        }
+        admitted
+    }
+
     async fn revive(&self, project: &mut Project) -> Result<(), Failure> {
         revive(project).await
     }

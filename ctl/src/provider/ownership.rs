@@ -9,9 +9,11 @@
 use crate::{
     install::machine::ExistingInstall, provider::inventory::Entry, terminal::message::Failure,
 };
+use disco_core::logic::state::State;
 use disco_model::base::ids::ClusterId;
 use disco_provider::unit;
 use proto::{states::NodeState, v1};
+use std::net::ToSocketAddrs as _;
 
 /// Checks that the machine is not a node of another cluster, which `disco` must leave alone.
 ///
@@ -33,6 +35,29 @@ pub fn check_owner(
         )),
         _ => Ok(()),
     }
+}
+
+/// A drill does not even log in to a host of the cluster that made the backup.
+///
+/// # Errors
+/// One of these hosts has the address of such a node, under any name.
+pub fn check_are_spare(listed: &[Entry], original: &State) -> Result<(), Failure> {
+    let names = |address: &str| -> Vec<String> {
+        let resolved = address.to_socket_addrs().into_iter().flatten();
+        resolved.map(|found| found.ip().to_string()).chain([address.to_owned()]).collect()
+    };
+    let taken: Vec<String> =
+        original.nodes.values().flat_map(|node| names(&node.address)).collect();
+    let is_taken =
+        |entry: &&Entry| names(&entry.node_address()).iter().any(|name| taken.contains(name));
+    let Some(entry) = listed.iter().find(is_taken) else { return Ok(()) };
+    Err(Failure::negative(format!(
+        "host {} belongs to the cluster that made this backup",
+        entry.address
+    ))
+    .hint(
+        "list only spare hosts for a drill; in a folder without client.js, it runs on this machine",
+    ))
 }
 
 /// A node runs as a dedicated user, which is created and removed together with the node. This user

@@ -4,7 +4,11 @@
 //! If an administrator has stopped an instance on purpose, `disco` starts that instance only if the
 //! cluster needs it for a majority.
 
-use crate::{cluster::client::TimeLimits, project::Project, terminal::message::Failure};
+use crate::{
+    cluster::client::{RESTORE_HINT, TimeLimits},
+    project::Project,
+    terminal::message::Failure,
+};
 use disco_model::machines::instance::{InstanceObservation, InstanceState};
 use std::time::Duration;
 
@@ -53,5 +57,5 @@ pub async fn run(
     }
     Err(Failure::negative("the instances run, but the cluster does not answer")
         .because("no leader in time")
-        .hint(again.hint))
+        .hint(format!("{}; {RESTORE_HINT}", again.hint)))
 }

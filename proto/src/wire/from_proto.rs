@@ -433,6 +433,7 @@ fn settings(change: v1::ConfigureRequest) -> Result<SettingsChange, Status> {
         replace_after_ms: change.replace_after_ms,
         below_min,
         notify: change.notify,
+        heartbeat: change.heartbeat,
         // client.js cannot set `dns`, because only cluster.js can define the functions that manage
         // DNS records.
         dns: None,

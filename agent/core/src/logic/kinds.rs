@@ -124,6 +124,8 @@ pub(crate) const MIRRORS: u32 = 9;
 /// A change touches only what it names: a start runs the declared version, an undo reverts one
 /// apply, and a rollback goes to a version that has worked.
 pub(crate) const NAMED_CHANGES: u32 = 10;
+/// A restored cluster can be a drill.
+pub(crate) const DRILLS: u32 = 10;
 /// A declared SIGTERM overrides the stop signal of the image.
 pub(crate) const DECLARED_SIGTERM: u32 = 10;
 /// `service.healthy` and the result of a commit follow the conditions of services. A service

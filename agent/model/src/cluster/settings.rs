@@ -33,6 +33,9 @@ pub struct Settings {
     /// The URL to which the cluster posts problems (kind 7).
     #[n(6)]
     pub notify: Option<String>,
+    /// The URL that the cluster calls while it has no problem (kind 10).
+    #[n(16)]
+    pub heartbeat: Option<String>,
     /// Where the cluster orders certificates for public names (kind 7). `None`: it uses Let's
     /// Encrypt, provided that the cluster's nodes can be reached from outside.
     #[n(7)]
@@ -63,6 +66,7 @@ impl Default for Settings {
             below_min: BelowMin::Keep,
             certificates: None,
             notify: None,
+            heartbeat: None,
             dns: None,
             network_range: None,
             seeds: None,
@@ -118,6 +122,9 @@ pub struct SettingsChange {
     /// An empty string turns off the posting of problems (kind 7).
     #[n(7)]
     pub notify: Option<String>,
+    /// An empty string turns the heartbeat off (kind 10).
+    #[n(16)]
+    pub heartbeat: Option<String>,
     /// See `Settings::certificates` (kind 7).
     #[n(8)]
     pub certificates: Option<CertificateAuthority>,
@@ -143,6 +150,7 @@ impl SettingsChange {
     /// the launch parameters would launch a different machine.
     pub fn kind(&self) -> u32 {
         match self {
+            SettingsChange { heartbeat: Some(_), .. } => 10,
             SettingsChange { dns: Some(DnsProvider::Provider), .. }
             | SettingsChange { nodes: Some(_), .. }
             | SettingsChange { seeds: Some(_), .. }

@@ -424,6 +424,8 @@ pub struct KnownImages {
     pub pinned: BTreeMap<String, Digest>,
     /// The images that users have pushed, by their full names. No registry is asked for them.
     pub pushed: BTreeMap<String, Digest>,
+    /// The same for those that a restore has not brought back.
+    pub missing: BTreeSet<String>,
     /// The `VOLUME`s of the images that the project's services run, by the images' names.
     pub volumes: BTreeMap<String, (Digest, Vec<String>)>,
     /// The first port of each Compose service of the project, by its name in the project.

@@ -175,6 +175,7 @@ fn settings(options: &Value) -> Result<SettingsChange, String> {
         certificates: options.get("certificates").and_then(certificates),
         // Null turns notifications off.
         notify: options.get("notify").map(|url| url.as_str().unwrap_or_default().to_owned()),
+        heartbeat: options.get("heartbeat").map(|url| url.as_str().unwrap_or_default().to_owned()),
         network_range: options["network_range"]
             .as_str()
             .map(Ipv4Address::parse_range)

@@ -97,7 +97,8 @@ impl Registries<'_> {
             .describe(
                 image,
                 self.login(image).await,
-                known.pushed.contains_key(&full_name(&image.name)),
+                known.pushed.contains_key(&full_name(&image.name))
+                    || known.missing.contains(&full_name(&image.name)),
                 is_enough,
             )
             .await?)
@@ -148,6 +149,12 @@ pub(super) async fn resolve<'a>(
                      apply` makes and sends it"
                 ));
             }
+            None if known.missing.contains(&full_name(&name)) => before.ok_or_else(|| {
+                format!(
+                    "service `{service}`: the pushed image {name} is missing since the restore: run \
+                     `disco image push {name}`, or `disco image rm {name}` to use a registry's"
+                )
+            })?,
             None => match (registries.resolve(image).await, before) {
                 (Ok(digest), Some(before)) if digest == before => digest,
                 (Ok(digest), _) => {

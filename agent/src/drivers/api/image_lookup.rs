@@ -4,6 +4,7 @@
 use super::Api;
 use crate::drivers::images::RegistryLogin;
 use disco_model::{
+    problem::Problem,
     projects::project::ProjectName,
     query::Principal,
     services::{
@@ -30,6 +31,7 @@ pub(super) async fn newest_image(
             "this node is a worker; only managers query registries",
         ));
     }
+    let is_admin = principal == Principal::Admin;
     let status = api.leaders_status(principal).await?;
     let known = status.services.iter().find(|known| known.name == service);
     let known = known.ok_or_else(|| {
@@ -48,6 +50,11 @@ pub(super) async fn newest_image(
         _ if owner(name).is_some() => known.image_digest.clone(),
         Some(image) => image.digest.clone(),
         None => {
+            if is_admin {
+                check_is_not_missing(&status, name)?;
+            } else {
+                check_is_not_missing(&api.leaders_status(Principal::Admin).await?, name)?;
+            }
             let image = Image { name: name.clone(), digest: None };
             let login = api
                 .replica
@@ -60,4 +67,17 @@ pub(super) async fn newest_image(
         }
     };
     Ok(v1::NewestImageReply { name: name.clone(), is_new: digest != known.image_digest, digest })
+}
+
+/// No registry is asked for a pushed image that a restore lacks. Only the status of an administrator
+/// has that list.
+fn check_is_not_missing(status: &v1::Status, image: &str) -> Result<(), Status> {
+    for coded in &status.problem_codes {
+        if let Some(Problem::Restoring { name, why, .. }) = Problem::read(&coded.into())
+            && name == full_name(image)
+        {
+            return Err(refuse("unresolved", why));
+        }
+    }
+    Ok(())
 }

@@ -24,6 +24,7 @@ pub struct RestoreArgs {
     /// The beginning of an id, or a name.
     pub cluster: Option<String>,
     pub as_is: bool,
+    pub drill: bool,
     pub yes: bool,
 }
 
@@ -242,6 +243,7 @@ current cluster backup with this passphrase (docs/reference/backups.md). FILE ge
             valued("endpoint", "URL", "the address of a bucket that is not at AWS"),
             valued("region", "REGION", "the bucket's region"),
             valued("cluster", "ID", "which cluster, if the place has several"),
+            switch("drill", "only try it, in a cluster that is cut off from the world (docs/guides/drill.md)"),
             switch("as-is", "take the services of a file, although its place has a newer one"),
             YES,
         ],
@@ -250,7 +252,7 @@ current cluster backup with this passphrase (docs/reference/backups.md). FILE ge
 creates the cluster that client.js describes, or in a Compose folder this machine's node, fills the volumes, and waits until the
 services run. Asks for the passphrase, or reads it from standard input. Asks for the bucket's key, or takes it from
 AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Use a folder that has no cluster. Run it again to continue after an interruption.
-The exit status is 1 if a volume or an image is missing.",
+The exit status is 1 if something is missing, or a service does not run.",
         parse: |w| {
             Ok(Command::Restore(RestoreArgs {
                 source: w.required(0),
@@ -258,6 +260,7 @@ The exit status is 1 if a volume or an image is missing.",
                 region: w.value("region").map(str::to_owned),
                 cluster: w.value("cluster").map(str::to_owned),
                 as_is: w.switch("as-is"),
+                drill: w.switch("drill"),
                 yes: w.switch("yes"),
             }))
         },

@@ -315,7 +315,7 @@ Asks you to confirm that they are lost, unless the provider confirms it. If some
         about: "With `-` as DIR, prints one line for `disco connect` on another machine.
 Otherwise writes an administrator's certificate, its key and the nodes' addresses into DIR/.disco. Hand the folder to a colleague,
 or copy it to another machine: `disco --dir DIR status`. Keep it as secret as a password. Run this command again if a
-folder's certificate became invalid through `disco ca rotate`, or expired after a year without use.
+folder's certificate became invalid through `disco ca rotate`, or expired after 6 to 12 months without use.
 On a manager, --socket DATA_DIR/control.sock needs no certificate.
 
 What --allow can give to a deploy certificate; `run`, `processes`, `node`, `builds` and `cluster` can each give away the cluster:

@@ -341,7 +341,8 @@ A volume that has the new name already goes into the trash, as by `disco volume 
         flags: &[],
         summary: "say that you have seen that a volume has lost data",
         about: "This ends the problem in `disco status`. Data that `on_loss` has set aside stays, \
-                and held backups expire as usual.",
+                and held backups expire as usual.\nAfter `disco restore`, NAME can be a host path that \
+                is missing: its services then start with what is there.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Accept { name: w.required(0) })),
     },
     Spec {

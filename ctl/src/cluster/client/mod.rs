@@ -17,7 +17,7 @@ mod requests;
 mod seeds;
 
 use crate::{
-    folder::context::{Context, Identity},
+    folder::context::{Context, Identity, RESTORING},
     terminal::message::{ErrorCode, Failure},
 };
 use disco_model::{
@@ -49,6 +49,10 @@ const PAUSE_FIRST: Duration = Duration::from_millis(50);
 /// Maximum pause between two attempts. It is kept short, because the client is usually waiting for
 /// an election, and a request is cheap.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
+
+/// The hint for a cluster of which no manager is left.
+pub const RESTORE_HINT: &str = "if all servers are lost, `disco restore PLACE` makes a new cluster from the \
+    bucket, folder or file with the backups: run it in a copy of this folder without .disco";
 
 /// How long to keep retrying a request.
 #[derive(Clone, Copy, Debug)]
@@ -115,7 +119,8 @@ impl ConnectionHint {
         match self {
             ConnectionHint::Start => {
                 "`disco bootstrap` starts stopped instances again; if managers are off for good, \
-                 `disco recover` continues without them"
+                 `disco recover` continues without them; if all are lost, `disco restore` makes a \
+                 new cluster from the backups"
             }
             ConnectionHint::Seeds => {
                 "start a node; if the name in .disco/seeds does not lead to it from here, write \
@@ -123,8 +128,8 @@ impl ConnectionHint {
             }
             ConnectionHint::Certificate => {
                 "a folder needs a new certificate after `disco ca rotate` or `disco ca revoke`, or \
-                 after a year without use: run `disco ca issue DIR` in a folder that still has \
-                 access, or `disco ca issue DIR --socket DATA_DIR/control.sock` on a manager. A \
+                 after 6 to 12 months without use: `disco bootstrap` gets one in the folder that made \
+                 the cluster. For another folder, run `disco ca issue DIR` in one that has access. A \
                  wrong clock has the same effect: `disco doctor` compares them"
             }
             ConnectionHint::Managers => {
@@ -172,6 +177,15 @@ impl CallError {
 
     pub fn is_unanswered(&self) -> bool {
         matches!(self, CallError::Unanswered { .. })
+    }
+
+    /// Whether a node answers, but the certificates do not fit.
+    pub fn is_certificate_refused(&self) -> bool {
+        matches!(
+            self,
+            CallError::Refused { code: Code::Unauthenticated, .. }
+                | CallError::Unanswered { remedy: ConnectionHint::Certificate, .. }
+        )
     }
 
     /// Whether a recovery was refused because there is a leader.
@@ -296,6 +310,11 @@ impl Client {
                 .coded(ErrorCode::own("no_cluster"))
                 .hint(hint));
         };
+        // The cluster would look sound, and start services with empty volumes.
+        if context.file(RESTORING).exists() {
+            return Err(Failure::negative("the restore of this cluster has not finished")
+                .hint("the same `disco restore` continues it, and `disco destroy` abandons it"));
+        }
         let (Some(identity), addresses) = (context.identity()?, context.addresses()?) else {
             return Err(Failure::negative(format!(
                 "the creation of cluster `{}` was interrupted",

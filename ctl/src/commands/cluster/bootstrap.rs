@@ -5,6 +5,7 @@ use crate::args::GlobalFlags;
 use crate::folder::context::Context;
 use crate::folder::modules::Modules;
 use crate::project::Project;
+use crate::project::admission;
 use crate::project::load;
 use crate::project::take_over::ConsentFlags;
 use crate::provider::site_of;
@@ -45,10 +46,14 @@ pub(in crate::commands) async fn run_scripts(
     let yes = project.consent.yes;
     let ops = Ops::new(project, yes);
     let outcome = work(&context, &ops, loads).await;
-    let project = ops.into_project();
+    let mut project = ops.into_project();
     if let Err(failure) = outcome {
-        project.leave_no_trace();
-        return Err(failure);
+        if project.restored.is_none() {
+            project.leave_no_trace();
+            return Err(failure);
+        }
+        project.progress.line(format!("warning: {}", failure.in_one_line()));
+        project.failed_step = Some(failure);
     }
     Ok(project)
 }
@@ -88,7 +93,7 @@ async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> 
             return Ok(());
         }
         project.begin_restore()?;
-        project.kind()?.revive(&mut project).await?;
+        admission::regain(&mut project).await?;
         // A healthy cluster's client.js does not get to `start_instance`.
         if project.kind()?.launches_machines()
             && project.backup.is_none()

@@ -132,7 +132,8 @@ fn all_data(status: &v1::Status) -> String {
 /// terminates any machine, so that after a failure of the hook, the next `disco destroy` can call
 /// it again.
 async fn run_hook(context: &Context, ops: &Ops) -> Result<(), Failure> {
-    if !Script::is_there(context) {
+    // The client.js of a drill may be a copy, whose hook cleans up after the original.
+    if !Script::is_there(context) || context.is_drill() {
         return Ok(());
     }
     let hint = "correct it, or rename client.js to destroy the cluster without its hook";

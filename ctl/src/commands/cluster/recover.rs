@@ -9,7 +9,7 @@
 //! the user must type the cluster's name to confirm that those managers are gone.
 
 use crate::{
-    cluster::client::{Client, TimeLimits},
+    cluster::client::{Client, RESTORE_HINT, TimeLimits},
     commands::session::ClusterSession,
     folder::{
         context::JOURNAL,
@@ -65,10 +65,10 @@ pub async fn run(
         found.iter().map(|(_, reply)| survivor_of(reply)).collect();
     let Some((chosen, lost)) = find_survivor(&survivors) else {
         let failure = silent.into_iter().fold(Failure::negative(WHAT), Failure::because);
-        return Err(failure.hint(
+        return Err(failure.hint(format!(
             "run `disco --socket DATA_DIR/control.sock recover` on the machine of a manager that \
-             still runs",
-        ));
+             still runs; {RESTORE_HINT}"
+        )));
     };
     let (place, survivor) = found.swap_remove(chosen);
     let lost: Vec<v1::Node> =

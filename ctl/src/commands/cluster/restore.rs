@@ -35,7 +35,8 @@ pub async fn run(
     spawner: &Spawner,
     wish: &RestoreArgs,
 ) -> Result<Exit, Failure> {
-    let context = Context::new(global)?;
+    let context =
+        if wish.drill { restoring::drill::context(global)? } else { Context::new(global)? };
     let is_for_machine = context.is_for_machine();
     if !is_for_machine {
         Script::must_be_there(&context)?;
@@ -48,6 +49,7 @@ pub async fn run(
     let compose = compose?;
     let context = compose.as_ref().map_or(context, |compose| compose.home.clone());
     let mut project = Project::open(context, out, spawner, site_of)?;
+    project.choose_drill(wish.drill)?;
     if let Err(failure) = confirm(&project, &source, compose.as_ref(), wish.yes).await {
         project.leave_no_trace();
         return Err(failure);
@@ -67,7 +69,9 @@ pub async fn run(
     if let Some(compose) = compose {
         compose.write_script(&project).await?;
     }
-    hand_over(&project, &clusters);
+    if !wish.drill {
+        hand_over(&project, &clusters);
+    }
     send_images(&mut project, &backup).await?;
     restoring::finish(project, &backup.state).await
 }
@@ -93,6 +97,9 @@ async fn confirm(
     project
         .check_may_restore()
         .map_err(|failure| compose.map_or(failure, ComposeFolder::has_node))?;
+    if project.drill.is_some() {
+        return restoring::drill::confirm(project, yes).await;
+    }
     let Source { backup, older_images, .. } = source;
     if !older_images.is_empty() {
         let question = format!(
@@ -121,14 +128,14 @@ async fn confirm(
     }
 }
 
-/// Sends the images and files from the places, and what they lack from this folder. `lacks` names
-/// the rest.
+/// Sends the images and files from the places, and what they lack from this folder.
 async fn send_images(project: &mut Project, backup: &RestoreSource) -> Result<(), Failure> {
     let images = backup.state.images_to_back_up();
     let mut wanted: Vec<_> =
         images.iter().filter_map(|image| Some((image.name.as_str(), image.digest?))).collect();
     send_stored(project, backup, &mut wanted).await?;
-    if backup.images.is_none() || wanted.len() < images.len() {
+    // A drill proves what the backups have by themselves.
+    if project.drill.is_none() && (backup.images.is_none() || wanted.len() < images.len()) {
         if let Err(failure) = send_local(project).await {
             project.out.say(format!("warning: {}", failure.in_one_line()));
         }

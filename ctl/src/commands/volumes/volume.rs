@@ -81,7 +81,12 @@ pub async fn run(mut session: ClusterSession, mut command: VolumeCommand) -> Res
 async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
     let what = format!("cannot accept the loss of volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
-    let name = with_copies(&status, &session.project()?, name)?.name.clone();
+    // A host path that a restore lacks need not be a volume.
+    let name = if name.starts_with('/') {
+        name.to_owned()
+    } else {
+        with_copies(&status, &session.project()?, name)?.name.clone()
+    };
     let reply = session
         .client
         .write(write_request::Op::VolumeAccept(v1::VolumeAccept { name: name.clone() }))

@@ -228,6 +228,10 @@ impl ProviderBackend for Aws {
         scale(project, options, nodes).await
     }
 
+    async fn readmit(&self, project: &mut Project) -> Result<(), Failure> {
+        take_over::readmit(project).await
+    }
+
     async fn revive(&self, project: &mut Project) -> Result<(), Failure> {
         let hint = "an instance's console output in EC2 shows how far it has booted; if managers \
                     are lost for good, `disco recover` continues without them";

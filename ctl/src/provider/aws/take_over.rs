@@ -50,8 +50,8 @@ async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile
             machines: format!("machines in {region} are nodes"),
         })
         .await;
-    let second = if project.backup.is_some() {
-        "to try a restore while that cluster keeps running, use another region"
+    let second = if project.backup.is_some() && project.drill.is_none() {
+        "to try a restore while that cluster keeps running, use another region, or `--drill` and another name"
     } else {
         "a second cluster in this region needs another name in client.js"
     };
@@ -166,6 +166,14 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
     project.tell_of_others();
     project.skips_steps = true;
     Ok(())
+}
+
+pub async fn readmit(project: &mut Project) -> Result<(), Failure> {
+    let aws = provider(project)?;
+    let group = aws.existing_group().map_err(failed("cannot find the cluster's security group"))?;
+    let notes = AwsRecord::read(&project.context)?;
+    let admitted = get_certificate(project, &aws, &notes, &group.id).await;
+    first_machine::close_after(project, &group.id, admitted)
 }
 
 async fn get_certificate(

@@ -2,6 +2,7 @@
 //! The nodes may belong to this folder's cluster, or to a cluster whose folder is lost.
 
 use super::host::{ConnectedHost, admit, cluster_of, install, touch, visit};
+use crate::cluster::client::RESTORE_HINT;
 use crate::folder::context::ClusterFile;
 use crate::project::Project;
 use crate::project::take_over::ForeignCluster;
@@ -42,6 +43,23 @@ pub async fn readmit(project: &mut Project) -> Result<bool, Failure> {
     admit_through(project, &foreign).await?;
     project.tell_of_others();
     Ok(true)
+}
+
+/// Like `readmit`, for a folder that must keep its cluster.
+pub async fn readmit_to_own(project: &mut Project) -> Result<(), Failure> {
+    let Visits { own, foreign } = look_around(project).await?;
+    if !own.is_empty() {
+        return admit_through(project, &own).await;
+    }
+    let Some(other) = only_one(&foreign)? else { return Err(all_are_lost()) };
+    Err(Failure::negative(format!("{} of another cluster ({})", other.machines, other.id))
+        .hint("after a restore, use the folder in which that ran"))
+}
+
+pub fn all_are_lost() -> Failure {
+    Failure::negative("the cluster does not answer")
+        .because("no listed host has a node of it any more")
+        .hint(RESTORE_HINT)
 }
 
 /// The cluster that the user has agreed to take over. `None`: the hosts have none.

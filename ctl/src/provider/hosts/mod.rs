@@ -12,7 +12,7 @@ mod labels;
 mod scale;
 
 use crate::{
-    cluster::client::TimeLimits,
+    cluster::client::{RESTORE_HINT, TimeLimits},
     folder::{
         context::{ClusterFile, Context},
         programs::Program,
@@ -62,6 +62,16 @@ impl ProviderBackend for Hosts {
         let before = Inventory::read(context)?;
         let inventory = with_options(before.clone(), options)?;
         if inventory != before { inventory.write(context) } else { Ok(()) }
+    }
+
+    async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
+        if project.drill.is_some()
+            && let Some(backup) = &project.backup
+        {
+            let listed = with_options(Inventory::default(), options)?.listed();
+            ownership::check_are_spare(&listed, &backup.state)?;
+        }
+        project.take_options(options)
     }
 
     async fn set_key_pair(
@@ -133,6 +143,10 @@ impl ProviderBackend for Hosts {
         nodes: u32,
     ) -> Result<v1::WriteReply, Failure> {
         scale::scale(project, options, nodes).await
+    }
+
+    async fn readmit(&self, project: &mut Project) -> Result<(), Failure> {
+        existing_nodes::readmit_to_own(project).await
     }
 
     async fn revive(&self, project: &mut Project) -> Result<(), Failure> {
@@ -256,6 +270,7 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
         return Ok(());
     }
     let (cluster, _) = cluster_of(project)?;
+    let mut has_node = false;
     let mut failures = Vec::new();
     let inventory = Inventory::read(&project.context)?;
     let listed: Vec<String> = inventory.listed().iter().map(Entry::node_address).collect();
@@ -280,6 +295,7 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
                 return Ok(());
             }
             ownership::check_owner(entry, &visit.found, cluster)?;
+            has_node = true;
             match address_change::unlisted_address(&listed, &visit) {
                 Some(address) => address_change::follow(project, &visit, &address, &listed).await,
                 None => install(project, entry, &visit.machine, &visit.found, None).await,
@@ -290,6 +306,9 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
             failures.push(failure);
         }
     }
+    if !has_node && failures.is_empty() {
+        return Err(existing_nodes::all_are_lost());
+    }
     project.open_provider()?;
     project.forget_client();
     if project.status(TimeLimits::both(COME_BACK_MAX)).await?.is_some() {
@@ -299,7 +318,9 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
     let failure = Failure::negative("the cluster does not answer")
         .because(format!("no leader within {} s", COME_BACK_MAX.as_secs()));
     let failure = failures.into_iter().fold(failure, |all, one| all.because(one.in_one_line()));
-    Err(failure.hint("if most managers are lost permanently, use `disco recover`"))
+    Err(failure.hint(format!(
+        "if most managers are lost permanently, use `disco recover`; {RESTORE_HINT}"
+    )))
 }
 
 /// Uninstalls the node from every host that may have one. If that fails on a host, continues with

@@ -93,17 +93,28 @@ async fn dismissible(
     if !entries.is_empty() {
         let client = project.cluster_client()?;
         let nodes = client.status(false).await.map_err(|e| first_call_failure(e, what))?.nodes;
+        let is_surplus =
+            |node: &v1::Node| entries.iter().any(|entry| ownership::is_at(entry, node));
+        let lost = nodes.iter().find(|node| node.is(NodeState::Lost) && is_surplus(node)).cloned();
         let removals: Vec<_> = nodes
             .into_iter()
-            .filter(|node| {
-                !node.is(NodeState::Left)
-                    && entries.iter().any(|entry| ownership::is_at(entry, node))
-            })
+            .filter(is_surplus)
             .map(|node| write_request::Op::NodeRemove(v1::NodeRemove { node: node.id }))
             .collect();
-        client.check_all(&removals).await.map_err(|e| e.failure(what))?;
+        client.check_all(&removals).await.map_err(|e| removal_failure(e, what, lost.as_ref()))?;
     }
     Ok(entries)
+}
+
+/// The cluster advises a drain, in which a lost node cannot take part.
+fn removal_failure(error: CallError, what: &str, lost: Option<&v1::Node>) -> Failure {
+    match lost {
+        Some(v1::Node { name, .. }) if !error.is_unanswered() => error.failure(what).hint(format!(
+            "if {name} is lost for good, `disco volume restore NAME` brings each of its volumes back \
+             on another node, and `disco node rm {name}` gives up the rest; then run this again"
+        )),
+        _ => error.failure(what),
+    }
 }
 
 /// Until now, `disco` has reached the nodes over SSH only.
@@ -405,7 +416,8 @@ async fn token(project: &mut Project) -> Result<String, Failure> {
 async fn remove(project: &mut Project, node: &v1::Node) -> Result<(), Failure> {
     let op = write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() });
     let what = format!("cannot remove node {}", node.name);
-    project.cluster_client()?.write(op).await.map_err(|e| e.failure(what))?;
+    let lost = node.is(NodeState::Lost).then_some(node);
+    project.cluster_client()?.write(op).await.map_err(|e| removal_failure(e, &what, lost))?;
     project
         .progress
         .line(format!("node {} ({}) is being removed from the cluster", node.name, node.address));

@@ -251,6 +251,25 @@ pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     hand_over(project, None).await
 }
 
+/// This folder knows the host key of the first machine only.
+pub async fn readmit(project: &mut Project) -> Result<(), Failure> {
+    let id = CloudRecord::read(&project.context)?.first;
+    let Some(first) = project.seen()?.into_iter().find(|seen| Some(&seen.id) == id.as_ref()) else {
+        return Err(Failure::negative("the first machine is gone, and `disco` logs in to no other")
+            .hint("copy `disco` to a manager, run `disco --socket /var/lib/disco/control.sock ca issue -` \
+                   there as root, and give that line to `disco connect`"));
+    };
+    let notes = CloudRecord::change(&project.context, |notes| notes.has_ssh = true)?;
+    let reached = reached_at(first.clone());
+    let admitted = async {
+        let_us_in(project)?;
+        let machine = log_in(project, notes, host_of(&reached)).await?;
+        admission::through(project, &machine, &first.id, Some(&reached), &first.address).await
+    }
+    .await;
+    admitted.and(close_ssh(project))
+}
+
 pub fn close_ssh(project: &mut Project) -> Result<(), Failure> {
     let (cloud, notes) = cloud(project)?;
     if notes.has_ssh {

@@ -199,6 +199,10 @@ impl ProviderBackend for Script {
         scale(project, options, nodes).await
     }
 
+    async fn readmit(&self, project: &mut Project) -> Result<(), Failure> {
+        first_machine::readmit(project).await
+    }
+
     /// Also gives the cluster the present module and token, because client.js may have no step to
     /// do in a healthy cluster.
     async fn revive(&self, project: &mut Project) -> Result<(), Failure> {

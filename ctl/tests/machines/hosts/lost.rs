@@ -102,13 +102,25 @@ fn a_backup_is_restored_only_onto_hosts_without_a_node() {
     with_line(lab.command(&["backup", file]), PASSPHRASE).expect("the cluster makes a backup");
     let restore = || with_line(lab.command(&["restore", file, "--yes"]), PASSPHRASE);
     fs::rename(&disco, &aside).expect("the folder exists");
+    let drill = with_line(lab.command(&["restore", "--drill", file, "--yes"]), PASSPHRASE);
+    assert!(drill.is_err_and(|said| said.contains("belongs to the cluster that made this backup")));
     let said =
         restore().expect_err("the restore must fail while the host has a node of the old cluster");
     assert!(said.contains("must not run twice"), "{said}");
     lab.ok(&["destroy", "--yes"]);
     fs::rename(&aside, &disco).expect("the folder exists");
     lab.are_nodes(1);
+
+    // The folder outlives its only server.
+    let copied = std::process::Command::new("cp").arg("-a").args([&disco, &aside]).status();
+    assert!(copied.is_ok_and(|status| status.success()));
     lab.ok(&["destroy", "--yes"]);
+    fs::rename(&aside, &disco).expect("the folder exists");
+    for command in [&["status"][..], &["bootstrap", "--yes"], &["recover"]] {
+        let said = lab.refused(command);
+        assert!(said.contains("`disco restore"), "{said}");
+    }
+    fs::remove_dir_all(&disco).expect("the folder exists");
     restore().expect("the host is free");
     assert_eq!(lab.project.ok(&["kv", "get", "kept"]), "yes\n");
     lab.ok(&["destroy", "--yes"]);

@@ -275,7 +275,7 @@ pub use cluster::liveness::silent_machines;
 /// Lists the ways in which the cluster differs from its desired state. `unplaced` is the result of
 /// `unplaced(input)`.
 pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> {
-    let mut problems = Vec::new();
+    let mut problems = input.state.restore_problems();
     for node in input.state.nodes.values().filter(|n| n.state == NodeState::Lost) {
         let kept_because =
             input.state.keeps_data(node.id).filter(|_| input.state.instance_of(node.id).is_some());

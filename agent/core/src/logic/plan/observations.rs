@@ -679,6 +679,12 @@ impl LeaderObservations {
                 .filter(|service| service.roll == Rollout::InProgress && service.halt.is_none())
                 .map(|service| service.version)
         };
+        let is_restoring = |name: &str| {
+            state
+                .services
+                .get(name)
+                .is_some_and(|one| state.restore_obstacle(name, one.spec()).is_some())
+        };
         self.rolling.retain(|name, rolling| rolls(name) == Some(rolling.version));
         // The search for the members of a quorum takes a look at all services.
         let is_any_out = state
@@ -716,6 +722,8 @@ impl LeaderObservations {
                     state.unreached(service).is_some_and(|(other, _)| rolls(other).is_some());
                 if is_queued
                     || follows
+                    || is_restoring(name)
+                    || state.unreached(service).is_some_and(|(other, _)| is_restoring(other))
                     || (is_any_out && state.awaits_its_turn(service))
                     || (is_any_prepared && state.is_held_back(service))
                 {

@@ -14,6 +14,7 @@ use super::{
         state_mismatches::StateMismatches,
     },
     config::authority,
+    heartbeat::Heartbeat,
     machines::launch::launch_request,
     outbox::Outbox,
     proposals::{ProposeError, forget_clients},
@@ -84,6 +85,7 @@ pub(super) struct LeaderState {
     /// Commands that other modules asked for. The next plan proposes them.
     queued: Vec<Command>,
     pub(super) notices: Notices,
+    pub(super) heartbeat: Heartbeat,
     pub(super) uploads: BackupUploads,
     /// By the number in their `CallKey::CopyVolume`.
     pub(super) copy_orders: BTreeMap<u64, PendingCopyOrder>,
@@ -115,6 +117,7 @@ impl LeaderState {
             unchecked_orders: BTreeSet::new(),
             without_memory_limits: Vec::new(),
             queued: Vec::new(),
+            heartbeat: Heartbeat::default(),
             notices: Notices::new(config.timings.notice_after_ms),
         }
     }
@@ -392,6 +395,7 @@ impl Replica {
             self.now.mono,
             &mut self.outbox,
         );
+        self.send_heartbeat();
         self.notify();
         self.upload_backup();
         proposed

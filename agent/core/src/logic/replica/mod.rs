@@ -42,6 +42,7 @@ mod applied_log;
 mod batches;
 mod cluster;
 mod config;
+mod heartbeat;
 mod leader;
 mod machines;
 mod network;
@@ -327,6 +328,7 @@ impl Replica {
                 self.tasks.handle_task(number, event, self.now.mono, &mut self.outbox)
             }
             Input::TasksFound { orders } => self.tasks.handle_found(orders, self.now.mono),
+            Input::HeartbeatSent { url, outcome } => self.handle_heartbeat_sent(&url, outcome),
             Input::Notified { id, outcome } => self.handle_notified(id, outcome),
             Input::Scripted { id, outcome } => self.handle_scripted(id, outcome),
             Input::ReloadScript => self.handle_reload(),

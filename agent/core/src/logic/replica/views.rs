@@ -113,6 +113,7 @@ impl Replica {
         );
         status.notes.extend(self.state_notes());
         status.notes.extend(stranded_notes(&self.state, &self.config));
+        status.notes.extend(self.state.drill_note());
         status.notes.extend(self.memory_note());
         status.notes.extend(plan::spreading_notes(&self.state));
         status.notes.extend(self.state.share_notes());
@@ -162,6 +163,7 @@ impl Replica {
             self.now,
         ));
         problems.extend(self.state_problems());
+        problems.extend(self.heartbeat_problem());
         problems.extend(self.label_problems());
         problems.extend(self.state.share_problems());
         problems.extend(self.state.deploy_problems());

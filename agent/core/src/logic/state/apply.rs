@@ -426,14 +426,19 @@ impl State {
             new.seeds = Some(seeds.clone()).filter(|seeds| !seeds.at.is_empty());
         }
         new.dns = change.dns.or(new.dns);
-        if let Some(url) = &change.notify {
+        for (option, url, setting) in [
+            ("notify", &change.notify, &mut new.notify),
+            ("heartbeat", &change.heartbeat, &mut new.heartbeat),
+        ] {
+            let Some(url) = url else { continue };
             if !url.is_empty() && !is_web_address(url) {
                 return Err(format!(
-                    "notify is a URL like \"https://example.org/…\", of at most \
+                    "{option} is a URL like \"https://example.org/…\", of at most \
                      {NOTIFY_BYTES_MAX} bytes"
                 ));
             }
-            new.notify = Some(url.clone()).filter(|url| !url.is_empty());
+            // The client.js of a drill may be a copy of the original's.
+            *setting = if url.is_empty() || self.is_drill() { None } else { Some(url.clone()) };
         }
         Ok(new)
     }

@@ -204,6 +204,9 @@ pub struct State {
     /// `None` until kind 8 is allowed.
     #[n(70)]
     pub addresses: Option<Box<AddressBook>>,
+    /// `Some(true)`: the cluster is a drill (kind 10).
+    #[n(75)]
+    pub drill: Option<bool>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -68,7 +68,7 @@ fn tasks_wait_for_all_nodes_and_for_their_data_and_finished_jobs_do_not_run_agai
     assert_eq!(["web", "job", "db"].map(|name| cluster.spread(name)), [[1, 1], [0, 0], [0, 0]]);
     assert_eq!(
         cluster.unplaced()["db"],
-        ["its volume data is on a node of the cluster before the restore"]
+        ["volume data is still to be filled from its backup: `disco restore` does that"]
     );
 
     let mut impatient = restored();

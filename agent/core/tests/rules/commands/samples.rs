@@ -78,7 +78,7 @@ samples! {
     Scale: [Command::Scale(3)],
     Load: [Command::Load(LoadChange::Retire(NodeId(1)))],
     Configure: [Command::Configure(settings(None)), Command::Configure(settings(Some(texts("type")))), Command::Configure(notifying()),
-        Command::Configure(with_range())],
+        Command::Configure(with_range()), Command::Configure(with_heartbeat())],
     KvSet: [Command::KvSet { key: "colour".into(), value: vec![1, 2] }],
     KvDelete: [Command::KvDelete("colour".into())],
     TokenCreate: [token(Role::Manager), labelled_token()],
@@ -100,7 +100,7 @@ samples! {
     Leading: [Command::Leading(NodeId(1))],
     ModulesPut: [Command::ModulesPut(texts("cluster.js"))],
     ModulesRollback: [Command::ModulesRollback],
-    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), with_range()), declare_all(super::specs::spec_of_kind_9(), with_range()), declare_all(super::specs::spec_of_kind_10(), with_range())],
+    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), with_range()), declare_all(super::specs::spec_of_kind_9(), with_range()), declare_all(super::specs::spec_of_kind_10(), with_heartbeat())],
     ScriptError: [Command::ScriptError("cluster.js:3: no such thing".into())],
     ScriptLed: [Command::ScriptLed(4)],
     ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_kind_7()), service_set(full_spec()), service_set(super::specs::spec_of_kind_9()), service_set(super::specs::spec_of_kind_10())],
@@ -515,6 +515,7 @@ fn settings(launch: Option<BTreeMap<String, String>>) -> SettingsChange {
         launch,
         certificates: None,
         notify: None,
+        heartbeat: None,
         dns: None,
         network_range: None,
         seeds: None,
@@ -546,6 +547,10 @@ fn with_range() -> SettingsChange {
         network_range: Some(disco_model::network::table::Ipv4Address(0x0a58_0000)),
         ..notifying()
     }
+}
+
+fn with_heartbeat() -> SettingsChange {
+    SettingsChange { heartbeat: Some("https://example.org/ping".into()), ..with_range() }
 }
 
 fn token(role: Role) -> Command {

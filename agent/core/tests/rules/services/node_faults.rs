@@ -5,11 +5,10 @@ use crate::{
     volumes::placement::{bring_back, with},
 };
 use disco_model::{
-    base::{digest::Digest, ids::NodeId},
+    base::ids::NodeId,
     cluster::condition::{NodeCondition, NodeDisk},
     command::Command,
     services::{
-        image::full_name,
         service::{Replicas, ServiceSpec},
         task::TaskState,
         task_note::TaskNote,
@@ -149,46 +148,6 @@ fn the_only_task_of_a_service_moves_if_it_no_longer_starts() {
         cluster.settle();
         let is_named = cluster.problems().iter().any(|text| text.contains("n1 cannot start"));
         assert_eq!((cluster.spread("db"), is_named), (vec![0, 1], !fails_everywhere));
-    }
-}
-
-#[test]
-fn a_node_is_not_blamed_for_an_image_that_was_pushed_only_later() {
-    for (note, was_pushed, is_pushed_later, is_blamed) in [
-        (TaskNote::ImageNotFetched, false, true, false),
-        (TaskNote::ImageNotFetched, false, false, true),
-        (TaskNote::ImageNotFetched, true, true, true),
-        (TaskNote::NotStarted, false, true, true),
-    ] {
-        let mut cluster = Cluster::new(2);
-        let spec = with("a", &[]);
-        let name = full_name(&spec.container.as_ref().expect("it has an image").image.name);
-        let push = |cluster: &mut Cluster| {
-            let (name, digest) = (name.clone(), Digest::new([1; 32]));
-            cluster.apply(Command::ImageSet { name, digest, bytes: 1, architectures: None });
-        };
-        if was_pushed {
-            push(&mut cluster);
-        }
-        cluster.run("db", spec);
-        cluster.report_change(cluster.newest("db").number, |seen| {
-            (seen.state, seen.pid) = (TaskState::Starting, 0);
-            (seen.note, seen.error) = (Some(note), "no node has it".into());
-        });
-        cluster.plan();
-        cluster.advance(30_000);
-        cluster.plan();
-        cluster.plan();
-        if is_pushed_later {
-            push(&mut cluster);
-        }
-        cluster.settle();
-        let is_named = cluster.problems().iter().any(|text| text.contains("n1 cannot start"));
-        assert_eq!(
-            (cluster.spread("db"), is_named),
-            (vec![0, 1], is_blamed),
-            "{note:?} {was_pushed} {is_pushed_later}"
-        );
     }
 }
 

@@ -73,6 +73,8 @@ pub struct World {
     pub dns_call: Option<(u64, DnsCall)>,
     /// Pending uploads of the cluster's backup, each with its folder in the bucket.
     pub uploads: Vec<(u64, String)>,
+    /// The URLs of the heartbeats so far.
+    pub heartbeats: Vec<String>,
     /// The node's orders, as stored in the data directory.
     pub assignment: Option<NodeOrders>,
     /// The managers that the node's last report was addressed to, in the order in which they would
@@ -192,6 +194,7 @@ impl World {
             certificate_call: None,
             dns_call: None,
             uploads: Vec::new(),
+            heartbeats: Vec::new(),
             assignment,
             tried: Vec::new(),
             authorities: TrustedCas::default(),
@@ -283,6 +286,7 @@ impl World {
                         other => panic!("{other:?} is no place"),
                     }
                 }
+                Effect::Heartbeat(url) => self.heartbeats.push(url),
                 Effect::Task(call) => self.run(call),
                 Effect::Script { id, call } => {
                     assert!(

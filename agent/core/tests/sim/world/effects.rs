@@ -74,6 +74,7 @@ impl World {
             | Effect::Certify { .. }
             | Effect::Measure { .. }
             | Effect::Notify { .. }
+            | Effect::Heartbeat(_)
             | Effect::Script { .. }
             | Effect::Task(_)
             | Effect::Assignment(_)
@@ -238,6 +239,7 @@ impl World {
             Effect::Supply(supply) => self.supplied(host, life, supply),
             Effect::Links(table) => self.links_ordered(host, table),
             Effect::Task(call) => self.task_called(host, life, call),
+            Effect::Heartbeat(_) => unreachable!("no simulated cluster has a `heartbeat`"),
             Effect::Notify { id, notice } => self.notified(host, life, id, notice),
             Effect::Script { id, call } => self.script_called(host, life, id, call),
             Effect::ScriptEnd { project } => self.script_ends(host, project),

@@ -5,7 +5,7 @@
   native, awsOf, AwsProvider, body_of, console, duration, FileStorage, hostsOf, HostsProvider, integer, known, LocalProvider, on_aws, oneOf,
   recorded, scriptOf, ScriptProvider, show, text,
 }) {
-  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns", "seeds", "role", "storage", "network_range", "trusted_proxies", "setup"];
+  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "nodes", "max_launches_per_hour", "replace_after", "notify", "heartbeat", "certificates", "dns", "seeds", "role", "storage", "network_range", "trusted_proxies", "setup"];
 
   /** The functions of the option `dns`. */
   const dns = { functions: {} };
@@ -88,8 +88,10 @@
       }
       if (native.mode() === "client") console.warn("`seeds` takes effect only where cluster.js has it");
     }
-    if (has("notify")) options.notify = o.notify === null ? null : text("`notify`", o.notify);
-    if (options.notify && !/^https?:\/\/[^/?#]/.test(options.notify)) throw new TypeError("`notify` must be a URL that begins with https:// or http://, or null for none");
+    for (const name of ["notify", "heartbeat"]) {
+      if (has(name)) options[name] = o[name] === null ? null : text(`\`${name}\``, o[name]);
+      if (options[name] && !/^https?:\/\/[^/?#]/.test(options[name])) throw new TypeError(`\`${name}\` must be a URL that begins with https:// or http://, or null for none`);
+    }
     return Object.freeze(options);
   }
 

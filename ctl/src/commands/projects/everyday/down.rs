@@ -35,8 +35,13 @@ pub async fn run(
         volume.used_by.iter().any(|user| names.contains(user))
             || typed.is_empty() && !volume.name.starts_with('/') && project.owns(&volume.name)
     };
+    // What a restore still lacks begins empty only after a yes that names it.
+    let is_awaited = |volume: &v1::Volume| {
+        yes && volume.disk.is_none() && status.nodes.iter().all(|node| node.id != volume.node)
+    };
     let goes = |volume: &&v1::Volume| {
         with_volumes
+            && !is_awaited(volume)
             && volume.used_by.iter().all(|user| names.contains(user))
             && is_private(&declared, &project.short_name(&volume.name))
     };

@@ -15,7 +15,7 @@ use crate::{
         modules,
         modules::Modules,
     },
-    project::{Project, take_over::ConsentFlags},
+    project::{Project, admission, take_over::ConsentFlags},
     provider::{local, site_of},
     script::hooks::Script,
     terminal::{message::Failure, out::Out, prompt::ask},
@@ -192,7 +192,7 @@ pub async fn start(
         return Ok(!bootstrap::run_scripts(project, false).await?.has_taken_over());
     }
     // client.js would undo a later `disco scale`.
-    project.kind()?.revive(&mut project).await.map(|()| false)
+    admission::regain(&mut project).await.map(|()| false)
 }
 
 /// Whether the cluster is missing or unfinished, or has ended with this machine.

@@ -41,7 +41,7 @@ pub(in crate::logic::plan) fn decide(
     let range = state
         .settings
         .nodes
-        .filter(|_| input.has_provider && !state.destroying && state.waits_for_nodes().is_none());
+        .filter(|_| input.has_provider && !state.destroying && state.awaited_nodes() == 0);
     let change = match (range, state.retiring.map(|node| state.nodes.get(&node))) {
         (None, None) => None,
         (Some(range), None) => resize(input, range, unplaced),
@@ -222,6 +222,7 @@ fn homeless(state: &State, service: &ServiceRecord) -> usize {
         service.halt.is_some()
             || state.is_held_back(service)
             || state.missing_secret(&service.name, spec).is_some()
+            || state.restore_obstacle(&service.name, spec).is_some()
     };
     let suits = || {
         spec.replicas != Replicas::EveryNode

@@ -350,11 +350,15 @@ fn settings(old: &Settings, new: &Settings) -> Differences {
     let mut found = Vec::new();
     compare(&settings_fields(old), &settings_fields(new), &mut found);
     // The URL may contain a secret, so only its host is shown.
-    if let (Some(old), Some(new)) = (&old.notify, &new.notify)
-        && old != new
-        && notice::shown(old) == notice::shown(new)
+    for (option, old, new) in
+        [("notify", &old.notify, &new.notify), ("heartbeat", &old.heartbeat, &new.heartbeat)]
     {
-        found.push(("notify".into(), format!("notify another URL at {}", notice::shown(new))));
+        if let (Some(old), Some(new)) = (old, new)
+            && old != new
+            && notice::shown(old) == notice::shown(new)
+        {
+            found.push((option.into(), format!("{option} another URL at {}", notice::shown(new))));
+        }
     }
     found
 }
@@ -371,6 +375,7 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
         replace_after_ms,
         below_min,
         notify,
+        heartbeat,
         certificates,
         dns,
         seeds,
@@ -391,6 +396,7 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
         ("max_launches_per_hour", max_launches_per_hour.to_string()),
         ("replace_after", replace_after_ms.map_or("never".into(), duration)),
         ("notify", notify.as_deref().map_or("nobody".into(), notice::shown)),
+        ("heartbeat", heartbeat.as_deref().map_or("none".into(), notice::shown)),
     ];
     let certificates =
         certificates.iter().map(|authority| ("certificates", authority.name().to_owned()));

@@ -27,40 +27,24 @@ const NAMED_MS: u64 = AVOIDED_MS + 120_000;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::logic::plan) struct FailedStarts {
-    failing: BTreeMap<TaskNumber, FailingTask>,
+    /// Since when each task has been failing.
+    failing: BTreeMap<TaskNumber, u64>,
     /// By service and node.
     failures: BTreeMap<String, BTreeMap<NodeId, FailedStart>>,
 }
 
 #[derive(Clone, Debug)]
-struct FailingTask {
-    since: u64,
-    /// Its images that were not pushed when it first failed to fetch them.
-    not_pushed: Vec<String>,
-}
-
-#[derive(Clone, Debug)]
 struct FailedStart {
     at: u64,
-    /// `None` if the node is not to blame: the service has then failed on the next node too, or one
-    /// of `not_pushed` has been pushed since, as in a restore.
+    /// `None` if the node is not to blame: the service has then failed on the next node too.
     why: Option<String>,
-    not_pushed: Vec<String>,
 }
 
 impl FailedStarts {
     pub(in crate::logic::plan) fn watch(&mut self, state: &State, now: u64) {
         self.failing.retain(|number, _| state.tasks.get(number).is_some_and(fails_to_start));
         for task in state.tasks.values().filter(|task| fails_to_start(task)) {
-            let FailingTask { since, not_pushed } =
-                self.failing.entry(task.number).or_insert_with(|| {
-                    let spec = state
-                        .spec_of(task)
-                        .filter(|_| task.seen.note == Some(TaskNote::ImageNotFetched));
-                    let not_pushed =
-                        spec.map(|spec| state.images_not_pushed(spec)).unwrap_or_default();
-                    FailingTask { since: now, not_pushed }
-                });
+            let since = self.failing.entry(task.number).or_insert(now);
             let wait_ms = if task.started { OLD_MOVES_AFTER_MS } else { NEW_MOVES_AFTER_MS };
             // A task also fails while its mirrored volume waits, which is no fault of its node.
             let has_mirror = |spec: &ServiceSpec| {
@@ -73,7 +57,7 @@ impl FailedStarts {
                 && !state.spec_of(task).is_some_and(has_mirror)
             {
                 let why = Some(task.seen.error.clone());
-                let failure = FailedStart { at: now, why, not_pushed: not_pushed.clone() };
+                let failure = FailedStart { at: now, why };
                 self.failures.entry(task.service.clone()).or_default().insert(task.node, failure);
             }
             if !runs(state, &task.service) {
@@ -82,8 +66,7 @@ impl FailedStarts {
             }
         }
         self.failures.retain(|service, nodes| {
-            nodes.retain(|node, FailedStart { at, why, not_pushed }| {
-                why.take_if(|_| not_pushed.iter().any(|name| state.is_pushed(name)));
+            nodes.retain(|node, FailedStart { at, .. }| {
                 let has_started =
                     |task: &TaskRecord| task.wanted && task.is_up() && task.seen.pid != 0;
                 let is_mended = state
@@ -107,7 +90,7 @@ impl FailedStarts {
     /// Whether the task should move, if another node fits.
     pub(in crate::logic::plan) fn is_stuck(&self, task: &TaskRecord, now: u64) -> bool {
         let wait_ms = if task.started { OLD_MOVES_AFTER_MS } else { NEW_MOVES_AFTER_MS };
-        self.failing.get(&task.number).is_some_and(|failing| failing.since + wait_ms <= now)
+        self.failing.get(&task.number).is_some_and(|since| since + wait_ms <= now)
             && self.avoids(&task.service, task.node, now)
     }
 

@@ -175,7 +175,8 @@ impl<'a> FreeCapacity<'a> {
     ) -> Result<NodeId, String> {
         if let Some(why) = self
             .state
-            .waits_for_nodes()
+            .restore_obstacle(service, spec)
+            .map(|(_, why)| why)
             .or_else(|| self.state.waits_for_move(spec))
             .or_else(|| self.state.lacks_address(service, spec))
         {

@@ -44,6 +44,14 @@ pub(in crate::logic::plan) fn problems(
                 why: why.clone(),
             });
         }
+        if let Some((reason, why)) = input.state.restore_obstacle(name, service.spec()) {
+            // The list of what is missing names the service in all other cases.
+            if reason == Reason::Drill && !is_stopped {
+                let reason = reason.as_str().into();
+                problems.push(Problem::ServiceNotReady { service: name.clone(), reason, why });
+            }
+            continue;
+        }
         if service.spec().schedule.is_some() {
             schedules::problems(
                 service,

@@ -11,7 +11,9 @@ use crate::logic::{
 };
 use disco_model::{
     base::ids::NodeId,
+    command::Command,
     services::service::{Replicas, ServiceSpec, single_of},
+    volumes::volume::VolumeChange,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,6 +45,23 @@ impl HostPaths {
     fn about(&self, node: NodeId, paths: &[&str], now: u64) -> Option<&Answer> {
         let answer = self.0.get(&node).filter(|answer| now < answer.at + VALID_MS)?;
         paths.iter().all(|path| answer.asked.iter().any(|asked| asked == path)).then_some(answer)
+    }
+
+    /// Whether the services of a restored cluster find files at this path. One that runs on every
+    /// node needs them on each.
+    fn has_arrived(&self, state: &State, path: &str, now: u64) -> bool {
+        let has_files = |node: NodeId| {
+            let filled = self.about(node, &[path], now).and_then(|answer| answer.filled.as_ref());
+            filled.is_some_and(|paths| paths.iter().any(|one| one == path))
+        };
+        let mut everywhere = state.services.values().map(|service| service.spec()).filter(|spec| {
+            spec.replicas == Replicas::EveryNode && spec.host_paths().any(|(own, _)| own == path)
+        });
+        state.nodes.keys().any(|node| has_files(*node))
+            && everywhere.all(|spec| {
+                let mut nodes = state.nodes.values().filter(|node| state.is_eligible(node, spec));
+                state.awaited_nodes() == 0 && nodes.all(|node| has_files(node.id))
+            })
     }
 
     /// Those of `candidates` on which the task may start: the ones that have its files, or else
@@ -145,12 +164,25 @@ pub(in crate::logic::plan) fn decide<'a>(
     let of = |name: &String| {
         state.services.get(name).into_iter().flat_map(|service| service.specs.values())
     };
-    let is_awaited = unplaced.flat_map(of).any(|spec| sought(state, spec).next().is_some());
+    let missing: Vec<&str> = state.awaited_paths().collect();
+    for path in &missing {
+        if input.observed.host_paths.has_arrived(state, path, now) {
+            let accept = VolumeChange::Accept((*path).to_owned());
+            decisions.push(Decision::Propose(Command::Volume(accept)));
+        }
+    }
+    let is_awaited = !missing.is_empty()
+        || unplaced.flat_map(of).any(|spec| sought(state, spec).next().is_some());
     if !is_awaited && state.nodes.len() == 1 {
         return;
     }
-    let paths: BTreeSet<&str> =
-        state.services.keys().flat_map(of).flat_map(|spec| sought(state, spec)).collect();
+    let paths: BTreeSet<&str> = state
+        .services
+        .keys()
+        .flat_map(of)
+        .flat_map(|spec| sought(state, spec))
+        .chain(missing)
+        .collect();
     let paths: Vec<String> = paths.into_iter().map(str::to_owned).collect();
     let is_recent = |answer: &Answer| {
         answer.asked == paths && now < answer.at + if is_awaited { ASK_SOON_MS } else { ASK_MS }

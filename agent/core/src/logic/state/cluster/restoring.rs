@@ -4,14 +4,18 @@
 //! cluster recognizes the other's nodes and machines. The new cluster takes over the user data of
 //! the old cluster: services, scripts, keys, secrets, certificates, and the records of volumes.
 
+use super::missing::{Missing, is_of_every_machine};
 use crate::logic::state::{ClusterBackup, State};
 use disco_model::{
     base::{
         ids::{ClusterId, MemberId, NodeId},
         units::utc,
     },
-    cluster::node::NodeState,
-    services::service::single_of,
+    services::{
+        halt::ManualStop,
+        service::single_of,
+        service_record::{Rollout, ServiceRecord},
+    },
 };
 use minicbor::{Decode, Encode};
 
@@ -23,16 +27,19 @@ pub struct RestoreOrigin {
     /// See [`ClusterBackup::index`].
     #[n(1)]
     pub index: u64,
-    /// No task is placed until this many nodes are ready. Otherwise all tasks would start on the
-    /// first node and stay there.
+    /// How many nodes the cluster is going to have; 0 once that many have been ready.
     #[n(2)]
     pub awaited_nodes: u32,
+    /// `None`: an earlier release has restored the cluster (kind 10).
+    #[n(3)]
+    pub missing: Option<Box<Missing>>,
 }
 
 impl State {
     pub(crate) fn is_restored_from(&self, backup: &ClusterBackup) -> bool {
         self.origin.as_ref().is_some_and(|origin| {
             (origin.cluster, origin.index) == (backup.state.cluster, backup.index)
+                && self.drill == backup.state.drill
         })
     }
 
@@ -41,7 +48,9 @@ impl State {
     pub(crate) fn why_not_new(&self) -> Option<&'static str> {
         let has_volumes =
             self.volumes().next().is_some() || self.given_up_volumes().next().is_some();
-        if self.origin.is_some() {
+        if self.is_drill() {
+            Some("it is a drill already; `disco destroy` in its folder ends that")
+        } else if self.origin.is_some() {
             Some("it was restored from another backup")
         } else if self.nodes.len() > 1 || self.instances.len() > 1 {
             Some("it has more than one node")
@@ -63,10 +72,12 @@ impl State {
     /// The code lists every field of the state on purpose. If a field is added, this function fails
     /// to compile until the author decides whether to restore the field.
     pub fn restore(&mut self, me: NodeId, backup: ClusterBackup, nodes: u32) -> MemberId {
+        let missing = Some(Box::new(Missing::of(&backup.state)));
+        let followers = backup.state.followers();
         #[rustfmt::skip]
         let State {
             cluster, name, settings, kv, kv_bytes, kinds_in_use, services, tasks, last_task, script, projects, users, volumes, secrets,
-            certificates, dns_names,
+            certificates, dns_names, drill,
             // These belong to the old nodes and machines, or to the old CA. `disco restore` pushes
             // the images again.
             ca: _, epoch: _, desired_nodes: _, nodes: _, removed: _, next_member: _, instances: _, next_ordinal: _, launches: _, tokens: _,
@@ -80,9 +91,16 @@ impl State {
             (services, tasks, last_task, users, volumes);
         (self.secrets, self.certificates, self.dns_names) = (secrets, certificates, dns_names);
         self.kinds_in_use = self.kinds_in_use.max(kinds_in_use);
-        self.origin = Some(RestoreOrigin { cluster, index: backup.index, awaited_nodes: nodes });
+        self.origin =
+            Some(RestoreOrigin { cluster, index: backup.index, awaited_nodes: nodes, missing });
+        self.drill = drill;
         self.count_awaited_nodes(nodes);
         self.restore_services();
+        for name in followers {
+            self.services
+                .entry(name)
+                .and_modify(|service| service.halt = Some(ManualStop::Starting));
+        }
         self.tasks.values_mut().for_each(|task| task.address = None);
         self.update_addresses();
         self.forget_images_of_versions(|name| {
@@ -101,6 +119,24 @@ impl State {
         self.next_member += 1;
         self.nodes.entry(me).and_modify(|node| node.member = Some(member));
         member
+    }
+
+    /// The services that start after others, as with `disco start`. Otherwise they would crash for
+    /// as long as their database is being filled. One that ran without those others does so again.
+    fn followers(&self) -> Vec<String> {
+        let starts = |service: &ServiceRecord| {
+            service.halt.is_none() && self.excluded_from_drill(service.spec()).is_none()
+        };
+        let follows = |service: &&ServiceRecord| {
+            let spec = service.spec();
+            spec.after.is_some()
+                && spec.schedule.is_none()
+                && service.roll == Rollout::Done
+                && starts(service)
+                && spec.awaited().all(|other| self.services.get(other).is_some_and(starts))
+                && self.unreached(service).is_none()
+        };
+        self.services.values().filter(follows).map(|service| service.name.clone()).collect()
     }
 
     fn restore_services(&mut self) {
@@ -127,37 +163,14 @@ impl State {
         self.scripts_mut().for_each(|script| script.led_term = 0);
     }
 
-    /// Keeps each volume assigned to its old node, although that node is not in this cluster. This
-    /// makes the volume's services wait until the data is restored, so they never start with an
-    /// empty volume.
+    /// Each volume stays assigned to its old node until its data is back.
     fn restore_volumes(&mut self, from: ClusterId) {
         let Some(volumes) = &mut self.volumes else { return };
         // The disks belong to the old cluster, which may still use them.
         (volumes.given_up, volumes.zones, volumes.moving, volumes.disks, volumes.standbys) =
             Default::default();
         volumes.mirrors = None;
+        volumes.by_name.retain(|name, _| !is_of_every_machine(name));
         self.restore_repositories(from);
-    }
-
-    /// Ends the wait for nodes if enough are ready. Also lowers the number of awaited nodes to
-    /// `wanted`, because a user who scales down does not want to wait for more.
-    pub(in crate::logic::state) fn count_awaited_nodes(&mut self, wanted: u32) {
-        let ready =
-            self.nodes.values().filter(|node| node.state == NodeState::Ready).count() as u32;
-        if let Some(RestoreOrigin { awaited_nodes, .. }) = &mut self.origin {
-            *awaited_nodes =
-                Some(wanted.min(*awaited_nodes)).filter(|awaited| *awaited > ready).unwrap_or(0);
-        }
-    }
-
-    /// Why no task may be placed yet in a restored cluster.
-    pub(crate) fn waits_for_nodes(&self) -> Option<String> {
-        let awaited = self.origin.as_ref()?.awaited_nodes;
-        (awaited > 0).then(|| {
-            format!(
-                "the restored cluster waits until {awaited} nodes are ready; `disco scale` sets a \
-                 lower number"
-            )
-        })
     }
 }

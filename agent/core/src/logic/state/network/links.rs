@@ -204,7 +204,9 @@ impl State {
 
     /// Returns the current destinations for connections to the service.
     pub fn target(&self, service: &str) -> LinkDestination {
-        let spec = self.services.get(service).map(ServiceRecord::spec);
+        // The node itself would connect to an external service, which a drill must not reach.
+        let is_reachable = |spec: &&ServiceSpec| !(self.is_drill() && spec.is_external());
+        let spec = self.services.get(service).map(ServiceRecord::spec).filter(is_reachable);
         let public = spec.into_iter().flat_map(|spec| self.public_ports(spec));
         let answering = self.answering(service);
         let in_docker = spec.and_then(|spec| self.docker_endpoint(spec));

@@ -124,11 +124,17 @@ impl<'a> Assessor<'a> {
         if is_stopped(service) {
             return Finding::Own(Condition::Stopped);
         }
+        if let Some(why) = self.state.excluded_from_drill(service.spec()) {
+            return Finding::Own(Condition::Blocked(cause(service, Reason::Drill, why)));
+        }
         if self.is_ready(service) {
             return Finding::Own(Condition::Ready);
         }
         if let Some((reason, why)) = self.failure(service) {
             return Finding::Own(Condition::Failed(cause(service, reason, why)));
+        }
+        if let Some((reason, why)) = self.state.restore_obstacle(&service.name, service.spec()) {
+            return Finding::Own(Condition::Blocked(cause(service, reason, why)));
         }
         let (reason, why) = match self.awaited(service) {
             Some((other, why)) => match self.state.services.get(other) {

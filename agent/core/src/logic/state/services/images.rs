@@ -35,12 +35,6 @@ impl State {
         self.images.iter().any(|images| images.contains_key(full_name))
     }
 
-    /// The full names of a service's images that nobody has pushed: those of registries, and those
-    /// that a restore has not sent yet.
-    pub(crate) fn images_not_pushed(&self, spec: &ServiceSpec) -> Vec<String> {
-        image_names(spec).filter(|name| !self.is_pushed(name)).collect()
-    }
-
     pub(in crate::logic::state) fn image_set(
         &mut self,
         name: String,
@@ -83,6 +77,7 @@ impl State {
             architectures: (!known.is_empty()).then_some(known),
         };
         let before = images.insert(name.clone(), image);
+        self.strike_image(&name, Some(digest));
         if before.is_none_or(|before| before.digest != digest) {
             self.event("image.pushed", &name, &digest.hex()[..12]);
         }
@@ -104,7 +99,8 @@ impl State {
             self.forget_images_of_versions(|other| other == name);
             self.event("image.removed", name, "");
         }
-        CommandOutcome::Existed(removed.is_some())
+        let was_missing = self.strike_image(name, None);
+        CommandOutcome::Existed(removed.is_some() || was_missing)
     }
 
     /// The services whose newest version or whose tasks use the pushed image with this full name.

@@ -97,6 +97,7 @@ impl State {
         let names = services.iter().flat_map(|service| service.spec().data()).chain([name]);
         let names =
             names.filter(|other| (*other == name || is_as_often(other)) && seen.insert(*other));
+        let names = names.filter(|other| !self.is_volume_missing(other));
         names.filter_map(|other| Some((other.to_owned(), self.volume(other)?.clone()))).collect()
     }
 

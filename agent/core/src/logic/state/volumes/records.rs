@@ -286,7 +286,11 @@ impl State {
     /// Gives up a volume at a user's request. If `used` is set, does so even if services use the
     /// volume. These services then restart with an empty volume. See `given_up` for what happens to
     /// the data.
-    pub(super) fn volume_remove(&mut self, name: &str, used: bool) -> CommandOutcome {
+    pub(in crate::logic::state) fn volume_remove(
+        &mut self,
+        name: &str,
+        used: bool,
+    ) -> CommandOutcome {
         if self.renamed_to(name).is_some() {
             self.free_name(name);
             return CommandOutcome::Done;

@@ -42,6 +42,9 @@ impl State {
             }
             VolumeChange::Delete { number, early } => self.volume_delete(number, early),
             VolumeChange::Forget(number) => self.volume_forget(number),
+            VolumeChange::Copy { name, .. } if self.is_volume_missing(&name) => {
+                self.refuse_missing(&name)
+            }
             VolumeChange::Copy { name, node, is_planned } => {
                 self.volume_copy(&name, node, is_planned)
             }
@@ -78,7 +81,9 @@ impl State {
             VolumeChange::MoveMirror { name, node } => self.move_mirror(&name, node, false),
             VolumeChange::Promote { name, node } => self.promote_mirror(&name, node),
             VolumeChange::PasswordSaved(name) => self.password_saved(&name),
-            VolumeChange::Accept(name) => self.accept_loss(&name),
+            VolumeChange::Accept(name) => {
+                self.accept_missing(&name).unwrap_or_else(|| self.accept_loss(&name))
+            }
             VolumeChange::Standby { name, node } => self.set_standby(&name, node),
             VolumeChange::Unpacked { number, snapshot, problem } => {
                 self.standby_unpacked(number, snapshot, &problem)

@@ -221,6 +221,7 @@ impl HookScheduler {
             local_volumes: state
                 .has_rules_of_kind_8(&project, modules.version == 0)
                 .then(|| state.local_volumes(&project)),
+            missing: state.missing_image_names(),
             pushed: state
                 .pushed_images()
                 .map(|(name, image)| (name.to_owned(), image.digest))
@@ -257,7 +258,9 @@ impl Replica {
     /// Called in each round of `settle`: starts or stops the scripts if the leadership has changed,
     /// and makes the calls that are due.
     pub(in crate::logic::replica) fn call_due_scripts(&mut self) {
-        let term = self.seat.consensus().map(|c| c.term()).filter(|_| self.leads_settled());
+        // Even `configure` may call out, so a drill runs no script at all.
+        let runs_scripts = self.leads_settled() && !self.state.is_drill();
+        let term = if runs_scripts { self.seat.consensus().map(|c| c.term()) } else { None };
         if self.script.term != term {
             if let Some(old) = self.script.term.take() {
                 self.script.end_term(old, &self.config, self.now, &mut self.outbox);

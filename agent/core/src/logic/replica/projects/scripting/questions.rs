@@ -184,6 +184,11 @@ impl Replica {
             let answer = self.redirect();
             return self.outbox.reply(question.ticket, answer);
         }
+        if self.state.is_drill() {
+            let why = "this cluster is a drill, which runs no cluster.js and takes no new version; \
+                       `disco destroy` ends it";
+            return self.outbox.refuse(question.ticket, "invalid", why.into());
+        }
         if !self.leads_settled() || self.script.questions.len() >= SCRIPT_CALLS_MAX {
             return self.outbox.reply(question.ticket, Answer::Busy);
         }

@@ -1,0 +1,58 @@
+//! Calls the URL in the option `heartbeat` once a minute while the status has no problem.
+//!
+//! A dead server posts no notice, so a watcher elsewhere raises the alarm when the calls stop.
+
+use super::Replica;
+use crate::logic::plan;
+use disco_model::{cluster::notice, io::Effect, problem::Problem};
+
+const EVERY_MS: u64 = 60_000;
+/// A short problem or a failed call delays the heartbeat by this much, and not by a whole period.
+const AGAIN_MS: u64 = 20_000;
+
+#[derive(Default)]
+pub(super) struct Heartbeat {
+    url: String,
+    looked_at: u64,
+    due_at: u64,
+    failure: Option<String>,
+}
+
+impl Replica {
+    /// Called by the leader after each plan.
+    pub(super) fn send_heartbeat(&mut self) {
+        let now = self.now.mono;
+        let Some(url) = &self.state.settings.heartbeat else { return };
+        let Some(leading) = &mut self.leading else { return };
+        if leading.heartbeat.url != *url {
+            // A new leader does not know the problems yet. A daemon that keeps crashing stays silent.
+            let due_at = leading.since + AGAIN_MS;
+            leading.heartbeat = Heartbeat { url: url.clone(), due_at, ..Heartbeat::default() };
+        }
+        if now < leading.heartbeat.due_at || self.state.destroying {
+            return;
+        }
+        leading.heartbeat.looked_at = now;
+        leading.heartbeat.due_at = now + AGAIN_MS;
+        let unplaced = self.with_plan_input(plan::unplaced).unwrap_or_default();
+        let mut problems = self.problems(&unplaced).into_iter().chain(self.notices_fail());
+        if problems.all(|problem| matches!(problem, Problem::HeartbeatFails { .. })) {
+            self.outbox.push(Effect::Heartbeat(url.clone()));
+        }
+    }
+
+    pub(super) fn handle_heartbeat_sent(&mut self, url: &str, outcome: Result<(), String>) {
+        let heartbeat = self.leading.as_mut().map(|leading| &mut leading.heartbeat);
+        let Some(heartbeat) = heartbeat.filter(|heartbeat| heartbeat.url == url) else { return };
+        if outcome.is_ok() {
+            heartbeat.due_at = heartbeat.looked_at + EVERY_MS;
+        }
+        heartbeat.failure = outcome.err();
+    }
+
+    pub(super) fn heartbeat_problem(&self) -> Option<Problem> {
+        let url = self.state.settings.heartbeat.as_ref()?;
+        let why = self.leading.as_ref()?.heartbeat.failure.clone()?;
+        Some(Problem::HeartbeatFails { url: notice::shown(url), why })
+    }
+}

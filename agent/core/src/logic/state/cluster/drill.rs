@@ -1,0 +1,152 @@
+//! A drill: a restored cluster that proves the backups, and can reach nothing of the original.
+//!
+//! `disco` takes all that leads outward out of the backup before the drill gets it. No script runs
+//! in a drill, so nothing declares it again. What cannot be taken out keeps a task from starting.
+
+use crate::logic::{kinds, state::State};
+use disco_model::{
+    cluster::settings::Settings,
+    services::{
+        container::{MountContent, MountSource, contains},
+        privileges::NodePrivilege,
+        service::{PortScope, ServiceSpec},
+    },
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// These act only inside the container.
+const HARMLESS_CAPABILITIES: [&str; 6] =
+    ["IPC_LOCK", "NET_ADMIN", "NET_BROADCAST", "SYS_NICE", "SYS_PTRACE", "SYS_RESOURCE"];
+/// A read-only mount does not keep a task from using the sockets and devices in these folders.
+const SOCKET_FOLDERS: [&str; 4] = ["/run", "/var/run", "/dev", "/proc"];
+/// Many files mount these without `:ro`, and no program writes to them.
+const CLOCK_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
+
+impl State {
+    pub(crate) fn is_drill(&self) -> bool {
+        self.drill == Some(true)
+    }
+
+    /// Turns the state of a backup into that of a drill. Returns the volumes that stand for host
+    /// paths, by path.
+    pub fn make_drill(&mut self) -> BTreeMap<String, String> {
+        self.drill = Some(true);
+        // An earlier discod must refuse the backup, because it would run the scripts.
+        self.kinds_allowed = Some(self.kinds_allowed().max(kinds::DRILLS));
+        let network_range = self.settings.network_range;
+        self.settings = Settings { network_range, ..Settings::default() };
+        self.certificates = None;
+        self.dns_names = None;
+        // These options name the places, the cloud's disks and the mirrors.
+        self.scripts_mut().for_each(|script| script.backups = None);
+        let volumes = self.turn_host_paths_into_volumes();
+        for service in self.services.values_mut() {
+            service.served_ports = None;
+            service.ports_in_use = None;
+            service.specs.values_mut().for_each(|spec| confine(spec, &volumes));
+        }
+        volumes
+    }
+
+    /// The original may use these paths on the same machine, so their backups go elsewhere.
+    fn turn_host_paths_into_volumes(&mut self) -> BTreeMap<String, String> {
+        let mut names = BTreeMap::new();
+        for (path, volume) in self.volumes().filter(|(name, _)| name.starts_with('/')) {
+            if self.repositories_of(volume.number).any(|(_, copies)| copies.newest.is_some()) {
+                let short = format!("host-path-{}", volume.number);
+                names.insert(path.to_owned(), self.project_of_volume(path).full_name(&short));
+            }
+        }
+        let Some(volumes) = &mut self.volumes else { return names };
+        for (path, name) in &names {
+            let record = volumes.by_name.remove(path);
+            volumes.by_name.extend(record.map(|record| (name.clone(), record)));
+        }
+        for copies in volumes.repositories.values_mut() {
+            if let Some(name) = names.get(copies.volume_name()) {
+                copies.owner = Some(name.clone());
+            }
+        }
+        names
+    }
+
+    /// Why no task of this spec starts, if this is a drill.
+    pub(crate) fn excluded_from_drill(&self, spec: &ServiceSpec) -> Option<String> {
+        if !self.is_drill() {
+            return None;
+        }
+        let of_owner = || {
+            let owner = self.services.get(spec.network_owner()?)?;
+            Some(format!("shares the network of {}, which {}", owner.name, way_out(owner.spec())?))
+        };
+        way_out(spec)
+            .or_else(of_owner)
+            .map(|why| format!("a drill leaves it out, because it {why}"))
+    }
+
+    pub(crate) fn drill_note(&self) -> Option<String> {
+        let origin = self.origin.as_ref()?.cluster;
+        self.is_drill().then(|| {
+            format!("this is a drill with the backups of cluster {origin}; `disco destroy` ends it")
+        })
+    }
+}
+
+/// `volumes`: those that stand for host paths, by path.
+fn confine(spec: &mut ServiceSpec, volumes: &BTreeMap<String, String>) {
+    spec.logs = None;
+    spec.public = None;
+    // The drill's nodes stand in for any of the original's.
+    spec.labels.clear();
+    let mut known = BTreeSet::new();
+    spec.ports.retain(|port| known.insert((port.port, port.udp)));
+    for port in &mut spec.ports {
+        port.public = None;
+        port.at = None;
+        port.scope = Some(PortScope::Closed);
+    }
+    let Some(container) = &mut spec.container else { return };
+    container.lease_ms = None;
+    container.shares = None;
+    let options = container.surroundings.get_or_insert_default();
+    options.network.get_or_insert_default().internal = true;
+    options.hairpin = None;
+    options.binds = None;
+    for mount in &mut container.mounts {
+        let MountSource::Node(path) = &mount.source else { continue };
+        mount.read_only |= CLOCK_FILES.contains(&path.as_str());
+        if let Some(name) = volumes.get(path) {
+            mount.source = MountSource::Volume(name.clone());
+            mount.filling = Some(MountContent::Nothing);
+        }
+    }
+}
+
+/// How a task could act outside of the drill, as the end of a sentence that begins with "it".
+fn way_out(spec: &ServiceSpec) -> Option<String> {
+    if spec.deploy.is_some() {
+        Some("follows a repository".into())
+    } else if spec.schedule.is_some() {
+        Some("runs on a schedule".into())
+    } else if let Some(privilege) = spec.node_rights().into_iter().find(|one| !is_harmless(one)) {
+        Some(privilege.to_string())
+    } else if spec.network_options().is_some_and(|options| options.internal) {
+        None
+    } else {
+        Some("could call out".into())
+    }
+}
+
+fn is_harmless(privilege: &NodePrivilege) -> bool {
+    match privilege {
+        NodePrivilege::Capability(name) => HARMLESS_CAPABILITIES.contains(&name.as_str()),
+        NodePrivilege::Folder { path, writable: false } => {
+            let has_sockets = SOCKET_FOLDERS
+                .iter()
+                .any(|folder| contains(folder, path) || contains(path, folder));
+            !has_sockets && path != "/tmp" && !path.ends_with(".sock") && !path.ends_with(".socket")
+        }
+        NodePrivilege::NoSyscallFilter | NodePrivilege::Priority(_) => true,
+        _ => false,
+    }
+}

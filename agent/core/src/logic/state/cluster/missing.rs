@@ -1,0 +1,318 @@
+//! The list of what a restored cluster still lacks: nodes, images, volumes and host paths.
+//!
+//! A service waits for its own items, and for no others. An item leaves the list when it arrives,
+//! or when a person names it. So nothing begins empty, and no namesake takes its place.
+
+use crate::logic::state::{State, apply::CommandOutcome};
+use disco_model::{
+    base::digest::Digest,
+    cluster::node::NodeState,
+    problem::Problem,
+    projects::builds::BUILDER,
+    services::{
+        condition::Reason,
+        container::contains,
+        docker::is_socket,
+        image::{full_name, owner},
+        service::ServiceSpec,
+    },
+    volumes::host_paths::is_system,
+};
+use minicbor::{Decode, Encode};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Missing {
+    /// How many nodes must be ready for a service, if more than one. Otherwise all tasks would start
+    /// on the first node and stay there.
+    #[n(0)]
+    pub(super) nodes: BTreeMap<String, u32>,
+    /// Pushed images by their full names, with all versions that services may need.
+    #[n(1)]
+    images: BTreeSet<(String, Digest)>,
+    /// The volumes up to this number are the old cluster's. Data that arrives gets a new number.
+    #[n(2)]
+    last_volume: u64,
+    /// The host paths that are not recorded as volumes.
+    #[n(3)]
+    paths: BTreeSet<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum MissingItem<'a> {
+    Nodes,
+    Image(&'a str),
+    Volume(&'a str),
+    HostPath(&'a str),
+}
+
+impl Missing {
+    /// All that the backup of this state does not hold. `old` may be restoring itself.
+    pub(super) fn of(old: &State) -> Missing {
+        let mut images = old.missing().map(|missing| missing.images.clone()).unwrap_or_default();
+        images.extend(old.pushed_images().map(|(name, image)| (name.to_owned(), image.digest)));
+        let earlier = old.images_of_versions().map(|(name, digest)| (full_name(name), *digest));
+        images.extend(earlier.filter(|(name, _)| old.is_pushed(name)));
+        for spec in old.services.values().flat_map(|service| service.specs.values()) {
+            images.extend(images_of(spec).filter(|(name, _)| old.is_pushed(name)));
+        }
+        let paths = old
+            .specs_in_use()
+            .flat_map(|(_, spec)| spec.host_paths())
+            .filter(|(path, _)| !is_of_every_machine(path) && old.volume(path).is_none())
+            .map(|(path, _)| path.to_owned());
+        // New nodes come in the order n1, n2, … n10, and take the places of the old ones.
+        let mut old_nodes: Vec<_> = old.nodes.values().collect();
+        old_nodes.sort_by_key(|node| (node.name.len(), &node.name));
+        let mut nodes = BTreeMap::new();
+        for (count, node) in (1..).zip(old_nodes).skip(1) {
+            let tasks = old.tasks.on(node.id).filter(|task| task.wanted);
+            nodes.extend(tasks.map(|task| (task.service.clone(), count)));
+        }
+        let last_volume = old.volumes.as_ref().map_or(0, |volumes| volumes.last);
+        Missing { nodes, images, last_volume, paths: paths.collect() }
+    }
+}
+
+impl<'a> MissingItem<'a> {
+    fn of_volume(name: &'a str) -> MissingItem<'a> {
+        if name.starts_with('/') { MissingItem::HostPath(name) } else { MissingItem::Volume(name) }
+    }
+
+    fn reason_and_name(self) -> (Reason, &'a str) {
+        match self {
+            MissingItem::Nodes => (Reason::NodesMissing, ""),
+            MissingItem::Image(name) => (Reason::ImageMissing, name),
+            MissingItem::Volume(name) => (Reason::VolumeMissing, name),
+            MissingItem::HostPath(path) => (Reason::PathMissing, path),
+        }
+    }
+}
+
+impl State {
+    /// Why a restore keeps the tasks of this spec from starting.
+    pub(crate) fn restore_obstacle(
+        &self,
+        service: &str,
+        spec: &ServiceSpec,
+    ) -> Option<(Reason, String)> {
+        if let Some(why) = self.excluded_from_drill(spec) {
+            return Some((Reason::Drill, why));
+        }
+        let item = *self.missing_items(service, spec).first()?;
+        Some((item.reason_and_name().0, self.explain_missing(item)))
+    }
+
+    /// The whole list. An image or a folder that no service uses is not on it.
+    pub(crate) fn restore_problems(&self) -> Vec<Problem> {
+        if self.missing().is_none() {
+            return Vec::new();
+        }
+        let mut users: BTreeMap<MissingItem, BTreeSet<&str>> = BTreeMap::new();
+        if self.awaited_nodes() > 0 {
+            users.entry(MissingItem::Nodes).or_default();
+        }
+        for name in self.missing_volumes().filter(|name| !name.starts_with('/')) {
+            users.entry(MissingItem::Volume(name)).or_default();
+        }
+        for (service, spec) in self.specs_in_use() {
+            for item in self.missing_items(&service.name, spec) {
+                users.entry(item).or_default().insert(&service.name);
+            }
+        }
+        let problem = |(item, services): (MissingItem, BTreeSet<&str>)| {
+            let (reason, name) = item.reason_and_name();
+            Problem::Restoring {
+                reason: reason.as_str().into(),
+                name: name.into(),
+                services: services.into_iter().map(str::to_owned).collect(),
+                why: self.explain_missing(item),
+            }
+        };
+        users.into_iter().map(problem).collect()
+    }
+
+    fn missing(&self) -> Option<&Missing> {
+        self.origin.as_ref()?.missing.as_deref()
+    }
+
+    fn missing_mut(&mut self) -> Option<&mut Missing> {
+        self.origin.as_mut()?.missing.as_deref_mut()
+    }
+
+    fn missing_items<'a>(&'a self, service: &str, spec: &'a ServiceSpec) -> Vec<MissingItem<'a>> {
+        let Some(missing) = self.missing() else { return Vec::new() };
+        let mut items = Vec::new();
+        if missing.nodes.contains_key(service) {
+            items.push(MissingItem::Nodes);
+        }
+        let images = images_of(spec).filter_map(|image| missing.images.get(&image));
+        items.extend(images.map(|(name, _)| MissingItem::Image(name)));
+        let volumes = spec.data().filter(|name| self.is_volume_missing(name));
+        items.extend(volumes.map(MissingItem::of_volume));
+        for (path, _) in spec.host_paths() {
+            let all = missing.paths.iter().map(String::as_str).chain(self.missing_volumes());
+            items.extend(all.filter(|outer| contains(outer, path)).map(MissingItem::HostPath));
+        }
+        items
+    }
+
+    /// A sentence that names the item, and the way out.
+    fn explain_missing(&self, item: MissingItem) -> String {
+        match item {
+            MissingItem::Nodes => format!(
+                "fewer than {} nodes are ready: `disco restore` goes on with the machines of \
+                 client.js, and `disco scale` sets a lower number",
+                self.awaited_nodes()
+            ),
+            MissingItem::Image(name) if owner(name).is_some() || name == BUILDER => format!(
+                "{name} is missing: `disco restore` takes it from the backups if they have it, and \
+                 `disco apply` from the project's folder"
+            ),
+            MissingItem::Image(name) => format!(
+                "the pushed image {name} is missing: `disco restore` takes it from the backups if \
+                 they have it; otherwise run `disco image push {name}`, then `disco apply`"
+            ),
+            MissingItem::Volume(name) => match self.explain_backup(name) {
+                Some(why) => format!("volume {name} {why}"),
+                None => format!(
+                    "volume {name} has no backup: `disco volume restore {name} --from FOLDER`, or \
+                     `disco volume rm {name}` to begin empty"
+                ),
+            },
+            MissingItem::HostPath(path) => match self.explain_backup(path) {
+                Some(why) => format!("{path} {why}"),
+                None if self.is_written(path) => format!(
+                    "{path} was written on an old node, and has no backup: put its files there, \
+                     and `disco volume accept {path}` goes on with what it has then"
+                ),
+                None => format!(
+                    "{path} of an old node is missing or empty: put its files there, or run `disco \
+                     volume accept {path}` to begin empty"
+                ),
+            },
+        }
+    }
+
+    /// Why the backup has not filled the volume. `None`: it has no backup.
+    fn explain_backup(&self, name: &str) -> Option<String> {
+        if self.is_arriving(name) {
+            return Some("is being filled from its backup".into());
+        }
+        let all = self.repositories_of(self.volume(name)?.number).map(|(_, copies)| copies);
+        let newest =
+            all.filter(|copies| copies.newest.is_some()).max_by_key(|copies| copies.at_ms())?;
+        Some(if newest.damaged_ms.is_some() {
+            let next = if name.starts_with('/') {
+                format!("`disco volume accept {name}` goes on once you have put that there")
+            } else {
+                format!("`disco volume rename rest {name}` goes on with that")
+            };
+            format!(
+                "has only damaged backups: `disco volume restore {name} --as rest` saves what is \
+                 readable, and {next}"
+            )
+        } else if newest.problem.is_empty() {
+            "is still to be filled from its backup: `disco restore` does that".into()
+        } else {
+            format!("was not filled from its backup: {}", newest.problem)
+        })
+    }
+
+    fn is_arriving(&self, name: &str) -> bool {
+        self.given_up_volumes().any(|new| new.name == name && new.copy.is_some() && !new.is_over)
+    }
+
+    /// How many nodes the restored cluster waits for; 0 once they have been ready.
+    pub(crate) fn awaited_nodes(&self) -> u32 {
+        self.origin.as_ref().map_or(0, |origin| origin.awaited_nodes)
+    }
+
+    /// Ends the waits for which enough nodes are ready. A user who scales down to `wanted` does not
+    /// want to wait for more.
+    pub(in crate::logic::state) fn count_awaited_nodes(&mut self, wanted: u32) {
+        let Some(origin) = &mut self.origin else { return };
+        let ready =
+            self.nodes.values().filter(|node| node.state == NodeState::Ready).count() as u32;
+        let awaited = wanted.min(origin.awaited_nodes);
+        origin.awaited_nodes = if awaited > ready { awaited } else { 0 };
+        if let Some(missing) = &mut origin.missing {
+            missing.nodes.retain(|_, needed| awaited.min(*needed) > ready);
+        }
+    }
+
+    /// The full names that were pushed to the old cluster, and not to this one yet.
+    pub(crate) fn missing_image_names(&self) -> BTreeSet<String> {
+        let all = self.missing().into_iter().flat_map(|missing| &missing.images);
+        all.filter(|(name, _)| !self.is_pushed(name)).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Takes this version of an image off the list, or all of them. Returns whether one was on it.
+    pub(in crate::logic::state) fn strike_image(
+        &mut self,
+        name: &str,
+        digest: Option<Digest>,
+    ) -> bool {
+        let Some(missing) = self.missing_mut() else { return false };
+        let before = missing.images.len();
+        missing.images.retain(|(other, version)| {
+            other != name || digest.is_some_and(|digest| digest != *version)
+        });
+        missing.images.len() < before
+    }
+
+    pub(in crate::logic::state) fn is_volume_missing(&self, name: &str) -> bool {
+        let Some(missing) = self.missing() else { return false };
+        self.volume(name).is_some_and(|volume| volume.number <= missing.last_volume)
+    }
+
+    fn missing_volumes(&self) -> impl Iterator<Item = &str> {
+        self.volumes().map(|(name, _)| name).filter(|name| self.is_volume_missing(name))
+    }
+
+    /// The missing paths that services only read. They leave the list as soon as they have files.
+    /// A program that writes must not start while a person is still copying its data.
+    pub(crate) fn awaited_paths(&self) -> impl Iterator<Item = &str> {
+        let all = self.missing().into_iter().flat_map(|missing| &missing.paths);
+        all.map(String::as_str).filter(|path| {
+            let mut mounts = self.specs_in_use().flat_map(|(_, spec)| spec.host_paths());
+            mounts.any(|(inner, _)| contains(path, inner)) && !self.is_written(path)
+        })
+    }
+
+    fn is_written(&self, path: &str) -> bool {
+        let mut mounts = self.specs_in_use().flat_map(|(_, spec)| spec.host_paths());
+        self.volume(path).is_some() || mounts.any(|mount| mount == (path, true))
+    }
+
+    /// `disco volume accept`: a host path counts as it is now. `None`: the name is not on the list.
+    pub(in crate::logic::state) fn accept_missing(&mut self, name: &str) -> Option<CommandOutcome> {
+        if self.missing_mut()?.paths.remove(name) {
+            Some(CommandOutcome::Done)
+        } else if !self.is_volume_missing(name) {
+            None
+        } else if name.starts_with('/') && !self.is_arriving(name) {
+            Some(self.volume_remove(name, true))
+        } else {
+            Some(self.refuse_missing(name))
+        }
+    }
+
+    pub(in crate::logic::state) fn refuse_missing(&self, volume: &str) -> CommandOutcome {
+        let why = self.explain_missing(MissingItem::of_volume(volume));
+        CommandOutcome::refused("stale", why)
+    }
+}
+
+/// Whether a new machine has this path by itself.
+pub(super) fn is_of_every_machine(path: &str) -> bool {
+    ["/", "/tmp"].contains(&path) || is_system(path) || is_socket(path)
+}
+
+/// The image of a spec and those with its uploaded files, by their full names.
+fn images_of(spec: &ServiceSpec) -> impl Iterator<Item = (String, Digest)> {
+    spec.container
+        .iter()
+        .flat_map(|container| container.file_images().chain([container.image.clone()]))
+        .filter_map(|image| Some((full_name(&image.name), image.digest?)))
+}

@@ -1,0 +1,188 @@
+//! `disco restore --drill`: chooses the drill's folder, and reports what came back.
+//!
+//! `State::make_drill` in the core takes away all that could reach the original.
+
+use super::{missing, volumes::unfilled};
+use crate::{
+    args::GlobalFlags,
+    folder::{
+        context::{Context, DRILL_PASSED},
+        files::replace_file,
+        machine::Machine,
+    },
+    project::Project,
+    provider::local,
+    render::volumes::newest,
+    script::hooks::Script,
+    terminal::{
+        message::{Exit, Failure},
+        out::now_ms,
+        prompt::ask,
+        table::Table,
+        text::{age, size},
+    },
+};
+use disco_model::services::{condition::Reason, service::single_of};
+use proto::v1;
+use serde::Serialize;
+use std::{collections::BTreeMap, fs, os::unix::fs::DirBuilderExt as _};
+
+const CLIENT: &str = r#"// `disco restore --drill` has written this file. `disco destroy` in this folder ends the drill.
+
+export async function init() {
+  return new Cluster({ name: "drill", provider: await LocalProvider.init({ name: "drill" }) });
+}
+
+export async function bootstrap(cluster) {
+  await cluster.start_instance();
+  await cluster.scale(1);
+}
+"#;
+
+/// A folder whose client.js has no other cluster holds the drill itself. From any other folder, it
+/// gets a node on this machine. That is outside of the project, so its data gets into no build.
+pub(in crate::commands) fn context(global: &GlobalFlags) -> Result<Context, Failure> {
+    let here = Context::new(global)?;
+    if here.is_drill() || Script::is_there(&here) && here.cluster()?.is_none() {
+        return Ok(here);
+    }
+    local::check_containers()?;
+    let folder = Machine::of_user()?.folder.with_file_name("drill");
+    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder);
+    made.and_then(|()| replace_file(&folder.join("client.js"), CLIENT.as_bytes(), 0o644)).map_err(
+        |e| Failure::error(format!("cannot write to {}", folder.display())).caused_by(&e),
+    )?;
+    Context::new(&GlobalFlags {
+        dir: Some(folder),
+        socket: None,
+        project: None,
+        compose: Default::default(),
+        ..global.clone()
+    })
+}
+
+pub(in crate::commands) async fn confirm(project: &Project, yes: bool) -> Result<(), Failure> {
+    let folder = project.context.folder.display();
+    let question = if project.context.is_drill() {
+        format!("Go on with the drill in {folder}, and with the data that it has already?")
+    } else {
+        format!("A drill gets all this data, and is cut off from the world. Start one in {folder}?")
+    };
+    if ask(project.out, yes, &question).await? {
+        Ok(())
+    } else {
+        Err(Failure::negative("nothing was changed"))
+    }
+}
+
+#[derive(Serialize)]
+struct Row {
+    name: String,
+    result: &'static str,
+    detail: String,
+}
+
+/// Prints the tables. `failure`: what the restore has found.
+pub(super) fn report(
+    project: &Project,
+    status: &v1::Status,
+    failure: Option<Failure>,
+) -> Result<Exit, Failure> {
+    let out = project.out;
+    let folder = project.context.folder.display().to_string();
+    let services = || status.services.iter().filter(|service| single_of(&service.name).is_none());
+    let failure = failure.or_else(|| {
+        let has_failed = |service: &&v1::Service| {
+            service.condition().trouble().is_some_and(|cause| cause.reason != Reason::Drill)
+        };
+        Some(Failure::negative(format!("{} does not run", services().find(has_failed)?.name)))
+    });
+    let services: Vec<Row> = services().map(service_row).collect();
+    let volumes = volume_rows(status, &project.drill.clone().unwrap_or_default().volumes);
+    if out.json {
+        let passed = failure.is_none();
+        out.document(&serde_json::json!({ "passed": passed, "folder": folder, "services": services, "volumes": volumes }))?;
+    } else {
+        for (heading, rows) in [("SERVICE", services), ("VOLUME", volumes)] {
+            let mut table = Table::new(&[heading, "RESULT", "DETAIL"]);
+            for row in &rows {
+                table.row(&[&row.name, row.result, &row.detail]);
+            }
+            out.data(table.render(|text| out.paint.dim(text), |_, cell| cell.to_owned()) + "\n")?;
+        }
+    }
+    // The same commands without `--dir` may well reach the original.
+    let way_on = format!(
+        "commands reach the drill only with `--dir {folder}`, and `disco --dir {folder} destroy` ends it"
+    );
+    let Some(failure) = failure else {
+        project.context.set_mark(DRILL_PASSED, true)?;
+        out.say(format!("the drill has passed; {way_on}"));
+        return Ok(Exit::Done);
+    };
+    // The ways out of a restore would empty the original's volumes, if typed in its folder.
+    let lacks: Vec<String> = missing::list(status)
+        .into_iter()
+        .map(|item| item.name)
+        .filter(|name| !name.is_empty())
+        .collect();
+    let failure = if lacks.is_empty() {
+        failure.inside("the drill has failed")
+    } else {
+        Failure::negative("the drill has failed")
+            .because(format!("a restore would lack {}", lacks.join(", ")))
+    };
+    Err(failure.hint(way_on))
+}
+
+fn service_row(service: &v1::Service) -> Row {
+    let condition = service.condition();
+    let phase = condition.phase().as_str();
+    let (result, detail) = match condition.cause() {
+        None => (phase, String::new()),
+        Some(cause) => match cause.reason {
+            Reason::Drill => ("left out", cause.message.clone()),
+            Reason::ImageMissing => {
+                (phase, format!("an image or uploaded file of {} is missing", cause.service))
+            }
+            Reason::VolumeMissing | Reason::PathMissing => {
+                (phase, format!("data of {} is missing", cause.service))
+            }
+            _ => (phase, cause.message.clone()),
+        },
+    };
+    Row { name: service.name.clone(), result, detail }
+}
+
+/// `of_paths`: the volumes that stand for host paths, by path.
+fn volume_rows(status: &v1::Status, of_paths: &BTreeMap<String, String>) -> Vec<Row> {
+    let mut rows = Vec::new();
+    for volume in &status.volumes {
+        let is_missing = unfilled(status).any(|other| other.number == volume.number);
+        let (result, mut detail) = match newest(volume) {
+            None if is_missing => ("missing", "it has no backup".to_owned()),
+            Some(copies) if is_missing => ("missing", copies.problem.clone()),
+            Some(copies) if volume.restored_ms > 0 => {
+                let old = age(now_ms(), volume.restored_ms);
+                ("restored", format!("{}, {old} old", size(copies.bytes)))
+            }
+            _ => ("new", "it is not from a backup".to_owned()),
+        };
+        let mut name = volume.name.clone();
+        if let Some((path, _)) = of_paths.iter().find(|(_, stand_in)| **stand_in == name) {
+            detail = format!("{detail}; here it is the volume {name}");
+            name.clone_from(path);
+        }
+        rows.push(Row { name, result, detail });
+    }
+    for item in missing::list(status) {
+        if item.reason == Reason::PathMissing && rows.iter().all(|row| row.name != item.name) {
+            rows.push(Row {
+                name: item.name,
+                result: "missing",
+                detail: "it has no backup".into(),
+            });
+        }
+    }
+    rows
+}

@@ -1,0 +1,93 @@
+//! Reads the cluster's list of what is missing, and asks which of it may begin empty.
+
+use super::CANNOT;
+use crate::{
+    project::Project,
+    render::volumes::newest,
+    terminal::{message::Failure, prompt::ask, text::plain},
+};
+use disco_model::{problem::Problem, services::condition::Reason};
+use proto::v1::{self, write_request::Op};
+use std::{
+    io::{self, IsTerminal as _},
+    time::{Duration, Instant},
+};
+
+/// The leader looks at missing host paths every two seconds.
+const PATHS_FOUND_WITHIN: Duration = Duration::from_secs(4);
+const LOOK_AGAIN: Duration = Duration::from_millis(500);
+
+pub(super) struct MissingItem {
+    pub reason: Reason,
+    pub name: String,
+    pub services: Vec<String>,
+    pub why: String,
+}
+
+pub(super) fn list(status: &v1::Status) -> Vec<MissingItem> {
+    let read = |coded: &v1::Coded| match Problem::read(&coded.into())? {
+        Problem::Restoring { reason, name, services, why } => {
+            let reason = Reason::parse(&reason).unwrap_or(Reason::Other);
+            Some(MissingItem { reason, name, services, why })
+        }
+        _ => None,
+    };
+    status.problem_codes.iter().filter_map(read).collect()
+}
+
+/// Lets the cluster find the host paths that are there. Then asks about each volume and path without
+/// a backup. `--yes` is no answer, because it names none of them.
+pub(super) async fn settle(project: &mut Project) -> Result<(), Failure> {
+    let out = project.out;
+    let may_ask = !project.consent.yes && project.drill.is_none() && io::stdin().is_terminal();
+    let client = project.cluster_client()?;
+    let began = Instant::now();
+    let status = loop {
+        let status = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+        let lacks_path = list(&status).iter().any(|item| item.reason == Reason::PathMissing);
+        if !lacks_path || began.elapsed() > PATHS_FOUND_WITHIN {
+            break status;
+        }
+        async_io::Timer::after(LOOK_AGAIN).await;
+    };
+    if !may_ask {
+        return Ok(());
+    }
+    for MissingItem { reason, name, .. } in list(&status) {
+        if status.volumes.iter().any(|volume| volume.name == name && newest(volume).is_some()) {
+            continue;
+        }
+        let (question, write) = match reason {
+            Reason::VolumeMissing => (
+                format!("Volume {name} has no backup. Let it begin EMPTY?"),
+                Op::VolumeRemove(v1::VolumeRemove { name: name.clone(), used: true }),
+            ),
+            Reason::PathMissing => (
+                format!("{name} has no backup. Go on with what is there now, even if it is EMPTY?"),
+                Op::VolumeAccept(v1::VolumeAccept { name: name.clone() }),
+            ),
+            _ => continue,
+        };
+        if !ask(out, false, &question).await? {
+            continue;
+        }
+        // The data may have come while the question was open.
+        let now = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+        if list(&now).iter().any(|item| item.name == name) {
+            client.write(write).await.map_err(|e| e.failure(CANNOT))?;
+        }
+    }
+    Ok(())
+}
+
+/// `None`: nothing is missing.
+pub(super) fn failure(status: &v1::Status) -> Option<Failure> {
+    let items = list(status);
+    if items.is_empty() {
+        return None;
+    }
+    let failure = Failure::negative("the cluster is restored, but not all of its data");
+    Some(items.iter().fold(failure, |failure, item| failure.because(plain(&item.why))).hint(
+        "only the services that need it wait; `disco status` keeps this list, and the same command tries again",
+    ))
+}

@@ -1,0 +1,144 @@
+//! Chooses a node for each volume of a restored cluster, and fills it from its backup.
+
+use super::{CANNOT, missing};
+use crate::{
+    cluster::{
+        client::{Client, random},
+        status_watch::StatusWatch,
+    },
+    render::volumes::{copies, disk_problem, doubt, newest, numbered, show_progress},
+    terminal::{message::Failure, meter::ProgressBar, progress::Progress, text::plain},
+};
+use disco_core::logic::state::State;
+use disco_model::{base::ids::NodeId, services::condition::Reason};
+use proto::{
+    states::NodeState,
+    v1::{self, write_request::Op},
+};
+use std::collections::BTreeMap;
+
+/// The volumes that are still assigned to a node of the old cluster.
+pub(super) fn unfilled(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
+    status.volumes.iter().filter(|volume| !status.nodes.iter().any(|node| node.id == volume.node))
+}
+
+/// The volumes whose data is arriving from a copy. Until the data is complete, the status lists
+/// them in `given_up_volumes`. The check of `deleted_ms` excludes failed transfers, whose data the
+/// cluster deletes at once.
+fn arriving(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
+    status
+        .given_up_volumes
+        .iter()
+        .filter(|volume| volume.from_copy && volume.deleted_ms > volume.made_ms)
+}
+
+/// Tells the cluster to fill each volume from its newest copy, and waits until each transfer has
+/// finished or failed. Returns the last status. Fails if the disk of an arriving volume is stuck.
+pub(super) async fn fill(
+    client: &mut Client,
+    old: &State,
+    progress: Progress,
+) -> Result<v1::Status, Failure> {
+    let status = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    let without_node =
+        missing::list(&status).into_iter().find(|item| item.reason == Reason::NodesMissing);
+    let without_node = without_node.map(|item| item.services).unwrap_or_default();
+    for (volume, node) in places(old, &status) {
+        let Some(copies) = newest(volume) else { continue };
+        // On another node, the data would tie its services to that one.
+        if volume.used_by.iter().any(|user| without_node.contains(user)) {
+            continue;
+        }
+        let request = v1::VolumeFromCopy {
+            name: volume.name.clone(),
+            node: node.id.clone(),
+            repository: copies.repository,
+            import: random(),
+            at_ms: None,
+        };
+        match client.write(Op::VolumeFromCopy(request)).await {
+            Ok(_) => {}
+            Err(error) if error.is_unanswered() => return Err(error.failure(CANNOT)),
+            Err(error) => {
+                let failure = error.failure(format!("cannot fill volume {}", volume.name));
+                progress.line(format!("warning: {}", failure.in_one_line()));
+                continue;
+            }
+        }
+        progress.line(format!("{} gets the newest backup of volume {}", node.name, volume.name));
+        doubt(volume).into_iter().for_each(|warning| progress.line(warning));
+    }
+    let mut watch = StatusWatch::default();
+    let meter = ProgressBar::default();
+    loop {
+        let status = watch.next(client).await.map_err(|e| e.failure(CANNOT))?;
+        if arriving(status).next().is_none() {
+            for volume in status
+                .volumes
+                .iter()
+                .filter(|volume| volume.copies.iter().any(|copies| copies.damaged))
+            {
+                if let Some(taken) =
+                    copies(volume).into_iter().find(|copy| copy.at_ms == volume.restored_ms)
+                {
+                    progress.line(format!(
+                        "volume {} has damaged backups: it got the newest sound one, {}",
+                        volume.name,
+                        taken.describe()
+                    ));
+                }
+            }
+            return Ok(status.clone());
+        }
+        show_progress(
+            &meter,
+            status,
+            "restoring",
+            &Vec::from_iter(arriving(status).map(|volume| volume.name.as_str())),
+        );
+        if let Some(problem) = stuck_disk(status) {
+            return Err(Failure::negative(CANNOT).because(plain(problem)));
+        }
+    }
+}
+
+/// The problem with the disk of an arriving volume. The user may have to act, and the problem's
+/// text says how.
+fn stuck_disk(status: &v1::Status) -> Option<&String> {
+    arriving(status).find_map(|volume| disk_problem(status, &numbered(volume)))
+}
+
+/// Chooses a node for each volume that has none yet. Volumes that shared a node in the old cluster
+/// stay together, because a service needs all its volumes on one node. The choice prefers nodes
+/// with the old node's labels, then the node with the old node's name, then the node with the
+/// fewest volumes.
+fn places<'a>(old: &State, status: &'a v1::Status) -> Vec<(&'a v1::Volume, &'a v1::Node)> {
+    let old_node = |volume: &v1::Volume| Some(old.volume(&volume.name)?.node);
+    let placed = status.volumes.iter().chain(arriving(status));
+    let placed = placed.filter_map(|volume| {
+        Some((old_node(volume)?, status.nodes.iter().find(|node| node.id == volume.node)?))
+    });
+    let mut successors: BTreeMap<NodeId, &v1::Node> = placed.collect();
+    let mut places: Vec<(&v1::Volume, &v1::Node)> = Vec::new();
+    for volume in
+        unfilled(status).filter(|volume| arriving(status).all(|new| new.name != volume.name))
+    {
+        let Some(id) = old_node(volume) else { continue };
+        let before = old.nodes.get(&id);
+        let best =
+            status.nodes.iter().filter(|node| node.is(NodeState::Ready)).min_by_key(|node| {
+                let lacks = before
+                    .iter()
+                    .flat_map(|before| &before.labels)
+                    .filter(|(key, value)| node.labels.get(*key) != Some(value))
+                    .count();
+                (
+                    lacks,
+                    before.is_none_or(|before| before.name != node.name),
+                    places.iter().filter(|(_, taken)| taken.id == node.id).count(),
+                )
+            });
+        places.extend(best.map(|best| (volume, *successors.entry(id).or_insert(best))));
+    }
+    places
+}

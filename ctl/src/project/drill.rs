@@ -1,0 +1,39 @@
+//! Keeps a drill and a real cluster from sharing a folder.
+
+use crate::{folder::context::DRILL_PASSED, project::Project, terminal::message::Failure};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Default)]
+pub struct Drill {
+    /// The volumes that stand for host paths, by path.
+    pub volumes: BTreeMap<String, String>,
+}
+
+impl Project {
+    /// Says which kind of restore this is.
+    ///
+    /// # Errors
+    /// The folder has a cluster of the other kind, or a drill that is over.
+    pub fn choose_drill(&mut self, is_drill: bool) -> Result<(), Failure> {
+        let folder = self.context.folder.display();
+        if self.context.is_drill() && !is_drill {
+            return Err(Failure::negative(format!(
+                "{folder} has a drill, which cannot become a real cluster"
+            ))
+            .hint("`disco destroy` ends it, and `--drill` goes on with it"));
+        }
+        if is_drill && !self.context.is_drill() && self.settled.is_some() {
+            return Err(Failure::negative(format!("{folder} has a cluster that is no drill"))
+                .hint(
+                    "run the drill in a new folder with a client.js, as `disco init` writes it",
+                ));
+        }
+        // It would pass for ever, on the data of its first day.
+        if self.context.file(DRILL_PASSED).exists() {
+            return Err(Failure::negative(format!("{folder} has a drill that has passed already"))
+                .hint(format!("`disco --dir {folder} destroy` makes room for a new one")));
+        }
+        self.drill = is_drill.then(Drill::default);
+        Ok(())
+    }
+}
