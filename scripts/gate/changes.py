@@ -47,8 +47,8 @@ SUBJECTS = {
         "containers:compose:: containers:stacks:: docker scenes:habits scenes:folders scenes:beside guides",
     ),
     "volumes": Subject(
-        "volume copies backup restore bucket storage disk files archive",
-        "restic containers:copied:: containers:stored:: docker:kept scenes:files trouble total-loss memprof:copies",
+        "volume copies backup restore restoring drill bucket storage disk files archive",
+        "restic containers:copied:: containers:stored:: docker:kept scenes:files scenes:restoring trouble total-loss memprof:copies",
     ),
     "mirrors": Subject("mirror lease", "mirrors sim:mirrors"),
     "network": Subject(

@@ -242,6 +242,8 @@ FULL = [
     scenes("scenes:habits", "habits"),
     scenes("scenes:files", "files"),
     scenes("scenes:folders", "folders", after=["tools:traefik"], needs=["docker.io"]),
+    # A drill beside production, a restore that lacks things, and a revoked certificate.
+    scenes("scenes:restoring", "restoring", after=["tools:clouds"]),
     # Full and broken disks, hung processes, reboots and losses on small servers, while a witness calls the site and reads the status.
     scenes("trouble", needs=["e2fsprogs", "restic", "xfsprogs"]),
     # Who reaches which port of such servers, beside their firewalls and programs, and what tasks learn of their visitors.

@@ -11,7 +11,8 @@ from box import image
 from example_lan import Lan
 from example_providers import new_folder
 from forge import Forge, write_files
-from internet import start_hub
+from internet import S3, start_bucket, start_hub
+from pages import type_in
 from scene import outcome
 from world import run
 
@@ -46,6 +47,22 @@ def running_shop(stage: Stage) -> None:
     empty_shop(stage)
     write_files(stage.home, {"compose.yaml": SHOP, ".env": "STRIPE_KEY=sk_live\n", "src/app": ""})
     stage.disco("up", "-d")
+
+
+def backed_up_shop(stage: Stage) -> None:
+    """As the guide to backups leaves it."""
+    running_shop(stage)
+    start_bucket(Forge(stage.stack, stage.work))
+    stage.disco("secret", "set", "s3", stdin=b"ann:any-key-will-do")
+    script = stage.home / "cluster.js"
+    place = f'cluster.backups({{ to: "s3://my-bucket", endpoint: "{S3}" }});'
+    script.write_text(script.read_text().replace("cluster.stack(", f"{place} cluster.stack("))
+    stage.disco("apply", "--yes")
+    stage.disco("exec", "web", "sh", "-c", "echo order 1 >/data/orders.txt")
+    stage.disco("volume", "backup", "shop-data")
+    type_in("disco backup", stage.home)
+    os.environ["HOME"] = str(stage.work)
+    stage.stack.callback(outcome, lambda: run("disco", "--dir", stage.work / ".local/share/disco/drill", "destroy", "--yes"))
 
 
 def in_clone(stage: Stage) -> None:

@@ -86,6 +86,9 @@ RULES: dict[str, dict[str, Rule]] = {
         "cluster.backups": Rule(head=guides.IMPORT, bucket=True, swap={"https://s3.example.com": S3}),
         "disco cp": Rule(before="disco exec web rm /data/orders.txt"),
     },
+    "docs/guides/drill.md": {
+        "restore --drill": Rule(needs=guides.backed_up_shop, swap={"https://s3.example.com": S3}),
+    },
     "docs/guides/ci.md": {
         "ca issue": Rule(needs=guides.running_shop),
         "runs-on": Rule(by=guides.run_workflow, why="only its last step", then="disco exec web env | grep sk_ci"),
@@ -136,6 +139,7 @@ RULES: dict[str, dict[str, Rule]] = {
     "docs/guides/watching.md": {
         "disco top": Rule(needs=guides.running_shop, until={"disco top": "shop-web"}),
         "notify": Rule(swap={"hooks.slack.com": "chat.test"}),
+        "heartbeat": Rule(swap={"hc-ping.com": "watcher.test"}),
     },
     "docs/concepts/apply.md": {
         "disco plan": Rule(before="""cp cluster.js head; for n in 1 2 3; do

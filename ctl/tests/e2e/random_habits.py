@@ -37,6 +37,7 @@ HABITS = {
     "refused:(node|node|volume|rollback|stop|down|restart|up)": 2,
     "(scale:(0|2|3)|crash:<server>|wipe up|mend)": 2,
 }
+LOSS = {"insure (<edit> up|stop:<server>|scale:2|down|) lose (<command>|)": 2}
 BEGINNING = "(check:off|) (migration:on|||) (tag:<role>:slow|) up"
 DISTURBANCE = "(INT|INT|KILL|<accident>|<command>)@(0.2|0.5|1|2|5)@"
 DISTURBABLE = {"up", "apply", "rollback", "stop", "start", "restart", "down"}
@@ -50,11 +51,12 @@ def expand(dice: random.Random, pattern: str) -> str:
     return pattern
 
 
-def history(seed: int, length: int) -> list[str]:
+def history(seed: int, length: int, loses_server: bool) -> list[str]:
+    habits = HABITS | LOSS if loses_server else HABITS
     dice = random.Random(seed)
     steps = expand(dice, BEGINNING).split()
     while len(steps) < length:
-        [habit] = dice.choices(list(HABITS), list(HABITS.values()))
+        [habit] = dice.choices(list(habits), list(habits.values()))
         for step in expand(dice, habit).split():
             if dice.random() < 0.08:
                 steps.append(expand(dice, "(<command>|<edit>|<reshape>|<accident>)"))

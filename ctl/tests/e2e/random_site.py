@@ -19,9 +19,12 @@ from random_stack import Stack, as_compose, as_script
 from scene import becomes
 from servers import Lan, Server
 from witness import get
-from world import COMMAND_SECONDS, Failed, programs
+from world import COMMAND_SECONDS, Failed, programs, run
 
 DISK_MIB = 2000
+# /srv is not on the machine's disk.
+SECOND_DISK = "/srv/backups"
+PASSPHRASE = "correct horse battery"
 LIBC = ctypes.CDLL(None, use_errno=True)
 
 
@@ -59,6 +62,8 @@ class Site:
         self.form = form
         self.lan = Lan(stack, work / "1", 1)
         self.machines = self.lan.servers
+        self.passphrase = work / "passphrase"
+        self.passphrase.write_text(PASSPHRASE)
         self.is_on = True
         self.outside = Outside()
         self.outside.listen()
@@ -92,9 +97,8 @@ class Site:
         # A program in the background inherits that SIGINT is ignored.
         command = [*self.shell(), "env", "--default-signal", "-C", str(self.lan.project), str(programs() / "disco"), *words]
         env = {"PATH": os.environ["PATH"], "NO_COLOR": "1"}
-        return subprocess.Popen(
-            command, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, text=True, start_new_session=True
-        )
+        with open(self.passphrase if words[0] in ("backup", "restore") else os.devnull) as typed:
+            return subprocess.Popen(command, env=env, stdin=typed, stdout=subprocess.PIPE, stderr=errors, text=True, start_new_session=True)
 
     def ask(self, *words: str) -> Any:
         """The JSON that a command prints, or None."""
@@ -139,6 +143,10 @@ class Laptop(Site):
     def add_machines(self) -> None:
         machine = Server(self.lan, 1, DISK_MIB, [])
         (machine.home / "disco.toml").write_text("")
+        second_disk = machine.home / "srv"
+        second_disk.mkdir(exist_ok=True)
+        run("mount", "-t", "tmpfs", "-o", "mode=755", "disk", second_disk)
+        self.lan.stack.callback(run, "umount", "--lazy", second_disk)
         self.machines.append(machine)
         self.lan.stack.callback(machine.cut_power)
         machine.boot()
@@ -151,7 +159,7 @@ class Laptop(Site):
         return ["nsenter", "-n", "-m", "-p", "-t", str(self.machines[0].first_pid()), "env", "HOME=/var/lib"]
 
     def prepare(self, words: list[str]) -> None:
-        if not self.is_on and words[0] != "up":
+        if not self.is_on and words[0] not in ("up", "restore"):
             self.ask("autostart", "--now")
         self.is_on = True
 
@@ -159,6 +167,13 @@ class Laptop(Site):
         with suppress(OSError, IndexError), network_of(self.machines[0]):
             return get(f"127.0.0.1:{port}", path)
         return None
+
+    def replace_machine(self) -> None:
+        """Only the project's folder and the second disk are left."""
+        [machine] = self.machines
+        self.cut_power(machine)
+        run("mkfs.ext4", "-qF", "-b", "4096", machine.home / "disk.img")
+        self.boot(machine)
 
     def await_node(self, machine: Server) -> None:
         self.is_on = False

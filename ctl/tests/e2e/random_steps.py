@@ -18,7 +18,7 @@ from typing import Any
 
 import random_rules as rules
 from random_app import RUN_EXIT_CODE, running
-from random_site import network_of, send
+from random_site import SECOND_DISK, Laptop, network_of, send
 from random_stack import BROKEN_TAGS, NEEDS, Service, Stack, needed_by, role_of, scope_of
 from random_user import HANG_SECONDS, Outcome, User
 from world import eventually
@@ -387,6 +387,44 @@ def cut(user: User, number: str = "0") -> None:
 @step
 def daemon(user: User, number: str = "0") -> None:
     user.site.kill_daemon(user.site.machines[int(number) % len(user.site.machines)])
+
+
+@step
+def insure(user: User) -> None:
+    """Sends the backups to a second disk. Only the laptop does, because a restore onto a server needs SSH."""
+    script = user.site.lan.project / "cluster.js"
+    if not isinstance(user.site, Laptop) or not script.exists():
+        return
+    if SECOND_DISK not in script.read_text():
+        user.site.machines[0].run("mkdir", "-p", SECOND_DISK)
+        script.write_text(script.read_text().replace("cluster.stack(", f'cluster.backups({{ to: "{SECOND_DISK}" }}); cluster.stack('))
+        user.disco("backup /srv/first.age")
+        user.forget_versions()
+    mend(user)
+
+
+@step
+def lose(user: User) -> None:
+    """The machine is lost just after a backup. One restore brings each service back as it was, with all acknowledged writes."""
+    if not isinstance(user.site, Laptop) or not user.status.is_at_rest or user.unsound(user.file) or user.outside.outages:
+        return
+    before = user.status.states
+    with user.witness.turn:
+        backup = user.disco("volume backup app-data")
+        if backup.code or not any(copy["folder"] for copy in user.site.ask("volume", "copies", "app-data")) or user.disco("backup").code:
+            return
+        user.site.replace_machine()
+        rules.starts_are_allowed(user)
+        user.behind_db = {"web", "worker"} if any(process.role == "db" for process in backup.after) else set()
+        outcome = user.disco(f"restore {SECOND_DISK} --yes")
+        versions = [sorted(repr(process.version) for process in one.after) for one in (backup, outcome)]
+        if outcome.code:
+            user.alarm("false-failure", outcome.last_words)
+        elif user.read_status().states != before or versions[0] != versions[1]:
+            user.alarm("false-success", f"{before} {versions[0]} has become {user.status.states} {versions[1]}")
+        elif user.witness.read_ledger():
+            user.alarm("lost-write", "the restored ledger lacks acknowledged writes")
+        user.witness.failing_since.clear()
 
 
 # Coming to rest
