@@ -206,6 +206,8 @@ declare class Cluster {
      * Discord webhook, for example. `null` turns the notices off.
      */
     notify?: string | null;
+    /** The cluster calls this URL once a minute while it has no problem, so that a watcher notices its death. `null` turns that off. */
+    heartbeat?: string | null;
     /** only in cluster.js: the /16 from which containers get their addresses, like "10.88.0.0/16". They reach no outside host in it. */
     network_range?: string;
     /** only in client.js: a file of at most 4 KiB that each new machine runs once as root, before its node is installed */
