@@ -55,6 +55,23 @@ pub struct Objects {
     pub next: Option<String>,
 }
 
+/// The failed attempts of one call.
+#[derive(Default)]
+struct Waits {
+    all: usize,
+    not_throttled: usize,
+}
+
+impl Waits {
+    /// `None`: the call has failed for good.
+    fn after_failure(&mut self, is_throttled: bool) -> Option<Duration> {
+        let seconds = *WAITS.get(self.all)?;
+        self.all += 1;
+        self.not_throttled += usize::from(!is_throttled);
+        (self.not_throttled <= QUICK_WAITS).then_some(Duration::from_secs(seconds))
+    }
+}
+
 struct Call<'a> {
     method: &'static str,
     url: String,
@@ -182,8 +199,7 @@ impl S3 {
     }
 
     fn call(&self, call: &Call<'_>) -> io::Result<Vec<u8>> {
-        let mut waits = WAITS.into_iter();
-        let mut failures = 0;
+        let mut waits = Waits::default();
         loop {
             let answer = self.attempt(call);
             let is_throttled = matches!(answer, Ok((429 | 503, _)));
@@ -209,11 +225,7 @@ impl S3 {
                 Ok((status, text)) => return Err(self.refusal(status, &text)),
                 Err(error) => io::Error::other(format!("cannot reach {}: {error}", self.url)),
             };
-            failures += usize::from(!is_throttled);
-            if failures > QUICK_WAITS {
-                return Err(error);
-            }
-            std::thread::sleep(Duration::from_secs(waits.next().ok_or(error)?));
+            std::thread::sleep(waits.after_failure(is_throttled).ok_or(error)?);
         }
     }
 
@@ -298,4 +310,18 @@ fn encoded(text: &str, also: &[u8]) -> String {
     text.bytes()
         .map(|byte| if stays(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn throttling_is_waited_out_for_minutes_and_other_failures_for_seconds() {
+        let seconds = |is_throttled| {
+            let mut waits = Waits::default();
+            std::iter::from_fn(|| waits.after_failure(is_throttled)).sum::<Duration>().as_secs()
+        };
+        assert!(seconds(true) > 9 * 60 && seconds(false) < 15);
+    }
 }

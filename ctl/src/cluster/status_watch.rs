@@ -8,6 +8,7 @@
 
 use super::client::{CallError, Client};
 use crate::compat::conditions::complete;
+use disco_model::volumes::backup_options::UploadState;
 use proto::v1::{self, read_reply, read_request};
 use proto::with_timeout;
 use std::time::{Duration, Instant};
@@ -22,7 +23,7 @@ pub const STILL_MAX: Duration = Duration::from_secs(120);
 /// answers. The stream alone cannot show this: a node that hangs or has lost the leader sends
 /// nothing, just like a node with no changes to report.
 const SILENT_MAX: Duration = Duration::from_secs(3);
-/// The same while a volume is copied, because its progress is no change that a node would send.
+/// The same while a backup is stored, because its progress is no change that a node would send.
 const SILENT_MAX_COPYING: Duration = Duration::from_millis(750);
 /// The time limit for opening a stream. A node refuses a new stream if it already serves its
 /// maximum number of streams. In that case, `disco` polls the status at about this interval.
@@ -71,7 +72,10 @@ impl StatusWatch {
                 None => return Sent::Unknown,
             },
         };
-        let silent_max = if self.last.as_ref().is_some_and(|last| !last.copying.is_empty()) {
+        let is_copying = |last: &v1::Status| {
+            !last.copying.is_empty() || last.cluster_backup == UploadState::Pending.as_str()
+        };
+        let silent_max = if self.last.as_ref().is_some_and(is_copying) {
             SILENT_MAX_COPYING
         } else {
             SILENT_MAX

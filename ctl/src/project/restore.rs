@@ -9,15 +9,22 @@ use crate::{
 };
 use disco_core::logic::state::{ClusterBackup, State};
 use disco_model::{
-    base::codec,
+    base::{codec, ids::ClusterId},
     projects::secret::{SecretName, SecretValue},
 };
 use proto::v1::{self, project_write::Change};
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// The step's name in the journal. The step begins before the first machine is made, and is done
 /// when the cluster has the backup.
 const STEP: &str = "restore";
+
+/// The folder in `.disco/` for [`RestorePlaces::chosen`]. It exists until the restore has
+/// succeeded.
+pub const CHOSEN: &str = "chosen-backup";
 
 #[derive(Default)]
 pub struct RestorePlaces {
@@ -25,7 +32,7 @@ pub struct RestorePlaces {
     pub open: Vec<Arc<Storage>>,
     /// The keys that replace those which a bucket refuses.
     pub new_keys: Vec<(SecretName, SecretValue)>,
-    /// A name in `.disco/`, and the encrypted backup. A repeated restore goes on with that file,
+    /// A path in `.disco/`, and the encrypted backup. A repeated restore goes on with that file,
     /// although the place may have a newer one by then.
     pub chosen: Option<(String, Vec<u8>)>,
 }
@@ -123,6 +130,7 @@ impl Project {
         if self.client()?.is_none() {
             self.kind()?.ssh_install(self).await?;
         }
+        self.hand_over_places(&backup.clusters());
         let own_bucket = backup.own_buckets().next().cloned();
         let aws = self.kind()?.adopt_buckets(self, &mut backup)?;
         let mut open = self.places.open.clone();
@@ -134,7 +142,8 @@ impl Project {
         if !self.is_restored()
             && let Some((name, file)) = &self.places.chosen
         {
-            replace_file(&self.context.file(name), file, 0o600)
+            std::fs::create_dir_all(self.context.file(CHOSEN))
+                .and_then(|()| replace_file(&self.context.file(name), file, 0o600))
                 .map_err(|e| Failure::error("cannot keep the backup in .disco").caused_by(&e))?;
         }
         match &mut self.drill {
@@ -157,6 +166,21 @@ impl Project {
             (None, Some(RestoreSource { state: backup.state, images: images.map(Arc::new) }));
         self.progress.line("the cluster has the services, keys and secrets of the backup");
         Ok(())
+    }
+
+    /// Lets the new nodes read the folders of these clusters, and write beside them.
+    pub fn hand_over_places(&self, clusters: &BTreeSet<ClusterId>) {
+        if self.drill.is_some() {
+            return;
+        }
+        for place in &self.places.open {
+            if let Err(error) = clusters.iter().try_for_each(|cluster| place.hand_over(*cluster)) {
+                self.out.say(format!(
+                    "warning: the user disco may be unable to read the backups: {}",
+                    plain(&error.to_string())
+                ));
+            }
+        }
     }
 
     /// A mount keeps its files if the bucket has them whole. Otherwise it takes equal files of this

@@ -68,14 +68,20 @@ pub(in crate::commands) async fn offer_passphrase(client: &mut Client, out: Out)
         return;
     }
     if stdin().is_terminal() {
-        out.say("to restore these backups without this cluster, you need a passphrase; Ctrl-D leaves it for later");
+        out.say(
+            "to restore these backups without this cluster, you need a passphrase; Ctrl-D \
+             leaves it for later",
+        );
         let set = async { set_passphrase(client, new_passphrase(out).await?).await };
         match set.await {
             Ok(_) => return out.say(KEEP_IT),
             Err(failure) => out.say(format!("no passphrase is set: {}", failure.what())),
         }
     }
-    out.say("warning: only this cluster has the keys to its backups, until `disco backup` sets a passphrase");
+    out.say(
+        "warning: only this cluster has the keys to its backups, until `disco backup` sets \
+         a passphrase",
+    );
 }
 
 async fn set_passphrase(

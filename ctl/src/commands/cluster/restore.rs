@@ -14,7 +14,11 @@ use crate::{
         context::Context,
         modules::{self, Modules},
     },
-    project::{Project, load, restore::RestoreSource, take_over::ConsentFlags},
+    project::{
+        Project, load,
+        restore::{CHOSEN, RestoreSource},
+        take_over::ConsentFlags,
+    },
     provider::site_of,
     script::hooks::Script,
     terminal::{
@@ -25,9 +29,9 @@ use crate::{
     },
 };
 
-use disco_model::base::{digest::Digest, ids::ClusterId};
+use disco_model::base::digest::Digest;
 use proto::Spawner;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 pub async fn run(
     global: &GlobalFlags,
@@ -69,23 +73,14 @@ pub async fn run(
     if let Some(compose) = compose {
         compose.write_script(&project).await?;
     }
-    if !wish.drill {
-        hand_over(&project, &clusters);
-    }
+    // More servers may have got a node since the backup was sent.
+    project.hand_over_places(&clusters);
     send_images(&mut project, &backup).await?;
-    restoring::finish(project, &backup.state).await
-}
-
-/// Lets the new nodes read the folders of these clusters.
-fn hand_over(project: &Project, clusters: &BTreeSet<ClusterId>) {
-    for place in &project.places.open {
-        if let Err(error) = clusters.iter().try_for_each(|cluster| place.hand_over(*cluster)) {
-            project.out.say(format!(
-                "warning: the user disco may be unable to read the backups: {}",
-                plain(&error.to_string())
-            ));
-        }
-    }
+    let chosen = project.context.file(CHOSEN);
+    let exit = restoring::finish(project, &backup.state).await?;
+    // A later restore in this folder is another one.
+    let _ = std::fs::remove_dir_all(chosen);
+    Ok(exit)
 }
 
 async fn confirm(

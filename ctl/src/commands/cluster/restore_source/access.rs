@@ -1,5 +1,5 @@
-//! Opens a place of backups: reads its address, finds a key for a bucket, and finds the servers that
-//! have a folder.
+//! Opens a place of backups: reads its address, finds a key for a bucket, and finds the servers
+//! that have a folder.
 
 use crate::{
     args::table::RestoreArgs,
@@ -224,7 +224,10 @@ async fn open_folder(context: &Context, out: Out, path: &str) -> Result<Vec<Open
     }
     found.retain(|place| !place.clusters.is_empty());
     if found.is_empty() {
-        return Err(missing("a server that client.js lists").hint("mount the disk on the new server, or copy the folder there, below /mnt; or copy it into a bucket"));
+        return Err(missing("a server that client.js lists").hint(
+            "mount the disk on the new server, or copy the folder there, below /mnt; or copy \
+             it into a bucket",
+        ));
     }
     Ok(found)
 }

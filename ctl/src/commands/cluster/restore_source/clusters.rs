@@ -60,8 +60,8 @@ pub(super) fn read(places: &[OpenPlace], passphrase: &[u8], own: Option<ClusterI
     clusters
 }
 
-/// `wanted`: the beginning of an id, or a name. A cluster whose backup has another passphrase counts
-/// too, because it may be the newer one.
+/// `wanted`: the beginning of an id, or a name. A cluster whose backup has another passphrase
+/// counts too, because it may be the newer one.
 pub(super) fn choose(
     out: Out,
     clusters: &mut Clusters,

@@ -95,9 +95,12 @@ impl ComposeFolder {
 
     /// Explains why a machine that has a node takes no backup.
     pub fn has_node(&self) -> Failure {
-        Failure::negative("this machine has a node already, and a restore makes a new one").hint(format!(
-"`disco --dir {} destroy` ends it with ALL its projects and volumes; for one volume, \
-             use `disco volume restore`", self.machine.folder.display()))
+        let what = "this machine has a node already, and a restore makes a new one";
+        Failure::negative(what).hint(format!(
+            "`disco --dir {} destroy` ends it with ALL its projects and volumes; for one volume, \
+             use `disco volume restore`",
+            self.machine.folder.display()
+        ))
     }
 
     /// From now on, commands in the folder mean the machine's node.

@@ -9,7 +9,7 @@ use super::backup_file;
 use crate::{
     args::table::RestoreArgs,
     folder::{context::Context, files::read_whole},
-    project::restore::RestorePlaces,
+    project::restore::{CHOSEN, RestorePlaces},
     terminal::{
         message::Failure,
         out::{Out, now_ms},
@@ -35,7 +35,12 @@ pub struct Source {
 }
 
 pub async fn find(context: &Context, out: Out, wish: &RestoreArgs) -> Result<Source, Failure> {
-    let own = context.cluster()?.and_then(|cluster| cluster.cluster_id());
+    let is_continued = context.file(CHOSEN).exists();
+    let own = if is_continued {
+        context.cluster()?.and_then(|cluster| cluster.cluster_id())
+    } else {
+        None
+    };
     let ask_passphrase =
         async || backup_file::passphrase(out, &format!("passphrase of {}", wish.source)).await;
     let path = Path::new(&wish.source);
@@ -65,7 +70,7 @@ pub async fn find(context: &Context, out: Out, wish: &RestoreArgs) -> Result<Sou
     };
     let cluster = given.backup.state.cluster;
     let request = (cluster, is_file.then_some(given.backup.index), wish.as_is);
-    let kept = format!("restore-{:x}.age", fingerprint(format!("{request:?}").as_bytes()));
+    let kept = format!("{CHOSEN}/{:x}.age", fingerprint(format!("{request:?}").as_bytes()));
     let begun = read_whole(&context.file(&kept), BACKUP_BYTES_MAX as u64)
         .ok()
         .and_then(|bytes| BackupFile::open(bytes, &passphrase).ok());
@@ -109,14 +114,17 @@ impl Source {
                 .filter(|copies| copies.found_at.is_none())
                 .and_then(|copies| copies.place())
             {
-                out.say(plain(&format!("warning: the backup of volume {name} was not found from here; the nodes look in {place}")));
+                out.say(plain(&format!(
+                    "warning: the backup of volume {name} was not found from here; the \
+                     nodes look in {place}"
+                )));
             }
         }
         self.warnings.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
     }
 
-    /// Opens the places that the backup names, if they may have more than those that were `tried`. A
-    /// failure is only a warning, because the nodes may reach what this machine cannot.
+    /// Opens the places that the backup names, if they may have more than those that were `tried`.
+    /// A failure is only a warning, because the nodes may reach what this machine cannot.
     async fn open_named(
         &mut self,
         context: &Context,
@@ -166,8 +174,8 @@ impl Source {
         places
     }
 
-    /// `stored`: what the places have of the cluster of a file. It replaces the file unless it lacks
-    /// something, which may be just what the user wants back.
+    /// `stored`: what the places have of the cluster of a file. It replaces the file unless it
+    /// lacks something, which may be just what the user wants back.
     fn compare(&mut self, out: Out, stored: Result<BackupFile, String>, may_take_newer: bool) {
         let newer = match stored {
             Ok(newer) if newer.backup.index > self.backup.index => newer,

@@ -83,6 +83,14 @@ fn damage(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<String
     })
 }
 
+fn unverified(state: &State, name: &str, volume: &VolumeRecord) -> Option<String> {
+    state.unverified_since_ms(volume.number)?;
+    Some(format!(
+        "the newest backup of volume {name} is not verified, because its bucket did not give it \
+         back: `disco volume backup {name}` reads all of it"
+    ))
+}
+
 /// Whether the cluster has a second node, a folder or a bucket for the volume's copies, even if
 /// that cannot accept copies now.
 fn has_second_disk(input: &PlanInput, name: &str) -> bool {
@@ -172,9 +180,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         Some(format!("volume {name} was not backed up: {}", last_failure(input, volume)?))
     });
     let damaged = state.volumes().filter_map(|(name, volume)| damage(input, name, volume));
-    let unverified = state.volumes().filter(|(_, volume)| state.unverified_since_ms(volume.number).is_some()).map(|(name, _)| format!(
-"the newest backup of volume {name} is not verified, because its bucket did not give \
-                 it back: `disco volume backup {name}` reads all of it"));
+    let unverified = state.volumes().filter_map(|(name, volume)| unverified(state, name, volume));
     let paused = copied
         .iter()
         .filter_map(|(name, volume, every_ms)| long_pause(state, name, volume, *every_ms));

@@ -58,8 +58,8 @@ impl ClusterBackup {
             .collect()
     }
 
-    /// Lets the restored cluster read from this place all repositories that are there, wherever they
-    /// were written. If one of the cluster's places has moved there, later backups follow it.
+    /// Lets the restored cluster read from this place all repositories that are there, wherever
+    /// they were written. If one of the cluster's places has moved there, later backups follow it.
     pub fn locate(&mut self, place: &BackupPlace, content: &PlaceContent) -> Located {
         let cluster = self.state.cluster;
         let former = self.former_address(place, content);
@@ -130,8 +130,8 @@ impl ClusterBackup {
         }
     }
 
-    /// Sends later backups to the new address, until the next apply. Returns false if that is another
-    /// kind of place, and so only a copy of the old one.
+    /// Sends later backups to the new address, until the next apply. Returns false if that is
+    /// another kind of place, and so only a copy of the old one.
     fn redirect(&mut self, from: &BackupPlace, to: &BackupPlace) -> bool {
         let mut is_redirected = false;
         for script in self.state.scripts_mut() {
@@ -213,8 +213,8 @@ impl ClusterBackup {
         volumes.last = volumes.last.max(later.last);
     }
 
-    /// Lets the bind mounts of paths beside a project's cluster.js follow its folder. `resolve` makes a
-    /// path like `./data` absolute.
+    /// Lets the bind mounts of paths beside a project's cluster.js follow its folder. `resolve`
+    /// makes a path like `./data` absolute.
     pub fn move_project_folder(&mut self, project: &ProjectName, resolve: impl Fn(&str) -> String) {
         let Some(script) = self.state.script_mut(project) else { return };
         let mut moved = BTreeMap::new();

@@ -31,12 +31,12 @@ impl State {
         // The others may share folders with them.
         declaration.services.extend(untouched.clone());
         self.complete(project, declaration, set.version == 0);
-        self.keep_place_rules(project, set, declaration);
         self.preview_site(project).into_iter().for_each(|site| site.confine(declaration));
         declaration.services.values_mut().for_each(|spec| self.keep_update_rules(Some(set), spec));
         declaration.untouched = (!scope.only.is_empty() || !untouched.is_empty())
             .then(|| untouched.keys().cloned().collect());
         declaration.services.extend(untouched);
+        self.complete_backups(project, set, declaration);
     }
 
     /// The services that the version leaves as they are, or has left so when it first took effect.

@@ -501,7 +501,8 @@ fn record_reading(repository: &mut Repository, copy: &CopyRecord, verify_ms: u64
     if facts.is_unverified.is_some() {
         let first_ms = repository.unverified_ms.map_or(copy.at_ms, |(first_ms, _)| first_ms);
         repository.unverified_ms = Some((first_ms, copy.at_ms));
-        // The round begins anew. A share that grew with each failure would never fit under a daily cap.
+        // The round begins anew. A share that grew with each failure would never fit under a daily
+        // cap.
         repository.read_until_ms = Some(copy.at_ms);
         return;
     }

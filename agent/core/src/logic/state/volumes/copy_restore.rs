@@ -77,8 +77,8 @@ impl State {
         }
     }
 
-    /// Whether this is a folder of a node that has left the cluster. Only such a bind mount is filled
-    /// from a copy.
+    /// Whether this is a folder of a node that has left the cluster. Only such a bind mount is
+    /// filled from a copy.
     pub(super) fn is_lost_bind_mount(&self, name: &str) -> bool {
         self.allows(kinds::PLACES)
             && name.starts_with('/')

@@ -81,8 +81,8 @@ impl State {
         }
     }
 
-    /// The other projects whose place changes if the first one declares these options, and their new
-    /// place.
+    /// The other projects whose place changes if the first one declares these options, and their
+    /// new place.
     pub(crate) fn default_place_change(
         &self,
         of_first: Option<&BackupOptions>,
@@ -102,8 +102,8 @@ impl State {
         (projects, place)
     }
 
-    /// Called before a declaration of the version `set` takes effect. `has_plan`: it follows an apply
-    /// or a rollback, whose plan has shown [`State::default_place_change`].
+    /// Called before a declaration of the version `set` takes effect. `has_plan`: it follows an
+    /// apply or a rollback, whose plan has shown [`State::default_place_change`].
     pub(in crate::logic::state) fn record_place(
         &mut self,
         project: &ProjectName,
@@ -127,18 +127,35 @@ impl State {
         script.is_place_of_admin = Some(is_admins || old == new && is_place_of_admin(script));
     }
 
-    /// `to: "node"` was the default up to kind 9. The versions of that time must go on declaring the
-    /// same, or an upgrade would apply them again.
-    pub(in crate::logic::state) fn keep_place_rules(
+    /// Fits the declared options to the age and the scope of their version.
+    pub(in crate::logic::state) fn complete_backups(
         &self,
         project: &ProjectName,
         set: &ModuleSet,
         declaration: &mut Declaration,
     ) {
         let is_plan = set.version == 0;
-        let has_default =
+        let has_new_rules =
             if is_plan { self.allows(kinds::PLACES) } else { set.kind >= Some(kinds::PLACES) };
-        if (project.is_first() || !has_default)
+        // `disco up SERVICE` does not resolve the paths like `./data` of the other services.
+        if has_new_rules
+            && let (Some(known), Some(options)) =
+                (self.backup_options(project), &mut declaration.backups)
+        {
+            let untouched = declaration
+                .untouched
+                .iter()
+                .flatten()
+                .filter_map(|name| declaration.services.get(name));
+            for (path, _) in untouched.flat_map(|spec| spec.host_paths()) {
+                if let Some(how) = known.volumes.get(path) {
+                    options.volumes.entry(path.into()).or_insert_with(|| how.clone());
+                }
+            }
+        }
+        // `to: "node"` was the default up to kind 9. The versions of that time must go on declaring
+        // the same, or an upgrade would apply them again.
+        if (project.is_first() || !has_new_rules)
             && let Some(options) = &mut declaration.backups
             && options.stays_on_nodes.take().is_some()
             && **options == BackupOptions::default()
@@ -195,8 +212,8 @@ impl State {
         outcome
     }
 
-    /// The bucket of `to: "s3"`. Only the first project names it, because its folder makes the bucket
-    /// and lets the nodes use it.
+    /// The bucket of `to: "s3"`. Only the first project names it, because its folder makes the
+    /// bucket and lets the nodes use it.
     fn own_bucket(&self, project: &ProjectName) -> Option<&Bucket> {
         self.script_of(project)?.backups.as_ref()?.own_bucket()
     }
