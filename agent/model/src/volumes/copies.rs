@@ -252,7 +252,7 @@ impl Repository {
     }
 
     /// Its path, relative to its place.
-    pub fn path_in_place(&self, cluster: ClusterId, number: u64) -> String {
+    fn path_in_place(&self, cluster: ClusterId, number: u64) -> String {
         let cluster = self.origin.unwrap_or(cluster);
         match &self.found_at {
             Some(path) => path.clone(),

@@ -380,7 +380,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 30] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 32] {
+fn volume_changes() -> [(&'static str, VolumeChange); 33] {
     use VolumeChange::*;
     let facts = CopyFacts {
         files: 3,
@@ -439,6 +439,16 @@ fn volume_changes() -> [(&'static str, VolumeChange); 32] {
                 bytes: 9,
                 is_proved: true,
                 facts: Some(facts),
+            },
+        },
+        Copied {
+            repository: 2,
+            copy: CopyRecord {
+                snapshot: "ab".into(),
+                at_ms: 7,
+                bytes: 9,
+                is_proved: false,
+                facts: Some(CopyFacts { is_unverified: Some(true), ..facts }),
             },
         },
         Rename { name: "data".into(), to: "rows".into(), replace: true },
@@ -653,7 +663,7 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         endpoint: "https://s3.example.org".into(),
         region: "r".into(),
         key: "s3".into(),
-        key_owner: None,
+        key_owner: (spec.kind() >= 10).then(Default::default),
     });
     let sizes = [("data".into(), 1 << 30)].into();
     let disks = [("more".into(), 10)].into();
@@ -666,7 +676,7 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         disks,
         folder: (spec.kind() >= 9).then(|| "/mnt/usb".into()),
         verify_ms: (spec.kind() >= 10).then_some(1 << 30),
-        stays_on_nodes: None,
+        stays_on_nodes: (spec.kind() >= 10).then_some(true),
     }));
     let builds = (spec.kind() >= 8).then(|| build_options().into());
     let generated_secrets = (spec.kind() >= 9).then(|| [("db".into(), 32)].into());

@@ -303,6 +303,10 @@ impl Walker {
             }
             Command::Declare { version, declaration } => {
                 *version = self.state.script.version + u64::from(one_in(10));
+                // No script may set this.
+                for bucket in declaration.backups.iter_mut().flat_map(|all| &mut all.bucket) {
+                    bucket.key_owner = None;
+                }
                 let mut spec = declaration.services.pop_first().expect("the sample has one").1;
                 give_own_network(&mut spec);
                 declaration.services =

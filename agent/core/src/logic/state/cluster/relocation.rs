@@ -1,7 +1,7 @@
 //! Fits a cluster backup to what `disco restore` finds: a place that has moved or has newer copies,
 //! and a project folder at another path.
 
-use super::restore::{ClusterBackup, UNKNOWN_DIGEST};
+use super::restore::{ClusterBackup, UNKNOWN_DIGEST, expect_newer_copies};
 use crate::logic::state::State;
 use disco_model::{
     base::{ids::ClusterId, limits::EARLIER_COPIES_PER_REPOSITORY_MAX},
@@ -12,7 +12,7 @@ use disco_model::{
     },
     volumes::{
         backup_options::{BackupPlace, Bucket},
-        copies::{CopyRecord, EarlierCopy, LATEST, Repository, RepositoryLocation},
+        copies::{CopyRecord, Repository, RepositoryLocation},
         local_files::{FileList, LIST},
     },
 };
@@ -299,18 +299,4 @@ fn take_snapshots(copies: &mut Repository, snapshots: &[String]) -> bool {
         });
     }
     has_others && lists_all
-}
-
-/// Leaves it to the node that fills the volume to find the newest snapshot. The newest known one is
-/// listed by its id, so that `--at` selects no later one.
-pub(super) fn expect_newer_copies(copies: &mut Repository) {
-    copies.earlier.extend(copies.newest.as_ref().and_then(EarlierCopy::of));
-    let first = CopyRecord {
-        snapshot: String::new(),
-        at_ms: copies.made_ms,
-        bytes: 0,
-        is_proved: false,
-        facts: None,
-    };
-    copies.newest.get_or_insert(first).snapshot = LATEST.into();
 }

@@ -1,7 +1,6 @@
 //! Defines the backup of a whole cluster (`disco backup`). `restoring.rs` fills a new cluster from
 //! one.
 
-use super::relocation::expect_newer_copies;
 use crate::logic::{
     kinds,
     seal::{SecretCipher, derived_key},
@@ -20,7 +19,7 @@ use disco_model::{
     },
     volumes::{
         backup_options::Bucket,
-        copies::{Repository, RepositoryLocation},
+        copies::{CopyRecord, EarlierCopy, LATEST, Repository, RepositoryLocation},
         local_files::{FileList, LocalPathContent},
     },
 };
@@ -202,6 +201,20 @@ impl ClusterBackup {
             })
             .map(|(name, _)| name)
     }
+}
+
+/// Leaves it to the node that fills the volume to find the newest snapshot. The newest known one is
+/// listed by its id, so that `--at` selects no later one.
+pub(super) fn expect_newer_copies(copies: &mut Repository) {
+    copies.earlier.extend(copies.newest.as_ref().and_then(EarlierCopy::of));
+    let first = CopyRecord {
+        snapshot: String::new(),
+        at_ms: copies.made_ms,
+        bytes: 0,
+        is_proved: false,
+        facts: None,
+    };
+    copies.newest.get_or_insert(first).snapshot = LATEST.into();
 }
 
 fn outlives_cluster(copies: &Repository) -> bool {
