@@ -37,7 +37,7 @@ pub fn check_owner(
     }
 }
 
-/// A drill does not even log in to a host of the cluster that made the backup.
+/// A drill installs nothing on a host of the cluster that made the backup.
 ///
 /// # Errors
 /// One of these hosts has the address of such a node, under any name.

@@ -17,7 +17,7 @@ pub(super) mod node_df;
 pub mod recover;
 pub(super) mod restore;
 mod restore_source;
-mod restoring;
+pub(super) mod restoring;
 pub mod status;
 pub mod token;
 pub mod top;

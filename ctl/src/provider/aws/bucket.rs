@@ -58,7 +58,7 @@ pub fn client(context: &Context, options: &Options) -> Result<Option<sigv4_ec2::
     Ok(Some(aws.map_err(failed("cannot use AWS"))?.client().clone()))
 }
 
-/// Lets the new cluster read the old copies, and gives it a bucket for new ones.
+/// Lets the new cluster read the old copies, and gives it a bucket for new ones. A drill gets none.
 pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Failure> {
     let aws = provider(project)?;
     let folders = backup.folders_for_role();
@@ -73,6 +73,9 @@ pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Fa
     } else if !folders.is_empty() {
         aws.permit_old_copies(&folders)
             .map_err(failed("cannot let the nodes read the old backups"))?;
+    }
+    if project.drill.is_some() {
+        return Ok(());
     }
     let Some(old) = backup.own_buckets().next() else { return Ok(()) };
     // A name from the option `storage` stays. The default name changes with the cluster's id.

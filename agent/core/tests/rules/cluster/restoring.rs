@@ -174,6 +174,13 @@ fn another_declaration_does_not_get_past_a_missing_path_or_run_out_of_time() {
 }
 
 #[test]
+fn a_plugged_disk_is_no_path_of_the_system() {
+    let mut old = Cluster::new(1);
+    old.run("photos", with("a", &["/run/media/ann/disk"]));
+    assert_eq!(reason(&restore(old, 1), "photos"), Some(Reason::PathMissing));
+}
+
+#[test]
 fn a_missing_node_holds_back_only_the_services_that_ran_there() {
     let mut old = Cluster::new(1);
     old.run("first", spec("a", 1));

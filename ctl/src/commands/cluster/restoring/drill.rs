@@ -19,9 +19,10 @@ use crate::{
         out::now_ms,
         prompt::ask,
         table::Table,
-        text::{age, size},
+        text::{age, plain, size},
     },
 };
+use disco_core::logic::state::State;
 use disco_model::services::{condition::Reason, service::single_of};
 use proto::v1;
 use serde::Serialize;
@@ -66,7 +67,10 @@ pub(in crate::commands) async fn confirm(project: &Project, yes: bool) -> Result
     let question = if project.context.is_drill() {
         format!("Go on with the drill in {folder}, and with the data that it has already?")
     } else {
-        format!("A drill gets all this data, and is cut off from the world. Start one in {folder}?")
+        format!(
+            "A drill gets all this data, and is cut off from the world. Start one with \
+             bootstrap() of {folder}/client.js?"
+        )
     };
     if ask(project.out, yes, &question).await? {
         Ok(())
@@ -82,9 +86,10 @@ struct Row {
     detail: String,
 }
 
-/// Prints the tables. `failure`: what the restore has found.
+/// Prints the tables. `old`: the state in the backup. `failure`: what the restore has found.
 pub(super) fn report(
     project: &Project,
+    old: &State,
     status: &v1::Status,
     failure: Option<Failure>,
 ) -> Result<Exit, Failure> {
@@ -98,7 +103,15 @@ pub(super) fn report(
         Some(Failure::negative(format!("{} does not run", services().find(has_failed)?.name)))
     });
     let services: Vec<Row> = services().map(service_row).collect();
-    let volumes = volume_rows(status, &project.drill.clone().unwrap_or_default().volumes);
+    let mut volumes = volume_rows(status, &project.drill.clone().unwrap_or_default().volumes);
+    // Beside the original, the drill finds the original's own files at these paths.
+    let mut unproven: Vec<String> = old.unrecorded_paths().into_iter().collect();
+    unproven.retain(|path| volumes.iter().all(|row| row.name != *path));
+    volumes.extend(unproven.iter().map(|path| Row {
+        name: path.clone(),
+        result: "not proven",
+        detail: "the drill did not get it from the backups".into(),
+    }));
     if out.json {
         let passed = failure.is_none();
         out.document(&serde_json::json!({ "passed": passed, "folder": folder, "services": services, "volumes": volumes }))?;
@@ -117,7 +130,11 @@ pub(super) fn report(
     );
     let Some(failure) = failure else {
         project.context.set_mark(DRILL_PASSED, true)?;
-        out.say(format!("the drill has passed; {way_on}"));
+        let except = match &unproven[..] {
+            [] => String::new(),
+            paths => format!(", but a new server also needs {}", plain(&paths.join(", "))),
+        };
+        out.say(format!("the drill has passed{except}; {way_on}"));
         return Ok(Exit::Done);
     };
     // The ways out of a restore would empty the original's volumes, if typed in its folder.

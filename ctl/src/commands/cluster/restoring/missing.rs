@@ -17,22 +17,27 @@ use std::{
 const PATHS_FOUND_WITHIN: Duration = Duration::from_secs(4);
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
-pub(super) struct MissingItem {
+pub(super) struct ListedItem {
     pub reason: Reason,
     pub name: String,
     pub services: Vec<String>,
     pub why: String,
 }
 
-pub(super) fn list(status: &v1::Status) -> Vec<MissingItem> {
+pub(super) fn list(status: &v1::Status) -> Vec<ListedItem> {
     let read = |coded: &v1::Coded| match Problem::read(&coded.into())? {
         Problem::Restoring { reason, name, services, why } => {
             let reason = Reason::parse(&reason).unwrap_or(Reason::Other);
-            Some(MissingItem { reason, name, services, why })
+            Some(ListedItem { reason, name, services, why })
         }
         _ => None,
     };
     status.problem_codes.iter().filter_map(read).collect()
+}
+
+/// Whether the volume or host path of this name is on the list.
+pub(in crate::commands) fn lacks_data(status: &v1::Status, name: &str) -> bool {
+    list(status).iter().any(|item| item.name == name && item.reason != Reason::ImageMissing)
 }
 
 /// Lets the cluster find the host paths that are there. Then asks about each volume and path without
@@ -53,7 +58,7 @@ pub(super) async fn settle(project: &mut Project) -> Result<(), Failure> {
     if !may_ask {
         return Ok(());
     }
-    for MissingItem { reason, name, .. } in list(&status) {
+    for ListedItem { reason, name, .. } in list(&status) {
         if status.volumes.iter().any(|volume| volume.name == name && newest(volume).is_some()) {
             continue;
         }
@@ -73,7 +78,7 @@ pub(super) async fn settle(project: &mut Project) -> Result<(), Failure> {
         }
         // The data may have come while the question was open.
         let now = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
-        if list(&now).iter().any(|item| item.name == name) {
+        if lacks_data(&now, &name) {
             client.write(write).await.map_err(|e| e.failure(CANNOT))?;
         }
     }

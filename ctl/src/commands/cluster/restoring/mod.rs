@@ -3,7 +3,7 @@
 //! The cluster keeps the list of what is missing, and decides which services wait for it.
 
 pub(super) mod drill;
-mod missing;
+pub(in crate::commands) mod missing;
 mod volumes;
 
 use super::bootstrap;
@@ -51,7 +51,7 @@ pub(super) async fn finish(mut project: Project, old: &State) -> Result<Exit, Fa
     ];
     let failure = failures.into_iter().flatten().reduce(|all, one| all.because(one.in_one_line()));
     if project.drill.is_some() {
-        return drill::report(&project, &status, failure);
+        return drill::report(&project, old, &status, failure);
     }
     match failure {
         Some(failure) => Err(failure),

@@ -2,7 +2,7 @@
 
 use crate::commands::projects::selection;
 use crate::{
-    commands::session::ClusterSession,
+    commands::{cluster::restoring::missing::lacks_data, session::ClusterSession},
     folder::modules::Modules,
     render::volumes,
     terminal::{
@@ -36,9 +36,7 @@ pub async fn run(
             || typed.is_empty() && !volume.name.starts_with('/') && project.owns(&volume.name)
     };
     // What a restore still lacks begins empty only after a yes that names it.
-    let is_awaited = |volume: &v1::Volume| {
-        yes && volume.disk.is_none() && status.nodes.iter().all(|node| node.id != volume.node)
-    };
+    let is_awaited = |volume: &v1::Volume| yes && lacks_data(&status, &volume.name);
     let goes = |volume: &&v1::Volume| {
         with_volumes
             && !is_awaited(volume)

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Missing {
-    /// How many nodes must be ready for a service, if more than one. Otherwise all tasks would start
+    /// By service, how many nodes must be ready, if more than one. Otherwise all tasks would start
     /// on the first node and stay there.
     #[n(0)]
     pub(super) nodes: BTreeMap<String, u32>,
@@ -56,11 +56,6 @@ impl Missing {
         for spec in old.services.values().flat_map(|service| service.specs.values()) {
             images.extend(images_of(spec).filter(|(name, _)| old.is_pushed(name)));
         }
-        let paths = old
-            .specs_in_use()
-            .flat_map(|(_, spec)| spec.host_paths())
-            .filter(|(path, _)| !is_of_every_machine(path) && old.volume(path).is_none())
-            .map(|(path, _)| path.to_owned());
         // New nodes come in the order n1, n2, … n10, and take the places of the old ones.
         let mut old_nodes: Vec<_> = old.nodes.values().collect();
         old_nodes.sort_by_key(|node| (node.name.len(), &node.name));
@@ -70,7 +65,7 @@ impl Missing {
             nodes.extend(tasks.map(|task| (task.service.clone(), count)));
         }
         let last_volume = old.volumes.as_ref().map_or(0, |volumes| volumes.last);
-        Missing { nodes, images, last_volume, paths: paths.collect() }
+        Missing { nodes, images, last_volume, paths: old.unrecorded_paths() }
     }
 }
 
@@ -130,6 +125,15 @@ impl State {
             }
         };
         users.into_iter().map(problem).collect()
+    }
+
+    /// The host paths in use that are not recorded as volumes, and so are in no backup.
+    pub fn unrecorded_paths(&self) -> BTreeSet<String> {
+        self.specs_in_use()
+            .flat_map(|(_, spec)| spec.host_paths())
+            .filter(|(path, _)| !is_of_every_machine(path) && self.volume(path).is_none())
+            .map(|(path, _)| path.to_owned())
+            .collect()
     }
 
     fn missing(&self) -> Option<&Missing> {
@@ -306,7 +310,8 @@ impl State {
 
 /// Whether a new machine has this path by itself.
 pub(super) fn is_of_every_machine(path: &str) -> bool {
-    ["/", "/tmp"].contains(&path) || is_system(path) || is_socket(path)
+    let is_on_plugged_disk = contains("/run/media", path);
+    ["/", "/tmp"].contains(&path) || is_system(path) && !is_on_plugged_disk || is_socket(path)
 }
 
 /// The image of a spec and those with its uploaded files, by their full names.

@@ -165,12 +165,19 @@ impl State {
 
     /// Each volume stays assigned to its old node until its data is back.
     fn restore_volumes(&mut self, from: ClusterId) {
+        let has_backup =
+            |number| self.repositories_of(number).any(|(_, copies)| copies.newest.is_some());
+        let needless: Vec<u64> = self
+            .volumes()
+            .filter(|(name, volume)| is_of_every_machine(name) && !has_backup(volume.number))
+            .map(|(_, volume)| volume.number)
+            .collect();
         let Some(volumes) = &mut self.volumes else { return };
         // The disks belong to the old cluster, which may still use them.
         (volumes.given_up, volumes.zones, volumes.moving, volumes.disks, volumes.standbys) =
             Default::default();
         volumes.mirrors = None;
-        volumes.by_name.retain(|name, _| !is_of_every_machine(name));
+        volumes.by_name.retain(|_, volume| !needless.contains(&volume.number));
         self.restore_repositories(from);
     }
 }
