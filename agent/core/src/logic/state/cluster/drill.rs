@@ -87,8 +87,15 @@ impl State {
     pub(crate) fn drill_note(&self) -> Option<String> {
         let origin = self.origin.as_ref()?.cluster;
         self.is_drill().then(|| {
-            format!("this is a drill with the backups of cluster {origin}; `disco destroy` ends it")
+            self.aim_hints(format!(
+                "this is a drill with the backups of cluster {origin}; `disco destroy` ends it"
+            ))
         })
+    }
+
+    /// Keeps the commands in a drill's text from working when pasted in the original's folder.
+    pub(crate) fn aim_hints(&self, text: String) -> String {
+        if self.is_drill() { text.replace("`disco ", "`disco --dir DRILL ") } else { text }
     }
 }
 

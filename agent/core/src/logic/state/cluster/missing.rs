@@ -163,7 +163,7 @@ impl State {
 
     /// A sentence that names the item, and the way out.
     fn explain_missing(&self, item: MissingItem) -> String {
-        match item {
+        self.aim_hints(match item {
             MissingItem::Nodes => format!(
                 "fewer than {} nodes are ready: `disco restore` goes on with the machines of \
                  client.js, and `disco scale` sets a lower number",
@@ -195,7 +195,7 @@ impl State {
                      volume accept {path}` to begin empty"
                 ),
             },
-        }
+        })
     }
 
     /// Why the backup has not filled the volume. `None`: it has no backup.
@@ -219,7 +219,12 @@ impl State {
         } else if newest.problem.is_empty() {
             "is still to be filled from its backup: `disco restore` does that".into()
         } else {
-            format!("was not filled from its backup: {}", newest.problem)
+            let verb = if name.starts_with('/') { "accept" } else { "rm" };
+            format!(
+                "was not filled from its backup: {}; if that is lost for good, `disco volume {verb} \
+                 {name}` goes on without it",
+                newest.problem
+            )
         })
     }
 

@@ -186,7 +186,7 @@ impl Replica {
         }
         if self.state.is_drill() {
             let why = "this cluster is a drill, which runs no cluster.js and takes no new version; \
-                       `disco destroy` ends it";
+                       `disco destroy` in its folder ends it";
             return self.outbox.refuse(question.ticket, "invalid", why.into());
         }
         if !self.leads_settled() || self.script.questions.len() >= SCRIPT_CALLS_MAX {
