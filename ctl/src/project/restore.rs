@@ -113,7 +113,7 @@ impl Project {
             }
             (false, false) if self.settled()?.journal.is_unfinished(STEP) => {
                 Err(Failure::negative("the restore of this cluster has not finished")
-                    .hint("`disco restore FILE` continues it, and `disco destroy` abandons it"))
+                    .hint("`disco restore` continues it, and `disco destroy` abandons it"))
             }
             _ => Ok(()),
         }

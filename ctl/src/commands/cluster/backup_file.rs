@@ -49,8 +49,9 @@ pub async fn run(mut session: ClusterSession, file: Option<&str>) -> Result<Exit
             .hint("run `disco backup FILE`"));
     }
     if status.cluster_backup == UploadState::NoPlace.as_str() {
-        return Err(Failure::negative(CANNOT).because("no administrator has named a place for it")
-.hint("apply `cluster.backups({ to })` with a bucket or a folder, or run `disco backup FILE`"));
+        return Err(Failure::negative(CANNOT)
+            .because("no administrator has named a place for it")
+            .hint("name one with `cluster.backups({ to })`, or run `disco backup FILE`"));
     }
     let (_, reply) =
         set_passphrase(&mut session.client, new_passphrase(session.out).await?).await?;

@@ -71,6 +71,7 @@ pub async fn run(
     project.send_backup(1).await?;
     let backup = project.restored.take().expect("`send_backup` has succeeded");
     if let Some(compose) = compose {
+        compose.name_others(out, &backup.state);
         compose.write_script(&project).await?;
     }
     // More servers may have got a node since the backup was sent.

@@ -23,6 +23,9 @@ use disco_model::{
 };
 use proto::v1::{self, write_request::Op};
 
+/// How long a finished backup waits for the cluster backup, which may have large images.
+const CLUSTER_BACKUP_MAX: std::time::Duration = std::time::Duration::from_secs(180);
+
 /// Copies the volume to another node, or to the project's bucket. `accept`: it may have lost most
 /// of its data.
 pub async fn run(
@@ -33,8 +36,11 @@ pub async fn run(
 ) -> Result<Exit, Failure> {
     let (reply, words) = make(&mut session, name, to, accept).await?;
     // A restore finds the copy through the cluster backup.
-    if let Err(failure) = backup_file::until_stored(&mut session.client, session.out).await {
-        session.out.say(format!("warning: {}", failure.in_one_line()));
+    let stored = backup_file::until_stored(&mut session.client, session.out);
+    match proto::with_timeout(CLUSTER_BACKUP_MAX, stored).await {
+        Some(Ok(())) => {}
+        Some(Err(failure)) => session.out.say(format!("warning: {}", failure.in_one_line())),
+        None => session.out.say("warning: the cluster backup that lists it is still on its way"),
     }
     session.changed(&reply, words)
 }
@@ -48,9 +54,12 @@ pub async fn resolve_path(session: &mut ClusterSession, name: &mut String) -> Re
             .await
             .map_err(|e| e.failure("cannot look at the volumes"))?;
         let live = plain_path(&session.context.folder.join(&*name)).display().to_string();
-        let is_live =
-            status.volumes.iter().chain(&status.left_copies).any(|volume| volume.name == live);
-        *name = if is_live { live } else { volume_name(name.trim_end_matches('/')) };
+        let uploaded = volume_name(name.trim_end_matches('/'));
+        let exists = |full: &str| {
+            status.volumes.iter().chain(&status.left_copies).any(|volume| volume.name == full)
+        };
+        let is_uploaded = !exists(&live) && exists(&session.project()?.full_name(&uploaded));
+        *name = if is_uploaded { uploaded } else { live };
     }
     Ok(())
 }

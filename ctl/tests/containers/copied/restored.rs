@@ -149,7 +149,7 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     );
     refused(&new, &restore, PASSPHRASE, "cut");
     new.write("client.js", &client);
-    fails(&new, &["bootstrap", "--yes"], "`disco restore FILE` continues it");
+    fails(&new, &["bootstrap", "--yes"], "`disco restore` continues it");
     refused(&new, &restore, PASSPHRASE, "volume first has no backup");
     assert!(new.tasks("cache").is_empty(), "a service must not silently get an empty volume");
     new.ok(&["volume", "rm", "first", "--yes"]);

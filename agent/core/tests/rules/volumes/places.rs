@@ -280,6 +280,7 @@ fn a_restore_lists_the_copies_that_the_place_has() {
     for (there, at_ms, is_newer) in [
         (&[first, second][..], second, false),
         (&[first], first, false),
+        (&[first - 1, first], first, true),
         (&[second, second + 1], second, true),
     ] {
         let mut backup = backup_of(&cluster);

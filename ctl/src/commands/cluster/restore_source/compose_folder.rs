@@ -15,10 +15,10 @@ use crate::{
     },
     project::Project,
     provider::local,
-    terminal::{message::Failure, text::plain},
+    terminal::{message::Failure, out::Out, text::plain},
 };
-use disco_core::logic::state::ClusterBackup;
-use disco_model::projects::project::ProjectName;
+use disco_core::logic::state::{ClusterBackup, State};
+use disco_model::{projects::project::ProjectName, volumes::local_files::FileList};
 use std::fs::File;
 
 pub struct ComposeFolder {
@@ -91,6 +91,28 @@ impl ComposeFolder {
             home,
             _lock: lock,
         })
+    }
+
+    /// Says how the folders of the machine's other projects come back.
+    pub fn name_others(&self, out: Out, state: &State) {
+        for project in state.projects().filter(|other| !other.is_first() && **other != self.project)
+        {
+            let Some(set) = state.script_of(project).and_then(|script| script.in_force()) else {
+                continue;
+            };
+            let live = FileList::of(&set.files).on_node;
+            let old =
+                live.iter().find_map(|(path, there)| there.strip_suffix(path.strip_prefix('.')?));
+            let must_stay = old.map_or(String::new(), |folder| {
+                format!(", and mounts files of {folder}, so its folder must be there")
+            });
+            out.say(plain(&format!(
+                "project {project} is restored too{must_stay}. Before `disco up`, get its \
+                 cluster.js: `disco --dir {} project fetch {project} --to {}`",
+                self.machine.folder.display(),
+                old.unwrap_or("FOLDER")
+            )));
+        }
     }
 
     /// Explains why a machine that has a node takes no backup.

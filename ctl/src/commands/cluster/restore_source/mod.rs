@@ -65,15 +65,24 @@ pub async fn find(context: &Context, out: Out, wish: &RestoreArgs) -> Result<Sou
         places = access::open(context, out, &address, None).await?;
         passphrase = ask_passphrase().await?;
         others = clusters::read(&places, &passphrase, own);
+        let folders = places.iter().flat_map(|place| &place.clusters);
+        for id in folders.filter(|id| Some(**id) != own && !others.contains_key(id)) {
+            out.say(format!("warning: cluster {id} has a folder there, but no cluster backup"));
+        }
         let wanted = wish.cluster.clone().or(in_path.map(|id| id.to_string()));
         clusters::choose(out, &mut others, wanted.as_deref())?
     };
     let cluster = given.backup.state.cluster;
     let request = (cluster, is_file.then_some(given.backup.index), wish.as_is);
-    let kept = format!("{CHOSEN}/{:x}.age", fingerprint(format!("{request:?}").as_bytes()));
+    // The choice for a file outlasts the restore, so that the same command stays a repetition.
+    let prefix = if is_file { "restored-".to_owned() } else { format!("{CHOSEN}/") };
+    let kept = format!("{prefix}{:x}.age", fingerprint(format!("{request:?}").as_bytes()));
     let begun = read_whole(&context.file(&kept), BACKUP_BYTES_MAX as u64)
         .ok()
         .and_then(|bytes| BackupFile::open(bytes, &passphrase).ok());
+    if begun.is_some() {
+        out.say("this folder has begun a restore, which goes on with the same cluster backup");
+    }
     let may_take_newer = begun.is_none() && !wish.as_is;
     let BackupFile { backup, bytes } = begun.unwrap_or(given);
     let mut source = Source {
@@ -186,7 +195,13 @@ impl Source {
                     .push(format!("the place's own cluster backup may be newer, but {why}"));
             }
         };
-        let NewerContent { added, removed, updated } = self.backup.compare(&newer.backup);
+        let NewerContent { added, removed, replaced, updated } = self.backup.compare(&newer.backup);
+        for name in &replaced {
+            self.warnings.push(format!(
+                "volume {name} was made anew, restored or moved after this file: afterwards, \
+                 `disco volume copies` lists the backups of its earlier data too"
+            ));
+        }
         let mut text = format!(
             "the place has a newer cluster backup, {} old",
             age(now_ms(), newer.backup.at_ms)
@@ -240,12 +255,18 @@ impl Source {
                 Failure::negative(plain(&format!("cannot list {address}"))).caused_by(&e)
             })?);
         }
-        let Located { keys, moved_from, newer_data, unknown } =
+        let Located { keys, moved_from, newer_data, unknown, incomplete } =
             self.backup.locate(address, &content);
+        for name in incomplete {
+            self.warnings.push(format!("{address} lacks the newest known backup of volume {name}"));
+        }
         keys.into_iter().try_for_each(|name| self.check_key(place, name))?;
-        self.warnings.extend(moved_from.map(|old| format!(
-"new backups go to the place's new address {address}: write that into cluster.js, or \
-             the next apply returns to that of {old}")));
+        if let Some(old) = moved_from {
+            self.warnings.push(format!(
+                "new backups go to the place's new address {address}: write that into cluster.js, \
+                 or the next apply returns to that of {old}"
+            ));
+        }
         if !unknown.is_empty() {
             self.warnings.push(format!(
                 "{address} has newer repositories, which this backup does not know: {}",

@@ -212,7 +212,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         alone,
         "there is no second disk for backups of volumes",
         "those before updates and by `disco volume backup` do not survive their own disk; add a \
-         node, or name a folder or a bucket with `cluster.backups()`",
+         node, or name a folder or a bucket with `cluster.backups()` in their project",
     );
     let in_folder = copied
         .iter()
@@ -222,6 +222,15 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         in_folder.collect(),
         "some volumes are backed up only on their own node",
         "without `to` in `cluster.backups()`, their backups survive the loss of that node",
+    );
+    let left_folder = copied.iter().filter(|(name, volume, _)| {
+        state.place_for(name).is_none()
+            && state.repositories_of(volume.number).any(|(_, copies)| copies.is_in_folder())
+    });
+    name(
+        left_folder.map(|(name, ..)| *name).collect(),
+        "some volumes go to another node now, so their backups in a folder grow old",
+        "only a bucket survives both the loss of one node and that of all",
     );
     let new = recent().filter(|(name, volume, _)| {
         state.regular_copies(name, volume).all(|copies| copies.current().is_none())

@@ -16,7 +16,7 @@ use disco_model::{
     base::{
         codec,
         ids::{NodeId, RequestTicket},
-        limits::{COPIES_KEPT_MS, EVENT_TEXT_BYTES_MAX},
+        limits::{COPIES_KEPT_MS, COPY_OFTEN_MS, EVENT_TEXT_BYTES_MAX},
     },
     io::{Effect, LogLevel},
     machines::node_image::is_volunteer,
@@ -332,11 +332,13 @@ fn mix(mark: u64, part: u64) -> u64 {
     codec::fingerprint(&(mark ^ part).to_le_bytes())
 }
 
-/// Changes with what a restore could not do without, and with a copy that a person has asked for.
+/// Changes with what a restore could not do without, and with all copies but frequent ones.
 fn urgent_mark(state: &State) -> u64 {
     let copies = state.repositories().filter(|(_, copies)| copies.place().is_some()).flat_map(
         |(number, copies)| {
-            [number, if copies.is_planned { 0 } else { copies.at_ms().unwrap_or(0) }]
+            let every_ms = state.backup_of(copies.volume_name()).every_ms;
+            let is_frequent = copies.is_planned && every_ms.is_some_and(|ms| ms <= COPY_OFTEN_MS);
+            [number, if is_frequent { 0 } else { copies.at_ms().unwrap_or(0) }]
         },
     );
     let secrets = state.secrets.iter().flatten().map(|(_, secret)| secret.changed_ms);

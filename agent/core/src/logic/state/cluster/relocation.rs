@@ -36,6 +36,8 @@ pub struct Located {
     pub newer_data: BTreeSet<String>,
     /// The paths of the repositories that began after the cluster backup.
     pub unknown: Vec<String>,
+    /// The volumes whose newest copy is not in the place.
+    pub incomplete: Vec<String>,
 }
 
 /// How a later backup of the same cluster differs.
@@ -44,6 +46,8 @@ pub struct NewerContent {
     /// Services and volumes, like `volume data`.
     pub added: Vec<String>,
     pub removed: Vec<String>,
+    /// The volumes that were made anew, restored or moved under the same name.
+    pub replaced: Vec<String>,
     /// The services that have got another image, and whose data has a later copy.
     pub updated: Vec<String>,
 }
@@ -102,8 +106,12 @@ impl ClusterBackup {
                 Some(copies) if copies.origin.unwrap_or(cluster) == *origin && !copies.is_over => {
                     copies.keeper = keeper.clone();
                     copies.found_at = Some(path.clone());
+                    let known_ms = copies.at_ms();
                     if take_snapshots(copies, snapshots) && copies.origin.is_none() {
                         located.newer_data.insert(copies.volume_name().to_owned());
+                    }
+                    if copies.at_ms() < known_ms {
+                        located.incomplete.push(copies.volume_name().to_owned());
                     }
                 }
                 None if *origin == cluster && *number > last => located.unknown.push(path.clone()),
@@ -168,7 +176,11 @@ impl ClusterBackup {
                 .is_some_and(|later| image(later) != image(service));
             is_updated && service.spec().data().any(|name| newer.data_ms(name) > self.data_ms(name))
         });
+        let replaced = self.state.volumes().filter(|(name, volume)| {
+            newer.state.volume(name).is_some_and(|later| later.number != volume.number)
+        });
         NewerContent {
+            replaced: replaced.map(|(name, _)| name.to_owned()).collect(),
             added: new.difference(&old).cloned().collect(),
             removed: old.difference(&new).cloned().collect(),
             updated: updated.map(|service| service.name.clone()).collect(),
@@ -197,6 +209,12 @@ impl ClusterBackup {
                 volumes.by_name.entry(name.clone()).or_insert_with(|| volume.clone());
             }
         }
+        // These repositories end with the data that this backup means, and other data has its name now.
+        let ended = later
+            .repositories
+            .values()
+            .filter_map(|copies| copies.former)
+            .collect::<BTreeSet<u64>>();
         for (number, copies) in &later.repositories {
             let by_number =
                 volumes.by_name.iter().find(|(_, volume)| volume.number == copies.volume);
@@ -205,10 +223,19 @@ impl ClusterBackup {
             else {
                 continue;
             };
+            if ended.contains(&volume.number) && copies.former != Some(volume.number) {
+                continue;
+            }
             let owner = (*name != copies.name).then(|| name.clone());
-            volumes
-                .repositories
-                .insert(*number, Repository { volume: volume.number, owner, ..copies.clone() });
+            volumes.repositories.insert(
+                *number,
+                Repository {
+                    volume: volume.number,
+                    owner,
+                    former: copies.former.filter(|former| *former != volume.number),
+                    ..copies.clone()
+                },
+            );
         }
         volumes.last = volumes.last.max(later.last);
     }
@@ -287,16 +314,17 @@ fn take_snapshots(copies: &mut Repository, snapshots: &[String]) -> bool {
         copies.earlier.len() < EARLIER_COPIES_PER_REPOSITORY_MAX && copies.pruning.is_none();
     let has_others =
         copies.listed().filter(|copy| is_there(&copy.snapshot())).count() < snapshots.len();
-    if has_others {
-        expect_newer_copies(copies);
-    }
     copies.earlier.retain(|copy| is_there(&copy.snapshot()));
-    if !has_others && let Some(lost) = copies.newest.take_if(|copy| !is_there(&copy.snapshot)) {
+    // The others may be older ones, so only a copy that is there bounds the age of the data.
+    if let Some(lost) = copies.newest.take_if(|copy| !is_there(&copy.snapshot)) {
         copies.newest = copies.earlier.pop().map(|copy| CopyRecord {
             snapshot: copy.snapshot(),
             at_ms: copy.at_ms,
             ..lost
         });
+    }
+    if has_others {
+        expect_newer_copies(copies);
     }
     has_others && lists_all
 }
