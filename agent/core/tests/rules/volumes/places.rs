@@ -26,13 +26,14 @@ use disco_model::{
     io::Input,
     projects::{
         project::ProjectName,
-        script::Declaration,
+        script::{Declaration, ModuleSet},
         secret::{BACKUP_KEY, SecretName, SecretValue},
     },
     query::{Principal, Query, WriteOp},
     volumes::{
         backup_options::{BackupOptions, BackupPlace, Bucket, UploadState},
         copies::{CopyFacts, CopyRecord, LATEST},
+        local_files::LIST,
         volume::VolumeChange::*,
     },
 };
@@ -318,4 +319,22 @@ fn an_outdated_file_gets_the_newer_volumes_and_names_its_older_images() {
     assert_eq!(found.updated, ["db"]);
     file.take_copies_of(&newer);
     assert_eq!(["data", "orders"].map(|name| file.source_of(name)?.at_ms()), [Some(at_ms); 2]);
+}
+
+#[test]
+fn a_folder_that_has_moved_before_gets_the_data_of_its_last_path() {
+    let mut cluster = Cluster::new(1);
+    for path in ["/b/data", "/a/data"] {
+        cluster.set("web", with("a", &[path]));
+        cluster.settle();
+        let files = [(LIST.into(), format!("on-node - - ./data\t{path}"))].into();
+        cluster.state.script.sets.push_back(ModuleSet { files, ..ModuleSet::default() });
+    }
+    let in_use = cluster.state.volume("/a/data").expect("the service writes there");
+    for path in ["/a/data", "/b/data", "/c/data"] {
+        let mut backup = backup_of(&cluster);
+        backup.move_project_folder(&ProjectName::FIRST, |_| path.into());
+        assert_eq!(backup.state.volume(path), Some(in_use), "{path}");
+        assert_eq!(Vec::from_iter(backup.state.users_of_volume(path)), ["web"]);
+    }
 }

@@ -127,13 +127,13 @@ pub(super) fn describe(out: Out, backup: &ClusterBackup) {
             lines.push(format!("  volume {name}: no backup"));
             continue;
         };
-        let at_most = if copy.snapshot == LATEST { "at most " } else { "" };
+        let known = if copy.snapshot == LATEST {
+            "at most".into()
+        } else {
+            format!("{},", size(copy.bytes))
+        };
         let doubt = if copies.unverified_ms.is_some() { ", not verified" } else { "" };
-        lines.push(format!(
-            "  volume {name}: {}, {at_most}{} old{doubt}",
-            size(copy.bytes),
-            age(now_ms(), copy.at_ms)
-        ));
+        lines.push(format!("  volume {name}: {known} {} old{doubt}", age(now_ms(), copy.at_ms)));
     }
     lines.iter().for_each(|line| out.say(plain(line)));
 }

@@ -245,11 +245,14 @@ impl ClusterBackup {
     pub fn move_project_folder(&mut self, project: &ProjectName, resolve: impl Fn(&str) -> String) {
         let Some(script) = self.state.script_mut(project) else { return };
         let mut moved = BTreeMap::new();
+        // The folder may have moved before. Only its last path has the data that is in use.
+        let mut last_paths = BTreeMap::new();
         for set in &mut script.sets {
             let old = FileList::of(&set.files);
             let mut list = old.clone();
             for (path, there) in &mut list.on_node {
                 let new = resolve(path);
+                last_paths.insert(new.clone(), there.clone());
                 let hidden = old.hidden.iter().filter(|hidden| contains(there, hidden));
                 list.hidden.extend(hidden.map(|hidden| hidden.replacen(&*there, &new, 1)));
                 if *there != new {
@@ -266,25 +269,33 @@ impl ClusterBackup {
         if let Some(options) = &mut script.backups {
             rename_keys(&mut options.volumes, &moved);
         }
-        let rename = |path: &mut String| {
-            if let Some(new) = moved.get(path) {
-                path.clone_from(new);
-            }
-        };
         let specs = self.state.services.values_mut().flat_map(|service| service.specs.values_mut());
         for mount in specs
             .filter_map(|spec| spec.container.as_mut())
             .flat_map(|container| &mut container.mounts)
         {
             if let MountSource::Node(path) = &mut mount.source {
-                rename(path);
+                rename(path, &moved);
             }
         }
         if let Some(volumes) = &mut self.state.volumes {
-            rename_keys(&mut volumes.by_name, &moved);
-            volumes.repositories.values_mut().flat_map(|copies| &mut copies.owner).for_each(rename);
+            // An unused record of the new path trades places, and so keeps its copies to itself.
+            let swapped = last_paths
+                .into_iter()
+                .flat_map(|(new, old)| [(new.clone(), old.clone()), (old, new)])
+                .collect();
+            rename_keys(&mut volumes.by_name, &swapped);
+            for owner in volumes.repositories.values_mut().flat_map(|copies| &mut copies.owner) {
+                rename(owner, &swapped);
+            }
         }
         self.state.forget_digests([project.clone()].into());
+    }
+}
+
+fn rename(name: &mut String, names: &BTreeMap<String, String>) {
+    if let Some(new) = names.get(name) {
+        name.clone_from(new);
     }
 }
 
