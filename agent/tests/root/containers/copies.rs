@@ -114,6 +114,7 @@ fn to_copy() -> ChildOrder {
         skip: Vec::new(),
         size: None,
         reports_damage: true,
+        may_stay_unverified: false,
         may_lack_files: false,
         share: Some((0, 65536)),
         parent: None,
