@@ -51,6 +51,7 @@ const ADMINS_MAY: &[&str] = &[
     "Volume MoveCopies",
     "Volume Rename",
     "Volume Accept",
+    "Volume PasswordSaved",
     "ImageSet",
     "BuildStart",
     "ImageRemove",
