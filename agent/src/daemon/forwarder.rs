@@ -55,7 +55,7 @@ fn live(role: ResidentProcess, Arguments { program, folder, runner }: Arguments)
     if role == ResidentProcess::Ingress {
         ingress::process::drop_privileges()?;
     }
-    if detach(false)? != Detached::Background {
+    if detach(false, None)? != Detached::Background {
         return Ok(());
     }
     telemetry::start(telemetry::LogFilter::from_environment());

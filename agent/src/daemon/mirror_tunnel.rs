@@ -29,7 +29,7 @@ fn run(runner: &mut Option<UnixStream>) -> io::Result<()> {
     let mut bytes = Vec::new();
     runner.as_ref().ok_or(io::ErrorKind::NotConnected)?.read_to_end(&mut bytes)?;
     let order: TunnelOrder = codec::decode(&bytes).map_err(io::Error::other)?;
-    if detach(false)? != Detached::Background {
+    if detach(false, None)? != Detached::Background {
         return Ok(());
     }
     let address: SocketAddr = order.kernel.parse().map_err(io::Error::other)?;

@@ -219,7 +219,7 @@ fn live(config: Config, build: BuildFeatures) -> Result<(), RunError> {
     // can still report the error to its caller. The child inherits the lock.
     let mut data_dir = DataDir::open(&config.data_dir)?;
     if config.detach {
-        match detach(config.await_record)
+        match detach(config.await_record, config.file.as_deref())
             .map_err(|error| RunError::System("continue in the background", error))?
         {
             Detached::Background => {}

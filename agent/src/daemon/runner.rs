@@ -149,7 +149,7 @@ fn begin(setting: RunnerSettings) -> io::Result<Option<PreparedRunner>> {
     // Create the socket before the fork. That way, the daemon can connect as soon as the foreground
     // process exits.
     let Some(prepared) = PreparedRunner::new(setting)? else { return Ok(None) };
-    if !is_service && detach(false)? != Detached::Background {
+    if !is_service && detach(false, None)? != Detached::Background {
         return Ok(None);
     }
     if !is_service && let Some(this) = ProcessRecord::of(id())? {

@@ -2,13 +2,14 @@
 //!
 //! With `--await-record` the background process first waits for one byte on stdin. The process that
 //! started `discod` (the starter) sends this byte after it has recorded the pid. If the starter
-//! dies before that, the background process exits too, because otherwise it would keep running
-//! although its pid was never recorded.
+//! dies before that, the background process goes on only if the file `pid` beside its configuration
+//! names it. So no process runs without a record, and no recorded one is about to exit.
 
-use disco_os::{syscall, syscall::Fork};
+use disco_os::{process::ProcessRecord, syscall, syscall::Fork};
 use std::{
     fs::File,
     io::{self, Read, Write},
+    path::Path,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,16 +27,24 @@ pub enum Detached {
 ///
 /// # Errors
 /// The process already has other threads, or fork(2), setsid(2) or an operation on stdio fails.
-pub fn detach(await_record: bool) -> io::Result<Detached> {
+pub fn detach(await_record: bool, config_file: Option<&Path>) -> io::Result<Detached> {
     if let Fork::Parent { child } = syscall::fork()? {
         writeln!(io::stdout(), "{child}")?;
         return Ok(Detached::Done);
     }
     syscall::start_session()?;
     syscall::replace_stdio(io::stderr(), 1)?;
-    if await_record && io::stdin().lock().read(&mut [0])? == 0 {
+    if await_record
+        && io::stdin().lock().read(&mut [0])? == 0
+        && !config_file.is_some_and(is_recorded)
+    {
         return Ok(Detached::StarterGone);
     }
     syscall::replace_stdio(File::open("/dev/null")?, 0)?;
     Ok(Detached::Background)
+}
+
+fn is_recorded(config_file: &Path) -> bool {
+    let record = ProcessRecord::read(&config_file.with_file_name("pid"));
+    matches!(record, Ok(Some(record)) if record.is_ours())
 }

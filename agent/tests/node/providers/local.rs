@@ -40,7 +40,8 @@ impl Project {
         // stdin to the job as file descriptor 3.
         let script = format!(
             "#!/bin/sh\n[ \"$1 $2 $3\" = '--detach --await-record --config' ] || exit 9\n[ -r \
-             \"$4\" ] || exit 8\nexec 3<&0\n(read go <&3 || exit 0; exec 3<&-; cd {}; exec sh -c \
+             \"$4\" ] || exit 8\nexec 3<&0\n(read me rest </proc/self/stat; read go <&3 || grep -q \
+             \"^$me \" \"${{4%/*}}/pid\" || exit 0; exec 3<&-; cd {}; exec sh -c \
              'echo $$ >>started; {task}') >/dev/null &\necho $!\n",
             folder.path().display()
         );
