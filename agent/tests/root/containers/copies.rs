@@ -256,7 +256,7 @@ fn a_folder_of_the_node_is_copied_in_a_pause_without_the_keys_and_is_never_chang
     let refused = [
         ("link", to_copy(), "holds the keys"),
         ("gone", to_copy(), "No such"),
-        ("photos", to_fill(&made, None, false), "--as"),
+        ("photos", to_fill(&made, None, false), "no backup replaces"),
     ];
     for (name, order, reason) in refused {
         let (outcome, _) =
@@ -266,7 +266,8 @@ fn a_folder_of_the_node_is_copied_in_a_pause_without_the_keys_and_is_never_chang
             "{outcome:?}"
         );
     }
-    assert!(!delete(&ground, (&photos.to_string_lossy(), 3)));
+    // This deletes only what the runner has kept about the folder.
+    assert!(delete(&ground, (&photos.to_string_lossy(), 3)));
     assert_eq!(
         [names(ground.path()), names(&photos)].concat(),
         ["data", "link", "photos", "tasks", "a", "z"]
