@@ -372,6 +372,8 @@ pub struct ApplyPlan {
     pub warnings: Vec<String>,
     /// See `ScriptReport::unresolved`.
     pub registry_without_login: String,
+    /// The services with data whose tags have moved without a `disco pull`, and those tags.
+    pub moved_tags: BTreeMap<String, String>,
     /// See `Declaration::local_images`.
     pub local_images: Vec<String>,
     /// See `ScriptReport::builds`.
@@ -520,6 +522,7 @@ pub struct StatusView {
     pub ending_tasks: Vec<String>,
     /// The longest `stop.timeout` of any task.
     pub stop_timeout_ms: u64,
+    pub kinds_allowed: u32,
     /// With the full name of each volume.
     pub copying: Vec<(String, CopyProgress)>,
     /// The first project comes first.

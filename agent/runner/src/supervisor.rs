@@ -502,7 +502,11 @@ impl Supervisor {
             };
             self.reply(Reply::Found { order: Box::new(task.order), event });
         }
-        self.reply(Reply::AllFound { has_leases: true, keeps_files: true });
+        self.reply(Reply::AllFound {
+            has_leases: true,
+            keeps_files: true,
+            kinds_known: disco_model::command::KINDS_KNOWN,
+        });
         for (number, running) in &self.running {
             running
                 .listening

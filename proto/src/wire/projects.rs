@@ -42,13 +42,30 @@ pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
         Wire::ServicesRemove(services) => ProjectChange::ServicesRemove(services.names),
         Wire::ServicesRecreate(services) => ProjectChange::ServicesRecreate(services.names),
         Wire::ServicesAccept(services) => ProjectChange::ServicesAccept(services.names),
-        Wire::Run(v1::RunTask { service, spec, secrets, has_ports }) => {
+        Wire::ImagesPulled(v1::PulledImages { images }) => {
+            let read = |(name, digest): (String, String)| {
+                Ok((name, digest.parse().map_err(|_| invalid("digest", &digest))?))
+            };
+            ProjectChange::ImagesPulled(
+                images.into_iter().map(read).collect::<Result<_, Status>>()?,
+            )
+        }
+        Wire::StopTimeout(v1::StopTimeout { services, ms }) => {
+            ProjectChange::StopTimeout { services, ms: ms.min(u32::MAX.into()) }
+        }
+        Wire::Run(v1::RunTask { service, spec, secrets, has_ports, detached }) => {
             let spec = codec::decode(&spec).map_err(|_| invalid("spec", "unreadable"))?;
             let secrets =
                 secrets.into_iter().map(|one| (one.name, SecretValue::new(one.value))).collect();
             return Ok(WriteOp::Run {
                 project,
-                run: Box::new(RunRequest { service, spec, secrets: Default::default(), has_ports }),
+                run: Box::new(RunRequest {
+                    service,
+                    spec,
+                    secrets: Default::default(),
+                    has_ports,
+                    is_detached: detached.then_some(true),
+                }),
                 secrets,
             });
         }

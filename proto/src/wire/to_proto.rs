@@ -260,6 +260,7 @@ pub fn status(view: StatusView) -> v1::Status {
         ending_services: view.ending_tasks,
         stop_timeout_ms: view.stop_timeout_ms,
         knows_conditions: true,
+        kinds_allowed: view.kinds_allowed,
         copying: view.copying.into_iter().map(copy_progress).collect(),
         script_version: first.version,
         script_applied: first.applied,
@@ -637,6 +638,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
         error,
         warnings,
         registry_without_login,
+        moved_tags,
         local_images,
         builds,
         node_builds,
@@ -657,6 +659,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     let disks = Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows });
     v1::PlanReply {
         knows_compose: true,
+        moved_tags: moved_tags.into_iter().collect(),
         knows_scopes: chosen.is_some(),
         chosen: chosen
             .into_iter()

@@ -133,3 +133,5 @@ pub(crate) const CONDITIONS: u32 = 10;
 pub(crate) const POSTPONED_MIRRORS: u32 = 10;
 /// The mirrors of earlier kinds are compared once, because a power cut may have left zeros in them.
 pub(crate) const COMPARED_MIRRORS: u32 = 10;
+/// A project remembers what its tags stand for. Compose files unset variables, and share a tmpfs.
+pub const COMPOSE_RULES: u32 = 10;

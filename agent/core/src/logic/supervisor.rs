@@ -81,6 +81,7 @@ impl TaskSupervisor {
                     entry.order = order.clone();
                 } else {
                     entry.order.wanted = false;
+                    entry.order.stop_timeout_ms = order.stop_timeout_ms;
                 }
             }
         }

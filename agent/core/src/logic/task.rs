@@ -187,7 +187,7 @@ impl SupervisedTask {
         self.pause(number, false, calls);
         self.phase = TaskPhase::Stopping { failed: failure.is_some() };
         let signal = self.spec().stop_signal;
-        let timeout_ms = self.spec().stop_timeout_ms;
+        let timeout_ms = self.order.stop_timeout_ms.unwrap_or(self.spec().stop_timeout_ms);
         calls.push(TaskCall::Stop {
             number,
             signal,

@@ -121,6 +121,17 @@ pub enum ProjectChange {
     /// These services need no longer listen on the ports on which earlier tasks did.
     #[n(40)]
     ServicesAccept(#[n(0)] Vec<String>),
+    /// `disco pull` has found these digests for these tags.
+    #[n(690)]
+    ImagesPulled(#[n(0)] BTreeMap<String, crate::base::digest::Digest>),
+    /// Sets `TaskRecord::stop_timeout_ms` for the running tasks of these services.
+    #[n(691)]
+    StopTimeout {
+        #[n(0)]
+        services: Vec<String>,
+        #[n(1)]
+        ms: u64,
+    },
 }
 
 /// `disco run` with a declaration of its own.
@@ -136,6 +147,9 @@ pub struct RunRequest {
     /// The task opens the public ports of the service.
     #[n(3)]
     pub has_ports: bool,
+    /// `Some(true)`: the task runs its command without a client (kind 10).
+    #[n(4)]
+    pub is_detached: Option<bool>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -156,7 +170,7 @@ impl ProjectChange {
                 CommandTopic::Modules(project)
             }
             ServiceSet { .. } => CommandTopic::Service(project),
-            ServicesAccept(_) => CommandTopic::Cluster,
+            ServicesAccept(_) | ImagesPulled(_) | StopTimeout { .. } => CommandTopic::Cluster,
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => {
                 CommandTopic::Cluster
             }
@@ -196,9 +210,11 @@ impl ProjectChange {
             Apply(version) if version.author.is_some() || version.subject.is_some() => 9,
             Apply(version) if version.sources.is_some() => 9,
             Apply(_) | ReturnTo(_) | LimitedReturn { .. } => 8,
-            ServicesAccept(_) => 10,
+            ServicesAccept(_) | ImagesPulled(_) | StopTimeout { .. } => 10,
+            Run(run) if run.is_detached.is_some() => 10,
+            Run(run) => run.spec.kind().max(9),
             SecretsGenerated(_) => 9,
-            PortsRetry | SecretsSet(_) | SecretsRollback(_) | Run(_) | ServicesRecreate(_) => 9,
+            PortsRetry | SecretsSet(_) | SecretsRollback(_) | ServicesRecreate(_) => 9,
         }
     }
 
@@ -212,9 +228,9 @@ impl ProjectChange {
             | SecretSet { .. }
             | Links { .. }
             | Apply(_) => true,
-            SecretsSet(_) | SecretsGenerated(_) | Run(_) => true,
+            SecretsSet(_) | SecretsGenerated(_) | Run(_) | ImagesPulled(_) => true,
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => false,
-            PreviewsDue | ServicesAccept(_) => false,
+            PreviewsDue | ServicesAccept(_) | StopTimeout { .. } => false,
             DeployReport(_) | DeployWish(_) | DeployPass(_) | PortsRetry | SecretsRollback(_) => {
                 false
             }

@@ -17,6 +17,19 @@ use minicbor::{Decode, Encode};
 /// The names of users' modules never begin with a dot.
 pub const MODULE: &str = ".scope";
 
+pub const ALL_IMAGES: &str = "*";
+
+/// When an apply asks a registry for a tag. Without a policy, it always asks, and keeps the image
+/// if there is no answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PullPolicy {
+    /// It needs an answer.
+    Always,
+    /// Only if the project has no image of this name yet.
+    Missing,
+    Never,
+}
+
 /// All names are as written in the project.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VersionScope {
@@ -33,12 +46,16 @@ pub struct VersionScope {
     pub ignores_order: bool,
     /// A tag that a service of the project runs is not looked up again.
     pub keeps_images: bool,
+    /// By the name of an image, or for all with [`ALL_IMAGES`].
+    pub pull_policies: BTreeMap<String, PullPolicy>,
+    /// The image that a service runs in place of its `build`, if a registry has it.
+    pub published: BTreeMap<String, String>,
     /// The networks that belong to the cluster.
     pub networks: BTreeSet<String>,
     /// The volumes that another project may have.
     pub volumes: BTreeSet<String>,
     /// What Docker's API says about a service beyond its declaration: a line of JSON with `name`,
-    /// `labels` and `expose`.
+    /// `labels`, `expose` and `env`.
     pub descriptions: BTreeMap<String, String>,
 }
 
@@ -58,6 +75,7 @@ impl VersionScope {
         let mut scope = VersionScope::default();
         for line in text.lines() {
             let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
+            let pair = || rest.split_once(' ').map(|(name, value)| (name.into(), value.into()));
             match word {
                 "only" => _ = scope.only.insert(rest.to_owned()),
                 "stay" => _ = scope.stay.insert(rest.to_owned()),
@@ -67,9 +85,11 @@ impl VersionScope {
                 "volume" => _ = scope.volumes.insert(rest.to_owned()),
                 "ignore-order" => scope.ignores_order = true,
                 "keep-images" => scope.keeps_images = true,
-                "describe" => scope.descriptions.extend(
-                    rest.split_once(' ').map(|(name, json)| (name.to_owned(), json.to_owned())),
-                ),
+                "pull-missing" => _ = scope.pull_policies.insert(rest.into(), PullPolicy::Missing),
+                "pull-always" => _ = scope.pull_policies.insert(rest.into(), PullPolicy::Always),
+                "pull-never" => _ = scope.pull_policies.insert(rest.into(), PullPolicy::Never),
+                "published" => scope.published.extend(pair()),
+                "describe" => scope.descriptions.extend(pair()),
                 _ => {}
             }
         }
@@ -94,10 +114,21 @@ impl VersionScope {
         ];
         let flags =
             flags.into_iter().filter(|(_, is_set)| *is_set).map(|(line, _)| line.to_owned());
+        let policies = self.pull_policies.iter().map(|(image, policy)| match policy {
+            PullPolicy::Always => format!("pull-always {image}\n"),
+            PullPolicy::Missing => format!("pull-missing {image}\n"),
+            PullPolicy::Never => format!("pull-never {image}\n"),
+        });
         names
             .chain(flags)
+            .chain(policies)
+            .chain(self.published.iter().map(|(name, image)| format!("published {name} {image}\n")))
             .chain(self.descriptions.iter().map(|(name, json)| format!("describe {name} {json}\n")))
             .collect()
+    }
+
+    pub fn pull_policy(&self, image: &str) -> Option<PullPolicy> {
+        self.pull_policies.get(ALL_IMAGES).or(self.pull_policies.get(image)).copied()
     }
 
     /// Whether a service stays as it is, given that the narrowed declaration lacks it.
@@ -152,6 +183,9 @@ mod tests {
             adds_dependencies: true,
             ignores_order: true,
             keeps_images: true,
+            pull_policies: [("a:1".into(), PullPolicy::Missing), ("b".into(), PullPolicy::Never)]
+                .into(),
+            published: [("web".into(), "a:1".into())].into(),
             networks,
             volumes,
             descriptions,

@@ -162,6 +162,10 @@ pub struct ScriptRecord {
     /// out. `None`: all (kind 10).
     #[n(20)]
     pub return_scope: Option<PriorServices>,
+    /// What tags stand for where the services do not tell: after `disco pull`, or after their
+    /// services are gone. Oldest first (kind 10).
+    #[n(24)]
+    pub kept_tags: Option<Vec<(String, Digest)>>,
 }
 
 impl ScriptRecord {
@@ -405,6 +409,8 @@ pub struct ScriptCall {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownImages {
     pub by_name: BTreeMap<String, Digest>,
+    /// See `ScriptRecord::kept_tags`.
+    pub kept: BTreeMap<String, Digest>,
     /// True if these modules were applied before. The image names must then resolve to the same
     /// images as before.
     pub stay: bool,
@@ -418,6 +424,13 @@ pub struct KnownImages {
     pub ports: BTreeMap<String, Option<u16>>,
     /// See `ScriptRecord::local_volumes`.
     pub local_volumes: Option<LocalVolumes>,
+}
+
+impl KnownImages {
+    /// What the project has last pulled or run under this name.
+    pub fn last(&self, name: &str) -> Option<Digest> {
+        self.kept.get(name).or(self.by_name.get(name)).copied()
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -446,6 +459,8 @@ pub struct ScriptReport {
     pub builds: BTreeMap<String, String>,
     /// The declared services that the version does not concern, by their names in the project.
     pub left_out: BTreeSet<String>,
+    /// See `ApplyPlan::moved_tags`.
+    pub moved_tags: BTreeMap<String, String>,
     pub registrations: Vec<HookRegistration>,
     /// Numbers of the `every` timers that the script has stopped with `stop()`. They do not fire
     /// again after this call.

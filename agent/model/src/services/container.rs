@@ -166,6 +166,24 @@ impl ContainerSpec {
             || self.mounts.iter().any(|mount| mount.filling.is_some() || mount.part().is_some())
     }
 
+    pub(super) fn is_of_kind_10(&self) -> bool {
+        self.surroundings.as_ref().is_some_and(|options| options.unset_env.is_some())
+            || self.has_mounts_of_kind_10()
+    }
+
+    /// An earlier runner would mount the volume's whole folder instead.
+    pub fn has_mounts_of_kind_10(&self) -> bool {
+        self.mounts.iter().any(|mount| mount.subpath.is_some() || mount.tmpfs.is_some())
+    }
+
+    /// Makes of a Compose file what kind 9 has made of it.
+    pub fn drop_compose_rules_of_kind_10(&mut self) {
+        if let Some(options) = self.surroundings.as_mut().filter(|options| options.compose) {
+            options.unset_env = None;
+            self.mounts.retain(|mount| mount.tmpfs.is_none());
+        }
+    }
+
     pub fn has_nfs(&self) -> bool {
         self.mounts.iter().any(|mount| matches!(mount.source, MountSource::Nfs(_)))
     }
@@ -199,6 +217,7 @@ impl ContainerSpec {
                 if mount.filling != Some(MountContent::Nothing) && !mount.read_only =>
             {
                 is_own(&mount.path)
+                    && mount.subpath.is_none()
                     && self.volumes_of_image().iter().any(|path| contains(&mount.path, path))
             }
             _ => {
@@ -383,6 +402,13 @@ pub struct Mount {
     /// What a new volume begins with. `None`: the files that the image has at this path.
     #[n(3)]
     pub filling: Option<MountContent>,
+    /// The folder or file of the volume that is mounted, instead of all of it (kind 10).
+    #[n(4)]
+    pub subpath: Option<String>,
+    /// The volume's files are in a tmpfs with these options. Its folder stays empty, and only keeps
+    /// its services on one node (kind 10).
+    #[n(5)]
+    pub tmpfs: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -398,7 +424,7 @@ pub enum MountContent {
 
 impl Mount {
     pub fn new(source: MountSource, path: String, read_only: bool) -> Mount {
-        Mount { source, path, read_only, filling: None }
+        Mount { source, path, read_only, filling: None, subpath: None, tmpfs: None }
     }
 
     /// Which part of its volume a file or folder beside cluster.js is.
@@ -513,15 +539,18 @@ impl MountSource {
 /// changes: `./site:/site:ro (4f0d2f8a91c3)`.
 impl fmt::Display for Mount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}:{}{}",
-            self.source.as_declared(),
-            self.path,
-            if self.read_only { ":ro" } else { "" }
-        )?;
-        if self.filling == Some(MountContent::Nothing) {
-            f.write_str(if self.read_only { ",nocopy" } else { ":nocopy" })?;
+        write!(f, "{}:{}", self.source.as_declared(), self.path)?;
+        let options = [
+            self.read_only.then(|| "ro".into()),
+            (self.filling == Some(MountContent::Nothing)).then(|| "nocopy".into()),
+            self.subpath.as_ref().map(|path| format!("subpath={path}")),
+        ];
+        let options: Vec<String> = options.into_iter().flatten().collect();
+        if !options.is_empty() {
+            write!(f, ":{}", options.join(","))?;
+        }
+        if self.tmpfs.is_some() {
+            f.write_str(" (tmpfs)")?;
         }
         match &self.source {
             MountSource::Local(LocalFiles { packed: Some(packed), volume, part, .. })

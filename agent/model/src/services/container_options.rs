@@ -93,6 +93,9 @@ pub struct ContainerOptions {
     /// loopback address (kind 9).
     #[n(21)]
     pub hairpin: Option<bool>,
+    /// The image's variables that the container does not get (kind 10).
+    #[n(22)]
+    pub unset_env: Option<Vec<String>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -205,6 +208,7 @@ impl ContainerOptions {
             post_start,
             docker_api,
             hairpin,
+            unset_env,
         } = self;
         let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
         let mut options = vec![
@@ -219,6 +223,7 @@ impl ContainerOptions {
             flag("no_new_privileges", no_new_privileges),
             option("seccomp", unconfined.then(|| "false".into())),
             option("docker_api", docker_api.map(|is_on| is_on.to_string())),
+            option("unset_env", unset_env.clone().unwrap_or_default()),
             option("hairpin", hairpin.map(|is_on| is_on.to_string())),
         ];
         let words =

@@ -1,13 +1,22 @@
-//! What a node needs to answer Docker's API for Disco's tasks. It has no variable and no file,
-//! because those may be secrets.
+//! What a node needs to answer Docker's API for Disco's tasks. It has no file and hardly a
+//! variable, because those may be secrets.
 
-use super::{container::Image, service::PortSpec, task::TaskReport};
+use super::{
+    container::{Image, Mount},
+    service::{PortSpec, RestartPolicy},
+    task::{TaskNumber, TaskReport},
+};
 use crate::base::ids::NodeId;
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// The socket's name in the task's folder (`key_socket::FOLDER`).
 pub const NAME: &str = "docker.sock";
+
+/// Whether `Env` shows this variable. nginx-proxy and its companion take their routes from these.
+pub fn shows_variable(name: &str) -> bool {
+    name.starts_with("VIRTUAL_") || name.starts_with("LETSENCRYPT_")
+}
 
 /// A task with an image.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -46,4 +55,39 @@ pub struct ContainerView {
     /// See `Scope::descriptions`. Empty: it has none.
     #[n(14)]
     pub description: String,
+    /// Empty if the leader is of an earlier release.
+    #[n(15)]
+    #[cbor(default)]
+    pub settings: ContainerSettings,
+}
+
+/// What the declaration adds to the image, or replaces in it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct ContainerSettings {
+    /// Whether its labels and variables are shown, which steer a proxy for all projects.
+    #[n(0)]
+    pub may_label: bool,
+    #[n(1)]
+    pub env: BTreeMap<String, String>,
+    #[n(2)]
+    pub entrypoint: Option<Vec<String>>,
+    #[n(3)]
+    pub user: Option<String>,
+    #[n(4)]
+    pub cwd: Option<String>,
+    #[n(5)]
+    pub host_name: String,
+    #[n(6)]
+    pub memory: Option<u64>,
+    #[n(7)]
+    pub restart: Option<RestartPolicy>,
+    #[n(8)]
+    pub mounts: Vec<Mount>,
+    /// The task whose network it shares.
+    #[n(9)]
+    pub joins: Option<TaskNumber>,
+    #[n(10)]
+    pub has_no_network: bool,
+    #[n(11)]
+    pub is_check_off: bool,
 }

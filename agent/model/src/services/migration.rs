@@ -3,7 +3,7 @@
 //! It runs as a service of its own, like `web~before`, which exists only meanwhile. The name is
 //! always the same, so two cannot run at once.
 
-use super::service::{Reservation, ServiceSpec, single_of};
+use super::service::{Reservation, ServiceSpec, is_detached, single_of};
 use alloc::{format, string::String};
 
 pub use super::service_options::Migration;
@@ -23,7 +23,7 @@ pub fn migrated_by(job: &str) -> Option<&str> {
 /// Whether the task of this service runs nothing until a client brings a program, as `disco run`
 /// does.
 pub fn awaits_program(service: &str) -> bool {
-    single_of(service).is_some() && migrated_by(service).is_none()
+    single_of(service).is_some() && migrated_by(service).is_none() && !is_detached(service)
 }
 
 impl ServiceSpec {

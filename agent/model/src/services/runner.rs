@@ -663,6 +663,10 @@ pub enum Reply {
         #[n(1)]
         #[cbor(default)]
         keeps_files: bool,
+        /// Its `KINDS_KNOWN`; 0 before kind 10.
+        #[n(2)]
+        #[cbor(default)]
+        kinds_known: u32,
     },
     #[n(2)]
     Task {

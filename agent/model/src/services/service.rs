@@ -63,6 +63,15 @@ pub fn single_name(service: &str, index: u64) -> String {
     format!("{service}{SINGLE}{index}")
 }
 
+/// Like `single_name`, for `disco run --detach`.
+pub fn detached_name(service: &str, index: u64) -> String {
+    format!("{service}{SINGLE}d{index}")
+}
+
+pub fn is_detached(name: &str) -> bool {
+    name.split_once(SINGLE).is_some_and(|(_, run)| run.starts_with('d'))
+}
+
 /// The reverse of `single_name`: returns the name of the original service. Returns `None` if `name`
 /// was declared in cluster.js.
 pub fn single_of(name: &str) -> Option<&str> {
@@ -251,7 +260,9 @@ impl ServiceSpec {
     /// The kind of a log command that contains this spec: the newest kind that introduced a field
     /// that is set here.
     pub fn kind(&self) -> u32 {
-        if self.declares_sigterm.is_some() {
+        if self.container.as_ref().is_some_and(|container| container.is_of_kind_10())
+            || self.declares_sigterm.is_some()
+        {
             return 10;
         }
         let mut routes = self.public.iter().flat_map(|public| public.routes.iter().flatten());

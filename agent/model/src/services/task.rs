@@ -68,6 +68,9 @@ pub struct TaskRecord {
     /// See `TaskOrder::joins` (kind 8).
     #[n(14)]
     pub joins: Option<TaskNumber>,
+    /// The `--timeout` of the command that stops it, in place of the declared one (kind 10).
+    #[n(17)]
+    pub stop_timeout_ms: Option<u64>,
 }
 
 /// What the successor of a container gets of its files.
@@ -281,6 +284,9 @@ pub struct TaskOrder {
     #[n(38)]
     #[cbor(default)]
     pub awaits_poll: bool,
+    /// See `TaskRecord::stop_timeout_ms`.
+    #[n(41)]
+    pub stop_timeout_ms: Option<u64>,
 }
 
 /// Declared TCP ports.

@@ -160,6 +160,8 @@ pub fn add(
                 path,
                 read_only: false,
                 filling: Some(MountContent::OfImage),
+                subpath: None,
+                tmpfs: None,
             });
         }
     }

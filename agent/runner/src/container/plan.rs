@@ -420,8 +420,11 @@ fn environment(
     if around.is_some_and(|around| around.tty) {
         set("TERM", "xterm");
     }
+    let unset = around.and_then(|around| around.unset_env.as_deref()).unwrap_or_default();
     for (name, value) in image.env.iter().filter_map(|variable| variable.split_once('=')) {
-        set(name, value);
+        if !unset.iter().any(|other| other == name) {
+            set(name, value);
+        }
     }
     for port in &order.spec.ports {
         set(&format!("DISCO_PORT_{}", port.port), &port.port.to_string());

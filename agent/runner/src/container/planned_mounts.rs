@@ -5,7 +5,9 @@ use super::volumes::folders::names_of;
 use disco_model::{
     projects::{builds::CACHE, key_socket},
     services::{
-        container::{ContainerSpec, ImageConfig, Mount, MountContent, MountSource, VolumePart},
+        container::{
+            ContainerSpec, ImageConfig, Mount, MountContent, MountSource, VolumePart, contains,
+        },
         service::single_of,
         task::TaskOrder,
     },
@@ -28,6 +30,26 @@ pub(super) struct PlannedMount {
     /// The volumes that are copied into this one first, each with the folder that gets its files.
     #[n(4)]
     pub merges: Vec<(MountOrigin, String)>,
+    #[n(5)]
+    pub subpath: Option<String>,
+    /// The folder in memory that stands for the volume (`volumes::shared_tmpfs`).
+    #[n(6)]
+    pub tmpfs: Option<String>,
+}
+
+impl PlannedMount {
+    pub(super) fn new(source: MountOrigin, path: String, read_only: bool) -> PlannedMount {
+        let content = VolumeContent::Nothing;
+        PlannedMount {
+            source,
+            path,
+            read_only,
+            content,
+            merges: Vec::new(),
+            subpath: None,
+            tmpfs: None,
+        }
+    }
 }
 
 /// What a volume gets.
@@ -84,6 +106,9 @@ pub(super) enum MountOrigin {
     /// The folder with the daemon's sockets for the task with this number.
     #[n(251)]
     KeySocket(#[n(0)] u64),
+    /// The file at the same path among the own files of the task with this number.
+    #[n(252)]
+    Task(#[n(0)] u64),
 }
 
 /// The ended container whose files go into volumes of this one.
@@ -107,15 +132,7 @@ pub(super) fn mounts(
     container: &ContainerSpec,
     order: &TaskOrder,
 ) -> Result<Vec<PlannedMount>, String> {
-    let own = |path| {
-        Ok(PlannedMount {
-            source: MountOrigin::Image,
-            path,
-            read_only: false,
-            content: VolumeContent::Nothing,
-            merges: Vec::new(),
-        })
-    };
+    let own = |path| Ok(PlannedMount::new(MountOrigin::Image, path, false));
     // What the image asks for comes first. If a link makes it the same place as a declared mount,
     // the declared one then covers it.
     let (of_image, declared): (Vec<_>, Vec<_>) =
@@ -130,27 +147,33 @@ pub(super) fn mounts(
         // It lies among the volumes, under a name that no project can have. The cluster has no
         // record of it.
         let source = MountOrigin::Volume { project: "~builds".into(), name: "cache".into() };
-        all.push(PlannedMount {
-            source,
-            path: CACHE.into(),
-            read_only: false,
-            content: VolumeContent::Nothing,
-            merges: Vec::new(),
-        });
+        all.push(PlannedMount::new(source, CACHE.into(), false));
     }
     if order.spec.key_access().is_some() || order.spec.mounts_docker_socket() {
         let source = MountOrigin::KeySocket(order.number.0);
-        let path = key_socket::INSIDE.into();
-        all.push(PlannedMount {
-            source,
-            path,
-            read_only: true,
-            content: VolumeContent::Nothing,
-            merges: Vec::new(),
-        });
+        all.push(PlannedMount::new(source, key_socket::INSIDE.into(), true));
     }
     all.sort_by_key(|one| one.path.split('/').count());
     Ok(all)
+}
+
+/// Gives a container the resolv.conf of the task whose network it shares, as in Docker. A VPN client
+/// writes its own name server there, so that no query leaves beside the tunnel.
+pub(super) fn share_resolver(
+    mounts: &mut Vec<PlannedMount>,
+    owner: &TaskOrder,
+    read_only: bool,
+) -> Result<(), String> {
+    const PATH: &str = "/etc/resolv.conf";
+    if mounts.iter().any(|mount| contains(&mount.path, PATH)) {
+        return Ok(());
+    }
+    let mut of_owner = owner.spec.container.iter().flat_map(|container| &container.mounts);
+    mounts.push(match of_owner.find(|mount| mount.path == PATH) {
+        Some(mount) => PlannedMount { read_only: true, ..attached(mount, owner)? },
+        None => PlannedMount::new(MountOrigin::Task(owner.number.0), PATH.into(), read_only),
+    });
+    Ok(())
 }
 
 fn attached(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> {
@@ -214,6 +237,8 @@ fn attached(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> {
         read_only: mount.read_only,
         content,
         merges,
+        subpath: mount.subpath.as_deref().map(below).transpose()?,
+        tmpfs: None,
     })
 }
 

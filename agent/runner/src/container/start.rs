@@ -16,7 +16,7 @@ use super::{
     rootfs::hand_over,
     rootless::{differences::refuse_options, id_map},
     terminal,
-    volumes::{folders, host_folders::HostFolders},
+    volumes::{folders, host_folders::HostFolders, shared_tmpfs},
 };
 use crate::{
     error::{RunnerError, cannot},
@@ -354,6 +354,16 @@ pub(crate) fn start(
         id_map::choose(&mut plan, order, image, &means.tasks)
             .inspect_err(|_| stage.strike(means))?;
     }
+    let mut in_memory = shared_tmpfs::acquire(node.node, order)
+        .map_err(cannot("make its shared tmpfs"))
+        .inspect_err(|_| {
+            shared_tmpfs::release(node.node, order);
+            stage.strike(means);
+        })?;
+    let acquired = (!in_memory.is_empty()).then(|| order.clone());
+    for mount in &mut plan.root.mounts {
+        mount.tmpfs = in_memory.remove(&mount.path);
+    }
     let doors = doors_of(&order.spec, &ports, host);
     let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), shared).and_then(
         |(child, control, link)| {
@@ -403,6 +413,9 @@ pub(crate) fn start(
             Ok((StartedTask { task, process, output: stage.output, reserved }, building))
         }
         Err(why) => {
+            if let Some(order) = acquired {
+                shared_tmpfs::release(node.node, &order);
+            }
             stage.strike(means);
             Err(why)
         }

@@ -136,8 +136,14 @@ fn user_and_folder_come_from_the_image_unless_they_are_declared() {
 
 #[test]
 fn mounts_are_checked_and_the_outer_ones_come_first() {
-    let mount =
-        |source, path: &str| Mount { source, path: path.into(), read_only: false, filling: None };
+    let mount = |source, path: &str| Mount {
+        source,
+        path: path.into(),
+        read_only: false,
+        filling: None,
+        subpath: None,
+        tmpfs: None,
+    };
     let volume = |name: &str| MountSource::Volume(name.into());
     let image = ImageConfig { volumes: words("/data /cache/"), ..image() };
     let made = plan(&image, |_, container| {

@@ -9,7 +9,7 @@ use disco_model::{
         TASK_LOG_BYTES_MIN, TASK_LOGS_BYTES_MAX, TASK_LOGS_BYTES_MIN, TASK_LOGS_DISK_PART,
         TASK_LOGS_KEPT, TASK_LOGS_KEPT_MS,
     },
-    services::{migration::awaits_program, service::single_of},
+    services::{migration::migrated_by, service::single_of},
 };
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -34,7 +34,7 @@ pub(super) struct EndedLog<'a> {
 impl<'a> EndedLog<'a> {
     /// Each `disco run` is a service of its own. Those of one service count together.
     fn owner(&self) -> (&'a str, bool) {
-        let run_of = single_of(self.service).filter(|_| awaits_program(self.service));
+        let run_of = single_of(self.service).filter(|_| migrated_by(self.service).is_none());
         (run_of.unwrap_or(self.service), run_of.is_some())
     }
 

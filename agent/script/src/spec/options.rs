@@ -51,6 +51,8 @@ pub const SERVICE_OPTIONS: &[ServiceOption] = &[
     container("files", TypedOrSecret, r#"{ "/etc/motd": "hello" }"#),
     container("volumes", Typed, r#"["data:/data"]"#),
     container("tmpfs", Typed, r#"["/run"]"#),
+    container("shared_tmpfs", Typed, r#"["sockets:/run/php"]"#),
+    container("unset_env", Text, r#"["DEBUG"]"#),
     container("shm", Typed, r#""128MiB""#),
     container("read_only", Typed, "true"),
     container("hostname", Text, r#""box""#),

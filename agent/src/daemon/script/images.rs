@@ -14,7 +14,12 @@ use crate::drivers::{
 };
 use disco_model::{
     base::digest::Digest,
-    projects::{builds::BUILDER, project::ProjectName, script::KnownImages},
+    projects::{
+        builds::BUILDER,
+        project::ProjectName,
+        scope::{PullPolicy, VersionScope},
+        script::KnownImages,
+    },
     services::{
         container::{Image, ImageConfig, ImageVolumes},
         image::{full_name, owner},
@@ -35,13 +40,39 @@ pub(super) struct Registries<'a> {
     /// Whether this is `disco plan`, which uploads nothing. In that case, it is not an error if the
     /// cluster lacks images and files that `disco apply` would upload.
     pub is_plan: bool,
-    /// See `Scope::keeps_images`.
-    pub keeps_images: bool,
+    pub scope: &'a VersionScope,
     /// The registry whose image has just failed without a login.
     pub without_login: std::sync::OnceLock<String>,
 }
 
+/// What a plan says about the images.
+pub(super) struct Findings {
+    pub warnings: Vec<String>,
+    /// See `ApplyPlan::moved_tags`.
+    pub moved_tags: BTreeMap<String, String>,
+}
+
 impl Registries<'_> {
+    /// Whether a service gets this image in place of its build. The error says why no registry
+    /// gives it.
+    async fn takes_published(&self, image: &Image, known: &KnownImages) -> Result<bool, String> {
+        let name = &image.name;
+        // A stored version follows its plan.
+        if !self.is_plan || !known.pinned.is_empty() {
+            return Ok(known.pinned.contains_key(name));
+        }
+        if known.last(name).is_some() || known.pushed.contains_key(&full_name(name)) {
+            return Ok(true);
+        }
+        if self.scope.pull_policy(name) == Some(PullPolicy::Never) {
+            return Ok(false);
+        }
+        match self.resolve(image).await {
+            Ok(_) => Ok(true),
+            Err(ResolveError::LoginRefused(why) | ResolveError::Other(why)) => Err(why),
+        }
+    }
+
     async fn resolve(&self, image: &Image) -> Result<Digest, ResolveError> {
         self.images.look_up(&image.name, self.login(image).await).await
     }
@@ -106,8 +137,7 @@ impl Registries<'_> {
 
 /// Fills in the digests of the services' images and local files (files from the folder that
 /// contains cluster.js), and adds the volumes that follow from them. If a registry does not answer,
-/// an image that was resolved before keeps its previous digest. Returns a warning for each such
-/// image.
+/// an image that was resolved before keeps its previous digest, with a warning.
 ///
 /// # Errors
 /// The cluster does not have a file or an image, or a registry does not know the image. The error
@@ -118,9 +148,10 @@ pub(super) async fn resolve<'a>(
     files: &FileList,
     backups: Option<&BackupOptions>,
     services: impl Iterator<Item = (&'a String, &'a mut ServiceSpec)>,
-) -> Result<Vec<String>, String> {
+) -> Result<Findings, String> {
     let mut services: Vec<_> = services.collect();
     let mut warnings = Vec::new();
+    let mut moved = Vec::new();
     let mut found: BTreeMap<String, Digest> = BTreeMap::new();
     let mut volumes: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
     for (service, spec) in &mut services {
@@ -129,6 +160,18 @@ pub(super) async fn resolve<'a>(
             spec.public.as_mut().is_some_and(|public| mem::take(&mut public.if_exposed));
         let Some(container) = &mut spec.container else { continue };
         let image = &mut container.image;
+        if let (Some(name), Some(_)) =
+            (registries.scope.published.get(*service), owner(&image.name))
+        {
+            let published = Image { name: name.clone(), digest: None };
+            match registries.takes_published(&published, known).await {
+                Ok(true) => *image = published,
+                Ok(false) => {}
+                Err(why) => warnings.push(format!(
+                    "service `{service}` is built, because {name} cannot be pulled: {why}"
+                )),
+            }
+        }
         let name = registries.project.image_name(&image.name);
         let before = known.by_name.get(&name).copied();
         let pushed = || known.pushed.get(&full_name(&name)).copied();
@@ -139,13 +182,29 @@ pub(super) async fn resolve<'a>(
             .or(before.filter(|_| known.stay))
             .or(known.pinned.get(&name).copied())
             .or_else(pushed);
-        let now = match fixed.or(before.filter(|_| registries.keeps_images && !is_sent)) {
+        let policy = registries.scope.pull_policy(&name);
+        let before = if policy == Some(PullPolicy::Always) { None } else { before };
+        let kept = match policy {
+            _ if is_sent => None,
+            Some(PullPolicy::Always) => None,
+            Some(PullPolicy::Missing | PullPolicy::Never) => known.last(&name),
+            None if registries.scope.keeps_images => before.or(known.last(&name)),
+            None => None,
+        };
+        let now = match fixed.or(kept) {
             Some(digest) => digest,
             None if is_sent && registries.is_plan => continue,
             None if is_sent => {
                 return Err(format!(
                     "service `{service}`: the cluster does not have the image {name} yet; `disco \
                      apply` makes and sends it"
+                ));
+            }
+            None if policy == Some(PullPolicy::Never) => {
+                return Err(format!(
+                    "service `{service}`: the cluster does not have the image {name}, and must \
+                     never pull it; send yours with `docker save {name} | disco image push \
+                     {name}`, or use `disco up --pull missing`"
                 ));
             }
             None => match (registries.resolve(image).await, before) {
@@ -191,6 +250,12 @@ pub(super) async fn resolve<'a>(
                 }
             },
         };
+        if pushed().is_none()
+            && before != Some(now)
+            && known.last(&name).is_some_and(|last| last != now)
+        {
+            moved.push(name.clone());
+        }
         found.insert(name.clone(), now);
         image.digest = Some(now);
         let image = Image { name, digest: Some(now) };
@@ -267,5 +332,14 @@ pub(super) async fn resolve<'a>(
             ));
         }
     }
-    Ok(warnings)
+    let mut moved_tags = BTreeMap::new();
+    for (service, spec) in &services {
+        let Some(container) = &spec.container else { continue };
+        let has_data =
+            container.mounts.iter().any(|mount| !mount.read_only && mount.tmpfs.is_none());
+        if has_data && moved.contains(&container.image.name) {
+            moved_tags.insert((*service).clone(), container.image.name.clone());
+        }
+    }
+    Ok(Findings { warnings, moved_tags })
 }

@@ -392,7 +392,7 @@ impl Runner {
                     replica: &self.replica,
                     project: &call.project,
                     is_plan,
-                    keeps_images: scope.keeps_images,
+                    scope: &scope,
                     without_login: Default::default(),
                 };
                 match images::resolve(
@@ -404,7 +404,10 @@ impl Runner {
                 )
                 .await
                 {
-                    Ok(warnings) => report.warnings.extend(warnings),
+                    Ok(findings) => {
+                        report.warnings.extend(findings.warnings);
+                        report.moved_tags = findings.moved_tags;
+                    }
                     Err(why) => {
                         return Ok(
                             match registries.without_login.into_inner().filter(|_| is_plan) {

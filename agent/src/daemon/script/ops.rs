@@ -202,7 +202,7 @@ impl ScriptFunctions {
                     replica: &self.replica,
                     project: &self.project,
                     is_plan: false,
-                    keeps_images: false,
+                    scope: &Default::default(),
                     without_login: Default::default(),
                 };
                 images::resolve(

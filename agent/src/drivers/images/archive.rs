@@ -223,6 +223,16 @@ mod tests {
     use std::{env::consts::ARCH, fs};
 
     #[test]
+    fn an_attestation_is_no_second_image() {
+        let [image, attestation] = [1, 2].map(|byte| Digest::new([byte; 32]).to_string());
+        let about = json!({ "io.containerd.manifest.subject": image });
+        let first = json!({ "digest": attestation, "size": 1, "annotations": about });
+        let index = json!({ "manifests": [first, { "digest": image, "size": 1 }] });
+        let Ok(Manifest::Index(choices)) = parse(index.to_string().as_bytes()) else { panic!() };
+        assert_eq!(choose(choices, None).unwrap().to_string(), image);
+    }
+
+    #[test]
     fn a_node_keeps_all_parts_of_a_bundle_and_runs_its_own() {
         let folder = tempfile::tempdir().unwrap();
         let store = BlobStore::open(folder.path()).unwrap();

@@ -205,7 +205,17 @@ pub(super) fn parse(json: &[u8]) -> Result<Manifest, String> {
                 let names = NAMES.iter().filter_map(|name| notes.remove(*name)).collect();
                 Ok(IndexEntry { blob: descriptor.blob()?, platform: descriptor.platform, names })
             };
-            choices.into_iter().map(choice).collect::<Result<_, String>>().map(Manifest::Index)
+            // containerd lists the attestations of an image beside it.
+            let is_image = |descriptor: &Descriptor| {
+                let notes = descriptor.annotations.as_ref();
+                notes.is_none_or(|notes| !notes.contains_key("io.containerd.manifest.subject"))
+            };
+            choices
+                .into_iter()
+                .filter(is_image)
+                .map(choice)
+                .collect::<Result<_, String>>()
+                .map(Manifest::Index)
         }
         Document { manifests: None, config: Some(config), layers: Some(layers), .. } => {
             if layers.len() > IMAGE_LAYERS_MAX {

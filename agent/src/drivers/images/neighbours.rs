@@ -182,12 +182,27 @@ impl Images {
         self.share(digest, &progress, copy).await
     }
 
-    async fn copy_files(
+    /// Gets the record of an image from the node `from`, without its layers.
+    pub(super) async fn copy_record(
+        &self,
+        digest: Digest,
+        from: (NodeId, String),
+    ) -> Result<(), ImageStoreError> {
+        let neighbours = self.neighbours.as_ref().ok_or("this node knows no other nodes")?;
+        let mut answer = neighbours.ask(digest, &[from], true).await;
+        if answer.0.is_none() {
+            let sources = neighbours.sources(digest).await;
+            answer = neighbours.ask(digest, &sources.nodes, sources.is_complete).await;
+        }
+        let (Some(source), reply) = answer else { return Err("no node has the image".into()) };
+        self.copy_documents(&source, &reply.documents, digest).await
+    }
+
+    async fn copy_documents(
         &self,
         source: &ImageSource,
         documents: &[(Digest, u64)],
         digest: Digest,
-        progress: &impl Fn(u8),
     ) -> Result<(), ImageStoreError> {
         let is_small = |(_, bytes): &(Digest, u64)| *bytes <= IMAGE_MANIFEST_BYTES_MAX as u64;
         if documents.is_empty()
@@ -200,6 +215,17 @@ impl Images {
             self.copy_file(source, Blob { digest: *digest, bytes: *bytes }, &|_| {}).await?;
         }
         self.child(Duration::ZERO, FetchWork::Read { digest }, |_| {}).await?;
+        Ok(())
+    }
+
+    async fn copy_files(
+        &self,
+        source: &ImageSource,
+        documents: &[(Digest, u64)],
+        digest: Digest,
+        progress: &impl Fn(u8),
+    ) -> Result<(), ImageStoreError> {
+        self.copy_documents(source, documents, digest).await?;
         let store = self.store.clone();
         let missing = helpers::unblock(move || {
             let known = store.record(&digest).ok_or("its record is missing")?;

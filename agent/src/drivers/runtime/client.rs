@@ -16,8 +16,9 @@ use disco_model::{
     io::Input,
     services::{
         runner::{NodeInfo, Reply, Request},
+        service::is_detached,
         sleep::ASLEEP,
-        task::{ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber},
+        task::{ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
 };
 use disco_os::frame;
@@ -59,6 +60,8 @@ pub(super) struct Client {
     found: bool,
     /// Failures since the runner last answered.
     failures: u32,
+    /// See `Reply::AllFound`.
+    runner_kinds: u32,
     /// Whether the runner understands `TaskCall::Lease` (see `Reply::AllFound`).
     has_leases: bool,
     /// The tasks whose last state was `TaskEvent::Building`.
@@ -105,6 +108,7 @@ impl Client {
             found: !some_recorded,
             failures: 0,
             has_leases: false,
+            runner_kinds: 0,
             building: BTreeSet::new(),
             stopped: BTreeSet::new(),
         };
@@ -236,6 +240,15 @@ impl Client {
         }
     }
 
+    /// Whether the runner would start the task in another way than it is declared.
+    fn is_too_new(&self, order: &TaskOrder) -> bool {
+        let needs_kind_8 = order.has_renamed_volume || order.spec.needs_newer_runner();
+        let needs_kind_10 = is_detached(&order.service)
+            || order.spec.container.as_ref().is_some_and(|one| one.has_mounts_of_kind_10());
+        (needs_kind_8 && self.fetches.has_old_runner.load(Ordering::Relaxed))
+            || (needs_kind_10 && self.runner_kinds < 10)
+    }
+
     async fn send(
         &mut self,
         writer: &mut &Async<UnixStream>,
@@ -243,10 +256,7 @@ impl Client {
         call: TaskCall,
     ) -> io::Result<()> {
         match &call {
-            TaskCall::Start { order, .. }
-                if self.fetches.has_old_runner.load(Ordering::Relaxed)
-                    && (order.has_renamed_volume || order.spec.needs_newer_runner()) =>
-            {
+            TaskCall::Start { order, .. } if self.is_too_new(order) => {
                 self.open.remove(&id);
                 self.tell(order.number, TaskEvent::NotStarted { why: OLD_RUNNER.into() });
                 return Ok(());
@@ -284,7 +294,8 @@ impl Client {
         loop {
             match replies.recv().await {
                 Err(_) => return false,
-                Ok(Reply::AllFound { has_leases, keeps_files }) => {
+                Ok(Reply::AllFound { has_leases, keeps_files, kinds_known }) => {
+                    self.runner_kinds = kinds_known;
                     self.fetches.has_old_runner.store(!keeps_files, Ordering::Relaxed);
                     self.has_leases = has_leases;
                     if !keeps_files && self.node.share.is_set() {

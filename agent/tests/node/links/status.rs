@@ -58,6 +58,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
             merges: None,
             address: None,
             joins: None,
+            stop_timeout_ms: None,
         }
     };
     let specs = [(1, ServiceSpec::default().into())].into();

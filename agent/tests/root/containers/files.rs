@@ -17,7 +17,14 @@ use std::{
 };
 
 fn volume(name: &str, path: &str, read_only: bool) -> Mount {
-    Mount { source: MountSource::Volume(name.into()), path: path.into(), read_only, filling: None }
+    Mount {
+        source: MountSource::Volume(name.into()),
+        path: path.into(),
+        read_only,
+        filling: None,
+        subpath: None,
+        tmpfs: None,
+    }
 }
 
 fn folder(source: &Path, path: &str, read_only: bool) -> Mount {
@@ -26,6 +33,8 @@ fn folder(source: &Path, path: &str, read_only: bool) -> Mount {
         path: path.into(),
         read_only,
         filling: None,
+        subpath: None,
+        tmpfs: None,
     }
 }
 
@@ -46,7 +55,14 @@ fn local(layer: Digest, volume: Option<&str>, path: &str, read_only: bool) -> Mo
         fingerprint: None,
         part: None,
     };
-    Mount { source: MountSource::Local(files), path: path.into(), read_only, filling: None }
+    Mount {
+        source: MountSource::Local(files),
+        path: path.into(),
+        read_only,
+        filling: None,
+        subpath: None,
+        tmpfs: None,
+    }
 }
 
 /// A typical entrypoint of a database image: it begins as root, makes another user the owner of the

@@ -172,6 +172,8 @@ fn the_error_of_a_container_that_cannot_start_names_the_reason() {
                 path: "/x".into(),
                 read_only: false,
                 filling: None,
+                subpath: None,
+                tmpfs: None,
             }];
         }
     };

@@ -310,6 +310,8 @@ fn datagrams_arrive_also_after_an_update(way: Way) {
                 path: "/usr".into(),
                 read_only: true,
                 filling: None,
+                subpath: None,
+                tmpfs: None,
             }];
         });
         rig.start(&echo, &image);

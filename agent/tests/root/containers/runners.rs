@@ -87,6 +87,8 @@ fn runners_killed_during_many_starts_leave_nothing_unrecorded_and_nothing_behind
                 path: "/data".into(),
                 read_only: false,
                 filling: None,
+                subpath: None,
+                tmpfs: None,
             };
             let wanted =
                 order(1 + round * STARTS + number, &["sleep", "1000"], |spec, container| {

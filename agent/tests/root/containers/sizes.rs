@@ -26,6 +26,8 @@ pub fn with_size(number: u64, mib: Option<u64>, script: &str) -> TaskOrder {
         path: "/data".into(),
         read_only: false,
         filling: None,
+        subpath: None,
+        tmpfs: None,
     };
     let order = order(number, &["sh", "-c", script], |_, container| container.mounts = vec![mount]);
     TaskOrder {

@@ -221,7 +221,12 @@ impl Replica {
                 .filter(|task| task.removed.is_some() && self.state.is_alive(task))
                 .map(|task| task.service.clone())
                 .collect(),
-            stop_timeout_ms: specs.map(|spec| spec.stop_timeout_ms).max().unwrap_or(0),
+            stop_timeout_ms: specs
+                .map(|spec| spec.stop_timeout_ms)
+                .chain(self.state.tasks.values().filter_map(|task| task.stop_timeout_ms))
+                .max()
+                .unwrap_or(0),
+            kinds_allowed: self.state.kinds_allowed(),
             copying: self.copying(),
             projects: projects(&self.state),
             wrong_clocks: self.time.wrong_clocks(

@@ -70,6 +70,8 @@ const ADMINS_MAY: &[&str] = &[
     "Project ServicesRemove",
     "Project ServicesRecreate",
     "Project ServicesAccept",
+    "Project ImagesPulled",
+    "Project StopTimeout",
     "Project Links",
     "Project DeployReport",
     "Project DeployWish",

@@ -263,7 +263,7 @@ fn in_project(change: ProjectChange) -> Command {
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
-fn project_changes() -> [(&'static str, ProjectChange); 30] {
+fn project_changes() -> [(&'static str, ProjectChange); 33] {
     use ProjectChange::*;
     let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
     let declaration = Declaration {
@@ -321,7 +321,17 @@ fn project_changes() -> [(&'static str, ProjectChange); 30] {
             spec: spec(),
             secrets: [("run-1".into(), vec![1].into())].into(),
             has_ports: true,
+            is_detached: None,
         })),
+        Run(Box::new(disco_model::projects::change::RunRequest {
+            service: "blog/web".into(),
+            spec: spec(),
+            secrets: Default::default(),
+            has_ports: false,
+            is_detached: Some(true),
+        })),
+        ImagesPulled([("nginx".into(), disco_model::base::digest::Digest::new([2; 32]))].into()),
+        StopTimeout { services: vec!["blog/web".into()], ms: 1 },
         ServicesRecreate(vec!["blog/web".into()]),
         ServicesAccept(vec!["blog/web".into()]),
         DeployReport(deploy::DeployReport::End {
@@ -372,6 +382,8 @@ fn project_changes() -> [(&'static str, ProjectChange); 30] {
             Run(_) => "ProjectChange::Run",
             ServicesRecreate(_) => "ProjectChange::ServicesRecreate",
             ServicesAccept(_) => "ProjectChange::ServicesAccept",
+            ImagesPulled(_) => "ProjectChange::ImagesPulled",
+            StopTimeout { .. } => "ProjectChange::StopTimeout",
             PreviewsDue => "ProjectChange::PreviewsDue",
             PortsRetry => "ProjectChange::PortsRetry",
             LimitedReturn { .. } => "ProjectChange::LimitedReturn",

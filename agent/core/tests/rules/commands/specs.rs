@@ -154,7 +154,12 @@ pub fn spec_of_kind_9() -> ServiceSpec {
 }
 
 pub fn spec_of_kind_10() -> ServiceSpec {
-    ServiceSpec { declares_sigterm: Some(true), ..spec_of_kind_9() }
+    let mut spec = ServiceSpec { declares_sigterm: Some(true), ..spec_of_kind_9() };
+    let container = spec.container.as_mut().expect("it has an image");
+    container.mounts[0].subpath = Some("logs".into());
+    container.mounts[0].tmpfs = Some("size=1m".into());
+    container.surroundings.get_or_insert_default().unset_env = Some(vec!["DEBUG".into()]);
+    spec
 }
 
 /// A spec that fills every field up to kind 7.
@@ -294,14 +299,25 @@ pub fn container() -> ContainerSpec {
                 path: "/data".into(),
                 read_only: false,
                 filling: None,
+                subpath: None,
+                tmpfs: None,
             },
             Mount {
                 source: MountSource::Node("/mnt".into()),
                 path: "/mnt".into(),
                 read_only: true,
                 filling: None,
+                subpath: None,
+                tmpfs: None,
             },
-            Mount { source: local_files(), path: "/rows".into(), read_only: false, filling: None },
+            Mount {
+                source: local_files(),
+                path: "/rows".into(),
+                read_only: false,
+                filling: None,
+                subpath: None,
+                tmpfs: None,
+            },
         ],
         tmpfs: vec!["/run".into()],
         shm_bytes: Some(1 << 20),

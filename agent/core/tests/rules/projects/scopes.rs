@@ -7,6 +7,7 @@ use crate::{
 };
 use disco_core::logic::state::CommandOutcome;
 use disco_model::{
+    base::digest::Digest,
     command::{Command, ProjectChange},
     projects::{
         change::RunRequest,
@@ -16,7 +17,11 @@ use disco_model::{
         script::Declaration,
         version::{ProjectVersion, StackSecret},
     },
-    services::service::ServiceSpec,
+    services::{
+        container::{ContainerSpec, Image},
+        service::{ServiceSpec, detached_name},
+        task::TaskState,
+    },
 };
 
 const FIRST: ProjectName = ProjectName::FIRST;
@@ -164,6 +169,7 @@ fn a_run_leaves_its_service_alone_and_takes_its_secrets_with_it() {
             spec: new.clone(),
             secrets: [("run-1".into(), vec![1].into())].into(),
             has_ports: false,
+            is_detached: None,
         }))
     };
     change(&mut cluster, &FIRST, run());
@@ -179,4 +185,61 @@ fn a_run_leaves_its_service_alone_and_takes_its_secrets_with_it() {
     );
     assert_eq!(cluster.apply(Command::ServiceRemove(single)), CommandOutcome::Done);
     assert!(secret(&cluster, "run-1").is_none());
+}
+
+#[test]
+fn a_tag_keeps_its_digest_until_all_its_services_run_that() {
+    let digest = |byte| Digest::new([byte; 32]);
+    let at = |byte| {
+        let mut container =
+            ContainerSpec::new(Image { name: "app".into(), digest: Some(digest(byte)) });
+        container.surroundings.get_or_insert_default().compose = true;
+        ServiceSpec { container: Some(container.into()), ..spec("app", 1) }
+    };
+    let pull = |byte| ProjectChange::ImagesPulled([("app".into(), digest(byte))].into());
+    let down = || ProjectChange::ServicesRemove(vec!["web".into(), "worker".into()]);
+    let kept = |cluster: &Cluster| cluster.state.kept_tags(&FIRST).remove("app");
+    let up = |cluster: &mut Cluster, scope, byte| {
+        apply(
+            cluster,
+            &FIRST,
+            scope,
+            Default::default(),
+            &[("web", at(byte)), ("worker", at(byte))],
+        );
+        kept(cluster)
+    };
+    let mut cluster = Cluster::new(1);
+    assert_eq!(up(&mut cluster, "", 1), None);
+    change(&mut cluster, &FIRST, pull(2));
+    assert_eq!(up(&mut cluster, "", 1), Some(digest(2)), "an apply that keeps its images");
+    assert_eq!(up(&mut cluster, "only web", 2), Some(digest(2)));
+    assert_eq!(up(&mut cluster, "", 2), None);
+    change(&mut cluster, &FIRST, down());
+    assert_eq!(kept(&cluster), Some(digest(2)));
+    assert_eq!(up(&mut cluster, "", 2), None);
+    change(&mut cluster, &FIRST, pull(3));
+    change(&mut cluster, &FIRST, down());
+    assert_eq!(kept(&cluster), Some(digest(3)));
+}
+
+#[test]
+fn a_detached_run_that_cannot_start_stays_until_it_is_stopped() {
+    let mut cluster = Cluster::new(1);
+    let run = RunRequest {
+        service: "web".into(),
+        spec: spec("web", 1),
+        secrets: Default::default(),
+        has_ports: false,
+        is_detached: Some(true),
+    };
+    change(&mut cluster, &FIRST, ProjectChange::Run(run.into()));
+    let name = detached_name("web", cluster.index);
+    cluster.settle();
+    assert_eq!(cluster.service(&name).spec().stop_timeout_ms, spec("web", 1).stop_timeout_ms);
+    let task = cluster.newest(&name).number;
+    cluster.report_change(task, |seen| (seen.state, seen.pid) = (TaskState::Failed, 0));
+    assert!(!cluster.plan().contains(&Command::ServiceRemove(name.clone())));
+    change(&mut cluster, &FIRST, ProjectChange::ServicesStop(vec![name]));
+    assert!(cluster.state.services.is_empty());
 }

@@ -45,6 +45,7 @@ fn the_three_definitions_of_healthy_differ_for_lost_nodes_and_paused_tasks() {
             merges: None,
             address: None,
             joins: None,
+            stop_timeout_ms: None,
         };
         assert_eq!(
             [task.is_up(), task.is_up_on(node), task.is_healthy(node)],

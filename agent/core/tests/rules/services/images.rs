@@ -104,8 +104,14 @@ fn an_image_stays_on_the_managers_as_long_as_a_service_may_need_it() {
 fn with_mount(files: LocalFiles, read_only: bool) -> ServiceSpec {
     let mut spec = with_image("nginx:1", Digest::new([9; 32]));
     spec.replicas = Replicas::Count(1);
-    let mount =
-        Mount { source: MountSource::Local(files), path: "/site".into(), read_only, filling: None };
+    let mount = Mount {
+        source: MountSource::Local(files),
+        path: "/site".into(),
+        read_only,
+        filling: None,
+        subpath: None,
+        tmpfs: None,
+    };
     spec.container.as_mut().expect("the service has a container").mounts = vec![mount];
     spec
 }

@@ -31,6 +31,8 @@ fn with_volume() -> ServiceSpec {
         path: "/data".into(),
         read_only: false,
         filling: None,
+        subpath: None,
+        tmpfs: None,
     }];
     let ports =
         vec![PortSpec { port: 5432, public: Some(5432), udp: false, at: None, scope: None }];

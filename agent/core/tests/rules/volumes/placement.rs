@@ -35,6 +35,8 @@ pub fn with(program: &str, volumes: &[&str]) -> ServiceSpec {
         path: format!("/in/{name}"),
         read_only: false,
         filling: None,
+        subpath: None,
+        tmpfs: None,
     };
     let image = Image { name: "redis".into(), digest: None };
     let container =

@@ -401,6 +401,8 @@ pub fn declaration(text: &str) -> Declaration {
                     read_only: false,
                     source,
                     filling: None,
+                    subpath: None,
+                    tmpfs: None,
                 });
                 let check = Some(HealthCheck::Tcp(80));
                 spec.health = Some(HealthSpec { check, ..HealthSpec::default() });

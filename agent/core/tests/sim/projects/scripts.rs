@@ -122,6 +122,8 @@ fn read_container(text: &str) -> Option<Box<ContainerSpec>> {
             read_only: name == FILES,
             source: source(name),
             filling: None,
+            subpath: None,
+            tmpfs: None,
         })
         .collect();
     Some(Box::new(ContainerSpec { mounts, ..ContainerSpec::new(image) }))

@@ -8,7 +8,7 @@ use crate::{
         helper,
         plan::RootPlan,
         planned_mounts::{MountOrigin, VolumeContent},
-        rootfs::root::UPPER,
+        rootfs::mounts::UPPER,
         rootless::id_map,
         start::places,
         volumes::folders,

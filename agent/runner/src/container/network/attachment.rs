@@ -113,6 +113,11 @@ pub(in crate::container) fn join(
         owner.switched.as_ref().map_or(Network::Off, |switched| Network::Member(switched.address));
     let domain = plan.root.surroundings.network.take().and_then(|own| own.domain);
     plan.root.surroundings.network = Some(NetworkOptions { domain, ..options_of(&owner.order) });
+    crate::container::planned_mounts::share_resolver(
+        &mut plan.root.mounts,
+        &owner.order,
+        plan.root.read_only,
+    )?;
     Ok((network, owner.switched))
 }
 

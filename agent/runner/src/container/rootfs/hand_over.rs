@@ -1,6 +1,6 @@
 //! Gives a container the files of the task that it replaces (`TaskOrder::follows`).
 
-use super::{mounts::COPIES, root::UPPER};
+use super::mounts::{COPIES, UPPER};
 use crate::{
     container::planned_mounts::PreviousContainer,
     error::{RunnerError, cannot},

@@ -46,6 +46,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// The folder with a container's own files, in its task's folder.
+pub(crate) const UPPER: &str = "upper";
 /// A subfolder of the task's folder. It holds the container's own copies of files from beside
 /// cluster.js.
 pub(in crate::container) const COPIES: &str = "copies";
@@ -69,7 +71,7 @@ pub(in crate::container) struct Open<'a> {
     /// Parts that the container must not see, relative to the source.
     hidden: Vec<PathBuf>,
     part: Option<OpenPart<'a>>,
-    /// A further mount of a folder of the node that gets the image's files if it is empty.
+    /// A further mount of a folder that gets the image's files if it is empty.
     to_fill: Option<OwnedFd>,
 }
 
@@ -124,8 +126,9 @@ pub(in crate::container) fn open<'a>(
     let RootPlan { mounts, places, .. } = root;
     // Opening a new volume locks it. The map sorts the volumes, so that all containers take these
     // locks in the same order.
+    let whole = mounts.iter().rev().filter(|mount| mount.subpath.is_none());
     let firsts: BTreeMap<&MountOrigin, &PlannedMount> =
-        mounts.iter().rev().map(|mount| (&mount.source, mount)).collect();
+        mounts.iter().chain(whole).map(|mount| (&mount.source, mount)).collect();
     let mut folders = BTreeMap::new();
     let mut volumes = BTreeMap::new();
     for (source, mount) in firsts {
@@ -156,8 +159,15 @@ pub(in crate::container) fn open<'a>(
         };
         let has = |option| root.surroundings.binds_with(&mount.path, option);
         match &mount.source {
-            MountOrigin::Volume { .. } if open.part.is_none() => {
-                open.tree = Some(tree(&folders[&mount.source])?)
+            MountOrigin::Volume { .. } if open.part.is_none() && mount.subpath.is_none() => {
+                open.tree = Some(match &mount.tmpfs {
+                    Some(path) => tree(&File::open(path).map_err(cannot("open a tmpfs"))?.into())?,
+                    None => tree(&folders[&mount.source])?,
+                })
+            }
+            MountOrigin::Task(task) => {
+                let file = file_of_task(places, *task, &mount.path);
+                open.tree = Some(tree(&file.map_err(cannot(format!("share {}", mount.path)))?)?);
             }
             MountOrigin::Node(path)
                 if is_socket(path)
@@ -188,11 +198,12 @@ pub(in crate::container) fn open<'a>(
         }
         Ok(open)
     };
-    // With Docker's own socket, the daemon has made none.
-    let is_needed = |mount: &&PlannedMount| {
-        !matches!(mount.source, MountOrigin::KeySocket(_))
-            || sockets.is_some()
-            || root.surroundings.keys.is_some()
+    let is_needed = |mount: &&PlannedMount| match mount.source {
+        // With Docker's own socket, the daemon has made none.
+        MountOrigin::KeySocket(_) => sockets.is_some() || root.surroundings.keys.is_some(),
+        // That task may have put a link in its place.
+        MountOrigin::Task(task) => file_of_task(places, task, &mount.path).is_ok(),
+        _ => true,
     };
     let mounts =
         mounts.iter().filter(is_needed).map(open).collect::<Result<Vec<_>, RunnerError>>()?;
@@ -223,6 +234,10 @@ fn open_volume(
 ) -> Result<(OwnedFd, Volume), RunnerError> {
     let places = &root.places;
     let (folder, unfilled) = folders::open(&places.volumes, project, name)?;
+    // A new volume stays new, so that the image of another service can still fill it.
+    if let (Some(subpath), Some(_)) = (&mount.subpath, &unfilled) {
+        return Err(no_subpath(mount, subpath));
+    }
     let first = || match &mount.content {
         VolumeContent::Nothing | VolumeContent::Part { .. } => Ok(InitialContent::Nothing),
         VolumeContent::Once(layer) => Ok(InitialContent::Packed(tree(&content_of(root, layer)?)?)),
@@ -330,6 +345,41 @@ fn key_socket_of(places: &HostPaths, task: u64) -> io::Result<OwnedFd> {
     Ok(openat2(File::open(&places.daemon)?, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?)
 }
 
+/// A container controls these files, so none of its links is followed.
+fn file_of_task(places: &HostPaths, task: u64, path: &str) -> io::Result<OwnedFd> {
+    let folder = File::open(format!("{}/{task}", places.runner))?;
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let path = format!("{UPPER}{path}");
+    let file = File::from(openat2(folder, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?);
+    if file.metadata()?.is_file() { Ok(file.into()) } else { Err(io::ErrorKind::NotFound.into()) }
+}
+
+fn no_subpath(mount: &PlannedMount, subpath: &str) -> RunnerError {
+    format!(
+        "the volume for {} has no `{subpath}`: let a service that mounts all of it make that first",
+        mount.path
+    )
+    .into()
+}
+
+/// A link in the volume must not lead out of it.
+fn open_subpath(open: &mut Open, volume: &Path) -> Result<(), RunnerError> {
+    let Some(subpath) = &open.mount.subpath else { return Ok(()) };
+    let volume = File::open(volume).map_err(cannot("open a volume"))?;
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
+    let source = match openat2(volume, &**subpath, flags, Mode::empty(), resolve) {
+        Err(Errno::NOENT) => return Err(no_subpath(open.mount, subpath)),
+        Err(Errno::XDEV) => return Err(format!("`{subpath}` leads out of its volume").into()),
+        opened => opened.map_err(cannot(format!("open `{subpath}` in its volume")))?,
+    };
+    open.tree = Some(tree(&source)?);
+    if open.mount.content == VolumeContent::Image {
+        open.to_fill = Some(tree(&source)?);
+    }
+    Ok(())
+}
+
 /// Returns a mount of the folder, and the paths in it that must be hidden.
 fn of_node(path: &Path, own: &[String]) -> Result<(OwnedFd, Vec<PathBuf>), RunnerError> {
     let shown = path.display();
@@ -397,13 +447,19 @@ pub(in crate::container) fn fill(
         let mut parts: Vec<_> = opened
             .mounts
             .iter_mut()
-            .filter(|open| open.mount.source == *source && open.part.is_some())
+            .filter(|open| {
+                open.mount.source == *source
+                    && (open.part.is_some() || open.mount.subpath.is_some())
+            })
             .collect();
         if volume.unfilled.is_none() && parts.is_empty() {
             continue;
         }
         let seen = AttachedMount::new(&volume.seen).map_err(cannot("open a volume"))?;
         volume.unfilled.map_or(Ok(()), |(unfilled, first, at)| unfilled.fill(&seen, &at, first))?;
+        for open in &mut parts {
+            open_subpath(open, &seen)?;
+        }
         let Some(notes) = &volume.notes else { continue };
         let notes = AttachedMount::new(notes).map_err(cannot("open the notes of a volume"))?;
         let _locked = File::open(&*notes)

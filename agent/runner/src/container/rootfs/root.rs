@@ -9,7 +9,8 @@ use super::{
     cover::{PLAIN, hide},
     declared_files, devices,
     etc_files::EtcFiles,
-    keep_id, kernel_mounts, mounts,
+    keep_id, kernel_mounts,
+    mounts::{self, UPPER},
 };
 use crate::{
     container::{
@@ -59,8 +60,6 @@ const HIDDEN: [&str; 12] = [
     "/sys/devices/virtual/powercap",
     "/sys/firmware",
 ];
-/// The folder with a container's own files, in its task's folder.
-pub(crate) const UPPER: &str = "upper";
 
 /// Builds the file system. Afterwards `/` is the image, and the container can reach no files of the
 /// node except the attached ones.

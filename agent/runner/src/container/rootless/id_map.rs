@@ -7,7 +7,7 @@
 use crate::container::{
     plan::{ContainerPlan, RootPlan},
     planned_mounts::MountOrigin,
-    rootfs::{mounts::COPIES, root::UPPER},
+    rootfs::mounts::{COPIES, UPPER},
     users,
     volumes::folders::stored_name,
 };

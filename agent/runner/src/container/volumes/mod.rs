@@ -4,4 +4,5 @@ pub(super) mod copy;
 pub mod folders;
 pub(super) mod host_folders;
 pub(super) mod nfs;
+pub(super) mod shared_tmpfs;
 pub(super) mod uploads;

@@ -36,6 +36,7 @@ pub(in crate::spec) fn read(
         groups: fields.read("groups", words)?.unwrap_or_default(),
         post_start: fields.read("post_start", hooks)?.filter(|hooks| !hooks.is_empty()),
         docker_api: flag("docker_api")?.then_some(true),
+        unset_env: fields.read("unset_env", texts)?.filter(|names| !names.is_empty()),
         hairpin: flag("hairpin")?.then_some(true),
         ..around
     };

@@ -133,8 +133,25 @@ pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Re
         ..ContainerOptions::default()
     };
     container_options::read(fields, around, &mut container)?;
+    share_tmpfs(fields, &mut container)?;
     check_volumes(&container, spec)?;
     spec.container = Some(Box::new(container));
+    Ok(())
+}
+
+/// Call this after `tmpfs` has been read.
+fn share_tmpfs(fields: &Fields, container: &mut ContainerSpec) -> Result<(), String> {
+    for (mount, _) in fields.read("shared_tmpfs", mounts)?.unwrap_or_default() {
+        if !matches!(mount.source, MountSource::Volume(_)) || mount.subpath.is_some() {
+            return Err("`shared_tmpfs` needs a name and a path, like \"sockets:/run/php\"".into());
+        }
+        if container.mounts.iter().any(|other| other.path == mount.path) {
+            return Err(format!("`volumes` and `shared_tmpfs` both have {}", cut(&mount.path)));
+        }
+        let options = container.surroundings.as_ref().and_then(|all| all.tmpfs.get(&mount.path));
+        let tmpfs = Some(options.cloned().unwrap_or_default());
+        container.mounts.push(Mount { tmpfs, filling: Some(MountContent::Nothing), ..mount });
+    }
     Ok(())
 }
 
@@ -218,6 +235,7 @@ fn mounts(at: &str, value: &Value) -> Result<Vec<(Mount, Vec<BindOption>)>, Stri
 fn mount(at: &str, text: &str) -> Result<(Mount, Vec<BindOption>), String> {
     let is_known = |option: &str| {
         ["ro", "rw", "nocopy"].contains(&option)
+            || option.starts_with("subpath=")
             || BindOption::ALL.iter().any(|one| one.as_str() == option)
     };
     let form = "like \"data:/var/lib/data\", \"./site:/site:ro\" or \"/mnt/photos:/photos:ro\"";
@@ -259,8 +277,21 @@ fn mount(at: &str, text: &str) -> Result<(Mount, Vec<BindOption>), String> {
     if let (MountSource::Volume(_), Some(option)) = (&source, binds.first()) {
         return Err(format!("`{at}`: `{}` is for a folder, not for a volume", option.as_str()));
     }
+    let subpath = options.iter().find_map(|option| option.strip_prefix("subpath="));
+    let leaves = |path: &str| path.split('/').any(|part| ["", ".", ".."].contains(&part));
+    if subpath.is_some_and(|path| leaves(path) || !matches!(source, MountSource::Volume(_))) {
+        return Err(format!("`{at}`: `subpath` must be a path inside a volume, like `app/logs`"));
+    }
+    let subpath = subpath.map(str::to_owned);
     Ok((
-        Mount { source, path: inside(at, path)?, read_only: options.contains(&"ro"), filling },
+        Mount {
+            source,
+            path: inside(at, path)?,
+            read_only: options.contains(&"ro"),
+            filling,
+            subpath,
+            tmpfs: None,
+        },
         binds,
     ))
 }
@@ -378,18 +409,24 @@ mod tests {
                     path: "/var/lib/data".into(),
                     read_only: false,
                     filling: None,
+                    subpath: None,
+                    tmpfs: None,
                 },
                 Mount {
                     source: MountSource::Node("/mnt/photos".into()),
                     path: "/photos".into(),
                     read_only: true,
                     filling: None,
+                    subpath: None,
+                    tmpfs: None,
                 },
                 Mount {
                     source: MountSource::Local(LocalFiles::new("./conf/x".into())),
                     path: "/x".into(),
                     read_only: false,
                     filling: None,
+                    subpath: None,
+                    tmpfs: None,
                 },
             ],
             tmpfs: vec!["/run".into()],
@@ -499,6 +536,9 @@ mod tests {
                 "`replicas` is at most 1",
             ),
             (with(&json!({ "capabilities": { "add": ["FLY"] } })), "there is no capability `FLY`"),
+            (with(&json!({ "volumes": ["a:/a:subpath=../b"] })), "a path inside a volume"),
+            (with(&json!({ "volumes": ["/a:/a:subpath=b"] })), "a path inside a volume"),
+            (with(&json!({ "shared_tmpfs": ["./a:/a"] })), "needs a name and a path"),
             (with(&json!({ "hosts": { "a": "somewhere" } })), "`hosts.a` must be an address"),
             (
                 with(&json!({ "devices": ["/etc/shadow"] })),

@@ -44,7 +44,9 @@ pub fn conditions(input: &PlanInput, unplaced: &UnplacedReplicas) -> BTreeMap<St
         let Some(clock) = clock else { return Condition::Progressing(cause) };
         let rolling_since = observed.rolling_since(&service.name, service.version).unwrap_or(0);
         let deadline_ms = assessor.deadline_ms(service);
-        let stop_ms = service.specs.values().map(|spec| spec.stop_timeout_ms).max().unwrap_or(0);
+        let given = state.tasks_of(&service.name).filter_map(|task| task.stop_timeout_ms);
+        let stop_ms =
+            service.specs.values().map(|spec| spec.stop_timeout_ms).chain(given).max().unwrap_or(0);
         let is_late =
             now > clock.since.max(rolling_since) + deadline_ms + 2 * stop_ms + AFTER_DEADLINE_MS;
         // Without a message, the next plan places the task.

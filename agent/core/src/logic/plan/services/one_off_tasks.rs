@@ -5,6 +5,7 @@ use crate::logic::plan::PlanInput;
 use disco_model::{
     cluster::node::{NodeRecord, NodeState},
     services::{
+        service::is_detached,
         service_record::{Rollout, ServiceRecord},
         task::TaskRecord,
     },
@@ -14,9 +15,12 @@ use disco_model::{
 /// or leaves the cluster.
 pub(in crate::logic::plan) fn is_over(input: &PlanInput, service: &ServiceRecord) -> bool {
     let is_gone = |node: &NodeRecord| node.state == NodeState::Lost || input.state.is_leaving(node);
+    // `disco run --detach` must be able to tell a failed start from a program that was quick. It
+    // removes such a service itself.
+    let keeps_failure = is_detached(&service.name);
     let ended = |task: &TaskRecord| {
         !task.wanted
-            || task.seen.state.ended()
+            || (task.seen.state.ended() && !(keeps_failure && task.seen.exit.is_none()))
             || input.state.nodes.get(&task.node).is_none_or(is_gone)
     };
     // A build that waits for its turn can go to no other node.
@@ -25,6 +29,6 @@ pub(in crate::logic::plan) fn is_over(input: &PlanInput, service: &ServiceRecord
     let is_stranded = service.spec().builds_on.is_some_and(is_closed)
         && input.state.tasks_of(&service.name).next().is_none();
     is_stranded
-        || matches!(service.roll, Rollout::Stopped(_))
+        || (matches!(service.roll, Rollout::Stopped(_)) && !keeps_failure)
         || input.state.tasks_of(&service.name).any(ended)
 }

@@ -3,6 +3,7 @@
 pub(super) mod builds;
 pub(super) mod compose_secrets;
 pub(super) mod deploys;
+pub(super) mod kept_tags;
 pub(super) mod kv;
 pub(super) mod permissions;
 pub(super) mod previews;

@@ -201,6 +201,12 @@ impl State {
             ProjectChange::ServicesAccept(names) => {
                 self.with_services(project, &names, State::accept_closed_ports)
             }
+            ProjectChange::ImagesPulled(images) => self.images_pulled(project, images),
+            ProjectChange::StopTimeout { services, ms } => {
+                self.with_services(project, &services, |state, names| {
+                    state.set_stop_timeout(names, Some(ms));
+                })
+            }
             ProjectChange::PortsRetry => self.ports_retry(project),
             ProjectChange::PreviewsDue => self.update_previews(),
             ProjectChange::Remove => {

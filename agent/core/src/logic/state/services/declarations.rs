@@ -140,6 +140,7 @@ impl State {
     /// Creates or changes a service whose spec was already checked. An identical spec changes
     /// nothing.
     pub(in crate::logic::state) fn set_spec(&mut self, name: String, spec: ServiceSpec) {
+        let tag = self.tag_of(&name);
         match self.services.get(&name) {
             Some(known) if *known.spec() == spec => {}
             Some(_) => {
@@ -199,6 +200,7 @@ impl State {
                 self.event("service.updated", &name, &self.version_text(&name, version));
             }
         }
+        self.follow_tag(&name, tag);
     }
 
     /// For events. People know only the numbers of `disco history`, but the events of earlier kinds

@@ -2,8 +2,13 @@
 
 use crate::logic::state::State;
 use disco_model::{
+    network::{network_options::NetworkMode, service_network::host_name},
     projects::{permissions::Permission, project::ProjectName},
-    services::{docker_api::ContainerView, health::HealthCheck, task::TaskRecord},
+    services::{
+        docker_api::{ContainerSettings, ContainerView, shows_variable},
+        health::HealthCheck,
+        task::TaskRecord,
+    },
 };
 use std::collections::BTreeMap;
 
@@ -24,7 +29,25 @@ impl State {
         let view = |task: &TaskRecord| {
             let spec = self.spec_of(task)?;
             let container = spec.container.as_ref()?;
+            let check = spec.health.as_ref().and_then(|health| health.check.as_ref());
+            let shown = spec.env.iter().filter(|(name, _)| shows_variable(name));
+            let usual_name = || host_name(&task.service, task.host.unwrap_or(task.number.0), spec);
+            let settings = ContainerSettings {
+                may_label: may_label(&&ProjectName::of(&task.service)),
+                env: shown.map(|(name, value)| (name.clone(), value.clone())).collect(),
+                entrypoint: container.entrypoint.clone(),
+                user: spec.user.clone(),
+                cwd: spec.cwd.clone(),
+                host_name: container.hostname.clone().unwrap_or_else(usual_name),
+                memory: spec.memory,
+                restart: Some(spec.restart.policy),
+                mounts: container.mounts.clone(),
+                joins: task.joins,
+                has_no_network: container.network_mode() == Some(&NetworkMode::Off),
+                is_check_off: check == Some(&HealthCheck::Off),
+            };
             Some(ContainerView {
+                settings,
                 service: task.service.clone(),
                 ordinal: self.ordinal_of(task.number),
                 seen: task.seen.clone(),
@@ -34,9 +57,7 @@ impl State {
                 node_address: self.nodes.get(&task.node)?.address.clone(),
                 image: container.image.clone(),
                 command: spec.command.clone(),
-                has_check: spec.health.as_ref().is_some_and(|health| {
-                    health.check.as_ref().is_some_and(|check| *check != HealthCheck::Off)
-                }),
+                has_check: check.is_some_and(|check| *check != HealthCheck::Off),
                 ip: self.seat_address(task).map(|address| address.ip().to_string()),
                 networks: spec.networks.clone().unwrap_or_default(),
                 is_on_host: container.host_network,

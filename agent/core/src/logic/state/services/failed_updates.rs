@@ -49,6 +49,11 @@ impl State {
         if kind < Some(kinds::DECLARED_SIGTERM) {
             spec.declares_sigterm = None;
         }
+        if kind < Some(kinds::COMPOSE_RULES)
+            && let Some(container) = &mut spec.container
+        {
+            container.drop_compose_rules_of_kind_10();
+        }
         if spec.data().next().is_none() {
             spec.update.shares_data = None;
         }

@@ -10,7 +10,7 @@ use disco_model::{
     projects::project::ProjectName,
     services::{
         halt::ManualStop,
-        service::single_of,
+        service::{is_detached, single_of},
         service_record::{Rollout, ServiceRecord},
         task::{TaskHold, TaskRecord, TaskState},
     },
@@ -22,10 +22,12 @@ impl State {
         &mut self,
         project: &ProjectName,
         names: &[String],
-        change: fn(&mut State, &[String]),
+        change: impl FnOnce(&mut State, &[String]),
     ) -> CommandOutcome {
         let is_known = |name: &String| {
-            project.owns(name) && self.services.contains_key(name) && single_of(name).is_none()
+            project.owns(name)
+                && self.services.contains_key(name)
+                && (single_of(name).is_none() || is_detached(name))
         };
         if let Some(name) = names.iter().find(|name| !is_known(name)) {
             return no_service(name);
@@ -35,7 +37,16 @@ impl State {
         CommandOutcome::Done
     }
 
+    pub(in crate::logic::state) fn set_stop_timeout(&mut self, names: &[String], ms: Option<u64>) {
+        for task in self.tasks.values_mut().filter(|task| names.contains(&task.service)) {
+            task.stop_timeout_ms = if task.seen.pid == 0 { None } else { ms };
+        }
+    }
+
     pub(in crate::logic::state) fn stop_services(&mut self, names: &[String]) {
+        // A run never starts again.
+        let runs: Vec<String> = names.iter().filter(|name| is_detached(name)).cloned().collect();
+        self.remove_services(&runs);
         for name in names {
             let Some(service) = self.services.get_mut(name) else { continue };
             service.halt = match service.halt {
@@ -65,6 +76,7 @@ impl State {
                     .map(str::to_owned),
             );
             self.event("service.updated", &name, "started");
+            self.set_stop_timeout(&[name], None);
         }
     }
 

@@ -20,7 +20,7 @@ use disco_model::{
     services::{
         container::{ContainerSpec, Image, ImageVolumes},
         image::{PushedImage, full_name},
-        service::ServiceSpec,
+        service::{ServiceSpec, single_of},
     },
     volumes::local_files::FileList,
 };
@@ -128,6 +128,8 @@ impl State {
         project: &ProjectName,
     ) -> impl Iterator<Item = (String, Digest)> {
         let own = self.services.values().filter(|service| project.owns(&service.name));
+        // A task of `disco run` may have a newer image than its service.
+        let own = own.filter(|service| single_of(&service.name).is_none());
         let images = own.filter_map(|service| Some(&service.spec().container.as_ref()?.image));
         images.filter_map(|image| Some((image.name.clone(), image.digest?)))
     }

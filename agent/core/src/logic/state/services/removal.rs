@@ -36,7 +36,9 @@ impl State {
             }
         }
         for name in names {
+            let tag = self.tag_of(name);
             self.services.remove(name);
+            self.follow_tag(name, tag);
             for task in self.tasks.values_mut().filter(|task| task.service == *name) {
                 (task.wanted, task.hands_over) = (false, None);
                 task.removed = task.removed.take().or(removed.remove(&task.number).map(Box::new));

@@ -13,7 +13,7 @@ use disco_model::{
         secret::{SecretName, is_secret_name},
     },
     refusal::RefusalReason,
-    services::service::{ServiceSpec, single_name, single_of},
+    services::service::{ServiceSpec, detached_name, single_name, single_of},
 };
 
 impl State {
@@ -26,7 +26,7 @@ impl State {
         let Some(service) = self.services.get(name).filter(|_| single_of(name).is_none()) else {
             return no_service(name);
         };
-        self.add_single(index, name, service.spec().for_single_task())
+        self.add_single(single_name(name, index), name, service.spec().for_single_task())
     }
 
     /// With the declaration of a plan. The service itself stays as it is, or absent.
@@ -36,7 +36,7 @@ impl State {
         index: u64,
         run: RunRequest,
     ) -> CommandOutcome {
-        let RunRequest { service, spec, secrets, has_ports } = run;
+        let RunRequest { service, spec, secrets, has_ports, is_detached } = run;
         let sizes = self
             .secrets
             .iter()
@@ -66,9 +66,16 @@ impl State {
         if has_ports {
             single.ports = spec.ports;
         }
-        let outcome = self.add_single(index, &service, single);
+        let mut run = single_name(&service, index);
+        if is_detached.is_some() {
+            run = detached_name(&service, index);
+            single.stop_signal = spec.stop_signal;
+            single.stop_timeout_ms = spec.stop_timeout_ms;
+            single.logs = spec.logs;
+        }
+        let outcome = self.add_single(run.clone(), &service, single);
         for (name, sealed) in secrets.into_iter().filter(|_| outcome == CommandOutcome::Done) {
-            let set_by = Some(SecretOrigin::Run(single_name(&service, index)));
+            let set_by = Some(SecretOrigin::Run(run.clone()));
             let record = SecretRecord {
                 sealed: sealed.into(),
                 changed_ms: self.stamp_ms,
@@ -80,7 +87,7 @@ impl State {
         outcome
     }
 
-    fn add_single(&mut self, index: u64, name: &str, spec: ServiceSpec) -> CommandOutcome {
+    fn add_single(&mut self, single: String, name: &str, spec: ServiceSpec) -> CommandOutcome {
         let max = self.capacity().services;
         if self.services.len() >= max {
             return CommandOutcome::because(RefusalReason::TooManyServices { max });
@@ -91,7 +98,6 @@ impl State {
                 format!("service `{name}` is outside the cluster, so it has no tasks"),
             );
         }
-        let single = single_name(name, index);
         self.set_spec(single.clone(), spec);
         self.services.entry(single).and_modify(|service| service.replicas_by_hand = Some(1));
         CommandOutcome::Done

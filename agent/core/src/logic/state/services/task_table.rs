@@ -123,6 +123,7 @@ mod tests {
             merges: None,
             address: None,
             joins: None,
+            stop_timeout_ms: None,
         }
     }
 

@@ -80,6 +80,7 @@ impl State {
                 link_ports,
                 address: task.address,
                 joins: task.joins,
+                stop_timeout_ms: task.stop_timeout_ms,
                 drains,
                 sizes,
                 disks,
@@ -283,6 +284,7 @@ impl State {
         let hands_over = None;
         let removed = None;
         let record = TaskRecord {
+            stop_timeout_ms: None,
             number,
             service: name,
             version,
@@ -360,6 +362,9 @@ impl State {
                 continue;
             };
             let before = std::mem::replace(&mut task.seen, seen);
+            if task.seen.pid != before.pid {
+                task.stop_timeout_ms = None;
+            }
             task.started |= task.seen.state == TaskState::Running;
             let subject = format!("{}.{}", task.service, task.number.0);
             let ended = has_ended(&before, &task.seen);

@@ -1,158 +1,56 @@
 //! Disco's tasks in the JSON of Docker's API.
 
+use super::container::{Container, digest_of, short_name};
 use disco_model::{
     base::{ids::NodeId, units::rfc3339},
-    projects::project::ProjectName,
-    services::{
-        docker_api::ContainerView,
-        service::single_of,
-        task::{ProcessExit, TaskState},
-    },
+    services::{container::Mount, image::full_name, service::RestartPolicy},
 };
 use disco_os::wall_clock::wall_ms;
 use proto::v1;
 use serde_json::{Map, Value, json};
-use std::collections::BTreeSet;
 
 /// Clients compare this number, so it is that of the Docker with the same API.
 const ENGINE: &str = "25.0.0";
+const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
-#[derive(Clone)]
-pub(super) struct Container {
-    /// It changes with the labels, as in Docker, where clients read labels only once.
-    pub id: String,
-    pub name: String,
-    pub labels: Map<String, Value>,
-    exposed: BTreeSet<u64>,
-    pub view: ContainerView,
-}
-
 impl Container {
-    pub(super) fn new(view: ContainerView) -> Container {
-        let mut described: Value = serde_json::from_str(&view.description).unwrap_or_default();
-        let id = hex::encode(disco_pki::sha256(
-            format!("{} {} {}", view.seen.number.0, view.placed_ms, view.description).as_bytes(),
-        ));
-        let short = ProjectName::of(&view.service).short_name(&view.service).replace('~', "-run-");
-        let name = described["name"]
-            .as_str()
-            .map_or_else(|| format!("{short}-{}", view.ordinal), str::to_owned);
-        let exposed = described["expose"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_u64)
-            .collect();
-        let mut labels = described
-            .get_mut("labels")
-            .and_then(Value::as_object_mut)
-            .map(std::mem::take)
-            .unwrap_or_default();
-        labels
-            .insert("com.docker.compose.container-number".into(), view.ordinal.to_string().into());
-        labels.insert(
-            "com.docker.compose.oneoff".into(),
-            if single_of(&view.service).is_some() { "True" } else { "False" }.into(),
-        );
-        Container { id, name, labels, exposed, view }
-    }
-
-    pub(super) fn task(&self) -> String {
-        format!("{}.{}", self.view.service, self.view.seen.number.0)
-    }
-
-    pub(super) fn state(&self) -> &'static str {
-        match self.view.seen.state {
-            TaskState::Exited | TaskState::Failed | TaskState::Held => "exited",
-            _ if !self.view.is_wanted => "removing",
-            _ if self.view.seen.pid != 0 => "running",
-            _ if self.view.seen.restarts > 0 => "restarting",
-            _ => "created",
-        }
-    }
-
-    pub(super) fn runs(&self) -> bool {
-        self.state() == "running"
-    }
-
-    /// Proxies wait while it is `starting`, so a task that is not ready says that even without a
-    /// check.
-    pub(super) fn health(&self) -> Option<&'static str> {
-        match self.view.seen.state {
-            _ if !self.runs() => None,
-            TaskState::Running => self.view.has_check.then_some("healthy"),
-            TaskState::Stopping => Some("unhealthy"),
-            _ => Some("starting"),
-        }
-    }
-
-    pub(super) fn exit_code(&self) -> i64 {
-        match self.view.seen.exit {
-            Some(ProcessExit::Code(code)) => code.into(),
-            Some(ProcessExit::Signal(signal)) => 128 + i64::from(signal),
-            Some(ProcessExit::Unknown) | None => 0,
-        }
-    }
-
-    pub(super) fn networks(&self) -> Map<String, Value> {
+    fn endpoints(&self) -> Value {
         let ip = self.view.ip.as_deref().unwrap_or_default();
-        let one = |(name, aliases): (&String, &Vec<String>)| {
-            let id = hex::encode(disco_pki::sha256(name.as_bytes()));
-            let settings =
-                json!({ "NetworkID": id, "Aliases": aliases, "IPAddress": ip, "IPPrefixLen": 16 });
-            (ProjectName::of(name).short_name(name).into_owned(), settings)
+        let one = |(name, aliases): (String, Vec<String>)| {
+            let settings = json!({ "NetworkID": digest_of(&name), "Aliases": aliases, "IPAddress": ip, "IPPrefixLen": 16 });
+            (short_name(&name), settings)
         };
-        self.view.networks.iter().map(one).collect()
+        self.networks().into_iter().map(one).collect()
     }
 
-    fn network_mode(&self) -> String {
-        if self.view.is_on_host {
-            "host".into()
-        } else {
-            self.networks().keys().next().map_or("default".into(), String::clone)
-        }
-    }
-
-    /// Number, protocol, and the node's port. Without declared ones, those that the task listens on
-    /// stand for the image's `EXPOSE`.
-    fn ports(&self) -> Vec<(u64, &'static str, Option<u16>)> {
-        let mut all: Vec<_> = self
-            .view
-            .ports
-            .iter()
-            .map(|port| (port.port.into(), if port.udp { "udp" } else { "tcp" }, port.public))
-            .collect();
-        let listening = self
-            .view
-            .seen
-            .listening
-            .iter()
-            .flatten()
-            .map(|port| u64::from(*port))
-            .filter(|_| self.exposed.is_empty());
-        let others: Vec<u64> = self
-            .exposed
-            .iter()
-            .copied()
-            .chain(listening)
-            .filter(|port| all.iter().all(|(own, ..)| own != port))
-            .collect();
-        all.extend(others.into_iter().map(|port| (port, "tcp", None)));
-        all
-    }
-
-    fn digest(&self) -> String {
-        self.view.image.digest.map(|digest| digest.to_string()).unwrap_or_default()
+    fn mounts(&self) -> Value {
+        let one = |mount: &Mount| {
+            let mut shown = json!({ "Type": "bind", "Source": mount.source.as_declared(), "Destination": mount.path, "RW": !mount.read_only });
+            if let Some(name) = mount.source.volume() {
+                shown["Type"] = "volume".into();
+                shown["Name"] = short_name(name).into();
+            }
+            shown
+        };
+        self.view.settings.mounts.iter().map(one).collect()
     }
 
     pub(super) fn summary(&self) -> Value {
-        let port = |(port, kind, public): (u64, &str, Option<u16>)| match public {
-            Some(public) => {
-                json!({ "PrivatePort": port, "Type": kind, "PublicPort": public, "IP": "0.0.0.0" })
+        let mut ports = Vec::new();
+        for ((port, kind), bindings) in &self.ports {
+            if bindings.is_empty() {
+                ports.push(json!({ "PrivatePort": port, "Type": kind }));
             }
-            None => json!({ "PrivatePort": port, "Type": kind }),
-        };
+            for (ip, public) in bindings {
+                ports.push(
+                    json!({ "PrivatePort": port, "Type": kind, "PublicPort": public, "IP": ip }),
+                );
+            }
+        }
+        if self.view.settings.joins.is_some() {
+            ports.clear();
+        }
         let health = self
             .health()
             .map(|health| format!(" ({})", health.replace("starting", "health: starting")))
@@ -165,10 +63,10 @@ impl Container {
             other => other[..1].to_ascii_uppercase() + &other[1..],
         };
         json!({
-            "Id": self.id, "Names": [format!("/{}", self.name)], "Image": self.view.image.name, "ImageID": self.digest(),
-            "Command": self.view.command.join(" "), "Created": self.view.placed_ms / 1000, "Labels": self.labels, "Mounts": [],
-            "Ports": self.ports().into_iter().map(port).collect::<Value>(), "State": self.state(), "Status": status,
-            "HostConfig": { "NetworkMode": self.network_mode() }, "NetworkSettings": { "Networks": self.networks() },
+            "Id": self.id, "Names": [format!("/{}", self.name)], "Image": self.view.image.name, "ImageID": self.image_id(),
+            "Command": self.program().concat().join(" "), "Created": self.view.placed_ms / 1000, "Labels": self.labels,
+            "Mounts": self.mounts(), "Ports": ports, "State": self.state(), "Status": status,
+            "HostConfig": { "NetworkMode": self.network_mode }, "NetworkSettings": { "Networks": self.endpoints() },
         })
     }
 
@@ -182,26 +80,85 @@ impl Container {
         if let Some(health) = self.health() {
             state["Health"] = json!({ "Status": health, "FailingStreak": 0, "Log": [] });
         }
-        let ports = |value: &dyn Fn(Option<u16>) -> Value| -> Map<String, Value> {
-            self.ports()
-                .into_iter()
-                .map(|(port, kind, public)| (format!("{port}/{kind}"), value(public)))
-                .collect()
+        let mut exposed = Map::new();
+        let mut published = Map::new();
+        for ((port, kind), bindings) in &self.ports {
+            let shown = bindings
+                .iter()
+                .map(|(ip, port)| json!({ "HostIp": ip, "HostPort": port.to_string() }));
+            exposed.insert(format!("{port}/{kind}"), json!({}));
+            published.insert(
+                format!("{port}/{kind}"),
+                if bindings.is_empty() { Value::Null } else { shown.collect() },
+            );
+        }
+        // The owner of a shared network has its ports.
+        if view.settings.joins.is_some() {
+            published.clear();
+        }
+        let (declared, image) = (&view.settings, &self.image.config);
+        let restart = match declared.restart {
+            Some(RestartPolicy::Always) => "always",
+            Some(RestartPolicy::OnFailure) => "on-failure",
+            Some(RestartPolicy::Never) | None => "no",
         };
-        let binding = |public: Option<u16>| {
-            public.map(|port| json!([{ "HostIp": "0.0.0.0", "HostPort": port.to_string() }])).into()
-        };
+        let [entrypoint, command] = self.program();
         json!({
-            "Id": self.id, "Name": format!("/{}", self.name), "Created": since, "Image": self.digest(), "State": state, "Mounts": [],
-            "RestartCount": view.seen.restarts, "Platform": "linux",
-            "HostConfig": { "NetworkMode": self.network_mode(), "LogConfig": { "Type": "json-file", "Config": {} } },
-            "Config": {
-                "Image": view.image.name, "Cmd": view.command, "Labels": self.labels, "Env": [], "Tty": false,
-                "ExposedPorts": ports(&|_| json!({})),
+            "Id": self.id, "Name": format!("/{}", self.name), "Created": since, "Image": self.image_id(), "State": state,
+            "Mounts": self.mounts(), "RestartCount": view.seen.restarts, "Platform": "linux",
+            "HostConfig": {
+                "NetworkMode": self.network_mode, "LogConfig": { "Type": "json-file", "Config": {} },
+                "Memory": declared.memory.unwrap_or(0), "RestartPolicy": { "Name": restart },
             },
-            "NetworkSettings": { "Networks": self.networks(), "Ports": ports(&binding) },
+            "Config": {
+                "Image": view.image.name, "Entrypoint": entrypoint, "Cmd": command, "Labels": self.labels, "Env": self.env,
+                "User": declared.user.as_ref().unwrap_or(&image.user), "WorkingDir": declared.cwd.as_ref().unwrap_or(&image.cwd),
+                "Hostname": declared.host_name, "Tty": false, "ExposedPorts": exposed,
+            },
+            "NetworkSettings": { "Networks": self.endpoints(), "Ports": published },
         })
     }
+
+    /// `is_listed`: a list has other fields than an inspection.
+    pub(super) fn image_document(&self, is_listed: bool) -> Value {
+        let image = &self.image;
+        let name = self.view.image.name.split('@').next().unwrap_or_default();
+        let tag = full_name(name);
+        let repository = tag.rsplit_once(':').map_or(name, |(repository, _)| repository);
+        let id = self.image_id();
+        let mut shown = json!({ "Id": id, "RepoTags": [tag], "RepoDigests": [format!("{repository}@{id}")], "Size": image.bytes });
+        if is_listed {
+            shown["Labels"] = json!(image.labels);
+            return shown;
+        }
+        let exposed: Value = image.exposed.iter().map(|port| (port.clone(), json!({}))).collect();
+        shown["Os"] = "linux".into();
+        shown["Architecture"] = ARCHITECTURE.into();
+        shown["Created"] = image.created.as_deref().unwrap_or(NEVER).into();
+        shown["Config"] = json!({
+            "Entrypoint": image.config.entrypoint, "Cmd": image.config.command, "Env": image.config.env, "User": image.config.user,
+            "WorkingDir": image.config.cwd, "Labels": image.labels, "ExposedPorts": exposed,
+        });
+        shown
+    }
+}
+
+/// `name`: its full name. `members`: the containers among which to look for its own.
+pub(super) fn network(name: &str, members: &[Container]) -> Value {
+    let members = members.iter().filter(|one| one.runs() && one.networks().contains_key(name));
+    let members = members.map(|one| {
+        let address = one.view.ip.as_ref().map(|ip| format!("{ip}/16")).unwrap_or_default();
+        (one.id.clone(), json!({ "Name": one.name, "IPv4Address": address }))
+    });
+    let driver = match name {
+        "host" => "host",
+        "none" => "null",
+        _ => "bridge",
+    };
+    json!({
+        "Name": short_name(name), "Id": digest_of(name), "Created": NEVER, "Scope": "local", "Driver": driver, "Internal": false,
+        "Ingress": false, "IPAM": { "Driver": "default", "Config": [] }, "Options": {}, "Labels": {}, "Containers": Value::from_iter(members),
+    })
 }
 
 fn age(seconds: u64) -> String {
@@ -213,8 +170,7 @@ fn age(seconds: u64) -> String {
 }
 
 pub(super) fn version(api: &str) -> Value {
-    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-    json!({ "Platform": { "Name": "Disco" }, "Version": ENGINE, "ApiVersion": api, "MinAPIVersion": "1.24", "Os": "linux", "Arch": architecture })
+    json!({ "Platform": { "Name": "Disco" }, "Version": ENGINE, "ApiVersion": api, "MinAPIVersion": "1.24", "Os": "linux", "Arch": ARCHITECTURE })
 }
 
 pub(super) fn info(all: &[Container], usage: &v1::NodeUsage, node: NodeId) -> Value {

@@ -1,6 +1,9 @@
 //! The parameter `filters`.
 
-use super::{Parameters, documents::Container};
+use super::{
+    Parameters,
+    container::{Container, digest_of, short_name},
+};
 use proto::wire::refusal::refuse;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -19,7 +22,7 @@ impl Filters {
         let filter = |(name, values): (String, Value)| match values {
             _ if !known.contains(&name.as_str()) => Err(refuse(
                 "invalid",
-                format!("invalid filter '{name}': there are {}", known.join(", ")),
+                format!("invalid filter '{name}': there are [{}]", known.join(", ")),
             )),
             Value::Object(values) => {
                 Ok((name, values.into_iter().map(|(value, _)| value).collect()))
@@ -57,10 +60,27 @@ impl Filters {
             "container" => one.id.starts_with(value) || one.name == value,
             "status" => one.state() == value,
             "health" => one.health().unwrap_or("none") == value,
-            "network" => one.networks().contains_key(value),
+            "network" => one
+                .networks()
+                .keys()
+                .any(|name| short_name(name) == value || digest_of(name) == value),
             "type" => value == "container",
             _ => action == value || action.split(':').next() == Some(value),
         };
+        self.all(matches)
+    }
+
+    /// `name`: its full name.
+    pub(super) fn pass_network(&self, name: &str) -> bool {
+        self.all(|filter, value| match filter {
+            "id" => digest_of(name).starts_with(value),
+            "name" => short_name(name).contains(value.trim_matches(['^', '$'])),
+            "scope" => value == "local",
+            _ => false,
+        })
+    }
+
+    fn all(&self, matches: impl Fn(&str, &str) -> bool) -> bool {
         self.0.iter().all(|(filter, values)| {
             let mut results = values.iter().map(|value| matches(filter, value));
             if filter == "label" || values.is_empty() {

@@ -2,19 +2,20 @@
 //! (<https://docs.docker.com/reference/api/engine/version/v1.44/>), for a task that mounts Docker's
 //! socket. The leader decides whether the task may ask.
 
+mod container;
 mod documents;
 mod filters;
 mod streams;
 
 use super::{key_requests::unescape, usage};
-use crate::drivers::api::Api;
+use crate::drivers::{api::Api, images::ImageMetadata};
 use bytes::Bytes;
+use container::{Container, digest_of, id_of, short_name};
 use disco_model::{
-    base::codec,
+    base::{codec, digest::Digest},
     query::Principal,
-    services::{docker_api::ContainerView, task::TaskNumber},
+    services::{docker_api::ContainerView, image::full_name, task::TaskNumber},
 };
-use documents::Container;
 use filters::Filters;
 use futures_lite::stream;
 use http::{HeaderValue, Method, Response, StatusCode, header::CONTENT_TYPE, request::Parts};
@@ -29,15 +30,15 @@ use proto::{
 use serde_json::{Value, json};
 use smol::lock::Mutex;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 use tonic::Status;
 
 const VERSION: &str = "1.44";
-const ONLY_READS: &str = "this socket is Disco's: it lists and inspects containers, and has their \
-                          events, logs and stats; `disco` changes them";
+const ONLY_READS: &str = "this socket is Disco's: it lists and inspects containers, with their \
+                          networks, images, events, logs and stats; `disco` changes them";
 /// A client inspects each container after a list. These calls share one answer of the leader.
 const FRESH: Duration = Duration::from_millis(500);
 
@@ -48,7 +49,13 @@ type Listed = Arc<Vec<Container>>;
 pub(super) struct DockerApi {
     pub api: Arc<Api>,
     task: TaskNumber,
-    last: Arc<Mutex<Weak<Vec<Container>>>>,
+    last: Arc<Mutex<LastList>>,
+}
+
+#[derive(Default)]
+struct LastList {
+    containers: Weak<Vec<Container>>,
+    images: BTreeMap<Digest, Arc<ImageMetadata>>,
 }
 
 impl DockerApi {
@@ -122,6 +129,40 @@ impl DockerApi {
             ["containers", name, "stats"] => {
                 Ok(streams::stats(self.api.clone(), self.container(name).await?, &given))
             }
+            ["networks"] | ["networks", ""] => {
+                let filters = Filters::read(&given, &["id", "name", "scope", "label"])?;
+                let mut names = networks(&self.containers().await?);
+                names.retain(|name| filters.pass_network(name));
+                Ok(document(&names.iter().map(|name| documents::network(name, &[])).collect()))
+            }
+            ["networks", wanted] => {
+                let all = self.containers().await?;
+                let names = networks(&all);
+                let named = names.iter().find(|name| short_name(name) == wanted);
+                match named
+                    .or_else(|| names.iter().find(|name| digest_of(name).starts_with(wanted)))
+                {
+                    Some(name) => Ok(document(&documents::network(name, &all))),
+                    None => Err(refuse("not_found", format!("network {wanted} not found"))),
+                }
+            }
+            ["images", "json"] => {
+                Filters::read(&given, &[])?;
+                let all = self.containers().await?;
+                let users: BTreeMap<_, _> = all.iter().map(|one| (one.image_id(), one)).collect();
+                Ok(document(&users.values().map(|one| one.image_document(true)).collect()))
+            }
+            ["images", ref name @ .., "json"] => {
+                let name = unescape(&name.join("/")).unwrap_or_default();
+                let id = format!("sha256:{}", name.trim_start_matches("sha256:"));
+                let all = self.containers().await?;
+                let named =
+                    all.iter().rfind(|one| full_name(&one.view.image.name) == full_name(&name));
+                match named.or_else(|| all.iter().find(|one| one.image_id().starts_with(&id))) {
+                    Some(user) => Ok(document(&user.image_document(false))),
+                    None => Err(refuse("not_found", format!("No such image: {name}"))),
+                }
+            }
             ["events"] => streams::events(self, &given).await,
             _ => Err(refuse("denied", ONLY_READS)),
         }
@@ -129,7 +170,7 @@ impl DockerApi {
 
     async fn containers(&self) -> Result<Listed, Status> {
         let mut last = self.last.lock().await;
-        if let Some(all) = last.upgrade() {
+        if let Some(all) = last.containers.upgrade() {
             return Ok(all);
         }
         let read = v1::ReadRequest { stale: false, query: Some(Query::Containers(v1::Done {})) };
@@ -141,8 +182,31 @@ impl DockerApi {
             return Err(wrong_reply());
         };
         let views: Vec<ContainerView> = codec::decode(&bytes).map_err(|_| wrong_reply())?;
-        let all: Listed = Arc::new(views.into_iter().map(Container::new).collect());
-        *last = Arc::downgrade(&all);
+        let images = &mut last.images;
+        images.retain(|digest, _| views.iter().any(|view| view.image.digest == Some(*digest)));
+        let mut silent_nodes = BTreeSet::from([self.api.node]);
+        for view in &views {
+            let Some(digest) = view.image.digest.filter(|it| !images.contains_key(it)) else {
+                continue;
+            };
+            let can_ask =
+                view.is_wanted && view.seen.pid != 0 && !silent_nodes.contains(&view.node);
+            let from = can_ask.then(|| (view.node, view.node_address.clone()));
+            match self.api.images.metadata(digest, from).await {
+                Some(metadata) => _ = images.insert(digest, Arc::new(metadata)),
+                None if can_ask => _ = silent_nodes.insert(view.node),
+                None => {}
+            }
+        }
+        let ids: BTreeMap<_, _> =
+            views.iter().map(|view| (view.seen.number, id_of(view))).collect();
+        let container = |view: ContainerView| {
+            let image = view.image.digest.and_then(|digest| images.get(&digest).cloned());
+            let owner = view.settings.joins.and_then(|task| ids.get(&task));
+            Container::new(view, image, owner)
+        };
+        let all: Listed = Arc::new(views.into_iter().map(container).collect());
+        last.containers = Arc::downgrade(&all);
         let kept = all.clone();
         let keep = async move {
             async_io::Timer::at(asked + FRESH).await;
@@ -159,6 +223,11 @@ impl DockerApi {
             named.or_else(|| all.iter().find(|one| !name.is_empty() && one.id.starts_with(name)));
         found.cloned().ok_or_else(|| refuse("not_found", format!("No such container: {name}")))
     }
+}
+
+/// The full names of the networks that have a container.
+fn networks(all: &[Container]) -> BTreeSet<String> {
+    all.iter().flat_map(|one| one.networks().into_keys()).collect()
 }
 
 fn is_set(given: &Parameters, name: &str) -> bool {

@@ -3,7 +3,7 @@
 use super::{
     super::{logs, usage},
     DockerApi, Parameters,
-    documents::Container,
+    container::Container,
     filters::Filters,
     is_set, line, respond,
 };
@@ -68,10 +68,7 @@ fn changes<'a>(before: &'a [Container], now: &'a [Container]) -> Vec<(&'a Contai
         match old.filter(|old| is_same_run(old, new)) {
             None if new.runs() => found.push((new, "start".to_owned())),
             // A proxy looks again at this event, so it also stands for a port that has opened.
-            Some(old)
-                if (old.health(), &old.view.seen.listening)
-                    != (new.health(), &new.view.seen.listening) =>
-            {
+            Some(old) if (old.health(), &old.ports) != (new.health(), &new.ports) => {
                 found.push((new, format!("health_status: {}", new.health().unwrap_or("healthy"))));
             }
             _ => {}
@@ -84,12 +81,11 @@ fn event(one: &Container, action: &str) -> Value {
     let mut attributes = one.labels.clone();
     let now = wall_ms();
     attributes.extend([
-        ("name".to_owned(), json!(one.name)),
-        ("image".to_owned(), json!(one.view.image.name)),
+        ("name".to_owned(), one.name.clone()),
+        ("image".to_owned(), one.view.image.name.clone()),
     ]);
-    attributes.extend(
-        (action == "die").then(|| ("exitCode".to_owned(), json!(one.exit_code().to_string()))),
-    );
+    attributes
+        .extend((action == "die").then(|| ("exitCode".to_owned(), one.exit_code().to_string())));
     json!({
         "Type": "container", "Action": action, "Actor": { "ID": one.id, "Attributes": attributes }, "scope": "local",
         "status": action, "id": one.id, "from": one.view.image.name, "time": now / 1000, "timeNano": now * 1_000_000,
@@ -149,10 +145,11 @@ pub(super) fn stats(api: Arc<Api>, one: Container, given: &Parameters) -> Respon
         let own =
             node.tasks.iter().find(|task| task.task == one.task()).cloned().unwrap_or_default();
         let system = wall_ms() % (1 << 34) * 1_000_000 * u64::from(node.cpus.min(512));
+        let limit = one.view.settings.memory.unwrap_or(node.memory);
         let sample = json!({
             "id": one.id, "name": format!("/{}", one.name), "read": rfc3339(wall_ms()), "preread": before["read"],
             "cpu_stats": { "cpu_usage": { "total_usage": own.busy_us * 1000 }, "system_cpu_usage": system, "online_cpus": node.cpus },
-            "precpu_stats": before["cpu_stats"], "memory_stats": { "usage": own.memory, "limit": node.memory, "stats": {} },
+            "precpu_stats": before["cpu_stats"], "memory_stats": { "usage": own.memory, "limit": limit, "stats": {} },
         });
         Some((line(&sample), (api, one, sample)))
     };

@@ -213,6 +213,7 @@ impl HookScheduler {
         }
         let images = KnownImages {
             by_name,
+            kept: state.kept_tags(&project),
             pinned: modules.images.clone().unwrap_or_default(),
             stay,
             volumes: state.volumes_of_images(&project),

@@ -303,6 +303,7 @@ impl Replica {
             local_images,
             chosen,
             builds: report.builds,
+            moved_tags: report.moved_tags,
             local_files,
             open_ports: open_ports(others.chain(declared.services.values())),
             nodes_max: declared

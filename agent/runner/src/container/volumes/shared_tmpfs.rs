@@ -1,0 +1,96 @@
+//! Volumes in memory that several containers mount. As in Docker, one is empty when its first
+//! container starts, and goes when its last one has ended.
+//!
+//! Each has a folder in /dev/shm, with its files and with a mark for each task that uses it. Root
+//! mounts a tmpfs with the declared options there. Any other user cannot mount anything that
+//! several containers see, and so uses /dev/shm itself.
+
+use disco_model::{
+    base::ids::NodeId,
+    services::{container::Mount, container_options::Tmpfs, task::TaskOrder},
+};
+use disco_os::{folder, syscall::effective_uid, user_namespace::is_rootless};
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use std::{
+    collections::BTreeMap,
+    ffi::CString,
+    fs::{self, DirBuilder, File, Permissions},
+    io,
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
+    path::{Path, PathBuf},
+    sync::Mutex,
+};
+
+const FILES: &str = "files";
+const USERS: &str = "users";
+
+/// Tasks start and end on several threads.
+static CHANGING: Mutex<()> = Mutex::new(());
+
+/// Returns the folder for each such path in the container.
+/// Call it before the fork, because the child cannot see later mounts.
+pub(in crate::container) fn acquire(
+    node: NodeId,
+    order: &TaskOrder,
+) -> io::Result<BTreeMap<String, String>> {
+    let mut folders = BTreeMap::new();
+    for (declared, options, top) in volumes(node, order) {
+        let _alone = CHANGING.lock();
+        DirBuilder::new().recursive(true).mode(0o700).create(&top)?;
+        check_owner(&top)?;
+        let files = top.join(FILES);
+        if !top.join(USERS).exists() {
+            make(&files, options)?;
+            fs::create_dir(top.join(USERS))?;
+        }
+        File::create(top.join(USERS).join(order.number.0.to_string()))?;
+        folders.insert(declared.path.clone(), files.to_string_lossy().into_owned());
+    }
+    Ok(folders)
+}
+
+pub(in crate::container) fn release(node: NodeId, order: &TaskOrder) {
+    for (_, _, top) in volumes(node, order) {
+        let _alone = CHANGING.lock();
+        if check_owner(&top).is_err() {
+            continue;
+        }
+        let users = top.join(USERS);
+        let _ = fs::remove_file(users.join(order.number.0.to_string()));
+        if fs::remove_dir(&users).is_ok() || !users.exists() {
+            let _ = unmount(top.join(FILES), UnmountFlags::DETACH);
+            let _ = folder::delete(&top);
+        }
+    }
+}
+
+/// Each such mount of a task, with its options and its folder.
+fn volumes(node: NodeId, order: &TaskOrder) -> impl Iterator<Item = (&Mount, &str, PathBuf)> {
+    let mounts = order.spec.container.iter().flat_map(|container| &container.mounts);
+    mounts.filter_map(move |mount| {
+        let options = mount.tmpfs.as_deref()?;
+        let name = mount.source.volume()?.replace('/', ".");
+        Some((mount, options, format!("/dev/shm/disco-{node}-{name}").into()))
+    })
+}
+
+/// Every user can make names in /dev/shm.
+fn check_owner(top: &Path) -> io::Result<()> {
+    let about = fs::symlink_metadata(top)?;
+    if about.is_dir() && about.uid() == effective_uid() {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("{} belongs to another user: remove it", top.display())))
+}
+
+fn make(files: &Path, options: &str) -> io::Result<()> {
+    fs::create_dir_all(files)?;
+    if is_rootless() {
+        return fs::set_permissions(files, Permissions::from_mode(0o1777));
+    }
+    let Tmpfs { exec, data, .. } =
+        Tmpfs::parse(options).map_err(|why| io::Error::other(why.to_string()))?;
+    let mut flags = MountFlags::NOSUID | MountFlags::NODEV;
+    flags.set(MountFlags::NOEXEC, !exec);
+    Ok(mount("tmpfs", files, "tmpfs", flags, Some(&*CString::new(data.join(","))?))?)
+}

@@ -1,0 +1,192 @@
+//! A task as a container of Docker: what its image says, with its declaration laid over that.
+
+use crate::drivers::images::ImageMetadata;
+use disco_model::{
+    projects::project::ProjectName,
+    services::{
+        docker_api::ContainerView,
+        health::HealthCheck,
+        service::{PortScope, single_of},
+        task::{ProcessExit, TaskState},
+    },
+};
+use serde::Deserialize;
+use serde_json::Value;
+use std::{collections::BTreeMap, sync::Arc};
+
+/// A range of exposed ports must not fill the daemon's memory.
+const PORTS_MAX: usize = 1024;
+
+#[derive(Clone)]
+pub(super) struct Container {
+    pub id: String,
+    pub name: String,
+    pub labels: BTreeMap<String, String>,
+    /// `NAME=value`.
+    pub env: Vec<String>,
+    /// By number and protocol: the addresses and ports of the node at which it is published.
+    pub ports: Ports,
+    pub network_mode: String,
+    pub image: Arc<ImageMetadata>,
+    pub view: ContainerView,
+}
+
+type Ports = BTreeMap<(u16, &'static str), Vec<(String, u16)>>;
+
+/// See `VersionScope::descriptions`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Description {
+    name: Option<String>,
+    labels: BTreeMap<String, String>,
+    /// Numbers, or texts like `53/udp`.
+    expose: Vec<Value>,
+    env: BTreeMap<String, String>,
+}
+
+/// It changes with the labels, as in Docker, where clients read labels only once.
+pub(super) fn id_of(view: &ContainerView) -> String {
+    digest_of(&format!("{} {} {}", view.seen.number.0, view.placed_ms, view.description))
+}
+
+pub(super) fn digest_of(text: &str) -> String {
+    hex::encode(disco_pki::sha256(text.as_bytes()))
+}
+
+pub(super) fn short_name(name: &str) -> String {
+    ProjectName::of(name).short_name(name).into_owned()
+}
+
+impl Container {
+    /// `image`: `None` while no node gives it. `owner`: the id of the container whose network it
+    /// shares.
+    pub(super) fn new(
+        view: ContainerView,
+        image: Option<Arc<ImageMetadata>>,
+        owner: Option<&String>,
+    ) -> Container {
+        let described: Description = serde_json::from_str(&view.description).unwrap_or_default();
+        let ports = ports(&view, &described, image.as_deref());
+        let image = image.unwrap_or_default();
+        let is_run = single_of(&view.service).is_some();
+        let mut labels = BTreeMap::new();
+        let mut env = BTreeMap::new();
+        // A proxy must send no visitors to the program of `disco run`.
+        if view.settings.may_label && !is_run {
+            labels.clone_from(&image.labels);
+            env.extend(image.config.env.iter().filter_map(|variable| variable.split_once('=')));
+            let declared = described.env.iter().chain(&view.settings.env);
+            env.extend(declared.map(|(name, value)| (name.as_str(), value.as_str())));
+        }
+        let env = env.into_iter().map(|(name, value)| format!("{name}={value}")).collect();
+        labels.extend(described.labels);
+        labels.insert("com.docker.compose.container-number".into(), view.ordinal.to_string());
+        labels.insert(
+            "com.docker.compose.oneoff".into(),
+            if is_run { "True" } else { "False" }.into(),
+        );
+        let network_mode = match owner {
+            Some(id) => format!("container:{id}"),
+            None if view.is_on_host => "host".into(),
+            None if view.settings.has_no_network => "none".into(),
+            None => view.networks.keys().next().map_or("bridge".into(), |name| short_name(name)),
+        };
+        let service = short_name(&view.service).replace('~', "-run-");
+        let name = described.name.unwrap_or_else(|| format!("{service}-{}", view.ordinal));
+        Container { id: id_of(&view), name, labels, env, ports, network_mode, image, view }
+    }
+
+    pub(super) fn task(&self) -> String {
+        format!("{}.{}", self.view.service, self.view.seen.number.0)
+    }
+
+    pub(super) fn state(&self) -> &'static str {
+        match self.view.seen.state {
+            TaskState::Exited | TaskState::Failed | TaskState::Held => "exited",
+            _ if !self.view.is_wanted => "removing",
+            _ if self.view.seen.pid != 0 => "running",
+            _ if self.view.seen.restarts > 0 => "restarting",
+            _ => "created",
+        }
+    }
+
+    pub(super) fn runs(&self) -> bool {
+        self.state() == "running"
+    }
+
+    /// Proxies wait while it is `starting`, so a task that is not ready says that even without a
+    /// check.
+    pub(super) fn health(&self) -> Option<&'static str> {
+        let ContainerView { seen, has_check, settings, .. } = &self.view;
+        let of_image = self.image.config.health.as_ref().and_then(|health| health.check.as_ref());
+        let has_check = *has_check
+            || (!settings.is_check_off && of_image.is_some_and(|check| *check != HealthCheck::Off));
+        match seen.state {
+            _ if !self.runs() => None,
+            TaskState::Running => has_check.then_some("healthy"),
+            TaskState::Stopping => Some("unhealthy"),
+            // Docker would not have restarted it, so the failure lasts until a check passes.
+            _ if seen.restarts > 0 && seen.unhealthy.is_some() => Some("unhealthy"),
+            _ => Some("starting"),
+        }
+    }
+
+    pub(super) fn exit_code(&self) -> i64 {
+        match self.view.seen.exit {
+            Some(ProcessExit::Code(code)) => code.into(),
+            Some(ProcessExit::Signal(signal)) => 128 + i64::from(signal),
+            Some(ProcessExit::Unknown) | None => 0,
+        }
+    }
+
+    /// The full name of each network, with the container's names there.
+    pub(super) fn networks(&self) -> BTreeMap<String, Vec<String>> {
+        if self.view.settings.joins.is_some() {
+            BTreeMap::new()
+        } else if self.view.is_on_host || self.view.networks.is_empty() {
+            [(self.network_mode.clone(), Vec::new())].into()
+        } else {
+            self.view.networks.clone()
+        }
+    }
+
+    /// The entrypoint and the command.
+    pub(super) fn program(&self) -> [&[String]; 2] {
+        let (image, declared) = (&self.image.config, self.view.settings.entrypoint.as_ref());
+        let keeps_command = self.view.command.is_empty() && declared.is_none_or(Vec::is_empty);
+        let command = if keeps_command { &image.command } else { &self.view.command };
+        [declared.unwrap_or(&image.entrypoint), command]
+    }
+
+    pub(super) fn image_id(&self) -> String {
+        self.view.image.digest.map(|digest| digest.to_string()).unwrap_or_default()
+    }
+}
+
+/// A proxy takes the lowest port. So those on which the task listens count only if neither the
+/// image nor the declaration names one.
+fn ports(view: &ContainerView, described: &Description, image: Option<&ImageMetadata>) -> Ports {
+    let declared = described.expose.iter().map(|port| port.to_string().replace('"', ""));
+    let mut all = Ports::new();
+    for text in image.into_iter().flat_map(|image| image.exposed.clone()).chain(declared) {
+        let (range, protocol) = text.split_once('/').unwrap_or((&text, "tcp"));
+        let protocol = if protocol == "udp" { "udp" } else { "tcp" };
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        if let (Ok(first), Ok(last)) = (first.parse::<u16>(), last.parse()) {
+            let room = PORTS_MAX.saturating_sub(all.len());
+            all.extend((first..=last).take(room).map(|port| ((port, protocol), Vec::new())));
+        }
+    }
+    for port in &view.ports {
+        let bindings = all.entry((port.port, if port.udp { "udp" } else { "tcp" })).or_default();
+        if port.scope != Some(PortScope::Closed)
+            && let Some(public) = port.public.or(view.seen.ports.get(&port.port).copied())
+        {
+            bindings.push((port.at.clone().unwrap_or("0.0.0.0".into()), public));
+        }
+    }
+    if all.is_empty() && image.is_some() {
+        all.extend(view.seen.listening.iter().flatten().map(|port| ((*port, "tcp"), Vec::new())));
+    }
+    all
+}

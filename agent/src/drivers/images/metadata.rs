@@ -1,0 +1,73 @@
+//! What Docker's API says about an image. A record has only what a container needs, so the rest
+//! comes from the image's own documents.
+
+use super::{Images, blobs::BlobStore, record::Document};
+use disco_model::{
+    base::{digest::Digest, ids::NodeId},
+    services::{container::ImageConfig, docker_api::shows_variable},
+};
+use disco_os::helpers;
+use serde::{Deserialize, de::IgnoredAny};
+use std::collections::BTreeMap;
+
+#[derive(Default)]
+pub(crate) struct ImageMetadata {
+    /// Without its layers, and without the variables that Docker's API must not show.
+    pub config: ImageConfig,
+    /// Like `53/udp`.
+    pub exposed: Vec<String>,
+    pub labels: BTreeMap<String, String>,
+    pub created: Option<String>,
+    pub bytes: u64,
+}
+
+impl Images {
+    /// `from`: another node that runs the image. `None`: no node gives it now.
+    pub(crate) async fn metadata(
+        &self,
+        digest: Digest,
+        from: Option<(NodeId, String)>,
+    ) -> Option<ImageMetadata> {
+        let stored = || {
+            let store = self.store.clone();
+            helpers::unblock(move || read(&store, digest))
+        };
+        if let Some(metadata) = stored().await {
+            return Some(metadata);
+        }
+        self.copy_record(digest, from?).await.ok()?;
+        stored().await
+    }
+}
+
+fn read(store: &BlobStore, digest: Digest) -> Option<ImageMetadata> {
+    #[derive(Deserialize)]
+    struct Configuration {
+        created: Option<String>,
+        config: Option<Settings>,
+        /// An index and a manifest lack it.
+        rootfs: Option<IgnoredAny>,
+    }
+    #[derive(Default, Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Settings {
+        exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
+        labels: Option<BTreeMap<String, Option<String>>>,
+    }
+    let record = store.record(&digest)?;
+    let document = record.documents.iter().find_map(|blob| {
+        let json = store.document(Document::Config(blob.digest)).ok()?;
+        serde_json::from_slice::<Configuration>(&json).ok().filter(|one| one.rootfs.is_some())
+    })?;
+    let settings = document.config.unwrap_or_default();
+    let labels = settings.labels.into_iter().flatten();
+    let mut config = ImageConfig { layers: Vec::new(), ..record.config };
+    config.env.retain(|variable| shows_variable(variable));
+    Some(ImageMetadata {
+        config,
+        exposed: settings.exposed_ports.unwrap_or_default().into_keys().collect(),
+        labels: labels.map(|(name, value)| (name, value.unwrap_or_default())).collect(),
+        created: document.created,
+        bytes: record.layers.iter().map(|layer| layer.bytes).sum(),
+    })
+}
