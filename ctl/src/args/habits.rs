@@ -6,19 +6,13 @@
 const HINTS: &[(&str, &str)] = &[
     ("compose,docker,stack,container", "leave this word out: `disco up`, `disco ps`, `disco down`"),
     (
-        "create,up --no-start,up --no-recreate",
+        "create,up --no-start",
         "`disco up SERVICE` starts one service, and leaves the others as they are",
     ),
     ("up --dry-run", "`disco plan` checks the files, and shows what would change"),
-    (
-        "run -d,run --detach,run --name",
-        "the task lasts as long as the command; for one that stays, use `disco up SERVICE`",
-    ),
-    ("run -p,run --publish", "`--service-ports` opens the ports of the service"),
+    ("run --name", "the cluster names the task, and `disco run -d` prints that name"),
     ("pause", "`disco stop` stops services"),
     ("unpause", "`disco start` starts stopped services"),
-    ("ls", "`disco ps` lists the tasks, `disco project ls` the projects"),
-    ("port", "`disco ps` shows the ports, and `disco forward` brings one to this machine"),
     ("stats", "`disco top` shows what tasks use"),
     ("images", "`disco ps` shows the images in use, `disco image ls` those that were pushed"),
     ("push,load", "`disco image push` sends an image to the cluster"),
@@ -37,10 +31,6 @@ const HINTS: &[(&str, &str)] = &[
     ),
     ("info,apps:info,checks", "`disco status` shows the cluster"),
     ("rollback,releases:rollback", "`disco apply --rollback` brings back the previous version"),
-    (
-        "stop -t,stop --timeout,down -t,down --timeout,restart -t,restart --timeout",
-        "set `stop_grace_period` in the Compose file",
-    ),
     (
         "exec -d,exec --detach",
         "a program in the background stays: `disco exec web sh -c 'PROGRAM >/dev/null 2>&1 &'`",

@@ -28,9 +28,12 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "connect", "project",
         ],
     ),
-    ("Services", &["run", "watch", "kill", "rm", "cp", "forward", "service", "link", "image"]),
+    (
+        "Services",
+        &["run", "watch", "kill", "rm", "cp", "port", "forward", "service", "link", "image"],
+    ),
     ("Data", &["backup", "restore", "volume", "secret", "kv"]),
-    ("Watching", &["list", "top", "events", "metrics", "doctor"]),
+    ("Watching", &["ls", "list", "top", "events", "metrics", "doctor"]),
     (
         "The cluster",
         &[

@@ -5,6 +5,7 @@ use crate::terminal::{
     message::Failure,
 };
 use disco_model::base::duration::duration_ms;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 /// A start time, relative to now or absolute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,6 +13,8 @@ pub enum Since {
     /// This many milliseconds ago.
     Ago(u64),
     At(LocalTime),
+    /// Milliseconds since 1970.
+    Moment(u64),
 }
 
 impl Since {
@@ -19,6 +22,7 @@ impl Since {
     pub fn at_ms(self, now_ms: u64) -> u64 {
         match self {
             Since::Ago(ago) => now_ms.saturating_sub(ago),
+            Since::Moment(ms) => ms,
             Since::At(time) => time.at_ms(now_ms, local_time::zone),
         }
     }
@@ -27,11 +31,30 @@ impl Since {
 /// # Errors
 /// The text is neither a duration nor a time.
 pub fn since(text: &str) -> Result<Since, Failure> {
-    let ago = duration_ms(text).map(Since::Ago);
-    ago.or_else(|| LocalTime::parse(text).map(Since::At)).ok_or_else(|| {
-        Failure::error(format!("`{text}` is neither an age nor a time"))
-            .hint("write 5m or 1h, 14:30, 2026-12-22, or '2026-12-22 14:30'")
-    })
+    let ago = age_ms(text).map(Since::Ago);
+    ago.or(moment_ms(text).map(Since::Moment))
+        .or_else(|| LocalTime::parse(text).map(Since::At))
+        .ok_or_else(|| {
+            Failure::error(format!("`{text}` is neither an age nor a time"))
+                .hint("write 5m or 1h, 14:30, 2026-12-22, or '2026-12-22 14:30'")
+        })
+}
+
+/// Like `5m`, or `1h30m`.
+fn age_ms(text: &str) -> Option<u64> {
+    let unit = text.find(char::is_alphabetic)?;
+    match text[unit..].find(|c: char| c.is_ascii_digit()) {
+        Some(length) => {
+            duration_ms(&text[..unit + length])?.checked_add(age_ms(&text[unit + length..])?)
+        }
+        None => duration_ms(text),
+    }
+}
+
+/// A time with its zone, as in RFC 3339.
+pub fn moment_ms(text: &str) -> Option<u64> {
+    let moment = OffsetDateTime::parse(text, &Rfc3339).ok()?;
+    u64::try_from(moment.unix_timestamp_nanos() / 1_000_000).ok()
 }
 
 /// Parses a duration that must be greater than 0. Returns milliseconds.

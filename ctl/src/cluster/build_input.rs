@@ -20,6 +20,9 @@ use std::{
 
 /// Where the node keeps the given files, in memory.
 const GIVEN: &str = "/run/build";
+/// An earlier `disco-build` would skip the bases, and look for their names in a registry.
+const NEEDS_BASES: &str = "[ -e /run/build/id ] || { echo 'the builder image is too old for FROM \
+    with the image of another service: run `disco image rm disco-builder`' >&2; exit 1; }\n";
 const GIVEN_BYTES_MAX: u64 = 1 << 20;
 
 pub struct BuildInput {
@@ -33,14 +36,30 @@ impl BuildInput {
     /// # Errors
     /// A file or a variable is missing.
     pub fn of(recipe: &BuildRecipe, architecture: &str) -> Result<BuildInput, Failure> {
+        let mut input = BuildInput { given: Vec::new(), sources: Vec::new(), secrets: Vec::new() };
+        for (number, base) in recipe.bases.iter().enumerate() {
+            input.add(base, architecture, &format!("base{number:04}-"))?;
+        }
+        input.add(recipe, architecture, "")?;
+        input.given.push(b'\n');
+        Ok(input)
+    }
+
+    /// Adds one build. The names of its files begin with `prefix`.
+    fn add(
+        &mut self,
+        recipe: &BuildRecipe,
+        architecture: &str,
+        prefix: &str,
+    ) -> Result<(), Failure> {
         let read = |path: &Path| {
             read_whole(path, GIVEN_BYTES_MAX)
                 .map_err(|error| recipe.cannot().because(format!("{}: {error}", path.display())))
         };
         let mut given = Vec::new();
-        let mut secrets = Vec::new();
+        let secrets = &mut self.secrets;
         let mut give = |kind: &str, content: Vec<u8>| {
-            let name = format!("{kind}.{}", given.len());
+            let name = format!("{prefix}{kind}.{}", given.len());
             given.push(given_file(&name, &content));
             format!("{GIVEN}/{name}")
         };
@@ -57,7 +76,9 @@ impl BuildInput {
             .into_iter()
             .chain(build.contexts.values_mut())
             .filter(|place| !BuildSpec::is_address(place));
-        folders.enumerate().for_each(|(number, place)| *place = format!("{CACHE}/work/{number}"));
+        for (place, number) in folders.zip(self.sources.len()..) {
+            *place = format!("{CACHE}/work/{number}");
+        }
         for value in build.secrets.values_mut() {
             *value = BuildValue::File(match &*value {
                 BuildValue::Variable(name) => give("secret", recipe.value_of(name)?.into_bytes()),
@@ -80,6 +101,7 @@ impl BuildInput {
             Builder::BUILDAH,
             architecture,
             &Path::new(GIVEN).join("id"),
+            recipe.tag.as_slice(),
         )?;
         // The folder has nothing left to ignore, and Buildah might choose another list.
         let ignore =
@@ -90,9 +112,12 @@ impl BuildInput {
         let words = ignore
             .into_iter()
             .chain(command.get_args().skip(1).map(|word| word.display().to_string()));
-        let line = format!("exec env{} \"$@\"{}\n", quoted(variables), quoted(words));
-        given.extend([given_file("command", line.as_bytes()), b"\n".to_vec()]);
-        Ok(BuildInput { given: given.concat(), sources: recipe.sources(), secrets })
+        let check = if recipe.bases.is_empty() { "" } else { NEEDS_BASES };
+        let line = format!("{check}exec env{} \"$@\"{}\n", quoted(variables), quoted(words));
+        given.push(given_file(&format!("{prefix}command"), line.as_bytes()));
+        self.given.extend(given.concat());
+        self.sources.extend(recipe.sources());
+        Ok(())
     }
 
     /// # Errors

@@ -77,6 +77,9 @@ fn nodes<'a>(
             Failure::negative(Permission::Builds.missing(GIVES)).coded(ErrorCode::own("denied"))
         );
     }
+    for base in &recipe.bases {
+        nodes(base, Some(planned))?;
+    }
     let build = &recipe.build;
     let begins = |begin: &str| {
         build.contexts.values().chain([&build.context]).any(|place| place.starts_with(begin))

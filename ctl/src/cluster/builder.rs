@@ -1,10 +1,11 @@
 //! Builds images on this machine with Docker, Podman or Buildah.
 
 use crate::{
+    compose::images_of_dockerfile,
     folder::{guard::outside, modules::Modules, sources::Sources},
     terminal::{message::Failure, out::Out},
 };
-use disco_os::digest::{Digest, Hasher};
+use disco_os::digest::{Digest, Hasher, digest_of};
 use disco_pki::random_bytes;
 use disco_script::{BuildSpec, BuildValue};
 use std::{
@@ -59,15 +60,34 @@ impl Builder {
         Err(failure
             .hint("install or start one of them, or name an archive: `image: \"./app.tar\"`"))
     }
+}
 
-    /// The command that writes the image with this id to standard output.
-    pub fn save(self, id: &str) -> Command {
-        let mut command = Command::new(self.0);
-        match self.0 {
-            "buildah" => command.args(["push", "-q", id, "docker-archive:/dev/stdout"]),
-            _ => command.args(["save", id]),
+/// An image in a builder's store.
+pub struct BuiltImage {
+    builder: Builder,
+    pub id: String,
+    /// A name of its own, which lasts as long as this value. With the containerd image store, Docker
+    /// does not know the id that it has given.
+    tag: Option<String>,
+}
+
+impl BuiltImage {
+    /// The command that writes the image to standard output.
+    pub fn save(&self) -> Command {
+        let mut command = Command::new(self.builder.0);
+        match self.builder.0 {
+            "buildah" => command.args(["push", "-q", &self.id, "docker-archive:/dev/stdout"]),
+            _ => command.args(["save", self.tag.as_ref().unwrap_or(&self.id)]),
         };
         command
+    }
+}
+
+impl Drop for BuiltImage {
+    fn drop(&mut self) {
+        if let Some(tag) = &self.tag {
+            let _ = Command::new(self.builder.0).args(["rmi", "--no-prune", tag]).output();
+        }
     }
 }
 
@@ -83,9 +103,79 @@ pub struct BuildRecipe<'a> {
     /// The processors that may run it, as Rust names them; at least one. An empty name: an earlier
     /// release does not say.
     pub architectures: Vec<String>,
+    /// The builds of other services that this one needs, in the order in which to run them.
+    pub bases: Vec<BuildRecipe<'a>>,
+    /// The name by which other builds find this one.
+    pub tag: Option<String>,
 }
 
-impl BuildRecipe<'_> {
+impl<'a> BuildRecipe<'a> {
+    /// Fills in `bases`.
+    ///
+    /// # Errors
+    /// Builds need each other.
+    pub fn with_bases(mut self) -> Result<Self, Failure> {
+        let mut bases = Vec::new();
+        self.find_bases(&mut Vec::new(), &mut bases)?;
+        Ok(BuildRecipe { bases, ..self })
+    }
+
+    /// `chain`: the services through which the search has come here.
+    fn find_bases(
+        &mut self,
+        chain: &mut Vec<&'a str>,
+        found: &mut Vec<Self>,
+    ) -> Result<(), Failure> {
+        for name in self.named_images() {
+            let Some(other) = self.modules.builder_of(&name) else { continue };
+            let Some(Ok((_, build))) = other.build.as_ref().map(BuildSpec::read) else { continue };
+            let mut base =
+                BuildRecipe { name: &other.service, build, tag: Some(other.tag()), ..self.clone() };
+            // With `image: nginx` and `FROM nginx`, the name means the registry's image.
+            let is_other = |name: &String| self.modules.builder_of(name) == Some(other);
+            if self.modules.scope.published.contains_key(base.name)
+                || base.named_images().iter().any(is_other)
+            {
+                continue;
+            }
+            // A registry has at best an older image of that name.
+            self.build.pull = false;
+            if chain.contains(&base.name) {
+                let circle = chain.join(" and ");
+                return Err(self.cannot().because(format!("{circle} are built FROM each other")));
+            }
+            if found.iter().all(|known| known.name != base.name) {
+                chain.push(base.name);
+                base.find_bases(chain, found)?;
+                chain.pop();
+                found.push(base);
+            }
+        }
+        Ok(())
+    }
+
+    fn named_images(&self) -> Vec<String> {
+        let argument = |(name, value): (&String, &BuildValue)| match value {
+            BuildValue::Text(text) => Some((name.clone(), text.clone())),
+            BuildValue::Variable(variable) => Some((name.clone(), self.variable(variable)?)),
+            BuildValue::File(_) | BuildValue::Secret(_) => None,
+        };
+        let arguments = self.build.args.iter().filter_map(argument).collect();
+        let mut names = images_of_dockerfile(&self.text().unwrap_or_default(), &arguments);
+        names.retain(|name| !self.build.contexts.contains_key(name));
+        let contexts = self.build.contexts.values();
+        names.extend(
+            contexts.filter_map(|place| Some(place.strip_prefix("docker-image://")?.into())),
+        );
+        names
+    }
+
+    /// Of the Dockerfile, if this machine has it.
+    fn text(&self) -> Option<String> {
+        let path = || self.dockerfile().filter(|path| path.is_file());
+        self.build.inline.clone().or_else(|| fs::read_to_string(path()?).ok())
+    }
+
     /// Passes all paths through the guard. Returns what the build gets from outside of the project
     /// folder, for the user to see.
     ///
@@ -145,14 +235,21 @@ impl BuildRecipe<'_> {
                 }
             }
         }
+        let of_bases = self.bases.iter().map(Self::check).collect::<Result<Vec<_>, _>>()?.concat();
+        // The options of a base come from this folder, and not from the leader.
         match gets.iter().find(|(written, _)| {
-            !self.modules.texts.values().any(|text| text.contains(written.trim_start_matches("./")))
+            self.tag.is_none()
+                && !self
+                    .modules
+                    .texts
+                    .values()
+                    .any(|text| text.contains(written.trim_start_matches("./")))
         }) {
             Some((written, what)) => Err(self
                 .cannot()
                 .because(format!("the build would get {what}, but the modules do not name it"))
                 .hint(format!("write \"{written}\" in cluster.js as one string"))),
-            None => Ok(gets.into_iter().map(|(_, what)| what).collect()),
+            None => Ok(gets.into_iter().map(|(_, what)| what).chain(of_bases).collect()),
         }
     }
 
@@ -169,6 +266,10 @@ impl BuildRecipe<'_> {
         // secret does not count.
         let mut hasher = Hasher::default();
         hasher.update(self.architectures.concat().as_bytes());
+        for base in &self.bases {
+            let Some(sources) = base.fingerprint()? else { return Ok(None) };
+            hasher.update(format!("{sources} {:?}", base.build).as_bytes());
+        }
         for sources in self.sources() {
             sources.hash(&mut hasher)?;
         }
@@ -184,7 +285,7 @@ impl BuildRecipe<'_> {
         Ok(Some(hasher.finish().as_str().to_owned()))
     }
 
-    /// Builds the image. Returns its id, and the fingerprint of its sources. The builder's output
+    /// Builds the image. Returns it, and the fingerprint of its sources. The builder's output
     /// goes to standard error.
     ///
     /// # Errors
@@ -194,9 +295,9 @@ impl BuildRecipe<'_> {
         builder: Builder,
         architecture: &str,
         out: Out,
-    ) -> Result<(String, Option<String>), Failure> {
+    ) -> Result<(BuiltImage, Option<String>), Failure> {
         let failed = |error: io::Error| self.cannot().caused_by(&error);
-        for sources in self.sources() {
+        for sources in self.bases.iter().chain([self]).flat_map(Self::sources) {
             for list in sources.hide_keys().map_err(failed)? {
                 out.say(format!(
                     "added .disco to {}, so that no image gets the cluster's keys",
@@ -206,9 +307,28 @@ impl BuildRecipe<'_> {
         }
         // Taken first, so that a file that changes during the build counts as changed.
         let fingerprint = self.fingerprint().ok().flatten();
+        for base in &self.bases {
+            base.run_alone(builder, architecture).await?;
+        }
+        Ok((self.run_alone(builder, architecture).await?, fingerprint))
+    }
+
+    async fn run_alone(&self, builder: Builder, architecture: &str) -> Result<BuiltImage, Failure> {
+        let failed = |error: io::Error| self.cannot().caused_by(&error);
+        let unique = format!("disco-image-{}", hex::encode(random_bytes::<8>()));
         // The builder writes the image's id into this new file.
-        let note = temp_dir().join(format!("disco-image-{}", hex::encode(random_bytes::<8>())));
-        let mut command = self.command(builder, architecture, &note)?;
+        let note = temp_dir().join(&unique);
+        let mut tags = Vec::from_iter(self.tag.clone());
+        let mut image = BuiltImage { builder, id: String::new(), tag: None };
+        if builder.0 == "docker" && tags.is_empty() {
+            // Docker deletes an image with its last name, and the cache needs it for the next build.
+            let BuildSpec { context, dockerfile, target, .. } = &self.build;
+            let place = format!("{:?}", (self.folder, context, dockerfile, target, architecture));
+            let lasting = format!("disco-build:{}", &digest_of(place.as_bytes()).hex()[..12]);
+            tags = vec![unique.clone(), lasting];
+            image.tag = Some(unique);
+        }
+        let mut command = self.command(builder, architecture, &note, &tags)?;
         command
             .stdin(Stdio::piped())
             .stdout(stderr().as_fd().try_clone_to_owned().map_err(failed)?);
@@ -235,7 +355,8 @@ impl BuildRecipe<'_> {
                 failure
             });
         }
-        Ok((id.map_err(failed)?.trim().to_owned(), fingerprint))
+        image.id = id.map_err(failed)?.trim().to_owned();
+        Ok(image)
     }
 
     pub fn command(
@@ -243,6 +364,7 @@ impl BuildRecipe<'_> {
         builder: Builder,
         architecture: &str,
         note: &Path,
+        tags: &[String],
     ) -> Result<Command, Failure> {
         let build = &self.build;
         let mut command = Command::new(builder.0);
@@ -266,6 +388,7 @@ impl BuildRecipe<'_> {
             )),
             (None, None) => {}
         }
+        flags.extend(tags.iter().map(|tag| ("tag", tag.clone())));
         flags.extend(build.target.clone().map(|target| ("target", target)));
         flags.extend(build.network.clone().map(|network| ("network", network)));
         flags.extend(build.ssh.iter().map(|agent| ("ssh", agent.clone())));
@@ -330,9 +453,7 @@ impl BuildRecipe<'_> {
     /// unexpanded text, and overlooks some mounted files. On a node,
     /// `scripts/builder/disco-dockerfile` puts these facts into its key instead.
     fn misleads_buildah(&self) -> bool {
-        let Some(text) =
-            self.build.inline.clone().or_else(|| fs::read_to_string(self.dockerfile()?).ok())
-        else {
+        let Some(text) = self.text() else {
             return true;
         };
         let lines = text
@@ -482,6 +603,8 @@ mod tests {
             folder: &top.path().join("app"),
             modules: &modules,
             architectures: Vec::new(),
+            bases: Vec::new(),
+            tag: None,
         })
     }
 
@@ -491,7 +614,8 @@ mod tests {
         let options = json!({ "context": "web", "dockerfile": "a", "target": "live", "args": { "V": "7", "GIT_TOKEN": private },
             "secrets": { "a": private, "b": { "file": "b.txt" } }, "cache": false });
         with_recipe(&options, true, |recipe| {
-            let command = recipe.command(Builder::BUILDAH, "aarch64", Path::new("id")).unwrap();
+            let command =
+                recipe.command(Builder::BUILDAH, "aarch64", Path::new("id"), &[]).unwrap();
             let line =
                 command.get_args().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
             let expected = "build --iidfile id --platform=linux/arm64 --file=./web/a \
@@ -514,7 +638,7 @@ mod tests {
         with_recipe(&json!({ "args": { "LD_PRELOAD": private } }), true, |recipe| {
             assert!(
                 recipe
-                    .command(Builder("docker"), "", Path::new("id"))
+                    .command(Builder("docker"), "", Path::new("id"), &[])
                     .unwrap()
                     .get_envs()
                     .all(|(name, _)| name != "LD_PRELOAD")

@@ -8,7 +8,7 @@
 use super::{
     archive::Archive,
     build_site::{self, BuildSite, has_usual_builder},
-    builder::{BuildRecipe, Builder},
+    builder::{BuildRecipe, Builder, BuiltImage},
     builder_image,
     client::Client,
     node_builder,
@@ -122,40 +122,42 @@ pub async fn send_changed_if(
                     },
                 }
             }
+            LocalImageSource::Built(_) if modules.skips_builds => {
+                if pushed.contains_key(&full) {
+                    continue;
+                }
+                let failure = Failure::negative(format!("the image {name} has not been built"));
+                return Err(failure.hint("run `disco build`, or leave out --no-build"));
+            }
             LocalImageSource::Built(recipe) => match build_site::choose(&recipe, on_nodes.as_ref())
                 .await?
             {
                 BuildSite::Here(builder) => {
-                    let mut ids = Vec::new();
+                    let mut images = Vec::new();
                     let mut fingerprint = None;
                     for architecture in &recipe.architectures {
-                        let (id, now) = recipe.run(builder, architecture, out).await?;
-                        ids.push(id);
+                        let (image, now) = recipe.run(builder, architecture, out).await?;
+                        images.push(image);
                         fingerprint = fingerprint.or(now);
                     }
+                    let ids: String = images.iter().map(|image| image.id.as_str()).collect();
                     let is_mixed = on_nodes.as_ref().is_some_and(|planned| {
                         planned.of_nodes.iter().any(|other| *other != plan.architecture)
                     });
-                    let mut digest =
-                        known(&ids.concat()).map(|known| known.digest).unwrap_or_default();
+                    let mut digest = known(&ids).map(|known| known.digest).unwrap_or_default();
                     if digest.is_empty() {
-                        for id in &ids {
-                            digest = send_built(
-                                client,
-                                out,
-                                &full,
-                                builder,
-                                id,
-                                is_mixed.then_some(digest),
-                            )
-                            .await?;
+                        for image in &images {
+                            digest =
+                                send_built(client, out, &full, image, is_mixed.then_some(digest))
+                                    .await?;
                         }
                     }
-                    Sent { digest, source: ids.concat(), fingerprint }
+                    Sent { digest, source: ids, fingerprint }
                 }
                 BuildSite::Nodes(planned) => {
                     let fingerprint = recipe.fingerprint().ok().flatten();
                     let looks_outside = recipe.build.pull
+                        || recipe.bases.iter().any(|base| base.build.pull)
                         || recipe.build.contexts.values().any(|place| BuildSpec::is_address(place));
                     if !looks_outside
                         && fingerprint.is_some()
@@ -293,9 +295,9 @@ pub async fn save(
             }
             LocalImageSource::Built(recipe) => {
                 let builder = Builder::find().await?;
-                let (id, _) = recipe.run(builder, &plan.architecture, out).await?;
-                let status = builder
-                    .save(&id)
+                let (image, _) = recipe.run(builder, &plan.architecture, out).await?;
+                let status = image
+                    .save()
                     .stdin(Stdio::null())
                     .stdout(to)
                     .status()
@@ -377,7 +379,16 @@ impl<'a> LocalImageSource<'a> {
                         .filter(|wanted| !wanted.is_empty());
                     let architectures =
                         wanted.map_or_else(|| vec![plan.architecture.clone()], Vec::from_iter);
-                    let recipe = BuildRecipe { name, build, folder, modules, architectures };
+                    let recipe = BuildRecipe {
+                        name,
+                        build,
+                        folder,
+                        modules,
+                        architectures,
+                        bases: Vec::new(),
+                        tag: None,
+                    };
+                    let recipe = recipe.with_bases()?;
                     (recipe.check()?, LocalImageSource::Built(recipe.into()))
                 }
                 None => match outside(folder, &path) {
@@ -435,13 +446,12 @@ async fn send_built(
     client: &mut Client,
     out: Out,
     name: &str,
-    builder: Builder,
-    id: &str,
+    image: &BuiltImage,
     joins: Option<String>,
 ) -> Result<String, Failure> {
     let cannot = || Failure::negative(format!("cannot read the image {name} from its builder"));
-    let mut saving = builder
-        .save(id)
+    let mut saving = image
+        .save()
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()

@@ -25,10 +25,12 @@ use proto::Spawner;
 use session::ClusterSession;
 
 pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Failure> {
-    let Invocation { mut global, command } = invocation;
-    projects::everyday::complete_flags(&mut global, &command);
+    let Invocation { mut global, mut command } = invocation;
     let out = Out::new(global.json);
     let out = if global.no_color { Out { paint: Paint::off(), ..out } } else { out };
+    projects::everyday::search::find_project(&mut global, &mut command, out)?;
+    projects::everyday::complete_flags(&mut global, &command);
+    projects::everyday::search::check_user(&global, &command)?;
     let session = || ClusterSession::open(&global, out, spawner);
     if let Some(done) = projects::everyday::before_first_up(&global, out, &command)? {
         return Ok(done);
@@ -41,6 +43,10 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Manual => out.data(help::manual()).map(|()| Exit::Done),
         Command::Up(wish) => projects::everyday::up::run(&global, out, spawner, wish).await,
         Command::Build(wish) => projects::everyday::build::run(&global, out, spawner, wish).await,
+        Command::Pull(services) => {
+            projects::everyday::pull::run(&global, out, spawner, &services).await
+        }
+        Command::Ls => projects::everyday::ls::run(out, spawner).await,
         Command::Config(wish) => projects::everyday::config::run(&global, out, wish),
         Command::Autostart(wish) => {
             projects::everyday::autostart::run(&global, out, spawner, wish).await
@@ -130,9 +136,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Forward { service, port, local } => {
             network::forward::run(session()?, spawner, &service, port, local).await
         }
-        Command::Exec { task, command, terminal, user } => {
-            services::exec::run(session()?, &task, command, terminal, user).await
-        }
+        Command::Exec(wish) => services::exec::run(session()?, wish).await,
         Command::Run(wish) => services::run::run(&global, out, spawner, wish).await,
         Command::Eval(expression) => projects::eval::run(session()?, &expression).await,
         Command::Repl => projects::repl::run(session()?).await,

@@ -54,7 +54,7 @@ impl ClusterSession {
     }
 
     /// The full name of a service or task. `web` also means the `web` of a Compose file, like
-    /// `blog-web`, unless a service has that name.
+    /// `blog-web`, or a `container_name` there, unless a service has that name.
     ///
     /// # Errors
     /// Several stacks have such a service, or no node answers.
@@ -65,11 +65,13 @@ impl ClusterSession {
             .rsplit_once('.')
             .filter(|(_, number)| number.parse::<u64>().is_ok())
             .map_or(typed, |(service, _)| service);
+        let service = if declared.service_of_container(typed).is_some() { typed } else { service };
         let meant = declared
             .stack_services
             .iter()
             .filter(|(name, stack)| **name == crate::compose::full_name(stack, service));
-        let meant: Vec<&str> = meant.map(|(name, _)| name.as_str()).collect();
+        let meant = meant.map(|(name, _)| name).chain(declared.service_of_container(service));
+        let meant: Vec<&str> = meant.map(String::as_str).collect();
         if declared.stack_services.is_empty()
             || typed.contains('/')
             || declared.stack_services.contains_key(service) && meant.is_empty()

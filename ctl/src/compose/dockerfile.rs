@@ -120,6 +120,41 @@ fn port(text: &str, given: &Variables, budget: &SizeBudget) -> Result<Option<u16
     Ok(stage.port)
 }
 
+/// The images from which the stages begin or copy. `given`: the arguments of the build.
+pub fn images_of_dockerfile(text: &str, given: &BTreeMap<String, String>) -> Vec<String> {
+    let budget = SizeBudget::default();
+    let filled = |word: &str, args: &Values| {
+        let text = expand(word, &|name: &str| args.get(name).cloned(), &budget, &mut Vec::new());
+        text.map(|text| text.text).unwrap_or_default()
+    };
+    let mut args = given.clone();
+    let mut stages = Vec::new();
+    let mut images = Vec::new();
+    for words in instructions(text.trim_start_matches('\u{feff}')) {
+        let Some((verb, words)) = words.split_first() else { continue };
+        let (flags, rest) =
+            words.split_at(words.iter().take_while(|word| word.starts_with("--")).count());
+        let is_from = verb.eq_ignore_ascii_case("FROM");
+        let options = flags.iter().flat_map(|flag| flag.split(','));
+        let mut named: Vec<&str> =
+            options.filter_map(|option| Some(option.split_once("from=")?.1)).collect();
+        if is_from {
+            named.extend(rest.first().map(String::as_str));
+        }
+        let named = named.into_iter().map(|word| filled(word, &args));
+        images.extend(named.filter(|name| !stages.contains(&name.to_ascii_lowercase())));
+        if is_from {
+            stages.extend(rest.get(2).map(|name| name.to_ascii_lowercase()));
+        } else if verb.eq_ignore_ascii_case("ARG") {
+            for (name, value) in rest.iter().filter_map(|word| word.split_once('=')) {
+                let value = filled(value, &args);
+                args.entry(name.to_owned()).or_insert(value);
+            }
+        }
+    }
+    images
+}
+
 /// Of `80`, `80/tcp` or `80-90`.
 fn tcp_port(word: &str) -> Option<u16> {
     let ports = Some(word.trim_end_matches("/tcp")).filter(|ports| !ports.contains('/'))?;
@@ -176,6 +211,14 @@ fn words(line: &str, escape: char) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn images_are_told_from_stages() {
+        let text = "ARG A=a B=other\nfrom --platform=x ${A}:1 AS Base\nFROM base\nFROM $B AS b\n\
+                    COPY --from=base / /\nCOPY --from=c / /\nRUN --mount=type=bind,from=d ls --from=e";
+        let given = [("B".into(), "b".into())].into();
+        assert_eq!(images_of_dockerfile(text, &given), ["a:1", "b", "c", "d"]);
+    }
 
     #[test]
     fn the_port_is_the_first_that_the_last_stage_exposes() {

@@ -31,12 +31,12 @@ mod yaml;
 #[cfg(test)]
 mod tests;
 
-pub use dockerfile::{DOCKERFILE_SERVICE, is_dockerfile};
+pub use dockerfile::{DOCKERFILE_SERVICE, images_of_dockerfile, is_dockerfile};
 pub use env_file::read_env_file;
 pub use files::ReadFile;
 pub use load::{DEFAULTS, PROJECT_NAME, plain_path};
 pub use secrets::secrets_of;
-pub use service::{WatchRule, full_name};
+pub use service::{ServiceImage, WatchRule, full_name};
 
 use budget::{SizeBudget, VALUE_BYTES};
 use disco_model::base::limits::{NAME_BYTES_MAX, SERVICES_MAX};
@@ -77,6 +77,10 @@ pub struct Stack {
     /// The options of `cluster.volume()` that volumes have in their `x-disco`, by their names.
     pub volumes: Options<String, Json>,
     pub descriptions: BTreeMap<String, String>,
+    /// Whatever the profiles of their services.
+    pub images: Vec<ServiceImage>,
+    /// Maps the names that Docker would give to containers to their services in the project.
+    pub container_names: BTreeMap<String, String>,
     pub watched: Vec<WatchRule>,
     /// Whether a service has a `restart` with which Docker starts it at boot.
     pub restarts: bool,
@@ -224,7 +228,23 @@ pub fn read(
         .iter()
         .flat_map(|service| service.unprotected.iter().map(|why| (full(service), why.clone())))
         .collect();
-    let build_values = declared.iter().flat_map(|service| service.build_values.clone()).collect();
+    let mut build_values: BTreeMap<_, _> =
+        declared.iter().flat_map(|service| service.build_values.clone()).collect();
+    let mut images: Vec<_> = declared.iter().map(|service| service.image.clone()).collect();
+    for (image, values) in
+        inactive.iter().filter_map(|entry| service::image::of_inactive(&shared, entry))
+    {
+        images.push(image);
+        build_values.extend(values);
+    }
+    let container_name = |entry: &Entry| {
+        let given = entry.value.field("container_name").and_then(|name| name.string().ok());
+        (given.unwrap_or_else(|| format!("{name}-{}-1", entry.name)), full_name(&name, &entry.name))
+    };
+    let container_names = services.0.iter().map(container_name).collect();
+    let describe = |entry: &Entry| {
+        service::description(&name, entry, declared.iter().find(|one| one.name == entry.name))
+    };
     let mounts = declared.iter().flat_map(|service| service.mounts.clone()).collect();
     let exposed =
         declared.iter().filter_map(|service| Some((full(service), service.exposed()?))).collect();
@@ -236,11 +256,8 @@ pub fn read(
         declared.iter().flat_map(|service| service.shared_volumes.clone()).collect();
     let volumes = declared.iter().flat_map(|service| service.volume_options.clone()).collect();
     let watched = declared.iter().flat_map(|service| service.watched.clone()).collect();
-    let descriptions = services
-        .0
-        .iter()
-        .map(|entry| (full_name(&name, &entry.name), service::description(&name, entry)))
-        .collect();
+    let descriptions =
+        services.0.iter().map(|entry| (full_name(&name, &entry.name), describe(entry))).collect();
     let restart_of = |entry: &&Entry| entry.value.field("restart")?.string().ok();
     let restarts = started
         .iter()
@@ -268,6 +285,8 @@ pub fn read(
         shared_volumes,
         volumes,
         descriptions,
+        images,
+        container_names,
         watched,
         restarts,
         runs_traefik,
@@ -305,6 +324,24 @@ pub fn wanted_name(
     };
     open(&Loader { files: &files, reading }, file, reading, environment)
         .map(|(_, names, _)| names.wanted)
+}
+
+/// The value that `${NAME}` has in the Compose files of this folder. `env_files`: in place of `.env`.
+///
+/// # Errors
+/// A file with variables is invalid.
+pub fn variable(
+    folder: &Path,
+    env_files: &[PathBuf],
+    name: &str,
+    environment: BTreeMap<String, String>,
+    read: ReadFile,
+) -> Result<Option<String>, String> {
+    let (budget, notes) = &Default::default();
+    let files = Files { project: folder, read, budget, notes, sources: Default::default() };
+    let loader = Loader { files: &files, reading: &ReadOptions::default() };
+    let variables = loader.with_env(&Variables::of_shell(environment), env_files, folder)?;
+    Ok(variables.get(name).map(str::to_owned))
 }
 
 /// Reads the documents, with their variables still in them.

@@ -27,7 +27,7 @@ impl Names {
         naming: &Naming,
         variables: &Variables,
     ) -> Result<Names, String> {
-        let fallback = if is_default(path) {
+        let fallback = if is_default(path) || *naming == Naming::NewByEnvFile {
             path.parent().and_then(Path::file_name)
         } else {
             path.file_stem()
@@ -43,7 +43,7 @@ impl Names {
         let both = |name: String| (name.clone(), name);
         let (stack, variable) = match naming {
             Naming::Given(name) | Naming::Chosen(name) => both(name.clone()),
-            Naming::New => both(wanted.clone().unwrap_or(fallback)),
+            Naming::New | Naming::NewByEnvFile => both(wanted.clone().unwrap_or(fallback)),
             Naming::Earlier => {
                 let (name, variable) = compat::names(loader, path, variables, &fallback)?;
                 (name.map_or(fallback, |name| stack_name(&name)), variable)

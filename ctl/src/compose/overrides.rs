@@ -96,6 +96,9 @@ pub fn override_fields(
             if let Value::Map(own) = &mut service.value.value
                 && (fields.get("build").is_none() || own.get("build").is_some())
             {
+                for field in fields.0.iter().filter(|field| field.value.is_null()) {
+                    own.take(&field.name);
+                }
                 merge::services(own, fields.clone());
             }
         }

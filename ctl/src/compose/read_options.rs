@@ -32,7 +32,7 @@ pub struct CommandOverrides {
     /// The services that the command names. Their profiles are active.
     pub named: Vec<String>,
     /// Fields that are merged into a service, or into all with the name `*`. `build` changes only a
-    /// service that has it.
+    /// service that has it, and a null removes its field.
     pub overrides: Vec<(String, Json)>,
     /// It runs on the machine's node, where, as in Docker, names of networks and volumes hold for
     /// all projects.
@@ -49,6 +49,8 @@ pub enum Naming {
     Earlier,
     /// The stack is new, and gets the name that Compose would give it.
     New,
+    /// Like `New`, for a file that the folder's `.env` names.
+    NewByEnvFile,
     Given(String),
     /// By the flags of this command, whatever the files say.
     Chosen(String),

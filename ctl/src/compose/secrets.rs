@@ -29,6 +29,11 @@ impl Secrets {
         self.values.into_inner()
     }
 
+    /// The text for which a secret in a declaration stands.
+    pub fn text_of(&self, value: &Value) -> Option<String> {
+        String::from_utf8(self.values.borrow().get(value["secret"].as_str()?)?.clone()).ok()
+    }
+
     /// The name of a secret in this option whose value has more than `bytes` bytes.
     pub fn longer_than(&self, bytes: usize, option: &Value) -> Option<String> {
         let values = self.values.borrow();

@@ -7,13 +7,13 @@
 use super::{
     context::{CLUSTER, ComposeInvocation, Context, JOURNAL, Replacement},
     guard::OWN,
-    machine::{Machine, Owner},
+    machine::{FOLLOWS_ENV_FILE, MARK, Machine, Owner},
     modules::{self, ENTRY},
 };
 use crate::{
-    args::{ComposeFlags, GlobalFlags},
+    args::{ComposeFlags, GlobalFlags, table::ComposeFiles},
     compose::{
-        DEFAULTS, is_dockerfile,
+        DEFAULTS, is_dockerfile, plain_path,
         read_options::{Naming, ReadOptions, SEPARATOR, stack_name},
     },
     terminal::{message::Failure, text::plain},
@@ -26,6 +26,7 @@ use std::{
 
 /// The import in a cluster.js that `disco` has made up for one call.
 const IMPORT: &str = "compose.yaml";
+const COMPOSE_FILE: &str = "COMPOSE_FILE";
 
 impl Context {
     /// # Errors
@@ -62,7 +63,7 @@ impl Context {
     }
 
     /// Whether the folder describes a cluster, or has access to one.
-    fn has_own_cluster(&self) -> bool {
+    pub fn has_own_cluster(&self) -> bool {
         let own = |name: &str| self.folder.join(name).exists();
         self.socket.is_some()
             || own("client.js")
@@ -125,14 +126,41 @@ fn folder_of(flags: &ComposeFlags) -> Option<PathBuf> {
 
 /// The file that Compose would read without `-f`, or else the Dockerfile.
 pub fn default_file(folder: &Path) -> Option<String> {
-    let listed = std::env::var("COMPOSE_FILE").unwrap_or_default();
-    let found = listed
-        .split(SEPARATOR)
-        .take(1)
-        .chain(DEFAULTS)
-        .map(|name| folder.join(name))
-        .find(|path| path.is_file());
+    files_of_env_file(folder).map(|files| files.first).or_else(|| usual_file(folder))
+}
+
+fn usual_file(folder: &Path) -> Option<String> {
+    let listed = std::env::var(COMPOSE_FILE).unwrap_or_default();
+    let names = listed.split(SEPARATOR).take(1).chain(DEFAULTS);
+    let found = names.map(|name| folder.join(name)).find(|path| path.is_file());
     found.map(|path| path.display().to_string())
+}
+
+/// What `COMPOSE_FILE` in `.env` names in place of the usual file. A folder that has run the usual
+/// one keeps that.
+pub fn files_of_env_file(folder: &Path) -> Option<ComposeFiles> {
+    if std::env::var_os(COMPOSE_FILE).is_some() {
+        return None;
+    }
+    let variable =
+        |name| modules::variable_in(folder, &[], name).ok()?.filter(|text| !text.is_empty());
+    let listed = variable(COMPOSE_FILE)?;
+    let separator = variable("COMPOSE_PATH_SEPARATOR").unwrap_or(SEPARATOR.into());
+    let whole = |name: &str| plain_path(&folder.join(name)).display().to_string();
+    let mut paths: Vec<String> = listed.split(&separator).map(whole).collect();
+    let has = |name: &str| folder.join(OWN).join(name).exists();
+    let has_run = (has(MARK) || has("pushed")) && !has(FOLLOWS_ENV_FILE);
+    if usual_file(folder).is_some_and(|usual| has_run || paths.contains(&usual)) {
+        return None;
+    }
+    let mut files =
+        ComposeFiles { first: paths.remove(0), is_of_env_file: true, ..Default::default() };
+    // A stack reads the variable again each time, but only in the `.env` beside its file.
+    if Path::new(&files.first).parent() != Some(folder) {
+        files.merge = Some(paths);
+        files.env_files = vec![whole(".env")];
+    }
+    Some(files)
 }
 
 pub fn no_file(folder: &Path) -> Failure {
@@ -197,6 +225,13 @@ impl ComposeInvocation {
         let paths = |paths: &[String]| {
             paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>()
         };
+        if flags.files.is_empty()
+            && imports.is_empty()
+            && let Some(files) = files_of_env_file(&context.folder)
+        {
+            reading.merge = files.merge.as_deref().map(paths).transpose()?;
+            reading.env_files = paths(&files.env_files)?;
+        }
         if let [_, more @ ..] = &flags.files[..] {
             reading.merge = Some(paths(more)?);
         }

@@ -13,12 +13,15 @@ use std::{
 };
 
 /// Below the user's home. It is a project folder like any other.
-const HOME: &str = ".local/share/disco/node";
+pub(super) const HOME: &str = ".local/share/disco/node";
 /// In that folder: a file with the [`Owner`] of each project.
-const OWNERS: &str = "projects";
+pub(super) const OWNERS: &str = "projects";
 /// In the `.disco` of an owner: the path that the folder had at its last `disco up`. It tells a
 /// moved folder from a new one.
-const MARK: &str = "machine";
+pub(super) const MARK: &str = "machine";
+/// Beside that: it exists if the folder has no cluster.js, and has begun with the Compose file that
+/// its `.env` names.
+pub const FOLLOWS_ENV_FILE: &str = "follows-env-file";
 
 pub struct Machine {
     pub folder: PathBuf,
@@ -105,6 +108,7 @@ impl Machine {
             Failure::error(format!("cannot remove {}", path.display())).caused_by(&e)
         })?;
         if !self.owners().values().any(|owner| owner.is(folder)) {
+            let _ = fs::remove_file(folder.join(OWN).join(FOLLOWS_ENV_FILE));
             let _ = fs::remove_file(folder.join(OWN).join(MARK))
                 .and_then(|()| fs::remove_dir(folder.join(OWN)));
         }

@@ -9,6 +9,7 @@ pub mod guard;
 pub mod journal;
 pub mod machine;
 pub mod modules;
+pub mod other_nodes;
 pub mod programs;
 pub mod removal;
 pub mod setup;

@@ -427,7 +427,7 @@ pub fn name_of<'a>(id: &'a str, nodes: &'a [v1::Node]) -> &'a str {
 }
 
 /// For example `80=127.80.3.1:41233`
-fn ports(task: &v1::Task) -> String {
+pub fn ports(task: &v1::Task) -> String {
     let mut all: Vec<_> = task.ports.iter().collect();
     all.sort();
     all.into_iter()
@@ -437,7 +437,7 @@ fn ports(task: &v1::Task) -> String {
 }
 
 /// Where an entry of the task's `ports` is open.
-fn address_of(task: &v1::Task, (declared, port): (&u32, &u32)) -> String {
+pub fn address_of(task: &v1::Task, (declared, port): (&u32, &u32)) -> String {
     match task.ports_at.get(declared) {
         Some(at) if at.contains(':') => format!("[{at}]:{port}"),
         at => format!("{}:{port}", at.unwrap_or(&task.address)),

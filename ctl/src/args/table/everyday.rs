@@ -3,7 +3,7 @@
 use super::{
     Command, ComposeFiles, PROFILE, STALE, Spec, YES,
     folder::{ENV_FILE, FILE, NO_WAIT, typed_files},
-    may_have, switch, valued,
+    may_have, needs, switch, valued,
 };
 use crate::{
     args::spec::{Flag, Operand, ParsedArguments},
@@ -19,6 +19,7 @@ pub enum EverydayCommand {
         services: Vec<String>,
         orphans: bool,
         volumes: bool,
+        timeout: Option<Duration>,
         yes: bool,
     },
     Ps(PsArgs),
@@ -34,6 +35,7 @@ pub enum EverydayCommand {
     },
     Scale(String, u32),
     Stop {
+        timeout: Option<Duration>,
         services: Vec<String>,
         wait: bool,
     },
@@ -42,12 +44,28 @@ pub enum EverydayCommand {
         wait: bool,
     },
     Restart {
+        timeout: Option<Duration>,
         services: Vec<String>,
         wait: bool,
     },
-    Pull {
-        services: Vec<String>,
-    },
+    Port(PortArgs),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortArgs {
+    pub service: String,
+    pub port: u16,
+    pub protocol: String,
+    /// Which of its tasks, from 1.
+    pub index: usize,
+}
+
+/// `up --pull`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pull {
+    Always,
+    Missing,
+    Never,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,7 +78,9 @@ pub struct UpArgs {
     pub no_deps: bool,
     pub recreates: bool,
     pub rebuilds: bool,
-    pub keeps_images: bool,
+    pub no_recreate: bool,
+    pub no_build: bool,
+    pub pull: Option<Pull>,
     pub removes_orphans: bool,
     pub scale: Vec<(String, u32)>,
     pub exit_code_from: Option<String>,
@@ -74,6 +94,7 @@ pub struct UpArgs {
 pub struct PsArgs {
     pub services: Vec<String>,
     pub quiet: bool,
+    pub all: bool,
     pub stale: bool,
     /// Only the names of the services.
     pub names: bool,
@@ -116,11 +137,59 @@ pub(super) const NO_DEPS: Flag = switch("no-deps", "leave out the services that 
 pub(super) const NO_COLOR: Flag = switch("no-color", "no colours");
 pub(super) const QUIET_PULL: Flag = switch("quiet-pull", "accepted: only a terminal gets bars");
 const QUIET: Flag = Flag { short: Some('q'), ..switch("quiet", "accepted") };
+const TIMEOUT: Flag = Flag {
+    short: Some('t'),
+    ..valued("timeout", "SECONDS", "kill a task after this time, instead of its stop_grace_period")
+};
+const STATES: &[&str] = &["running", "exited", "restarting", "created"];
+
+fn seconds(w: &ParsedArguments, flag: &str) -> Result<Option<Duration>, Failure> {
+    let Some(text) = w.value(flag) else { return Ok(None) };
+    let wrong = |_| Failure::error(format!("`{text}` is not a number of seconds"));
+    Ok(Some(Duration::from_secs(text.parse().map_err(wrong)?)))
+}
+
+/// The states that `ps` lists. Empty: all.
+fn states(w: &ParsedArguments) -> Result<Vec<String>, Failure> {
+    let mut states = w.values("status").to_vec();
+    for filter in w.values("filter") {
+        let Some(state) = filter.strip_prefix("status=").filter(|it| STATES.contains(it)) else {
+            let failure = Failure::error(format!("there is no filter `{filter}`"));
+            return Err(
+                failure.hint(format!("write status=STATE, with one of: {}", STATES.join(", ")))
+            );
+        };
+        states.push(state.to_owned());
+    }
+    Ok(states)
+}
+
+fn port(w: &ParsedArguments) -> Result<Command, Failure> {
+    let number = |text: &str| {
+        let wrong = || Failure::error(format!("`{text}` is not a number from 1 to 65535"));
+        text.parse::<u16>().ok().filter(|number| *number > 0).ok_or_else(wrong)
+    };
+    Ok(Command::Everyday(EverydayCommand::Port(PortArgs {
+        service: w.required(0),
+        port: number(&w.required(1))?,
+        protocol: w.value("protocol").unwrap_or("tcp").to_owned(),
+        index: number(w.value("index").unwrap_or("1"))?.into(),
+    })))
+}
 
 fn up(w: &ParsedArguments) -> Result<UpArgs, Failure> {
-    let seconds = |text: &str| {
-        text.parse().map_err(|_| Failure::error(format!("`{text}` is not a number of seconds")))
-    };
+    for (one, other) in [
+        ("no-build", "build"),
+        ("no-build", "watch"),
+        ("no-recreate", "force-recreate"),
+        ("no-recreate", "exit-code-from"),
+        ("no-recreate", "abort-on-container-exit"),
+    ] {
+        if w.switch(one) && w.switch(other) {
+            let failure = Failure::error(format!("--{one} and --{other} exclude each other"));
+            return Err(failure.hint("leave one out"));
+        }
+    }
     let up = UpArgs {
         files: typed_files(w, None),
         services: w.rest(0),
@@ -129,17 +198,19 @@ fn up(w: &ParsedArguments) -> Result<UpArgs, Failure> {
         no_deps: w.switch("no-deps"),
         recreates: w.switch("force-recreate"),
         rebuilds: w.switch("build"),
-        keeps_images: w.value("pull").is_some_and(|when| when != "always"),
+        no_recreate: w.switch("no-recreate"),
+        no_build: w.switch("no-build"),
+        pull: match w.value("pull") {
+            Some("always") => Some(Pull::Always),
+            Some("missing") => Some(Pull::Missing),
+            Some("never") => Some(Pull::Never),
+            _ => None,
+        },
         removes_orphans: w.switch("remove-orphans"),
         scale: w.values("scale").iter().map(|word| count(word)).collect::<Result<_, _>>()?,
         exit_code_from: w.value("exit-code-from").map(str::to_owned),
         aborts: w.switch("abort-on-container-exit"),
-        timeout: w
-            .value("wait-timeout")
-            .map(seconds)
-            .transpose()?
-            .filter(|seconds| *seconds > 0)
-            .map(Duration::from_secs),
+        timeout: seconds(w, "wait-timeout")?.filter(|time| !time.is_zero()),
         watches: w.switch("watch"),
     };
     if [up.detach, up.watches, up.aborts || up.exit_code_from.is_some()]
@@ -167,7 +238,7 @@ pub(super) fn count(word: &str) -> Result<(String, u32), Failure> {
 
 /// Reads words like `NAME=VALUE`. A name alone takes its value from the environment, and is left
 /// out if that has none.
-pub(super) fn variables(words: &[String]) -> BTreeMap<String, String> {
+fn variables(words: &[String]) -> BTreeMap<String, String> {
     let pair = |word: &String| {
         word.split_once('=')
             .map(|(name, value)| (name.into(), value.into()))
@@ -208,9 +279,11 @@ pub const SPECS: &[Spec] = &[
             valued("wait-timeout", "SECONDS", "fail if the services do not run by then"),
             NO_DEPS,
             switch("force-recreate", "make new containers, even if nothing has changed"),
+            switch("no-recreate", "only add and start services; those that exist stay as they are"),
+            switch("no-build", "run the last build, or else the `image` beside `build`"),
             Flag {
                 choices: &["always", "missing", "never"],
-                ..valued("pull", "WHEN", "other than always: running services keep their images")
+                ..valued("pull", "WHEN", "when tags are looked up, in place of each pull_policy")
             },
             valued("scale", "SERVICE=N...", "this number of tasks, until the next `up`"),
             valued(
@@ -376,6 +449,7 @@ Ctrl-C leaves the services running.",
                 )
             },
             YES,
+            TIMEOUT,
             switch(
                 "remove-orphans",
                 "with -f: also remove the services that are not in those files",
@@ -389,6 +463,7 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
                 services: w.rest(0),
                 orphans: w.switch("remove-orphans"),
                 volumes: w.switch("volumes"),
+                timeout: seconds(w, "timeout")?,
                 yes: w.switch("yes"),
             }))
         },
@@ -397,14 +472,15 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
         words: &["ps"],
         operands: &[SERVICES],
         flags: &[
-            Flag { short: Some('q'), ..switch("quiet", "print only the ids of the tasks") },
+            Flag { short: Some('q'), ..switch("quiet", "print only the ids of the tasks that have not stopped") },
             Flag {
                 short: Some('a'),
-                ..switch("all", "accepted: stopped and ended tasks are always listed")
+                ..switch("all", "with -q: also the stopped and ended tasks")
             },
             switch("services", "print only the names of the services"),
+            valued("filter", "status=STATE...", "the same as --status"),
             Flag {
-                choices: &["running", "exited", "restarting", "created"],
+                choices: STATES,
                 ..valued("status", "STATE...", "only tasks in this state")
             },
             Flag {
@@ -430,19 +506,21 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
                 stale,
                 names,
                 lines,
-                states: w.values("status").to_vec(),
+                all: w.switch("all"),
+                states: states(w)?,
             })))
         },
     },
     Spec {
         words: &["stop"],
         operands: &[SERVICES],
-        flags: &[NO_WAIT],
+        flags: &[NO_WAIT, TIMEOUT],
         summary: "stop services, and keep all their files",
         about: "A service ends before those that it depends on. It stays stopped until `disco \
                 start`, `disco up` or `disco apply`.",
         parse: |w| {
             Ok(Command::Everyday(EverydayCommand::Stop {
+                timeout: seconds(w, "timeout")?,
                 services: w.rest(0),
                 wait: !w.switch("no-wait"),
             }))
@@ -464,12 +542,13 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
     Spec {
         words: &["restart"],
         operands: &[SERVICES],
-        flags: &[NO_WAIT],
+        flags: &[NO_WAIT, TIMEOUT],
         summary: "restart services, a few tasks at a time",
         about: "Containers keep their files. Your edits take effect only with `disco up`. A \
                 service with a schedule runs only if you name it.",
         parse: |w| {
             Ok(Command::Everyday(EverydayCommand::Restart {
+                timeout: seconds(w, "timeout")?,
                 services: w.rest(0),
                 wait: !w.switch("no-wait"),
             }))
@@ -480,7 +559,26 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
         operands: &[SERVICES],
         flags: &[QUIET],
         summary: "look for newer images, which `disco up` then runs",
-        about: "Changes nothing. A node fetches an image when it needs it.",
-        parse: |w| Ok(Command::Everyday(EverydayCommand::Pull { services: w.rest(0) })),
+        about: "No service changes. A node fetches an image when it needs it.",
+        parse: |w| Ok(Command::Pull(w.rest(0))),
+    },
+    Spec {
+        words: &["port"],
+        operands: &[needs("SERVICE"), needs("PORT")],
+        flags: &[
+            Flag { choices: &["tcp", "udp"], ..valued("protocol", "PROTOCOL", "default: tcp") },
+            valued("index", "N", "which of its tasks; default: 1"),
+        ],
+        summary: "print the address at which a port of a service is published",
+        about: "",
+        parse: port,
+    },
+    Spec {
+        words: &["ls"],
+        operands: &[],
+        flags: &[],
+        summary: "list the tasks of all projects on this machine, from any folder",
+        about: "Root also sees those of other users. The exit status is 1 if a node here cannot be asked.",
+        parse: |_| Ok(Command::Ls),
     },
 ];

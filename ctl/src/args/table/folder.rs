@@ -263,6 +263,7 @@ pub(super) fn typed_files(words: &ParsedArguments, operand: Option<&str>) -> Com
         merge: (!flagged.is_empty()).then(|| all.collect()),
         env_files,
         at_localhost: false,
+        is_of_env_file: false,
     }
 }
 
@@ -283,6 +284,7 @@ mod tests {
             merge: None,
             env_files: Vec::new(),
             at_localhost: false,
+            is_of_env_file: false,
         }
     }
 

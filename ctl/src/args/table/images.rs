@@ -1,6 +1,7 @@
 //! The commands for images that are pushed directly to the cluster, without a registry.
 
-use super::{Command, STALE, Spec, may_have, needs};
+use super::{Command, STALE, Spec, YES, may_have, needs, switch};
+use crate::args::spec::Flag;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ImageCommand {
@@ -13,6 +14,11 @@ pub enum ImageCommand {
         stale: bool,
     },
     Rm(String),
+    /// `all`: pushed images go too.
+    Prune {
+        all: bool,
+        yes: bool,
+    },
 }
 
 pub const SPECS: &[Spec] = &[
@@ -45,6 +51,21 @@ FILE is an archive from `docker save` or `podman save`, or an OCI layout. Withou
         summary: "remove an image from the cluster",
         about: "The cluster refuses this while a service uses the image.",
         parse: |w| Ok(Command::Image(ImageCommand::Rm(w.required(0)))),
+    },
+    Spec {
+        words: &["image", "prune"],
+        operands: &[],
+        flags: &[
+            Flag { short: Some('a'), ..switch("all", "also those of `disco image push`") },
+            Flag { short: Some('f'), ..switch("force", "the same as --yes") },
+            YES,
+        ],
+        summary: "remove the built images that no service uses",
+        about: "It concerns all projects. A rollback cannot bring such an image back. Nodes delete unused images of registries by themselves.",
+        parse: |w| {
+            let yes = w.switch("force") || w.switch("yes");
+            Ok(Command::Image(ImageCommand::Prune { all: w.switch("all"), yes }))
+        },
     },
 ];
 

@@ -15,13 +15,15 @@ mod services;
 mod values;
 mod volumes;
 
-pub use everyday::{Autostart, BuildArgs, ConfigOutput, EverydayCommand, PsArgs, UpArgs};
+pub use everyday::{
+    Autostart, BuildArgs, ConfigOutput, EverydayCommand, PortArgs, PsArgs, Pull, UpArgs,
+};
 pub use folder::NodeImage;
 pub use images::ImageCommand;
 pub use links::LinkCommand;
 pub use machines::{CaCommand, InstanceCommand, NodeCommand, TokenCommand, UpgradeArgs};
 pub use projects::{FetchArgs, ProjectCommand};
-pub use services::{CopyOptions, LogsArgs, RunArgs, ServiceCommand};
+pub use services::{CopyOptions, ExecArgs, LogsArgs, RunArgs, ServiceCommand};
 pub use values::{KvCommand, SecretCommand};
 pub use volumes::{BackupChoice, VolumeCommand};
 
@@ -43,6 +45,8 @@ pub enum Command {
     Manual,
     Up(UpArgs),
     Build(BuildArgs),
+    Pull(Vec<String>),
+    Ls,
     Config(ConfigOutput),
     Autostart(Autostart),
     Everyday(EverydayCommand),
@@ -168,15 +172,7 @@ pub enum Command {
         path: String,
         backup: Option<BackupChoice>,
     },
-    /// `command`: empty for a shell. `terminal`: the program gets a terminal if `disco` itself runs
-    /// in a terminal.
-    Exec {
-        task: String,
-        command: Vec<String>,
-        terminal: bool,
-        /// `USER` or `USER:GROUP`; `None`: the task's user.
-        user: Option<String>,
-    },
+    Exec(ExecArgs),
     Run(RunArgs),
     Eval(String),
     Repl,
@@ -197,6 +193,8 @@ pub struct ComposeFiles {
     pub env_files: Vec<String>,
     /// See `Reading::at_localhost`. `disco up` sets it for a node on this machine.
     pub at_localhost: bool,
+    /// `COMPOSE_FILE` in `.env` names them.
+    pub is_of_env_file: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

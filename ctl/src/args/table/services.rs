@@ -2,7 +2,7 @@
 
 use super::{
     ALL, Command, FOLLOW, STALE, Spec, YES,
-    everyday::{NO_COLOR, NO_DEPS, QUIET_PULL, variables},
+    everyday::{NO_COLOR, NO_DEPS, QUIET_PULL},
     folder::NO_WAIT,
     may_have, needs, switch, takes_rest, valued,
     volumes::{AT, BackupChoice, SNAPSHOT},
@@ -15,7 +15,6 @@ use crate::{
     terminal::message::Failure,
 };
 use disco_model::base::limits;
-use std::collections::BTreeMap;
 
 /// The flags of `disco cp`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,6 +22,20 @@ pub struct CopyOptions {
     pub archive: bool,
     pub follow_link: bool,
     pub backup: BackupChoice,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExecArgs {
+    pub task: String,
+    /// Empty: a shell.
+    pub command: Vec<String>,
+    /// The program gets a terminal if `disco` itself runs in one.
+    pub terminal: bool,
+    /// `USER` or `USER:GROUP`; `None`: the task's user.
+    pub user: Option<String>,
+    /// `NAME=VALUE`, or a name alone.
+    pub env: Vec<String>,
+    pub workdir: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,13 +53,16 @@ pub struct RunArgs {
 /// How the task of `disco run` differs from those of its service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunChanges {
-    pub env: BTreeMap<String, String>,
+    /// As in `ExecArgs`.
+    pub env: Vec<String>,
     pub user: Option<String>,
     pub workdir: Option<String>,
     pub entrypoint: Option<String>,
     pub volumes: Vec<String>,
     pub privileged: bool,
     pub has_ports: bool,
+    pub publish: Vec<String>,
+    pub detach: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,6 +111,8 @@ pub struct LogsArgs {
     pub follow: bool,
     /// Print only the lines from this time on.
     pub since: Option<Since>,
+    pub until: Option<Since>,
+    pub no_prefix: bool,
     /// Print only this many lines from the end of each task's log.
     pub tail: Option<u32>,
     /// Print the time of each line.
@@ -222,6 +240,8 @@ image has a newer version, and changes nothing else. `disco apply` does the same
                 "TIME",
                 "only lines since TIME: 5m (5 minutes ago), 14:30 or '2026-12-22 14:30'",
             ),
+            valued("until", "TIME", "only lines before TIME"),
+            switch("no-log-prefix", "leave out the task and the node of each line"),
             valued("task", "ID", "only this task: web.3, or 3"),
             Flag {
                 short: Some('n'),
@@ -332,6 +352,11 @@ to another place in the cluster, they keep their owners.",
                 short: Some('P'),
                 ..switch("service-ports", "open the public ports of the service")
             },
+            Flag {
+                short: Some('p'),
+                ..valued("publish", "PORT:PORT...", "open this port, for a service of a Compose file")
+            },
+            Flag { short: Some('d'), ..switch("detach", "print the name of the run, and leave it running") },
             NO_DEPS,
             YES,
             switch("rm", "accepted: the task is always removed"),
@@ -388,13 +413,15 @@ fn replicas(words: &ParsedArguments) -> Result<u32, Failure> {
 
 fn run(w: &ParsedArguments) -> Result<Command, Failure> {
     let changes = RunChanges {
-        env: variables(w.values("env")),
+        env: w.values("env").to_vec(),
         user: user(w)?,
         workdir: w.value("workdir").map(str::to_owned),
         entrypoint: w.value("entrypoint").map(str::to_owned),
         volumes: w.values("volume").to_vec(),
         privileged: w.switch("privileged"),
         has_ports: w.switch("service-ports"),
+        publish: w.values("publish").to_vec(),
+        detach: w.switch("detach"),
     };
     let terminal = !w.switch("no-terminal");
     let no_deps = w.switch("no-deps");
@@ -423,27 +450,14 @@ fn user(words: &ParsedArguments) -> Result<Option<String>, Failure> {
 }
 
 fn exec(words: &ParsedArguments) -> Result<Command, Failure> {
-    Ok(Command::Exec {
+    Ok(Command::Exec(ExecArgs {
         task: words.required(0),
-        command: program(words)?,
+        command: words.rest(1),
         terminal: !words.switch("no-terminal"),
         user: user(words)?,
-    })
-}
-
-/// The program of `exec`, inside a shell that sets its folder and variables if there are any.
-fn program(words: &ParsedArguments) -> Result<Vec<String>, Failure> {
-    const SCRIPT: &str = r#"cd -- "$1" || exit; shift; while [ "$1" != -- ]; do export "$1"; shift; done; shift; exec "${@:-/bin/sh}""#;
-    if words.value("workdir").is_none() && words.values("env").is_empty() {
-        return Ok(words.rest(1));
-    }
-    if let Some(wrong) = words.values("env").iter().find(|pair| !pair.contains('=')) {
-        return Err(Failure::error(format!("the variable `{wrong}` has no value"))
-            .hint(format!("write `-e {wrong}=VALUE`")));
-    }
-    let shell =
-        ["/bin/sh", "-c", SCRIPT, "sh", words.value("workdir").unwrap_or(".")].map(str::to_owned);
-    Ok([&shell[..], words.values("env"), &["--".to_owned()], &words.rest(1)].concat())
+        env: words.values("env").to_vec(),
+        workdir: words.value("workdir").map(str::to_owned),
+    }))
 }
 
 fn logs(words: &ParsedArguments) -> Result<Command, Failure> {
@@ -460,6 +474,8 @@ fn logs(words: &ParsedArguments) -> Result<Command, Failure> {
         task: words.value("task").map(str::to_owned),
         follow: words.switch("follow"),
         since,
+        until: words.value("until").map(units::since).transpose()?,
+        no_prefix: words.switch("no-log-prefix"),
         tail: tail.transpose()?,
         times: words.switch("times") || words.switch("timestamps"),
         requests: words.switch("requests"),
@@ -484,15 +500,7 @@ mod tests {
     use crate::{args::tests::each_line_means, terminal::local_time::LocalTime};
 
     fn web() -> LogsArgs {
-        LogsArgs {
-            service: "web".into(),
-            task: None,
-            follow: false,
-            since: None,
-            tail: None,
-            times: false,
-            requests: false,
-        }
+        LogsArgs { service: "web".into(), ..LogsArgs::default() }
     }
 
     #[test]
@@ -553,6 +561,14 @@ mod tests {
                 }),
             ),
             ("logs web --requests", Command::Logs(LogsArgs { requests: true, ..web() })),
+            (
+                "logs web --since 1h30m --until 1970-01-01T02:00:01+02:00",
+                Command::Logs(LogsArgs {
+                    since: Some(Since::Ago(5_400_000)),
+                    until: Some(Since::Moment(1000)),
+                    ..web()
+                }),
+            ),
             ("top", Command::Top),
             (
                 "cp notes web.3:/srv/",
@@ -564,34 +580,43 @@ mod tests {
             ),
             (
                 "exec -u 33:33 web",
-                Command::Exec {
+                Command::Exec(ExecArgs {
                     task: "web".into(),
                     command: vec![],
                     terminal: true,
                     user: Some("33:33".into()),
-                },
+                    ..ExecArgs::default()
+                }),
             ),
             (
                 "exec web",
-                Command::Exec { task: "web".into(), command: vec![], terminal: true, user: None },
+                Command::Exec(ExecArgs {
+                    task: "web".into(),
+                    command: vec![],
+                    terminal: true,
+                    user: None,
+                    ..ExecArgs::default()
+                }),
             ),
             (
                 "exec web.3 ls -l --json",
-                Command::Exec {
+                Command::Exec(ExecArgs {
                     task: "web.3".into(),
                     command: ["ls", "-l", "--json"].map(str::to_owned).into(),
                     terminal: true,
                     user: None,
-                },
+                    ..ExecArgs::default()
+                }),
             ),
             (
                 "exec web -- ls -- a",
-                Command::Exec {
+                Command::Exec(ExecArgs {
                     task: "web".into(),
                     command: ["ls", "--", "a"].map(str::to_owned).into(),
                     terminal: true,
                     user: None,
-                },
+                    ..ExecArgs::default()
+                }),
             ),
             (
                 "run web",

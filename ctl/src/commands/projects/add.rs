@@ -108,7 +108,7 @@ pub fn init_plain(global: &GlobalFlags, out: Out, provider: &str) -> Result<Exit
         return init::run(global, out, provider);
     };
     let at_localhost = provider == "local" && global.project.is_none();
-    let given = ComposeFiles { first, merge: None, env_files: Vec::new(), at_localhost };
+    let given = ComposeFiles { first, at_localhost, ..ComposeFiles::default() };
     init(global, out, provider, &given, false)
 }
 
@@ -119,7 +119,7 @@ fn reading(context: &Context, given: &ComposeFiles) -> Result<ReadOptions, Failu
     let merge = given.merge.as_deref().map(paths).transpose()?;
     let env_files = paths(&given.env_files)?;
     Ok(ReadOptions {
-        name: Naming::New,
+        name: if given.is_of_env_file { Naming::NewByEnvFile } else { Naming::New },
         merge,
         env_files,
         traefik: true,
@@ -314,6 +314,7 @@ mod tests {
             merge: Some(vec!["prod.yaml".into()]),
             env_files: vec!["../prod.env".into()],
             at_localhost: false,
+            is_of_env_file: false,
         };
         init(&at("static"), out, "local", &files, false).unwrap();
         let other = ComposeFiles {
@@ -321,6 +322,7 @@ mod tests {
             merge: None,
             env_files: Vec::new(),
             at_localhost: false,
+            is_of_env_file: false,
         };
         run(&at("static"), out, &other, false).unwrap();
         assert_eq!(

@@ -11,6 +11,7 @@ use crate::{
         version,
     },
     commands::session::ClusterSession,
+    compose::script::OPTIONS_OF_KIND_10,
     folder::{context::Context, modules::Modules},
     provider,
     render::{json, plan as difference},
@@ -24,10 +25,13 @@ use crate::{
 };
 use disco_model::{
     problem::Problem,
-    projects::{plan_line::PlannedChange, project::ProjectName},
+    projects::{plan_line::PlannedChange, project::ProjectName, scope::PullPolicy},
 };
 use proto::v1::{self, project_write::Change};
-use std::io::{self, IsTerminal as _};
+use std::{
+    collections::BTreeMap,
+    io::{self, IsTerminal as _},
+};
 
 const CANNOT: &str = "cannot apply";
 
@@ -130,6 +134,7 @@ impl Apply {
         let project = session.project()?;
         if !style.is_step {
             modules.warn(session.out);
+            warn_of_old_cluster(session, &modules).await;
         }
         let mut planned =
             plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
@@ -166,6 +171,30 @@ impl Apply {
             planned = plan::ask(client, &project, &modules).await?;
         }
         Ok(Apply { project, modules, style, planned, files, agreed, shown: Vec::new(), role: None })
+    }
+
+    pub fn changes(&self) -> &[v1::PlannedChange] {
+        &self.planned.changes
+    }
+
+    /// A new image may migrate data for good. After a no, the rest is applied without it.
+    pub async fn ask_about_tags(&mut self, session: &mut ClusterSession) -> Result<(), Failure> {
+        let mut users = BTreeMap::<String, Vec<String>>::new();
+        for (service, tag) in BTreeMap::from_iter(self.planned.moved_tags.clone()) {
+            users.entry(tag).or_default().push(service);
+        }
+        for (tag, services) in users {
+            let services = services.join(" and ");
+            let question = format!("{tag} is a newer image now. Run it on the data of {services}?");
+            if !ask(session.out, false, &question).await? {
+                session.out.say(
+                    "it stays as it is; with `pull_policy: missing`, only `disco pull` moves it",
+                );
+                self.modules.scope.pull_policies.insert(tag, PullPolicy::Missing);
+                self.planned = plan::ask(&mut session.client, &self.project, &self.modules).await?;
+            }
+        }
+        Ok(())
     }
 
     fn stores_nothing(&self) -> bool {
@@ -335,6 +364,22 @@ impl Apply {
             wait.optional = wait.changed.iter().filter(is_optional).cloned().collect();
         }
         Wait { retries: style.retries, ..wait }
+    }
+}
+
+/// An earlier release skips these parts of a Compose file.
+async fn warn_of_old_cluster(session: &mut ClusterSession, modules: &Modules) {
+    let mut services = modules.stacks.iter().flat_map(|stack| &stack.services);
+    let is_concerned = modules.concerned_images().any(|image| image.policy.is_some())
+        || !modules.scope.published.is_empty()
+        || services
+            .any(|(_, options)| OPTIONS_OF_KIND_10.iter().any(|it| options.contains_key(*it)));
+    if is_concerned
+        && let Ok(status) = session.client.status(true).await
+        && let Err(failure) =
+            selection::must_know(&status, "`pull_policy`, a shared tmpfs, or unsetting a variable")
+    {
+        session.out.say(format!("warning: {}; `disco upgrade` mends that", failure.what()));
     }
 }
 

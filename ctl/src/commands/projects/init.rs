@@ -121,15 +121,17 @@ pub fn write(
         own.iter().map(|(name, text)| (*name, for_own_programs(&context, name, text))).collect();
     let files: Vec<(&str, &str)> =
         own.iter().map(|(name, text)| (*name, text.as_str())).chain(COMMON).collect();
-    // If the folder has a .gitignore already, that file stays as it is.
+    // If the folder has a .gitignore or the types already, these files stay as they are.
     let ignored = fs::read_to_string(context.folder.join(GITIGNORE)).ok();
     if ignored.as_ref().is_some_and(|text| !text.contains(".disco")) {
         out.say(format!(
             "add the line `.disco/` to {GITIGNORE}: that folder has the key to the cluster"
         ));
     }
-    let files: Vec<(&str, &str)> =
-        files.into_iter().filter(|(name, _)| *name != GITIGNORE || ignored.is_none()).collect();
+    let stays = |name: &str| {
+        COMMON.iter().any(|(common, _)| *common == name) && context.folder.join(name).is_file()
+    };
+    let files: Vec<(&str, &str)> = files.into_iter().filter(|(name, _)| !stays(name)).collect();
     let paths: Vec<PathBuf> = files.iter().map(|(name, _)| context.folder.join(name)).collect();
     // Check all files before writing the first one, so that a folder in use stays unchanged.
     if let Some(there) = paths.iter().find(|p| p.symlink_metadata().is_ok()) {

@@ -15,4 +15,4 @@ pub mod plan;
 pub mod project;
 pub mod repl;
 pub mod secret;
-mod selection;
+pub mod selection;

@@ -12,7 +12,11 @@ use crate::{
     render::services::name_of,
     terminal::{message::Failure, meter::ProgressBar},
 };
-use disco_model::projects::project::ProjectName;
+use disco_core::logic::kinds;
+use disco_model::{
+    projects::project::ProjectName,
+    services::service::{is_detached, single_of},
+};
 use proto::{
     states::{NodeState, TaskState},
     v1::{self, project_write::Change, write_request::Op},
@@ -24,6 +28,17 @@ use std::{
 
 /// The status with only the typed services, or else with those of the project.
 pub async fn status(
+    session: &mut ClusterSession,
+    typed: &[String],
+    stale: bool,
+) -> Result<v1::Status, Failure> {
+    let mut status = with_runs(session, typed, stale).await?;
+    status.services.retain(|service| !typed.is_empty() || !is_detached(&service.name));
+    Ok(status)
+}
+
+/// Like [`status`]. The project also has what `disco run --detach` has started.
+pub async fn with_runs(
     session: &mut ClusterSession,
     typed: &[String],
     stale: bool,
@@ -49,7 +64,10 @@ pub async fn status(
             .as_ref()
             .is_none_or(|files| files.stack_services.contains_key(&*project.short_name(name)))
     };
-    let is_own = |name: &String| own.contains(name) && is_in_files(name);
+    let is_own = |name: &String| {
+        let is_run = is_detached(name) && project.owns(name);
+        (own.contains(name) || is_run) && is_in_files(single_of(name).unwrap_or(name))
+    };
     status.services.retain(|service| {
         if typed.is_empty() { is_own(&service.name) } else { names.contains(&service.name) }
     });
@@ -76,13 +94,32 @@ pub async fn change(
 }
 
 /// One write for each project of these services.
-pub fn writes(names: &[String], change: fn(v1::ServiceNames) -> Change) -> Vec<Op> {
+pub fn writes(names: &[String], change: impl Fn(v1::ServiceNames) -> Change) -> Vec<Op> {
     let mut projects = BTreeMap::<ProjectName, Vec<String>>::new();
     for name in names {
         projects.entry(ProjectName::of(name)).or_default().push(name.clone());
     }
     let write = |(project, names)| write_of(&project, change(v1::ServiceNames { names }));
     projects.into_iter().map(write).collect()
+}
+
+/// The writes that give `--timeout` to the tasks of these services. They go before the stop.
+pub fn timeout_writes(status: &v1::Status, timeout: Option<Duration>) -> Result<Vec<Op>, Failure> {
+    let Some(timeout) = timeout else { return Ok(Vec::new()) };
+    must_know(status, "--timeout")?;
+    let ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+    let change =
+        |v1::ServiceNames { names }| Change::StopTimeout(v1::StopTimeout { services: names, ms });
+    Ok(writes(&names(status), change))
+}
+
+/// Fails for a flag that an earlier release would ignore.
+pub fn must_know(status: &v1::Status, flag: &str) -> Result<(), Failure> {
+    if status.kinds_allowed >= kinds::COMPOSE_RULES {
+        return Ok(());
+    }
+    let failure = Failure::negative(format!("this cluster is too old for {flag}"));
+    Err(failure.hint("run `disco upgrade`, and then `disco upgrade --finish`"))
 }
 
 pub fn may_run(task: &v1::Task) -> bool {

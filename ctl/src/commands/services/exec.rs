@@ -7,8 +7,10 @@
 //! connection would not answer pings, and the node would close it.
 
 use crate::{
+    args::table::ExecArgs,
     cluster::client::CallError,
     commands::session::ClusterSession,
+    folder::{context::Context, modules},
     terminal::{
         message::{Exit, Failure},
         raw::{self, RawMode},
@@ -18,6 +20,7 @@ use async_channel::Sender;
 use futures_lite::FutureExt as _;
 use proto::v1::{self, exec_input::Input, exec_output::Output};
 use std::{
+    collections::BTreeMap,
     io::{self, ErrorKind, Read, Write as _, stderr, stdin, stdout},
     time::Duration,
 };
@@ -34,17 +37,46 @@ const READ_AGAIN: Duration = Duration::from_millis(10);
 /// If a signal ended a program, a shell exits with this number plus the number of the signal.
 const SIGNAL_CODE: i32 = 128;
 
-pub async fn run(
-    mut session: ClusterSession,
-    task: &str,
-    command: Vec<String>,
-    terminal: bool,
-    user: Option<String>,
-) -> Result<Exit, Failure> {
-    let task = session.service_name(task).await?;
+pub async fn run(mut session: ClusterSession, wish: ExecArgs) -> Result<Exit, Failure> {
+    let task = session.service_name(&wish.task).await?;
     let what = format!("cannot run a program in task `{task}`");
-    let command = if command.is_empty() { vec!["/bin/sh".into()] } else { command };
-    attach(session, task, command, terminal, user, &what).await
+    let command = program(&session.context, &wish)?;
+    attach(session, task, command, wish.terminal, wish.user, &what).await
+}
+
+/// The program, inside a shell that sets its folder and variables if there are any.
+fn program(context: &Context, wish: &ExecArgs) -> Result<Vec<String>, Failure> {
+    const SCRIPT: &str = r#"cd -- "$1" || exit; shift; while [ "$1" != -- ]; do export "$1"; shift; done; shift; exec "$@""#;
+    let command =
+        if wish.command.is_empty() { vec!["/bin/sh".into()] } else { wish.command.clone() };
+    let variables = variables(context, &wish.env)?;
+    if wish.workdir.is_none() && variables.is_empty() {
+        return Ok(command);
+    }
+    let shell = ["/bin/sh", "-c", SCRIPT, "sh", wish.workdir.as_deref().unwrap_or(".")];
+    let pairs = variables.iter().map(|(name, value)| format!("{name}={value}"));
+    Ok(shell
+        .into_iter()
+        .map(str::to_owned)
+        .chain(pairs)
+        .chain(["--".into()])
+        .chain(command)
+        .collect())
+}
+
+/// Reads the words of `-e`. A name alone takes its value from the shell or from `.env`, and is left
+/// out if these have none.
+pub fn variables(context: &Context, words: &[String]) -> Result<BTreeMap<String, String>, Failure> {
+    let mut all = BTreeMap::new();
+    for word in words {
+        match word.split_once('=') {
+            Some((name, value)) => _ = all.insert(name.to_owned(), value.to_owned()),
+            None => {
+                all.extend(modules::variable(context, word)?.map(|value| (word.clone(), value)))
+            }
+        }
+    }
+    Ok(all)
 }
 
 /// Runs a program in the environment of a task, and connects it with this process. `terminal`: the

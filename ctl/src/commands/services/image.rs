@@ -1,4 +1,4 @@
-//! `disco image push | ls | rm`: images that the cluster stores itself, without a registry.
+//! `disco image push | ls | rm | prune`: images that the cluster stores itself, without a registry.
 
 use crate::{
     args::table::ImageCommand,
@@ -8,11 +8,16 @@ use crate::{
     terminal::{
         message::{Exit, Failure},
         out::now_ms,
+        prompt::ask,
         table::Table,
         text::{age, size},
     },
 };
-use disco_model::services::image::full_name;
+use disco_model::{
+    projects::builds::BUILDER,
+    services::image::{full_name, owner},
+    volumes::local_files::is_image_name,
+};
 use proto::v1::{self, write_reply, write_request};
 
 pub async fn run(session: ClusterSession, command: ImageCommand) -> Result<Exit, Failure> {
@@ -20,6 +25,7 @@ pub async fn run(session: ClusterSession, command: ImageCommand) -> Result<Exit,
         ImageCommand::Push { name, file } => push(session, &name, file.as_deref()).await,
         ImageCommand::Ls { stale } => list(session, stale).await,
         ImageCommand::Rm(name) => remove(session, &name).await,
+        ImageCommand::Prune { all, yes } => prune(session, all, yes).await,
     }
 }
 
@@ -93,4 +99,23 @@ async fn remove(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
             .hint("`disco image ls` lists them"));
     }
     session.changed(&reply, format!("image {name} is removed"))
+}
+
+async fn prune(mut session: ClusterSession, all: bool, yes: bool) -> Result<Exit, Failure> {
+    let cannot = "cannot remove the unused images";
+    let status = session.client.status(false).await.map_err(|e| e.failure(cannot))?;
+    let unused = status.images.into_iter().filter(|image| image.used_by.is_empty());
+    let mut names: Vec<String> = unused.map(|image| image.name).collect();
+    names.retain(|name| (all || owner(name).is_some()) && name != BUILDER && !is_image_name(name));
+    if names.is_empty() {
+        return session.changed(&v1::WriteReply::default(), "there is no image to remove");
+    }
+    let listed = names.join(", ");
+    if !ask(session.out, yes, &format!("Remove the images {listed}?")).await? {
+        return Err(Failure::negative("nothing was removed"));
+    }
+    let writes =
+        names.into_iter().map(|name| write_request::Op::ImageRemove(v1::ImageRemove { name }));
+    let reply = session.client.write_all(writes.collect()).await.map_err(|e| e.failure(cannot))?;
+    session.changed(&reply, format!("removed {listed}"))
 }

@@ -28,7 +28,7 @@ use disco_model::{
         project::ProjectName,
     },
 };
-use futures_lite::future::poll_once;
+use futures_lite::{FutureExt as _, future::poll_once};
 use proto::{states::NodeState, v1};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,6 +44,8 @@ const OVERLAP_MS: u64 = 30_000;
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long to wait before retrying if a node's log could not be read.
 const PAUSE_MISSING: Duration = Duration::from_secs(2);
+/// How long after `--until` earlier lines may still arrive.
+const LAST_LINES: Duration = Duration::from_secs(1);
 /// Lines that arrive together are written together, up to this many bytes.
 const UNWRITTEN_MAX: usize = 32 * 1024;
 
@@ -81,7 +83,11 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
     request.follow &= task_is_known;
     session.remember(&status).await;
     let idle_nodes = if task_is_known { idle_nodes(&status, &request) } else { BTreeSet::new() };
+    let until_ms = wanted.until.map_or(u64::MAX, |until| until.at_ms(now_ms()));
+    request.follow &= until_ms > now_ms();
     let mut printer = Printer {
+        until_ms,
+        has_prefix: !wanted.no_prefix,
         nodes: status.nodes,
         times: wanted.times,
         seen: PrintedOffsets::default(),
@@ -93,6 +99,7 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
     let mut next_request = request.clone();
     loop {
         let printed = print_all(&mut session, &next_request, &mut printer).await;
+        request.follow &= until_ms > now_ms();
         printer.write(session.out).await?;
         if let Some(unknown) = unknown.as_ref().filter(|_| printer.seen.printed_to.is_empty()) {
             return Err(unknown.clone());
@@ -105,7 +112,8 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
                 return Err(nothing_left(&request));
             }
             Ok(()) if !request.follow => {
-                if printer.seen.printed_to.is_empty() && !request.requests {
+                if printer.seen.printed_to.is_empty() && !request.requests && wanted.until.is_none()
+                {
                     session.out.say(no_output(&request, &printer.nodes));
                 }
                 // A node without a task of the service hardly has lines, so a warning is enough.
@@ -246,11 +254,26 @@ async fn print_all(
             Some(next) => next,
             None => {
                 printer.write(session.out).await.map_err(StreamError::Failed)?;
-                lines.message().await
+                let ends = async {
+                    if !request.follow || printer.until_ms == u64::MAX {
+                        std::future::pending::<()>().await;
+                    }
+                    let left = Duration::from_millis(printer.until_ms.saturating_sub(now_ms()));
+                    async_io::Timer::after(left + LAST_LINES).await;
+                    Ok(None)
+                };
+                lines.message().or(ends).await
             }
         };
         match next {
             Ok(None) => return Ok(()),
+            Ok(Some(line)) if line.at_ms >= printer.until_ms && !line.task.is_empty() => {
+                if request.follow
+                    && Duration::from_millis(now_ms().saturating_sub(printer.until_ms)) > LAST_LINES
+                {
+                    return Ok(());
+                }
+            }
             Ok(Some(line)) => {
                 // The cluster sends a line without a task to report that it cannot read a node's
                 // log.
@@ -274,6 +297,8 @@ struct Printer {
     nodes: Vec<v1::Node>,
     /// Whether to begin each line with its time.
     times: bool,
+    has_prefix: bool,
+    until_ms: u64,
     seen: PrintedOffsets,
     /// Nodes whose log cannot be read, and for which a warning was already printed.
     missing: BTreeSet<String>,
@@ -339,11 +364,13 @@ impl Printer {
             String::new()
         }
         .into_bytes();
-        bytes.extend(
-            painted(session.out.paint, line, &format!("{prefix:width$}", width = self.width))
-                .into_bytes(),
-        );
-        bytes.extend_from_slice(b" | ");
+        if self.has_prefix {
+            bytes.extend(
+                painted(session.out.paint, line, &format!("{prefix:width$}", width = self.width))
+                    .into_bytes(),
+            );
+            bytes.extend_from_slice(b" | ");
+        }
         let text = line
             .request
             .as_ref()
@@ -431,15 +458,7 @@ mod tests {
     use crate::render::samples;
 
     fn wanted(task: Option<&str>) -> LogsArgs {
-        LogsArgs {
-            service: "web".into(),
-            task: task.map(str::to_owned),
-            follow: false,
-            since: None,
-            tail: None,
-            times: false,
-            requests: false,
-        }
+        LogsArgs { service: "web".into(), task: task.map(str::to_owned), ..LogsArgs::default() }
     }
 
     fn line(task: &str, end: u64) -> v1::LogLine {

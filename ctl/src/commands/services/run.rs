@@ -3,14 +3,15 @@
 //!
 //! The cluster chooses a node for the task, as it does for any other task. The program itself runs
 //! in the environment of this task, as with `disco exec`. The task ends when the program has ended,
-//! when the connection from `disco` closes, or if no program is started within a minute.
+//! when the connection from `disco` closes, or if no program is started within a minute. With
+//! `--detach`, the program is the task's own command instead.
 
 use super::{exec, service::find};
 use crate::{
     args::{GlobalFlags, table::RunArgs},
     cluster::{local_files::LocalFiles, local_images::send_changed, status_watch::StatusWatch},
     commands::{
-        projects::{apply, apply::ApplyStyle, everyday::prepare, plan},
+        projects::{apply, apply::ApplyStyle, everyday::prepare, plan, selection},
         session::ClusterSession,
     },
     compat::conditions::Patience,
@@ -28,7 +29,7 @@ use disco_model::{
     base::codec,
     services::{
         container::TextOrSecret,
-        service::{ServiceSpec, single_name},
+        service::{ServiceSpec, detached_name, is_detached, single_name},
     },
 };
 use proto::{
@@ -42,9 +43,14 @@ pub async fn run(
     global: &GlobalFlags,
     out: Out,
     spawner: &Spawner,
-    wish: RunArgs,
+    mut wish: RunArgs,
 ) -> Result<Exit, Failure> {
     let mut global = global.clone();
+    if let Ok(modules) = Modules::collect(&Context::new(&global)?)
+        && let Some(service) = modules.service_of_container(&wish.service)
+    {
+        wish.service.clone_from(service);
+    }
     let adjustments = &mut global.compose.adjustments;
     adjustments.named.push(wish.service.clone());
     adjustments.overrides.extend(
@@ -53,6 +59,15 @@ pub async fn run(
             .iter()
             .map(|mount| (wish.service.clone(), json!({ "volumes": [mount] }))),
     );
+    if !wish.changes.publish.is_empty() {
+        if !wish.changes.has_ports {
+            let closed = json!({ "ports": null });
+            adjustments.overrides.push((wish.service.clone(), closed));
+        }
+        adjustments
+            .overrides
+            .push((wish.service.clone(), json!({ "ports": wish.changes.publish })));
+    }
     let context = Context::new(&global)?;
     if context.is_for_machine()
         || Modules::collect(&context).is_ok_and(|modules| modules.has_stacks)
@@ -64,6 +79,9 @@ pub async fn run(
     let cannot = format!("cannot run a program with service `{service}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(cannot.as_str()))?;
     session.remember(&status).await;
+    if wish.changes.detach {
+        selection::must_know(&status, "--detach")?;
+    }
     let project = session.project()?;
     let reply = match declared(&mut session, &service, &wish).await? {
         Some(run) => session.client.change(&project, Change::Run(run)).await,
@@ -76,11 +94,20 @@ pub async fn run(
                 .await
         }
     };
-    let name = single_name(&service, reply.map_err(|e| e.failure(cannot.as_str()))?.index);
+    let name_of = if wish.changes.detach { detached_name } else { single_name };
+    let name = name_of(&service, reply.map_err(|e| e.failure(cannot.as_str()))?.index);
     if let Err(failure) = until_started(&mut session, &name, &cannot).await {
         // Best effort: the cluster also removes the task by itself, but later.
         let _ = session.client.write(Op::ServiceRemove(v1::ServiceName { name })).await;
         return Err(failure);
+    }
+    if wish.changes.detach {
+        if out.json {
+            out.document(&json!({ "service": name }))?;
+        } else {
+            out.data(format!("{}\n", project.short_name(&name)))?;
+        }
+        return Ok(Exit::Done);
     }
     exec::attach(session, name, wish.command, wish.terminal, None, &cannot).await
 }
@@ -111,7 +138,8 @@ async fn declared(
     }
     let mut modules = Modules::collect(&session.context)?;
     let needs = modules.needs.get(&name).cloned();
-    if needs.is_none() && !wish.changes.volumes.is_empty() || !is_own {
+    let edits_file = !wish.changes.volumes.is_empty() || !wish.changes.publish.is_empty();
+    if needs.is_none() && edits_file || !is_own {
         return Err(Failure::negative(format!(
             "these flags need a service of this folder's Compose file, which `{name}` is not"
         )));
@@ -176,12 +204,14 @@ async fn declared(
         Failure::negative("cannot read the plan")
             .hint("use a `disco` that is as new as the cluster")
     })?;
-    let secrets = change(&mut spec, wish, modules.secrets);
+    let env = exec::variables(&session.context, &wish.changes.env)?;
+    let secrets = change(&mut spec, wish, &env, modules.secrets);
     Ok(Some(v1::RunTask {
         service: service.into(),
         spec: codec::encode(&spec),
         secrets,
-        has_ports: wish.changes.has_ports,
+        has_ports: wish.changes.has_ports || !wish.changes.publish.is_empty(),
+        detached: wish.changes.detach,
     }))
 }
 
@@ -189,10 +219,11 @@ async fn declared(
 /// Returns them.
 fn change(
     spec: &mut ServiceSpec,
-    RunArgs { changes, .. }: &RunArgs,
+    RunArgs { changes, command, .. }: &RunArgs,
+    env: &BTreeMap<String, String>,
     mut values: BTreeMap<String, Vec<u8>>,
 ) -> Vec<v1::SecretSet> {
-    for (name, value) in &changes.env {
+    for (name, value) in env {
         let secrets = spec.env_secrets.get_or_insert_default();
         (_, _) = (spec.env.remove(name), secrets.remove(name));
         if value.is_empty() {
@@ -210,6 +241,10 @@ fn change(
             (container.entrypoint, spec.command, spec.command_secrets) =
                 (Some(crate::compose::words(entrypoint)), Vec::new(), None);
         }
+    }
+    if changes.detach && !command.is_empty() {
+        spec.command.clone_from(command);
+        spec.command_secrets = None;
     }
     let run = hex::encode(disco_pki::random_bytes::<8>());
     let mut renamed = BTreeMap::new();
@@ -249,6 +284,10 @@ async fn until_started(
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(cannot))?;
         let Some(service) = status.services.iter().find(|service| service.name == name) else {
+            // The cluster would have kept it, had it not started.
+            if is_detached(name) {
+                return Ok(());
+            }
             return Err(Failure::negative(cannot).because(if told.is_empty() {
                 "its task has ended".to_owned()
             } else {
@@ -256,7 +295,9 @@ async fn until_started(
             }));
         };
         let task = service.tasks.iter().find(|task| task.wanted);
-        if task.is_some_and(|task| task.pid != 0) {
+        let has_run =
+            |task: &v1::Task| is_detached(name) && task.exit_code.or(task.exit_signal).is_some();
+        if task.is_some_and(|task| task.pid != 0 || has_run(task)) {
             return Ok(());
         }
         let condition = service.condition();

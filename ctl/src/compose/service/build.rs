@@ -1,6 +1,6 @@
 //! How the image of a service is built.
 
-use super::Service;
+use super::{Service, full_name};
 use crate::compose::{
     load::plain_path,
     yaml::{Entry, FilePosition, Node, Text, Value},
@@ -115,11 +115,15 @@ fn option(
                     .value
                     .ok_or_else(|| pair.place.error("this must be like `name=./folder`"))?
                     .text;
-                if given.starts_with("service:") {
-                    return Err(pair.place.error(format!(
-                        "`{given}` is not supported: make that image a stage of this Dockerfile"
-                    )));
-                }
+                let given = match given.strip_prefix("service:") {
+                    Some(other) => {
+                        let image = service.defined("services", other, &pair.place)?.field("image");
+                        let usual = || full_name(service.shared.stack, other).to_ascii_lowercase();
+                        let tag = image.map(Node::string).transpose()?.unwrap_or_else(usual);
+                        format!("docker-image://{tag}")
+                    }
+                    None => given,
+                };
                 all.insert(pair.name, json!(place_of(service, &given, &pair.place)?));
             }
             Some(("contexts", all.into()))

@@ -1,20 +1,11 @@
-//! The image of a service, and the options of its container.
+//! The options of a service's container.
 
 use super::process::duration;
-use super::{Service, build, is_empty};
+use super::{Service, is_empty};
 use crate::compose::yaml::{Node, Value};
 use serde_json::{Map as Options, Value as Json, json};
 
 pub fn read(service: &mut Service) -> Result<(), String> {
-    match (build::of(service), service.get("image")) {
-        (Some(node), _) => build::read(service, node)?,
-        (None, Some(image)) => service.set("image", image.string()?),
-        (None, None) => {
-            return Err(service
-                .place
-                .error(format!("the service `{}` has neither `image` nor `build`", service.name)));
-        }
-    }
     for option in ["init", "privileged", "read_only"] {
         if let Some(node) = service.get(option)
             && node.boolean()?

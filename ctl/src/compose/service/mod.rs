@@ -13,6 +13,7 @@ mod deploy;
 mod develop;
 mod files;
 mod health;
+pub mod image;
 mod logging;
 mod mounts;
 mod network;
@@ -33,7 +34,10 @@ use super::{
     variables::Variables,
     yaml::{Entry, FilePosition, Map, Node, Value},
 };
-use disco_model::base::{limits::NAME_BYTES_MAX, spelling::nearest};
+use disco_model::{
+    base::{limits::NAME_BYTES_MAX, spelling::nearest},
+    services::docker_api::shows_variable,
+};
 use disco_pki::sha256;
 use serde_json::{Map as Options, Value as Json};
 use std::{
@@ -43,6 +47,7 @@ use std::{
 
 pub use check::order as check_order;
 pub use develop::WatchRule;
+pub use image::ServiceImage;
 
 /// How Disco treats a field of a Compose service.
 enum Effect {
@@ -125,7 +130,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("privileged", Read),
     ("profiles", NoEffect),
     ("provider", Refused("only `docker compose` can call other programs for a service")),
-    ("pull_policy", Lost("`disco apply` looks for the newest image")),
+    ("pull_policy", Read),
     ("pull_refresh_after", Lost("`disco apply` looks for the newest image")),
     ("read_only", Read),
     ("restart", Read),
@@ -198,10 +203,11 @@ pub struct Service<'a> {
     named_network: Option<String>,
     pub watched: Vec<WatchRule>,
     pub at_port_of_image: bool,
+    pub image: ServiceImage,
 }
 
-/// See `Scope::descriptions`.
-pub fn description(stack: &str, service: &Entry) -> String {
+/// See `Scope::descriptions`. `declared`: `None` if the service does not start.
+pub fn description(stack: &str, service: &Entry, declared: Option<&Service>) -> String {
     let field = |name: &str| service.value.field(name);
     let pairs = field("labels").and_then(|labels| labels.pairs(&['=']).ok()).unwrap_or_default();
     let mut labels: Json = pairs
@@ -211,40 +217,33 @@ pub fn description(stack: &str, service: &Entry) -> String {
     (labels["com.docker.compose.project"], labels["com.docker.compose.service"]) =
         (stack.into(), service.name.clone().into());
     let exposed = field("expose").and_then(|ports| ports.strings().ok()).unwrap_or_default();
-    let exposed: Vec<u16> =
-        exposed.iter().filter_map(|port| port.trim_end_matches("/tcp").parse().ok()).collect();
-    serde_json::json!({ "name": field("container_name").and_then(|name| name.string().ok()), "labels": labels, "expose": exposed })
-        .to_string()
+    // Earlier releases read only numbers.
+    let port =
+        |text: String| text.trim_end_matches("/tcp").parse::<u16>().map_or(text.into(), Json::from);
+    let exposed: Json = exposed.into_iter().map(port).collect();
+    let name = field("container_name").and_then(|name| name.string().ok());
+    let mut description = serde_json::json!({ "name": name, "labels": labels, "expose": exposed });
+    if let Some(declared) = declared {
+        let env = declared.options.get("env").and_then(Json::as_object).into_iter().flatten();
+        for (name, value) in env.filter(|(name, _)| shows_variable(name)) {
+            // A domain usually comes from .env, so the declaration has only the name of a secret.
+            if let Some(text) = declared.shared.secrets.text_of(value) {
+                description["env"][name] = text.into();
+            }
+        }
+    }
+    description.to_string()
 }
 
 /// # Errors
 /// A field is invalid or refused. The message names the file and line.
 pub fn declare<'a>(shared: &'a StackContext<'a>, entry: &'a Entry) -> Result<Service<'a>, String> {
-    let Value::Map(fields) = &entry.value.value else {
-        return Err(entry
-            .place
-            .error(format!("the service `{}` needs fields like `image`", entry.name)));
-    };
-    let mut service = Service {
-        shared,
-        name: &entry.name,
-        place: &entry.place,
-        fields,
-        options: Options::new(),
-        unprotected: Vec::new(),
-        mounts: Vec::new(),
-        build_values: Default::default(),
-        shared_networks: Vec::new(),
-        shared_volumes: Vec::new(),
-        volume_options: Vec::new(),
-        named_network: None,
-        watched: Vec::new(),
-        at_port_of_image: false,
-    };
+    let mut service = Service::new(shared, entry)?;
     service.check()?;
     service.set("compose", true);
     logging::read(&mut service);
     process::read(&mut service)?;
+    image::read(&mut service)?;
     container::read(&mut service)?;
     let owner = network::read(&mut service)?;
     order::read(&mut service, owner)?;
@@ -264,6 +263,31 @@ pub fn declare<'a>(shared: &'a StackContext<'a>, entry: &'a Entry) -> Result<Ser
 }
 
 impl<'a> Service<'a> {
+    fn new(shared: &'a StackContext<'a>, entry: &'a Entry) -> Result<Service<'a>, String> {
+        let Value::Map(fields) = &entry.value.value else {
+            return Err(entry
+                .place
+                .error(format!("the service `{}` needs fields like `image`", entry.name)));
+        };
+        Ok(Service {
+            image: ServiceImage::default(),
+            shared,
+            name: &entry.name,
+            place: &entry.place,
+            fields,
+            options: Options::new(),
+            unprotected: Vec::new(),
+            mounts: Vec::new(),
+            build_values: Default::default(),
+            shared_networks: Vec::new(),
+            shared_volumes: Vec::new(),
+            volume_options: Vec::new(),
+            named_network: None,
+            watched: Vec::new(),
+            at_port_of_image: false,
+        })
+    }
+
     /// The only port in `expose`, if the declaration has no ports.
     pub fn exposed(&self) -> Option<u16> {
         ports::only(self).filter(|_| !self.options.contains_key("ports"))

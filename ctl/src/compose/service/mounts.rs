@@ -26,6 +26,7 @@ struct Mount {
     kind: Option<String>,
     read_only: bool,
     no_copy: bool,
+    subpath: Option<String>,
     /// The options of a tmpfs.
     options: Vec<String>,
     /// The options of a folder.
@@ -44,6 +45,7 @@ enum Named {
 pub fn read(service: &mut Service) -> Result<(), String> {
     let mut volumes = Vec::new();
     let mut tmpfs = Vec::new();
+    let mut shared_tmpfs = Vec::new();
     let mut mounts = Vec::new();
     for item in service.get("volumes").map_or(Ok(&[][..]), Node::items)? {
         mounts.push((
@@ -79,6 +81,10 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         let is_path =
             mount.source.starts_with(['.', '/', '~']) || mount.kind.as_deref() == Some("bind");
         let mut binds = mount.binds.clone();
+        let below = |path: String| match &mount.subpath {
+            Some(subpath) => format!("{}/{subpath}", path.trim_end_matches('/')),
+            None => path,
+        };
         let source = match &*mount.source {
             path if is_socket(path) && path.starts_with('/') => {
                 let why = "where it can only read about Disco's tasks; a node with Docker gives \
@@ -99,7 +105,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             name => match volume(service, name, &item.place)? {
                 Named::Folder(path) => {
                     binds.extend((!mount.no_copy && !mount.read_only).then_some(BindOption::Copy));
-                    path
+                    binds.extend(mount.subpath.is_some().then_some(BindOption::NoCreate));
+                    below(path)
                 }
                 Named::Volume(full, is_shared) => {
                     let full = fitting(full);
@@ -111,7 +118,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
                 }
                 Named::Nfs(share) => {
                     volumes
-                        .push(json!({ "nfs": share.source, "at": mount.target, "options": share.options, "read_only": mount.read_only }));
+                        .push(json!({ "nfs": below(share.source), "at": mount.target, "options": share.options, "read_only": mount.read_only }));
                     continue;
                 }
                 Named::InMemory(options) => {
@@ -120,12 +127,23 @@ pub fn read(service: &mut Service) -> Result<(), String> {
                             .iter()
                             .any(|text| text.split([':', '=']).any(|part| part == name))
                     };
-                    if service.all().iter().filter(mounts_it).count() > 1 {
+                    if mount.subpath.is_some() {
+                        return Err(item
+                            .place
+                            .error("a tmpfs begins empty, so it has no `subpath`"));
+                    }
+                    let is_shared = service.all().iter().filter(mounts_it).count() > 1;
+                    let mode = service.get("deploy").and_then(|deploy| deploy.field("mode"));
+                    if is_shared && mode.is_some_and(|mode| mode.string() == Ok("global".into())) {
                         let why = format!(
-                            "each service gets a tmpfs of its own for `{name}`: without \
-                             `driver_opts`, they share the volume"
+                            "`{}` runs on each node, so it gets a tmpfs of its own for `{name}`",
+                            service.name
                         );
-                        service.shared.notes.warn_once(&why, &item.place, &why);
+                        service.shared.notes.warn(&item.place, why);
+                    } else if is_shared {
+                        let volume = full_name(service.shared.stack, name);
+                        let mode = if mount.read_only { ":ro" } else { "" };
+                        shared_tmpfs.push(format!("{volume}:{}{mode}", mount.target));
                     }
                     tmpfs.push(in_memory(&mount.target, &options, &item.place)?);
                     continue;
@@ -135,7 +153,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         if source.starts_with('.') {
             service.mounts.push((source.clone(), item.place.to_string()));
         }
-        if binds.contains(&BindOption::NoCreate)
+        if mount.binds.contains(&BindOption::NoCreate)
             && source.starts_with('.')
             && !service.shared.project.join(&source).exists()
         {
@@ -147,14 +165,12 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         let flags = [(mount.read_only, "ro"), (mount.no_copy, "nocopy")]
             .into_iter()
             .filter_map(|(is_set, word)| is_set.then_some(word));
-        let options: Vec<&str> = flags
-            .chain(
-                binds
-                    .iter()
-                    .filter(|_| source.starts_with(['.', '/']))
-                    .map(|option| option.as_str()),
-            )
-            .collect();
+        let mut options: Vec<String> = flags.map(str::to_owned).collect();
+        if source.starts_with(['.', '/']) {
+            options.extend(binds.iter().map(|option| option.as_str().to_owned()));
+        } else if let Some(subpath) = &mount.subpath {
+            options.push(format!("subpath={subpath}"));
+        }
         volumes.push(
             format!("{source}:{}:{}", mount.target, options.join(",")).trim_end_matches(':').into(),
         );
@@ -165,6 +181,9 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     }
     if !volumes.is_empty() {
         service.set("volumes", volumes);
+    }
+    if !shared_tmpfs.is_empty() {
+        service.set("shared_tmpfs", shared_tmpfs);
     }
     if !tmpfs.is_empty() {
         service.set("tmpfs", tmpfs);
@@ -284,11 +303,7 @@ fn long(service: &Service, node: &Node) -> Result<Mount, String> {
                     "mode",
                 ])? {
                     match option {
-                        "subpath" => {
-                            return Err(value
-                                .place
-                                .error("`subpath` is not supported: use a volume of its own"));
-                        }
+                        "subpath" => mount.subpath = subpath(value)?,
                         "selinux" => {}
                         "create_host_path" => {
                             mount.binds.extend((!value.boolean()?).then_some(BindOption::NoCreate))
@@ -316,6 +331,17 @@ fn long(service: &Service, node: &Node) -> Result<Mount, String> {
         }
         None => Err(node.place.error("a volume needs a `type`: volume, bind or tmpfs")),
     }
+}
+
+/// `None`: all of the volume.
+fn subpath(node: &Node) -> Result<Option<String>, String> {
+    let text = node.string()?;
+    let parts: Vec<&str> = text.split('/').filter(|part| !["", "."].contains(part)).collect();
+    if text.starts_with('/') || parts.contains(&"..") || text.contains([':', ',']) {
+        let form = "a path inside the volume like `app/logs`, without `:` and `,`";
+        return Err(node.place.error(format!("`subpath` must be {form}")));
+    }
+    Ok((!parts.is_empty()).then(|| parts.join("/")))
 }
 
 /// Looks up a named volume in the top-level `volumes` section, and returns what it stands for.

@@ -14,19 +14,27 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     if let Some(files) = service.get("env_file") {
         read_files(service, files, &pairs, &mut environment)?;
     }
+    let mut unset = Vec::new();
     for pair in pairs {
         let secrets = service.shared.secrets;
         let name = &pair.name;
         let value = match pair.value {
             Some(text) => Some(secrets.value(&text, service.name, name)),
             // An entry without a value takes its value from the variables that `disco` knows. If
-            // there is no variable of that name, the container does not get one.
+            // there is no variable of that name, the container does not get one, not even the
+            // image's.
             None => service.variable(name)?.map(|value| secrets.keep(name, service.name, value)),
         };
         match value {
             Some(value) => environment.insert(pair.name, value),
-            None => environment.remove(name),
+            None => {
+                unset.push(name.clone());
+                environment.remove(name)
+            }
         };
+    }
+    if !unset.is_empty() {
+        service.set("unset_env", unset);
     }
     warn_of_numbers(service);
     if !environment.is_empty() {

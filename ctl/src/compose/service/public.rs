@@ -60,6 +60,11 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         );
         return Ok(());
     }
+    if service.options.contains_key("network") && !service.is_on_host() {
+        let why = "it has no network of its own; give them to the service that has";
+        notes.warn(place, format!("Traefik's labels do not make `{name}` public: {why}"));
+        return Ok(());
+    }
     let routes = service.shared.traefik.routes(&labelled)?;
     let mut ports: Vec<u16> =
         routes.iter().filter_map(|route| route["port"].as_u64()?.try_into().ok()).collect();

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, fs, path::Path};
 /// The options that no field of Compose's own stands for. `x-disco` sets them.
 const NOT_IN_COMPOSE: &[&str] = &["external", "schedule", "keys", "docker_api", "compose"];
 /// The options whose effect the tests get from a Compose file, without naming them.
-const TRIED_THROUGH_COMPOSE: &[&str] = &["docker_api", "hairpin"];
+const TRIED_THROUGH_COMPOSE: &[&str] = &["docker_api", "hairpin", "shared_tmpfs", "unset_env"];
 
 /// The text of all files below a folder of the repository that `is_wanted` accepts.
 fn read_all(folder: &Path, is_wanted: &dyn Fn(&str) -> bool) -> String {

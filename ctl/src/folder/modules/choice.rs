@@ -67,10 +67,19 @@ impl Modules {
         }
     }
 
+    /// The service whose container has this name under Docker, unless that also names a service.
+    pub fn service_of_container(&self, name: &str) -> Option<&String> {
+        if self.stack_service(name) != Ok(None) {
+            return None;
+        }
+        self.stacks.iter().find_map(|stack| stack.container_names.get(name))
+    }
+
     /// Like [`Modules::stack_service`]. Any other name may be that of a service in cluster.js,
     /// which only the plan can tell.
     pub fn service(&self, typed: &str) -> Result<String, Failure> {
-        Ok(self.stack_service(typed)?.unwrap_or_else(|| typed.to_owned()))
+        let found = self.stack_service(typed)?.or(self.service_of_container(typed).cloned());
+        Ok(found.unwrap_or_else(|| typed.to_owned()))
     }
 
     pub fn no_service(&self, name: &str) -> Failure {

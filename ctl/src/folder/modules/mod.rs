@@ -7,6 +7,7 @@
 
 mod choice;
 mod environment;
+mod images;
 mod imports;
 mod project;
 pub mod sources;
@@ -88,6 +89,8 @@ pub struct Modules {
     pub stack_services: BTreeMap<String, String>,
     /// See `Stack::private_volumes`.
     pub private_volumes: Vec<String>,
+    /// `--no-build`: services run the builds that the cluster has.
+    pub skips_builds: bool,
 }
 
 impl Modules {
@@ -219,6 +222,7 @@ impl Modules {
         }
         check(&modules)?;
         found.sources.add_flags(context);
+        found.add_pull_policies();
         Ok(Modules { texts: modules, ..found })
     }
 
@@ -382,7 +386,7 @@ fn claim(volumes: &mut BTreeMap<String, String>, stack: &Stack) -> Result<(), Fa
 /// The file is invalid, or needs a feature that Disco does not have. The message names the file and
 /// line.
 pub fn stack(context: &Context, name: &str, reading: &ReadOptions) -> Result<Stack, Failure> {
-    let (mut stack, others) = with_files(context, name, |environment, read| {
+    let (mut stack, others) = with_files(&context.folder, name, |environment, read| {
         compose::read(&context.folder, name, reading, environment, read)
     })?;
     stack.outside_files = others;
@@ -399,16 +403,42 @@ pub fn stack_name_in(
     name: &str,
     reading: &ReadOptions,
 ) -> Result<Option<String>, Failure> {
-    with_files(context, name, |environment, read| {
+    with_files(&context.folder, name, |environment, read| {
         compose::wanted_name(&context.folder, name, reading, environment, read)
     })
     .map(|(name, _)| name)
 }
 
+/// The value that `${NAME}` has in the folder's Compose files.
+///
+/// # Errors
+/// A file with variables is invalid.
+pub fn variable(context: &Context, name: &str) -> Result<Option<String>, Failure> {
+    let script = read_file(&context.folder, ENTRY).unwrap_or_default();
+    let replaced = context.call.replacement.clone().map(|other| (other.file, other.reading));
+    let (file, reading) =
+        replaced.or_else(|| stacks_of(&script).into_iter().next()).unwrap_or_default();
+    let folder = context.folder.join(Path::new(&file).parent().unwrap_or(Path::new("")));
+    let files: Vec<_> = reading.env_files.iter().map(|file| context.folder.join(file)).collect();
+    variable_in(&folder, &files, name)
+}
+
+/// Like [`variable`], with these files, or else with `.env`.
+pub(super) fn variable_in(
+    folder: &Path,
+    files: &[PathBuf],
+    name: &str,
+) -> Result<Option<String>, Failure> {
+    let found = with_files(folder, name, |environment, read| {
+        compose::variable(folder, files, name, environment, read)
+    });
+    Ok(found?.0)
+}
+
 /// Gives `work` the environment and a way to read files. Also returns the files outside of the
 /// project folder that it has read.
 fn with_files<T>(
-    context: &Context,
+    folder: &Path,
     name: &str,
     work: impl FnOnce(BTreeMap<String, String>, compose::ReadFile) -> Result<T, String>,
 ) -> Result<(T, BTreeSet<PathBuf>), Failure> {
@@ -418,7 +448,7 @@ fn with_files<T>(
         if let Some(text) = given.as_ref().filter(|_| !path.exists()) {
             return Ok(text.clone().into_bytes());
         }
-        let (mut bytes, outside) = guard::read(&context.folder, path, COMPOSE_BYTES_MAX)?;
+        let (mut bytes, outside) = guard::read(folder, path, COMPOSE_BYTES_MAX)?;
         // A Dockerfile has no `environment` through which they could reach the service.
         if let Some(text) = given.filter(|_| compose::is_dockerfile(name)) {
             bytes.extend(format!("\n{text}").bytes());

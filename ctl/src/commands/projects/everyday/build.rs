@@ -65,6 +65,7 @@ pub async fn run(
         modules.choose(names, false);
     }
     modules.scope.keeps_images = true;
+    modules.scope.published.clear();
     let planned = plan::ask_with_logins(&mut session.client, out, &project, &modules).await?;
     send_changed(
         &mut session.client,

@@ -14,7 +14,7 @@ use serde_json::Value;
 pub fn run(global: &GlobalFlags, out: Out, wish: ConfigOutput) -> Result<Exit, Failure> {
     let mut global = global.clone();
     let context = Context::new(&global)?;
-    if !modules::Modules::are_there(&context) && !global.compose.choose_files() {
+    if !modules::Modules::are_there(&context) && context.call.replacement.is_none() {
         global.compose.files.push(
             call::default_file(&context.folder).ok_or_else(|| call::no_file(&context.folder))?,
         );

@@ -11,11 +11,13 @@ use crate::{
     },
 };
 use proto::v1::{self, project_write::Change, write_request::Op};
+use std::time::Duration;
 
 pub async fn run(
     mut session: ClusterSession,
     typed: &[String],
     with_volumes: bool,
+    timeout: Option<Duration>,
     yes: bool,
 ) -> Result<Exit, Failure> {
     let project = session.project()?;
@@ -25,7 +27,7 @@ pub async fn run(
         // Only the Compose files say which volumes are meant.
         Modules::collect(&session.context)?;
     }
-    let status = selection::status(&mut session, typed, false).await.map_err(|failure| {
+    let status = selection::with_runs(&mut session, typed, false).await.map_err(|failure| {
         let way = "`disco service ls` lists the services; for the volumes of a removed one, use \
                    `disco volume ls` and `disco volume rm`";
         if with_volumes && failure.is_not_found() { failure.hint(way) } else { failure }
@@ -76,7 +78,8 @@ pub async fn run(
         return Err(Failure::negative("nothing was removed"));
     }
 
-    let mut writes = selection::writes(&names, Change::ServicesRemove);
+    let mut writes = selection::timeout_writes(&status, timeout)?;
+    writes.extend(selection::writes(&names, Change::ServicesRemove));
     writes.extend(going.iter().map(|volume| {
         Op::VolumeRemove(v1::VolumeRemove { name: volume.name.clone(), used: false })
     }));
@@ -123,7 +126,7 @@ pub async fn remove_stopped(
     stops: bool,
     yes: bool,
 ) -> Result<Exit, Failure> {
-    let mut status = selection::status(&mut session, typed, false).await?;
+    let mut status = selection::with_runs(&mut session, typed, false).await?;
     let has_ended = |service: &v1::Service| {
         service.schedule.is_empty()
             && !service.tasks.is_empty()
@@ -137,7 +140,8 @@ pub async fn remove_stopped(
     if !ask(session.out, yes, &format!("Remove {}?", names.join(", "))).await? {
         return Err(Failure::negative("nothing was removed").hint("`disco rm -f` does not ask"));
     }
-    run(session, &names.iter().map(|name| format!("/{name}")).collect::<Vec<_>>(), false, yes).await
+    run(session, &names.iter().map(|name| format!("/{name}")).collect::<Vec<_>>(), false, None, yes)
+        .await
 }
 
 /// Whether `docker compose down -v` would remove this volume, too. A `VOLUME` of an image is named

@@ -3,9 +3,11 @@
 use super::start_stop;
 use crate::commands::projects::selection;
 use crate::{
+    cluster::rollout::scope,
     commands::session::ClusterSession,
     terminal::message::{Exit, Failure},
 };
+use disco_model::services::service::is_detached;
 use proto::v1::{self, exec_input::Input, exec_output::Output, project_write::Change};
 
 const SIGKILL: u32 = 9;
@@ -15,10 +17,17 @@ pub async fn run(
     typed: &[String],
     signal: u32,
 ) -> Result<Exit, Failure> {
-    let status = selection::status(&mut session, typed, false).await?;
+    let status = selection::with_runs(&mut session, typed, false).await?;
+    let mut reply = v1::WriteReply::default();
     // Otherwise the cluster would start them again.
     if signal == SIGKILL {
-        selection::change(&mut session, &selection::names(&status), Change::ServicesStop).await?;
+        let mut names = selection::names(&status);
+        // A stop would remove a run before the signal reaches it.
+        let runs = |name: &String| {
+            scope::find(&status, name).is_some_and(|it| it.tasks.iter().any(|task| task.pid != 0))
+        };
+        names.retain(|name| !(is_detached(name) && runs(name)));
+        reply = selection::change(&mut session, &names, Change::ServicesStop).await?;
     }
     for task in
         status.services.iter().flat_map(|service| &service.tasks).filter(|task| task.pid != 0)
@@ -30,7 +39,12 @@ pub async fn run(
             Err(failure) => return Err(failure),
         }
     }
-    if signal == SIGKILL { start_stop::stop(session, typed, true).await } else { Ok(Exit::Done) }
+    if signal != SIGKILL {
+        return Ok(Exit::Done);
+    }
+    let names = selection::names(&status);
+    start_stop::until_stopped(&mut session, &status).await?;
+    session.changed(&reply, format!("stopped {}", names.join(", ")))
 }
 
 async fn send(session: &mut ClusterSession, task: &str, signal: u32) -> Result<(), Failure> {

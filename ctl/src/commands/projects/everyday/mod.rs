@@ -6,12 +6,17 @@ pub mod autostart;
 pub mod build;
 pub mod config;
 mod down;
+mod images;
 mod kill;
+pub mod ls;
+mod port;
 pub mod prepare;
 mod ps;
-mod pull;
+pub mod pull;
+pub mod search;
 mod start_stop;
 pub mod up;
+mod up_missing;
 mod watch;
 
 use crate::{
@@ -45,7 +50,8 @@ pub fn complete_flags(global: &mut GlobalFlags, command: &Command) {
         global.compose.name = Some(stack_name(&name));
     }
     global.compose.spares_orphans = !global.compose.files.is_empty()
-        && matches!(command, Command::Everyday(own) if !matches!(own, Ps(_) | Down { orphans: true, .. }));
+        && matches!(command, Command::Everyday(_) | Command::Pull(_))
+        && !matches!(command, Command::Everyday(Ps(_) | Down { orphans: true, .. }));
 }
 
 /// As in Compose, these commands succeed in a folder that has never been started. `None`: this is
@@ -55,12 +61,10 @@ pub fn before_first_up(
     out: Out,
     command: &Command,
 ) -> Result<Option<Exit>, Failure> {
-    use EverydayCommand::{Down, Kill, Ps, Pull, Rm, Stop};
+    use EverydayCommand::{Down, Kill, Ps, Rm, Stop};
     if !matches!(
         command,
-        Command::Everyday(
-            Down { .. } | Ps(_) | Stop { .. } | Pull { .. } | Rm { .. } | Kill { .. }
-        )
+        Command::Everyday(Down { .. } | Ps(_) | Stop { .. } | Rm { .. } | Kill { .. })
     ) {
         return Ok(None);
     }
@@ -81,7 +85,7 @@ pub fn before_first_up(
     Modules::collect(&context)?;
     out.say("this folder has no services yet; `disco up` fetches their images and starts them");
     if out.json {
-        out.document(&if matches!(command, Command::Everyday(Ps(_) | Pull { .. })) {
+        out.document(&if matches!(command, Command::Everyday(Ps(_))) {
             serde_json::json!([])
         } else {
             serde_json::json!({ "index": 0 })
@@ -112,8 +116,8 @@ pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Resul
         ));
     }
     match command {
-        EverydayCommand::Down { services, volumes, yes, .. } => {
-            down::run(session, &services, volumes, yes).await
+        EverydayCommand::Down { services, volumes, timeout, yes, .. } => {
+            down::run(session, &services, volumes, timeout, yes).await
         }
         EverydayCommand::Ps(wish) => ps::run(&mut session, &wish).await,
         EverydayCommand::Rm { services, stops, yes } => {
@@ -127,15 +131,15 @@ pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Resul
             )
             .await
         }
-        EverydayCommand::Stop { services, wait } => {
-            start_stop::stop(session, &services, wait).await
+        EverydayCommand::Stop { services, timeout, wait } => {
+            start_stop::stop(session, &services, timeout, wait).await
         }
         EverydayCommand::Start { services, wait } => {
             start_stop::start(session, &services, wait).await
         }
-        EverydayCommand::Restart { services, wait } => {
-            start_stop::restart(session, &services, wait).await
+        EverydayCommand::Restart { services, timeout, wait } => {
+            start_stop::restart(session, &services, timeout, wait).await
         }
-        EverydayCommand::Pull { services } => pull::run(session, &services).await,
+        EverydayCommand::Port(wish) => port::run(session, wish).await,
     }
 }

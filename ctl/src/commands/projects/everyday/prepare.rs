@@ -8,10 +8,11 @@ use crate::{
         projects::{add, init},
     },
     folder::{
-        call::{default_file, no_file},
+        call::{default_file, files_of_env_file, no_file},
         context::Context,
         files::replace_file,
-        machine::{Machine, Owner},
+        guard::OWN,
+        machine::{FOLLOWS_ENV_FILE, Machine, Owner},
         modules,
         modules::Modules,
     },
@@ -21,7 +22,7 @@ use crate::{
     terminal::{message::Failure, out::Out, prompt::ask},
 };
 use proto::Spawner;
-use std::{io::IsTerminal as _, time::Duration};
+use std::{fs, io::IsTerminal as _, time::Duration};
 
 /// `remembered`: the files that a new cluster.js imports. Returns whether the cluster is new.
 pub async fn cluster(
@@ -138,8 +139,23 @@ fn write_script(
     mut given: ComposeFiles,
     on_machine: Option<&str>,
 ) -> Result<(), Failure> {
-    if Modules::are_there(context) || global.compose.choose_files() {
+    if Modules::are_there(context) {
         return Ok(());
+    }
+    let names_file = !given.first.is_empty() || !global.compose.files.is_empty();
+    let of_env_file = if names_file { None } else { files_of_env_file(&context.folder) };
+    if global.compose.choose_files() {
+        if of_env_file.is_some() {
+            // A folder that cannot be written gets no mark of a run either.
+            let own = context.folder.join(OWN);
+            let _ =
+                fs::create_dir_all(&own).and_then(|()| fs::write(own.join(FOLLOWS_ENV_FILE), ""));
+        }
+        return Ok(());
+    }
+    if let Some(files) = of_env_file {
+        let env_files = if given.env_files.is_empty() { files.env_files } else { given.env_files };
+        given = ComposeFiles { at_localhost: given.at_localhost, env_files, ..files };
     }
     if given.first.is_empty() {
         given.first = default_file(&context.folder).ok_or_else(|| no_file(&context.folder))?;

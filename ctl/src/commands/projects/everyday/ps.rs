@@ -10,6 +10,7 @@ use crate::{
         text::plain,
     },
 };
+use disco_model::services::service::is_detached;
 use proto::v1;
 
 pub async fn run(session: &mut ClusterSession, wish: &PsArgs) -> Result<Exit, Failure> {
@@ -17,7 +18,7 @@ pub async fn run(session: &mut ClusterSession, wish: &PsArgs) -> Result<Exit, Fa
     let stale = wish.stale;
     let project = session.project()?;
     let declared = session.declared();
-    let mut status = selection::status(session, &wish.services, stale).await?;
+    let mut status = selection::with_runs(session, &wish.services, stale).await?;
     let out = session.out;
     if !wish.states.is_empty() {
         status.services.iter_mut().for_each(|service| {
@@ -37,6 +38,7 @@ pub async fn run(session: &mut ClusterSession, wish: &PsArgs) -> Result<Exit, Fa
         )
     };
     if wish.names {
+        status.services.retain(|service| !is_detached(&service.name));
         out.data(status.services.iter().map(|service| short(service) + "\n").collect::<String>())?;
     } else if wish.lines {
         for (service, task) in status
@@ -58,6 +60,7 @@ pub async fn run(session: &mut ClusterSession, wish: &PsArgs) -> Result<Exit, Fa
                 .services
                 .iter()
                 .flat_map(|service| &service.tasks)
+                .filter(|task| wish.all || !wish.states.is_empty() || state_of(task) != "exited")
                 .map(|task| plain(&task.id) + "\n")
                 .collect::<String>(),
         )?;
@@ -78,7 +81,7 @@ pub async fn run(session: &mut ClusterSession, wish: &PsArgs) -> Result<Exit, Fa
 }
 
 /// Docker's word.
-fn state_of(task: &v1::Task) -> &'static str {
+pub fn state_of(task: &v1::Task) -> &'static str {
     match task.pid {
         1.. => "running",
         _ if !selection::may_run(task) => "exited",

@@ -1,44 +1,151 @@
-//! `disco pull`: says which services have a newer image. As with Compose, nothing restarts before
-//! the next `up`.
+//! `disco pull`: looks up the tags of services, and lets the cluster remember them. As with Compose,
+//! nothing restarts before the next `up`.
 
-use crate::commands::projects::selection;
+use super::{images, prepare};
 use crate::{
-    commands::session::ClusterSession,
+    args::GlobalFlags,
+    commands::{projects::selection, session::ClusterSession},
+    folder::{
+        context::Context,
+        modules::{ENTRY, Modules},
+    },
     terminal::{
         message::{Exit, Failure},
+        out::Out,
         text::plain,
     },
 };
+use disco_model::{projects::scope::PullPolicy, services::image::full_name};
+use proto::{
+    Spawner,
+    v1::{self, project_write::Change},
+};
 use serde_json::json;
+use std::collections::BTreeMap;
 
-pub async fn run(mut session: ClusterSession, typed: &[String]) -> Result<Exit, Failure> {
-    let status = selection::status(&mut session, typed, false).await?;
+pub async fn run(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    typed: &[String],
+) -> Result<Exit, Failure> {
+    let mut global = global.clone();
+    global.compose.adjustments.named.extend_from_slice(typed);
+    let context = Context::new(&global)?;
+    if context.is_for_machine() && context.call.directory.is_some() {
+        prepare::cluster(&global, out, spawner, Default::default(), false).await?;
+    }
+    let mut session = ClusterSession::open(&global, out, spawner)?;
+    let project = session.project()?;
+    let mut declared = session.declared();
+    declared.scope.only =
+        typed.iter().map(|name| declared.service(name)).collect::<Result<_, _>>()?;
+    images::warn_of_builds(&declared, out);
+
+    let status = selection::status(&mut session, &[], false).await?;
+    let mut services = status.services.clone();
+    services.retain(|service| declared.concerns(&project.short_name(&service.name)));
+    // Only a service of the Compose files may be absent.
+    let others = Vec::from_iter(
+        declared.scope.only.iter().filter(|it| !declared.needs.contains_key(*it)).cloned(),
+    );
+    if !others.is_empty() {
+        services.extend(selection::status(&mut session, &others, false).await?.services);
+    }
+    let found = look_up_all(&mut session, &declared, &services).await?;
+
+    let is_pushed = |name: &str| status.images.iter().any(|image| image.name == full_name(name));
+    let pulled =
+        found.iter().filter(|(service, image)| project.owns(service) && !is_pushed(&image.name));
+    let pulled = v1::PulledImages {
+        images: pulled.map(|(_, image)| (image.name.clone(), image.digest.clone())).collect(),
+    };
+    if !pulled.images.is_empty() && selection::must_know(&status, "pull").is_ok() {
+        let written = session.client.change(&project, Change::ImagesPulled(pulled)).await;
+        written.map_err(|e| e.failure("cannot keep the images for the next `disco up`"))?;
+    }
     let mut document = Vec::new();
-    for name in status
-        .services
-        .iter()
-        .filter(|service| !service.image_name.is_empty())
-        .map(|service| &service.name)
-    {
-        let newest = session
-            .client
-            .newest_image(name)
-            .await
-            .map_err(|e| e.failure(format!("cannot look for a newer image of `{name}`")))?;
-        let found = if newest.is_new {
-            "has a newer version, which `disco up` fetches and runs"
-        } else {
-            "is unchanged"
+    for (name, newest) in found {
+        let words = match newest.is_new {
+            false => "is unchanged",
+            true if services.iter().any(|service| service.name == name) => {
+                "has a newer version, which `disco up` fetches and runs"
+            }
+            true => "is found; `disco up` fetches and runs it",
         };
-        session.out.say(format!("{name}: {} {found}", plain(&newest.name)));
+        out.say(format!("{name}: {} {words}", plain(&newest.name)));
         document.push(json!({ "service": name, "image": newest.name, "digest": newest.digest, "newer": newest.is_new }));
     }
-    if session.out.json {
-        session.out.document(&document.into())?;
+    if out.json {
+        out.document(&document.into())?;
     } else if document.is_empty() {
-        session
-            .out
-            .say("no service runs an image; `disco up` fetches the newest images for new services");
+        out.say("no service has an image to pull");
     }
     Ok(Exit::Done)
+}
+
+/// By the full name of the service. A tag in the Compose file counts, even if it does not run yet.
+async fn look_up_all(
+    session: &mut ClusterSession,
+    declared: &Modules,
+    services: &[v1::Service],
+) -> Result<BTreeMap<String, v1::NewestImageReply>, Failure> {
+    let project = session.project()?;
+    let is_pulled = |name: &str| {
+        !name.is_empty() && declared.scope.pull_policy(name) != Some(PullPolicy::Never)
+    };
+    let mut found = BTreeMap::new();
+    for image in declared.concerned_images().filter(|image| !declared.is_built(&image.service)) {
+        let full = project.full_name(&image.service);
+        let runs = services.iter().find(|service| service.name == full).map(|it| &it.image_name);
+        let Some(name) = image.name.as_ref().filter(|name| is_pulled(name) && runs != Some(name))
+        else {
+            continue;
+        };
+        match look_up(session, &image.service, name).await {
+            Ok(digest) => {
+                _ = found
+                    .insert(full, v1::NewestImageReply { name: name.clone(), digest, is_new: true })
+            }
+            // A build can stand in, and cluster.js may give a service another image.
+            Err(failure) if runs.is_some() || declared.needs[&image.service].builds => {
+                session.out.say(format!("warning: {}", failure.in_one_line()));
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
+    for v1::Service { name, image_name, .. } in services {
+        if is_pulled(image_name) && !found.contains_key(name) {
+            let cannot = format!("cannot look for a newer image of `{name}`");
+            let newest = session.client.newest_image(name).await.map_err(|e| e.failure(cannot))?;
+            found.insert(name.clone(), newest);
+        }
+    }
+    Ok(found)
+}
+
+/// The digest of a tag that no service runs. A plan for this image alone asks with the project's
+/// login, and no other fault of the folder can stop it.
+async fn look_up(
+    session: &mut ClusterSession,
+    service: &str,
+    name: &str,
+) -> Result<String, Failure> {
+    let project = session.project()?;
+    let call = format!(
+        "cluster.service({}, {})",
+        json!(service),
+        json!({ "image": name, "image_volumes": false })
+    );
+    let mut script = format!("export function configure(cluster) {{ {call} }}\n");
+    if !project.is_first() {
+        script += &format!("export const project = \"{project}\";\n");
+    }
+    let mut modules = Modules::default();
+    modules.texts.insert(ENTRY.into(), script);
+    modules.scope.pull_policies.insert(name.into(), PullPolicy::Always);
+    let cannot = format!("cannot pull {name}");
+    let planned = session.client.plan(modules.request(&project)).await;
+    let mut planned = planned.map_err(|e| e.failure(cannot.as_str()))?;
+    planned.images.remove(name).ok_or_else(|| Failure::negative(cannot).because(planned.error))
 }

@@ -13,37 +13,53 @@ use crate::{
         progress::Progress,
     },
 };
-use disco_model::{projects::plan_line::PlannedChange, volumes::local_files::is_image_name};
+use disco_model::{
+    projects::plan_line::PlannedChange, services::service::is_detached,
+    volumes::local_files::is_image_name,
+};
 use proto::v1::{self, project_write::Change, write_request::Op};
+use std::time::Duration;
 
 pub async fn stop(
     mut session: ClusterSession,
     typed: &[String],
+    timeout: Option<Duration>,
     wait: bool,
 ) -> Result<Exit, Failure> {
-    let before = selection::status(&mut session, typed, false).await?;
+    let before = selection::with_runs(&mut session, typed, false).await?;
     let names = selection::names(&before);
-    let reply = selection::change(&mut session, &names, Change::ServicesStop).await?;
+    let mut writes = selection::timeout_writes(&before, timeout)?;
+    writes.extend(selection::writes(&names, Change::ServicesStop));
+    let reply = session
+        .client
+        .write_all(writes)
+        .await
+        .map_err(|e| e.failure("cannot change the services"))?;
     if names.is_empty() {
         return session.changed(&reply, "the project has no services");
     }
-    let left = |status: &v1::Status| {
-        let tasks = status
-            .services
-            .iter()
-            .filter(|service| service.stopped && names.contains(&service.name))
-            .flat_map(|service| &service.tasks);
-        tasks
-            .filter(|task| selection::may_run(task) && !selection::is_cut_off(task, status))
-            .count()
-    };
     if wait {
-        selection::until_ended(&mut session, &before, left).await?;
+        until_stopped(&mut session, &before).await?;
     }
     session.changed(
         &reply,
         format!("{} {}", if wait { "stopped" } else { "stopping" }, names.join(", ")),
     )
+}
+
+pub async fn until_stopped(
+    session: &mut ClusterSession,
+    before: &v1::Status,
+) -> Result<(), Failure> {
+    let names = selection::names(before);
+    let left = |status: &v1::Status| {
+        let meant = status.services.iter().filter(|service| names.contains(&service.name));
+        let tasks = meant.filter(|it| it.stopped || is_detached(&it.name)).flat_map(|it| &it.tasks);
+        let running =
+            tasks.filter(|task| selection::may_run(task) && !selection::is_cut_off(task, status));
+        running.count() + status.ending_services.iter().filter(|name| names.contains(name)).count()
+    };
+    selection::until_ended(session, before, left).await
 }
 
 pub async fn start(
@@ -64,6 +80,7 @@ pub async fn start(
 pub async fn restart(
     mut session: ClusterSession,
     typed: &[String],
+    timeout: Option<Duration>,
     wait: bool,
 ) -> Result<Exit, Failure> {
     for name in with_other_files(&mut session, typed).await.unwrap_or_default() {
@@ -72,7 +89,7 @@ pub async fn restart(
              sends them"
         ));
     }
-    restart_as_declared(session, typed, wait).await
+    restart_as_declared(session, typed, timeout, wait).await
 }
 
 /// Those of the services that have got copies of files which have changed since. `None`: that is
@@ -107,6 +124,7 @@ async fn with_other_files(session: &mut ClusterSession, typed: &[String]) -> Opt
 pub async fn restart_as_declared(
     mut session: ClusterSession,
     typed: &[String],
+    timeout: Option<Duration>,
     wait: bool,
 ) -> Result<Exit, Failure> {
     let mut status = selection::status(&mut session, typed, false).await?;
@@ -125,6 +143,7 @@ pub async fn restart_as_declared(
     let writes = running
         .map(|service| Op::ServiceRestart(v1::ServiceName { name: service.name.clone() }))
         .chain(selection::writes(&stopped, Change::ServicesStart));
+    let writes = selection::timeout_writes(&status, timeout)?.into_iter().chain(writes);
     let cannot = format!("cannot restart service `{}`", selection::names(&status).join("`, `"));
     let reply = session.client.write_all(writes.collect()).await.map_err(|e| e.failure(cannot))?;
     finish(session, &before, selection::names(&status), &reply, wait, "restart").await

@@ -1,7 +1,7 @@
 //! `disco up`: does what is left of `disco init`, `disco bootstrap` and `disco apply`, for all
 //! services or for some.
 
-use super::{all_logs, build, prepare, ps, start_stop, watch};
+use super::{all_logs, build, images, prepare, ps, start_stop, up_missing, watch};
 use crate::commands::projects::selection;
 use crate::{
     args::{
@@ -82,6 +82,11 @@ pub async fn run(
     let waits = awaited.is_none();
     let named = wish.exit_code_from.as_ref().map(|name| modules.service(name)).transpose()?;
     let start = async {
+        if wish.no_recreate {
+            return up_missing::run(open()?, &modules, manner, &wish, &before)
+                .await
+                .map(|()| modules);
+        }
         // A test that has ended begins anew. As an update, its failure would be taken back, and its
         // old lines would show.
         let is_awaited = |name: &str| {
@@ -108,6 +113,9 @@ pub async fn run(
         let yes = wish.yes || is_empty;
         let style = ApplyStyle { waits, ..manner };
         let mut planned = apply::Apply::plan(&mut session, modules, style, yes).await?;
+        if !yes && wish.pull.is_none() && std::io::stdin().is_terminal() {
+            planned.ask_about_tags(&mut session).await?;
+        }
         planned.ask(&mut session, yes).await?;
         selection::change(&mut session, &ended, Change::ServicesRemove).await?;
         let sent = planned.send(&mut session).await?;
@@ -161,7 +169,7 @@ pub async fn run(
     };
     if !waits {
         let code = until_one_ends(open()?, &project, &modules, named).or(follow_for_ever()).await?;
-        return start_stop::stop(open()?, &shown, true).await.map(|_| code);
+        return start_stop::stop(open()?, &shown, None, true).await.map(|_| code);
     }
     if modules.restarts {
         super::autostart::suggest(&session.context, out);
@@ -195,7 +203,6 @@ async fn modules(
     let of_stacks = before.services.iter().filter(|service| modules.is_of_stack(&project, service));
     let existing: Vec<String> =
         of_stacks.map(|service| project.short_name(&service.name).into_owned()).collect();
-    modules.scope.keeps_images = wish.keeps_images;
     let is_whole = wish.services.is_empty();
     let removes_orphans = wish.removes_orphans || wish.yes && is_whole;
     for name in existing.into_iter().filter(|name| !modules.needs.contains_key(name)) {
@@ -219,6 +226,8 @@ async fn modules(
         }
         modules.choose(names, !wish.no_deps);
     }
+    images::follow_flags(&mut modules, wish, &project, before, session.out);
+    images::warn_of_newer_ones_in_docker(&modules, before, session.out).await;
     if !modules.scope.removed.is_empty() {
         // An earlier release would keep them, perhaps beside their successors on one volume.
         let planned =

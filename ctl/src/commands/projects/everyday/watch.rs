@@ -108,6 +108,7 @@ async fn follow(
         modules.scope = first.scope.clone();
         modules.scope.keeps_images = true;
         if !rule.service.is_empty() {
+            modules.scope.published.remove(&rule.service);
             modules.choose(service, true);
         }
         return apply::run_with(
@@ -150,7 +151,7 @@ async fn follow(
     }
     session.out.say(format!("{}: {} files have changed", rule.service, changed.len()));
     if rule.restarts {
-        start_stop::restart_as_declared(session, &service, true).await.map(drop)
+        start_stop::restart_as_declared(session, &service, None, true).await.map(drop)
     } else {
         Ok(())
     }

@@ -1,0 +1,92 @@
+//! What the flags of `up` mean for images, and what a user of Compose must know about them.
+
+use crate::{
+    args::{
+        table::{Pull, UpArgs},
+        units::moment_ms,
+    },
+    folder::modules::Modules,
+    terminal::out::Out,
+};
+use disco_model::{
+    projects::{
+        project::ProjectName,
+        scope::{ALL_IMAGES, PullPolicy},
+    },
+    services::image::full_name,
+};
+use proto::{v1, with_timeout};
+use std::{process::Command, time::Duration};
+
+/// A Docker that hangs must not hold `up`.
+const DOCKER_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+
+pub fn follow_flags(
+    modules: &mut Modules,
+    wish: &UpArgs,
+    project: &ProjectName,
+    status: &v1::Status,
+    out: Out,
+) {
+    if wish.rebuilds {
+        modules.scope.published.clear();
+    }
+    if wish.no_build {
+        let has_build = |name: String| {
+            status.images.iter().any(|image| image.name == project.image_name(&name))
+        };
+        let unbuilt = modules.concerned_images().filter(|image| {
+            modules.is_built(&image.service) && !modules.name_of_build(image).is_some_and(has_build)
+        });
+        let published = Vec::from_iter(
+            unbuilt.filter_map(|image| Some((image.service.clone(), image.name.clone()?))),
+        );
+        modules.scope.published.extend(published);
+        modules.skips_builds = true;
+    }
+    let policy = match wish.pull {
+        None => return,
+        Some(Pull::Always) => {
+            modules.scope.pull_policies.clear();
+            return warn_of_builds(modules, out);
+        }
+        Some(Pull::Missing) => PullPolicy::Missing,
+        Some(Pull::Never) => PullPolicy::Never,
+    };
+    modules.scope.pull_policies.insert(ALL_IMAGES.into(), policy);
+    // Earlier releases know only this.
+    modules.scope.keeps_images = true;
+}
+
+/// For those who ask for a pull: Compose would take the `image` beside a `build` from its registry.
+pub fn warn_of_builds(modules: &Modules, out: Out) {
+    for image in modules.concerned_images().filter(|image| modules.is_built(&image.service)) {
+        if let (Some(name), Some(_)) = (&image.name, &image.build) {
+            out.say(format!(
+                "warning: {name} is not pulled, because {} is built; `pull_policy: missing` beside \
+                 its `build` takes the published image",
+                image.service
+            ));
+        }
+    }
+}
+
+/// Compose would run what `docker build` has made of a name since it was pushed to the cluster.
+pub async fn warn_of_newer_ones_in_docker(modules: &Modules, status: &v1::Status, out: Out) {
+    let unbuilt = modules.concerned_images().filter(|image| !modules.is_built(&image.service));
+    let names = Vec::from_iter(unbuilt.filter_map(|image| image.name.as_deref().map(full_name)));
+    for v1::PushedImage { name, pushed_ms, .. } in
+        status.images.iter().filter(|it| names.contains(&it.name))
+    {
+        let mut inspect = Command::new("docker");
+        inspect.args(["image", "inspect", "--format", "{{.Created}}", "--", name]);
+        let asked = smol::unblock(move || inspect.output());
+        let Some(Ok(answer)) = with_timeout(DOCKER_ANSWERS_WITHIN, asked).await else { return };
+        if moment_ms(String::from_utf8_lossy(&answer.stdout).trim()) > Some(*pushed_ms) {
+            out.say(format!(
+                "warning: Docker has a newer {name}; `docker save {name} | disco image push {name}` \
+                 sends it"
+            ));
+        }
+    }
+}

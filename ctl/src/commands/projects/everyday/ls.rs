@@ -1,0 +1,86 @@
+//! `disco ls`: the tasks of all nodes on this machine, whichever folder or user has started them.
+
+use super::ps::state_of;
+use crate::{
+    args::GlobalFlags,
+    cluster::client::{Client, TimeLimits},
+    folder::{
+        context::Context,
+        machine::Machine,
+        other_nodes::{self, LocalCluster, user_name},
+    },
+    render::services::ports,
+    terminal::{
+        message::{Exit, Failure},
+        out::Out,
+        table::Table,
+    },
+};
+use disco_model::projects::project::ProjectName;
+use disco_os::syscall::effective_uid;
+use disco_provider::unit::DATA_DIR;
+use proto::{Spawner, v1};
+use serde_json::json;
+use std::{path::Path, time::Duration};
+
+pub async fn run(out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
+    let mut clusters = other_nodes::running();
+    if Path::new(DATA_DIR).exists() {
+        clusters.insert(LocalCluster { uid: 0, folder: DATA_DIR.into() });
+    }
+    let mut table = Table::new(&["TASK", "IMAGE", "STATE", "PORTS", "USER", "FOLDER"]);
+    let mut document = Vec::new();
+    let mut exit = Exit::Done;
+    for cluster in clusters {
+        let user = user_name(cluster.uid);
+        let services = services_here(&cluster, spawner).await.unwrap_or_else(|failure| {
+            let (folder, why) = (cluster.folder.display(), failure.in_one_line());
+            out.say(format!("warning: the tasks of {user} in {folder} are missing: {why}"));
+            exit = Exit::No;
+            Vec::new()
+        });
+        let owners = Machine { folder: cluster.folder.clone() }.owners();
+        for service in &services {
+            let owner = owners.get(ProjectName::of(&service.name).name());
+            let folder = owner.map_or(&cluster.folder, |owner| &owner.folder).display().to_string();
+            for task in &service.tasks {
+                let (image, state) = (&service.image_name, state_of(task));
+                table.row(&[&task.id, image, state, &ports(task), &user, &folder]);
+                document.push(json!({ "task": task.id, "image": image, "state": state, "ports": task.ports, "user": user, "folder": folder }));
+            }
+        }
+    }
+    if out.json {
+        out.document(&document.into())?;
+    } else {
+        out.data(table.render(|heading| out.paint.dim(heading), |_, cell| cell.to_owned()))?;
+    }
+    Ok(exit)
+}
+
+/// It writes nothing to the cluster's folder, which may be another user's.
+async fn services_here(
+    cluster: &LocalCluster,
+    spawner: &Spawner,
+) -> Result<Vec<v1::Service>, Failure> {
+    const CANNOT: &str = "its node does not answer";
+    if ![0, cluster.uid].contains(&effective_uid()) {
+        return Err(Failure::negative("`sudo disco ls` shows them"));
+    }
+    let is_installed = cluster.folder == Path::new(DATA_DIR);
+    let socket = is_installed.then(|| cluster.folder.join("control.sock"));
+    let flags = GlobalFlags { dir: Some(cluster.folder.clone()), socket, ..Default::default() };
+    let mut client = Client::open(&Context::new(&flags)?, spawner)?;
+    client.set_time_limits(TimeLimits {
+        answered: Duration::from_secs(15),
+        unreached: Duration::from_secs(2),
+    });
+    let mut services = client.status(!is_installed).await.map_err(|e| e.failure(CANNOT))?.services;
+    if is_installed {
+        let node = client.machine("", None).await.map_err(|e| e.failure(CANNOT))?.node;
+        for service in &mut services {
+            service.tasks.retain(|task| task.node == node);
+        }
+    }
+    Ok(services)
+}

@@ -1,0 +1,33 @@
+//! `disco port`: prints where a port of a service is published.
+
+use crate::{
+    args::table::PortArgs,
+    commands::{projects::selection, session::ClusterSession},
+    render::services::address_of,
+    terminal::message::{Exit, Failure},
+};
+use serde_json::json;
+
+pub async fn run(mut session: ClusterSession, wish: PortArgs) -> Result<Exit, Failure> {
+    let PortArgs { service: name, port, protocol, index } = wish;
+    let port = u32::from(port);
+    let status = selection::status(&mut session, std::slice::from_ref(&name), false).await?;
+    let service = status.services.first().ok_or_else(selection::none)?;
+    let missing =
+        |what: String| Failure::negative(what).hint("`disco ps` shows the tasks and their ports");
+    let mut running = service.tasks.iter().filter(|task| task.wanted && task.pid != 0);
+    let task = running
+        .nth(index - 1)
+        .ok_or_else(|| missing(format!("`{name}` has no running task number {index}")))?;
+    let declared = service.ports.iter().find(|one| one.port == port && one.protocol == protocol);
+    let published = declared.and_then(|one| one.published.or(task.ports.get(&port).copied()));
+    let published = published
+        .ok_or_else(|| missing(format!("`{name}` does not publish the port {port}/{protocol}")))?;
+    let address = address_of(task, (&port, &published));
+    if session.out.json {
+        session.out.document(&json!({ "address": address }))?;
+    } else {
+        session.out.data(address + "\n")?;
+    }
+    Ok(Exit::Done)
+}

@@ -1,0 +1,269 @@
+//! Finds the project for a command that is typed outside of its folder, and refuses one that another
+//! user runs. Otherwise `disco stop` would find nothing, and succeed.
+
+use crate::{
+    args::{
+        Command, GlobalFlags,
+        table::{EverydayCommand, ImageCommand, ProjectCommand, PsArgs},
+    },
+    compose::{DOCKERFILE_SERVICE, is_dockerfile},
+    folder::{
+        call::default_file,
+        context::Context,
+        guard::OWN,
+        machine::Machine,
+        modules::{ENTRY, Modules},
+        other_nodes::{LocalCluster, holder_of, user_name},
+    },
+    terminal::{message::Failure, out::Out},
+};
+use disco_os::syscall::effective_uid;
+use std::{
+    env, fs,
+    io::ErrorKind,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
+
+/// Sets `--dir` if the current folder has no project.
+pub fn find_project(
+    global: &mut GlobalFlags,
+    command: &mut Command,
+    out: Out,
+) -> Result<(), Failure> {
+    let is_given = global.dir.is_some()
+        || global.socket.is_some()
+        || !global.compose.files.is_empty()
+        || env::var_os("DISCO_DIR").is_some_and(|folder| !folder.is_empty())
+        || matches!(command, Command::Up(wish) if !wish.files.first.is_empty());
+    let is_destroy = matches!(command, Command::Destroy { .. });
+    let Ok(here) = env::current_dir() else { return Ok(()) };
+    if is_given || !(looks_upward(command) || is_destroy) || is_project(&here) {
+        return Ok(());
+    }
+    let has_dockerfile = default_file(&here).is_some();
+    let Some((above, file)) = here.ancestors().skip(1).find_map(|it| Some((it, project_file(it)?)))
+    else {
+        if !has_dockerfile {
+            find_on_machine(global, command);
+        }
+        return Ok(());
+    };
+    let shown = above.display();
+    // Anybody can put a Compose file into /tmp.
+    let me = effective_uid();
+    let stranger = owner_of(above)
+        .filter(|uid| *uid != me)
+        .or(owner_of(&file).filter(|uid| ![0, me].contains(uid)));
+    let runs_dockerfile = match command {
+        Command::Up(wish) => wish.services.iter().all(|name| name == DOCKERFILE_SERVICE),
+        _ => stranger.is_some() && reads_files(command),
+    };
+    let way = format!("`disco --dir {shown} …` means that one");
+    if has_dockerfile && runs_dockerfile {
+        out.say(format!(
+            "warning: this Dockerfile is a project of its own, apart from that in {shown}; {way}"
+        ));
+    } else if let Some(uid) = stranger {
+        let user = user_name(uid);
+        return Err(Failure::negative(format!(
+            "this folder has no project, and that in {shown} belongs to {user}"
+        ))
+        .hint(way));
+    } else if is_destroy {
+        return Err(Failure::negative(format!("nothing was destroyed: the project is in {shown}"))
+            .hint(way));
+    } else {
+        global.dir = Some(above.to_owned());
+    }
+    Ok(())
+}
+
+/// The commands that need the folder's files, and no running service.
+fn reads_files(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Up(_)
+            | Command::Build(_)
+            | Command::Run(_)
+            | Command::Pull(_)
+            | Command::Config(_)
+    )
+}
+
+/// The commands that are about a whole cluster, and also make sense without a project.
+fn is_for_cluster(command: &Command) -> bool {
+    use Command::*;
+    matches!(
+        command,
+        Status { .. }
+            | List { .. }
+            | Top
+            | Events { .. }
+            | Project(ProjectCommand::Ls { .. })
+            | Image(ImageCommand::Ls { .. } | ImageCommand::Prune { .. })
+    )
+}
+
+/// Those of Compose, and some that only read.
+fn looks_upward(command: &Command) -> bool {
+    use Command::*;
+    reads_files(command)
+        || is_for_cluster(command)
+        || matches!(
+            command,
+            Everyday(_) | Logs(_) | LogsOfMany(..) | Exec(_) | Copy { .. } | Plan | History { .. }
+        )
+}
+
+/// What makes a folder above the current one a project. Programs for Node.js have a cluster.js too.
+fn project_file(folder: &Path) -> Option<PathBuf> {
+    let compose = default_file(folder).filter(|file| !is_dockerfile(file)).map(PathBuf::from);
+    compose.or(Some(folder.join(OWN)).filter(|own| own.exists()))
+}
+
+fn is_project(folder: &Path) -> bool {
+    let is_known = |machine: Machine| {
+        machine.owners().values().any(|owner| owner.is(folder) || owner.directory == folder)
+    };
+    project_file(folder).is_some()
+        || [ENTRY, "client.js"].iter().any(|name| folder.join(name).exists())
+        || Machine::of_user().is_ok_and(is_known)
+}
+
+fn owner_of(path: &Path) -> Option<u32> {
+    Some(path.symlink_metadata().ok()?.uid())
+}
+
+/// Far from any project, `-p` or the name of a container says which one of the machine's node is
+/// meant.
+fn find_on_machine(global: &mut GlobalFlags, command: &mut Command) {
+    let Ok(machine) = Machine::of_user() else { return };
+    let owners = machine.owners();
+    if reads_files(command) || !looks_upward(command) || owners.is_empty() {
+        return;
+    }
+    let flags_for = |project: &String| {
+        let mut flags =
+            GlobalFlags { dir: Some(owners.get(project)?.folder.clone()), ..global.clone() };
+        flags.compose.name = Some(project.clone());
+        if !Context::new(&flags).is_ok_and(|context| context.node.is_some()) {
+            // Its files are gone, or only `-f` finds them.
+            flags.compose.name = None;
+            flags.dir = Some(machine.folder.clone());
+            flags.project = Some(project.clone());
+        }
+        Some(flags)
+    };
+    let names = names_in(command);
+    let has_containers = |flags: &GlobalFlags| {
+        let Ok(modules) = Context::new(flags).and_then(|it| Modules::collect(&it)) else {
+            return false;
+        };
+        let has = |name: &&str| {
+            modules.stacks.iter().any(|stack| stack.container_names.contains_key(*name))
+        };
+        names.iter().all(has)
+    };
+    let found = match global.compose.name.as_ref().or(global.project.as_ref()) {
+        Some(project) => flags_for(project),
+        None if is_for_cluster(command) || names.iter().any(|name| name.contains('/')) => {
+            Some(GlobalFlags { dir: Some(machine.folder.clone()), ..global.clone() })
+        }
+        None if names.is_empty() => None,
+        None => {
+            let mut all =
+                Vec::from_iter(owners.keys().filter_map(flags_for).filter(has_containers));
+            if all.len() == 1 { all.pop() } else { None }
+        }
+    };
+    let is_plain = !global.json && global.compose.name.is_none() && global.project.is_none();
+    match found {
+        Some(flags) => *global = flags,
+        None if is_plain
+            && *command == Command::Everyday(EverydayCommand::Ps(PsArgs::default())) =>
+        {
+            *command = Command::Ls;
+        }
+        None => {}
+    }
+}
+
+/// The services that a command names, if Docker has that command for containers.
+fn names_in(command: &Command) -> Vec<&str> {
+    use EverydayCommand::{Kill, Port, Ps, Restart, Start, Stop};
+    match command {
+        Command::Exec(wish) => vec![&wish.task],
+        Command::Logs(wish) => vec![&wish.service],
+        Command::Everyday(Port(wish)) => vec![&wish.service],
+        Command::Copy { from, to, .. } => {
+            [from, to].into_iter().filter_map(|place| Some(place.split_once(':')?.0)).collect()
+        }
+        Command::LogsOfMany(services, _)
+        | Command::Everyday(
+            Ps(PsArgs { services, .. })
+            | Stop { services, .. }
+            | Start { services, .. }
+            | Restart { services, .. }
+            | Kill { services, .. },
+        ) => services.iter().map(String::as_str).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// # Errors
+/// The folder's services are those of another user.
+pub fn check_user(global: &GlobalFlags, command: &Command) -> Result<(), Failure> {
+    use Command::*;
+    let needs_no_services = matches!(
+        command,
+        Help(_)
+            | Version
+            | Manual
+            | Completions(_)
+            | Config(_)
+            | Ls
+            | Doctor
+            | NodeId(_)
+            | Init { .. }
+            | InitImage(_)
+            | Add { .. }
+    );
+    if needs_no_services || global.socket.is_some() {
+        return Ok(());
+    }
+    // The command itself reports a wrong folder.
+    let Ok(context) = Context::new(global) else { return Ok(()) };
+    let own = context.folder.join(OWN);
+    let refuse = |uid: u32, command: String| {
+        let folder = context.folder.display();
+        let failure = Failure::negative(format!(
+            "the services of {folder} belong to the user {}",
+            user_name(uid)
+        ));
+        Err(failure.hint(format!("use `{command} …`")))
+    };
+    if fs::read_dir(&own).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+        && let Some(uid) = owner_of(&own)
+    {
+        return refuse(uid, format!("sudo -H -u {} disco", user_name(uid)));
+    }
+    if context.has_own_cluster() {
+        return Ok(());
+    }
+    // `sudo -E` keeps HOME. Root must not start that user's node, or leave its own files there.
+    let may_start_node =
+        reads_files(command) || matches!(command, Destroy { .. } | Bootstrap { .. } | Autostart(_));
+    let borrowed = Machine::of_user().ok().and_then(|Machine { folder }| {
+        Some(LocalCluster {
+            uid: owner_of(&folder.join(OWN)).filter(|uid| *uid != effective_uid())?,
+            folder,
+        })
+    });
+    let holder = match borrowed {
+        Some(node) if may_start_node => Some(node),
+        _ if context.node.is_some() => None,
+        _ => holder_of(&context.folder, global.compose.name.as_deref()),
+    };
+    holder.map_or(Ok(()), |node| refuse(node.uid, node.command()))
+}

@@ -1,0 +1,55 @@
+//! Compose's rules for images: when a tag is looked up, and which builds another one needs.
+
+use super::Modules;
+use crate::compose::ServiceImage;
+use disco_model::services::image::full_name;
+use disco_script::BuildSpec;
+
+impl Modules {
+    fn images(&self) -> impl Iterator<Item = &ServiceImage> {
+        self.stacks.iter().flat_map(|stack| &stack.images)
+    }
+
+    /// Those of the services that an apply of these modules starts.
+    pub fn concerned_images(&self) -> impl Iterator<Item = &ServiceImage> {
+        self.images()
+            .filter(|one| self.needs.contains_key(&one.service) && self.concerns(&one.service))
+    }
+
+    /// The service whose `build` makes the image of this name.
+    pub fn builder_of(&self, name: &str) -> Option<&ServiceImage> {
+        self.images().find(|one| one.build.is_some() && full_name(&one.tag()) == full_name(name))
+    }
+
+    /// Whether the service runs what a `build` makes.
+    pub fn is_built(&self, service: &str) -> bool {
+        self.needs.get(service).is_some_and(|needs| needs.builds)
+            && !self.scope.published.contains_key(service)
+    }
+
+    /// The name under which the cluster has the build for this service.
+    pub fn name_of_build(&self, image: &ServiceImage) -> Option<String> {
+        let build = image.build.as_ref().or_else(|| self.builder_of(&image.tag())?.build.as_ref());
+        Some(BuildSpec::read(build?).ok()?.0)
+    }
+
+    /// A name stands for one image in a project, so the strictest policy of its services counts.
+    pub(super) fn add_pull_policies(&mut self) {
+        let mut scope = self.scope.clone();
+        for image in self.images() {
+            let Some(name) = &image.name else { continue };
+            let builder = if image.build.is_some() { Some(image) } else { self.builder_of(name) };
+            if self.is_built(&image.service) {
+                if !builder.is_some_and(|builder| builder.is_published) {
+                    continue;
+                }
+                scope.published.insert(image.service.clone(), name.clone());
+            }
+            if let Some(policy) = image.policy {
+                let known = scope.pull_policies.entry(name.clone()).or_insert(policy);
+                *known = policy.max(*known);
+            }
+        }
+        self.scope = scope;
+    }
+}

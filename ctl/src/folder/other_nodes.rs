@@ -1,0 +1,90 @@
+//! The nodes of all users of this machine. Each user has a node of their own, so a folder that is
+//! unknown to ours may still run.
+
+use super::{
+    guard::OWN,
+    machine::{HOME, MARK, Machine, OWNERS},
+};
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::ErrorKind,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
+
+/// A folder whose cluster has its nodes on this machine.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LocalCluster {
+    pub uid: u32,
+    pub folder: PathBuf,
+}
+
+/// Those with a running process. Nodes in containers are left out, because they cannot be reached.
+pub fn running() -> BTreeSet<LocalCluster> {
+    let network_of = |process: &Path| Some(fs::metadata(process.join("net/dev")).ok()?.ino());
+    let own_network = network_of(Path::new("/proc/self"));
+    let cluster_of = |process: PathBuf| {
+        let line = fs::read_to_string(process.join("cmdline")).ok()?;
+        let mut words =
+            line.split('\0').skip_while(|word| !["--config", "--folder"].contains(word));
+        let (folder, _) = words.nth(1)?.split_once("/.disco/instances/")?;
+        let uid = fs::metadata(&process).ok()?.uid();
+        (network_of(&process) == own_network).then(|| LocalCluster { uid, folder: folder.into() })
+    };
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.filter_map(|process| cluster_of(process.path())).collect()
+}
+
+/// The node of another user, or in another home, that has a project of this folder. `project`: only
+/// this one counts.
+pub fn holder_of(folder: &Path, project: Option<&str>) -> Option<LocalCluster> {
+    let mark = folder.join(OWN).join(MARK);
+    let marked_by = fs::metadata(&mark).ok().map(|about| about.uid());
+    let is_copy = fs::read_to_string(&mark)
+        .is_ok_and(|first| Path::new(&first) != folder && Path::new(&first).join(OWN).exists());
+    let mut nodes = running();
+    nodes.retain(|node| node.folder.ends_with(HOME));
+    if let Some(uid) = marked_by {
+        nodes.extend(account(uid).map(|(_, home)| LocalCluster { uid, folder: home.join(HOME) }));
+    }
+    let own = Machine::of_user().ok().and_then(|own| own.folder.canonicalize().ok());
+    nodes.into_iter().find(|node| match fs::read_dir(node.folder.join(OWNERS)) {
+        Ok(_) if node.folder.canonicalize().ok() == own => false,
+        Ok(_) => Machine { folder: node.folder.clone() }.owners().iter().any(|(name, owner)| {
+            (owner.is(folder) || owner.directory == folder) && project.is_none_or(|it| it == name)
+        }),
+        Err(error) => {
+            error.kind() == ErrorKind::PermissionDenied && marked_by == Some(node.uid) && !is_copy
+        }
+    })
+}
+
+/// The name and the home of a user.
+pub fn account(uid: u32) -> Option<(String, PathBuf)> {
+    let users = fs::read_to_string("/etc/passwd").ok()?;
+    users.lines().find_map(|line| match line.split(':').collect::<Vec<_>>()[..] {
+        [name, _, id, _, _, home, ..] if id.parse() == Ok(uid) => Some((name.into(), home.into())),
+        _ => None,
+    })
+}
+
+/// As sudo takes it.
+pub fn user_name(uid: u32) -> String {
+    account(uid).map_or_else(|| format!("'#{uid}'"), |(name, _)| name)
+}
+
+impl LocalCluster {
+    /// The words that run `disco` as the owner of this machine's node.
+    pub fn command(&self) -> String {
+        let home = self.folder.ancestors().nth(HOME.split('/').count()).unwrap_or(&self.folder);
+        let mut words = String::new();
+        if self.uid != disco_os::syscall::effective_uid() {
+            words = format!("sudo -H -u {} ", user_name(self.uid));
+        }
+        if words.is_empty() || account(self.uid).is_none_or(|(_, usual)| usual != home) {
+            words += &format!("env HOME={} ", home.display());
+        }
+        words + "disco"
+    }
+}
