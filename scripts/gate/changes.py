@@ -44,7 +44,7 @@ SUBJECTS = {
     ),
     "compose": Subject(
         "compose everyday docker",
-        "containers:compose:: containers:stacks:: docker scenes:habits scenes:folders scenes:beside guides",
+        "containers:compose:: containers:stacks:: docker scenes:habits scenes:folders scenes:images scenes:docker-api scenes:beside guides",
     ),
     "volumes": Subject(
         "volume copies backup restore bucket storage disk files archive",

@@ -114,6 +114,7 @@ BUILDS = [
     fetch("traefik", "", "micromamba"),
     fetch("visitors", "", "nodejs", "npm", "micromamba"),
     fetch("builder", f"scripts/tools ship builder-{ARCH}", "micromamba"),
+    fetch("docker"),
     fetch("manual"),
     fetch("examples"),
 ]
@@ -229,7 +230,9 @@ FULL = [
     scenes("scenes:sockets", "sockets", after=["tools:visitors"]),
     scenes("scenes:habits", "habits"),
     scenes("scenes:files", "files"),
-    scenes("scenes:folders", "folders", after=["tools:traefik"], needs=["docker.io"]),
+    scenes("scenes:folders", "folders", after=["tools:traefik"], needs=["docker.io", "uidmap"]),
+    scenes("scenes:images", "images", after=["tools:docker"], needs=DOCKER),
+    scenes("scenes:docker-api", "docker-api", after=["tools:manual"]),
     # Full and broken disks, hung processes, reboots and losses on small servers, while a witness calls the site and reads the status.
     scenes("trouble", needs=["e2fsprogs", "restic", "xfsprogs"]),
     # Who reaches which port of such servers, beside their firewalls and programs, and what tasks learn of their visitors.

@@ -52,14 +52,22 @@ NODE_RIGHTS = ("--cap-add=SYS_ADMIN", "--cap-add=NET_ADMIN", *(f"--security-opt=
 
 
 class Docker(Engine):
-    def __init__(self, stack: ExitStack, work: Path) -> None:
+    def __init__(self, stack: ExitStack, work: Path, tools: Path | None = None) -> None:
+        """With the folder of `scripts/tools`, it is a current Docker with the containerd image store, and else the machine's."""
         for folder in filter(os.path.isdir, ("/run", "/etc/docker")):  # hides the sockets and settings of any other Docker
             run("mount", "-t", "tmpfs", "empty", folder)
         for name in [name for name in os.environ if name.startswith(("DOCKER_", "COMPOSE_"))]:
             del os.environ[name]
         os.environ.update(DOCKER_HOST=f"unix://{work}/docker.sock", DOCKER_CONFIG=str(work / "client"))
         group = work.name  # a control group below ours
+        settings: dict[str, object]
         settings = {"data-root": f"{work}/data", "exec-root": "/run/parity", "pidfile": f"{work}/pid", "cgroup-parent": group}
+        if tools:
+            plugins = tools / "docker/usr/libexec/docker/cli-plugins"
+            os.environ["PATH"] = f"{tools}/docker/usr/bin:{tools}/docker/usr/sbin:{plugins}:{os.environ['PATH']}"
+            (work / "client").mkdir()
+            (work / "client/cli-plugins").symlink_to(plugins)
+            settings["features"] = {"containerd-snapshotter": True}
         (work / "daemon.json").write_text(json.dumps(settings))
         remove = ("find", "/sys/fs/cgroup", "-ignore_readdir_race", "-depth", "-type", "d", "-name", group, "-delete")
         stack.callback(eventually, lambda: run(*remove) == "", 5)  # find fails if a group of another test vanishes meanwhile

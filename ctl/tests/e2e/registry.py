@@ -36,6 +36,8 @@ def publish_archive(tag, saved):
 
 class SlowRegistry(BaseHTTPRequestHandler):
     pause = 0.3
+    # Docker tries TLS first, and goes on without it only after an answer in HTTP.
+    default_request_version = "HTTP/1.0"
 
     def do_HEAD(self):
         data = FILES.get(self.path.split("/")[-1], b"{}")

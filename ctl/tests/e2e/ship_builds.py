@@ -144,6 +144,16 @@ def a_compose_file_builds_a_git_address(s: Ship) -> None:
         s.expect("web", "cat /www/index.html; echo $WORD", f"from git {word}")
 
 
+def a_node_builds_the_base_of_another_service_first(s: Ship) -> None:
+    web = 'build: { context: web, additional_contexts: ["parts=service:base"] }, stop_signal: SIGKILL'
+    s.write({"base": "image: mybase, build: base, profiles: [build]", "web": web})
+    s.files({"base/Dockerfile": SITE, "web/Dockerfile": "FROM mybase\nCOPY --from=parts /www/index.html /part"})
+    for word in ("one", "two"):
+        s.files({"base/index.html": f"{word} "})
+        s.disco("apply", "--yes", DISCO_BUILD_ON="cluster")
+        s.expect("web", "cat /www/index.html /part", f"{word} {word}")
+
+
 def a_deploy_certificate_needs_a_permission_to_build(s: Ship) -> None:
     s.admin("cluster.builds();")
     s.files({"Dockerfile": SITE})
@@ -255,6 +265,7 @@ TOGETHER = [
     a_dockerfile_is_enough,
     a_build_gets_its_options_and_leaves_no_secret,
     a_compose_file_builds_a_git_address,
+    a_node_builds_the_base_of_another_service_first,
     projects_share_no_build_cache,
 ]
 ALONE = [
