@@ -614,6 +614,10 @@ interface ServiceSpec {
    * size of /dev/shm (default 64MiB). `read_only`: makes the image's files read-only.
    */
   tmpfs?: string[]; shm?: Size; read_only?: boolean;
+  /** like "sockets:/run/php": a folder in memory for all services that name it, which then run on one node */
+  shared_tmpfs?: string[];
+  /** variables of the image that the container does not get */
+  unset_env?: string[];
   hostname?: string;
   /** runs a small init process that reaps orphaned processes and forwards signals */
   init?: boolean;
