@@ -48,16 +48,30 @@ pub fn holder_of(folder: &Path, project: Option<&str>) -> Option<LocalCluster> {
     if let Some(uid) = marked_by {
         nodes.extend(account(uid).map(|(_, home)| LocalCluster { uid, folder: home.join(HOME) }));
     }
+    let projects_on = |node: &Path| {
+        let mut owners = Machine { folder: node.to_owned() }.owners();
+        owners.retain(|_, owner| owner.is(folder) || owner.directory == folder);
+        owners
+    };
     let own = Machine::of_user().ok().and_then(|own| own.folder.canonicalize().ok());
-    nodes.into_iter().find(|node| match fs::read_dir(node.folder.join(OWNERS)) {
-        Ok(_) if node.folder.canonicalize().ok() == own => false,
-        Ok(_) => Machine { folder: node.folder.clone() }.owners().iter().any(|(name, owner)| {
-            (owner.is(folder) || owner.directory == folder) && project.is_none_or(|it| it == name)
-        }),
-        Err(error) => {
-            error.kind() == ErrorKind::PermissionDenied && marked_by == Some(node.uid) && !is_copy
+    let mut unreadable = Vec::new();
+    for node in nodes {
+        match fs::read_dir(node.folder.join(OWNERS)) {
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => unreadable.push(node),
+            _ if node.folder.canonicalize().ok() == own => {}
+            _ => {
+                let projects = projects_on(&node.folder);
+                if projects.keys().any(|name| project.is_none_or(|wanted| wanted == name)) {
+                    return Some(node);
+                }
+            }
         }
-    })
+    }
+    // Some node has left the mark. Its owner says which, unless a `chown -R` has changed that.
+    if marked_by.is_none() || is_copy || own.is_some_and(|own| !projects_on(&own).is_empty()) {
+        return None;
+    }
+    unreadable.into_iter().min_by_key(|node| Some(node.uid) != marked_by)
 }
 
 /// The name and the home of a user.
