@@ -32,7 +32,7 @@ pub async fn run(
     let mut global = global.clone();
     global.compose.adjustments.named.extend_from_slice(typed);
     let context = Context::new(&global)?;
-    if context.is_for_machine() && context.call.directory.is_some() {
+    if context.is_for_machine() && context.node.is_none() && context.call.directory.is_some() {
         prepare::cluster(&global, out, spawner, Default::default(), false).await?;
     }
     let mut session = ClusterSession::open(&global, out, spawner)?;
