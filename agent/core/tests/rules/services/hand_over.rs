@@ -280,3 +280,26 @@ fn an_update_that_fills_a_volume_cannot_migrate_first_and_says_so() {
     );
     assert_eq!(cluster.newest("web").version, 1);
 }
+
+#[test]
+fn a_volume_of_the_image_that_moves_leaves_its_data_only_after_a_question() {
+    let with_volume_at = |path: &str| {
+        let mut spec = with("a", &[]);
+        spec.container.as_mut().expect("it has one").image_volumes =
+            Some(ImageVolumes::At(vec![path.into()]));
+        image_volumes::add(&mut BTreeMap::from([("web", &mut spec)]), &Default::default())
+            .expect("it has no `volumes_from`");
+        spec
+    };
+    let first = planned(&Cluster::new(1), with_volume_at("/pg/data"));
+    assert!(first.contains("volume `web--pg-data` begins empty"), "{first}");
+    let cluster = running(with_volume_at("/pg/data"));
+    for path in ["/pg", "/pg/data/18", "/other"] {
+        let plan = planned(&cluster, with_volume_at(path));
+        assert!(
+            plan.contains("LEAVES this data behind") && plan.contains("begins empty"),
+            "{plan}"
+        );
+        assert!(!plan.contains("move into the volume"), "{plan}");
+    }
+}

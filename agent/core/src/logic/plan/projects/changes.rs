@@ -1,7 +1,10 @@
 //! Lists what `disco apply` would change, so that the user can check the changes first
 //! (`disco plan`).
 
-use super::{data_notes::KeptData, exposure};
+use super::{
+    data_notes::{KeptData, is_moved_volume},
+    exposure,
+};
 use crate::logic::state::State;
 use disco_model::{
     base::{limits::COPY_RATE, units::duration},
@@ -73,8 +76,9 @@ pub fn changes(
     let mut left = Vec::new();
     for (name, spec) in declaration.services.iter().filter(|(name, _)| !declaration.leaves(name)) {
         let new = new_data(state, name, spec, &merges);
-        let empty = earlier_data(state, project, &new);
         left.extend(kept.left_volumes(name, &new));
+        let empty =
+            earlier_data(state, project, &new).into_iter().chain(kept.empty_volumes(name, &new));
         let missing = spec.secrets().find(|secret| {
             !secrets.set.contains_key(*secret)
                 && !declaration.generates(secret)
@@ -290,6 +294,7 @@ fn new_data<'a>(
         .donor(service, spec)
         .into_iter()
         .flat_map(|(_, mounts)| mounts)
+        .filter(|mount| !is_moved_volume(state, service, spec, mount))
         .filter_map(|mount| mount.source.volume());
     let filled: Vec<&str> =
         continued.chain(merges.iter().map(|merge| merge.into.as_str())).collect();

@@ -13,12 +13,12 @@ use disco_model::{
     },
     projects::{plan_line::PlannedChange, project::ProjectName, script::Declaration},
     services::{
-        container::{ContainerSpec, Mount, MountContent, MountSource, contains},
+        container::{ContainerSpec, ImageVolumes, Mount, MountContent, MountSource, contains},
         service::ServiceSpec,
     },
     volumes::{image_volumes, local_volumes::VolumeMerge},
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(in crate::logic::plan) struct KeptData<'a> {
     state: &'a State,
@@ -63,6 +63,7 @@ impl<'a> KeptData<'a> {
                     .and_then(|volume| self.nodes.get(volume))
                     .is_none_or(|node| *node == task.node)
             });
+            mounts.retain(|mount| !is_moved_volume(self.state, name, spec, mount));
             (task, mounts)
         });
         let (node, moved) = donor.map_or((None, Vec::new()), |(task, mounts)| {
@@ -113,6 +114,10 @@ impl<'a> KeptData<'a> {
                     lost.join(" and ")
                 ));
             }
+            let dropped = dropped_volumes(before, container);
+            if !dropped.is_empty() {
+                loss.get_or_insert(dropped.join(" and "));
+            }
             notes.extend(before.mounts.iter().filter_map(|old| self.left_behind(old, container)));
         }
         for folder in self
@@ -133,6 +138,25 @@ impl<'a> KeptData<'a> {
             prospects.into_iter().map(|(volume, prospect)| self.copy_first(volume, prospect)),
         );
         (notes, loss)
+    }
+
+    /// Names those of `new` that get no data from anywhere.
+    pub(in crate::logic::plan) fn empty_volumes(&self, name: &str, new: &[&str]) -> Option<String> {
+        let mut names = BTreeSet::new();
+        for mount in mounts(&self.declaration.services[name]) {
+            if let MountSource::Volume(volume) = &mount.source
+                && new.contains(&volume.as_str())
+                && mount.tmpfs.is_none()
+                && self.state.renamed_to(volume).is_none()
+            {
+                names.insert(format!("`{}`", self.project.short_name(volume)));
+            }
+        }
+        match &Vec::from_iter(names)[..] {
+            [] => None,
+            [only] => Some(format!("volume {only} begins empty")),
+            all => Some(format!("volumes {} begin empty", all.join(", "))),
+        }
     }
 
     /// A line for each volume with data that a declared service exchanges for one of `new`.
@@ -334,6 +358,39 @@ impl<'a> KeptData<'a> {
              the volume `{short}`"
         ))
     }
+}
+
+/// Whether this new volume takes the place of another one, as when an image's `VOLUME` moves. It
+/// then gets the old container's own files at its path, but the data is not among them.
+pub(super) fn is_moved_volume(
+    state: &State,
+    name: &str,
+    next: &ServiceSpec,
+    mount: &Mount,
+) -> bool {
+    let Some(service) = state.services.get(name) else { return false };
+    let Some((before, container)) = service.spec().container.as_ref().zip(next.container.as_ref())
+    else {
+        return false;
+    };
+    let is_left_below = |old: &Mount| {
+        contains(&mount.path, &old.path)
+            && old.source.volume().is_some_and(|old| next.data().all(|used| used != old))
+    };
+    mount.part().is_none()
+        && (before.mounts.iter().any(is_left_below)
+            || !dropped_volumes(before, container).is_empty())
+}
+
+/// The `VOLUME`s of the old image that the new one lacks, and whose volumes nothing mounts instead.
+fn dropped_volumes<'a>(before: &'a ContainerSpec, next: &ContainerSpec) -> Vec<&'a str> {
+    let Some(ImageVolumes::At(paths)) = &next.image_volumes else { return Vec::new() };
+    let is_dropped = |old: &&Mount| {
+        old.filling == Some(MountContent::OfImage)
+            && !paths.contains(&old.path)
+            && next.mounts.iter().all(|mount| mount.source != old.source)
+    };
+    before.mounts.iter().filter(is_dropped).map(|old| old.path.as_str()).collect()
 }
 
 fn mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
