@@ -486,7 +486,7 @@ interface ServiceSpec {
    * The exception is a TCP port of a service with `image`: if another node is free, the new task starts there first.
    */
   ports?: (number | { port: number; public?: number; protocol?: "tcp" | "udp";
-    /** the only IP address at which `public` is open, like "127.0.0.1"; needs a container with a network of its own */
+    /** the only IP address at which `public` is open, like "127.0.0.1"; "0.0.0.0": all of IPv4, "::": all. Needs a network of its own */
     at?: string;
     /** "host": only the nodes that run the service open `public` */
     mode?: "ingress" | "host";
@@ -603,6 +603,8 @@ interface ServiceSpec {
   docker_api?: boolean;
   /** true: on local nodes, containers also reach the ports that are open at a loopback address (docs/reference/ports.md) */
   hairpin?: boolean;
+  /** true: it starts although the same service writes to its bind mounts from outside of the cluster (docs/reference/from-docker.md) */
+  other_writers?: boolean;
   /** commands that run in the container after each start, before the task counts as running. `user`: by default, the task's */
   post_start?: { command: string[]; user?: string }[];
   /** services whose mounts this one gets too, like "app" or "app:ro"; it starts after them */

@@ -39,6 +39,7 @@ coded! {
         NodeShareFull = "node_share_full" { node: String, disk: u64 },
         NodeDiskSlow = "node_disk_slow" { node: String, took_ms: u64, max_ms: u64 },
         NodeNetworkFails = "node_network_fails" { node: String, why: String },
+        SecondWriter = "second_writer" { node: String, service: String, path: String, other: String },
         DockerSilent = "docker_silent" { node: String, socket: String, why: String },
         DockerContainerUnreachable = "docker_container_unreachable" { service: String, container: String, why: String },
         ConnectionTableFull = "connection_table_full" { node: String, max: u64 },
@@ -187,6 +188,7 @@ impl Problem {
             NodeShareFull { node, .. } => format!("share of {node}"),
             NodeDiskSlow { node, .. } => format!("slow disk of {node}"),
             NodeNetworkFails { node, .. } => format!("network of {node}"),
+            SecondWriter { node, service, path, .. } => format!("{path} of {service} on {node}"),
             DockerSilent { node, .. } => format!("Docker of {node}"),
             DockerContainerUnreachable { service, .. } => format!("container of {service}"),
             ConnectionTableFull { node, .. } => format!("connections of {node}"),
@@ -454,6 +456,11 @@ impl fmt::Display for Problem {
             NodeNetworkFails { node, why } => {
                 write!(f, "node {node} cannot set up the network of its containers: {why}")
             }
+            SecondWriter { node, service, path, other } => write!(
+                f,
+                "service {service} and {other} both write to {path} on {node}, which can destroy \
+                 the data: end one of them, or allow it with the option `other_writers`"
+            ),
             DockerSilent { node, socket, why } => {
                 write!(f, "node {node} gets no list of containers from Docker at {socket}: {why}")
             }

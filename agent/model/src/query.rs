@@ -382,6 +382,8 @@ pub struct ApplyPlan {
     pub node_builds: Option<super::projects::builds::PlannedBuilds>,
     /// See `Declaration::missing_files`.
     pub local_files: Vec<WantedFiles>,
+    /// Those of the services that the version concerns.
+    pub written_folders: Vec<crate::volumes::neighbours::WrittenFolder>,
     /// The ports that the services of all projects need open after the change.
     pub open_ports: BTreeSet<OpenPort>,
     /// `nodes.max` after the change.

@@ -18,6 +18,20 @@ const EVENTS: [&str; 9] =
 /// # Errors
 /// No Docker is at the socket, or it refuses.
 pub async fn ask(socket: &Path, query: DockerQuery) -> io::Result<Async<UnixStream>> {
+    let path = match query {
+        DockerQuery::Containers => "/containers/json?all=1".to_owned(),
+        DockerQuery::Events => {
+            format!("/events?filters=%7B%22event%22:%5B%22{}%22%5D%7D", EVENTS.join("%22,%22"))
+        }
+    };
+    read(socket, &path).await
+}
+
+/// Like [`ask`], for a process that has the socket by its own rights.
+///
+/// # Errors
+/// As [`ask`].
+pub async fn read(socket: &Path, path: &str) -> io::Result<Async<UnixStream>> {
     // Docker drops old versions of its API, so use its own.
     let (head, _) = get(socket, "/_ping").await?;
     let version = head
@@ -29,14 +43,7 @@ pub async fn ask(socket: &Path, query: DockerQuery) -> io::Result<Async<UnixStre
         .filter(|value| value.chars().all(|c| c.is_ascii_digit() || c == '.'));
     let version =
         version.ok_or_else(|| io::Error::other("the program at this socket is no Docker"))?;
-    let path = match query {
-        DockerQuery::Containers => format!("/v{version}/containers/json?all=1"),
-        DockerQuery::Events => format!(
-            "/v{version}/events?filters=%7B%22event%22:%5B%22{}%22%5D%7D",
-            EVENTS.join("%22,%22")
-        ),
-    };
-    Ok(get(socket, &path).await?.1)
+    Ok(get(socket, &format!("/v{version}{path}")).await?.1)
 }
 
 async fn get(socket: &Path, path: &str) -> io::Result<(String, Async<UnixStream>)> {

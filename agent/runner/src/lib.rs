@@ -53,9 +53,15 @@ use self::{
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    base::{digest::Digest, ids::NodeId},
+    base::{
+        digest::Digest,
+        ids::{ClusterId, NodeId},
+    },
     services::runner::{NodeInfo, RenewResult, Reply, Request},
-    volumes::files::{FilesPlace, FilesWork},
+    volumes::{
+        files::{FilesPlace, FilesWork},
+        neighbours::{NeighbourQuery, NeighbourReport},
+    },
 };
 use disco_os::{
     helpers,
@@ -377,9 +383,7 @@ async fn serve(
             answer(&stream, running(&messages).await, tasks::usage::of_tasks).await
         }
         Ok(Some(Request::Disks)) => {
-            let (asked, written) = async_channel::bounded(1);
-            let _ = messages.send(Message::Written { answer: asked }).await;
-            let served = answer(&stream, written.recv().await.unwrap_or_default(), move |tasks| {
+            let served = answer(&stream, written(&messages).await, move |tasks| {
                 storage::disk_report::test(top(&layers), &tasks)
             })
             .await;
@@ -427,6 +431,9 @@ async fn serve(
         }
         Ok(Some(Request::Link(request))) => {
             network::links::serve(&stream, request, daemon, &switch, &messages).await
+        }
+        Ok(Some(Request::Neighbours { cluster, query })) => {
+            Box::pin(serve_neighbours(&stream, top(&layers), cluster, &query, &messages)).await
         }
         Ok(Some(Request::Docker { socket, query })) => {
             Box::pin(docker::serve(&stream, Path::new(&socket), query)).await
@@ -507,6 +514,29 @@ async fn running(messages: &Sender<Message>) -> Vec<record::TaskFile> {
     let (answer, tasks) = async_channel::bounded(1);
     let _ = messages.send(Message::Running { answer }).await;
     tasks.recv().await.unwrap_or_default()
+}
+
+async fn written(messages: &Sender<Message>) -> Vec<storage::disk_report::WrittenMounts> {
+    let (answer, mounts) = async_channel::bounded(1);
+    let _ = messages.send(Message::Written { answer }).await;
+    mounts.recv().await.unwrap_or_default()
+}
+
+async fn serve_neighbours(
+    stream: &Async<UnixStream>,
+    runner: &Path,
+    cluster: ClusterId,
+    query: &NeighbourQuery,
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    // An idle node asks this all the time.
+    if query.of_running_tasks && !written(messages).await.iter().any(|it| it.has_bind_mount()) {
+        return disco_os::frame::send(&mut &*stream, &NeighbourReport::default()).await;
+    }
+    let _ = messages.send(Message::Unpacking).await;
+    let report = storage::neighbours::look(runner, cluster, query).await;
+    let _ = messages.send(Message::ExecOver).await;
+    disco_os::frame::send(&mut &*stream, &report?).await
 }
 
 /// Runs a program of `disco exec` or `disco run`.

@@ -20,6 +20,7 @@ mod script;
 mod self_test;
 mod server;
 mod startup;
+mod transfer;
 mod upgrade;
 
 use crate::drivers;
@@ -60,6 +61,10 @@ pub fn main(build: BuildFeatures) -> ExitCode {
         Some(argument) if argument == "ingress" => {
             forwarder::main(ResidentProcess::Ingress, arguments)
         }
+        Some(argument) if argument == "__neighbours" => {
+            drivers::docker::neighbours::main(arguments)
+        }
+        Some(argument) if argument == "__transfer" => transfer::main(arguments),
         Some(argument) if argument == "__door" => relay::main(arguments.next()),
         _ => run::main(build),
     }

@@ -15,6 +15,7 @@ use disco_model::{
     cluster::condition::{DiskState, NodeCondition, NodeDisk},
     io::Input,
     services::runner::ResidentProcess,
+    volumes::neighbours::{NeighbourQuery, SharedFolder},
 };
 use disco_net::{ingress::Ingress, links::Links};
 use disco_os::{disk, free_space, helpers, reserve::DiskReserve, syscall};
@@ -106,6 +107,8 @@ impl SelfTest {
         let mut freed = None::<(u64, Instant)>;
         let mut free_before = 0;
         let mut mirrors = None;
+        let mut writers = Vec::new();
+        let mut has_writers_failed = false;
         let began = Instant::now();
         loop {
             exit_if_moved();
@@ -120,6 +123,12 @@ impl SelfTest {
                     .cloned()
                     .collect();
                 suspected = found;
+                // An older runner logs each request that it does not know.
+                if !has_writers_failed || round % MIRRORS_EVERY_ROUNDS == 0 {
+                    let found = Box::pin(self.second_writers()).await;
+                    has_writers_failed = found.is_none();
+                    writers = found.unwrap_or(writers);
+                }
                 // A person may install the module at any time.
                 if mirrors.is_none() || round % MIRRORS_EVERY_ROUNDS == 0 {
                     let found =
@@ -177,6 +186,7 @@ impl SelfTest {
                     .map(|(bytes, _)| NodeCondition::RoomFreed(bytes)),
             );
             list.extend(disks.into_iter().filter_map(|disk| judge(disk, &told)));
+            list.extend(writers.iter().cloned());
             list.truncate(CONDITIONS_MAX);
             // A leader may still have the list of the daemon before this one.
             if list != told || round == 1 {
@@ -193,6 +203,17 @@ impl SelfTest {
                 .or(self.ingress.port_news())
                 .await;
         }
+    }
+
+    async fn second_writers(&self) -> Option<Vec<NodeCondition>> {
+        let query = NeighbourQuery { of_running_tasks: true, ..NeighbourQuery::default() };
+        let report = with_timeout(ANSWERS_WITHIN, self.runner.neighbours(query)).await?.ok()?;
+        let condition = |SharedFolder { service, path, other, .. }| NodeCondition::SecondWriter {
+            service,
+            path,
+            other,
+        };
+        Some(report.shared.into_iter().filter(|it| it.is_second_writer).map(condition).collect())
     }
 
     fn free(&self) -> u64 {

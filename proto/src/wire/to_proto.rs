@@ -601,6 +601,7 @@ fn task(
         _ => "starting",
     };
     v1::Task {
+        has_run: record.has_run() || record.seen.exit.is_some(),
         health: health.into(),
         ports_at: shown.filter_map(|port| Some((port.port.into(), port.at.clone()?))).collect(),
         healthy: Some(record.is_healthy(place.map(|(state, _)| *state))),
@@ -635,6 +636,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     let ApplyPlan {
         changes,
         users: _,
+        written_folders,
         error,
         warnings,
         registry_without_login,
@@ -660,6 +662,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     v1::PlanReply {
         knows_compose: true,
         moved_tags: moved_tags.into_iter().collect(),
+        written_folders: written_folders.iter().map(codec::encode).collect(),
         knows_scopes: chosen.is_some(),
         chosen: chosen
             .into_iter()

@@ -2,7 +2,7 @@
 //! with a full disk must be able to say so.
 
 use crate::{problem::Problem, services::runner::ResidentProcess};
-use alloc::string::String;
+use alloc::{string::String, vec};
 use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -49,6 +49,16 @@ pub enum NodeCondition {
     /// The machine keeps containers from the network. The text has the command that mends it.
     #[n(7)]
     NetworkBlocked(#[n(0)] String),
+    /// See `SharedFolder`.
+    #[n(20)]
+    SecondWriter {
+        #[n(0)]
+        service: String,
+        #[n(1)]
+        path: String,
+        #[n(2)]
+        other: String,
+    },
 }
 
 /// A file system that the node or its tasks write to.
@@ -115,16 +125,17 @@ impl NodeCondition {
 
     /// The texts in it, which a leader must bound.
     pub fn texts(&mut self) -> impl Iterator<Item = &mut String> {
-        let (first, second) = match self {
-            NodeCondition::DiskFull { disk, .. } => (Some(&mut disk.name), None),
-            NodeCondition::DiskFails { disk, why } => (Some(&mut disk.name), Some(why)),
+        let texts = match self {
+            NodeCondition::DiskFull { disk, .. } => vec![&mut disk.name],
+            NodeCondition::DiskFails { disk, why } => vec![&mut disk.name, why],
             NodeCondition::ProcessFails { why, .. }
             | NodeCondition::PortClosed(why)
             | NodeCondition::StoreDamaged(why)
-            | NodeCondition::NetworkBlocked(why) => (Some(why), None),
-            NodeCondition::RoomWanted(_) | NodeCondition::RoomFreed(_) => (None, None),
+            | NodeCondition::NetworkBlocked(why) => vec![why],
+            NodeCondition::SecondWriter { service, path, other } => vec![service, path, other],
+            NodeCondition::RoomWanted(_) | NodeCondition::RoomFreed(_) => vec![],
         };
-        first.into_iter().chain(second)
+        texts.into_iter()
     }
 
     pub fn problem(self, node: String) -> Option<Problem> {
@@ -144,6 +155,9 @@ impl NodeCondition {
             NodeCondition::PortClosed(why) => Problem::NodePortClosed { node, why },
             NodeCondition::StoreDamaged(why) => Problem::NodeStoreDamaged { node, why },
             NodeCondition::NetworkBlocked(why) => Problem::NodeNetworkFails { node, why },
+            NodeCondition::SecondWriter { service, path, other } => {
+                Problem::SecondWriter { node, service, path, other }
+            }
             NodeCondition::RoomWanted(_) | NodeCondition::RoomFreed(_) => return None,
         })
     }

@@ -44,6 +44,8 @@ coded! {
         VolumeLeft = "volume_left" { volume: String, service: String, new: String },
         /// The service would begin to write to `volume` beside `orphan`, which is no longer declared.
         VolumeShared = "volume_shared" { volume: String, service: String, orphan: String },
+        /// `other`, which is not of the cluster, writes to a bind mount of the service.
+        FolderShared = "folder_shared" { path: String, service: String, node: String, other: String },
         VolumeMerged = "volume_merged" { volume: String, into: String, below: String },
         VolumeResized = "volume_resized" { volume: String, from: Option<u64>, to: Option<u64>, restarts: bool },
         DiskDeclared = "disk_declared" { volume: String, gib: u32 },
@@ -79,6 +81,7 @@ impl PlannedChange {
             UserChanges { .. }
             | Drift { .. }
             | ShellRead { .. }
+            | FolderShared { .. }
             | FileRead { .. }
             | HighestPrice { .. } => '!',
             _ => '~',
@@ -99,6 +102,7 @@ impl PlannedChange {
             ShellRead { .. } => "from the shell".into(),
             HighestPrice { .. } => "highest price".into(),
             FileRead { .. } => "from outside of the folder".into(),
+            FolderShared { path, .. } => format!("folder {path}"),
             FilesHeld { path, .. } => format!("files {path}"),
             SourceChanged { image } => format!("image {image}"),
             KeyAdded { key, .. } | KeyChanged { key, .. } => format!("key {key}"),
@@ -196,6 +200,9 @@ impl PlannedChange {
                 "{service} and {orphan} would BOTH write to it, and {orphan} is no longer \
                  declared; `disco up --remove-orphans` removes it first"
             ),
+            FolderShared { service, node, other, .. } => {
+                format!("{service} shares it with {other} on {node}")
+            }
             VolumeMerged { into, below, .. } => {
                 format!(
                     "its services stop, and its files are copied to /{below} in the volume \

@@ -96,6 +96,10 @@ pub struct ContainerOptions {
     /// The image's variables that the container does not get (kind 10).
     #[n(22)]
     pub unset_env: Option<Vec<String>>,
+    /// `Some(true)`: the same service may write to its bind mounts from outside of the cluster
+    /// (kind 10).
+    #[n(40)]
+    pub other_writers: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -209,6 +213,7 @@ impl ContainerOptions {
             docker_api,
             hairpin,
             unset_env,
+            other_writers,
         } = self;
         let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
         let mut options = vec![
@@ -225,6 +230,7 @@ impl ContainerOptions {
             option("docker_api", docker_api.map(|is_on| is_on.to_string())),
             option("unset_env", unset_env.clone().unwrap_or_default()),
             option("hairpin", hairpin.map(|is_on| is_on.to_string())),
+            option("other_writers", other_writers.map(|is_on| is_on.to_string())),
         ];
         let words =
             |all: &[BindOption]| all.iter().map(|one| one.as_str().into()).collect::<Vec<_>>();

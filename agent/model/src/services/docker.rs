@@ -1,5 +1,5 @@
-//! Containers that a node's Docker runs. Disco lists them and links to them, but never starts or
-//! stops one.
+//! Containers that a node's Docker runs. The node lists them and links to them, but never starts
+//! or stops one.
 
 use crate::base::ids::TaskNumber;
 use alloc::{
@@ -99,3 +99,7 @@ pub fn is_container_name(name: &str) -> bool {
 pub fn is_socket(path: &str) -> bool {
     path.ends_with("/docker.sock") || path.ends_with("/podman.sock")
 }
+
+/// The keys in which `disco` notes how it has taken a stack over. They name paths of the node that
+/// later applies mount, so only administrators may write them.
+pub const TAKEN_OVER_KEYS: &str = ".disco/from-docker/";

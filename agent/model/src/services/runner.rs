@@ -213,6 +213,14 @@ pub enum Request {
         #[n(1)]
         query: DockerQuery,
     },
+    /// The first and only request on a connection of its own. A `NeighbourReport` follows.
+    #[n(221)]
+    Neighbours {
+        #[n(0)]
+        cluster: ClusterId,
+        #[n(1)]
+        query: Box<crate::volumes::neighbours::NeighbourQuery>,
+    },
     /// Unpack a layer of an image. This is the first and only request on a connection of its own.
     /// The daemon then sends the layer in the form in which the registry stores it, and the runner
     /// answers with [`LayerAnswer`].

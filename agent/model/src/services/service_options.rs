@@ -40,7 +40,8 @@ pub struct PortSpec {
     pub public: Option<u16>,
     #[n(2)]
     pub udp: bool,
-    /// The only IP address at which `public` is open.
+    /// The only IP address at which `public` is open. From kind 10 on, `0.0.0.0` means all of IPv4,
+    /// and `::` all of both families, also on a node that has a loopback address itself.
     #[n(3)]
     pub at: Option<String>,
     /// Kind 9.
@@ -67,6 +68,11 @@ impl PortSpec {
 
     pub fn address(&self) -> Option<IpAddr> {
         self.at.as_ref()?.parse().ok()
+    }
+
+    /// Whether `public` is open over IPv4 and IPv6.
+    pub fn has_both_families(&self) -> bool {
+        self.at.as_ref().is_none_or(|at| at == "::")
     }
 
     /// Whether only the node itself can reach `public`.

@@ -14,6 +14,7 @@ pub(super) mod local_part;
 pub mod local_volumes;
 pub mod mirror;
 pub mod mirror_support;
+pub mod neighbours;
 pub mod nfs;
 pub mod update_copy;
 pub mod volume;

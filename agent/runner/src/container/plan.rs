@@ -96,6 +96,10 @@ pub(super) struct RootPlan {
     /// Set under `IdMap::KeepId`: the container's folders, which `storage::owners` has marked.
     #[n(16)]
     pub keep_id: Option<Vec<String>>,
+    /// See `storage::neighbours::MARK`.
+    #[n(20)]
+    #[cbor(default)]
+    pub mark: String,
 }
 
 /// A file whose content comes from the declaration.
@@ -245,6 +249,7 @@ impl RootPlan {
             surroundings: ContainerOptions::default(),
             before: None,
             keep_id: None,
+            mark: String::new(),
         })
     }
 }

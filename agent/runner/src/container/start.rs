@@ -30,7 +30,7 @@ use crate::{
 };
 use async_channel::Receiver;
 use disco_model::{
-    base::{error_chain::with_causes, units},
+    base::{error_chain::with_causes, ids::ClusterId, units},
     services::{
         runner::{NodeInfo, VOLUMES},
         service::PortSpec,
@@ -84,6 +84,7 @@ pub(crate) struct PendingContainer {
     errand: Option<ChildCommand>,
     /// The full name, the number and the path of each volume.
     volumes: Vec<(String, u64, PathBuf)>,
+    cluster: ClusterId,
 }
 
 impl PendingContainer {
@@ -159,6 +160,7 @@ impl PendingContainer {
             )
             .into());
         }
+        Box::pin(storage::neighbours::check(runner_of(&folder), self.cluster, &self.task)).await?;
         for (name, number, path) in std::mem::take(&mut self.volumes) {
             let has_disk = self.task.order.disks.contains(&number);
             if has_disk {
@@ -297,6 +299,7 @@ pub(crate) fn start(
         &machine.nodename().to_string_lossy(),
     )?;
     plan.root.is_rootless = is_rootless();
+    plan.root.mark = storage::neighbours::mark(node.cluster, &order.service, &container.image.name);
     let mut switch_address = order.address;
     if plan.root.is_rootless {
         refuse_options(&order.spec, container, means.cgroups.is_some())?;
@@ -404,7 +407,15 @@ pub(crate) fn start(
                 task.clone(),
                 process,
                 reserved,
-                PendingContainer { child, control, task, means: means.clone(), errand, volumes },
+                PendingContainer {
+                    child,
+                    control,
+                    task,
+                    means: means.clone(),
+                    errand,
+                    volumes,
+                    cluster: node.cluster,
+                },
             ))
         },
     );

@@ -46,6 +46,10 @@ pub(crate) struct WrittenMounts {
 }
 
 impl WrittenMounts {
+    pub(crate) fn has_bind_mount(&self) -> bool {
+        self.mounts.iter().any(|(name, _)| name.starts_with('/'))
+    }
+
     pub(crate) fn of(task: &TaskFile) -> Option<WrittenMounts> {
         let mounts = task
             .order

@@ -15,6 +15,7 @@ mod file_system;
 mod inspection;
 pub mod loop_volume;
 pub(crate) mod mirrored;
+pub mod neighbours;
 pub(crate) mod owners;
 pub mod paths;
 pub(crate) mod resize;

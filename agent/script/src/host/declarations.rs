@@ -54,6 +54,9 @@ impl Declarations {
             let value = value
                 .as_str()
                 .ok_or_else(|| format!("the value of key `{key}` is not a string"))?;
+            if key.starts_with(disco_model::services::docker::TAKEN_OVER_KEYS) {
+                return Err(format!("the key `{key}` belongs to `disco up --from-docker`"));
+            }
             declaration.keys.insert(key.clone(), value.to_owned());
         }
         for (name, length) in value["generated_secrets"].as_object().into_iter().flatten() {

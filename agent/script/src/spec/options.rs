@@ -82,6 +82,7 @@ pub const SERVICE_OPTIONS: &[ServiceOption] = &[
     container("post_start", Typed, r#"[{ "command": ["true"] }]"#),
     container("docker_api", Typed, "true"),
     container("hairpin", Typed, "true"),
+    container("other_writers", Typed, "true"),
     container("image_volumes", Typed, "false"),
     container("volumes_from", Typed, r#"["db"]"#),
     container("compose", Typed, "true"),

@@ -9,6 +9,7 @@ use disco_model::{
     base::ids::NodeId,
     cluster::admin::{AdminAccess, CertificateRequester, PublicKey},
     io::AllowedCallers,
+    projects::permissions::Permission,
     projects::permissions::{ONLY_READS, only_deploys},
     query::Principal,
 };
@@ -114,6 +115,14 @@ impl Authorizer {
         match self.check(request)?.principal {
             deploys @ Principal::Deploy(..) => Ok(deploys),
             _ => self.admin_or_manager(request, what),
+        }
+    }
+
+    /// Like `admin_or_manager`, but also accepts a deploy certificate with the permission `node`.
+    pub(crate) fn may_mount_node<T>(&self, request: &Request<T>, what: &str) -> Result<(), Status> {
+        match self.check(request)?.principal {
+            Principal::Deploy(_, Some(rights)) if rights.has(Permission::Node) => Ok(()),
+            _ => self.admin_or_manager(request, what).map(drop),
         }
     }
 

@@ -102,7 +102,7 @@ async fn apply(channel: &Channel, folder: &Path) -> Result<(), Status> {
 }
 
 /// Returns the image's digest.
-async fn push(channel: &Channel, name: String, archive: File) -> Result<String, Status> {
+pub(crate) async fn push(channel: &Channel, name: String, archive: File) -> Result<String, Status> {
     let read = |archive: File| {
         let mut data = Vec::new();
         // After an error, the receiver finds that the archive is not complete.

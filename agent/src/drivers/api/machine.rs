@@ -2,13 +2,17 @@
 
 use super::Api;
 use crate::drivers::docker::list::{Container, Port};
-use disco_model::{base::limits::WIRE_MESSAGE_BYTES_MAX, services::docker::ContainerAddress};
+use disco_model::{
+    base::{codec, limits::WIRE_MESSAGE_BYTES_MAX},
+    services::docker::ContainerAddress,
+};
 use disco_os::syscall;
 use proto::{Message, v1, wire::refusal::refuse, with_timeout};
 use std::{net::IpAddr, time::Duration};
 use tonic::Status;
 
 const NODE_MAX: Duration = Duration::from_secs(3);
+const NEIGHBOURS_MAX: Duration = Duration::from_secs(8);
 const COUNT_MAX: Duration = Duration::from_secs(600);
 /// A longer list of containers comes in pages.
 const PAGE_BYTES: usize = WIRE_MESSAGE_BYTES_MAX / 8;
@@ -19,7 +23,13 @@ pub(super) async fn anywhere(
 ) -> Result<v1::MachineReply, Status> {
     // A reader may not learn which files a machine has.
     let asked = v1::MachineRequest { paths: Vec::new(), ..asked };
-    let patience = if asked.disk_use { COUNT_MAX } else { NODE_MAX };
+    let patience = if asked.disk_use {
+        COUNT_MAX
+    } else if asked.neighbours.is_empty() {
+        NODE_MAX
+    } else {
+        NEIGHBOURS_MAX
+    };
     if asked.node.is_empty() || asked.node == api.node.to_string() {
         return here(api, &asked).await;
     }
@@ -54,6 +64,11 @@ pub(super) async fn here(
         ..Default::default()
     };
     reply.filled_paths = super::disk_use::filled(api, &asked.paths).await;
+    if let Ok(query) = codec::decode(&asked.neighbours)
+        && let Some(Ok(report)) = with_timeout(NEIGHBOURS_MAX, api.runner.neighbours(query)).await
+    {
+        reply.neighbours = codec::encode(&report);
+    }
     if asked.disk_use {
         reply.disk_use = super::disk_use::here(api).await?;
         (reply.disk, reply.disk_free) =

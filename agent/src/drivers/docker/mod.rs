@@ -5,6 +5,8 @@
 //! this node's link table, so links follow a restart without a leader.
 
 pub(crate) mod list;
+mod mounts;
+pub(crate) mod neighbours;
 
 use self::list::Container;
 use super::inbox::ReplicaHandle;

@@ -12,6 +12,7 @@ use disco_model::{
     },
     volumes::files::{FilesPlace, FilesWork},
     volumes::mirror::{MirrorAnswer, MirrorOrder, MirrorSupport},
+    volumes::neighbours::{NeighbourQuery, NeighbourReport},
 };
 use disco_os::{frame, resident};
 use futures_lite::AsyncWriteExt;
@@ -188,6 +189,19 @@ impl RunnerHandle {
     /// The runner does not rest while this connection is open.
     pub(crate) async fn wake(&self) -> io::Result<Async<UnixStream>> {
         connect(&self.place, self.node.node).await
+    }
+
+    pub(crate) async fn neighbours(&self, query: NeighbourQuery) -> io::Result<NeighbourReport> {
+        let stream = if query.of_running_tasks {
+            // A runner that rests has no tasks.
+            let Ok(stream) = resident::connect(&self.runner).await else {
+                return Ok(NeighbourReport::default());
+            };
+            stream
+        } else {
+            self.wake().await?
+        };
+        ask(&stream, &Request::Neighbours { cluster: self.node.cluster, query: query.into() }).await
     }
 
     pub(crate) async fn is_filled(&self, path: &str) -> io::Result<bool> {

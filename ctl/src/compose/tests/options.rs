@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use std::{collections::BTreeSet, fs, path::Path};
 
 /// The options that no field of Compose's own stands for. `x-disco` sets them.
-const NOT_IN_COMPOSE: &[&str] = &["external", "schedule", "keys", "docker_api", "compose"];
+const NOT_IN_COMPOSE: &[&str] =
+    &["external", "schedule", "keys", "docker_api", "compose", "other_writers"];
 /// The options whose effect the tests get from a Compose file, without naming them.
 const TRIED_THROUGH_COMPOSE: &[&str] = &["docker_api", "hairpin", "shared_tmpfs", "unset_env"];
 

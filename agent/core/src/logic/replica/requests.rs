@@ -31,6 +31,7 @@ use disco_model::{
     },
     query::{Answer, Principal, Query, Request, WriteOp, WriteResult},
     refusal::RefusalReason,
+    services::docker::TAKEN_OVER_KEYS,
     topic::CommandTopic,
     volumes::volume::VolumeChange,
 };
@@ -96,6 +97,12 @@ impl Replica {
         request: Request,
     ) {
         match (request, principal) {
+            (Request::Write { op, .. }, _)
+                if *principal != Principal::Admin && writes_taken_over(&op) =>
+            {
+                let why = format!("only an administrator may write keys below {TAKEN_OVER_KEYS}");
+                self.outbox.refuse(ticket, "denied", why)
+            }
             (request, Principal::Task(node, task)) => {
                 self.handle_task_request(ticket, *node, *task, request)
             }
@@ -213,6 +220,9 @@ impl Replica {
             }
             Request::Read { stale, query: Query::ServiceSpec(name) } if own.owns(&name) => {
                 self.handle_read(ticket, stale, Query::ServiceSpec(name))
+            }
+            Request::Read { stale, query } if lists_taken_over(&query, own) => {
+                self.handle_read(ticket, stale, query)
             }
             Request::Plan { project, of } if project == *own => {
                 self.handle_plan(ticket, project, of, false, rights)
@@ -808,5 +818,27 @@ fn may_write(
         | CommandTopic::Leader => {
             denied("a script may change only keys, services and the number of nodes")
         }
+    }
+}
+
+fn lists_taken_over(query: &Query, own: &ProjectName) -> bool {
+    match query {
+        Query::KvList { prefix, .. } => own.is_first() && prefix == TAKEN_OVER_KEYS,
+        Query::ProjectKeys { project, prefix, .. } => project == own && prefix == TAKEN_OVER_KEYS,
+        _ => false,
+    }
+}
+
+fn writes_taken_over(op: &WriteOp) -> bool {
+    match op {
+        WriteOp::Command(
+            Command::KvSet { key, .. }
+            | Command::KvDelete(key)
+            | Command::Project {
+                change: ProjectChange::KvSet { key, .. } | ProjectChange::KvDelete(key),
+                ..
+            },
+        ) => key.starts_with(TAKEN_OVER_KEYS),
+        _ => false,
     }
 }

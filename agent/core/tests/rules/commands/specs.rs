@@ -51,6 +51,7 @@ pub fn full_spec() -> ServiceSpec {
         post_start: None,
         docker_api: None,
         hairpin: None,
+        other_writers: None,
         files: [("/a".into(), FilePermissions { uid: 1, gid: 2, mode: 0o400, adapt: true })].into(),
     };
     let mut container = ContainerSpec {
@@ -159,6 +160,7 @@ pub fn spec_of_kind_10() -> ServiceSpec {
     container.mounts[0].subpath = Some("logs".into());
     container.mounts[0].tmpfs = Some("size=1m".into());
     container.surroundings.get_or_insert_default().unset_env = Some(vec!["DEBUG".into()]);
+    container.surroundings.get_or_insert_default().other_writers = Some(true);
     spec
 }
 

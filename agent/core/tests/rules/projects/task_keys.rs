@@ -7,7 +7,7 @@ use disco_model::{
     command::{Command, ProjectChange},
     projects::{key_socket::KeyAccess, project::ProjectName},
     query::{Answer, Principal, Query, Request, WriteOp},
-    services::container_options::ContainerOptions,
+    services::{container_options::ContainerOptions, docker::TAKEN_OVER_KEYS},
 };
 
 #[test]
@@ -55,6 +55,9 @@ fn a_task_gets_the_declared_access_to_the_keys_of_its_project_and_only_through_i
                     writes(ProjectChange::KvSet { key: "k".into(), value: vec![1] }),
                     access == Some(KeyAccess::Write)
                 );
+                let key = format!("{TAKEN_OVER_KEYS}shop");
+                assert!(!writes(ProjectChange::KvSet { key: key.clone(), value: vec![1] }));
+                assert!(!writes(ProjectChange::KvDelete(key)));
                 assert!(
                     !writes(ProjectChange::ModulesRollback)
                         && !writes(ProjectChange::SecretRemove("db".into()))

@@ -49,8 +49,9 @@ impl PublicPorts {
         } else {
             Ipv4Addr::UNSPECIFIED.into()
         };
-        let adds_ipv6 = at == Ipv4Addr::UNSPECIFIED;
-        let over_ipv6 = table.published_6.iter().filter(|_| adds_ipv6).map(|port| (port, true));
+        let adds_ipv6 =
+            |port: &&PublishedPort| at.is_ipv4() && (at.is_unspecified() || port.at.is_some());
+        let over_ipv6 = table.published_6.iter().filter(adds_ipv6).map(|port| (port, true));
         for (port, only_ipv6) in table.all_published().map(|port| (port, false)).chain(over_ipv6) {
             let open = if only_ipv6 { &shared.published_6 } else { &shared.published };
             let address =
@@ -161,6 +162,7 @@ fn address_of(port: &PublishedPort, usual: IpAddr) -> Option<IpAddr> {
         None => Some(usual),
         // Such nodes share a machine, and the one with the task needs the port.
         Some(_) if usual.is_loopback() => None,
+        Some(_) if port.as_declared().has_both_families() => Some(usual),
         Some(at) => at.trim_matches(['[', ']']).parse().ok(),
     }
 }

@@ -188,11 +188,14 @@ pub(in crate::container) fn spread(task: u64, node: NodeId) -> u16 {
 /// is a loopback address, all ports are opened only at `host`, because several such nodes share one
 /// machine.
 pub(in crate::container) fn address_of(port: &PortSpec, host: IpAddr) -> IpAddr {
-    if let Some(at) = port.at.as_ref().filter(|_| port.public.is_some()) {
+    if let Some(at) = &port.at
+        && port.public.is_some()
+        && !port.has_both_families()
+    {
         return at.parse().unwrap_or(Ipv4Addr::LOCALHOST.into());
     }
     match host {
-        host if host.is_loopback() || port.public.is_none() => host,
+        host if host.is_loopback() && port.at.is_none() || port.public.is_none() => host,
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     }
@@ -260,7 +263,7 @@ pub(in crate::container) fn doors_of(
         })
     };
     let with_ipv4 = |(port, door): (&PortSpec, PortMapping)| {
-        let has_both = port.at.is_none() && door.address == Ipv6Addr::UNSPECIFIED;
+        let has_both = port.has_both_families() && door.address == Ipv6Addr::UNSPECIFIED;
         [door].into_iter().chain(
             has_both.then_some(PortMapping { address: Ipv4Addr::UNSPECIFIED.into(), ..door }),
         )

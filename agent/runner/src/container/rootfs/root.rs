@@ -108,7 +108,8 @@ pub(in crate::container) fn build(
     of_kernel("/dev", "tmpfs", MountFlags::NOSUID | nodev, "mode=755,size=64m")?;
     devices::attach(devices, root.privileged)?;
     // 5 is the group `tty` in every distribution.
-    new(
+    new_from(
+        &root.mark,
         "/dev/pts",
         "devpts",
         MountFlags::NOSUID | MountFlags::NOEXEC,
@@ -386,8 +387,18 @@ fn replace_link(path: &str) -> Result<(), RunnerError> {
 
 /// Mounts a new file system, and makes the folder for it if the image has none.
 fn new(path: &str, kind: &str, flags: MountFlags, options: &str) -> Result<(), RunnerError> {
+    new_from(kind, path, kind, flags, options)
+}
+
+fn new_from(
+    source: &str,
+    path: &str,
+    kind: &str,
+    flags: MountFlags,
+    options: &str,
+) -> Result<(), RunnerError> {
     fs::create_dir_all(path).map_err(cannot(format!("make {path}")))?;
-    mount(kind, path, kind, flags, Some(&*text(options.to_owned())?))
+    mount(source, path, kind, flags, Some(&*text(options.to_owned())?))
         .map_err(cannot(format!("mount {path}")))
 }
 

@@ -38,6 +38,7 @@ pub(in crate::spec) fn read(
         docker_api: flag("docker_api")?.then_some(true),
         unset_env: fields.read("unset_env", texts)?.filter(|names| !names.is_empty()),
         hairpin: flag("hairpin")?.then_some(true),
+        other_writers: flag("other_writers")?.then_some(true),
         ..around
     };
     for (name, value) in entries(fields, "sysctls")? {

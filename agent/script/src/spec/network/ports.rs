@@ -84,7 +84,7 @@ fn check_addresses(at: &str, one: &PortSpec, other: &PortSpec) -> Result<(), Str
              one",
             one.port, other.port
         )),
-        (Some(_), Some(_)) => Ok(()),
+        (Some(first), Some(second)) if first == second || !one.collides_with(other) => Ok(()),
         _ => Err(format!(
             "`{at}` opens port {public} at one address and at all: leave out one of the two"
         )),
@@ -129,10 +129,15 @@ fn port(at: &str, value: &Value) -> Result<PortSpec, String> {
     let number = |at: &str, value: &Value| integer(at, value, 1, u16::MAX);
     Ok(PortSpec {
         scope,
-        at: fields.read("at", |at, value| address(at, text(at, value)?))?,
+        at: fields.read("at", listen_address)?,
         port: fields.read("port", number)?.ok_or_else(|| format!("`{at}.port` is missing"))?,
         public: fields.read("public", number)?,
         udp: fields.read("protocol", |at, value| one_of(at, value, &["tcp", "udp"]))?
             == Some("udp"),
     })
+}
+
+fn listen_address(at: &str, value: &Value) -> Result<String, String> {
+    let text = text(at, value)?;
+    if ["0.0.0.0", "::"].contains(&text.as_str()) { Ok(text) } else { address(at, text) }
 }

@@ -185,9 +185,13 @@ impl Disco for DiscoService {
         &self,
         request: Request<v1::MachineRequest>,
     ) -> Result<Response<v1::MachineReply>, Status> {
-        self.0
-            .authorizer
-            .admin_manager_or_reader(&request, "see a machine's addresses and containers")?;
+        let authorizer = &self.0.authorizer;
+        if request.get_ref().neighbours.is_empty() {
+            authorizer
+                .admin_manager_or_reader(&request, "see a machine's addresses and containers")?;
+        } else {
+            authorizer.may_mount_node(&request, "see who writes to a machine's folders")?;
+        }
         self.0.activity.note(ActivityKind::Asked);
         machine::anywhere(&self.0, request.into_inner()).await.map(Response::new)
     }

@@ -137,6 +137,7 @@ impl State {
             .services
             .values()
             .flat_map(|service| &service.spec().ports)
+            .filter(|port| port.address().is_none_or(|at| !at.is_unspecified()))
             .filter_map(|port| port.at.as_ref());
         table.port_addresses = BTreeSet::from_iter(addresses).into_iter().cloned().collect();
         let to_caller =

@@ -284,8 +284,10 @@ impl State {
             self.ports_in_use(&port.target, node).all(|found| found.port != *port)
         };
         if self.allows(kinds::PORTS) {
-            table.published_6 =
-                over_ipv6.into_iter().filter(|port| port.at.is_none() && is_free(port)).collect();
+            table.published_6 = over_ipv6
+                .into_iter()
+                .filter(|port| port.as_declared().has_both_families() && is_free(port))
+                .collect();
         }
         if !table.closed_ports.is_empty() {
             let others =

@@ -25,6 +25,7 @@ use disco_model::{
     query::{Answer, ApplyPlan},
     volumes::{
         disk::WantedDisks, local_files, local_files::WantedFiles, local_volumes::VolumeRoots,
+        neighbours::WrittenFolder,
     },
 };
 use std::sync::Arc;
@@ -275,7 +276,11 @@ impl Replica {
         } else {
             shared = plan::shared_with_orphans(state, project, &declared, &report.left_out);
         }
+        let concerned = declared.services.iter().filter(|(name, _)| !declared.leaves(name));
         ApplyPlan {
+            written_folders: concerned
+                .flat_map(|(name, spec)| WrittenFolder::all_of(name, spec))
+                .collect(),
             changes: [plan::changes(state, project, &declared, set, question.is_return), shared]
                 .concat(),
             users: self

@@ -1,0 +1,266 @@
+//! The other containers on a node's machine that write to its tasks' bind mounts.
+//!
+//! A database's lock file does not hold across containers, so a second copy of one service destroys
+//! its data. Different services share folders on purpose.
+
+use crate::{
+    projects::project::ProjectName,
+    services::{
+        container::{MountSource, contains},
+        service::{ServiceSpec, single_of},
+    },
+};
+use alloc::{format, string::String, vec::Vec};
+use core::fmt;
+use minicbor::{Decode, Encode};
+
+/// A bind mount that a service writes to.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct WrittenFolder {
+    /// The full name.
+    #[n(0)]
+    pub service: String,
+    #[n(1)]
+    pub image: String,
+    #[n(2)]
+    pub path: String,
+    /// The path in the container.
+    #[n(3)]
+    pub target: String,
+    /// The option `other_writers`.
+    #[n(4)]
+    pub allows_others: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct NeighbourQuery {
+    #[n(0)]
+    pub folders: Vec<WrittenFolder>,
+    /// Adds the folders of these services' tasks on the node, also of stopped ones.
+    #[n(1)]
+    pub services: Vec<String>,
+    /// Adds the folders of all running tasks.
+    #[n(2)]
+    pub of_running_tasks: bool,
+    /// The Compose projects whose containers and volumes are to be listed.
+    #[n(3)]
+    pub stacks: Vec<String>,
+    /// The folder of the Compose file, if it is on the node's machine.
+    #[n(4)]
+    pub project_folder: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct NeighbourReport {
+    #[n(0)]
+    pub shared: Vec<SharedFolder>,
+    /// What Docker has of the asked stacks.
+    #[n(1)]
+    pub containers: Vec<String>,
+    #[n(2)]
+    pub volumes: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct SharedFolder {
+    #[n(0)]
+    pub service: String,
+    #[n(1)]
+    pub path: String,
+    /// For people: `Docker's container shop-db-1`.
+    #[n(2)]
+    pub other: String,
+    /// The other one counts as the same service, and no option allows that.
+    #[n(3)]
+    pub is_second_writer: bool,
+    /// False: the other one is stopped, but Docker would start it again.
+    #[n(4)]
+    pub runs: bool,
+}
+
+/// A container that is not of this cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Neighbour {
+    pub identity: NeighbourIdentity,
+    pub runs: bool,
+    /// Its writable mounts: the path on the machine, and that in the container.
+    pub mounts: Vec<(String, String)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NeighbourIdentity {
+    Docker {
+        name: String,
+        image: String,
+        labels: Option<ComposeLabels>,
+    },
+    /// A task of another cluster.
+    Task {
+        service: String,
+        image: String,
+        pid: u32,
+    },
+    /// Only its mounts are known.
+    Unknown {
+        program: String,
+        pid: u32,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ComposeLabels {
+    pub project: String,
+    pub service: String,
+    pub folder: Option<String>,
+}
+
+impl WrittenFolder {
+    pub fn all_of(service: &str, spec: &ServiceSpec) -> Vec<WrittenFolder> {
+        let Some(container) = &spec.container else { return Vec::new() };
+        let options = container.surroundings.as_ref();
+        let mut folders = Vec::new();
+        for mount in container.mounts.iter().filter(|mount| !mount.read_only) {
+            if let MountSource::Node(path) = &mount.source
+                && !super::host_paths::is_system(path)
+            {
+                folders.push(WrittenFolder {
+                    service: single_of(service).unwrap_or(service).into(),
+                    image: container.image.name.clone(),
+                    path: path.clone(),
+                    target: mount.path.clone(),
+                    allows_others: options.is_some_and(|options| options.other_writers.is_some()),
+                });
+            }
+        }
+        folders
+    }
+
+    /// All paths are free of links. `project_folder`: the one that `self.path` belongs to.
+    pub fn shared_with(
+        &self,
+        other: &Neighbour,
+        project_folder: Option<&str>,
+    ) -> Option<SharedFolder> {
+        let path = self.path.as_str();
+        let overlapping: Vec<&(String, String)> = (other.mounts.iter())
+            .filter(|(source, _)| contains(source, path) || contains(path, source))
+            .collect();
+        if overlapping.is_empty() {
+            return None;
+        }
+        let own_name = ProjectName::of(&self.service).short_name(&self.service);
+        let is_same_image = |image: &str| program_of(image) == program_of(&self.image);
+        let is_same_service = match &other.identity {
+            NeighbourIdentity::Docker { image, labels, .. } => {
+                let is_ours = |labels: &ComposeLabels| {
+                    own_name == format!("{}-{}", labels.project, labels.service).replace('.', "-")
+                        || project_folder.is_some() && labels.folder.as_deref() == project_folder
+                };
+                is_same_image(image) || labels.as_ref().is_some_and(is_ours)
+            }
+            NeighbourIdentity::Task { service, image, .. } => {
+                is_same_image(image) || ProjectName::of(service).short_name(service) == own_name
+            }
+            NeighbourIdentity::Unknown { .. } => {
+                let is_ours = |(source, target): &&(String, String)| {
+                    let is_inside =
+                        |folder| contains(folder, source) && (source != folder || source == path);
+                    project_folder.is_some_and(is_inside)
+                        || source == path && *target == self.target
+                };
+                let is_same = overlapping.iter().any(is_ours);
+                // The sandbox of a desktop program has all of /home.
+                if !is_same && !overlapping.iter().any(|(source, _)| contains(path, source)) {
+                    return None;
+                }
+                is_same
+            }
+        };
+        Some(SharedFolder {
+            service: self.service.clone(),
+            path: self.path.clone(),
+            other: format!("{other}"),
+            is_second_writer: is_same_service && !self.allows_others,
+            runs: other.runs,
+        })
+    }
+}
+
+/// `postgres` for `docker.io/library/postgres:17`. A built image keeps its whole name.
+pub fn program_of(image: &str) -> &str {
+    if crate::services::image::owner(image).is_some() {
+        return image;
+    }
+    let last = image.rsplit('/').next().unwrap_or(image);
+    last.split([':', '@']).next().unwrap_or(last)
+}
+
+impl fmt::Display for Neighbour {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.identity {
+            NeighbourIdentity::Docker { name, .. } if self.runs => {
+                write!(f, "Docker's container {name}")
+            }
+            NeighbourIdentity::Docker { name, .. } => {
+                write!(f, "Docker's container {name} (stopped, but with `restart: always`)")
+            }
+            NeighbourIdentity::Task { service, pid, .. } => {
+                write!(f, "{service} of another Disco node (process {pid})")
+            }
+            NeighbourIdentity::Unknown { program, pid } => {
+                write!(f, "another container ({program}, process {pid})")
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn docker(image: &str, project: &str, folder: &str) -> NeighbourIdentity {
+        let labels = ComposeLabels {
+            project: project.into(),
+            service: "db".into(),
+            folder: Some(folder.into()),
+        };
+        NeighbourIdentity::Docker { name: "old".into(), image: image.into(), labels: Some(labels) }
+    }
+
+    #[test]
+    fn the_same_service_is_a_second_writer_and_another_one_only_shares() {
+        let task = |service: &str| NeighbourIdentity::Task {
+            service: service.into(),
+            image: "other".into(),
+            pid: 7,
+        };
+        let unknown = || NeighbourIdentity::Unknown { program: "sh".into(), pid: 7 };
+        for (identity, ours, theirs, expected) in [
+            (docker("other", "shop", "/old"), "/shop/data", "/shop/data", Some(true)),
+            (docker("other", "prod", "/shop"), "/shop/data", "/shop/data/pg", Some(true)),
+            (docker("hub.test:5/postgres@sha256:0", "a", "/a"), "/srv/pg", "/srv", Some(true)),
+            (docker("jellyfin", "tv", "/tv"), "/srv/media", "/srv/media", Some(false)),
+            (docker("postgres", "shop", "/shop"), "/shop/data", "/shop/data2", None),
+            (task("mine/shop-db"), "/shop/data", "/shop/data", Some(true)),
+            (task("tv/tv-app"), "/srv/media", "/srv/media", Some(false)),
+            (unknown(), "/shop/data", "/shop/data", Some(true)),
+            (unknown(), "/srv/media", "/srv/media", Some(false)),
+            (unknown(), "/shop/data", "/", None),
+        ] {
+            let mounts = [(theirs.into(), "/mnt".into())].into();
+            let other = Neighbour { identity, runs: true, mounts };
+            let verdict = |allows_others| {
+                let folder = WrittenFolder {
+                    service: "shop/shop-db".into(),
+                    image: "postgres:17".into(),
+                    path: ours.into(),
+                    target: "/data".into(),
+                    allows_others,
+                };
+                folder.shared_with(&other, Some("/shop")).map(|shared| shared.is_second_writer)
+            };
+            assert_eq!(verdict(false), expected, "{other:?}");
+            assert_eq!(verdict(true), expected.map(|_| false), "{other:?}");
+        }
+    }
+}

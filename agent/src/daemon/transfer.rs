@@ -1,0 +1,146 @@
+//! `discod __transfer SOCKET WORK NAME ARGUMENT SCRIPT`: pipes an archive between a shell script and
+//! the node at this control socket.
+//!
+//! `disco` runs it with the person's rights when a stack moves from or to Docker. So the data stays
+//! on its machine, and the daemon needs no access to Docker. Other releases of `disco` call it too.
+//!
+//! | work | the script | `ARGUMENT` |
+//! |---|---|---|
+//! | `image` | writes the image `NAME` | not used |
+//! | `fill`, `replace` | writes the files of the volume `NAME` | the node |
+//! | `read` | reads them | the volume's number |
+
+use crate::drivers::api::first_apply::push;
+use futures_lite::{StreamExt, stream};
+use proto::{
+    Channel, ChannelLimits, Spawner,
+    v1::{self, volume_input::Input, volume_output::Output},
+};
+use std::{
+    ffi::OsString,
+    io::{self, Read, Write},
+    os::fd::OwnedFd,
+    process::{Child, Command, ExitCode, Stdio},
+    sync::Arc,
+    thread,
+    time::Duration,
+};
+use tonic::Status;
+
+const PIECE_BYTES: usize = 64 * 1024;
+const AHEAD: usize = 4;
+
+pub(super) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    let arguments: Vec<String> = arguments.map(|it| it.to_string_lossy().into_owned()).collect();
+    let Ok([socket, work, name, argument, script]) = <[String; 5]>::try_from(arguments) else {
+        eprintln!("error: `discod __transfer` is an internal command of `disco up --from-docker`");
+        return ExitCode::from(2);
+    };
+    let executor = Arc::new(smol::Executor::new());
+    // The copy keeps the machine busy, and a local connection does not vanish in silence.
+    let limits = ChannelLimits { ping_timeout: Duration::from_secs(600), ..Default::default() };
+    let channel = Channel::unix(Spawner(executor.clone()), socket.into(), limits);
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", &script]);
+    let transfer = async {
+        if work == "read" {
+            let number = argument.parse().map_err(io::Error::other)?;
+            return read(&channel, name, number, shell.stdin(Stdio::piped()).spawn()?).await;
+        }
+        let mut child = shell.stdout(Stdio::piped()).spawn()?;
+        if work == "image" {
+            let archive = OwnedFd::from(child.stdout.take().expect("it is a pipe"));
+            push(&channel, name, archive.into()).await?;
+            return Ok(succeeds(child)?);
+        }
+        fill(&channel, v1::VolumeAsk { name, work, node: argument, ..Default::default() }, child)
+            .await
+    };
+    match smol::block_on(executor.run(transfer)) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(status) => {
+            eprintln!("{}", status.message());
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn fill(channel: &Channel, ask: v1::VolumeAsk, mut child: Child) -> Result<(), Status> {
+    let (sender, pieces) = async_channel::bounded(AHEAD);
+    let mut archive = child.stdout.take().expect("it is a pipe");
+    // Without `End`, the node keeps nothing.
+    thread::spawn(move || {
+        loop {
+            let mut piece = Vec::with_capacity(PIECE_BYTES);
+            if (&mut archive).take(PIECE_BYTES as u64).read_to_end(&mut piece).ok()? == 0 {
+                succeeds(child).ok()?;
+                return sender.send_blocking(Input::End(v1::Done {})).ok();
+            }
+            sender.send_blocking(Input::Data(piece)).ok()?;
+        }
+    });
+    let mut replies = open(channel, ask, pieces).await?;
+    while let Some(reply) = replies.message().await? {
+        if let Some(Output::Data(_)) = reply.output {
+            return Ok(());
+        }
+    }
+    Err(ended_early())
+}
+
+async fn read(
+    channel: &Channel,
+    name: String,
+    number: u64,
+    mut child: Child,
+) -> Result<(), Status> {
+    let files = v1::FilesAsk { action: "read".into(), path: "/".into(), ..Default::default() };
+    let ask = v1::VolumeAsk {
+        name,
+        number,
+        work: "files".into(),
+        files: Some(files),
+        ..Default::default()
+    };
+    let (_open, nothing) = async_channel::bounded(1);
+    let mut replies = open(channel, ask, nothing).await?;
+    let (sender, pieces) = async_channel::bounded::<Vec<u8>>(AHEAD);
+    let writer = thread::spawn(move || {
+        while let Ok(piece) = pieces.recv_blocking() {
+            child.stdin.as_ref().expect("it is a pipe").write_all(&piece)?;
+        }
+        drop(child.stdin.take());
+        succeeds(child)
+    });
+    loop {
+        let piece = match replies.message().await?.ok_or_else(ended_early)?.output {
+            Some(Output::Piece(piece)) => piece,
+            Some(Output::LeftOut(_)) => break,
+            _ => continue,
+        };
+        if sender.send(piece).await.is_err() {
+            break;
+        }
+    }
+    drop(sender);
+    Ok(writer.join().expect("the thread does not panic")?)
+}
+
+async fn open(
+    channel: &Channel,
+    ask: v1::VolumeAsk,
+    rest: async_channel::Receiver<Input>,
+) -> Result<tonic::Streaming<v1::VolumeOutput>, Status> {
+    let all = stream::once(Input::Ask(ask)).chain(rest);
+    let all = all.map(|input| v1::VolumeInput { input: Some(input) });
+    Ok(channel.admin_client().volume(all.boxed()).await?.into_inner())
+}
+
+fn succeeds(mut child: Child) -> io::Result<()> {
+    let status = child.wait()?;
+    if status.success() { Ok(()) } else { Err(io::Error::other(format!("Docker: {status}"))) }
+}
+
+fn ended_early() -> Status {
+    Status::aborted("the node has ended the connection")
+}

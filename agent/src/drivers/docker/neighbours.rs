@@ -1,0 +1,201 @@
+//! `discod __neighbours RUNNER_FOLDER CLUSTER DOCKER_HOST`: answers one `NeighbourQuery`, with the
+//! runner's rights. It asks Docker, and reads the mounts of the containers that Docker does not name.
+
+use super::mounts;
+use disco_model::{
+    services::container::contains,
+    volumes::neighbours::{
+        ComposeLabels, Neighbour, NeighbourIdentity, NeighbourQuery, NeighbourReport, WrittenFolder,
+    },
+};
+use disco_os::{frame::blocking, process, syscall};
+use disco_runner::{docker, record};
+use futures_lite::AsyncReadExt;
+use serde_json::Value;
+use std::{
+    ffi::OsString,
+    fs, io,
+    os::{fd::AsFd, unix::net::UnixStream},
+    path::{Path, PathBuf},
+    process::ExitCode,
+    time::Duration,
+};
+
+const DOCKER_MAX: Duration = Duration::from_secs(3);
+/// A path may lead to a network file system that hangs.
+const SECONDS_MAX: u32 = 30;
+const FINDINGS_MAX: usize = 256;
+/// A folder with one of these is that of a project.
+const PROJECT_FILES: [&str; 5] =
+    ["cluster.js", "compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
+
+pub(crate) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    syscall::end_after(SECONDS_MAX);
+    let arguments: Vec<OsString> = arguments.collect();
+    let [runner, cluster, docker_host] = &arguments[..] else { return ExitCode::FAILURE };
+    let serve = || {
+        let mut asker = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+        let mut query = blocking::receive(&mut asker)?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        add_recorded(&mut query, runner.as_ref())?;
+        let report = answer(query, &cluster.to_string_lossy(), &docker_host.to_string_lossy())?;
+        blocking::send(&mut asker, &report)
+    };
+    if serve().is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn add_recorded(query: &mut NeighbourQuery, runner: &Path) -> io::Result<()> {
+    if query.services.is_empty() && !query.of_running_tasks {
+        return Ok(());
+    }
+    let tasks = record::all_in(runner)?;
+    let newest = query.services.iter().filter_map(|service| {
+        tasks.iter().filter(|task| task.order.service == *service).max_by_key(|task| task.number())
+    });
+    let running = tasks.iter().filter(|task| query.of_running_tasks && task.exit.is_none());
+    for task in newest.chain(running) {
+        query.folders.extend(WrittenFolder::all_of(&task.order.service, &task.order.spec));
+    }
+    Ok(())
+}
+
+fn answer(mut query: NeighbourQuery, cluster: &str, host: &str) -> io::Result<NeighbourReport> {
+    if query.folders.is_empty() && query.stacks.is_empty() {
+        return Ok(NeighbourReport::default());
+    }
+    for folder in &mut query.folders {
+        folder.path = without_links(&folder.path);
+    }
+    let asked = socket_of(host).and_then(|socket| {
+        smol::block_on(proto::with_timeout(DOCKER_MAX, ask_docker(&socket, &query)))?.ok()
+    });
+    let DockerAnswer { ids, mut neighbours, mut report } = asked.unwrap_or_default();
+    if !query.folders.is_empty() {
+        neighbours.extend(mounts::other_containers(cluster, &ids)?);
+    }
+    for folder in &query.folders {
+        let project = query.project_folder.as_deref().or_else(|| project_around(&folder.path));
+        for shared in neighbours.iter().filter_map(|other| folder.shared_with(other, project)) {
+            if !report.shared.contains(&shared) {
+                report.shared.push(shared);
+            }
+        }
+    }
+    report.shared.sort_by_key(|shared| !shared.is_second_writer);
+    report.shared.truncate(FINDINGS_MAX);
+    report.containers.truncate(FINDINGS_MAX);
+    report.volumes.truncate(FINDINGS_MAX);
+    Ok(report)
+}
+
+/// `None` while Docker is off: systemd would start it for a call, and with it its containers.
+fn socket_of(docker_host: &str) -> Option<PathBuf> {
+    let is_docker =
+        |(pid, _)| fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"dockerd\n");
+    match docker_host.strip_prefix("unix://") {
+        Some(path) => Some(path.into()),
+        None => process::all().ok()?.any(is_docker).then(|| "/var/run/docker.sock".into()),
+    }
+}
+
+#[derive(Default)]
+struct DockerAnswer {
+    /// Of all containers.
+    ids: Vec<String>,
+    neighbours: Vec<Neighbour>,
+    report: NeighbourReport,
+}
+
+async fn ask_docker(socket: &Path, query: &NeighbourQuery) -> io::Result<DockerAnswer> {
+    let get = async |path: &str| {
+        let mut json = Vec::new();
+        docker::read(socket, path)
+            .await?
+            .take(super::LIST_BYTES_MAX)
+            .read_to_end(&mut json)
+            .await?;
+        io::Result::Ok(serde_json::from_slice::<Value>(&json)?)
+    };
+    let containers = get("/containers/json?all=1").await?;
+    let volumes = get("/volumes").await?;
+    let volumes = items(&volumes["Volumes"]);
+    let folder_of = |object: &Value| label(object, "project.working_dir").map(without_links);
+    let is_of_stack = |object: &Value| {
+        query.stacks.iter().any(|stack| {
+            label(object, "project") == Some(stack)
+                || query.project_folder.is_some() && folder_of(object) == query.project_folder
+        })
+    };
+    let mut found = DockerAnswer::default();
+    let of_stack = volumes.iter().filter(|volume| is_of_stack(volume));
+    found.report.volumes.extend(of_stack.map(|volume| text(&volume["Name"]).to_owned()));
+    for container in items(&containers) {
+        let id = text(&container["Id"]);
+        let names = items(&container["Names"]).iter().map(|it| text(it).trim_start_matches('/'));
+        let name = names.min_by_key(|name| name.contains('/')).unwrap_or(id).to_owned();
+        found.ids.push(id.into());
+        if is_of_stack(container) {
+            found.report.containers.push(name.clone());
+            let mounted = items(&container["Mounts"]).iter().filter_map(|it| it["Name"].as_str());
+            found.report.volumes.extend(mounted.map(str::to_owned));
+        }
+        let mounts = writable_mounts(container, volumes);
+        let overlaps = |(source, _): &(String, String)| {
+            query.folders.iter().any(|it| contains(source, &it.path) || contains(&it.path, source))
+        };
+        if !mounts.iter().any(overlaps) {
+            continue;
+        }
+        // The list has no restart policy, and no image name once the tag has moved.
+        let details = get(&format!("/containers/{id}/json")).await?;
+        let runs = details["State"]["Running"] == true;
+        let returns = details["HostConfig"]["RestartPolicy"]["Name"] == "always"
+            && details["State"]["Status"] == "exited";
+        if runs || returns {
+            let labels = label(container, "project").map(|project| ComposeLabels {
+                project: project.into(),
+                service: label(container, "service").unwrap_or_default().into(),
+                folder: folder_of(container),
+            });
+            let image = text(&details["Config"]["Image"]).into();
+            let identity = NeighbourIdentity::Docker { name, image, labels };
+            found.neighbours.push(Neighbour { identity, runs, mounts });
+        }
+    }
+    found.report.volumes.sort();
+    found.report.volumes.dedup();
+    Ok(found)
+}
+
+fn writable_mounts(container: &Value, volumes: &[Value]) -> Vec<(String, String)> {
+    let paths = |mount: &Value| {
+        let volume = volumes.iter().find(|volume| volume["Name"] == mount["Name"]);
+        // `driver_opts` can make a volume of any folder.
+        let source = volume.map_or(text(&mount["Source"]), |volume| {
+            volume["Options"]["device"].as_str().unwrap_or(text(&volume["Mountpoint"]))
+        });
+        source.starts_with('/').then(|| (without_links(source), text(&mount["Destination"]).into()))
+    };
+    let writable = items(&container["Mounts"]).iter().filter(|mount| mount["RW"] == true);
+    writable.filter_map(paths).collect()
+}
+
+fn project_around(path: &str) -> Option<&str> {
+    let is_project = |folder: &&Path| PROJECT_FILES.iter().any(|name| folder.join(name).exists());
+    Path::new(path).ancestors().find(is_project)?.to_str()
+}
+
+fn without_links(path: &str) -> String {
+    fs::canonicalize(path).map_or_else(|_| path.into(), |real| real.display().to_string())
+}
+
+fn label<'a>(object: &'a Value, name: &str) -> Option<&'a str> {
+    object["Labels"][format!("com.docker.compose.{name}")].as_str()
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
