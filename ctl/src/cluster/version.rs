@@ -28,7 +28,8 @@ pub async fn send(
     modules: &Modules,
     planned: &v1::PlanReply,
 ) -> Result<u64, CallError> {
-    let v1::PlanRequest { files, secrets, .. } = modules.request(project);
+    let v1::PlanRequest { files, secrets, .. } =
+        super::taken_over::request(client, project, modules).await?;
     if planned.knows_versions {
         let [commit, commit_author, commit_subject] =
             [COMMIT_VARIABLE, AUTHOR_VARIABLE, SUBJECT_VARIABLE]

@@ -106,6 +106,14 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
             projects::apply::run(session()?, yes, wait, overwrite).await
         }
         Command::Image(command) => services::image::run(session()?, command).await,
+        Command::Volume(command @ crate::args::table::VolumeCommand::Import { .. }) => {
+            let context = Context::new(&global)?;
+            if context.is_for_machine() && context.call.directory.is_some() {
+                let files = Default::default();
+                projects::everyday::prepare::cluster(&global, out, spawner, files, false).await?;
+            }
+            volumes::volume::run(session()?, command).await
+        }
         Command::Volume(command) => volumes::volume::run(session()?, command).await,
         Command::Project(command) => projects::project::run(session()?, command).await,
         Command::Service(command) => services::service::run(session()?, command).await,

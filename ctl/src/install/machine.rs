@@ -409,6 +409,13 @@ impl Machine {
         self.done(what, self.session.run(what, "sh -s", script.into(), QUICK).await?)
     }
 
+    /// Runs a command as root that may take hours, and print megabytes.
+    pub async fn work_as_root(&self, what: &str, command: &str) -> Result<String, SshError> {
+        let mut machine = self.clone();
+        machine.session.output_bytes_max = 256 << 20;
+        machine.as_root_by_stdin(what, format!("{command} </dev/null"), Duration::MAX).await
+    }
+
     /// Runs a script that is too long for a command line.
     async fn as_root_by_stdin(
         &self,

@@ -28,6 +28,7 @@ pub struct Session {
     handle: Arc<Handle<HostKeyCheck>>,
     /// The name of the machine in error messages.
     pub machine: String,
+    pub(super) output_bytes_max: usize,
 }
 
 /// The result of a command.
@@ -141,7 +142,7 @@ impl Session {
         let mut code = None;
         let mut signal = false;
         let keep = |into: &mut Vec<u8>, data: &[u8]| {
-            let room = OUTPUT_BYTES_MAX.saturating_sub(into.len());
+            let room = self.output_bytes_max.saturating_sub(into.len());
             into.extend_from_slice(&data[..data.len().min(room)]);
         };
         let reading = async {
@@ -238,5 +239,5 @@ async fn connect(target: SshTarget) -> Result<Session, SshError> {
         seconds: LOGIN_MAX.as_secs(),
     };
     timeout(LOGIN_MAX, login).await.map_err(slow)??;
-    Ok(Session { handle: Arc::new(handle), machine })
+    Ok(Session { handle: Arc::new(handle), machine, output_bytes_max: OUTPUT_BYTES_MAX })
 }

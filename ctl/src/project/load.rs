@@ -7,7 +7,8 @@
 
 use crate::{
     cluster::{
-        client::CallError, local_files::LocalFiles, local_images::send_changed, rollout, version,
+        client::CallError, local_files::LocalFiles, local_images::send_changed, rollout,
+        taken_over, version,
     },
     folder::{modules, modules::Modules},
     project::{Project as Folder, bucket, disks, ports},
@@ -81,12 +82,14 @@ pub async fn send_local(
     let out = folder.out;
     let client = folder.cluster_client()?;
     let cannot = |error: CallError| error.failure("the cluster cannot run cluster.js");
-    let mut planned = client.plan(modules.request(project)).await.map_err(cannot)?;
+    let request = taken_over::request(client, project, modules).await.map_err(cannot)?;
+    let mut planned = client.plan(request).await.map_err(cannot)?;
     let is_complete = planned.local_images.is_empty() && planned.local_files.is_empty();
     let is_any_new = send_changed(client, &context, out, project, modules, &planned, true).await?;
     LocalFiles::pack(&context, out, &planned, modules).await?.send(client, out, project).await?;
     if !is_complete || is_any_new {
-        planned = client.plan(modules.request(project)).await.map_err(cannot)?;
+        let request = taken_over::request(client, project, modules).await.map_err(cannot)?;
+        planned = client.plan(request).await.map_err(cannot)?;
     }
     Ok(planned)
 }

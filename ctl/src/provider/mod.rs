@@ -10,6 +10,7 @@ mod script;
 
 use crate::{
     folder::context::{ClusterFile, Context},
+    install::target::SshTarget,
     project::{ProviderBackend, bucket, disks, ports, price},
     terminal::{message::Failure, out::Out, text::plain},
 };
@@ -143,6 +144,13 @@ pub fn make_bucket(
 pub fn of_folder(context: &Context) -> Result<&'static dyn ProviderBackend, Failure> {
     let cluster = context.own_cluster()?;
     site_of(cluster.as_ref().map_or("", |cluster| &cluster.provider))
+}
+
+/// How to log in to the machine of a node, if this folder lists it among its hosts.
+pub fn login_of(context: &Context, node: &v1::Node) -> Result<Option<SshTarget>, Failure> {
+    let inventory = inventory::Inventory::read(context)?;
+    let entry = inventory.hosts.iter().find(|entry| ownership::is_at(entry, node));
+    entry.map(|entry| inventory.target(entry)).transpose()
 }
 
 fn warned<T>(out: Out, failure: &Failure) -> Vec<T> {

@@ -22,6 +22,11 @@ pub enum EverydayCommand {
         timeout: Option<Duration>,
         yes: bool,
     },
+    /// `down --to-docker`.
+    ToDocker {
+        args: DockerArgs,
+        yes: bool,
+    },
     Ps(PsArgs),
     /// `stops`: running services are removed too.
     Rm {
@@ -88,6 +93,28 @@ pub struct UpArgs {
     pub aborts: bool,
     pub timeout: Option<Duration>,
     pub watches: bool,
+    pub from_docker: bool,
+    pub docker: DockerArgs,
+}
+
+impl UpArgs {
+    /// A move starts a whole stack as Docker has run it, and then ends.
+    pub fn fits_a_move(&self) -> bool {
+        self.services.is_empty()
+            && self.exit_code_from.is_none()
+            && self.timeout.is_none()
+            && self.pull != Some(Pull::Always)
+            && !(self.aborts || self.watches || self.rebuilds)
+    }
+}
+
+/// The flags of a move from or to Docker.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DockerArgs {
+    pub accepted: Vec<String>,
+    pub project: Option<String>,
+    pub node: Option<String>,
+    pub login: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -177,6 +204,24 @@ fn port(w: &ParsedArguments) -> Result<Command, Failure> {
     })))
 }
 
+const ACCEPT: Flag = Flag {
+    choices: &["networks", "services", "variables", "data", "images", "owners"],
+    ..valued("accept", "WHAT...", "move although this would differ afterwards")
+};
+const DOCKER_NODE: Flag = valued("node", "NODE", "for a move: the node beside Docker");
+const SSH: Flag = valued("ssh", "USER@HOST", "for a move: the login there, if hosts.js has none");
+
+/// `switch`: the flag that asks for the move.
+fn docker_args(w: &ParsedArguments, switch: &str) -> Result<DockerArgs, Failure> {
+    let [project, node, login] =
+        ["docker-project", "node", "ssh"].map(|flag| w.value(flag).map(str::to_owned));
+    let args = DockerArgs { accepted: w.values("accept").to_vec(), project, node, login };
+    if args != DockerArgs::default() && !w.switch(switch) {
+        return Err(Failure::error(format!("the flags of a move need --{switch}")));
+    }
+    Ok(args)
+}
+
 fn up(w: &ParsedArguments) -> Result<UpArgs, Failure> {
     for (one, other) in [
         ("no-build", "build"),
@@ -212,7 +257,13 @@ fn up(w: &ParsedArguments) -> Result<UpArgs, Failure> {
         aborts: w.switch("abort-on-container-exit"),
         timeout: seconds(w, "wait-timeout")?.filter(|time| !time.is_zero()),
         watches: w.switch("watch"),
+        from_docker: w.switch("from-docker"),
+        docker: docker_args(w, "from-docker")?,
     };
+    if up.from_docker && !up.fits_a_move() {
+        return Err(Failure::error("--from-docker moves a whole stack as it runs, and then ends")
+            .hint("name no service, and leave out the flags that build, pull, watch or time out"));
+    }
     if [up.detach, up.watches, up.aborts || up.exit_code_from.is_some()]
         .iter()
         .filter(|is_set| **is_set)
@@ -299,6 +350,11 @@ pub const SPECS: &[Spec] = &[
                  has changed",
             ),
             switch("remove-orphans", "remove the services that the Compose file no longer has"),
+            switch("from-docker", "take the stack over from Docker, with its data and images"),
+            valued("docker-project", "NAME", "for a move: its name in Docker, if that differs"),
+            ACCEPT,
+            DOCKER_NODE,
+            SSH,
             QUIET_PULL,
             NO_COLOR,
         ],
@@ -454,11 +510,24 @@ Ctrl-C leaves the services running.",
                 "remove-orphans",
                 "with -f: also remove the services that are not in those files",
             ),
+            switch("to-docker", "undo `up --from-docker`, with what was written since"),
+            ACCEPT,
+            DOCKER_NODE,
+            SSH,
         ],
         summary: "remove services, and keep their volumes",
         about: "What containers have written outside of volumes is deleted; `disco stop` keeps it. Asks first if a service does not come from
 this folder's Compose files. `disco up` brings the services back. The nodes keep running until `disco destroy`.",
         parse: |w| {
+            let args = docker_args(w, "to-docker")?;
+            if w.switch("to-docker") {
+                if w.switch("volumes") || !w.rest(0).is_empty() {
+                    return Err(Failure::error("--to-docker moves a whole stack, and keeps all data")
+                        .hint("name no service, and leave out --volumes"));
+                }
+                let yes = w.switch("yes");
+                return Ok(Command::Everyday(EverydayCommand::ToDocker { args, yes }));
+            }
             Ok(Command::Everyday(EverydayCommand::Down {
                 services: w.rest(0),
                 orphans: w.switch("remove-orphans"),

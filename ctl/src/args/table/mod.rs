@@ -16,7 +16,7 @@ mod values;
 mod volumes;
 
 pub use everyday::{
-    Autostart, BuildArgs, ConfigOutput, EverydayCommand, PortArgs, PsArgs, Pull, UpArgs,
+    Autostart, BuildArgs, ConfigOutput, DockerArgs, EverydayCommand, PortArgs, PsArgs, Pull, UpArgs,
 };
 pub use folder::NodeImage;
 pub use images::ImageCommand;

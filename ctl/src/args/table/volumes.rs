@@ -144,6 +144,7 @@ disco volume import data docker:app_data
 disco volume import data - < data.tar
 
 First stop the program that has used the data so far. Import the data before the volume's service starts for the first time.
+NAME may be the volume's name in the Compose file. `disco up --from-docker` moves a whole stack.
 Owners (as numbers), modes, links and extended attributes stay the same. To read files of other users, run this as root.",
         parse: |w| {
             let node = w.value("node").map(str::to_owned);
@@ -207,7 +208,7 @@ A volume with `disk` does not keep its machine from ending. AWS charges for the 
             valued("as", "NEW", "restore the backup as a separate volume with this name"),
             AT,
             SNAPSHOT,
-            valued("from", "FOLDER", "use the files in a local folder instead of a backup"),
+            valued("from", "FROM", "instead of a backup: a local folder, or docker:VOLUME"),
             YES,
         ],
         summary: "bring back a volume from the trash, or restore it from a backup",

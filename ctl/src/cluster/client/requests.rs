@@ -19,6 +19,7 @@ const PLAN_MAX: Duration = Duration::from_secs(130);
 const PROGRAM_MAX: Duration = Duration::from_secs(300);
 /// Limit for a request that makes a node query an image registry.
 const REGISTRY_MAX: Duration = Duration::from_secs(30);
+const NEIGHBOURS_MAX: Duration = Duration::from_secs(10);
 const EVAL_MAX: Duration = Duration::from_secs(310);
 /// A write that is smaller than this gets no extra time.
 const WRITE_BYTES_PER_SECOND: usize = 96 * 1024;
@@ -165,6 +166,20 @@ impl Client {
         let asked =
             &v1::MachineRequest { node: node.to_owned(), containers_after, ..Default::default() };
         self.call(|mut grpc| async move { grpc.machine(asked.clone()).await }).await
+    }
+
+    /// `query`: a `NeighbourQuery` for the node with this id.
+    pub async fn neighbours(
+        &mut self,
+        node: &str,
+        query: Vec<u8>,
+    ) -> Result<v1::MachineReply, CallError> {
+        let asked =
+            &v1::MachineRequest { node: node.to_owned(), neighbours: query, ..Default::default() };
+        self.call_for(NEIGHBOURS_MAX, worth_another_try, |mut grpc| async move {
+            grpc.machine(asked.clone()).await
+        })
+        .await
     }
 
     /// What takes the disks of the node with this id.

@@ -110,6 +110,12 @@ pub async fn export(
     backup: Option<BackupChoice>,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot export volume `{name}` to {to}");
+    if to.starts_with("docker:") {
+        return Err(Failure::error(what).because("it writes only a folder or an archive").hint(
+            "`disco down --to-docker` gives a stack back; for one volume, pipe `disco volume export \
+             NAME -` into `docker cp -a - CONTAINER:PATH`",
+        ));
+    }
     if to != "-" && fs::read_dir(to).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Failure::negative(what)
             .because("the folder is not empty")

@@ -8,7 +8,7 @@ use crate::{
         local_files::LocalFiles,
         local_images::send_changed_if,
         rollout::{self, Wait, scope},
-        version,
+        taken_over, version,
     },
     commands::session::ClusterSession,
     compose::script::OPTIONS_OF_KIND_10,
@@ -203,6 +203,7 @@ impl Apply {
 
     /// Shows the plan, and asks if it needs a yes.
     pub async fn ask(&mut self, session: &mut ClusterSession, yes: bool) -> Result<(), Failure> {
+        plan::check_writers(session, &self.planned).await?;
         if self.stores_nothing() {
             return Ok(());
         }
@@ -552,6 +553,10 @@ pub async fn rollback(
         }
         number => number,
     };
+    for record in taken_over::read_all(&mut session.client, &project).await.unwrap_or_default() {
+        record.check_has_data().map_err(|e| e.failure(what))?;
+    }
+    plan::check_writers(&mut session, &reply).await?;
     plan::warn(session.out, &reply);
     provider::say_highest_price(&session.context, session.out, &reply);
     let role = provider::disk_change_or_warning(

@@ -2,7 +2,10 @@
 
 use crate::{
     args::GlobalFlags,
-    cluster::{client::Client, docker_logins, local_files::LocalFiles, local_images},
+    cluster::{
+        client::Client, docker_logins, local_files::LocalFiles, local_images, neighbours,
+        taken_over,
+    },
     commands::session::ClusterSession,
     folder::{context::Context, modules::Modules},
     provider,
@@ -12,7 +15,7 @@ use crate::{
         message::{ErrorCode, Exit, Failure},
         out::Out,
         prompt,
-        text::plain,
+        text::{Paint, plain},
     },
 };
 use disco_model::projects::{plan_line::PlannedChange, project::ProjectName};
@@ -61,6 +64,7 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     .await;
     reply.changes.extend(sources.map_err(Failure::into_no)?);
     warn(session.out, &reply);
+    let shared = neighbours::check_plan(&mut session.client, &session.context, &reply).await?;
     let price = provider::say_highest_price(&session.context, session.out, &reply);
     let v1::PlanReply { changes: all, open_ports, disks, .. } = reply;
     let (later, mut changes): (Vec<_>, Vec<_>) =
@@ -79,6 +83,7 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
             &changes
                 .iter()
                 .chain(&later)
+                .chain(&shared)
                 .chain(&price)
                 .chain(&reads(&modules))
                 .map(json::planned)
@@ -87,6 +92,7 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
         )?;
     } else {
         session.out.data(difference::lines(&changes, session.out.paint))?;
+        session.out.data(difference::lines(&shared, session.out.paint))?;
         say_reads(session.out, &modules);
         later.iter().for_each(|change| {
             session.out.say(format!("later: {} {}", plain(&change.subject), plain(&change.detail)))
@@ -182,7 +188,11 @@ async fn send(
 ) -> Result<v1::PlanReply, Failure> {
     client.must_know(project).await.map_err(|e| e.failure("cannot plan").into_no())?;
     // Exit code 2 means "there are changes", so a failed plan must exit with 1.
-    client.plan(modules.request(project)).await.map_err(|e| e.failure("cannot plan").into_no())
+    let planned = async {
+        let request = taken_over::request(client, project, modules).await?;
+        client.plan(request).await
+    };
+    planned.await.map_err(|e| e.failure("cannot plan").into_no())
 }
 
 /// These services and those that they need, by their names in the project. Fails if the cluster
@@ -259,6 +269,19 @@ async fn say_other_machines(context: &Context, out: Out) {
             provider::REPLACE
         ));
     }
+}
+
+/// Says which bind mounts of the plan are shared with containers outside of the cluster.
+///
+/// # Errors
+/// A service would be a second writer.
+pub async fn check_writers(
+    session: &mut ClusterSession,
+    planned: &v1::PlanReply,
+) -> Result<(), Failure> {
+    let shared = neighbours::check_plan(&mut session.client, &session.context, planned).await?;
+    difference::lines(&shared, Paint::stderr()).lines().for_each(|line| session.out.say(line));
+    Ok(())
 }
 
 pub fn warn(out: Out, planned: &v1::PlanReply) {

@@ -199,6 +199,7 @@ async fn declared(
     } else {
         planned
     };
+    plan::check_writers(session, &planned).await?;
     let spec = planned.chosen.get(service).and_then(|bytes| codec::decode(bytes).ok());
     let mut spec = spec.ok_or_else(|| {
         Failure::negative("cannot read the plan")

@@ -4,7 +4,7 @@
 use super::update;
 use crate::{
     args::table::ServiceCommand,
-    cluster::{client::mismatched, rollout},
+    cluster::{client::mismatched, neighbours, rollout},
     commands::session::ClusterSession,
     render::{json, services as screen},
     terminal::{
@@ -158,6 +158,7 @@ async fn update(
                 .collect()
         }
     };
+    neighbours::check_services(&mut session.client, &session.context, &status, &names).await?;
     update::run(session, names, wait).await
 }
 
@@ -197,10 +198,15 @@ async fn change(
     words: &str,
 ) -> Result<Exit, Failure> {
     let progress = Progress::new(session.out);
+    // Fewer replicas may be the way to end a second writer.
+    if !matches!(op, write_request::Op::ServiceScale(_)) {
+        let status = session.client.status(false).await.map_err(|e| e.failure(cannot))?;
+        let names = std::slice::from_ref(&name);
+        neighbours::check_services(&mut session.client, &session.context, &status, names).await?;
+    }
     let reply = match session.client.write(op).await {
         Ok(reply) => reply,
-        // There is no such service: read the status to suggest the most similar name. Only this
-        // error needs the status, so the status is not read before the write.
+        // There is no such service: read the status to suggest the most similar name.
         Err(error) if error.is_not_found() => {
             known(&mut session, &name, cannot).await?;
             return Err(error.failure(cannot));

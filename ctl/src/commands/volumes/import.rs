@@ -5,17 +5,23 @@
 //! node each keep only a few chunks in memory.
 
 use crate::{
+    cluster::taken_over::mounts,
     commands::session::ClusterSession,
+    compose::full_name,
     render::volumes,
     terminal::{
         message::{Exit, Failure, ProgramError},
         meter::ProgressBar,
-        text::size,
+        text::{plain, size},
     },
 };
 use async_channel::Sender;
+use disco_model::volumes::local_files::volume_name;
 use futures_lite::FutureExt as _;
-use proto::v1::{self, volume_input::Input, volume_output::Output};
+use proto::{
+    v1::{self, volume_input::Input, volume_output::Output},
+    wire::refusal::code_of,
+};
 use std::{
     io::{Read as _, Write as _},
     path::Path,
@@ -39,6 +45,36 @@ const DOCKER: &str = "docker:";
 /// zeros).
 const NO_FILES: [u8; 1024] = [0; 1024];
 
+/// `rows` and Docker's `shop_rows` mean the volume `shop-rows` of a Compose file, unless a service
+/// uses a volume of that very name.
+pub async fn volume_meant(session: &mut ClusterSession, typed: String) -> Result<String, Failure> {
+    let declared = session.declared();
+    let mut meant = Vec::new();
+    for stack in &declared.stacks {
+        for (key, fields) in stack.document["volumes"].as_object().into_iter().flatten() {
+            let is_external = fields["external"] == true || fields["external"].is_object();
+            let given = fields["external"]["name"].as_str().or(fields["name"].as_str());
+            let given = given.or(is_external.then_some(key));
+            if typed == *key || typed == given.map_or(format!("{}_{key}", stack.name), Into::into) {
+                meant.push(given.map_or(full_name(&stack.name, key), |it| it.replace('.', "-")));
+            }
+        }
+    }
+    meant.dedup();
+    let full = session.project()?.full_name(&typed);
+    let status = session.client.status(false).await;
+    let status = status.map_err(|e| e.failure("cannot look at the volumes"))?;
+    let is_used = status.volumes.iter().any(|it| it.name == full && !it.used_by.is_empty());
+    match &meant[..] {
+        [only] if !is_used => Ok(only.clone()),
+        [_, _, ..] if !is_used => {
+            Err(Failure::negative(format!("several stacks have a volume `{typed}`"))
+                .hint(format!("name one: {}", meant.join(", "))))
+        }
+        _ => Ok(typed),
+    }
+}
+
 /// If `replace` is true, the new volume replaces an existing volume with the same name.
 pub async fn run(
     mut session: ClusterSession,
@@ -48,7 +84,14 @@ pub async fn run(
     replace: bool,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot import {from} into volume `{name}`");
+    let typed = name;
     let name = session.project()?.full_name(name);
+    if let Some(writer) = writer_of(from) {
+        session.out.say(plain(&format!(
+            "warning: {writer} writes to {from}, so the copy may be damaged; stop that, and run \
+             `disco volume restore {typed} --from {from}`"
+        )));
+    }
     let packer = match from.strip_prefix(DOCKER) {
         Some(volume) => Packer::of_docker(volume),
         None if from == "-" => Packer::start(Command::new("cat"), Stdio::inherit(), None),
@@ -91,6 +134,8 @@ pub async fn run(
             }
             Some(Ok(Some(v1::VolumeOutput { output: Some(Output::Data(data)) }))) => break data,
             Some(reply) => {
+                let exists = reply.as_ref().is_err_and(|status| code_of(status) == "taken");
+                let replacing = format!("`disco volume restore {typed} --from {from}` replaces it");
                 let why = reply.map_or_else(
                     |status| status.message().to_owned(),
                     |_| "the node has ended the connection".into(),
@@ -104,7 +149,7 @@ pub async fn run(
                 };
                 return Err(Failure::negative(what)
                     .because(own.map_or(why, String::from))
-                    .hint(hint));
+                    .hint(if exists { &replacing } else { hint }));
             }
         }
     };
@@ -112,6 +157,11 @@ pub async fn run(
     let words = format!("volume {name} has {} now", volumes::amount(&data));
     if replace {
         super::users::until_used(&mut session, &name, &words).await?;
+    } else if !is_mounted(&mut session, &name).await? {
+        session.out.say(format!(
+            "warning: no service uses volume {typed} yet; `disco plan` names the volumes that \
+             would begin empty, and `disco volume rename` gives this one such a name"
+        ));
     }
     if session.out.json {
         let document = serde_json::json!({ "name": name, "path": data.path, "bytes": data.bytes, "files": data.files });
@@ -120,6 +170,34 @@ pub async fn run(
         session.out.say(words);
     }
     Ok(Exit::Done)
+}
+
+fn writer_of(from: &str) -> Option<String> {
+    match from.strip_prefix(DOCKER) {
+        Some(volume) => {
+            let filter = format!("volume={volume}");
+            let name = docker(&["ps", "--filter", &filter, "--format", "{{.Names}}"], b"").ok()?;
+            (!name.is_empty()).then(|| format!("Docker's container {name}"))
+        }
+        None if from == "-" => None,
+        None => super::source_writers::find(Path::new(from)),
+    }
+}
+
+/// Whether a service of the cluster or of the folder's Compose files mounts this volume.
+async fn is_mounted(session: &mut ClusterSession, name: &str) -> Result<bool, Failure> {
+    let short = session.project()?.short_name(name);
+    let declared = session.declared();
+    let mut services = declared.stacks.iter().flat_map(|stack| &stack.services);
+    let is_declared = services.any(|(service, options)| {
+        let is_it = |source: &str| {
+            source == short || source.starts_with('.') && volume_name(source) == short
+        };
+        short.starts_with(&format!("{service}--"))
+            || mounts(options).any(|(source, ..)| is_it(source))
+    });
+    let volumes = session.client.status(false).await.map(|it| it.volumes).unwrap_or_default();
+    Ok(is_declared || volumes.iter().any(|it| it.name == name && !it.used_by.is_empty()))
 }
 
 /// A program that writes an archive.

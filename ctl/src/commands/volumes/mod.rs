@@ -4,5 +4,6 @@ pub(super) mod backup;
 pub(super) mod import;
 mod mirror;
 pub(super) mod retire;
+mod source_writers;
 mod users;
 pub mod volume;

@@ -29,10 +29,12 @@ pub async fn run(mut session: ClusterSession, command: VolumeCommand) -> Result<
         VolumeCommand::Ls { stale } => list(session, stale).await,
         VolumeCommand::Inspect { name } => inspect(session, &name).await,
         VolumeCommand::Import { name, from, node } => {
+            let name = import::volume_meant(&mut session, name).await?;
             import::run(session, &name, &from, node.as_deref(), false).await
         }
         VolumeCommand::Move { name, node, yes } => relocate(session, &name, &node, yes).await,
         VolumeCommand::Refill { name, from, to, yes } => {
+            let name = import::volume_meant(&mut session, name).await?;
             refill(session, &name, &from, to.as_deref(), yes).await
         }
         VolumeCommand::Promote { name, node, yes } => {
@@ -201,7 +203,7 @@ async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failu
     Ok(Exit::Done)
 }
 
-async fn look(
+pub async fn look(
     session: &mut ClusterSession,
     volume: &v1::Volume,
 ) -> Result<v1::VolumeData, Failure> {

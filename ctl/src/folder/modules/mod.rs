@@ -91,6 +91,8 @@ pub struct Modules {
     pub private_volumes: Vec<String>,
     /// `--no-build`: services run the builds that the cluster has.
     pub skips_builds: bool,
+    /// The stacks to which `TakenOver::lay_over` has been applied.
+    pub taken_over: BTreeSet<String>,
 }
 
 impl Modules {

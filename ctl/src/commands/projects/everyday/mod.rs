@@ -119,6 +119,9 @@ pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Resul
         EverydayCommand::Down { services, volumes, timeout, yes, .. } => {
             down::run(session, &services, volumes, timeout, yes).await
         }
+        EverydayCommand::ToDocker { args, yes } => {
+            Box::pin(super::from_docker::back(session, &args, yes)).await
+        }
         EverydayCommand::Ps(wish) => ps::run(&mut session, &wish).await,
         EverydayCommand::Rm { services, stops, yes } => {
             down::remove_stopped(session, &services, stops, yes).await

@@ -4,6 +4,7 @@
 use super::{images, prepare};
 use crate::{
     args::GlobalFlags,
+    cluster::taken_over,
     commands::{projects::selection, session::ClusterSession},
     folder::{
         context::Context,
@@ -64,6 +65,7 @@ pub async fn run(
         let written = session.client.change(&project, Change::ImagesPulled(pulled)).await;
         written.map_err(|e| e.failure("cannot keep the images for the next `disco up`"))?;
     }
+    taken_over::release_images(&mut session.client, &project, &found).await?;
     let mut document = Vec::new();
     for (name, newest) in found {
         let words = match newest.is_new {

@@ -4,6 +4,7 @@ use crate::commands::projects::selection;
 use crate::{
     cluster::{
         local_files::LocalFiles,
+        neighbours,
         rollout::{self, Wait, scope},
     },
     commands::{projects::plan, session::ClusterSession},
@@ -73,6 +74,7 @@ pub async fn start(
     let mut all = scope::with_needed(&before, &names);
     all.retain(|name| !names.contains(name));
     all.extend_from_slice(&names);
+    neighbours::check_services(&mut session.client, &session.context, &before, &all).await?;
     let reply = selection::change(&mut session, &all, Change::ServicesStart).await?;
     finish(session, &before, names, &reply, wait, "start").await
 }
@@ -132,6 +134,8 @@ pub async fn restart_as_declared(
         .services
         .retain(|service| !typed.is_empty() || service.schedule.is_empty() || service.stopped);
     let before = selection::status(&mut session, &[], false).await?;
+    let all = scope::with_needed(&before, &selection::names(&status));
+    neighbours::check_services(&mut session.client, &session.context, &before, &all).await?;
     // In one change, or else a service that another one has started would be restarted.
     let stopped: Vec<String> = status
         .services

@@ -6,11 +6,11 @@ use crate::commands::projects::selection;
 use crate::{
     args::{
         GlobalFlags,
-        table::{LogsArgs, PsArgs, UpArgs},
+        table::{LogsArgs, PsArgs, Pull, UpArgs},
     },
     cluster::{rollout, status_watch::StatusWatch},
     commands::{
-        projects::{apply, apply::ApplyStyle, plan},
+        projects::{apply, apply::ApplyStyle, from_docker, plan},
         session::ClusterSession,
     },
     folder::{context::Context, modules::Modules},
@@ -62,6 +62,14 @@ pub async fn run(
 
     let open = || ClusterSession::open(&global, out, spawner);
     let mut session = open()?;
+    if Box::pin(from_docker::before_up(&mut session, &wish)).await? {
+        super::autostart::suggest(&session.context, out);
+        return Ok(Exit::Done);
+    }
+    // The tags of a stack from Docker move only with a pull.
+    if wish.pull == Some(Pull::Always) && !from_docker::records(&mut session).await?.is_empty() {
+        super::pull::run(&global, Out { json: false, ..out }, spawner, &wish.services).await?;
+    }
     if wish.rebuilds {
         build::forget_arguments(&session.context)?;
     }

@@ -30,6 +30,7 @@ pub async fn run(
     modules.scope.keeps_images = true;
     // Only the plan knows the services of cluster.js.
     let whole = plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
+    plan::check_writers(&mut session, &whole).await?;
     let mut missing = Vec::new();
     let mut orphans = Vec::new();
     for change in read(&whole.changes) {

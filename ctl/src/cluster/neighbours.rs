@@ -1,0 +1,108 @@
+//! Asks the nodes what else on their machines writes to a bind mount, before a command changes
+//! anything. Each node looks again before it starts a task.
+
+use super::client::Client;
+use crate::{
+    folder::context::Context,
+    terminal::message::{ErrorCode, Failure},
+};
+use disco_model::{
+    base::codec,
+    projects::{plan_line::PlannedChange, project::ProjectName},
+    volumes::neighbours::{NeighbourQuery, NeighbourReport, SharedFolder, WrittenFolder},
+};
+use proto::{states::NodeState, v1, wire::to_proto};
+
+/// The answers of the nodes for which `query_for` has a question. Those of earlier releases give
+/// none.
+pub async fn ask<'a>(
+    client: &mut Client,
+    context: &Context,
+    status: &'a v1::Status,
+    query_for: impl Fn(&v1::Node) -> NeighbourQuery,
+) -> Vec<(&'a v1::Node, NeighbourReport)> {
+    let is_here = context.own_cluster().ok().flatten().is_some_and(|it| it.provider == "local");
+    let folder = context.call.directory.as_ref().unwrap_or(&context.folder);
+    let mut reports = Vec::new();
+    for node in status.nodes.iter().filter(|node| node.is(NodeState::Ready)) {
+        let mut query = query_for(node);
+        if query != NeighbourQuery::default() {
+            query.project_folder = is_here.then(|| folder.display().to_string());
+            if let Ok(reply) = client.neighbours(&node.id, codec::encode(&query)).await {
+                reports.extend(codec::decode(&reply.neighbours).map(|report| (node, report)));
+            }
+        }
+    }
+    reports
+}
+
+/// Returns the plan's lines about shared folders.
+///
+/// # Errors
+/// A service of the plan would be a second writer.
+pub async fn check_plan(
+    client: &mut Client,
+    context: &Context,
+    planned: &v1::PlanReply,
+) -> Result<Vec<v1::PlannedChange>, Failure> {
+    let folders: Vec<WrittenFolder> =
+        planned.written_folders.iter().flat_map(|bytes| codec::decode(bytes)).collect();
+    if folders.is_empty() {
+        return Ok(Vec::new());
+    }
+    let status = client.status(false).await.map_err(|e| e.failure("cannot list the nodes"))?;
+    let query_for = |node: &v1::Node| {
+        let may_be_here = |folder: &&WrittenFolder| {
+            status.volumes.iter().all(|known| known.name != folder.path || known.node == node.id)
+        };
+        let folders = folders.iter().filter(may_be_here).cloned().collect();
+        NeighbourQuery { folders, ..NeighbourQuery::default() }
+    };
+    judge(ask(client, context, &status, query_for).await)
+}
+
+/// Like [`check_plan`], for services that start as they are declared.
+pub async fn check_services(
+    client: &mut Client,
+    context: &Context,
+    status: &v1::Status,
+    names: &[String],
+) -> Result<(), Failure> {
+    let query_for = |node: &v1::Node| {
+        let here = status.services.iter().filter(|service| {
+            names.contains(&service.name)
+                && !service.image.is_empty()
+                && service.tasks.iter().any(|task| task.node == node.id)
+        });
+        let services = here.map(|service| service.name.clone()).collect();
+        NeighbourQuery { services, ..NeighbourQuery::default() }
+    };
+    judge(ask(client, context, status, query_for).await).map(drop)
+}
+
+fn judge(reports: Vec<(&v1::Node, NeighbourReport)>) -> Result<Vec<v1::PlannedChange>, Failure> {
+    let mut lines = Vec::new();
+    let mut causes = Vec::new();
+    for (node, report) in reports {
+        for SharedFolder { service, path, other, is_second_writer, .. } in report.shared {
+            let service = ProjectName::of(&service).short_name(&service).into_owned();
+            let node = node.name.clone();
+            if is_second_writer {
+                causes.push(format!("{service} mounts {path} on {node}, and so does {other}"));
+            } else {
+                let line = PlannedChange::FolderShared { path, service, node, other };
+                lines.push(to_proto::planned(&line));
+            }
+        }
+    }
+    if causes.is_empty() {
+        return Ok(lines);
+    }
+    let failure = Failure::negative("nothing was started: a second writer can destroy the data")
+        .coded(ErrorCode::own("second_writer"))
+        .hint(
+            "`disco up --from-docker` takes a stack over from Docker, with its data; otherwise \
+             remove the other container, or let both write with `x-disco: { other_writers: true }`",
+        );
+    Err(causes.into_iter().fold(failure, Failure::because))
+}

@@ -1,0 +1,346 @@
+//! What the cluster remembers of a stack that has come from Docker, and how that changes the
+//! stack's declarations.
+//!
+//! The record is a key of the project, so each checkout and each deploy finds the same folders,
+//! ports and images.
+
+use super::client::{CallError, Client};
+use crate::{
+    compose::{Stack, full_name, script},
+    folder::{guard, modules::Modules},
+    terminal::message::{ErrorCode, Failure},
+};
+use disco_model::{
+    projects::{project::ProjectName, scope::PullPolicy},
+    services::{docker::TAKEN_OVER_KEYS, image},
+};
+use proto::v1::{self, project_read::Query, project_write::Change, read_reply};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+};
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TakenOver {
+    pub stack: String,
+    pub phase: Phase,
+    pub docker_project: String,
+    /// Its id.
+    pub node: String,
+    /// The node is on the machine of the project folder.
+    pub is_local: bool,
+    pub at_ms: u64,
+    /// Where the node has each bind mount, by its [`portable`] source.
+    pub folders: BTreeMap<String, String>,
+    /// By the names in the project.
+    pub services: BTreeMap<String, TakenService>,
+    pub volumes: Vec<CopiedVolume>,
+    /// In the order in which they start.
+    pub containers: Vec<FormerContainer>,
+    /// The volumes of Docker in which the way back has saved what it replaces.
+    pub saved: BTreeSet<String>,
+}
+
+/// Says who has the newest data. It is written before the step that makes it true for good.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Phase {
+    /// Docker has it, but its containers may be stopped. So begins a move, and so ends the way back.
+    #[default]
+    Between,
+    /// Disco has it, and its services may have started.
+    Starting,
+    AtDisco,
+    AtDocker,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TakenService {
+    /// The name under which Docker's image was pushed.
+    pub image: Option<String>,
+    /// That image runs while the file has this `image`. `None`: it is built, or was pulled since.
+    pub stands_for: Option<String>,
+    /// Further entries of `volumes`.
+    pub mounts: Vec<String>,
+    pub ports: Option<TakenPorts>,
+}
+
+/// `opened` replaces `declared`, while the file's `ports` still has all entries of `written`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TakenPorts {
+    pub written: Vec<Value>,
+    pub declared: Vec<Value>,
+    pub opened: Vec<Value>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopiedVolume {
+    /// The name in the project.
+    pub name: String,
+    pub in_docker: String,
+    /// A service that mounts it, by its name in the project, and where.
+    pub service: String,
+    pub target: String,
+}
+
+/// A container of Docker as it was before the move.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct FormerContainer {
+    pub id: String,
+    /// As `--restart` takes it.
+    pub restart: String,
+    pub runs: bool,
+    pub started_at: String,
+    /// Docker's `Ports`, which it forgets at a stop.
+    pub ports: Value,
+}
+
+pub async fn read_all(
+    client: &mut Client,
+    project: &ProjectName,
+) -> Result<Vec<TakenOver>, CallError> {
+    let mut records: Vec<TakenOver> = Vec::new();
+    let mut list = v1::KvList { prefix: TAKEN_OVER_KEYS.into(), ..Default::default() };
+    loop {
+        let page = match client.look_up(false, project, Query::KvList(list.clone())).await {
+            Ok(read_reply::Result::KvPage(page)) => page,
+            // An earlier release shows no keys to a deploy certificate, and has no such records.
+            Ok(_) | Err(CallError::Refused { code: tonic::Code::PermissionDenied, .. }) => break,
+            Err(error) => return Err(error),
+        };
+        for entry in page.entries {
+            records.push(serde_json::from_slice(&entry.value).map_err(|error| {
+                CallError::Refused {
+                    code: tonic::Code::DataLoss,
+                    why: format!("the key {} is damaged: {error}", entry.key),
+                    coded: ErrorCode::own("invalid"),
+                }
+            })?);
+            list.after = entry.key;
+        }
+        if !page.more {
+            break;
+        }
+    }
+    for record in &mut records {
+        // `disco image push` moves a name, too.
+        let mut pushed = client.status(false).await?.images;
+        pushed.retain(|image| image.pushed_ms > record.at_ms);
+        for service in record.services.values_mut() {
+            (service.stands_for)
+                .take_if(|name| pushed.iter().any(|image| image.name == image::full_name(name)));
+        }
+    }
+    Ok(records)
+}
+
+/// The request that plans or applies the modules, with the records laid over their stacks.
+///
+/// # Errors
+/// Docker has newer data than the services that the modules would start.
+pub async fn request(
+    client: &mut Client,
+    project: &ProjectName,
+    modules: &Modules,
+) -> Result<v1::PlanRequest, CallError> {
+    if !modules.has_stacks {
+        return Ok(modules.request(project));
+    }
+    let mut changed = modules.clone();
+    for record in read_all(client, project).await? {
+        if !modules.taken_over.contains(&record.stack) {
+            let mut services = modules.stack_services.iter();
+            if services.any(|(name, stack)| *stack == record.stack && modules.concerns(name)) {
+                record.check_has_data()?;
+            }
+            record.lay_over(&mut changed, false);
+        }
+    }
+    Ok(changed.request(project))
+}
+
+/// Lets services leave Docker's images. `pulled`: what a pull has found, by their full names.
+pub async fn release_images(
+    client: &mut Client,
+    project: &ProjectName,
+    pulled: &BTreeMap<String, v1::NewestImageReply>,
+) -> Result<(), Failure> {
+    for before in read_all(client, project).await.map_err(|e| e.failure("cannot pull"))? {
+        let mut record = before.clone();
+        for (name, service) in &mut record.services {
+            let found = pulled.get(&project.full_name(name));
+            service.stands_for.take_if(|tag| found.is_some_and(|found| found.name == *tag));
+        }
+        if record != before {
+            record.write(client, project, before.phase).await?;
+        }
+    }
+    Ok(())
+}
+
+impl TakenOver {
+    pub async fn write(
+        &mut self,
+        client: &mut Client,
+        project: &ProjectName,
+        phase: Phase,
+    ) -> Result<(), Failure> {
+        self.phase = phase;
+        let set = v1::KvSet { key: self.key(), value: json!(self).to_string().into_bytes() };
+        let written = client.change(project, Change::KvSet(set)).await;
+        written.map(drop).map_err(|e| e.failure("cannot note where the stack runs"))
+    }
+
+    fn key(&self) -> String {
+        format!("{TAKEN_OVER_KEYS}{}", self.stack)
+    }
+
+    pub fn has_data(&self) -> bool {
+        matches!(self.phase, Phase::Starting | Phase::AtDisco)
+    }
+
+    pub fn check_has_data(&self) -> Result<(), CallError> {
+        let stack = &self.stack;
+        let why = match self.phase {
+            Phase::Starting | Phase::AtDisco => return Ok(()),
+            Phase::Between => format!(
+                "the move of `{stack}` was interrupted: `disco up --from-docker` runs it here, and \
+                 `disco down --to-docker` in Docker"
+            ),
+            Phase::AtDocker => format!(
+                "Docker has the newest data of `{stack}`: `disco up --from-docker` takes it over, \
+                 and `disco kv del {}` forgets that",
+                self.key()
+            ),
+        };
+        let coded = ErrorCode::own("at_docker");
+        Err(CallError::Refused { code: tonic::Code::FailedPrecondition, why, coded })
+    }
+
+    /// `is_move`: Docker's images also take the place of builds.
+    pub fn lay_over(&self, modules: &mut Modules, is_move: bool) {
+        let Some(stack) = modules.stacks.iter_mut().find(|stack| stack.name == self.stack) else {
+            return;
+        };
+        let before = stack.clone();
+        for (name, options) in &mut stack.services {
+            self.move_folders(options);
+            let tag = tag_of(&before, name);
+            if let Some(tag) = tag {
+                modules.scope.pull_policies.entry(tag.into()).or_insert(PullPolicy::Missing);
+            }
+            if let Some(service) = self.services.get(name) {
+                let keeps_image = tag.map_or(is_move, |_| service.stands_for.as_deref() == tag);
+                service.lay_over(options, written_ports(&before, name), keeps_image);
+            }
+        }
+        // With `-f`, the module has another name than the file.
+        let old_text = script::module(&before);
+        for text in modules.texts.values_mut().filter(|text| **text == old_text) {
+            *text = script::module(stack);
+        }
+        modules.taken_over.insert(self.stack.clone());
+    }
+
+    fn move_folders(&self, options: &mut Map<String, Value>) {
+        let mut hidden = Vec::new();
+        for mount in options.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten()
+        {
+            let Some((source, rest)) = mount.as_str().and_then(|it| it.split_once(':')) else {
+                continue;
+            };
+            let Some(there) = self.folder_for(source) else { continue };
+            if self.is_local && guard::has_keys(&there.join(guard::OWN)) {
+                let target = rest.split(':').next().unwrap_or(rest);
+                hidden.push(json!(format!("{target}/{}", guard::OWN)));
+            }
+            *mount = json!(format!("{}:{rest}", there.display()));
+        }
+        extend(options, "tmpfs", hidden);
+    }
+
+    /// Where the node has this source of a mount, or a folder around it.
+    pub fn folder_for(&self, source: &str) -> Option<PathBuf> {
+        let source = portable(source);
+        let mut longest_first = self.folders.iter().rev();
+        let (there, below) = longest_first.find_map(|(known, there)| {
+            let below = Path::new(&source).strip_prefix(known).ok()?;
+            (!below.starts_with("..")).then_some((Path::new(there), below))
+        })?;
+        let has_moved_with_project = self.is_local && there.try_exists().is_ok_and(|is| !is);
+        (!has_moved_with_project).then(|| there.join(below).components().collect())
+    }
+}
+
+impl TakenService {
+    fn lay_over(&self, options: &mut Map<String, Value>, written: &[Value], keeps_image: bool) {
+        if let Some(image) = &self.image
+            && keeps_image
+        {
+            options.remove("build");
+            options.insert("image".into(), json!(image));
+        }
+        let is_free = |mount: &&String| {
+            mounts(options).all(|(_, target, _)| mount.split(':').nth(1) != Some(target))
+        };
+        let more = self.mounts.iter().filter(is_free).map(|mount| json!(mount)).collect();
+        extend(options, "volumes", more);
+        if let Some(ports) = &self.ports
+            && ports.written.iter().all(|entry| written.contains(entry))
+        {
+            let is_added =
+                |port: &&Value| !ports.declared.contains(port) && !ports.opened.contains(port);
+            let added = list(options.get("ports")).iter().filter(is_added);
+            let all = ports.opened.iter().chain(added).cloned().collect();
+            options.insert("ports".into(), all);
+        }
+    }
+}
+
+/// The source of a mount, with `~` for the home folder, which differs between checkouts.
+pub fn portable(source: &str) -> String {
+    let home = std::env::home_dir().filter(|home| home.parent().is_some());
+    match home.and_then(|home| Path::new(source).strip_prefix(home).ok()) {
+        Some(below) => format!("~/{}", below.display()),
+        None => source.into(),
+    }
+}
+
+/// The source and the target of each volume and bind mount, and whether it is writable.
+pub fn mounts(options: &Map<String, Value>) -> impl Iterator<Item = (&str, &str, bool)> {
+    list(options.get("volumes")).iter().filter_map(|mount| {
+        let mut parts = mount.as_str()?.split(':');
+        let source = parts.next()?;
+        let target = parts.next()?.trim_end_matches('/');
+        Some((source, target, parts.flat_map(|flags| flags.split(',')).all(|flag| flag != "ro")))
+    })
+}
+
+/// The image that the service would get from a registry. `None`: it is built.
+pub fn tag_of<'a>(stack: &'a Stack, service: &str) -> Option<&'a str> {
+    let (_, options) = stack.services.iter().find(|(name, _)| name == service)?;
+    let published = stack.images.iter().find(|it| it.service == service && it.is_published);
+    options.get("image").and_then(Value::as_str).or_else(|| published?.name.as_deref())
+}
+
+/// The field `ports` in the file. `service`: the name in the project.
+pub fn written_ports<'a>(stack: &'a Stack, service: &str) -> &'a [Value] {
+    let mut services = stack.document["services"].as_object().into_iter().flatten();
+    let found = services.find(|(name, _)| full_name(&stack.name, name) == service);
+    list(found.map(|(_, fields)| &fields["ports"]))
+}
+
+pub fn list(value: Option<&Value>) -> &[Value] {
+    value.and_then(Value::as_array).map_or(&[], Vec::as_slice)
+}
+
+fn extend(options: &mut Map<String, Value>, option: &str, more: Vec<Value>) {
+    if !more.is_empty() {
+        let all = [list(options.get(option)), &more].concat();
+        options.insert(option.into(), all.into());
+    }
+}

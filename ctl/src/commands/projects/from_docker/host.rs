@@ -1,0 +1,125 @@
+//! Runs shell scripts on the machine that has both Docker and a node, with the person's own rights.
+
+use crate::{
+    folder::context::Context,
+    install::{machine::Machine, ssh_config::HostConfig},
+    provider,
+    terminal::{message::Failure, text::host_of},
+};
+use disco_provider::unit;
+use proto::v1;
+use std::{
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+/// Root's copy of the binary on a server, which `disco upgrade` replaces.
+const INSTALLED: &str = "/usr/local/lib/disco/discod";
+const INSTALLED_VOLUMES: &str = "/var/lib/disco-runner/volumes";
+
+pub struct Host {
+    pub node: v1::Node,
+    /// `None`: it is this machine.
+    server: Option<Machine>,
+    discod: PathBuf,
+    data_dir: PathBuf,
+}
+
+impl Host {
+    /// `login`: the value of `--ssh`.
+    pub async fn open(
+        context: &Context,
+        node: &v1::Node,
+        login: Option<&str>,
+    ) -> Result<Host, Failure> {
+        if node.role != "manager" {
+            return Err(Failure::negative(format!("node {} is no manager", node.name))
+                .because("only a manager takes data from its own machine")
+                .hint(format!("run `disco node promote {}` for the move", node.name)));
+        }
+        let node = node.clone();
+        let of_instance = node.instance.as_ref().map(|id| context.file("instances").join(id));
+        let of_socket = context.socket.as_ref().and_then(|it| it.canonicalize().ok());
+        let here = of_socket.and_then(|socket| Some(socket.parent()?.to_owned()));
+        let here = here.or(of_instance.map(|folder| folder.join("data")));
+        if let Some(data_dir) = here.filter(|folder| folder.exists() && login.is_none()) {
+            return Ok(Host { node, server: None, discod: context.discod()?, data_dir });
+        }
+        let target = match (login, provider::login_of(context, &node)?) {
+            (None, Some(listed)) => listed,
+            _ => {
+                let login = login.unwrap_or(host_of(&node.address));
+                let (user, address) = login.split_once('@').unzip();
+                HostConfig::of(address.unwrap_or(login), user, None)?.target(None, None)
+            }
+        };
+        let cannot = format!("cannot log in to the machine of node {}", node.name);
+        let way = "name a login that can become root there: --ssh USER@HOST";
+        let connected = Machine::connect(target, Duration::ZERO).await;
+        let server = connected.map_err(|e| e.failure(&cannot).hint(way))?;
+        if server.look().await.map_err(|e| e.failure(&cannot))?.node.as_ref() != Some(&node.id) {
+            let why = format!("{} does not have this node", server.shown());
+            return Err(Failure::negative(cannot).because(why).hint(way));
+        }
+        let data_dir = unit::DATA_DIR.into();
+        Ok(Host { node, server: Some(server), discod: INSTALLED.into(), data_dir })
+    }
+
+    pub fn is_here(&self) -> bool {
+        self.server.is_none()
+    }
+
+    /// Returns the script's output. It first waits for the script of an interrupted command, which
+    /// could otherwise replace a volume that is in use again.
+    pub async fn run(&self, what: &str, script: &str) -> Result<String, Failure> {
+        let locked = format!("flock {} sh -ec {}", path(&self.data_dir), quoted(script));
+        let cannot = format!("cannot {what}");
+        if let Some(server) = &self.server {
+            return server.work_as_root(what, &locked).await.map_err(|e| e.failure(cannot));
+        }
+        let run = move || Command::new("sh").args(["-c", &locked]).stdin(Stdio::null()).output();
+        let output =
+            smol::unblock(run).await.map_err(|e| Failure::negative(&cannot).caused_by(&e))?;
+        if !output.status.success() {
+            let said = String::from_utf8_lossy(&output.stderr);
+            return Err(said.lines().take(5).fold(Failure::negative(cannot), Failure::because));
+        }
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// `words`: the last four arguments of `discod __transfer`.
+    pub async fn transfer(&self, what: &str, words: [&str; 4]) -> Result<(), Failure> {
+        let socket = path(&self.data_dir.join("control.sock"));
+        let words = words.map(quoted).join(" ");
+        self.run(what, &format!("{} __transfer {socket} {words}", path(&self.discod)))
+            .await
+            .map(drop)
+    }
+
+    /// The free bytes on the disk of the node's volumes.
+    pub async fn room(&self) -> Result<u64, Failure> {
+        let mut script = format!("df -Pk {}", path(&self.data_dir));
+        if self.data_dir == Path::new(unit::DATA_DIR) {
+            script = format!("df -Pk {INSTALLED_VOLUMES} 2>/dev/null || {script}");
+        }
+        free_bytes(&self.run("see how much room the node has", &script).await?)
+    }
+}
+
+/// Reads the output of `df -Pk`.
+pub fn free_bytes(table: &str) -> Result<u64, Failure> {
+    let free = table.lines().last().and_then(|line| line.split_whitespace().nth(3));
+    let kib = free.and_then(|kib| kib.parse::<u64>().ok());
+    kib.map(|kib| kib << 10)
+        .ok_or_else(|| Failure::error("`df` names no free space").because(table))
+}
+
+/// One word for `sh`.
+pub fn quoted(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+fn path(path: &Path) -> String {
+    quoted(&path.to_string_lossy())
+}

@@ -1,0 +1,135 @@
+//! What Docker has, as `docker inspect` prints it.
+
+use crate::cluster::taken_over::{FormerContainer, list};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+#[derive(Debug, Default)]
+pub struct Inventory {
+    pub containers: Vec<Container>,
+    pub volumes: Vec<Value>,
+    pub images: Vec<Value>,
+    /// The SHA-256 of the files that are mounted as secrets or configs, by their paths.
+    pub digests: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Container {
+    pub json: Value,
+    /// As it was before a move has stopped it.
+    pub former: FormerContainer,
+}
+
+/// Where a mount has its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin<'a> {
+    Volume(&'a str),
+    Folder(&'a str),
+}
+
+impl Container {
+    /// `stopped`: the containers that a move has stopped.
+    pub fn new(json: Value, stopped: &[FormerContainer]) -> Container {
+        let policy = &json["HostConfig"]["RestartPolicy"];
+        let restart = match (text(&policy["Name"]), policy["MaximumRetryCount"].as_u64()) {
+            ("", _) => "no".into(),
+            (name, Some(tries @ 1..)) => format!("{name}:{tries}"),
+            (name, _) => name.into(),
+        };
+        let ports = if json["State"]["Status"] == "running" {
+            &json["NetworkSettings"]["Ports"]
+        } else {
+            &json["HostConfig"]["PortBindings"]
+        };
+        let now = FormerContainer {
+            id: text(&json["Id"]).into(),
+            restart,
+            runs: json["State"]["Running"] == true,
+            started_at: text(&json["State"]["StartedAt"]).into(),
+            ports: ports.clone(),
+        };
+        let former = match stopped.iter().find(|known| known.id == now.id) {
+            Some(known) if now.runs => FormerContainer { restart: known.restart.clone(), ..now },
+            Some(known) => FormerContainer { started_at: now.started_at, ..known.clone() },
+            None => now,
+        };
+        Container { json, former }
+    }
+
+    pub fn name(&self) -> &str {
+        text(&self.json["Name"]).trim_start_matches('/')
+    }
+
+    pub fn label(&self, name: &str) -> &str {
+        label(&self.json["Config"], name)
+    }
+
+    /// Whether it runs, or Docker would start it.
+    pub fn is_active(&self) -> bool {
+        self.former.runs || self.former.restart == "always"
+    }
+
+    /// The part of its volume that a mount shows. Empty: all.
+    pub fn subpath(&self, target: &str) -> &str {
+        let mut mounts = list(self.json["HostConfig"].get("Mounts")).iter();
+        let mount = mounts.find(|mount| mount["Target"] == target);
+        mount.map_or("", |mount| text(&mount["VolumeOptions"]["Subpath"]).trim_matches('/'))
+    }
+
+    pub fn is_of_run(&self) -> bool {
+        self.label("oneoff") == "True"
+    }
+
+    /// Those in which containers find each other by name.
+    pub fn networks(&self) -> impl Iterator<Item = &str> {
+        let all = self.json["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
+        all.map(|(name, _)| name.as_str()).filter(|name| !["bridge", "host", "none"].contains(name))
+    }
+}
+
+impl Inventory {
+    /// Without the ended containers of `docker compose run`.
+    pub fn of_project(&self, project: &str) -> Vec<&Container> {
+        let all = self.containers.iter().filter(|it| it.label("project") == project);
+        all.filter(|it| it.former.runs || !it.is_of_run()).collect()
+    }
+
+    pub fn volume(&self, name: &str) -> Option<&Value> {
+        self.volumes.iter().find(|volume| volume["Name"] == name)
+    }
+
+    /// By the paths in the container. Memory and network shares have nothing to move.
+    pub fn mounts<'a>(&'a self, container: &'a Container) -> BTreeMap<&'a str, Origin<'a>> {
+        let origin = |mount: &'a Value| {
+            if mount["Type"] == "bind" {
+                return Some(Origin::Folder(text(&mount["Source"])));
+            }
+            let name = mount["Name"].as_str()?;
+            let options = &self.volume(name)?["Options"];
+            match text(&options["type"]) {
+                "tmpfs" | "nfs" | "nfs4" => None,
+                _ if text(&options["o"]).contains("bind") => {
+                    Some(Origin::Folder(text(&options["device"])))
+                }
+                _ => Some(Origin::Volume(name)),
+            }
+        };
+        let all = list(container.json.get("Mounts")).iter();
+        all.filter_map(|mount| Some((text(&mount["Destination"]), origin(mount)?))).collect()
+    }
+}
+
+/// A label that Compose has given to a volume, or to the `Config` of a container.
+pub fn label<'a>(object: &'a Value, name: &str) -> &'a str {
+    text(&object["Labels"][format!("com.docker.compose.{name}")])
+}
+
+/// The variables in the `Config` of a container or an image.
+pub fn variables(object: &Value) -> BTreeMap<&str, &[u8]> {
+    let pairs = list(object["Config"].get("Env")).iter().filter_map(|it| text(it).split_once('='));
+    pairs.map(|(name, value)| (name, value.as_bytes())).collect()
+}
+
+pub fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}

@@ -1,0 +1,208 @@
+//! Moves a Compose stack from Docker to the node on its machine, with its data, and back.
+//!
+//! `survey` decides from Docker's `inventory`; `take_over` and `give_back` act through `docker`.
+//! What lasts is in `cluster::taken_over`.
+
+mod docker;
+mod give_back;
+mod host;
+mod inventory;
+mod ports;
+mod steps;
+mod survey;
+mod take_over;
+#[cfg(test)]
+mod tests;
+
+use crate::{
+    args::table::{DockerArgs, UpArgs},
+    cluster::{
+        neighbours,
+        taken_over::{self, Phase, TakenOver},
+    },
+    commands::session::ClusterSession,
+    compose::Stack,
+    folder::modules::Modules,
+    terminal::{
+        message::{Exit, Failure},
+        progress::Progress,
+        prompt::ask,
+        text::plain,
+    },
+};
+use disco_model::volumes::neighbours::{NeighbourQuery, NeighbourReport};
+use host::Host;
+use proto::v1;
+use std::{fs::File, io::IsTerminal as _};
+use take_over::{Move, Outcome};
+
+/// The first step of `disco up`. Returns whether it has started all that the command is about.
+pub async fn before_up(session: &mut ClusterSession, wish: &UpArgs) -> Result<bool, Failure> {
+    let modules = &Modules::collect(&session.context)?;
+    if !modules.has_stacks && !wish.from_docker {
+        return Ok(false);
+    }
+    if wish.docker.project.is_some() && modules.stacks.len() > 1 {
+        return Err(Failure::error("--docker-project needs a cluster.js with one Compose file"));
+    }
+    let records = records(session).await?;
+    let mut moved = 0;
+    let mut is_any_found = !wish.from_docker;
+    let mut missing = Failure::negative("this folder has no Compose file to take over")
+        .hint("`disco add compose.yaml` adds one to cluster.js");
+    for stack in &modules.stacks {
+        let record = records.iter().find(|record| record.stack == stack.name);
+        if !wish.from_docker {
+            if let Some(record) = record {
+                say_folders(session, record);
+                continue;
+            }
+            if !is_offered(session, modules, stack, wish).await? {
+                continue;
+            }
+        }
+        let _lock = lock(session)?;
+        let args = &wish.docker;
+        let host = open_host(session, stack, record, args).await?;
+        let progress = Progress::new(session.out);
+        let moving = Move { progress, session, host, modules, stack, args, yes: wish.yes };
+        match moving.run(record.cloned()).await? {
+            Outcome::Moved => moved += 1,
+            Outcome::Unneeded => is_any_found = true,
+            Outcome::NotFound(failure) if wish.from_docker => missing = failure,
+            Outcome::NotFound(failure) => return Err(failure),
+            Outcome::Declined => return Err(Failure::negative("nothing was moved")),
+        }
+    }
+    if moved == 0 && !is_any_found {
+        return Err(missing);
+    }
+    Ok(moved == modules.stacks.len())
+}
+
+/// Names what Docker has of a stack that is new here. Returns whether the person wants to move it.
+async fn is_offered(
+    session: &mut ClusterSession,
+    modules: &Modules,
+    stack: &Stack,
+    wish: &UpArgs,
+) -> Result<bool, Failure> {
+    let status = steps::services_of(session, modules, stack).await?;
+    if status.services.len() >= stack.services.len() {
+        return Ok(false);
+    }
+    let found = find(session, &status, &stack.name).await;
+    let Some((node, report)) = found.first() else { return Ok(false) };
+    let containers = report.containers.iter().map(|name| format!("container {name}"));
+    let volumes = report.volumes.iter().map(|it| format!("volume {}", steps::shown_volume(it)));
+    session.out.say(plain(&format!(
+        "warning: Docker on {} has this stack: {}; only `disco up --from-docker` brings its data",
+        node.name,
+        Vec::from_iter(containers.chain(volumes)).join(", ")
+    )));
+    let may_ask = std::io::stdin().is_terminal() && !wish.yes && wish.fits_a_move();
+    Ok(may_ask && ask(session.out, false, "Show the plan for that?").await?)
+}
+
+/// The nodes whose Docker has containers or volumes of a Compose project.
+async fn find<'a>(
+    session: &mut ClusterSession,
+    status: &'a v1::Status,
+    name: &str,
+) -> Vec<(&'a v1::Node, NeighbourReport)> {
+    let query = |_: &v1::Node| NeighbourQuery { stacks: vec![name.into()], ..Default::default() };
+    let mut found = neighbours::ask(&mut session.client, &session.context, status, query).await;
+    found.retain(|(_, report)| *report != NeighbourReport::default());
+    found
+}
+
+async fn open_host(
+    session: &mut ClusterSession,
+    stack: &Stack,
+    record: Option<&TakenOver>,
+    args: &DockerArgs,
+) -> Result<Host, Failure> {
+    let status = steps::status(session).await?;
+    if !status.knows_conditions {
+        return Err(Failure::negative("the cluster's release is too old for this")
+            .hint("run `disco upgrade` and `disco upgrade --finish`"));
+    }
+    let mut wanted = args.node.clone().or(record.map(|record| record.node.clone()));
+    if session.context.socket.is_some() && args.login.is_none() {
+        let own = session.client.machine("", None).await;
+        wanted = Some(own.map_err(|e| e.failure("cannot ask this machine's node"))?.node);
+    }
+    let nodes: Vec<&v1::Node> = match wanted {
+        Some(it) => status.nodes.iter().filter(|node| node.id == it || node.name == it).collect(),
+        None if status.nodes.len() == 1 => status.nodes.iter().collect(),
+        None => {
+            let found = find(session, &status, args.project.as_ref().unwrap_or(&stack.name)).await;
+            found.into_iter().map(|(node, _)| node).collect()
+        }
+    };
+    let [node] = nodes[..] else {
+        let names = Vec::from_iter(status.nodes.iter().map(|node| node.name.as_str())).join(", ");
+        return Err(Failure::negative(format!("cannot tell whose Docker has `{}`", stack.name))
+            .hint(format!("name the node with --node: {names}")));
+    };
+    Host::open(&session.context, node, args.login.as_deref()).await
+}
+
+/// `disco down --to-docker`.
+pub async fn back(
+    mut session: ClusterSession,
+    args: &DockerArgs,
+    yes: bool,
+) -> Result<Exit, Failure> {
+    let _lock = lock(&session)?;
+    let modules = &Modules::collect(&session.context)?;
+    let mut names = Vec::new();
+    for record in records(&mut session).await? {
+        let Some(stack) = modules.stacks.iter().find(|it| it.name == record.stack) else {
+            continue;
+        };
+        names.push(stack.name.as_str());
+        if record.phase != Phase::AtDocker {
+            let host = open_host(&mut session, stack, Some(&record), args).await?;
+            let progress = Progress::new(session.out);
+            let moving = Move { progress, session: &mut session, host, modules, stack, args, yes };
+            give_back::run(moving, record).await?;
+        }
+    }
+    if names.is_empty() {
+        return Err(Failure::negative("no stack of this folder was taken over from Docker")
+            .hint("`disco volume export` writes out the files of a volume"));
+    }
+    let words = format!("{} is back in Docker; Disco keeps its own volumes", names.join(", "));
+    session.changed(&v1::WriteReply::default(), words)
+}
+
+/// Whoever edits such a file in a checkout expects it to arrive.
+fn say_folders(session: &ClusterSession, record: &TakenOver) {
+    for source in record.folders.keys().filter(|source| source.starts_with('.')) {
+        if let Some(there) = record.folder_for(source)
+            && record.has_data()
+            && !(record.is_local && there == session.context.folder.join(source))
+        {
+            let there = there.display();
+            session.out.say(plain(&format!("{source} is not sent: it stays the node's {there}")));
+        }
+    }
+}
+
+pub async fn records(session: &mut ClusterSession) -> Result<Vec<TakenOver>, Failure> {
+    let project = session.project()?;
+    let read = taken_over::read_all(&mut session.client, &project).await;
+    read.map_err(|e| e.failure("cannot look at the project"))
+}
+
+fn lock(session: &ClusterSession) -> Result<File, Failure> {
+    let folder = File::open(&session.context.folder);
+    let folder = folder.map_err(|e| Failure::error("cannot open the folder").caused_by(&e))?;
+    match folder.try_lock() {
+        Err(std::fs::TryLockError::WouldBlock) => {
+            Err(Failure::negative("another command is moving this stack").hint("wait for its end"))
+        }
+        _ => Ok(folder),
+    }
+}

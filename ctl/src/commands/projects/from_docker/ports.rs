@@ -1,0 +1,60 @@
+//! Gives a service the published ports that its container has, whatever its file says.
+
+use super::inventory::text;
+use crate::cluster::taken_over::list;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// `declared`: the option `ports`. `bindings`: Docker's `Ports`.
+pub fn as_in_docker(declared: &[Value], bindings: &Value, has_other_nodes: bool) -> Vec<Value> {
+    let mut addresses = BTreeMap::<(u16, &str, u16), BTreeSet<&str>>::new();
+    for (port, bound) in bindings.as_object().into_iter().flatten() {
+        let (inside, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
+        for binding in list(Some(bound)) {
+            let outside = text(&binding["HostPort"]).split('-').next().unwrap_or_default();
+            if let (Ok(inside), Ok(outside @ 1..)) = (inside.parse(), outside.parse()) {
+                let all = addresses.entry((inside, protocol, outside)).or_default();
+                all.insert(text(&binding["HostIp"]));
+            }
+        }
+    }
+    let mut opened = Vec::new();
+    for ((port, protocol, public), mut all) in addresses {
+        if all.contains("") || all.contains("::") {
+            all = ["::"].into();
+        }
+        for at in all {
+            let mut one = json!({ "port": port, "public": public, "protocol": protocol, "at": at });
+            if has_other_nodes {
+                one["mode"] = "host".into();
+            }
+            opened.push(one);
+        }
+    }
+    for port in declared.iter().map(inside) {
+        if !opened.iter().any(|open| inside(open) == port) {
+            opened.push(json!({ "port": port, "private": false }));
+        }
+    }
+    // A public name leads to the first port.
+    opened.sort_by_key(|open| declared.first().map(inside) != Some(inside(open)));
+    opened
+}
+
+fn inside(port: &Value) -> &Value {
+    port.get("port").unwrap_or(port)
+}
+
+/// The subject and the fate of a published port.
+pub fn line(service: &str, port: &Value) -> Option<(String, String)> {
+    let protocol = port["protocol"].as_str().unwrap_or("tcp");
+    let reach = match port["at"].as_str() {
+        None | Some("::") => "at all addresses".to_owned(),
+        Some("0.0.0.0") => "at all IPv4 addresses".to_owned(),
+        Some(at) => format!("only at {at}"),
+    };
+    Some((
+        format!("port {}/{protocol}", port.get("public")?),
+        format!("leads to {service}, {reach}"),
+    ))
+}

@@ -1,0 +1,131 @@
+//! The steps that both directions of a move have.
+
+use super::{docker, host::Host, inventory::Inventory, survey::Differences};
+use crate::{
+    args::table::DockerArgs,
+    cluster::taken_over::{Phase, TakenOver},
+    commands::{projects::selection, session::ClusterSession},
+    compose::Stack,
+    folder::modules::Modules,
+    terminal::{
+        message::Failure,
+        out::Out,
+        prompt::ask,
+        text::{plain, size},
+    },
+};
+use proto::v1::{self, project_write::Change};
+use std::collections::BTreeSet;
+
+pub async fn status(session: &mut ClusterSession) -> Result<v1::Status, Failure> {
+    session.client.status(false).await.map_err(|e| e.failure("cannot look at the cluster"))
+}
+
+/// The status with only the services of the stack, also those that its file no longer has.
+pub async fn services_of(
+    session: &mut ClusterSession,
+    modules: &Modules,
+    stack: &Stack,
+) -> Result<v1::Status, Failure> {
+    let project = session.project()?;
+    let mut status = status(session).await?;
+    let own = crate::cluster::rollout::scope::of_project(&status, &project);
+    status.services.retain(|service| {
+        let name = project.short_name(&service.name);
+        let is_orphan = service.of_compose && name.starts_with(&format!("{}-", stack.name));
+        own.contains(&service.name)
+            && modules.stack_services.get(&*name).map_or(is_orphan, |owner| *owner == stack.name)
+    });
+    Ok(status)
+}
+
+/// Returns their names, when their tasks have ended.
+pub async fn stop_services(
+    session: &mut ClusterSession,
+    modules: &Modules,
+    stack: &Stack,
+) -> Result<Vec<String>, Failure> {
+    let before = services_of(session, modules, stack).await?;
+    let names = selection::names(&before);
+    selection::change(session, &names, Change::ServicesStop).await?;
+    let left = |status: &v1::Status| {
+        // Those of `disco run` write too.
+        let own = status.services.iter().filter(|service| {
+            let name = disco_model::services::service::single_of(&service.name);
+            names.iter().any(|own| own == name.unwrap_or(&service.name))
+        });
+        own.flat_map(|service| &service.tasks).filter(|task| selection::may_run(task)).count()
+    };
+    selection::until_ended(session, &before, left).await?;
+    Ok(names)
+}
+
+/// A stopped service would keep its ports.
+pub async fn remove_services(
+    session: &mut ClusterSession,
+    modules: &Modules,
+    stack: &Stack,
+) -> Result<(), Failure> {
+    let project = session.project()?;
+    let before = services_of(session, modules, stack).await?;
+    selection::change(session, &selection::names(&before), Change::ServicesRemove).await?;
+    let left = |status: &v1::Status| selection::ending_tasks(status, |name| project.owns(name));
+    selection::until_ended(session, &before, left).await
+}
+
+pub async fn resume_docker(
+    session: &mut ClusterSession,
+    host: &Host,
+    record: &mut TakenOver,
+) -> Result<(), Failure> {
+    docker::start(host, &record.containers).await?;
+    let project = session.project()?;
+    record.write(&mut session.client, &project, Phase::AtDocker).await
+}
+
+/// Whether Docker has started a container of the stack since the record was made.
+pub fn has_run_since(record: &TakenOver, found: &Inventory) -> bool {
+    found.of_project(&record.docker_project).iter().any(|container| {
+        let state = &container.json["State"];
+        let is_known = record.containers.iter().any(|known| state["StartedAt"] == known.started_at);
+        state["Running"] == true || state["Status"] != "created" && !is_known
+    })
+}
+
+/// Returns a line for [`confirm`].
+pub fn check_room(needed: u64, free: u64, place: &str) -> Result<(String, String), Failure> {
+    let words = format!("the copies need {}, and {place} has {}", size(needed), size(free));
+    // The services go on writing meanwhile.
+    if needed + needed / 10 > free {
+        return Err(Failure::negative("nothing was moved: there is not enough room")
+            .because(words)
+            .hint("free some; `docker system df` and `disco node df` show what takes it"));
+    }
+    Ok(("room".into(), words))
+}
+
+pub async fn confirm(
+    out: Out,
+    lines: &BTreeSet<(String, String)>,
+    differences: &Differences,
+    args: &DockerArgs,
+    yes: bool,
+    question: &str,
+) -> Result<bool, Failure> {
+    let width = lines.iter().map(|(subject, _)| subject.chars().count()).max().unwrap_or(0);
+    for (subject, fate) in lines {
+        out.say(plain(&format!("  {subject:width$}  {fate}")));
+    }
+    differences.check(&args.accepted)?;
+    differences.0.iter().for_each(|(_, what)| out.say(format!("warning: {}", plain(what))));
+    ask(out, yes, question).await
+}
+
+/// Shortens the id of a nameless volume.
+pub fn shown_volume(name: &str) -> &str {
+    if name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        &name[..12]
+    } else {
+        name
+    }
+}

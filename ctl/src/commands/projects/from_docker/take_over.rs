@@ -1,0 +1,370 @@
+//! `disco up --from-docker`, for one stack.
+//!
+//! All that can be done while Docker serves comes first. Until the record says `Starting`, Docker
+//! has the data, and a repeated command begins anew.
+
+use super::{
+    docker,
+    host::Host,
+    inventory::{Inventory, Origin, label},
+    steps::{self, check_room, confirm, remove_services, resume_docker, services_of, shown_volume},
+    survey::{Survey, anchor, file_of},
+};
+use crate::{
+    args::table::DockerArgs,
+    cluster::taken_over::{Phase, TakenOver},
+    commands::{
+        projects::{
+            apply::{self, Apply, ApplyStyle},
+            plan, selection,
+        },
+        session::ClusterSession,
+    },
+    compose::Stack,
+    folder::modules::Modules,
+    render::plan::is_weighty,
+    terminal::{message::Failure, out::now_ms, progress::Progress, text::size},
+};
+use disco_model::{base::codec, projects::project::ProjectName, services::service::ServiceSpec};
+use proto::v1::project_write::Change;
+use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _, path::Path};
+
+/// A plan takes such an image for one that is sent later.
+const IMAGE_TO_COME: &str = "./from-docker.tar";
+
+pub struct Move<'a> {
+    pub session: &'a mut ClusterSession,
+    pub host: Host,
+    pub modules: &'a Modules,
+    pub stack: &'a Stack,
+    pub args: &'a DockerArgs,
+    pub yes: bool,
+    pub progress: Progress,
+}
+
+pub enum Outcome {
+    Moved,
+    /// An earlier command has finished the move.
+    Unneeded,
+    /// Docker has nothing of the stack. The failure says what it has.
+    NotFound(Failure),
+    Declined,
+}
+
+impl Move<'_> {
+    pub async fn run(mut self, earlier: Option<TakenOver>) -> Result<Outcome, Failure> {
+        let stopped = earlier.as_ref().filter(|record| record.phase != Phase::AtDocker);
+        let stopped = stopped.map_or(&[][..], |record| &record.containers);
+        let mut found = docker::inventory(&self.host, stopped).await?;
+        let is_moved = earlier.as_ref().is_some_and(TakenOver::has_data);
+        if let Some(mut record) = earlier.clone()
+            && is_moved
+            && !steps::has_run_since(&record, &found)
+        {
+            // A plain `up` may have finished it, with images that must not go back.
+            let status = services_of(self.session, self.modules, self.stack).await?;
+            let is_of_docker =
+                |name| record.services.values().any(|it| it.image.as_ref() == Some(name));
+            let has_moved_on = status.services.iter().any(|it| !is_of_docker(&it.image_name));
+            if record.phase == Phase::AtDisco || has_moved_on {
+                return Ok(Outcome::Unneeded);
+            }
+            self.start(&mut record).await.map_err(after_start)?;
+            return Ok(Outcome::Moved);
+        }
+        let docker_project = match self.docker_project(&found, earlier) {
+            Ok(name) => name,
+            Err(failure) => return Ok(Outcome::NotFound(failure)),
+        };
+        found.digests = docker::digests(&self.host, &self.given_files(&found)).await?;
+        let status = steps::status(self.session).await?;
+        let record = TakenOver {
+            stack: self.stack.name.clone(),
+            docker_project,
+            node: self.host.node.id.clone(),
+            is_local: self.host.is_here(),
+            at_ms: now_ms(),
+            ..TakenOver::default()
+        };
+        let mut survey = Survey::new(self.stack, &found, record, status.nodes.len() > 1)?;
+        if is_moved && !survey.record.volumes.is_empty() {
+            let what = "both have run the stack since its move, and Docker's volumes would win";
+            survey.differences.add("data", what.into());
+        }
+        if !self.ask(&mut survey).await? {
+            return Ok(Outcome::Declined);
+        }
+        self.prepare(&survey).await?;
+        let Survey { mut record, groups, .. } = survey;
+        let project = self.session.project()?;
+        record.write(&mut self.session.client, &project, Phase::Between).await?;
+        let moved = async {
+            remove_services(self.session, self.modules, self.stack).await?;
+            self.progress
+                .line("stopping Docker's containers; after an interruption, repeat this command");
+            docker::stop(&self.host, &groups).await?;
+            self.copy(&mut record).await?;
+            self.start(&mut record).await
+        };
+        match moved.await {
+            Ok(()) => Ok(Outcome::Moved),
+            Err(failure) => Err(self.recover(&mut record, failure).await),
+        }
+    }
+
+    fn docker_project(
+        &self,
+        found: &Inventory,
+        earlier: Option<TakenOver>,
+    ) -> Result<String, Failure> {
+        let of_volumes = found.volumes.iter().map(|volume| label(volume, "project"));
+        let mut all: BTreeSet<&str> =
+            found.containers.iter().map(|it| it.label("project")).chain(of_volumes).collect();
+        all.remove("");
+        let file = self.session.context.folder.join(&self.stack.file);
+        let of_folder = found.containers.iter().filter(|container| {
+            self.host.is_here()
+                && self.modules.stacks.len() == 1
+                && file.parent() == Some(Path::new(container.label("project.working_dir")))
+        });
+        let of_folder =
+            Vec::from_iter(BTreeSet::from_iter(of_folder.map(|it| it.label("project"))));
+        let guessed = match of_folder[..] {
+            [only] if !all.contains(&*self.stack.name) => only,
+            _ => &self.stack.name,
+        };
+        let named = self.args.project.clone().or(earlier.map(|record| record.docker_project));
+        let name = named.unwrap_or(guessed.into());
+        if all.contains(&*name) {
+            return Ok(name);
+        }
+        let node = &self.host.node.name;
+        let failure =
+            Failure::negative(format!("Docker on {node} has no Compose project `{name}`"));
+        Err(failure.hint(if all.is_empty() {
+            "it has none at all; `disco up` starts the stack without Docker's data".into()
+        } else {
+            format!("name one with --docker-project: {}", Vec::from_iter(all).join(", "))
+        }))
+    }
+
+    /// The files that Docker mounts where the stack has secrets and configs.
+    fn given_files<'i>(&self, found: &'i Inventory) -> Vec<&'i str> {
+        let is_given =
+            |target| self.stack.services.iter().any(|(_, it)| file_of(it, target).is_some());
+        let mounts = found.containers.iter().flat_map(|container| found.mounts(container));
+        let file = |(target, origin)| match origin {
+            Origin::Folder(path) if is_given(target) => Some(path),
+            _ => None,
+        };
+        mounts.filter_map(file).collect()
+    }
+
+    /// The modules that start this stack, and leave all other services as they are.
+    fn modules_with(&self, record: &TakenOver) -> Modules {
+        let mut modules = self.modules.clone();
+        modules.choose(record.services.keys().cloned(), true);
+        record.lay_over(&mut modules, true);
+        modules
+    }
+
+    /// Shows what would happen, and asks. It changes nothing.
+    async fn ask(&mut self, survey: &mut Survey<'_>) -> Result<bool, Failure> {
+        let project = self.session.project()?;
+        let status = steps::status(self.session).await?;
+        let own = selection::names(&services_of(self.session, self.modules, self.stack).await?);
+        let Survey { record, lines, differences, images, groups, written, .. } = survey;
+        record.volumes.retain(|copied| {
+            let name = &copied.name;
+            let is_shared = self.stack.shared_volumes.contains(name);
+            let is_of_others = status.volumes.iter().any(|volume| {
+                let owner = ProjectName::of(&volume.name);
+                let has_others = volume.used_by.iter().any(|user| !own.contains(user));
+                owner.short_name(&volume.name) == *name
+                    && if owner == project { has_others } else { is_shared }
+            });
+            if is_of_others {
+                let what = format!("another stack has the volume {name} here, so it is not copied");
+                differences.add("data", what);
+            }
+            !is_of_others
+        });
+        for path in written.iter().filter(|path| self.host.is_here() && is_foreign(path)) {
+            let what = format!("{path} has files of another user, so it needs `sudo disco`");
+            differences.add("owners", what);
+        }
+        let names: Vec<&str> = record.volumes.iter().map(|it| it.in_docker.as_str()).collect();
+        let (sizes, _) = docker::sizes(&self.host, &names).await?;
+        for (copied, bytes) in record.volumes.iter().zip(&sizes) {
+            let mut fate =
+                format!("is copied from {} ({})", shown_volume(&copied.in_docker), size(*bytes));
+            if status.volumes.iter().any(|volume| volume.name == project.full_name(&copied.name)) {
+                fate += "; its PRESENT data goes into the trash";
+            }
+            lines.insert((format!("volume {}", copied.name), fate));
+        }
+        for container in groups.iter().flatten() {
+            let fate = "stops, and no longer restarts; files outside of its mounts stay in it";
+            lines.insert((format!("container {}", container.name()), fate.into()));
+        }
+        for name in &own {
+            let fate = "is made anew, and loses its files outside of volumes";
+            lines.insert((format!("service {}", project.short_name(name)), fate.into()));
+        }
+        let mut preview = record.clone();
+        for image in preview.services.values_mut().flat_map(|service| &mut service.image) {
+            *image = IMAGE_TO_COME.into();
+        }
+        let modules = self.modules_with(&preview);
+        modules.warn(self.session.out);
+        modules.check_protections(self.session.out, |_| false)?;
+        let out = self.session.out;
+        let planned =
+            plan::ask_with_logins(&mut self.session.client, out, &project, &modules).await?;
+        let weighty = planned.changes.into_iter().filter(is_weighty);
+        lines.extend(weighty.map(|change| (change.subject, change.detail)));
+
+        images.retain(|name, _| status.images.iter().all(|image| image.name != *name));
+        // A node keeps an image packed and unpacked.
+        let of_images = images.values().filter_map(|image| Some(2 * image["Size"].as_u64()?));
+        let node = &self.host.node.name;
+        lines.insert(check_room(of_images.chain(sizes).sum(), self.host.room().await?, node)?);
+        let question = format!("Take `{}` over from Docker on {node}?", record.docker_project);
+        confirm(out, lines, differences, self.args, self.yes, &question).await
+    }
+
+    /// Sends and builds the images, and makes sure that the services will mount the copies.
+    async fn prepare(&mut self, survey: &Survey<'_>) -> Result<(), Failure> {
+        for (name, image) in &survey.images {
+            self.progress
+                .line(format!("copying image {}", name.rsplit('/').next().unwrap_or(name)));
+            docker::push_image(&self.host, super::inventory::text(&image["Id"]), name).await?;
+        }
+        let project = self.session.project()?;
+        let modules = self.modules_with(&survey.record);
+        Apply::plan(self.session, modules.clone(), style(), true).await?;
+        let planned = plan::ask(&mut self.session.client, &project, &modules).await?;
+        let specs: Vec<ServiceSpec> =
+            planned.chosen.values().flat_map(|bytes| codec::decode(bytes)).collect();
+        let is_mounted = |name: &String| {
+            let mut mounts = specs.iter().flat_map(|it| &it.container).flat_map(|it| &it.mounts);
+            mounts.any(|mount| Path::new(mount.source.as_declared()).starts_with(name))
+        };
+        let volumes = survey.record.volumes.iter().map(|copied| project.full_name(&copied.name));
+        let record = &survey.record;
+        let folders = record.folders.keys().filter_map(|source| record.folder_for(source));
+        let mut all = volumes.chain(folders.map(|path| path.display().to_string()));
+        match all.find(|name| !is_mounted(name)) {
+            Some(name) => {
+                Err(Failure::negative(format!("nothing was moved: no service would mount {name}"))
+                    .hint("change the stack's mounts in cluster.js or `x-disco` after the move"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    async fn copy(&mut self, record: &mut TakenOver) -> Result<(), Failure> {
+        // A container that crashes again and again has started since the survey.
+        let stopped = docker::inventory(&self.host, &record.containers).await?;
+        for known in &mut record.containers {
+            if let Some(now) = stopped.containers.iter().find(|it| it.former.id == known.id) {
+                known.started_at.clone_from(&now.former.started_at);
+            }
+        }
+        let project = self.session.project()?;
+        let status = steps::status(self.session).await?;
+        let anchor = anchor(&record.stack);
+        let mut mounts = record.services.values().flat_map(|service| &service.mounts);
+        let empty = mounts.any(|mount| mount.starts_with(&anchor)).then_some((&anchor, None));
+        let copies = record.volumes.iter().map(|it| (&it.name, Some(it.in_docker.as_str())));
+        for (name, from) in copies.chain(empty) {
+            self.progress.line(format!("copying volume {name}"));
+            let name = project.full_name(name);
+            let replaces = status.volumes.iter().any(|volume| volume.name == name);
+            docker::copy_out(&self.host, from, &name, replaces).await?;
+        }
+        if steps::has_run_since(record, &docker::inventory(&self.host, &[]).await?) {
+            return Err(Failure::negative("something has started Docker's containers again")
+                .because("a unit of systemd or a job of cron may do that; turn it off first"));
+        }
+        Ok(())
+    }
+
+    async fn start(&mut self, record: &mut TakenOver) -> Result<(), Failure> {
+        let project = self.session.project()?;
+        let modules = self.modules_with(record);
+        let mut apply = Apply::plan(self.session, modules, style(), true).await?;
+        apply.ask(self.session, true).await?;
+        record.write(&mut self.session.client, &project, Phase::Starting).await?;
+        self.progress.line("starting the services");
+        let sent = apply.send(self.session).await?;
+        let apply::Applied { index, .. } = apply.wait(self.session, sent).await?;
+        record.write(&mut self.session.client, &project, Phase::AtDisco).await?;
+        let words = format!(
+            "{} runs here now; Docker keeps all that it had, and `disco down --to-docker` goes back",
+            record.stack
+        );
+        self.session
+            .changed(&proto::v1::WriteReply { index, ..Default::default() }, words)
+            .map(drop)
+    }
+
+    /// Lets Docker run the stack again, if it is certain that no task has touched the data.
+    async fn recover(&mut self, record: &mut TakenOver, failure: Failure) -> Failure {
+        if record.has_data() && self.withdraw(record).await != Ok(true) {
+            return after_start(failure);
+        }
+        match resume_docker(self.session, &self.host, record).await {
+            Ok(()) => failure.inside("the move has failed, and Docker runs the stack again"),
+            Err(other) => (failure.because(other.in_one_line()))
+                .hint("Docker has all data; `disco down --to-docker` starts the stack there"),
+        }
+    }
+
+    /// Removes the services, unless one of them may have run.
+    async fn withdraw(&mut self, record: &mut TakenOver) -> Result<bool, Failure> {
+        if self.may_have_run(record).await? {
+            return Ok(false);
+        }
+        let names = steps::stop_services(self.session, self.modules, self.stack).await?;
+        if self.may_have_run(record).await? {
+            return selection::change(self.session, &names, Change::ServicesStart)
+                .await
+                .map(|_| false);
+        }
+        let project = self.session.project()?;
+        record.write(&mut self.session.client, &project, Phase::Between).await?;
+        remove_services(self.session, self.modules, self.stack).await.map(|()| true)
+    }
+
+    async fn may_have_run(&mut self, record: &TakenOver) -> Result<bool, Failure> {
+        let status = services_of(self.session, self.modules, self.stack).await?;
+        // A migration or a scheduled run leaves no task behind.
+        let migrates = self.stack.services.iter().any(|(_, options)| {
+            options.get("update").is_some_and(|update| update.get("before").is_some())
+        });
+        let mut tasks = status.services.iter().flat_map(|service| &service.tasks);
+        Ok(migrates
+            || status.services.len() < record.services.len()
+            || status.services.iter().any(|service| !service.runs.is_empty())
+            || tasks.any(|task| task.has_run || selection::is_cut_off(task, &status)))
+    }
+}
+
+fn style() -> ApplyStyle {
+    ApplyStyle { asks: |_| false, retries: true, is_step: true, ..ApplyStyle::default() }
+}
+
+fn after_start(failure: Failure) -> Failure {
+    failure.hint(
+        "Disco has the newest data now: correct this and run `disco up`, or go back with `disco \
+         down --to-docker`",
+    )
+}
+
+/// Whether a node without root would meet owners that its containers cannot be.
+fn is_foreign(path: &str) -> bool {
+    let user = disco_os::syscall::effective_uid();
+    let inside = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.metadata());
+    user != 0 && inside.chain([fs::metadata(path)]).flatten().any(|about| about.uid() != user)
+}

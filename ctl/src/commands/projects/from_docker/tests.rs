@@ -1,0 +1,119 @@
+//! What a survey finds, and what its record makes of later declarations.
+
+use super::{
+    inventory::{Container, Inventory},
+    survey::Survey,
+};
+use crate::{
+    args::GlobalFlags,
+    cluster::taken_over::TakenOver,
+    folder::{context::Context, modules::Modules},
+};
+use serde_json::{Value, json};
+
+const FILE: &str = "name: shop
+services:
+  db:
+    image: postgres:15
+    environment: { WORD: '${WORD}' }
+    ports: ['5432:5432', '9000:9000']
+    volumes: ['rows:/pg', './uploads:/uploads']
+volumes: { rows: }";
+
+fn modules(file: &str) -> Modules {
+    let folder = tempfile::tempdir().unwrap();
+    let script = "import shop from './compose.yaml';";
+    for (name, text) in [("cluster.js", script), ("compose.yaml", file), (".env", "WORD=secret")] {
+        std::fs::write(folder.path().join(name), text).unwrap();
+    }
+    let flags = GlobalFlags { dir: Some(folder.path().into()), ..GlobalFlags::default() };
+    Modules::collect(&Context::new(&flags).unwrap()).unwrap()
+}
+
+fn container(project: &str, service: &str) -> Value {
+    json!({
+        "Id": service, "Name": service, "Image": "sha256:abc",
+        "State": { "Status": "running", "Running": true },
+        "Config": {
+            "Image": "postgres:15", "Env": ["WORD=secret", "PATH=/bin"],
+            "Labels": { "com.docker.compose.project": project, "com.docker.compose.service": service },
+        },
+        "NetworkSettings": {
+            "Networks": { "shop_default": {} },
+            "Ports": { "5432/tcp": [{ "HostIp": "127.0.0.1", "HostPort": "5432" }] },
+        },
+        "Mounts": [
+            { "Type": "volume", "Name": "shop_rows", "Destination": "/pg" },
+            { "Type": "volume", "Name": "f00", "Destination": "/pg/data" },
+            { "Type": "bind", "Source": "/srv/shop/uploads", "Destination": "/uploads" },
+        ],
+    })
+}
+
+/// The record, and the words that `--accept` needs.
+fn survey(file: &str, containers: &[Value]) -> Result<(TakenOver, Vec<&'static str>), String> {
+    let config = json!({ "Env": ["PATH=/bin"], "Volumes": { "/pg/data/": {} } });
+    let labels =
+        json!({ "com.docker.compose.project": "shop", "com.docker.compose.volume": "rows" });
+    let docker = Inventory {
+        containers: containers.iter().map(|json| Container::new(json.clone(), &[])).collect(),
+        volumes: vec![json!({ "Name": "shop_rows", "Labels": labels }), json!({ "Name": "f00" })],
+        images: vec![json!({ "Id": "sha256:abc", "Config": config })],
+        ..Inventory::default()
+    };
+    let record =
+        TakenOver { stack: "shop".into(), docker_project: "shop".into(), ..TakenOver::default() };
+    let modules = modules(file);
+    let survey =
+        Survey::new(&modules.stacks[0], &docker, record, false).map_err(|it| it.in_one_line())?;
+    let mut words: Vec<&str> = survey.differences.0.iter().map(|(word, _)| *word).collect();
+    words.dedup();
+    Ok((survey.record, words))
+}
+
+#[test]
+fn later_declarations_have_dockers_folders_ports_and_image_until_the_file_changes_them() {
+    let (record, words) = survey(FILE, &[container("shop", "db")]).unwrap();
+    assert!(words.is_empty(), "{words:?}");
+    let declared = |file: &str| {
+        let mut modules = modules(file);
+        record.lay_over(&mut modules, false);
+        assert!(modules.texts["compose.yaml"].contains("/srv/shop/uploads"));
+        modules.stacks.remove(0).services.remove(0).1
+    };
+    let same = declared(FILE);
+    assert_eq!(same["image"], "from-docker.invalid/abc/postgres:15");
+    let volumes = ["shop-rows:/pg", "/srv/shop/uploads:/uploads", "shop-db--pg-data:/pg/data"];
+    assert_eq!(same["volumes"], json!(volumes));
+    let local = json!({ "port": 5432, "public": 5432, "protocol": "tcp", "at": "127.0.0.1" });
+    assert_eq!(same["ports"], json!([local, { "port": 9000, "private": false }]));
+    assert_eq!(declared(&FILE.replace(":15", ":16"))["image"], "postgres:16");
+    assert_eq!(declared(&FILE.replace("ports: [", "ports: ['80:80', "))["ports"][0], local);
+    assert_eq!(declared(&FILE.replace("5432:5432", "1:2"))["ports"][0]["public"], 1);
+    let below = declared(&FILE.replace("./uploads", "./uploads/new"));
+    assert_eq!(below["volumes"][1], "/srv/shop/uploads/new:/uploads");
+}
+
+#[test]
+fn each_difference_needs_its_word() {
+    let db = || container("shop", "db");
+    for (file, containers, expected) in [
+        (FILE.replace("${WORD}", "other"), vec![db()], &["variables"][..]),
+        (FILE.replace("WORD: '${WORD}'", ""), vec![db()], &["variables"]),
+        (FILE.replace("rows:/pg", "/srv/pg:/pg"), vec![db()], &["data"]),
+        (FILE.into(), vec![db(), container("shop", "orphan")], &["services"]),
+        (FILE.into(), vec![db(), db()], &["services"]),
+        (FILE.into(), vec![db(), container("proxy", "caddy")], &["data", "networks"]),
+    ] {
+        assert_eq!(survey(&file, &containers).unwrap().1, expected, "{file}");
+    }
+    let mut removed = db();
+    removed["HostConfig"]["AutoRemove"] = true.into();
+    assert!(survey(FILE, &[removed]).is_err_and(|why| why.contains("--rm")));
+}
+
+#[test]
+fn without_containers_a_named_volume_is_found_but_no_folder_of_a_server() {
+    let (record, words) = survey(FILE, &[]).unwrap();
+    assert_eq!((record.volumes[0].in_docker.as_str(), &words[..]), ("shop_rows", &["data"][..]));
+}
