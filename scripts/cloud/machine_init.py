@@ -70,8 +70,8 @@ def mount_over(upper, work, root):
     mount("proc", root / "proc", "proc")
     mount("sysfs", root / "sys", "sysfs", MS_RDONLY)
     # The machine sees only the block devices that the test cloud attaches (disks.py). The runner's folder is outside the overlay, because
-    # the root of a container is an overlay too.
-    for name, target in (("block", "sys/block"), ("runner", "var/lib/disco-runner")):
+    # the root of a container is an overlay too. /srv can be, for other engines.
+    for name, target in (("block", "sys/block"), ("runner", "var/lib/disco-runner"), ("srv", "srv")):
         if (root.parent / name).exists():
             mount(str(root.parent / name), root / target, None, MS_BIND)
     mount("/dev", root / "dev", None, MS_BIND | MS_REC)

@@ -43,8 +43,9 @@ SUBJECTS = {
         "memprof:tasks memprof:containers memprof:nine",
     ),
     "compose": Subject(
-        "compose everyday docker",
-        "containers:compose:: containers:stacks:: docker scenes:habits scenes:folders scenes:images scenes:docker-api scenes:beside guides",
+        "compose everyday docker neighbours taken transfer",
+        "containers:compose:: containers:stacks:: docker scenes:habits scenes:folders scenes:images scenes:docker-api scenes:beside "
+        "scenes:from-docker guides",
     ),
     "volumes": Subject(
         "volume copies backup restore bucket storage disk files archive",

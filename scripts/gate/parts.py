@@ -224,6 +224,7 @@ FULL = [
     # Nodes under Docker and beside it, load, lent machines, log shipping, sockets, and the commands of Compose.
     scenes("scenes:node-image", "node-image", needs=DOCKER),
     scenes("scenes:beside", "beside", needs=[*DOCKER, "protobuf-compiler", "python3-grpcio", "python3-protobuf"]),
+    scenes("scenes:from-docker", "from-docker", after=["tools:images", "tools:machines", "tools:docker"], needs=DOCKER),
     scenes("scenes:load", "load", needs=["wrk"]),
     replace(scenes("scenes:share", "share"), apart=True),
     scenes("scenes:scripting", "scripting", needs=["rsyslog", "rsyslog-gnutls"]),
