@@ -116,6 +116,7 @@ BUILDS = [
     fetch("visitors", "", "nodejs", "npm", "micromamba"),
     fetch("builder", f"scripts/tools ship builder-{ARCH}", "micromamba"),
     fetch("weed", "conda_tool weed seaweedfs", "micromamba"),
+    fetch("docker"),
     fetch("manual"),
     fetch("examples"),
 ]
@@ -235,13 +236,16 @@ FULL = [
     # Nodes under Docker and beside it, load, lent machines, log shipping, sockets, and the commands of Compose.
     scenes("scenes:node-image", "node-image", needs=DOCKER),
     scenes("scenes:beside", "beside", needs=[*DOCKER, "protobuf-compiler", "python3-grpcio", "python3-protobuf"]),
+    scenes("scenes:from-docker", "from-docker", after=["tools:images", "tools:machines", "tools:docker"], needs=DOCKER),
     scenes("scenes:load", "load", needs=["wrk"]),
     replace(scenes("scenes:share", "share"), apart=True),
     scenes("scenes:scripting", "scripting", needs=["rsyslog", "rsyslog-gnutls"]),
     scenes("scenes:sockets", "sockets", after=["tools:visitors"]),
     scenes("scenes:habits", "habits"),
     scenes("scenes:files", "files"),
-    scenes("scenes:folders", "folders", after=["tools:traefik"], needs=["docker.io"]),
+    scenes("scenes:folders", "folders", after=["tools:traefik"], needs=["docker.io", "uidmap"]),
+    scenes("scenes:images", "images", after=["tools:docker"], needs=DOCKER),
+    scenes("scenes:docker-api", "docker-api", after=["tools:manual"]),
     # A drill beside production, a restore that lacks things, and a revoked certificate.
     scenes("scenes:restoring", "restoring", after=["tools:clouds"]),
     # Full and broken disks, hung processes, reboots and losses on small servers, while a witness calls the site and reads the status.

@@ -16,10 +16,11 @@ pub mod identity;
 pub mod local_files;
 pub mod local_images;
 pub mod mirrors;
+pub mod neighbours;
 mod node_builder;
 pub mod node_count;
 pub mod rollout;
 pub mod status_watch;
-
+pub mod taken_over;
 pub mod version;
 pub mod watcher;

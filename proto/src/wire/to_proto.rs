@@ -261,6 +261,7 @@ pub fn status(view: StatusView) -> v1::Status {
         ending_services: view.ending_tasks,
         stop_timeout_ms: view.stop_timeout_ms,
         knows_conditions: true,
+        kinds_allowed: view.kinds_allowed,
         copying: view.copying.into_iter().map(copy_progress).collect(),
         script_version: first.version,
         script_applied: first.applied,
@@ -602,6 +603,7 @@ fn task(
         _ => "starting",
     };
     v1::Task {
+        has_run: record.has_run() || record.seen.exit.is_some(),
         health: health.into(),
         ports_at: shown.filter_map(|port| Some((port.port.into(), port.at.clone()?))).collect(),
         healthy: Some(record.is_healthy(place.map(|(state, _)| *state))),
@@ -636,9 +638,11 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     let ApplyPlan {
         changes,
         users: _,
+        written_folders,
         error,
         warnings,
         registry_without_login,
+        moved_tags,
         local_images,
         builds,
         node_builds,
@@ -659,6 +663,8 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     let disks = Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows });
     v1::PlanReply {
         knows_compose: true,
+        moved_tags: moved_tags.into_iter().collect(),
+        written_folders: written_folders.iter().map(codec::encode).collect(),
         knows_scopes: chosen.is_some(),
         chosen: chosen
             .into_iter()

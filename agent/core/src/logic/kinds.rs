@@ -138,3 +138,5 @@ pub(crate) const COMPARED_MIRRORS: u32 = 10;
 /// The cluster's place of backups is the default of its projects, and folders get the cluster
 /// backup too. A copy in a bucket is read back less often, and counts even if that fails.
 pub(crate) const PLACES: u32 = 10;
+/// A project remembers what its tags stand for. Compose files unset variables, and share a tmpfs.
+pub const COMPOSE_RULES: u32 = 10;

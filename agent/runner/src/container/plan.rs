@@ -96,6 +96,10 @@ pub(super) struct RootPlan {
     /// Set under `IdMap::KeepId`: the container's folders, which `storage::owners` has marked.
     #[n(16)]
     pub keep_id: Option<Vec<String>>,
+    /// See `storage::neighbours::MARK`.
+    #[n(20)]
+    #[cbor(default)]
+    pub mark: String,
 }
 
 /// A file whose content comes from the declaration.
@@ -245,6 +249,7 @@ impl RootPlan {
             surroundings: ContainerOptions::default(),
             before: None,
             keep_id: None,
+            mark: String::new(),
         })
     }
 }
@@ -420,8 +425,11 @@ fn environment(
     if around.is_some_and(|around| around.tty) {
         set("TERM", "xterm");
     }
+    let unset = around.and_then(|around| around.unset_env.as_deref()).unwrap_or_default();
     for (name, value) in image.env.iter().filter_map(|variable| variable.split_once('=')) {
-        set(name, value);
+        if !unset.iter().any(|other| other == name) {
+            set(name, value);
+        }
     }
     for port in &order.spec.ports {
         set(&format!("DISCO_PORT_{}", port.port), &port.port.to_string());

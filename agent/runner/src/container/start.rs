@@ -16,7 +16,7 @@ use super::{
     rootfs::hand_over,
     rootless::{differences::refuse_options, id_map},
     terminal,
-    volumes::{folders, host_folders::HostFolders},
+    volumes::{folders, host_folders::HostFolders, shared_tmpfs},
 };
 use crate::{
     error::{RunnerError, cannot},
@@ -30,7 +30,7 @@ use crate::{
 };
 use async_channel::Receiver;
 use disco_model::{
-    base::{error_chain::with_causes, units},
+    base::{error_chain::with_causes, ids::ClusterId, units},
     services::{
         runner::{NodeInfo, VOLUMES},
         service::PortSpec,
@@ -84,6 +84,7 @@ pub(crate) struct PendingContainer {
     errand: Option<ChildCommand>,
     /// The full name, the number and the path of each volume.
     volumes: Vec<(String, u64, PathBuf)>,
+    cluster: ClusterId,
 }
 
 impl PendingContainer {
@@ -159,6 +160,7 @@ impl PendingContainer {
             )
             .into());
         }
+        Box::pin(storage::neighbours::check(runner_of(&folder), self.cluster, &self.task)).await?;
         for (name, number, path) in std::mem::take(&mut self.volumes) {
             let has_disk = self.task.order.disks.contains(&number);
             if has_disk {
@@ -297,6 +299,7 @@ pub(crate) fn start(
         &machine.nodename().to_string_lossy(),
     )?;
     plan.root.is_rootless = is_rootless();
+    plan.root.mark = storage::neighbours::mark(node.cluster, &order.service, &container.image.name);
     let mut switch_address = order.address;
     if plan.root.is_rootless {
         refuse_options(&order.spec, container, means.cgroups.is_some())?;
@@ -354,6 +357,16 @@ pub(crate) fn start(
         id_map::choose(&mut plan, order, image, &means.tasks)
             .inspect_err(|_| stage.strike(means))?;
     }
+    let mut in_memory = shared_tmpfs::acquire(node.node, order)
+        .map_err(cannot("make its shared tmpfs"))
+        .inspect_err(|_| {
+            shared_tmpfs::release(node.node, order);
+            stage.strike(means);
+        })?;
+    let acquired = (!in_memory.is_empty()).then(|| order.clone());
+    for mount in &mut plan.root.mounts {
+        mount.tmpfs = in_memory.remove(&mount.path);
+    }
     let doors = doors_of(&order.spec, &ports, host);
     let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), shared).and_then(
         |(child, control, link)| {
@@ -394,7 +407,15 @@ pub(crate) fn start(
                 task.clone(),
                 process,
                 reserved,
-                PendingContainer { child, control, task, means: means.clone(), errand, volumes },
+                PendingContainer {
+                    child,
+                    control,
+                    task,
+                    means: means.clone(),
+                    errand,
+                    volumes,
+                    cluster: node.cluster,
+                },
             ))
         },
     );
@@ -403,6 +424,9 @@ pub(crate) fn start(
             Ok((StartedTask { task, process, output: stage.output, reserved }, building))
         }
         Err(why) => {
+            if let Some(order) = acquired {
+                shared_tmpfs::release(node.node, &order);
+            }
             stage.strike(means);
             Err(why)
         }

@@ -8,9 +8,10 @@ use crate::{
         local_files::LocalFiles,
         local_images::send_changed_if,
         rollout::{self, Wait, scope},
-        version,
+        taken_over, version,
     },
     commands::{cluster::backup_file, session::ClusterSession},
+    compose::script::OPTIONS_OF_KIND_10,
     folder::{context::Context, modules::Modules},
     provider,
     render::{json, plan as difference},
@@ -25,10 +26,15 @@ use crate::{
 use disco_model::{
     base::codec,
     problem::Problem,
-    projects::{builds::PlannedBuilds, plan_line::PlannedChange, project::ProjectName},
+    projects::{
+        builds::PlannedBuilds, plan_line::PlannedChange, project::ProjectName, scope::PullPolicy,
+    },
 };
 use proto::v1::{self, project_write::Change};
-use std::io::{self, IsTerminal as _};
+use std::{
+    collections::BTreeMap,
+    io::{self, IsTerminal as _},
+};
 
 const CANNOT: &str = "cannot apply";
 
@@ -131,6 +137,7 @@ impl Apply {
         let project = session.project()?;
         if !style.is_step {
             modules.warn(session.out);
+            warn_of_old_cluster(session, &modules).await;
         }
         let mut planned =
             plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
@@ -181,12 +188,37 @@ impl Apply {
             && changes.any(|change| matches!(change, PlannedChange::CopiesChanged { .. }))
     }
 
+    pub fn changes(&self) -> &[v1::PlannedChange] {
+        &self.planned.changes
+    }
+
+    /// A new image may migrate data for good. After a no, the rest is applied without it.
+    pub async fn ask_about_tags(&mut self, session: &mut ClusterSession) -> Result<(), Failure> {
+        let mut users = BTreeMap::<String, Vec<String>>::new();
+        for (service, tag) in BTreeMap::from_iter(self.planned.moved_tags.clone()) {
+            users.entry(tag).or_default().push(service);
+        }
+        for (tag, services) in users {
+            let services = services.join(" and ");
+            let question = format!("{tag} is a newer image now. Run it on the data of {services}?");
+            if !ask(session.out, false, &question).await? {
+                session.out.say(
+                    "it stays as it is; with `pull_policy: missing`, only `disco pull` moves it",
+                );
+                self.modules.scope.pull_policies.insert(tag, PullPolicy::Missing);
+                self.planned = plan::ask(&mut session.client, &self.project, &self.modules).await?;
+            }
+        }
+        Ok(())
+    }
+
     fn stores_nothing(&self) -> bool {
         self.style.is_step && self.planned.changes.is_empty()
     }
 
     /// Shows the plan, and asks if it needs a yes.
     pub async fn ask(&mut self, session: &mut ClusterSession, yes: bool) -> Result<(), Failure> {
+        plan::check_writers(session, &self.planned).await?;
         if self.stores_nothing() {
             return Ok(());
         }
@@ -351,6 +383,22 @@ impl Apply {
             wait.optional = wait.changed.iter().filter(is_optional).cloned().collect();
         }
         Wait { retries: style.retries, ..wait }
+    }
+}
+
+/// An earlier release skips these parts of a Compose file.
+async fn warn_of_old_cluster(session: &mut ClusterSession, modules: &Modules) {
+    let mut services = modules.stacks.iter().flat_map(|stack| &stack.services);
+    let is_concerned = modules.concerned_images().any(|image| image.policy.is_some())
+        || !modules.scope.published.is_empty()
+        || services
+            .any(|(_, options)| OPTIONS_OF_KIND_10.iter().any(|it| options.contains_key(*it)));
+    if is_concerned
+        && let Ok(status) = session.client.status(true).await
+        && let Err(failure) =
+            selection::must_know(&status, "`pull_policy`, a shared tmpfs, or unsetting a variable")
+    {
+        session.out.say(format!("warning: {}; `disco upgrade` mends that", failure.what()));
     }
 }
 
@@ -523,6 +571,10 @@ pub async fn rollback(
         }
         number => number,
     };
+    for record in taken_over::read_all(&mut session.client, &project).await.unwrap_or_default() {
+        record.check_has_data().map_err(|e| e.failure(what))?;
+    }
+    plan::check_writers(&mut session, &reply).await?;
     plan::warn(session.out, &reply);
     provider::say_highest_price(&session.context, session.out, &reply);
     let role = provider::disk_change_or_warning(
