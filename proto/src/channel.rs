@@ -313,10 +313,8 @@ impl ChannelState {
         }
         // Another call tried to connect and failed while this one was waiting for the lock. Return
         // the same error instead of trying again.
-        if let Some(cause) = state
-            .last_failure
-            .as_ref()
-            .filter(|_| self.failures.load(Ordering::Acquire) != failures_before)
+        if let Some(cause) = &state.last_failure
+            && self.failures.load(Ordering::Acquire) != failures_before
         {
             return Err(self.unreachable(cause.clone()));
         }
@@ -460,7 +458,10 @@ impl Deadline {
 /// Parses `grpc-timeout`: at most 8 digits and a unit, as gRPC over HTTP/2 defines it.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let amount: u64 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
+    if digits.len() > 8 {
+        return None;
+    }
+    let amount: u64 = digits.parse().ok()?;
     Some(match unit {
         "H" => Duration::from_secs(amount * 3600),
         "M" => Duration::from_secs(amount * 60),

@@ -7,7 +7,7 @@ use disco_model::base::ids::NodeId;
 
 /// The service that a line of a plan adds or changes.
 pub fn planned_service(change: &v1::PlannedChange) -> Option<&str> {
-    change.subject.strip_prefix("service ").filter(|_| change.sign != "-")
+    if change.sign == "-" { None } else { change.subject.strip_prefix("service ") }
 }
 
 /// Whether a problem of the status is about the disk of this volume.

@@ -138,14 +138,11 @@ impl Routes {
         let handler: Handler = Arc::new(move |request| {
             let method = request.uri().path().rsplit('/').next().unwrap_or_default();
             let is_large = CARRY_VERSIONS.contains(&method) && may_apply(request.extensions());
-            Box::pin(
-                for_versions
-                    .as_ref()
-                    .filter(|_| is_large)
-                    .unwrap_or(&service)
-                    .clone()
-                    .call(request),
-            )
+            let chosen = match &for_versions {
+                Some(for_versions) if is_large => for_versions,
+                _ => &service,
+            };
+            Box::pin(chosen.clone().call(request))
         });
         Arc::make_mut(&mut self.handlers).push((S::NAME, handler));
         self

@@ -425,7 +425,7 @@ impl Client {
         mut read: impl FnMut(Element<'_, '_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let deadline = self.deadline();
-        let size = size.filter(|_| !form.has_filters());
+        let size = if form.has_filters() { None } else { size };
         let mut next: Option<String> = None;
         for _ in 0..PAGES_MAX {
             let mut form = form.clone();

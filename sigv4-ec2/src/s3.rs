@@ -268,10 +268,10 @@ impl S3 {
             }
             None => self.agent.run(request.body(())?)?,
         };
-        let max = call
-            .range
-            .filter(|_| response.status().is_success())
-            .map_or(TEXT_BYTES_MAX, |(_, length)| length);
+        let max = match call.range {
+            Some((_, length)) if response.status().is_success() => length,
+            _ => TEXT_BYTES_MAX,
+        };
         let mut bytes =
             Vec::with_capacity(response.body().content_length().unwrap_or(0).min(max) as usize);
         // Try to read one extra byte, so that the reader sees the end of the answer. Only then can

@@ -59,7 +59,7 @@ pub enum Principal {
     Node(NodeId),
     /// No certificate: may only join.
     Joiner,
-    /// A client whose certificate allows it only to apply this project, with these rights.
+    /// A client whose certificate allows it only to apply this project, with these permissions.
     Deploy(ProjectName, Option<Permissions>),
     /// A client whose certificate allows it only to watch the cluster.
     Reader,
@@ -541,7 +541,7 @@ pub struct StatusView {
     /// The live nodes that this leader cannot connect to, each with the reason.
     pub unreachable: BTreeMap<NodeId, String>,
     pub volumes: Vec<VolumeView>,
-    pub given_up_volumes: Vec<TrashedVolume>,
+    pub trashed_volumes: Vec<TrashedVolume>,
     pub left_copies: Vec<OrphanedCopies>,
     /// The declared sizes of the volumes above, by their names.
     pub volume_sizes: BTreeMap<String, u64>,

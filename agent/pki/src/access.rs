@@ -123,7 +123,9 @@ impl CallerVerifier {
             Subject::Node(node) => return self.check_node(node, &identity.public_key),
             _ if !is_valid => return Err(Refusal::Expired),
             Subject::Admin(id) => (id, Principal::Admin),
-            Subject::Deploy(id, project, rights) => (id, Principal::Deploy(project, rights)),
+            Subject::Deploy(id, project, permissions) => {
+                (id, Principal::Deploy(project, permissions))
+            }
             Subject::Read(id) => (id, Principal::Reader),
         };
         self.trust.check_admin_again(certificate, wall_ms())?;
@@ -224,13 +226,13 @@ mod tests {
             ..AllowedCallers::default()
         }));
         let admitted = |principal, manager| Ok(AdmittedCaller { principal, manager });
-        let deploys = |rights| {
+        let deploys = |permissions| {
             let certificate = authority
-                .sign_deploy(&key, &ProjectName::FIRST, rights, wall_ms())
+                .sign_deploy(&key, &ProjectName::FIRST, permissions, wall_ms())
                 .expect("32 bytes");
             (
                 caller(Some(certificate), None),
-                admitted(Principal::Deploy(ProjectName::FIRST, rights), false),
+                admitted(Principal::Deploy(ProjectName::FIRST, permissions), false),
             )
         };
         let table = [

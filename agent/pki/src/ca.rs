@@ -150,14 +150,14 @@ impl Authority {
         &self,
         public_key: &[u8],
         project: &ProjectName,
-        rights: Option<Permissions>,
+        permissions: Option<Permissions>,
         stamp_ms: u64,
     ) -> Result<Vec<u8>, PkiError> {
         let id = super::admin_id(public_key);
         let serial =
             [&id.0.to_be_bytes()[..], &stamp_ms.to_be_bytes()[..], project.name().as_bytes()]
                 .concat();
-        let subject = Subject::Deploy(id.to_string(), project.clone(), rights);
+        let subject = Subject::Deploy(id.to_string(), project.clone(), permissions);
         self.sign(
             subject,
             &[proto::SERVER_NAME],

@@ -5,8 +5,9 @@
 //! `deploy/<hex>/<project>`. Reading a certificate does not prove that it is genuine; `check.rs`
 //! does that.
 //!
-//! The rights of a deploy certificate are the subject's organizational unit, like `allow:run,node`.
-//! They are not in the URI, so that a `disco` of release f15b0fb3 can still use the certificate.
+//! The permissions of a deploy certificate are the subject's organizational unit, like
+//! `allow:run,node`. They are not in the URI, so that a `disco` of release f15b0fb3 can still use
+//! the certificate.
 //! Nodes of that release would overlook them, so a cluster issues such certificates only after its
 //! upgrade is finished.
 
@@ -48,8 +49,8 @@ impl Subject {
     }
 
     pub(super) fn unit(&self) -> Option<String> {
-        if let Subject::Deploy(_, _, Some(rights)) = self {
-            Some(format!("{ALLOW}{rights}"))
+        if let Subject::Deploy(_, _, Some(permissions)) = self {
+            Some(format!("{ALLOW}{permissions}"))
         } else {
             None
         }
@@ -148,15 +149,20 @@ fn cluster_and_subject(parsed: &X509Certificate<'_>) -> Option<(ClusterId, Subje
         GeneralName::URI(uri) => Some(*uri),
         _ => None,
     });
-    let uri = uris.next().filter(|_| uris.next().is_none())?;
+    let uri = uris.next()?;
+    if uris.next().is_some() {
+        return None;
+    }
     let mut parts = uri.strip_prefix("disco://")?.split('/');
     let cluster = parts.next()?.parse().ok()?;
     let subject = match (parts.next()?, parts.next()?) {
         ("node", node) => Subject::Node(node.parse().ok()?),
         ("admin", name) if is_id(name) => Subject::Admin(name.to_owned()),
-        ("deploy", name) if is_id(name) => {
-            Subject::Deploy(name.to_owned(), ProjectName::parse(parts.next()?)?, rights(parsed))
-        }
+        ("deploy", name) if is_id(name) => Subject::Deploy(
+            name.to_owned(),
+            ProjectName::parse(parts.next()?)?,
+            permissions(parsed),
+        ),
         ("read", name) if is_id(name) => Subject::Read(name.to_owned()),
         _ => return None,
     };
@@ -164,7 +170,7 @@ fn cluster_and_subject(parsed: &X509Certificate<'_>) -> Option<(ClusterId, Subje
 }
 
 /// A permission that only a later release knows allows nothing here.
-fn rights(parsed: &X509Certificate<'_>) -> Option<Permissions> {
+fn permissions(parsed: &X509Certificate<'_>) -> Option<Permissions> {
     let unit = parsed.subject().iter_organizational_unit().next()?;
     let words =
         unit.as_str().ok().and_then(|unit| unit.strip_prefix(ALLOW)).unwrap_or_default().split(',');

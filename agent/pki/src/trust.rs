@@ -386,10 +386,10 @@ impl TlsTrust {
         &self,
         public_key: &[u8],
         project: &ProjectName,
-        rights: Option<Permissions>,
+        permissions: Option<Permissions>,
         stamp_ms: u64,
     ) -> Result<Vec<u8>, PkiError> {
-        self.signer(true)?.sign_deploy(public_key, project, rights, stamp_ms)
+        self.signer(true)?.sign_deploy(public_key, project, permissions, stamp_ms)
     }
 
     /// A certificate (DER) for monitoring.

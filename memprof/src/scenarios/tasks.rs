@@ -118,7 +118,7 @@ fn least_open(links: &[u8], nodes: usize) -> Option<u64> {
     for link in &links {
         *open.entry(link["node"].as_str()?).or_default() += link["open"].as_u64()?;
     }
-    open.values().copied().min().filter(|_| open.len() == nodes)
+    if open.len() == nodes { open.values().copied().min() } else { None }
 }
 
 fn measure(

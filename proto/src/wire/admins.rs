@@ -46,8 +46,8 @@ pub fn listing(admins: Option<Admins>) -> v1::Admins {
         let (scope, project, allow) = match admin.scope {
             None => Default::default(),
             Some(AdminScope::Admin) => ("admin", String::new(), Vec::new()),
-            Some(AdminScope::Deploy(project, rights)) => {
-                ("deploy", project.to_string(), rights.words())
+            Some(AdminScope::Deploy(project, permissions)) => {
+                ("deploy", project.to_string(), permissions.words())
             }
             Some(AdminScope::Read) => ("read", String::new(), Vec::new()),
         };

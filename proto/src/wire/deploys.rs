@@ -9,12 +9,12 @@ use disco_model::{
 use tonic::Status;
 
 pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> {
-    let wish = ProjectChange::DeployWish;
+    let change_for = ProjectChange::DeployWish;
     let report = ProjectChange::DeployReport;
     Ok(match change.step.ok_or_else(|| invalid("step", "missing"))? {
-        Step::Retry(_) => wish(DeployRequest::Retry),
-        Step::Pin(commit) => wish(DeployRequest::Pin(commit)),
-        Step::Unpin(_) => wish(DeployRequest::Unpin),
+        Step::Retry(_) => change_for(DeployRequest::Retry),
+        Step::Pin(commit) => change_for(DeployRequest::Pin(commit)),
+        Step::Unpin(_) => change_for(DeployRequest::Unpin),
         Step::Head(commit) => report(DeployReport::Head(commit)),
         Step::Branches(listed) => report(DeployReport::Branches(
             listed.branches.into_iter().map(|branch| (branch.name, branch.commit)).collect(),

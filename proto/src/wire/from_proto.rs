@@ -359,7 +359,7 @@ pub fn records<T: for<'b> minicbor::Decode<'b, ()> + Default>(
 }
 
 /// Parses the original caller of a forwarded request: `admin`, `node:<id>`,
-/// `deploy:<project>[:<rights>]`, `reader` or `joiner`.
+/// `deploy:<project>[:<permissions>]`, `reader` or `joiner`.
 ///
 /// # Errors
 /// `invalid`; the message contains the text.
@@ -377,15 +377,15 @@ pub fn principal(text: &str) -> Result<Principal, Status> {
                 Ok(Principal::Task(node_id(node)?, disco_model::base::ids::TaskNumber(task)))
             }
             Some(("deploy", rest)) => {
-                let (project, rights) = rest
+                let (project, permissions) = rest
                     .split_once(':')
-                    .map_or((rest, None), |(project, rights)| (project, Some(rights)));
-                let rights = rights
-                    .map(|rights| {
-                        Permissions::parse(rights).ok_or_else(|| invalid("principal", other))
+                    .map_or((rest, None), |(project, permissions)| (project, Some(permissions)));
+                let permissions = permissions
+                    .map(|permissions| {
+                        Permissions::parse(permissions).ok_or_else(|| invalid("principal", other))
                     })
                     .transpose()?;
-                Ok(Principal::Deploy(projects::named(project)?, rights))
+                Ok(Principal::Deploy(projects::named(project)?, permissions))
             }
             _ => Err(invalid("principal", other)),
         },
@@ -546,10 +546,10 @@ mod tests {
     #[test]
     fn a_follower_forwards_the_caller_unchanged() {
         let deploys = [("", None), ("blog", None), ("", Some("")), ("blog", Some("run,node"))].map(
-            |(name, rights)| {
+            |(name, permissions)| {
                 Principal::Deploy(
                     projects::named(name).expect("a valid name"),
-                    rights.and_then(Permissions::parse),
+                    permissions.and_then(Permissions::parse),
                 )
             },
         );

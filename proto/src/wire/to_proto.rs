@@ -47,7 +47,9 @@ pub fn principal(principal: &Principal) -> String {
         Principal::Admin => "admin".into(),
         Principal::Joiner => "joiner".into(),
         Principal::Deploy(project, None) => format!("deploy:{}", project.name()),
-        Principal::Deploy(project, Some(rights)) => format!("deploy:{}:{rights}", project.name()),
+        Principal::Deploy(project, Some(permissions)) => {
+            format!("deploy:{}:{permissions}", project.name())
+        }
         Principal::Reader => "reader".into(),
         Principal::Task(node, task) => format!("task:{node}:{}", task.0),
         Principal::Node(node) => format!("node:{node}"),
@@ -274,9 +276,9 @@ pub fn status(view: StatusView) -> v1::Status {
             .map(|left| left_copies(left, view.cluster))
             .collect(),
         given_up_volumes: view
-            .given_up_volumes
+            .trashed_volumes
             .into_iter()
-            .map(given_up_volume)
+            .map(trashed_volume)
             .map(with_size)
             .collect(),
         images: view.images.into_iter().map(image).collect(),
@@ -291,7 +293,7 @@ pub fn status(view: StatusView) -> v1::Status {
 fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
     let VolumeRecord { node, made_ms, number, restored_ms, former_names, .. } = view.record;
     let copies = view.copies.into_iter().map(|one| copies(one, cluster)).collect();
-    let to_mirror = view.mirror.as_ref().and_then(|one| one.node.filter(|_| one.is_moving));
+    let to_mirror = view.mirror.as_ref().filter(|one| one.is_moving).and_then(|one| one.node);
     let moves_to =
         view.moves.map(|(to, _)| to).or(to_mirror).map(|to| to.to_string()).unwrap_or_default();
     let move_step = view.moves.map_or("", |(_, step)| match step {
@@ -401,7 +403,7 @@ fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::Vo
     }
 }
 
-fn given_up_volume(volume: TrashedVolume) -> v1::Volume {
+fn trashed_volume(volume: TrashedVolume) -> v1::Volume {
     let deleted_ms = volume.deleted_ms().unwrap_or_default();
     let VolumeRecord { node, made_ms, number, .. } = volume.record;
     v1::Volume {

@@ -24,11 +24,10 @@ pub fn parse_size(text: &str) -> Option<f64> {
     let factor =
         1024u64 << (10 * ["KiB", "MiB", "GiB", "TiB"].iter().position(|name| *name == unit)?);
     // `parse` alone would also accept "1." and ".5".
-    number
-        .parse::<f64>()
-        .ok()
-        .filter(|_| !number.starts_with('.') && !number.ends_with('.'))
-        .map(|number| number * factor as f64)
+    if number.starts_with('.') || number.ends_with('.') {
+        return None;
+    }
+    number.parse::<f64>().ok().map(|number| number * factor as f64)
 }
 
 /// Formats thousandths of a core as cores, like `0.5`.

@@ -77,7 +77,7 @@ pub enum AdminScope {
 }
 
 impl AdminScope {
-    /// The kind of command from which on certificates have a scope, and modules have rights.
+    /// The kind of command from which on certificates have a scope, and modules have permissions.
     pub const KIND: u32 = 8;
 }
 

@@ -116,7 +116,7 @@ impl InstalledPrograms {
     /// program again.
     pub fn confirm(&mut self) {
         if let Some(trial) = self.trial.take() {
-            self.before = Some(self.proven().to_string()).filter(|_| !trial.returns);
+            self.before = if trial.returns { None } else { Some(self.proven().to_string()) };
             self.chosen = Some(trial.program).filter(|program| *program != self.installed);
         }
     }

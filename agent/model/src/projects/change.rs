@@ -74,14 +74,14 @@ pub enum ProjectChange {
     /// Makes the stored version with this number the one whose script the leader runs.
     #[n(13)]
     ReturnTo(#[n(0)] u32),
-    /// A rollback by a deploy certificate with these rights. The leader makes this change from
+    /// A rollback by a deploy certificate with these permissions. The leader makes this change from
     /// `ReturnTo` or `ModulesRollback`.
     #[n(14)]
     LimitedReturn {
         #[n(0)]
         number: Option<u32>,
         #[n(1)]
-        rights: Permissions,
+        permissions: Permissions,
     },
     /// These three follow the order of `after` among the services.
     #[n(260)]

@@ -62,7 +62,7 @@ impl DeploySource {
         ProjectName::of(&format!("{}/", self.project))
     }
 
-    pub fn rights(&self) -> Permissions {
+    pub fn permissions(&self) -> Permissions {
         Permissions::parse(&self.allow).unwrap_or_default()
     }
 }

@@ -1,4 +1,4 @@
-//! What a service stores for `cluster.deploy` (see `deploy`). Projects and rights build on
+//! What a service stores for `cluster.deploy` (see `deploy`). Projects and permissions build on
 //! services, so they are plain text here.
 
 use crate::base::{

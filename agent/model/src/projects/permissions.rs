@@ -1,6 +1,6 @@
 //! What the modules of a deploy certificate may do.
 //!
-//! Without a permission, they declare ordinary containers within their project. The rights are
+//! Without a permission, they declare ordinary containers within their project. The permissions are
 //! stored with the modules, so they also hold for hooks that run months later. Where an
 //! `Option<Rights>` is `None`, there is no limit: an administrator has applied the modules, or a
 //! deploy certificate of an earlier release.
@@ -165,7 +165,7 @@ impl Permissions {
             NodePrivilege::Address(_) => None,
             _ => Some(Permission::Node),
         };
-        spec.node_rights()
+        spec.node_privileges()
             .into_iter()
             .find_map(|right| Some((needed(&right).filter(|needed| !self.has(*needed))?, right)))
     }
@@ -309,14 +309,23 @@ mod tests {
     }
 
     #[test]
-    fn rights_are_read_and_only_shrink_when_they_meet() {
-        let rights = Permissions::parse;
-        assert_eq!(rights("node,run").map(Permissions::words), Some(["run", "node"].into()));
-        assert_eq!((rights(""), rights("run,root")), (Some(Permissions::default()), None));
-        assert_eq!(Permissions::common(rights("run,node"), rights("node,cluster")), rights("node"));
+    fn permissions_are_read_and_only_shrink_when_they_meet() {
+        let permissions = Permissions::parse;
+        assert_eq!(permissions("node,run").map(Permissions::words), Some(["run", "node"].into()));
         assert_eq!(
-            [Permissions::common(None, rights("")), Permissions::common(rights(""), None)],
-            [rights(""); 2]
+            (permissions(""), permissions("run,root")),
+            (Some(Permissions::default()), None)
+        );
+        assert_eq!(
+            Permissions::common(permissions("run,node"), permissions("node,cluster")),
+            permissions("node")
+        );
+        assert_eq!(
+            [
+                Permissions::common(None, permissions("")),
+                Permissions::common(permissions(""), None)
+            ],
+            [permissions(""); 2]
         );
         assert_eq!(Permissions::common(None, None), None);
     }

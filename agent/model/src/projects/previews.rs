@@ -112,7 +112,9 @@ impl PreviewSite {
                 spec.replicas = Replicas::Count(1);
             }
             (spec.logs, spec.reserve) = (None, None);
-            spec.container.iter_mut().for_each(|container| container.lease_ms = None);
+            if let Some(container) = &mut spec.container {
+                container.lease_ms = None;
+            }
             spec.sleep_ms.get_or_insert(self.sleep_ms);
             if spec.check_sleep().is_err() || stay_awake.contains(name) {
                 spec.sleep_ms = None;

@@ -153,11 +153,15 @@ impl VersionScope {
             .extract_if(.., |name, _| !chosen.is_empty() && !chosen.contains(name))
             .map(|(name, _)| name)
             .collect();
-        for spec in services.values_mut().filter(|_| self.ignores_order) {
-            let is_concerned = |name: &String, _: &mut WaitCondition| self.only.contains(name);
-            spec.after.iter_mut().for_each(|after| after.retain(is_concerned));
-            spec.after.take_if(|after| after.is_empty());
-            spec.restart_with = None;
+        if self.ignores_order {
+            for spec in services.values_mut() {
+                let is_concerned = |name: &String, _: &mut WaitCondition| self.only.contains(name);
+                if let Some(after) = &mut spec.after {
+                    after.retain(is_concerned);
+                }
+                spec.after.take_if(|after| after.is_empty());
+                spec.restart_with = None;
+            }
         }
         left_out
     }

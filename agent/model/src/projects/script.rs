@@ -58,7 +58,7 @@ pub struct ModuleSet {
     pub images: Option<BTreeMap<String, Digest>>,
     /// `None`: whoever applied it may do everything.
     #[n(8)]
-    pub rights: Option<Permissions>,
+    pub permissions: Option<Permissions>,
     /// The newest commit from which `cluster.deploy` has made it.
     #[n(9)]
     pub commit: Option<String>,
@@ -94,11 +94,10 @@ pub struct ModuleSet {
 impl ModuleSet {
     /// A version from before kind 9 has none.
     pub fn scope(&self) -> VersionScope {
-        self.files
-            .get(scope::MODULE)
-            .filter(|_| self.kind.is_some())
-            .map(|text| VersionScope::parse(text))
-            .unwrap_or_default()
+        match self.files.get(scope::MODULE) {
+            Some(text) if self.kind.is_some() => VersionScope::parse(text),
+            _ => VersionScope::default(),
+        }
     }
 }
 
@@ -146,9 +145,9 @@ pub struct ScriptRecord {
     /// The `ModuleSet::number` of the version whose declaration the services follow (kind 8).
     #[n(12)]
     pub number_in_force: Option<u32>,
-    /// The rights of the deploy certificate whose rollback has chosen `version` (kind 8).
+    /// The permissions of the deploy certificate whose rollback has chosen `version` (kind 8).
     #[n(13)]
-    pub return_rights: Option<Permissions>,
+    pub return_permissions: Option<Permissions>,
     /// See [`Declaration::builds`].
     #[n(15)]
     pub builds: Option<Box<BuildOptions>>,
@@ -179,9 +178,9 @@ impl ScriptRecord {
         self.sets.iter().find(|s| s.version == self.version)
     }
 
-    /// The rights with which the script of `version` runs.
-    pub fn rights(&self) -> Option<Permissions> {
-        Permissions::common(self.current()?.rights, self.return_rights)
+    /// The permissions with which the script of `version` runs.
+    pub fn permissions(&self) -> Option<Permissions> {
+        Permissions::common(self.current()?.permissions, self.return_permissions)
     }
 
     /// The version whose declaration the services follow.
@@ -239,10 +238,12 @@ impl ScriptRecord {
         let has_failed = set.version == self.version
             && set.number != self.number_in_force
             && !self.error.is_empty();
-        if set.number.is_some() {
-            self.number_in_force.filter(|_| has_failed).or(set.previous)
-        } else {
+        if set.number.is_none() {
             earlier()
+        } else if has_failed {
+            self.number_in_force.or(set.previous)
+        } else {
+            set.previous
         }
     }
 

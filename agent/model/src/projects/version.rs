@@ -48,7 +48,7 @@ pub struct ProjectVersion {
     #[n(2)]
     pub images: Option<BTreeMap<String, Digest>>,
     #[n(3)]
-    pub rights: Option<Permissions>,
+    pub permissions: Option<Permissions>,
     #[n(4)]
     pub commit: Option<String>,
     /// Kind 9.

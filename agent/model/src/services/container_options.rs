@@ -1,5 +1,5 @@
 //! What a container's program finds around itself: kernel settings, limits, a terminal, groups, and
-//! the rights of given files.
+//! the permissions of given files.
 //!
 //! The runner is root and checks these values again, so their rules are here, where both it and the
 //! reader of cluster.js find them.
@@ -68,7 +68,7 @@ pub struct ContainerOptions {
     /// There is no filter for system calls.
     #[n(8)]
     pub unconfined: bool,
-    /// The rights of those `ContainerSpec::files` that are not root's and readable by all.
+    /// The permissions of those `ContainerSpec::files` that are not root's and readable by all.
     #[n(9)]
     pub files: BTreeMap<String, FilePermissions>,
     #[n(10)]

@@ -88,8 +88,10 @@ impl LogReceiver<'_> {
 
     /// Reads one of [`LogReceiver::FORMS`]. The ports may be left out.
     pub fn parse(url: &str) -> Option<LogReceiver<'_>> {
-        let (scheme, rest) =
-            url.split_once("://").filter(|_| url.bytes().all(|byte| byte.is_ascii_graphic()))?;
+        if !url.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return None;
+        }
+        let (scheme, rest) = url.split_once("://")?;
         match scheme {
             "https" | "http" => {
                 rest.starts_with(|first| !"/?#:".contains(first)).then_some(LogReceiver::Web)

@@ -104,23 +104,25 @@ impl fmt::Display for NodePrivilege {
 
 impl ServiceSpec {
     /// What the service gets of its node, sorted. Empty for an ordinary container.
-    pub fn node_rights(&self) -> Vec<NodePrivilege> {
-        let mut rights = Vec::new();
+    pub fn node_privileges(&self) -> Vec<NodePrivilege> {
+        let mut privileges = Vec::new();
         match (&self.container, self.is_external()) {
-            (Some(container), _) => of_container(container, &mut rights),
-            (None, false) => rights.push(NodePrivilege::NoContainer { user: self.user.clone() }),
+            (Some(container), _) => of_container(container, &mut privileges),
+            (None, false) => {
+                privileges.push(NodePrivilege::NoContainer { user: self.user.clone() })
+            }
             (None, true) => {}
         }
-        rights.extend(self.external.clone().map(NodePrivilege::Address));
-        rights.extend(self.logs.as_ref().map(|_| NodePrivilege::SendsLogs));
-        rights.extend(self.docker.as_deref().cloned().map(NodePrivilege::DockerContainer));
-        rights.sort();
-        rights.dedup();
-        rights
+        privileges.extend(self.external.clone().map(NodePrivilege::Address));
+        privileges.extend(self.logs.as_ref().map(|_| NodePrivilege::SendsLogs));
+        privileges.extend(self.docker.as_deref().cloned().map(NodePrivilege::DockerContainer));
+        privileges.sort();
+        privileges.dedup();
+        privileges
     }
 }
 
-fn of_container(container: &ContainerSpec, rights: &mut Vec<NodePrivilege>) {
+fn of_container(container: &ContainerSpec, privileges: &mut Vec<NodePrivilege>) {
     // The pattern has no `..` on purpose: whoever adds an option must decide here whether it gives
     // something of the node.
     let ContainerSpec {
@@ -149,34 +151,34 @@ fn of_container(container: &ContainerSpec, rights: &mut Vec<NodePrivilege>) {
         volumes_from: _,
         shares: _,
     } = container;
-    rights.extend(privileged.then_some(NodePrivilege::Privileged));
-    rights.extend(host_network.then_some(NodePrivilege::HostNetwork));
-    rights.extend(host_pids.then_some(NodePrivilege::HostProcesses));
+    privileges.extend(privileged.then_some(NodePrivilege::Privileged));
+    privileges.extend(host_network.then_some(NodePrivilege::HostNetwork));
+    privileges.extend(host_pids.then_some(NodePrivilege::HostProcesses));
     let unusual =
         capabilities_added.iter().filter(|name| !USUAL_CAPABILITIES.contains(&name.as_str()));
-    rights.extend(unusual.cloned().map(NodePrivilege::Capability));
-    rights.extend(devices.iter().cloned().map(NodePrivilege::Device));
+    privileges.extend(unusual.cloned().map(NodePrivilege::Capability));
+    privileges.extend(devices.iter().cloned().map(NodePrivilege::Device));
     for mount in mounts {
         if let MountSource::Nfs(share) = &mount.source {
-            rights.push(NodePrivilege::Nfs(share.source.clone()));
+            privileges.push(NodePrivilege::Nfs(share.source.clone()));
         }
         if let MountSource::Node(path) = &mount.source {
-            rights.push(match is_socket(path) {
+            privileges.push(match is_socket(path) {
                 true => NodePrivilege::DockerSocket(path.clone()),
                 false => NodePrivilege::Folder { path: path.clone(), writable: !mount.read_only },
             });
         }
     }
     let Some(surroundings) = surroundings else { return };
-    rights.extend(surroundings.unconfined.then_some(NodePrivilege::NoSyscallFilter));
+    privileges.extend(surroundings.unconfined.then_some(NodePrivilege::NoSyscallFilter));
     let with_devices = surroundings
         .tmpfs
         .iter()
         .filter(|(_, options)| Tmpfs::parse(options).is_ok_and(|tmpfs| tmpfs.dev));
-    rights.extend(with_devices.map(|(path, _)| NodePrivilege::DeviceFiles(path.clone())));
+    privileges.extend(with_devices.map(|(path, _)| NodePrivilege::DeviceFiles(path.clone())));
     let raised = surroundings
         .limits
         .iter()
         .filter(|(name, limit)| PRIORITY_LIMITS.contains(&name.as_str()) && limit.hard != Some(0));
-    rights.extend(raised.map(|(name, _)| NodePrivilege::Priority(name.clone())));
+    privileges.extend(raised.map(|(name, _)| NodePrivilege::Priority(name.clone())));
 }

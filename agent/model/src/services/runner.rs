@@ -363,7 +363,7 @@ pub struct VolumeData {
 /// `discod ingress`, which have no privileges themselves.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum LinkRequest {
-    /// Start `discod links` with the rights of the daemon, unless it is running already.
+    /// Start `discod links` with the privileges of the daemon, unless it is running already.
     #[n(0)]
     Begin {
         /// The daemon's data dir.

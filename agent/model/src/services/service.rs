@@ -453,10 +453,11 @@ impl ServiceSpec {
             .as_ref()
             .map(|networks| networks.keys().map(|network| (network.clone(), Vec::new())).collect());
         let mut container = self.container.clone();
-        container
-            .iter_mut()
-            .flat_map(|container| &mut container.surroundings)
-            .for_each(|around| around.post_start = None);
+        if let Some(container) = &mut container
+            && let Some(around) = &mut container.surroundings
+        {
+            around.post_start = None;
+        }
         ServiceSpec {
             container,
             networks,
@@ -591,7 +592,9 @@ impl ServiceSpec {
         let secret = |name: &String| TextOrSecret::Secret(name.clone()).to_string();
         let mut command = command.clone();
         for (at, name) in command_secrets.iter().flatten() {
-            command.get_mut(*at as usize).into_iter().for_each(|argument| *argument = secret(name));
+            if let Some(argument) = command.get_mut(*at as usize) {
+                *argument = secret(name);
+            }
         }
         let order = match (update.start_first, update.shares_data) {
             (true, Some(_)) => "start-first, also on its volumes",
@@ -709,7 +712,9 @@ impl ServiceSpec {
     /// is in the mounts.
     pub fn without_image_volumes(&self) -> ServiceSpec {
         let mut spec = self.clone();
-        spec.container.iter_mut().for_each(|container| container.image_volumes = None);
+        if let Some(container) = &mut spec.container {
+            container.image_volumes = None;
+        }
         spec
     }
 

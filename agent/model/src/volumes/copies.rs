@@ -224,7 +224,7 @@ impl Repository {
 
     /// The newest copy, unless the volume has got other data since.
     pub fn current(&self) -> Option<&CopyRecord> {
-        self.newest.as_ref().filter(|_| self.former.is_none())
+        if self.former.is_none() { self.newest.as_ref() } else { None }
     }
 
     /// The listed copies, the oldest first.
@@ -294,15 +294,18 @@ impl Repository {
     /// copy. The id may be shortened.
     pub fn snapshot(&self, at_ms: Option<u64>) -> Option<String> {
         let newest =
-            self.newest.as_ref().filter(|copy| at_ms.is_none_or(|at_ms| copy.at_ms == at_ms));
-        let earlier =
-            self.earlier.iter().rfind(|copy| Some(copy.at_ms) == at_ms).map(EarlierCopy::snapshot);
-        earlier.or_else(|| newest.map(|copy| copy.snapshot.clone()))
+            self.newest.as_ref().filter(|backup| at_ms.is_none_or(|at_ms| backup.at_ms == at_ms));
+        let earlier = self
+            .earlier
+            .iter()
+            .rfind(|backup| Some(backup.at_ms) == at_ms)
+            .map(EarlierCopy::snapshot);
+        earlier.or_else(|| newest.map(|backup| backup.snapshot.clone()))
     }
 
     /// The time of the newest copy.
     pub fn at_ms(&self) -> Option<u64> {
-        self.newest.as_ref().map(|copy| copy.at_ms)
+        self.newest.as_ref().map(|backup| backup.at_ms)
     }
 }
 

@@ -76,10 +76,10 @@ pub struct EarlierCopy {
 
 impl EarlierCopy {
     /// `None`: the id of its snapshot is not hexadecimal.
-    pub fn of(copy: &CopyRecord) -> Option<EarlierCopy> {
+    pub fn of(backup: &CopyRecord) -> Option<EarlierCopy> {
         Some(EarlierCopy {
-            at_ms: copy.at_ms,
-            id: u64::from_str_radix(copy.snapshot.get(..16)?, 16).ok()?,
+            at_ms: backup.at_ms,
+            id: u64::from_str_radix(backup.snapshot.get(..16)?, 16).ok()?,
         })
     }
 

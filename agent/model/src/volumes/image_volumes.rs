@@ -153,7 +153,10 @@ pub fn add(
                 container.mounts.push(mount);
             }
         }
-        for path in unkept(container).into_iter().filter(|_| keeps) {
+        if !keeps {
+            continue;
+        }
+        for path in unkept(container) {
             let source = MountSource::Volume(volume_name(name, &path));
             container.mounts.push(Mount {
                 source,

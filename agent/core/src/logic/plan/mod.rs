@@ -277,14 +277,17 @@ pub use cluster::liveness::silent_machines;
 pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> {
     let mut problems = input.state.restore_problems();
     for node in input.state.nodes.values().filter(|n| n.state == NodeState::Lost) {
-        let kept_because =
-            input.state.keeps_data(node.id).filter(|_| input.state.instance_of(node.id).is_some());
+        let kept_because = if input.state.instance_of(node.id).is_some() {
+            input.state.keeps_data(node.id)
+        } else {
+            None
+        };
         // A full disk may have ended only the daemon. Its services would go on writing, so a
         // restore is no way out.
         let is_full =
             input.observed.conditions.of(node.id).iter().any(NodeCondition::is_system_disk_full);
         let (copied_volume, copy_age_ms) =
-            volumes::on_loss::way_out(input, node.id).filter(|_| !is_full).unzip();
+            if is_full { (None, None) } else { volumes::on_loss::way_out(input, node.id).unzip() };
         problems.push(Problem::NodeLost {
             node: node.name.clone(),
             why: node.reason.clone(),

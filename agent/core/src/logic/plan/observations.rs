@@ -567,13 +567,13 @@ impl LeaderObservations {
             }
             CallKey::Prune(number) => state
                 .repository(*number)
-                .is_some_and(|copies| copies.pruning.is_some() || copies.moves_to.is_some()),
+                .is_some_and(|backups| backups.pruning.is_some() || backups.moves_to.is_some()),
             CallKey::DeleteVolume(number) | CallKey::CopyVolume(number) => {
                 let is_it = |volume: u64| volume == *number;
-                state.given_up_volumes().any(|volume| is_it(volume.record.number))
+                state.trashed_volumes().any(|volume| is_it(volume.record.number))
                     || state
                         .repositories()
-                        .any(|(repository, copies)| is_it(repository) || is_it(copies.volume))
+                        .any(|(repository, backups)| is_it(repository) || is_it(backups.volume))
                     || state.standby_by_number(*number).is_some()
             }
             CallKey::Launch(operation)
@@ -609,13 +609,13 @@ impl LeaderObservations {
         self.failed_starts.watch(state, now);
         self.steadiness.watch(state, |node| self.conditions.is_broken(node), now);
         self.prune_failures.retain(|number, _| {
-            state.repository(*number).is_some_and(|copies| copies.pruning.is_some())
+            state.repository(*number).is_some_and(|backups| backups.pruning.is_some())
         });
         let is_busy = |node| {
-            state.repositories().any(|(_, copies)| {
-                copies.node() == Some(node)
-                    && !copies.is_in_folder()
-                    && (copies.is_over || copies.pruning.is_some())
+            state.repositories().any(|(_, backups)| {
+                backups.node() == Some(node)
+                    && !backups.is_in_folder()
+                    && (backups.is_over || backups.pruning.is_some())
             })
         };
         self.room_steps.watch(state, |node| disk_space::wanted(self.conditions.of(node)), is_busy);

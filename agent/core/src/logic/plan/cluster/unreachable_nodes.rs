@@ -93,6 +93,9 @@ impl PlanInput<'_> {
     /// How long calls between this leader and the node have been failing, in either direction, in
     /// milliseconds. `None`: no such failure is known.
     pub(in crate::logic::plan) fn unreachable_ms(&self, node: &NodeRecord) -> Option<u64> {
+        if node.id == self.me {
+            return None;
+        }
         let reach = self.observed.reach();
         let since = reach
             .obstacle(node)
@@ -100,11 +103,14 @@ impl PlanInput<'_> {
             .into_iter()
             .chain(reach.no_way_back(node.id, self.now.mono))
             .min();
-        Some(self.now.mono.saturating_sub(since.filter(|_| node.id != self.me)?))
+        Some(self.now.mono.saturating_sub(since?))
     }
 
     fn why_no_way_back(&self, node: &NodeRecord) -> Option<Problem> {
-        self.observed.reach().no_way_back(node.id, self.now.mono).filter(|_| node.id != self.me)?;
+        if node.id == self.me {
+            return None;
+        }
+        self.observed.reach().no_way_back(node.id, self.now.mono)?;
         let me = self.state.nodes.get(&self.me)?;
         Some(Problem::LeaderUnreachable {
             node: node.name.clone(),
@@ -128,7 +134,10 @@ impl PlanInput<'_> {
     }
 
     fn why_unreachable(&self, node: &NodeRecord) -> Option<Problem> {
-        let (obstacle, _) = self.observed.reach().obstacle(node).filter(|_| node.id != self.me)?;
+        if node.id == self.me {
+            return None;
+        }
+        let (obstacle, _) = self.observed.reach().obstacle(node)?;
         let me = self.state.nodes.get(&self.me).map_or("the leader", |me| me.name.as_str());
         let (node, leader, address) = (node.name.clone(), me.to_owned(), node.address.clone());
         Some(match obstacle {

@@ -44,10 +44,6 @@ const SHRINK_AFTER_MS: u64 = 60_000;
 /// How long the last voter waits for a node that runs but cannot be called. It is enough for a
 /// second try, and less than Docker's 10 s.
 const HEIR_WAITS_MS: u64 = 7_000;
-/// The ranks for lost voters, depending on how long they have been lost. Nodes with a lower rank
-/// are chosen first.
-const LOST_RECENTLY: u8 = 4;
-const LOST_LONG_AGO: u8 = 10;
 
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     if input.membership.pending {
@@ -188,8 +184,31 @@ pub fn can_change_role(input: &PlanInput, id: NodeId, role: Role) -> Result<(), 
     }
 }
 
+/// A node's claim to a seat. Earlier variants are chosen first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// A voter that an administrator promoted.
+    PromotedVoter,
+    /// An administrator promoted it, and it does not vote yet.
+    Promoted,
+    Leader,
+    Voter,
+    /// A voter that has been lost for less than `VOTER_SWAP_AFTER_MS`.
+    LostRecently,
+    /// It has a seat, but no vote.
+    Member,
+    Worker,
+    /// A voter that an administrator demoted, or a leader that steps down.
+    DemotedVoter,
+    Demoted,
+    /// Its machine must end.
+    MustEnd,
+    /// A lost voter that keeps its seat only if no other node can take it.
+    LostLongAgo,
+}
+
 fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
-    let mut ranked: Vec<(u8, &NodeRecord)> = Vec::new();
+    let mut ranked: Vec<(Rank, &NodeRecord)> = Vec::new();
     let mut lost_learners = Vec::new();
     let must_end = node_count::must_end(input);
     let leader_goes =
@@ -227,20 +246,20 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
             // This node's machine must end, so even a node that an administrator demoted is a
             // better choice. All leaders must agree on this rank. Otherwise the next leader would
             // transfer the leadership back to this node.
-            NodeState::Ready | NodeState::Draining if must_end == Some(node.id) => 9,
-            NodeState::Ready | NodeState::Draining if wanted && votes => 0,
-            NodeState::Ready if wanted => 1,
-            _ if node.id == input.me && !unwanted => 2,
-            NodeState::Ready | NodeState::Draining if votes && !unwanted => 3,
+            NodeState::Ready | NodeState::Draining if must_end == Some(node.id) => Rank::MustEnd,
+            NodeState::Ready | NodeState::Draining if wanted && votes => Rank::PromotedVoter,
+            NodeState::Ready if wanted => Rank::Promoted,
+            _ if node.id == input.me && !unwanted => Rank::Leader,
+            NodeState::Ready | NodeState::Draining if votes && !unwanted => Rank::Voter,
             NodeState::Lost | NodeState::Joining if votes && in_state_ms < VOTER_SWAP_AFTER_MS => {
-                LOST_RECENTLY
+                Rank::LostRecently
             }
-            NodeState::Ready if node.member.is_some() && !unwanted => 5,
-            NodeState::Ready if !unwanted => 6,
-            NodeState::Ready | NodeState::Draining if votes => 7,
-            NodeState::Ready => 8,
+            NodeState::Ready if node.member.is_some() && !unwanted => Rank::Member,
+            NodeState::Ready if !unwanted => Rank::Worker,
+            NodeState::Ready | NodeState::Draining if votes => Rank::DemotedVoter,
+            NodeState::Ready => Rank::Demoted,
             NodeState::Lost | NodeState::Joining if votes && in_state_ms < SHRINK_AFTER_MS => {
-                LOST_LONG_AGO
+                Rank::LostLongAgo
             }
             NodeState::Lost if learns => {
                 lost_learners.push(node);
@@ -253,19 +272,22 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
     if ranked.is_empty() && node_count::seats_block_replacement(input) {
         // The leader remains as the only voter, so that the other machines can end and make room
         // for a new one.
-        ranked.extend(input.state.nodes.get(&input.me).map(|leader| (2, leader)));
+        ranked.extend(input.state.nodes.get(&input.me).map(|leader| (Rank::Leader, leader)));
     }
     let seats = (input.state.settings.managers as usize).min(ranked.len());
     let odd = if seats.is_multiple_of(2) { seats.saturating_sub(1) } else { seats };
     // Limit the number of lost voters: none in a set of one, one in a set of three, and so on. With
     // more lost voters, the live ones would not form a majority.
-    let lately = ranked.iter_mut().filter(|(rank, _)| *rank == LOST_RECENTLY);
-    lately.skip(odd.saturating_sub(1) / 2).for_each(|(rank, _)| *rank = LOST_LONG_AGO);
-    let able: Vec<&NodeRecord> =
-        ranked.iter().filter(|(rank, _)| (5..=6).contains(rank)).map(|(_, node)| *node).collect();
+    let lately = ranked.iter_mut().filter(|(rank, _)| *rank == Rank::LostRecently);
+    lately.skip(odd.saturating_sub(1) / 2).for_each(|(rank, _)| *rank = Rank::LostLongAgo);
+    let able: Vec<&NodeRecord> = ranked
+        .iter()
+        .filter(|(rank, _)| matches!(rank, Rank::Member | Rank::Worker))
+        .map(|(_, node)| *node)
+        .collect();
     let mut voters = take_best(input, &mut ranked, odd, Vec::new());
     if let Some((worse, better)) = swap(input, &voters, &able, request) {
-        ranked.push((3, voters[worse]));
+        ranked.push((Rank::Voter, voters[worse]));
         voters[worse] = better;
         ranked.retain(|(_, node)| node.id != better.id);
     }
@@ -279,7 +301,7 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
 /// that scores best in combination with those already taken.
 fn take_best<'a>(
     input: &PlanInput,
-    from: &mut Vec<(u8, &'a NodeRecord)>,
+    from: &mut Vec<(Rank, &'a NodeRecord)>,
     seats: usize,
     mut taken: Vec<&'a NodeRecord>,
 ) -> Vec<&'a NodeRecord> {

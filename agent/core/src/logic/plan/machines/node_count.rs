@@ -208,14 +208,14 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
     // A volume that was removed or replaced (a given-up volume) keeps its data for a while, and a
     // user may still want that data. So machines with such data end later than others. But a
     // machine whose node is not alive always ends before a machine whose node is alive.
-    let given_up = || {
+    let trashed = || {
         input
             .state
-            .given_up_volumes()
+            .trashed_volumes()
             .filter(|volume| input.state.disk(volume.record.number).is_none())
     };
-    let has_given_up =
-        |i: &InstanceRecord| given_up().any(|volume| Some(volume.record.node) == i.node);
+    let has_trashed =
+        |i: &InstanceRecord| trashed().any(|volume| Some(volume.record.node) == i.node);
     // Prefer to end machines without disks, because a service is down while its disk moves.
     let has_disk = |i: &InstanceRecord| {
         input
@@ -233,16 +233,16 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
         input
             .state
             .repositories()
-            .filter(|(_, copies)| !copies.is_over)
-            .filter_map(|(_, copies)| copies.node())
+            .filter(|(_, backups)| !backups.is_over)
+            .filter_map(|(_, backups)| backups.node())
     };
-    let has_copies = |i: &InstanceRecord| keepers().any(|node| Some(node) == i.node);
+    let has_backups = |i: &InstanceRecord| keepers().any(|node| Some(node) == i.node);
     victims.sort_by_key(|i| {
         (
             is_present(i),
             !is_drained(input, i),
-            has_given_up(i),
-            has_copies(i),
+            has_trashed(i),
+            has_backups(i),
             has_disk(i),
             worth(input, i),
             u32::MAX - i.ordinal,
@@ -280,10 +280,17 @@ pub(in crate::logic::plan) fn must_end(input: &PlanInput) -> Option<NodeId> {
             .and_then(|node| input.state.nodes.get(&node))
             .is_some_and(|node| input.is_alive(node))
     };
-    let drained =
-        may_end().find(|i| is_drained(input, i)).filter(|_| input.state.machines().all(is_present));
-    let only = drained.or_else(|| may_end().next().filter(|_| may_end().nth(1).is_none()))?;
-    only.node.filter(|_| input.has_provider && too_many(input) > 0)
+    let only = if let Some(drained) = may_end().find(|i| is_drained(input, i))
+        && input.state.machines().all(is_present)
+    {
+        drained
+    } else if may_end().nth(1).is_none() {
+        may_end().next()?
+    } else {
+        return None;
+    };
+    let node = only.node?;
+    if input.has_provider && too_many(input) > 0 { Some(node) } else { None }
 }
 
 /// Whether all machines must end, `max_nodes` allows no launch until one of them has ended, and

@@ -38,10 +38,15 @@ pub(in crate::logic::plan) fn decide(
     decisions: &mut Vec<Decision>,
 ) {
     let state = input.state;
-    let range = state
-        .settings
-        .nodes
-        .filter(|_| input.has_provider && !state.destroying && state.awaited_nodes() == 0);
+    let range = if let Some(range) = state.settings.nodes
+        && input.has_provider
+        && !state.destroying
+        && state.awaited_nodes() == 0
+    {
+        Some(range)
+    } else {
+        None
+    };
     let change = match (range, state.retiring.map(|node| state.nodes.get(&node))) {
         (None, None) => None,
         (Some(range), None) => resize(input, range, unplaced),
@@ -78,14 +83,18 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> O
         let ending = state.instances.values().filter(|machine| !machine.ended()).count()
             - state.machines().count();
         let to = (present + machines).min(range.max.saturating_sub(ending as u32));
-        return set(to, &format!("tasks of {service} find no room"))
-            .filter(|_| to > from.max(present));
+        if to <= from.max(present) {
+            return None;
+        }
+        return set(to, &format!("tasks of {service} find no room"));
     }
     if from > present {
         let is_held_back = input.observed.refusal().is_some()
             || state.launch_obstacle(input.launches_counted_at()).is_some();
-        return set(present.max(range.min), "no task waits for a further machine")
-            .filter(|_| is_held_back);
+        if !is_held_back {
+            return None;
+        }
+        return set(present.max(range.min), "no task waits for a further machine");
     }
     let needed = &input.observed.machines_needed;
     let (looked_at, _, open) = needed.known?;

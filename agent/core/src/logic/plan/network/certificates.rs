@@ -57,7 +57,10 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             name.to_owned(),
         ))));
     }
-    let Some(authority) = input.authority.filter(|_| !hosts.is_empty()) else { return };
+    let Some(authority) = input.authority else { return };
+    if hosts.is_empty() {
+        return;
+    }
     if state.acme_account().is_none() {
         return decisions
             .push(Decision::Call(PlannedCall::Certificate(CertificateStep::MakeAccount)));
@@ -142,9 +145,13 @@ fn useless<'a>(input: &PlanInput<'a>) -> impl Iterator<Item = &'a str> {
     let first_to_end = former
         .iter()
         .min_by_key(|(_, record)| record.issued.as_ref().map_or(0, |issued| issued.until_ms));
-    let dropped = first_to_end
-        .filter(|_| records.count() >= input.state.capacity().certificates)
-        .map(|(name, _)| name.as_str());
+    let dropped = if let Some((name, _)) = first_to_end
+        && records.count() >= input.state.capacity().certificates
+    {
+        Some(name.as_str())
+    } else {
+        None
+    };
     let ended = former
         .into_iter()
         .filter(move |(_, record)| !record.is_worth_keeping(now_ms))

@@ -34,7 +34,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     let none = BTreeSet::new();
     wanted.extend(published);
     // Without `dns`, earlier names cannot be removed, and must not keep `publish` waiting.
-    let known = state.dns_names.as_ref().filter(|_| state.sets_dns()).unwrap_or(&none);
+    let known = if state.sets_dns() { state.dns_names.as_ref().unwrap_or(&none) } else { &none };
     let target = |name: &str| match wanted.contains(name) {
         true if published == Some(name) => managers.clone(),
         true => addresses.clone(),
@@ -136,14 +136,13 @@ fn is_private(address: IpAddr) -> bool {
 
 /// The node's host name or address, and whether it is public.
 fn host_of<'a>(input: &PlanInput<'a>, node: &'a NodeRecord) -> Option<(&'a str, bool)> {
-    let (address, is_public) = match input.state.instance_of(node.id).filter(|_| input.has_provider)
-    {
-        Some(instance) => {
+    let (address, is_public) = match input.state.instance_of(node.id) {
+        Some(instance) if input.has_provider => {
             let found = input.observed.found(instance.operation)?;
             let public = found.public_address.as_deref()?;
             if public.is_empty() { (found.address.as_str(), false) } else { (public, true) }
         }
-        None => (node.address.as_str(), false),
+        _ => (node.address.as_str(), false),
     };
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     Some((host, is_public || host.parse().is_ok_and(|address| !is_private(address))))
@@ -158,11 +157,13 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
             host_of(input, node).is_some_and(|(host, _)| host.parse::<IpAddr>().is_err())
         };
         let named = |node: &NodeRecord| Problem::DnsNeedsAddress { node: node.name.clone() };
-        let listed = takes_visitors(input)
-            .filter(|_| input.state.sets_dns())
-            .chain(published_managers(input));
+        let mut listed = Vec::new();
+        if input.state.sets_dns() {
+            listed.extend(takes_visitors(input));
+        }
+        listed.extend(published_managers(input));
         let by_id: BTreeMap<_, _> =
-            listed.filter(is_name).map(|node| (node.id, named(node))).collect();
+            listed.into_iter().filter(is_name).map(|node| (node.id, named(node))).collect();
         problems.extend(by_id.into_values());
     }
 }

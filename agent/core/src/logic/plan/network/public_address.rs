@@ -37,7 +37,9 @@ fn suitable_machines(input: &PlanInput) -> Vec<String> {
         let machine = state.instance_of(node.id)?;
         let runs =
             machine.desired == InstanceDesired::Running && machine.state == InstanceState::Running;
-        let is_usable = runs && input.is_alive(node) && !state.is_leaving(node);
+        if !runs || !input.is_alive(node) || state.is_leaving(node) {
+            return None;
+        }
         let rank = (
             !state.serves_public_names(node.id),
             node.member.is_none(),
@@ -46,7 +48,7 @@ fn suitable_machines(input: &PlanInput) -> Vec<String> {
         // A new leader does not know yet which nodes have died. It prefers itself, and then the
         // nodes that it has heard from.
         let order = (node.id != input.me, !input.observed.has_heard(node.id), machine.ordinal);
-        Some((rank, order, machine.id.clone().filter(|_| is_usable)?))
+        Some((rank, order, machine.id.clone()?))
     };
     let mut all: Vec<_> = state.nodes.values().filter_map(ranked).collect();
     all.sort_unstable();

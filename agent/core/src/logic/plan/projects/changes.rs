@@ -13,7 +13,7 @@ use disco_model::{
         settings::{BelowMin, Settings},
     },
     projects::{
-        builds::GIVES,
+        builds::BUILD_RISK,
         plan_line::PlannedChange,
         project::ProjectName,
         script::{Declaration, ModuleSet},
@@ -62,7 +62,7 @@ pub fn changes(
         if project.is_first() && declaration.builds != state.script.builds {
             options.push("builds".into());
             texts.push(format!(
-                "builds: {} ({GIVES})",
+                "builds: {} ({BUILD_RISK})",
                 declaration.builds.clone().unwrap_or_default()
             ));
         }
@@ -340,10 +340,10 @@ fn earlier_data(state: &State, project: &ProjectName, new: &[&str]) -> Option<St
     }) {
         return Some(format!("it waits, because the volume `{name}` was renamed to `{to}`"));
     }
-    let has_copies =
-        |name: &str| state.left_repositories().any(|(_, copies)| copies.volume_name() == name);
+    let has_backups =
+        |name: &str| state.left_repositories().any(|(_, backups)| backups.volume_name() == name);
     let name = project.short_name(new.iter().find(|name| {
-        has_copies(name) || state.given_up_volumes().any(|old| old.name == **name && !old.is_over)
+        has_backups(name) || state.trashed_volumes().any(|old| old.name == **name && !old.is_over)
     })?);
     Some(format!(
         "new, empty volume `{name}`; its earlier data was removed, and `disco volume restore \

@@ -69,7 +69,9 @@ impl<'a> KeptData<'a> {
         let (node, moved) = donor.map_or((None, Vec::new()), |(task, mounts)| {
             (self.state.nodes.get(&task.node), mounts)
         });
-        if let Some(node) = node.filter(|_| !moved.is_empty()) {
+        if let Some(node) = node
+            && !moved.is_empty()
+        {
             let paths: Vec<&str> = moved.iter().map(|mount| mount.path.as_str()).collect();
             let others = if self.state.tasks_of(name).filter(|task| task.wanted).count() > 1 {
                 " (the other tasks' are lost)"
@@ -135,7 +137,7 @@ impl<'a> KeptData<'a> {
         }
         let prospects = self.state.prospects(name, spec, self.declaration.backups.as_deref());
         notes.extend(
-            prospects.into_iter().map(|(volume, prospect)| self.copy_first(volume, prospect)),
+            prospects.into_iter().map(|(volume, prospect)| self.backup_first(volume, prospect)),
         );
         (notes, loss)
     }
@@ -246,7 +248,7 @@ impl<'a> KeptData<'a> {
     }
 
     /// Says whether the volume is copied before the new image starts on it.
-    fn copy_first(&self, volume: &str, prospect: UpdateCopyPlan) -> String {
+    fn backup_first(&self, volume: &str, prospect: UpdateCopyPlan) -> String {
         let last = self
             .state
             .volume(volume)

@@ -101,7 +101,7 @@ fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<
                  there gets root on the node that builds"
         )
     });
-    deploys.chain(spec.node_rights().iter().map(ToString::to_string)).chain(lists).collect()
+    deploys.chain(spec.node_privileges().iter().map(ToString::to_string)).chain(lists).collect()
 }
 
 /// Like `port 80`, `ports 5000-5099/udp`.

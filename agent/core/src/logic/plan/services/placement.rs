@@ -153,7 +153,9 @@ impl<'a> FreeCapacity<'a> {
             }
             None => slot.is_unclear |= !task.seen.state.ended(),
         }
-        if let Some(spec) = spec.filter(|_| !task.seen.state.ended()) {
+        if let Some(spec) = spec
+            && !task.seen.state.ended()
+        {
             slot.take(&task.service, spec);
         }
         if task.wanted && task.seen.state != TaskState::Failed {
@@ -192,7 +194,7 @@ impl<'a> FreeCapacity<'a> {
         let node = match self.node_of_volumes(spec)? {
             None => {
                 let among = self.node_of_guests(service, version, spec).or(among);
-                let near = self.node_of_neighbours(spec).filter(|_| among.is_none());
+                let near = if among.is_none() { self.node_of_neighbours(spec) } else { None };
                 near.and_then(|node| choose(Some(node)).ok()).map_or_else(|| choose(among), Ok)?
             }
             Some(node) => {
@@ -232,7 +234,10 @@ impl<'a> FreeCapacity<'a> {
     /// Frees the resources of a task as if it had ended, so that the caller can test what would fit
     /// afterwards.
     pub fn without(&mut self, task: &'a TaskRecord) {
-        let Some(slot) = self.slots.get_mut(&task.node).filter(|_| !task.seen.state.ended()) else {
+        if task.seen.state.ended() {
+            return;
+        }
+        let Some(slot) = self.slots.get_mut(&task.node) else {
             return;
         };
         let state: &'a State = self.state;
@@ -377,7 +382,9 @@ impl<'a> FreeCapacity<'a> {
             .tasks_of(service)
             .filter(|task| task.node == slot.node.id && !task.seen.state.ended())
         {
-            self.state.spec_of(task).into_iter().for_each(|spec| then.give_back(service, spec));
+            if let Some(spec) = self.state.spec_of(task) {
+                then.give_back(service, spec);
+            }
         }
         (is_free && self.choose(service, version, spec, vec![&then]).is_ok())
             .then_some(slot.node.id)
@@ -547,8 +554,8 @@ impl<'a> FreeCapacity<'a> {
         // it is lent.
         let lacking = self.lacking_disk(spec, &fit);
         fit.retain(|s| s.node.offer().lent.disk.is_none() || !lacking.contains_key(&s.node.id));
-        if let Some((node, bytes)) =
-            lacking.iter().min_by_key(|(_, bytes)| **bytes).filter(|_| fit.is_empty())
+        if let Some((node, bytes)) = lacking.iter().min_by_key(|(_, bytes)| **bytes)
+            && fit.is_empty()
         {
             let name = &self.slots[node].node.name;
             return Err(format!(
@@ -571,7 +578,9 @@ impl<'a> FreeCapacity<'a> {
                 .max_by_key(|s| s.memory_free)
                 .map(|s| (s.memory_free, s.node.name.clone()));
             fit.retain(|s| s.memory_free >= memory.into());
-            if let Some((free, name)) = most.filter(|_| fit.is_empty()) {
+            if let Some((free, name)) = most
+                && fit.is_empty()
+            {
                 return Err(format!(
                     "no node has {} free (most is {}, on {name})",
                     size(memory),
@@ -585,7 +594,9 @@ impl<'a> FreeCapacity<'a> {
                 .max_by_key(|s| s.cpus_free_milli)
                 .map(|s| (s.cpus_free_milli, s.node.name.clone()));
             fit.retain(|s| s.cpus_free_milli >= cpus.into());
-            if let Some((free, name)) = most.filter(|_| fit.is_empty()) {
+            if let Some((free, name)) = most
+                && fit.is_empty()
+            {
                 return Err(format!(
                     "no node has {} cpus free (most is {}, on {name})",
                     cores(u64::from(cpus)),

@@ -74,10 +74,11 @@ pub(in crate::logic::plan) fn problems(
             .map(|why| format!("`update.before` cannot start: {why}"))
             .or_else(|| input.state.migration_out_of_reach(service));
         let lacks_secret = || {
-            input
-                .state
-                .missing_secret(name, service.spec())
-                .filter(|_| service.roll == Rollout::InProgress && desired > 0)
+            if service.roll == Rollout::InProgress && desired > 0 {
+                input.state.missing_secret(name, service.spec())
+            } else {
+                None
+            }
         };
         if is_stopped {
             // It lacks nothing until it starts.

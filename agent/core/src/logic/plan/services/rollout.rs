@@ -352,7 +352,9 @@ impl<'a> ServicePlan<'a> {
                     .node_of_guests(&service.name, target, look.spec())
                     .is_some_and(|node| node != task.node);
             let must_move = (emptied || is_astray) && bound.is_none();
-            look.unplaced.extend(bound.filter(|_| emptied));
+            if emptied {
+                look.unplaced.extend(bound);
+            }
             let failed_update = stopped
                 && target != service.version
                 && task.version == service.version
@@ -658,11 +660,13 @@ impl<'a> ServicePlan<'a> {
     fn most_dispensable(&self, tasks: &[&TaskRecord], added: Option<NodeId>) -> Option<usize> {
         let counts_zones = self.service.spec().spread_zones == Some(true);
         let zone = |node: NodeId| {
+            if !counts_zones {
+                return None;
+            }
             self.input
                 .state
                 .nodes
-                .get(&node)
-                .filter(|_| counts_zones)?
+                .get(&node)?
                 .labels
                 .get(crate::logic::plan::cluster::manager_score::ZONE)
         };
@@ -749,11 +753,10 @@ impl<'a> ServicePlan<'a> {
         let is_full = !self.unplaced.is_empty()
             && self.commands.is_empty()
             && self.input.state.tasks_of(&service.name).all(|task| task.wanted);
-        let least = service
-            .spec()
-            .replica_range()
-            .filter(|_| is_full)
-            .map_or(self.desired, |range| self.desired.min(range.min as usize));
+        let least = match service.spec().replica_range() {
+            Some(range) if is_full => self.desired.min(range.min as usize),
+            _ => self.desired,
+        };
         let all_up = self.leaves.is_empty()
             && (least..=self.desired).contains(&self.stays.len())
             && self.stays.iter().all(|t| t.is_up());

@@ -35,7 +35,7 @@ fn overdue(
         .state
         .regular_copies(name, volume)
         .filter_map(Repository::current)
-        .map(|copy| copy.at_ms)
+        .map(|backup| backup.at_ms)
         .max();
     // Do not use `waited_ms` here. It begins again at zero when the leader restarts, which would
     // hide the problem.
@@ -64,11 +64,11 @@ fn damage(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<String
         input
             .state
             .repositories_of(volume.number)
-            .map(|(_, copies)| copies)
-            .filter(|copies| copies.newest.is_some())
+            .map(|(_, backups)| backups)
+            .filter(|backups| backups.newest.is_some())
     };
-    let found_ms = copied().filter_map(|copies| copies.damaged_ms).max()?;
-    if copied().max_by_key(|copies| copies.at_ms())?.damaged_ms.is_some() {
+    let found_ms = copied().filter_map(|backups| backups.damaged_ms).max()?;
+    if copied().max_by_key(|backups| backups.at_ms())?.damaged_ms.is_some() {
         return Some(format!(
             "the newest backup of volume {name} may be damaged: `disco volume backup {name}` \
              makes a new one"
@@ -130,18 +130,18 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
             why: why.map(str::to_owned),
         });
     }
-    for (_, copies) in state.repositories().filter(|(_, copies)| !copies.is_over) {
-        let Some(held) = &copies.held else { continue };
-        let Some((_, copy)) =
-            state.current_copy(copies.volume).filter(|(_, copy)| copy.has_lost_most_of(held))
+    for (_, backups) in state.repositories().filter(|(_, backups)| !backups.is_over) {
+        let Some(held) = &backups.held else { continue };
+        let Some((_, backup)) =
+            state.current_copy(backups.volume).filter(|(_, backup)| backup.has_lost_most_of(held))
         else {
             continue;
         };
-        let volume = copies.volume_name().into();
+        let volume = backups.volume_name().into();
         let snapshot = held.snapshot.clone();
         problems.push(Problem::VolumeShrunk {
             volume,
-            bytes: copy.bytes,
+            bytes: backup.bytes,
             had_bytes: held.bytes,
             snapshot,
         });
@@ -225,7 +225,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     );
     let left_folder = copied.iter().filter(|(name, volume, _)| {
         state.place_for(name).is_none()
-            && state.repositories_of(volume.number).any(|(_, copies)| copies.is_in_folder())
+            && state.repositories_of(volume.number).any(|(_, backups)| backups.is_in_folder())
     });
     name(
         left_folder.map(|(name, ..)| *name).collect(),
@@ -233,7 +233,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         "only a bucket survives both the loss of one node and that of all",
     );
     let new = recent().filter(|(name, volume, _)| {
-        state.regular_copies(name, volume).all(|copies| copies.current().is_none())
+        state.regular_copies(name, volume).all(|backups| backups.current().is_none())
             && last_failure(input, volume).is_none()
     });
     let new = new.map(|(name, ..)| *name).collect();

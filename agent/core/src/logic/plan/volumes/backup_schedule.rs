@@ -56,9 +56,11 @@ fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Comma
         }
         _ => None,
     };
-    let copy =
+    let backup =
         Command::Volume(VolumeChange::Copy { name: name.to_owned(), node, is_planned: true });
-    state.has_repository_for(volume, &node.map_or(keeper, RepositoryLocation::Node)).then_some(copy)
+    state
+        .has_repository_for(volume, &node.map_or(keeper, RepositoryLocation::Node))
+        .then_some(backup)
 }
 
 /// The volumes that should be copied and whose nodes are alive, each with the time between two
@@ -82,7 +84,7 @@ fn allowed_by_pause(input: &PlanInput, volume: &VolumeRecord, every_ms: u64) -> 
     let paused_ms = input
         .state
         .current_copy(volume.number)
-        .and_then(|(_, copy)| copy.facts)
+        .and_then(|(_, backup)| backup.facts)
         .map_or(0, |facts| facts.paused_ms);
     every_ms.max(paused_ms.saturating_mul(PAUSES_APART).min(COPY_OFTEN_MS).next_multiple_of(60_000))
 }
@@ -99,22 +101,23 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
     // the other data will not be restored.
     let is_urgent =
         volume.is_filled == Some(true) && state.backup_of(name).restore_after_ms.is_some();
-    let is_worth = |copies: &Repository| {
-        copies.newest.is_some()
-            && (copies.former.is_none() || is_urgent || copies.damaged_ms.is_some())
+    let is_worth = |backups: &Repository| {
+        backups.newest.is_some()
+            && (backups.former.is_none() || is_urgent || backups.damaged_ms.is_some())
     };
     let is_new = volume.made_ms >= begin
-        && !state.repositories_of(volume.number).any(|(_, copies)| is_worth(copies));
-    let is_coming = |copies: &Repository| {
-        copies.is_due && copies.node().is_none_or(|node| input.has_alive(node))
+        && !state.repositories_of(volume.number).any(|(_, backups)| is_worth(backups));
+    let is_coming = |backups: &Repository| {
+        backups.is_due && backups.node().is_none_or(|node| input.has_alive(node))
     };
-    let mut sound = state.regular_copies(name, volume).filter(|copies| copies.damaged_ms.is_none());
-    let is_done = sound.any(|copies| {
-        is_coming(copies) || copies.current().is_some_and(|copy| copy.at_ms >= begin)
+    let mut sound =
+        state.regular_copies(name, volume).filter(|backups| backups.damaged_ms.is_none());
+    let is_done = sound.any(|backups| {
+        is_coming(backups) || backups.current().is_some_and(|backup| backup.at_ms >= begin)
     });
     let failed = state
         .regular_copies(name, volume)
-        .max_by_key(|copies| (copies.is_due, copies.changed_ms))
+        .max_by_key(|backups| (backups.is_due, backups.changed_ms))
         .filter(|last| !last.problem.is_empty() && last.changed_ms >= begin);
     // Damage that a restore has found is no reason to wait.
     let failed = failed.filter(|last| last.failures > 0 || last.damaged_ms.is_none());

@@ -52,7 +52,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     let mut busy: BTreeSet<(Lane, NodeId)> =
         going.flat_map(|work| work.nodes.map(|node| (work.lane, node))).collect();
     let is_used = |repository| {
-        let former = input.state.repository(repository).and_then(|copies| copies.former);
+        let former = input.state.repository(repository).and_then(|backups| backups.former);
         former.is_some_and(is_going)
             || all.iter().any(|work| work.repository == repository && is_going(work.volume))
     };
@@ -118,7 +118,7 @@ fn all(input: &PlanInput) -> Vec<Work> {
             lane: Lane::Move,
         })
     });
-    let filled = state.given_up_volumes().filter(|volume| !volume.is_over).filter_map(|volume| {
+    let filled = state.trashed_volumes().filter(|volume| !volume.is_over).filter_map(|volume| {
         let repository = volume.copy.as_ref().filter(|source| !source.is_filled)?.repository;
         let nodes = [volume.record.node, state.repository(repository)?.node().unwrap_or(leader)];
         Some(Work {
@@ -136,7 +136,7 @@ fn all(input: &PlanInput) -> Vec<Work> {
     });
     let mut copied: Vec<_> = state
         .repositories()
-        .filter(|(_, copies)| copies.is_due && !copies.is_over && copies.moves_to.is_none())
+        .filter(|(_, backups)| backups.is_due && !backups.is_over && backups.moves_to.is_none())
         .collect();
     // The data that had the name before may still be on its way into the repository, which takes
     // one writer.
@@ -150,8 +150,8 @@ fn all(input: &PlanInput) -> Vec<Work> {
     let awaited = state.awaited_volumes();
     let awaited: Vec<_> = copied
         .iter()
-        .filter(|(_, copies)| awaited.contains(copies.volume_name()))
-        .map(|(_, copies)| copies.turn)
+        .filter(|(_, backups)| awaited.contains(backups.volume_name()))
+        .map(|(_, backups)| backups.turn)
         .collect();
     let copied = copied.into_iter().filter_map(|(number, repository)| {
         let (name, volume) = state.volume_by_number(repository.volume)?;

@@ -30,7 +30,11 @@ impl DiskCleanupSteps {
         // A daemon that has restarted counts from the beginning.
         self.0.retain(|node, last| wanted(*node).is_some_and(|round| round >= *last));
         for node in state.nodes.keys().copied() {
-            self.0.extend(wanted(node).filter(|_| is_busy(node)).map(|round| (node, round)));
+            if let Some(round) = wanted(node)
+                && is_busy(node)
+            {
+                self.0.insert(node, round);
+            }
         }
     }
 

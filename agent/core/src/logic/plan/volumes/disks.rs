@@ -85,7 +85,7 @@ fn change(input: &PlanInput, one: DiskVolume) -> Option<DiskChange> {
     let step = one.disk.step;
     let is_gone = state.nodes.get(&node).is_none_or(|node| state.is_leaving(node));
     if !one.is_named {
-        let is_arriving = state.given_up_volumes().any(|new| {
+        let is_arriving = state.trashed_volumes().any(|new| {
             new.record.number == one.volume.number && new.import.is_some() && !new.is_over
         });
         return (step.is_held() && !is_arriving).then_some(DiskChange::Leave);
@@ -152,16 +152,18 @@ fn call(input: &PlanInput, one: DiskVolume) -> Option<PlannedCall> {
         )),
         DiskStep::Open if input.has_alive(node) => order(true),
         DiskStep::Close if input.has_alive(node) => {
-            order(false).filter(|_| !is_in_use(input, name, node))
+            if is_in_use(input, name, node) {
+                None
+            } else {
+                order(false)
+            }
         }
         // The provider detaches the disk only if the machine does not run.
         DiskStep::Close => detach(false),
         DiskStep::Detach => detach(true),
         DiskStep::Free => {
-            let is_over = input
-                .state
-                .given_up_volumes()
-                .any(|old| old.record.number == number && old.is_over);
+            let is_over =
+                input.state.trashed_volumes().any(|old| old.record.number == number && old.is_over);
             // Without an id, an unanswered call may still create the disk.
             let is_settled = disk.id.is_some() || input.waited_ms(disk.since_ms) >= DISK_SLOW_MS;
             (is_over && is_settled).then_some(PlannedCall::Disk(key, DiskCall::Delete { number }))
@@ -194,10 +196,10 @@ impl<'a> Group<'a> {
     /// No node can take the disks. The message is meant for the user.
     fn home(&self) -> Result<NodeId, String> {
         let state = self.state;
-        let wished = self.disks.iter().filter_map(|one| one.disk.moves_to);
+        let requested = self.disks.iter().filter_map(|one| one.disk.moves_to);
         let present =
             self.disks.iter().filter(|one| one.disk.step.is_held()).map(|one| one.volume.node);
-        let mut preferred = wished.chain(present.clone());
+        let mut preferred = requested.chain(present.clone());
         if let Some(node) = preferred.find(|node| self.check(*node, true).is_ok()) {
             return Ok(node);
         }

@@ -175,14 +175,18 @@ impl MirrorAnswers {
         now: u64,
     ) -> Option<&MirrorStatus> {
         let known = self.nodes.get(&(number, node)).filter(|known| known.status_turn == turn)?;
-        known.status.as_ref().filter(|_| now < known.answered_at + STATUS_COUNTS_MS)
+        if now < known.answered_at + STATUS_COUNTS_MS { known.status.as_ref() } else { None }
     }
 
     /// Like `status`, of any turn. It also counts while a step takes its time.
     pub(super) fn last_status(&self, number: u64, node: NodeId, now: u64) -> Option<&MirrorStatus> {
         let known = self.nodes.get(&(number, node))?;
         let works = known.asked.is_some_and(|(step, ..)| step != MirrorStep::Look);
-        known.status.as_ref().filter(|_| works || now < known.answered_at + STATUS_COUNTS_MS)
+        if works || now < known.answered_at + STATUS_COUNTS_MS {
+            known.status.as_ref()
+        } else {
+            None
+        }
     }
 
     /// Whether the writer has had its file attached ever since its mirror was up to date.

@@ -58,8 +58,8 @@ pub(super) fn needed_manager<'a>(input: &PlanInput<'a>, holder: NodeId) -> Optio
         .filter_map(|member| input.state.node_of_member(*member))
         .filter(|node| input.is_alive(node))
         .collect();
-    let needed = alive.iter().find(|node| node.id == holder).or(alive.first());
-    needed.copied().filter(|_| alive.len() - 1 <= voters.len() / 2)
+    let needed = alive.iter().find(|node| node.id == holder).or(alive.first())?;
+    if alive.len() - 1 <= voters.len() / 2 { Some(*needed) } else { None }
 }
 
 /// Without a leader nothing is restored, and the tasks lose their leases.
@@ -82,8 +82,8 @@ pub(in crate::logic::plan) fn way_out(input: &PlanInput, node: NodeId) -> Option
         let reachable = input
             .state
             .copies_elsewhere(volume)
-            .filter(|copies| copies.node().is_none_or(|node| input.has_alive(node)));
-        let at_ms = reachable.filter_map(|copies| copies.at_ms()).max()?;
+            .filter(|backups| backups.node().is_none_or(|node| input.has_alive(node)));
+        let at_ms = reachable.filter_map(|backups| backups.at_ms()).max()?;
         Some((name.to_owned(), input.stamp_ms().saturating_sub(at_ms)))
     })
 }
@@ -116,8 +116,8 @@ fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, 
     // from failed attempts to make a copy.
     let lost_since_ms = state.nodes.get(&from).map_or(0, |node| node.since_ms);
     let failed = repositories()
-        .filter(|copies| !copies.problem.is_empty() && copies.changed_ms >= lost_since_ms)
-        .max_by_key(|copies| copies.changed_ms);
+        .filter(|backups| !backups.problem.is_empty() && backups.changed_ms >= lost_since_ms)
+        .max_by_key(|backups| backups.changed_ms);
     if let Some(failed) = failed.filter(|failed| input.waited_ms(failed.changed_ms) < loss.after_ms)
     {
         return Err(format!("the last attempt has failed: {}", failed.problem));
@@ -170,12 +170,12 @@ pub(super) fn successors(
         };
         let stands_by =
             standbys().any(|standby| loss.parts.iter().any(|(name, _)| *name == standby.name));
-        let has_copy = loss
+        let has_backup = loss
             .parts
             .iter()
             .filter_map(|(_, number)| state.repository(*number))
-            .any(|copies| copies.node() == Some(node.id));
-        (!stands_by, has_copy, state.volumes_on(node.id).count() + standbys().count())
+            .any(|backups| backups.node() == Some(node.id));
+        (!stands_by, has_backup, state.volumes_on(node.id).count() + standbys().count())
     });
     if nodes.is_empty() { Err(why) } else { Ok(nodes.iter().map(|node| node.id).collect()) }
 }

@@ -20,8 +20,8 @@ pub(in crate::logic::plan) fn decide(
     let observed = input.observed;
     let now = input.now.mono;
     // A repository gets no copies while it moves, so the move does not wait for a node.
-    for (_, copies, to) in input.state.moving_copies() {
-        let nodes = [Some(copies), input.state.repository(to)].into_iter().flatten();
+    for (_, backups, to) in input.state.moving_copies() {
+        let nodes = [Some(backups), input.state.repository(to)].into_iter().flatten();
         if let Some(node) = nodes.filter_map(Repository::node).find(|node| !input.has_alive(*node))
         {
             let problem = Some(format!("the move needs {}", input.state.why_not_there(node)));
@@ -39,14 +39,16 @@ pub(in crate::logic::plan) fn decide(
         );
         return Some(number);
     }
-    let is_reachable = |copies: &Repository| {
-        copies.node().map_or(observed.since + BUCKETS_AFTER_MS <= now, |node| input.has_alive(node))
+    let is_reachable = |backups: &Repository| {
+        backups
+            .node()
+            .map_or(observed.since + BUCKETS_AFTER_MS <= now, |node| input.has_alive(node))
     };
-    let (repository, _) = input.state.repositories().find(|(number, copies)| {
-        (copies.pruning.is_some() || copies.moves_to.is_some())
-            && !copies.is_over
-            && copies.origin.is_none()
-            && is_reachable(copies)
+    let (repository, _) = input.state.repositories().find(|(number, backups)| {
+        (backups.pruning.is_some() || backups.moves_to.is_some())
+            && !backups.is_over
+            && backups.origin.is_none()
+            && is_reachable(backups)
             && observed.may_call(CallKey::Prune(*number), now)
             && !is_used(*number)
             && !input.state.is_read(*number)
@@ -58,7 +60,7 @@ pub(in crate::logic::plan) fn decide(
 /// Whether the leader before this one may still be pruning the repository. A new copy could then
 /// rely on data that is about to go.
 pub(super) fn may_linger(input: &PlanInput, repository: u64) -> bool {
-    let is_unsure = |copies: &Repository| copies.node().is_none() && copies.pruning.is_some();
+    let is_unsure = |backups: &Repository| backups.node().is_none() && backups.pruning.is_some();
     input.now.mono < input.observed.since + BUCKETS_AFTER_MS
         && input.state.repository(repository).is_some_and(is_unsure)
 }

@@ -71,7 +71,10 @@ fn choose(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<NodeId
 pub(super) fn due_from(input: &PlanInput, standby: &StandbyCopy) -> Option<u64> {
     let wait_ms = (AGAIN_MS << standby.failures.saturating_sub(1).min(16)).min(HOUR_MS);
     let rests = !standby.problem.is_empty() && input.waited_ms(standby.changed_ms) < wait_ms;
-    let (repository, _) = input.state.standby_lacks(standby).filter(|_| !rests)?;
+    if rests {
+        return None;
+    }
+    let (repository, _) = input.state.standby_lacks(standby)?;
     input.state.repository(repository)?.damaged_ms.is_none().then_some(repository)
 }
 

@@ -22,12 +22,12 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         && input.observed.waited_until + WAITED_STEP_MS <= input.now.mono;
     if is_due
         && (input.state.left_repositories().next().is_some()
-            || input.state.given_up_volumes().any(|old| old.kept_ms().is_some()))
+            || input.state.trashed_volumes().any(|old| old.kept_ms().is_some()))
     {
         decisions.push(Decision::Propose(Command::Volume(VolumeChange::Waited(WAITED_STEP_MS))));
     }
-    for (number, copies) in input.state.left_repositories() {
-        if waited_ms(copies.changed_ms, copies.waited_ms) >= input.state.kept_ms(&copies.name)
+    for (number, backups) in input.state.left_repositories() {
+        if waited_ms(backups.changed_ms, backups.waited_ms) >= input.state.kept_ms(&backups.name)
             && !input.state.is_read(number)
         {
             decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete {
@@ -36,7 +36,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             })));
         }
     }
-    for volume in input.state.given_up_volumes() {
+    for volume in input.state.trashed_volumes() {
         let node = volume.record.node;
         let number = volume.record.number;
         if !volume.is_over {

@@ -31,7 +31,10 @@ pub(super) fn new_mirror<'a>(
     };
     let first =
         group.iter().min_by_key(|p| (p.record.in_step.is_none(), p.record.mirror.is_none()));
-    let present = first.filter(|_| group.iter().all(writes))?.record.mirror;
+    if !group.iter().all(writes) {
+        return None;
+    }
+    let present = first?.record.mirror;
     let (answers, now) = (&input.observed.mirrors, input.now.mono);
     let is_stalled = |pair: &Pair| {
         let has_failed = |node| answers.failure(pair.number, node, now).is_some();

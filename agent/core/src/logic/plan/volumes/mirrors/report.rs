@@ -135,7 +135,8 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
         return Some((MirrorState::Differs, None, why));
     }
     if let Some(why) = waits {
-        let failed = failure(pair.volume.node).filter(|_| state.is_present(pair.volume.node));
+        let failed =
+            if state.is_present(pair.volume.node) { failure(pair.volume.node) } else { None };
         let why = failed.map_or(why.clone(), |failed| format!("{why} ({failed})"));
         return Some((MirrorState::Waiting, None, why));
     }
@@ -245,13 +246,14 @@ fn why_waiting(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Op
         Some(node) => format!("{} goes on with that data", promote(name_of(state, node))),
         None => format!("`disco volume restore {name}` goes on with its backup"),
     };
-    let is_away = pair.writer.is_none() && takes_over_in_ms(input, pair).is_some();
+    let takeover_ms = if pair.writer.is_none() { takes_over_in_ms(input, pair) } else { None };
+    let is_away = takeover_ms.is_some();
     let is_down = pair.writer.is_some_and(|writer| !writer.is_primary);
     Some(
         if may_take_over(group)
             && (is_away || is_down && (!record.is_yielding || pair.mirror.is_none()))
         {
-            match takes_over_in_ms(input, pair).filter(|_| is_away) {
+            match takeover_ms {
                 Some(ms) if pair.mirror.is_some() => {
                     format!("{writer} does not answer, and {mirror} takes over in {}", rough(ms))
                 }
@@ -338,7 +340,10 @@ pub(crate) fn check_request(input: &PlanInput, change: &VolumeChange) -> Result<
             if group.iter().any(|pair| is_new(pair) && pair.may_need_mirror(input)) {
                 return Err(input.state.why_mirror_stays(group[0].number).into());
             }
-            let new = input.state.nodes.get(node).filter(|_| group.iter().any(is_new));
+            if !group.iter().any(is_new) {
+                return Ok(());
+            }
+            let new = input.state.nodes.get(node);
             new.map_or(Ok(()), |node| nodes::check(input.state, &group, node))
         }
         _ => Ok(()),
