@@ -88,7 +88,9 @@ pub(crate) fn import(
             pieces,
             ..DraftEntry::new(depth, name, about)
         })?;
-        if let Some(tree) = node.subtree.filter(|_| depth <= DEPTH_MAX) {
+        if let Some(tree) = node.subtree
+            && depth <= DEPTH_MAX
+        {
             import(repository, &tree, depth + 1, draft)?;
         }
     }

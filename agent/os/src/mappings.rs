@@ -37,7 +37,7 @@ fn read_ranges() -> io::Result<Vec<Range<usize>>> {
         let (first, rest) = line.split_once(' ').unwrap_or((&line, ""));
         if let Some((start, end)) = first.split_once('-') {
             let is_code = rest.starts_with("r-") && rest.ends_with(&*binary.to_string_lossy());
-            mapping = address(start).zip(address(end)).filter(|_| is_code);
+            mapping = if is_code { address(start).zip(address(end)) } else { None };
         } else if let (Some((start, end)), "Anonymous:", "0 kB") = (mapping, first, rest.trim()) {
             ranges.push(start..end);
         }
@@ -53,7 +53,9 @@ pub(super) fn of_stack() -> io::Result<Option<Range<usize>>> {
     // proc_pid_maps(5): start-end, …, and the mapping's name.
     for line in BufReader::new(File::open("/proc/self/maps")?).lines() {
         let line = line?;
-        if let Some((start, rest)) = line.split_once('-').filter(|_| line.ends_with("[stack]")) {
+        if let Some((start, rest)) = line.split_once('-')
+            && line.ends_with("[stack]")
+        {
             let end = rest.split(' ').next().and_then(address);
             return Ok(address(start).zip(end).map(|(start, end)| start..end));
         }

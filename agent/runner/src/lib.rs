@@ -262,7 +262,7 @@ impl PreparedRunner {
         let _signal =
             spawner.spawn(shutdown::watch(tasks.clone(), node.is_none(), messages.clone()));
         let _watchdog = spawner.spawn(syscall::Watchdog::keep_fed());
-        let means = RunnerContext {
+        let context = RunnerContext {
             tasks,
             cgroups: cgroups.map(Arc::new),
             users: Arc::new(users),
@@ -272,7 +272,7 @@ impl PreparedRunner {
         };
         let mut supervisor = Supervisor::new(
             node,
-            means,
+            context,
             switch.clone(),
             output.clone(),
             spawner.clone(),
@@ -289,7 +289,9 @@ impl PreparedRunner {
         // `adopt` has reopened the tasks' pipes, so the inherited descriptors can be closed.
         // Closing them also makes the old mover exit.
         drop(former_output);
-        asker.into_iter().for_each(renewal::report_done);
+        if let Some(asker) = asker {
+            renewal::report_done(asker);
+        }
         listener.set_nonblocking(true)?;
         let listener = Async::new_nonblocking(listener)?;
         let mut accepting =
@@ -307,11 +309,11 @@ impl PreparedRunner {
                     }
                     return Ok(());
                 }
-                StopCause::Renew(wish) => {
-                    let error = wish.carry_out(&lock, &listener, &output).await;
+                StopCause::Renew(request) => {
+                    let error = request.carry_out(&lock, &listener, &output).await;
                     log::warn!("the runner keeps its program: {error}");
                     // If this fails, the process that asked is gone.
-                    let _ = wish.refuse(&error).await;
+                    let _ = request.refuse(&error).await;
                 }
             }
         }
@@ -475,8 +477,8 @@ async fn serve(
         }
         Ok(Some(Request::Renew { program })) => {
             match RenewRequest::new(stream.clone(), program.into()).await {
-                Ok(wish) => {
-                    let _ = messages.send(Message::Renew(wish)).await;
+                Ok(request) => {
+                    let _ = messages.send(Message::Renew(request)).await;
                     Ok(())
                 }
                 Err(error) => {
@@ -568,8 +570,8 @@ async fn serve_files(
     let task = if let FilesPlace::Task { number, .. } = request.1 { Some(number) } else { None };
     let (answer, found) = async_channel::bounded(1);
     let _ = messages.send(Message::Files { task, answer }).await;
-    let found = found.recv().await.map_err(io::Error::other)?;
-    let served = container::files::serve(stream, found, request).await;
+    let (context, has_begun) = found.recv().await.map_err(io::Error::other)?;
+    let served = container::files::serve(stream, context, has_begun, request).await;
     let _ = messages.send(Message::ExecOver).await;
     served
 }

@@ -70,11 +70,11 @@ impl RunningTask {
         };
         RunningTask {
             attachment: task.attachment(),
-            joins: task
-                .order
-                .joins
-                .filter(|_| task.stopping.is_none())
-                .map(|owner| (owner, with_owner())),
+            joins: if task.stopping.is_none() {
+                task.order.joins.map(|owner| (owner, with_owner()))
+            } else {
+                None
+            },
             ports,
             listening: None,
             written: crate::storage::disk_report::WrittenMounts::of(task),
@@ -119,10 +119,10 @@ impl RunningTask {
 
     /// Asks the task to stop. If the channel is full, the request is dropped, because several stop
     /// requests are already waiting.
-    pub(crate) fn stop(&mut self, wish: StopRequest) {
+    pub(crate) fn stop(&mut self, request: StopRequest) {
         (self.joins, self.is_stopping) = (None, true);
         self.checks.iter_mut().for_each(Checks::rest);
-        let _ = self.stop.try_send(wish);
+        let _ = self.stop.try_send(request);
         // The task may still be waiting for its links to open. The stop request is handled only
         // after the program has started, so let the program start now.
         self.let_run();
@@ -131,8 +131,8 @@ impl RunningTask {
     /// Stops the task if it shares the network of `ended`, because the next run of that task gets a
     /// new network.
     pub(crate) fn end_with(&mut self, ended: TaskNumber) {
-        if let Some((_, wish)) = self.joins.take_if(|(owner, _)| *owner == ended) {
-            self.stop(wish);
+        if let Some((_, request)) = self.joins.take_if(|(owner, _)| *owner == ended) {
+            self.stop(request);
         }
     }
 
@@ -193,7 +193,7 @@ pub(super) async fn hold(
         let is_done = task.is_paused || task.freeze(*number, on).await;
         all_paused &= is_done && (on || was_copied);
         if let Some(group) = task.cgroup.clone() {
-            all_paused &= helpers::unblock(move || pause::for_copy(Path::new(&group), on)).await;
+            all_paused &= helpers::unblock(move || pause::for_backup(Path::new(&group), on)).await;
         }
     }
     all_paused

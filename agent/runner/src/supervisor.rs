@@ -75,7 +75,7 @@ struct Daemon {
 pub(crate) struct Supervisor {
     /// `None`: no daemon has connected yet, and no task is recorded.
     node: Option<NodeId>,
-    means: RunnerContext,
+    context: RunnerContext,
     output: Arc<LogWriterHandle>,
     spawner: Arc<Executor<'static>>,
     messages: Sender<Message>,
@@ -109,7 +109,7 @@ pub(crate) struct Supervisor {
 impl Supervisor {
     pub(crate) fn new(
         node: Option<NodeId>,
-        means: RunnerContext,
+        context: RunnerContext,
         switch: SharedSwitch,
         output: Arc<LogWriterHandle>,
         spawner: Arc<Executor<'static>>,
@@ -120,7 +120,7 @@ impl Supervisor {
         let ends_idle = node.is_some();
         Supervisor {
             node,
-            means,
+            context,
             output,
             spawner,
             messages,
@@ -189,8 +189,8 @@ impl Supervisor {
                 Message::Hold { volume, on, answer } => {
                     _ = answer.try_send(running_task::hold(&mut self.running, volume, on).await);
                 }
-                Message::Cgroups(answer) => drop(answer.try_send(self.means.cgroups.clone())),
-                Message::OwnFolders(answer) => drop(answer.try_send(self.means.own.to_vec())),
+                Message::Cgroups(answer) => drop(answer.try_send(self.context.cgroups.clone())),
+                Message::OwnFolders(answer) => drop(answer.try_send(self.context.own.to_vec())),
                 Message::Exec { task, answer } => {
                     self.beside += 1;
                     self.running.entry(task).and_modify(|running| running.used = true);
@@ -206,7 +206,7 @@ impl Supervisor {
                     self.beside += 1;
                     let running = task.and_then(|task| self.running.get(&task));
                     let has_begun = running.is_some_and(|running| running.has_begun);
-                    let _ = answer.try_send((self.means.clone(), has_begun));
+                    let _ = answer.try_send((self.context.clone(), has_begun));
                 }
                 Message::Unpacking => {
                     (self.beside, self.starts) = (self.beside + 1, self.starts + 1)
@@ -215,26 +215,26 @@ impl Supervisor {
                     self.beside -= 1;
                     self.when_idle();
                 }
-                Message::Renew(wish) => {
-                    self.renewal = Some(wish);
+                Message::Renew(request) => {
+                    self.renewal = Some(request);
                     // This ends the programs of `disco exec`: once the runner's program is
                     // replaced, it can no longer forward their input and output.
                     self.beside_over = async_channel::bounded(1);
                     self.send_later(RENEWS_WITHIN, Message::RenewalLate);
                 }
                 Message::RenewalLate => {
-                    if let Some(wish) =
-                        self.renewal.take_if(|wish| wish.asked.elapsed() >= RENEWS_WITHIN)
+                    if let Some(request) =
+                        self.renewal.take_if(|request| request.asked.elapsed() >= RENEWS_WITHIN)
                     {
                         let why = "this node is unpacking an image, starting a container or \
                                    backing up a volume: try again later";
                         // If this fails, the process that asked is gone.
-                        let _ = wish.refuse(&io::Error::new(ErrorKind::TimedOut, why)).await;
+                        let _ = request.refuse(&io::Error::new(ErrorKind::TimedOut, why)).await;
                     }
                 }
                 Message::Built { number, call, built } => {
                     self.beside -= 1;
-                    self.means
+                    self.context
                         .tasks
                         .held_files(number)
                         .into_iter()
@@ -292,7 +292,7 @@ impl Supervisor {
                     if let Some(checks) =
                         self.running.get_mut(&number).and_then(|running| running.checks.as_mut())
                     {
-                        checks.note(number, failure.is_none(), &self.means.tasks).await;
+                        checks.note(number, failure.is_none(), &self.context.tasks).await;
                         self.tell(number, TaskEvent::Checked { failure });
                     }
                 }
@@ -312,9 +312,9 @@ impl Supervisor {
                 return StopCause::Idle;
             }
             if self.beside == 0
-                && let Some(wish) = self.renewal.take()
+                && let Some(request) = self.renewal.take()
             {
-                return StopCause::Renew(wish);
+                return StopCause::Renew(request);
             }
         }
         StopCause::Idle
@@ -349,7 +349,7 @@ impl Supervisor {
         }
         if self.daemon.is_some() || self.daemon_left.is_none_or(|at| at.elapsed() > shutdown::LASTS)
         {
-            let tasks = self.means.tasks.clone();
+            let tasks = self.context.tasks.clone();
             helpers::unblock(move || tasks.set_doubt(number, false)).await;
         }
         event
@@ -407,7 +407,7 @@ impl Supervisor {
     /// Finds the tasks that were started by another runner, or by this process before its program
     /// was replaced.
     pub(crate) async fn adopt(&mut self) {
-        let tasks = self.means.tasks.clone();
+        let tasks = self.context.tasks.clone();
         helpers::unblock(move || shutdown::settle_last_boot(&tasks)).await;
         for task in self.recorded().await.into_iter().filter(|task| task.exit.is_none()) {
             let process = task.process().hold().unwrap_or_else(|error| {
@@ -431,7 +431,7 @@ impl Supervisor {
             let checks = Checks::of(
                 &task,
                 None,
-                self.means.tasks.has_passed(number),
+                self.context.tasks.has_passed(number),
                 &self.messages,
                 &self.spawner,
             );
@@ -440,7 +440,7 @@ impl Supervisor {
             if let Some(running) = self.running.get_mut(&number) {
                 running.is_found_dead = is_dead;
                 (running.checks, running.has_begun) =
-                    (checks, !self.means.tasks.folder(number).join(TAKES_OVER).exists());
+                    (checks, !self.context.tasks.folder(number).join(TAKES_OVER).exists());
                 // Do not resume the health checks of a task that is being stopped.
                 if !is_stopping {
                     running.go_on_checking();
@@ -451,7 +451,7 @@ impl Supervisor {
     }
 
     async fn recorded(&self) -> Vec<TaskFile> {
-        let listed = self.means.tasks.clone();
+        let listed = self.context.tasks.clone();
         let found = helpers::unblock(move || listed.list()).await.unwrap_or_else(|error| {
             log::error!("cannot list the tasks on disk: {error}");
             super::record::FoundRecord::default()
@@ -463,7 +463,7 @@ impl Supervisor {
     /// Opens the pipe of a task that an earlier runner started. `None`: an older release started
     /// the task, so the task writes to its log directly.
     fn reopen(&self, task: &TaskFile) -> Option<TaskOutput> {
-        let reader = pipe::open(&self.means.tasks.folder(task.number()).join(pipe::NAME)).ok()?;
+        let reader = pipe::open(&self.context.tasks.folder(task.number()).join(pipe::NAME)).ok()?;
         Some(self.output.attend(&task.order, reader))
     }
 
@@ -488,7 +488,7 @@ impl Supervisor {
         self.daemon = Some(daemon);
         self.set_share(share, connection);
         if self.shutdown.is_none() {
-            let tasks = self.means.tasks.clone();
+            let tasks = self.context.tasks.clone();
             let numbers = Vec::from_iter(known.iter().map(TaskFile::number));
             helpers::unblock(move || {
                 numbers.into_iter().for_each(|number| tasks.set_doubt(number, false))
@@ -516,17 +516,18 @@ impl Supervisor {
                 .checks
                 .iter()
                 .flat_map(Checks::summary)
-                .chain(self.means.tasks.held_files(*number))
+                .chain(self.context.tasks.held_files(*number))
                 .for_each(|event| self.tell(*number, event));
         }
     }
 
     fn set_share(&mut self, share: ResourceShare, connection: u64) {
-        let is_capped = self.means.cgroups.as_ref().is_some_and(|cgroups| cgroups.set_share(share));
+        let is_capped =
+            self.context.cgroups.as_ref().is_some_and(|cgroups| cgroups.set_share(share));
         self.trouble.is_uncapped = !is_capped && ResourceShare { disk: None, ..share }.is_set();
         self.trouble.is_full &= share.disk.is_some();
         self.counting = share.disk.map(|max| {
-            let folder = self.means.tasks.top().to_owned();
+            let folder = self.context.tasks.top().to_owned();
             let logs = self.output.logs.to_path_buf();
             self.spawner.spawn(share::watch(folder, logs, max, connection, self.messages.clone()))
         });
@@ -590,7 +591,7 @@ impl Supervisor {
                 }
             }
             TaskCall::Forget { number } => self.forget(number).await,
-            TaskCall::Lease { since_ms } => self.means.lease.renew(since_ms).await,
+            TaskCall::Lease { since_ms } => self.context.lease.renew(since_ms).await,
             // The daemon fetches images.
             TaskCall::Fetch { .. } | TaskCall::FetchNext { .. } => {}
         }
@@ -626,12 +627,12 @@ impl Supervisor {
         }
         let taken: BTreeSet<u16> =
             self.running.values().flat_map(|running| running.ports.values().copied()).collect();
-        let means = self.means.clone();
+        let context = self.context.clone();
         let switch = self.switch.clone();
         self.starts += 1;
         let secrets = request.secrets.clone();
         let started =
-            helpers::unblock(move || start::start(&node, &means, &switch, request, &taken)).await;
+            helpers::unblock(move || start::start(&node, &context, &switch, request, &taken)).await;
         match started {
             Ok((StartedTask { task, process, output, reserved }, building)) => {
                 let output = self.output.attend(&task.order, output);
@@ -679,13 +680,13 @@ impl Supervisor {
             node,
             task,
             has_begun,
-            means: self.means.clone(),
+            context: self.context.clone(),
             over: self.beside_over.1.clone(),
         })
     }
 
     async fn record_of(&self, number: TaskNumber) -> Option<TaskFile> {
-        let tasks = self.means.tasks.clone();
+        let tasks = self.context.tasks.clone();
         helpers::unblock(move || tasks.read(number)).await.ok().flatten()
     }
 
@@ -699,11 +700,11 @@ impl Supervisor {
         is_child: bool,
         building: Option<PendingTask>,
     ) {
-        let (stop, wishes) = async_channel::bounded(4);
+        let (stop, stop_requests) = async_channel::bounded(4);
         let (linked, opened) = async_channel::bounded(1);
         let number = task.number();
         let kill = stop.clone();
-        let lapse = self.means.lease.enforce(&task, move |why| {
+        let lapse = self.context.lease.enforce(&task, move |why| {
             drop(kill.try_send(StopRequest { failure: Some(why), ..StopRequest::KILL }))
         });
         self.running
@@ -714,7 +715,7 @@ impl Supervisor {
         // Tasks of older releases write to their logs directly, so the runner must keep these logs
         // short. But a runner that runs as root leaves these logs alone, because root must not
         // change files in a folder that another user controls.
-        let direct = if output.is_none() && *self.means.users == Users::Ours {
+        let direct = if output.is_none() && *self.context.users == Users::Ours {
             Some(self.output.logs.join(task_logs::folder_name(&task.order)))
         } else {
             None
@@ -725,9 +726,9 @@ impl Supervisor {
         let first_pause = task.first_pause();
         let watched = WatchedTask {
             task,
-            tasks: self.means.tasks.clone(),
-            cgroups: self.means.cgroups.clone(),
-            wishes,
+            tasks: self.context.tasks.clone(),
+            cgroups: self.context.cgroups.clone(),
+            stop_requests,
             is_child,
             output,
         };
@@ -736,7 +737,7 @@ impl Supervisor {
         let watch = async move {
             if let Some(building) = building {
                 let built = building
-                    .finish(opened, || !watched.wishes.is_empty())
+                    .finish(opened, || !watched.stop_requests.is_empty())
                     .await
                     .map_err(String::from);
                 let failed = built.is_err();
@@ -782,9 +783,9 @@ impl Supervisor {
         self.spawner.spawn(watch.or(lapse)).detach();
     }
 
-    async fn stop(&mut self, number: TaskNumber, wish: StopRequest) {
+    async fn stop(&mut self, number: TaskNumber, request: StopRequest) {
         match self.running.get_mut(&number) {
-            Some(running) => running.stop(wish),
+            Some(running) => running.stop(request),
             None => {
                 let task = self.record_of(number).await;
                 self.tell(
@@ -800,7 +801,7 @@ impl Supervisor {
             running.forget = true;
             return self.stop(number, StopRequest::KILL).await;
         }
-        let tasks = self.means.tasks.clone();
+        let tasks = self.context.tasks.clone();
         if let Err(error) = helpers::unblock(move || tasks.forget(number)).await {
             log::warn!("cannot delete the record of task {}: {error}", number.0);
         }

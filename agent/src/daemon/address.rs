@@ -23,7 +23,10 @@ pub(super) async fn follow(
 ) {
     let is_found = config.advertise.is_none()
         && (config.bind_interface.is_some() || config.listen.ip().is_unspecified());
-    let Some(present) = advertised.parse::<SocketAddr>().ok().filter(|_| is_found) else { return };
+    if !is_found {
+        return;
+    }
+    let Ok(present) = advertised.parse::<SocketAddr>() else { return };
     loop {
         async_io::Timer::after(LOOK_EVERY).await;
         let Ok(addresses) = syscall::interface_addresses() else { continue };

@@ -62,7 +62,7 @@ pub(crate) struct MainLoop {
     /// Whether the tasks go on when the daemon is asked to stop.
     pub keeps_tasks: bool,
     /// See `Effect::LeaveRepositories`.
-    pub bucket_copies: Vec<smol::Task<()>>,
+    pub bucket_backups: Vec<smol::Task<()>>,
     pub pruning: Option<smol::Task<()>>,
     /// See `Effect::AskForPolls`.
     pub polls: Option<smol::Task<()>>,
@@ -190,13 +190,13 @@ impl MainLoop {
                 copies::carry_out(&self.api, *order).detach()
             }
             Effect::CopyVolume(order) => {
-                self.bucket_copies.retain(|copy| !copy.is_finished());
-                self.bucket_copies.push(copies::carry_out(&self.api, *order));
+                self.bucket_backups.retain(|backup| !backup.is_finished());
+                self.bucket_backups.push(copies::carry_out(&self.api, *order));
             }
             Effect::Prune(order) => self.pruning = Some(pruning::carry_out(&self.api, *order)),
             Effect::Transfer(order) => self.pruning = Some(transfer::carry_out(&self.api, *order)),
             Effect::StopPruning => self.pruning = None,
-            Effect::LeaveRepositories => (self.bucket_copies, self.pruning) = Default::default(),
+            Effect::LeaveRepositories => (self.bucket_backups, self.pruning) = Default::default(),
             Effect::LookAtPaths { node, address, paths } => {
                 disk_use::look_at(&self.api, node, address, paths)
             }

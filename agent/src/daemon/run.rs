@@ -610,7 +610,7 @@ fn begin(
         peers,
         store,
         keeps_tasks: config.on_stop == OnStop::Keep,
-        bucket_copies: Vec::new(),
+        bucket_backups: Vec::new(),
         pruning: None,
         polls: None,
         provider,

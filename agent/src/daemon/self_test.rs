@@ -133,7 +133,9 @@ impl SelfTest {
                 if mirrors.is_none() || round % MIRRORS_EVERY_ROUNDS == 0 {
                     let found =
                         with_timeout(ANSWERS_WITHIN, self.runner.mirror_support()).await.flatten();
-                    if let Some(support) = found.filter(|_| found != mirrors) {
+                    if let Some(support) = found
+                        && found != mirrors
+                    {
                         self.replica.report(Input::MirrorSupport(support));
                         mirrors = found;
                     }
@@ -228,9 +230,11 @@ impl SelfTest {
     /// No version and no copy is deleted if all of them together would not be enough.
     async fn wants_room(&self, is_short: bool) -> Option<Want> {
         let (all, free) = free_space::size(&self.data_dir).ok()?;
-        let short_of = (all / 100 * u64::from(100 - DISK_SHORT_PERCENT))
-            .checked_sub(free)
-            .filter(|_| is_short && free < DISK_AMPLE_BYTES);
+        let short_of = if is_short && free < DISK_AMPLE_BYTES {
+            (all / 100 * u64::from(100 - DISK_SHORT_PERCENT)).checked_sub(free)
+        } else {
+            None
+        };
         let wants = [(self.missing(), Want::Awaited), (short_of, Want::Short)];
         wants.iter().find_map(|(bytes, _)| *bytes)?;
         let folder = self.data_dir.clone();

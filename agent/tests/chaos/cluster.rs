@@ -156,7 +156,7 @@ impl Cluster {
 
     /// The path of the node's control socket. This socket works during a network partition too,
     /// because it does not use the network.
-    pub fn door(&self, node: usize) -> PathBuf {
+    pub fn socket(&self, node: usize) -> PathBuf {
         self.nodes[node].data().join("control.sock")
     }
 
@@ -171,7 +171,7 @@ impl Cluster {
 
     /// The leader that this node reports, if a majority has confirmed it.
     pub fn leader_by(&self, node: usize) -> Option<usize> {
-        let status = wire::status(&self.door(node), PATIENCE).ok()?;
+        let status = wire::status(&self.socket(node), PATIENCE).ok()?;
         let leader = status.nodes.iter().find(|n| n.leader)?;
         (0..NODES).find(|node| Cluster::name(*node) == leader.name)
     }
@@ -282,7 +282,7 @@ impl Cluster {
     }
 
     fn is_well(&self, node: usize) -> Result<(), String> {
-        let status = match wire::status(&self.door(node), PATIENCE) {
+        let status = match wire::status(&self.socket(node), PATIENCE) {
             Ok(status) => status,
             // This refusal shows that the worker runs and knows the leader. Whether the worker is
             // ready is checked in the managers' status.
@@ -327,7 +327,7 @@ impl Cluster {
         let began = Instant::now();
         loop {
             let members: Vec<v1::Member> = (0..NODES)
-                .filter_map(|node| wire::member(&self.door(node), PATIENCE).ok())
+                .filter_map(|node| wire::member(&self.socket(node), PATIENCE).ok())
                 .filter(|member| member.role != "none")
                 .collect();
             let at = |m: &v1::Member| (m.applied, m.digest);

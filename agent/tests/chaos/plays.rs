@@ -110,7 +110,7 @@ impl Stage<'_> {
 
     /// The state of `node`, as the node `by` reports it.
     fn state_of(&self, node: usize, by: usize) -> Option<String> {
-        let status = wire::status(&self.cluster.door(by), PATIENCE).ok()?;
+        let status = wire::status(&self.cluster.socket(by), PATIENCE).ok()?;
         status.nodes.into_iter().find(|n| n.name == Cluster::name(node)).map(|n| n.state)
     }
 }
@@ -124,7 +124,7 @@ fn a_killed_leader(stage: &mut Stage) -> Result<(), String> {
 fn a_short_stop(stage: &mut Stage) -> Result<(), String> {
     for node in [stage.follower(), stage.leader] {
         let since = |stage: &Stage| {
-            let events = wire::status(&stage.cluster.door(stage.follower()), PATIENCE)
+            let events = wire::status(&stage.cluster.socket(stage.follower()), PATIENCE)
                 .map(|status| status.events);
             events.unwrap_or_default().into_iter().map(|event| event.id).max()
         };
@@ -133,7 +133,7 @@ fn a_short_stop(stage: &mut Stage) -> Result<(), String> {
         outlast(Duration::from_secs(3));
         stage.cluster.resume(node);
         let events = until("the cluster to answer", HEALTHY_WITHIN, || {
-            wire::status(&stage.cluster.door(stage.follower()), PATIENCE).ok()
+            wire::status(&stage.cluster.socket(stage.follower()), PATIENCE).ok()
         })
         .events;
         let lost: Vec<_> =
@@ -194,10 +194,10 @@ fn a_leader_cut_off(stage: &mut Stage) -> Result<(), String> {
         value: b"new".to_vec(),
     });
     stage.cluster.write(successor, set);
-    let answer = wire::value(&stage.cluster.door(old), key, Duration::from_secs(12));
+    let answer = wire::value(&stage.cluster.socket(old), key, Duration::from_secs(12));
     assert!(answer.is_err(), "the isolated node must not answer, but it returned {answer:?}");
     let names_the_missing = || {
-        let stale = wire::status_stale(&stage.cluster.door(old), PATIENCE).ok()?;
+        let stale = wire::status_stale(&stage.cluster.socket(old), PATIENCE).ok()?;
         (stale.leader.is_none()
             && stale
                 .problems
@@ -232,7 +232,7 @@ fn a_pair_apart(stage: &mut Stage) -> Result<(), String> {
     let leader = stage.leader;
     let apart = stage.follower();
     let term = |stage: &Stage| {
-        wire::member(&stage.cluster.door(leader), PATIENCE).map(|member| member.term).ok()
+        wire::member(&stage.cluster.socket(leader), PATIENCE).map(|member| member.term).ok()
     };
     let before = until("the leader to answer", HEALTHY_WITHIN, || term(stage));
     stage.cluster.ground.cut(&Cuts::from([(leader, apart), (apart, leader)]));

@@ -70,7 +70,7 @@ pub struct Writers {
     busy: Arc<AtomicUsize>,
     ended: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
-    doors: Vec<PathBuf>,
+    sockets: Vec<PathBuf>,
 }
 
 impl Writers {
@@ -82,19 +82,19 @@ impl Writers {
             last: Instant::now(),
             longest: Duration::ZERO,
         };
-        let doors: Vec<PathBuf> = (0..NODES).map(|node| cluster.door(node)).collect();
+        let sockets: Vec<PathBuf> = (0..NODES).map(|node| cluster.socket(node)).collect();
         let mut writers = Writers {
             ledger: Arc::new(Mutex::new(ledger)),
             resting: Arc::new(AtomicBool::new(true)),
             busy: Arc::new(AtomicUsize::new(0)),
             ended: Arc::new(AtomicBool::new(false)),
             threads: Vec::new(),
-            doors,
+            sockets,
         };
         for node in 0..NODES {
             let writer = Writer {
                 node,
-                doors: writers.doors.clone(),
+                sockets: writers.sockets.clone(),
                 pinned: cluster.managers() == NODES,
                 ledger: writers.ledger.clone(),
                 resting: writers.resting.clone(),
@@ -148,7 +148,7 @@ impl Writers {
     /// The error lists the first few keys that were lost or changed, and the first few deleted keys
     /// that have reappeared.
     pub fn compare(&self, node: usize) -> Result<(), String> {
-        let found = wire::keys(&self.doors[node], "chaos/", HEALTHY_WITHIN)
+        let found = wire::keys(&self.sockets[node], "chaos/", HEALTHY_WITHIN)
             .map_err(|status| format!("the keys cannot be read: {status}"))?;
         let found: BTreeMap<String, Vec<u8>> = found.into_iter().collect();
         let ledger = self.ledger.lock().expect("no writer panics");
@@ -185,7 +185,7 @@ impl Drop for Writers {
 
 struct Writer {
     node: usize,
-    doors: Vec<PathBuf>,
+    sockets: Vec<PathBuf>,
     /// Whether the writer uses only its own node. Otherwise it tries the next node after a failure,
     /// as `disco` does.
     pinned: bool,
@@ -198,10 +198,10 @@ struct Writer {
 impl Writer {
     fn work(&self) {
         block_on(async |spawner| {
-            let open = |door: &PathBuf| {
-                Channel::unix(spawner.clone(), door.clone(), wire::limits(self.patience()))
+            let open = |socket: &PathBuf| {
+                Channel::unix(spawner.clone(), socket.clone(), wire::limits(self.patience()))
             };
-            let channels: Vec<Channel> = self.doors.iter().map(open).collect();
+            let channels: Vec<Channel> = self.sockets.iter().map(open).collect();
             let mut sequence = 0;
             let mut turn = 0u64;
             while !self.ended.load(Ordering::SeqCst) {
@@ -253,9 +253,9 @@ impl Writer {
         *sequence += 1;
         let client = u64::from(std::process::id()) << 8 | self.node as u64;
         let request = v1::WriteRequest { client, sequence: *sequence, op: Some(op) };
-        let mut door = self.node;
-        while channels[door].admin_client().write(request.clone()).await.is_err() {
-            door = if self.pinned { door } else { (door + 1) % NODES };
+        let mut asked_node = self.node;
+        while channels[asked_node].admin_client().write(request.clone()).await.is_err() {
+            asked_node = if self.pinned { asked_node } else { (asked_node + 1) % NODES };
             if self.ended.load(Ordering::SeqCst) {
                 return false;
             }

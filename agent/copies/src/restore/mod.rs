@@ -52,7 +52,8 @@ impl UnfinishedRestore<'_> {
     /// The id of the snapshot that the folder has, whole and on the disk. The time does not depend
     /// on the data.
     pub fn snapshot(&self) -> Option<String> {
-        Lists(self.notes).reached().filter(|_| self.data.exists())
+        let reached = Lists(self.notes).reached();
+        if self.data.exists() { reached } else { None }
     }
 
     /// Makes the folder equal to `folder` of a snapshot. Fetches only the chunks that are not at

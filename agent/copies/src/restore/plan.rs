@@ -162,7 +162,7 @@ impl Plan<'_, '_, '_> {
     }
 
     fn push(&mut self, mut entry: Entry) -> Result<(), Error> {
-        let was_further = entry.first.take().is_some();
+        let was_hard_link = entry.first.take().is_some();
         if entry.node.kind == NodeKind::File && entry.node.links > 1 {
             let path = self.path.as_os_str().as_bytes();
             let first = self
@@ -171,9 +171,9 @@ impl Plan<'_, '_, '_> {
                 .or_insert_with(|| path.into());
             entry.first = (**first != *path).then(|| Base64(first.to_vec()));
         }
-        // Nothing is known about a further name, because its content changes with that of the
-        // first.
-        if was_further || entry.first.is_some() {
+        // The chunks of a hard link count as missing, because its content changes whenever the
+        // file is written under its first name.
+        if was_hard_link || entry.first.is_some() {
             entry.mark(false);
         }
         self.unmarked += free_space::unmarked(&entry);

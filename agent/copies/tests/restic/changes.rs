@@ -2,7 +2,7 @@
 //! is held.
 
 use crate::{
-    SECRET, copy_now,
+    SECRET, back_up_now,
     files::{assert_same, describe, noise},
     folder, options, prepared, restic,
 };
@@ -100,7 +100,7 @@ fn a_replaced_folder_is_read_again_but_not_stored_again() {
     fs::write(data.join("large"), noise(1, 5_000_000))
         .and_then(|()| fs::write(data.join("small"), "old"))
         .expect("files");
-    let first = copy_now(&mut place, &data, around.path());
+    let first = back_up_now(&mut place, &data, around.path());
     fs::rename(&data, &old).expect("the disk works");
     restore(&mut place, &SECRET, &first.snapshot, "data", &data).expect("a restored folder");
     let small = File::options().write(true).open(data.join("small")).expect("a file");
@@ -109,7 +109,7 @@ fn a_replaced_folder_is_read_again_but_not_stored_again() {
         .and_then(|()| small.set_modified(fs::metadata(old.join("small"))?.modified()?))
         .expect("the disk works");
     for folder in [&data, &old] {
-        let copied = copy_now(&mut place, folder, around.path());
+        let copied = back_up_now(&mut place, folder, around.path());
         assert!(copied.new_bytes < 5000, "{copied:?}");
         restore(&mut place, &SECRET, &copied.snapshot, "data", &into).expect("a restored folder");
         assert_same(folder, &into);

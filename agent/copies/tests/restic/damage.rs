@@ -1,7 +1,7 @@
 //! Tests that a copy does not rely on files that the repository has lost, and that the rest of a
 //! damaged copy can be restored.
 
-use crate::{SECRET, copy_now, files::noise, folder, options, prepared, restic};
+use crate::{SECRET, back_up_now, files::noise, folder, options, prepared, restic};
 use disco_copies::{
     CopyOptions, Error, FolderStorage, RepositoryStorage, UnfinishedRestore, check, copy, create,
     restore,
@@ -19,7 +19,7 @@ fn copied(around: &Path) -> (FolderStorage, String, PathBuf) {
     for (seed, name) in (1..).zip(["a", "b", "c"]) {
         fs::write(data.join(name), noise(seed, 100_000)).expect("a file");
     }
-    let snapshot = copy_now(&mut place, &data, around).snapshot;
+    let snapshot = back_up_now(&mut place, &data, around).snapshot;
     let packs = (0..=255).flat_map(|byte| place.list(&format!("data/{byte:02x}")).expect("a list"));
     let (pack, _) = packs.max_by_key(|(_, length)| *length).expect("a pack");
     let pack = place.0.join(pack);
@@ -88,9 +88,9 @@ fn a_copy_stores_again_what_a_lost_index_file_has_listed() {
     let (index, _) = place.list("index").expect("a list").remove(0);
     // The second copy has new trees in another index file, and reuses the chunks of the first.
     fs::write(data.join("d"), "text").expect("a file");
-    copy_now(&mut place, &data, around.path());
+    back_up_now(&mut place, &data, around.path());
     place.delete(&index).expect("it is there");
-    let last = copy_now(&mut place, &data, around.path());
+    let last = back_up_now(&mut place, &data, around.path());
     assert_eq!(
         check(&mut place, &SECRET, &last.snapshot).expect("the last copy is whole").files,
         4
@@ -132,7 +132,7 @@ fn nothing_of_a_long_chunk_stays_in_a_file_if_its_end_is_damaged() {
     let around = folder();
     let (data, mut place) = prepared(around.path());
     fs::write(data.join("a"), noise(1, 500_000)).expect("a file");
-    let snapshot = copy_now(&mut place, &data, around.path()).snapshot;
+    let snapshot = back_up_now(&mut place, &data, around.path()).snapshot;
     let packs = place.list("data").expect("a list");
     let (pack, _) = packs.into_iter().max_by_key(|(_, length)| *length).expect("a pack");
     let pack = fs::File::options().write(true).open(place.0.join(pack)).expect("a pack");

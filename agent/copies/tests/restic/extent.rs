@@ -1,6 +1,6 @@
 //! Tests large folders, large files and long histories.
 
-use crate::{SECRET, copy_now, folder, options, prepared, restic};
+use crate::{SECRET, back_up_now, folder, options, prepared, restic};
 use disco_copies::{CopyOptions, FolderStorage, RepositoryStorage, check, copy, create, restore};
 use std::{
     fs::{self, File},
@@ -63,7 +63,7 @@ fn requests_do_not_grow_with_the_number_of_copies() {
     }
     restic(&place.folder.0, &["check", "--read-data"]);
     place.is_old = true;
-    copy_now(&mut place, &data, around.path());
+    back_up_now(&mut place, &data, around.path());
     // The small index files stand in for a merged one.
     let (merged, _) = place
         .list("index")
@@ -90,8 +90,8 @@ fn a_file_list_may_be_longer_than_any_buffer() {
         symlink(hex::encode(crate::noise(number, 500)), data.join(number.to_string()))
             .expect("a link");
     }
-    assert!(copy_now(&mut place, &data, around.path()).new_bytes > 4 << 20);
-    let again = copy_now(&mut place, &data, around.path());
+    assert!(back_up_now(&mut place, &data, around.path()).new_bytes > 4 << 20);
+    let again = back_up_now(&mut place, &data, around.path());
     assert!(again.new_bytes < 5000 && again.bytes == (1 << 40) + 3, "{again:?}");
     assert_eq!(check(&mut place, &SECRET, &again.snapshot).expect("the copy is sound").files, 9001);
     restic(&place.0, &["check", "--read-data"]);

@@ -73,7 +73,7 @@ fn prepared(around: &Path) -> (std::path::PathBuf, FolderStorage) {
     (data, place)
 }
 
-fn copy_now(
+fn back_up_now(
     place: &mut dyn RepositoryStorage,
     data: &Path,
     around: &Path,
@@ -96,7 +96,7 @@ fn odd_files_come_back_as_they_were_also_with_restic() {
     let expected = files::describe(&data);
     add_socket(&data);
     fs::write(data.join("a.skipped"), "text").expect("a file");
-    let copied = copy_now(&mut place, &data, around.path());
+    let copied = back_up_now(&mut place, &data, around.path());
     assert_eq!(copied.skipped, 1);
     fs::remove_file(data.join("socket")).expect("it was made");
     fs::remove_file(data.join("a.skipped")).expect("it was made");
@@ -151,9 +151,9 @@ fn copies_continue_what_restic_wrote_and_restic_continues_them() {
     let mut place = FolderStorage(repository.clone());
     create(&mut place, &SECRET).expect("a repository");
 
-    let first = copy_now(&mut place, &data, around.path());
+    let first = back_up_now(&mut place, &data, around.path());
     assert!(first.new_bytes > 9_000_000);
-    let again = copy_now(&mut place, &data, around.path());
+    let again = back_up_now(&mut place, &data, around.path());
     assert!(again.new_bytes < 5000, "{} new bytes of unchanged files", again.new_bytes);
 
     fs::write(data.join("sub/new"), noise(4, 2_000_000)).expect("a file");
@@ -163,7 +163,7 @@ fn copies_continue_what_restic_wrote_and_restic_continues_them() {
     let by_restic = found.last().expect("three");
     check(&mut place, &SECRET, &by_restic.id).expect("restic's snapshot is sound");
 
-    let last = copy_now(&mut place, &data, around.path());
+    let last = back_up_now(&mut place, &data, around.path());
     restic(&repository, &["forget", "--prune", &first.snapshot, &again.snapshot]);
     restic(&repository, &["check", "--read-data"]);
     check(&mut place, &SECRET, &last.snapshot)
@@ -286,7 +286,7 @@ fn damage_anywhere_is_an_error_that_names_the_file() {
         .expect("files");
     let mut place = FolderStorage(repository.clone());
     create(&mut place, &SECRET).expect("a repository");
-    let copied = copy_now(&mut place, &data, around.path());
+    let copied = back_up_now(&mut place, &data, around.path());
     let whole = check(&mut place, &SECRET, &copied.snapshot).expect("nothing is damaged");
     assert!(whole.files == 2 && whole.bytes > 200_000, "{whole:?}");
 
@@ -346,7 +346,7 @@ fn a_copy_that_is_killed_leaves_a_sound_repository() {
         let around = Path::new(&around);
         let mut place = FolderStorage(around.join("repository"));
         create(&mut place, &SECRET).expect("a repository");
-        copy_now(&mut place, &around.join("data"), around);
+        back_up_now(&mut place, &around.join("data"), around);
         return;
     }
     let around = folder();

@@ -47,7 +47,7 @@ fn nights(around: &Path, count: u64) -> (FolderStorage, Vec<String>) {
             .expect("the disk works");
         // Snapshots are ordered by a clock that ticks every few milliseconds.
         thread::sleep(Duration::from_millis(20));
-        copy_now(&mut place, &data, around).snapshot
+        back_up_now(&mut place, &data, around).snapshot
     };
     let ids = (0..count).map(night).collect();
     (place, ids)
@@ -89,7 +89,7 @@ fn old_snapshots_and_only_their_data_go_unless_they_are_kept_or_held() {
     );
     assert!(restic(&place.0, &["check", "--read-data"]).contains("no errors were found"));
 
-    let next = copy_now(&mut place, &around.path().join("data"), around.path());
+    let next = back_up_now(&mut place, &around.path().join("data"), around.path());
     assert!(next.new_bytes < FILE_BYTES as u64, "the next copy finds the moved data: {next:?}");
     restic(
         &place.0,

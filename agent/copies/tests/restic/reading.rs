@@ -2,7 +2,7 @@
 //! index files, and read-backs in turn.
 
 use crate::{
-    SECRET, copy_now,
+    SECRET, back_up_now,
     files::{assert_same, describe, is_root, noise},
     folder,
 };
@@ -87,7 +87,7 @@ impl Scene {
     fn copy(&self, repository: u8) -> Made {
         let mut place = FolderStorage(self.around.path().join(repository.to_string()));
         create(&mut place, &SECRET).expect("a repository");
-        let snapshot = copy_now(&mut place, &self.data, self.around.path()).snapshot;
+        let snapshot = back_up_now(&mut place, &self.data, self.around.path()).snapshot;
         (place, snapshot)
     }
 
@@ -196,24 +196,24 @@ fn property_a_standby_equals_its_copy_after_any_changes_and_interruptions() {
             .and_then(|()| fs::write(outside.join("a"), "text"))
             .expect("the disk works");
         let untouched = describe(&outside);
-        let mut copies = Vec::new();
+        let mut backups = Vec::new();
         for (changes, repository) in rounds {
             changes.into_iter().for_each(|one| drop(change(&scene.data, &outside, one)));
-            copies.push((scene.copy(repository), describe(&scene.data)));
+            backups.push((scene.copy(repository), describe(&scene.data)));
         }
         for (number, reads) in visits.into_iter().chain([(3, u32::MAX)]) {
             let (result, _) = scene.attempt(
-                &copies[number].0,
+                &backups[number].0,
                 u64::MAX,
                 if reads > 8 { u32::MAX } else { reads },
             );
             let claimed = scene.unfinished(0).snapshot();
             match result {
-                Ok(_) => assert_eq!(claimed.as_ref(), Some(&copies[number].0.1)),
+                Ok(_) => assert_eq!(claimed.as_ref(), Some(&backups[number].0.1)),
                 Err(error) => assert!(matches!(error, Error::Place { .. }), "{error:?}"),
             }
             if let Some((_, expected)) =
-                copies.iter().find(|((_, snapshot), _)| Some(snapshot) == claimed.as_ref())
+                backups.iter().find(|((_, snapshot), _)| Some(snapshot) == claimed.as_ref())
             {
                 assert_eq!(&describe(&scene.standby), expected);
                 let paths = expected.keys().map(|name| scene.standby.join(name));
@@ -348,7 +348,7 @@ fn all_files_are_saved_from_a_copy_whose_index_is_missing_or_damaged() {
 #[test]
 fn the_latest_copy_is_found_beside_a_damaged_older_one_and_is_never_silently_replaced() {
     let scene = Scene::new();
-    let copies = [b"1", b"2", b"3"].map(|text| {
+    let backups = [b"1", b"2", b"3"].map(|text| {
         scene.write("text", 0, text);
         let made = scene.copy(0);
         // Snapshots take their time from this coarse clock.
@@ -362,9 +362,9 @@ fn the_latest_copy_is_found_beside_a_damaged_older_one_and_is_never_silently_rep
         fs::write(place.0.join("snapshots").join(snapshot), "changed").expect("the disk works");
         scene.attempt(&(place.clone(), "latest".into()), u64::MAX, u32::MAX).0
     };
-    without(&copies[0]).expect("the newest copy is sound");
+    without(&backups[0]).expect("the newest copy is sound");
     assert_same(&scene.data, &scene.standby);
-    assert!(matches!(without(&copies[2]), Err(Error::Damaged { .. })));
+    assert!(matches!(without(&backups[2]), Err(Error::Damaged { .. })));
 }
 
 #[test]

@@ -95,10 +95,11 @@ impl UpstreamCall {
             if request.has_body() {
                 visitor.invite().await;
             }
-            let (sink, mut awaited) = match send(lease.line(), request, goal.door.is_secure) {
-                Err(UpstreamError::Closed) => continue,
-                sent => sent?,
-            };
+            let (sink, mut awaited) =
+                match send(lease.line(), request, goal.upstream_port.is_secure) {
+                    Err(UpstreamError::Closed) => continue,
+                    sent => sent?,
+                };
             let mut upload = Upload {
                 pump: BodyPump::new(sink, request.has_body()),
                 moved_ms: now_ms(),

@@ -169,7 +169,9 @@ pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStr
             }
             // A visitor who reads slowly is alive, so the connection is not idle while bytes wait.
             let is_busy = is_blocked || connection.has_streams();
-            upload_begin = upload_begin.filter(|_| is_busy);
+            if !is_busy {
+                upload_begin = None;
+            }
             idle_since_ms = (!is_busy).then(|| idle_since_ms.unwrap_or_else(now_ms));
             let end_ms = |wait_ms| idle_since_ms.map_or(u64::MAX, |since_ms| since_ms + wait_ms);
             if has_said_goodbye {

@@ -140,7 +140,9 @@ impl IngressResources {
     /// begins.
     fn learn(&self, facts: IngressStatus) {
         let mut known = self.facts();
-        if let Some(problem) = facts.problem.as_ref().filter(|_| known.problem != facts.problem) {
+        if let Some(problem) = facts.problem.as_ref()
+            && known.problem != facts.problem
+        {
             log::error!("{problem}");
         }
         if known.has_closed_port != facts.has_closed_port {

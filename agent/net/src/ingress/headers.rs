@@ -32,8 +32,11 @@ impl Host {
             named.next().filter(|text| text.len() <= HOST_BYTES_MAX && named.next().is_none())?,
         )
         .ok()?;
-        let (name, port) =
-            text.rsplit_once(':').filter(|_| !text.ends_with(']')).unwrap_or((text, ""));
+        let (name, port) = if text.ends_with(']') {
+            (text, "")
+        } else {
+            text.rsplit_once(':').unwrap_or((text, ""))
+        };
         let name = name.trim_end_matches('.');
         let is_plain = match name.strip_prefix('[') {
             Some(address) => address.strip_suffix(']')?.parse::<IpAddr>().is_ok(),
@@ -78,7 +81,10 @@ pub(super) fn visitor(
             .map(|it| it.to_canonical())
     };
     let found = fields.items("x-forwarded-for").fold(None, |before, item| {
-        read(item).map(|it| before.filter(|_| is_trusted(it)).unwrap_or(it))
+        read(item).map(|it| match before {
+            Some(before) if is_trusted(it) => before,
+            _ => it,
+        })
     });
     found.unwrap_or(peer)
 }

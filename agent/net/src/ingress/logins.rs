@@ -79,7 +79,8 @@ impl Logins {
         if self.wrong.borrow().get(&source).is_some_and(|(count, _)| *count >= WRONG_MAX) {
             return LoginVerdict::TooManyTries;
         }
-        if let Some(login) = login.filter(|_| !is_verified())
+        if let Some(login) = login
+            && !is_verified()
             && let Some(line) = matching(hashed(), &login).await
         {
             let mut verified = self.verified.borrow_mut();

@@ -147,13 +147,13 @@ impl RoutedRequest<'_> {
             request.fields.add("connection", "upgrade");
             request.fields.add("upgrade", protocol);
         }
-        let door = self.routed.door(&request.fields, upgrade.is_some());
+        let upstream_port = self.routed.upstream_port(&request.fields, upgrade.is_some());
         let host = self.routed.host.name();
-        let quiet_ms = self.routed.quiet_ms(&request.fields, door);
+        let quiet_ms = self.routed.quiet_ms(&request.fields, upstream_port);
         let upload_bytes_max = self.routed.options().upload_bytes_max;
         let goal = UpstreamChoice {
             service: &route.service,
-            door,
+            upstream_port,
             tasks: &route.tasks,
             wanted,
             host,
@@ -306,11 +306,11 @@ impl RoutedRequest<'_> {
         question.fields.set("x-forwarded-method", request.method.as_str());
         question.fields.set("x-forwarded-uri", &request.target);
         let route = &self.routed.route;
-        let door = UpstreamPort { port: auth.port, is_secure: false, is_http2: false };
+        let upstream_port = UpstreamPort { port: auth.port, is_secure: false, is_http2: false };
         let tasks = route.auth_tasks.as_deref().unwrap_or_default();
         let goal = UpstreamChoice {
             service: &auth.service,
-            door,
+            upstream_port,
             tasks,
             wanted: None,
             host: "",

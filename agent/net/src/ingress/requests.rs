@@ -201,10 +201,11 @@ impl RequestLog {
         // Report no missed requests if `wanted.after` is a number from an earlier run of this
         // process. Also report none if the daemon asks about a single task, because we do not know
         // which task the evicted requests belonged to.
-        let oldest = service
-            .newest
-            .front()
-            .filter(|_| wanted.after > service.begin && wanted.task.is_none());
+        let oldest = if wanted.after > service.begin && wanted.task.is_none() {
+            service.newest.front()
+        } else {
+            None
+        };
         let missed = oldest.map_or(0, |oldest| (oldest.number - 1).saturating_sub(wanted.after));
         RequestPage { requests, missed, has_more: count - skipped > BATCH }
     }
@@ -272,10 +273,12 @@ impl RequestLog {
         } else {
             services.values_mut().max_by_key(|it| it.newest.len())
         };
-        let evicted = most
-            .and_then(|service| service.newest.pop_front())
-            .filter(|_| spare.len() < SPARE_TEXTS_MAX);
-        spare.extend(evicted.map(|record| record.text));
+        let evicted = most.and_then(|service| service.newest.pop_front());
+        if let Some(record) = evicted
+            && spare.len() < SPARE_TEXTS_MAX
+        {
+            spare.push(record.text);
+        }
         number
     }
 

@@ -231,7 +231,7 @@ impl RouteMatch {
     }
 
     /// HTTP/2 has no upgrades. Over TLS, only gRPC needs it.
-    pub(super) fn door(&self, fields: &HeaderFields, is_upgrade: bool) -> UpstreamPort {
+    pub(super) fn upstream_port(&self, fields: &HeaderFields, is_upgrade: bool) -> UpstreamPort {
         let (is_secure, is_http2) = match self.options().protocol {
             TaskProtocol::Http => (false, false),
             TaskProtocol::H2c => (false, true),
@@ -242,8 +242,8 @@ impl RouteMatch {
 
     /// How long the task and an upload may be silent. A gRPC server sends its head with its first
     /// message, and calls have own deadlines.
-    pub(super) fn quiet_ms(&self, fields: &HeaderFields, door: UpstreamPort) -> u64 {
-        if door.is_http2 && self.route.has_default_timeout && is_grpc(fields) {
+    pub(super) fn quiet_ms(&self, fields: &HeaderFields, upstream_port: UpstreamPort) -> u64 {
+        if upstream_port.is_http2 && self.route.has_default_timeout && is_grpc(fields) {
             GRPC_QUIET_MS
         } else {
             self.route.timeout_ms
@@ -355,7 +355,7 @@ mod tests {
                 is_secure: false,
                 called: HostForm::Name,
             };
-            routed.quiet_ms(&fields, routed.door(&fields, false))
+            routed.quiet_ms(&fields, routed.upstream_port(&fields, false))
         };
         let all = [
             quiet_ms("application/grpc+proto", true),

@@ -72,7 +72,9 @@ impl IngressState {
 
     /// Takes room for a connection from this address, or notes that there is none.
     pub(super) fn connect(&self, price: ResourceCost, from: IpAddr) -> Option<CapacityPermit> {
-        self.watcher.take().into_iter().for_each(Waker::wake);
+        if let Some(watcher) = self.watcher.take() {
+            watcher.wake();
+        }
         self.room()
             .connect(price, self.live.now().limited(from))
             .inspect_err(|limit| self.room.note_refusal(limit, now_ms()))

@@ -45,7 +45,7 @@ const AGAIN_MS: u64 = 100;
 /// Where a request should go.
 pub(super) struct UpstreamChoice<'a> {
     pub service: &'a str,
-    pub door: UpstreamPort,
+    pub upstream_port: UpstreamPort,
     pub tasks: &'a [TaskNumber],
     /// `None`: the least busy one.
     pub wanted: Option<TaskNumber>,
@@ -142,7 +142,7 @@ impl UpstreamPool {
         loop {
             let Some((mut open, since_ms)) = pool.borrow_mut().pop() else { break };
             if now_ms() < since_ms + KEPT_MS
-                && (!goal.door.is_secure || *open.host == *goal.host)
+                && (!goal.upstream_port.is_secure || *open.host == *goal.host)
                 && open.line.is_idle(is_careful)
             {
                 return Ok(LeasedConnection { task, open, pool, is_wanted: true });
@@ -152,7 +152,7 @@ impl UpstreamPool {
         Box::pin(async move {
             let visit = UpstreamRequest {
                 target: goal.service.to_owned(),
-                port: goal.door.port,
+                port: goal.upstream_port.port,
                 wanted: task,
             };
             let (found, socket) = self
@@ -163,7 +163,7 @@ impl UpstreamPool {
             let open = Open {
                 line,
                 opened_ms: now_ms(),
-                host: if goal.door.is_secure { goal.host } else { "" }.into(),
+                host: if goal.upstream_port.is_secure { goal.host } else { "" }.into(),
             };
             Ok(LeasedConnection {
                 task: found,
@@ -215,15 +215,14 @@ impl UpstreamPool {
             Some(known) => known,
             None => services.entry(goal.service.to_owned()).or_default(),
         };
-        let task =
-            wanted.or_else(|| {
-                *turn = (*turn + 1) % goal.tasks.len().max(1);
-                let (before, after) = goal.tasks.split_at(*turn);
-                after.iter().chain(before).copied().min_by_key(|task| {
-                    pools.get(&(Some(*task), goal.door)).map_or(1, Rc::strong_count)
-                })
-            });
-        (task, pools.entry((task, goal.door)).or_default().clone())
+        let task = wanted.or_else(|| {
+            *turn = (*turn + 1) % goal.tasks.len().max(1);
+            let (before, after) = goal.tasks.split_at(*turn);
+            after.iter().chain(before).copied().min_by_key(|task| {
+                pools.get(&(Some(*task), goal.upstream_port)).map_or(1, Rc::strong_count)
+            })
+        });
+        (task, pools.entry((task, goal.upstream_port)).or_default().clone())
     }
 }
 
@@ -247,17 +246,18 @@ impl UpstreamConnection {
         executor: &LocalExecutor<'static>,
     ) -> Result<UpstreamConnection, NoConnection> {
         let mut wire = WireStream::new(socket).map_err(NoConnection::Unreachable)?;
-        if goal.door.is_secure {
+        if goal.upstream_port.is_secure {
             let name =
                 ServerName::try_from(goal.host.to_owned()).unwrap_or(Ipv4Addr::LOCALHOST.into());
-            let session = tls::for_tasks(if goal.door.is_http2 { b"h2" } else { b"http/1.1" })
-                .and_then(|it| ClientConnection::new(it, name));
+            let session =
+                tls::for_tasks(if goal.upstream_port.is_http2 { b"h2" } else { b"http/1.1" })
+                    .and_then(|it| ClientConnection::new(it, name));
             wire.secure(session.map_err(|_| NoConnection::WrongProtocol)?.into())
                 .map_err(|_| NoConnection::WrongProtocol)?;
             poll_fn(|cx| wire.poll_handshake(cx)).await.map_err(|_| NoConnection::WrongProtocol)?;
         }
         let wire = Rc::new(wire);
-        if !goal.door.is_http2 {
+        if !goal.upstream_port.is_http2 {
             return Ok(UpstreamConnection::Http1(wire));
         }
         let mut settings = h2::client::Builder::new();

@@ -150,9 +150,10 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
         };
         loop {
             let _ = changes.try_recv();
-            let Some(table) = self.table().filter(|_| !self.has_moved.load(Relaxed)) else {
+            let Some(table) = self.table() else { return Ok(()) };
+            if self.has_moved.load(Relaxed) {
                 return Ok(());
-            };
+            }
             let again = self.charge.feed(&self.place, &table, &stream).await?;
             drop(table);
             let change = async { changes.recv().await.is_ok() };

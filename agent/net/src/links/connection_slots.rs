@@ -73,7 +73,7 @@ impl ConnectionSlots {
             self.max
         });
         if !is_within_share(own, free) {
-            let link = Some(link).filter(|_| free > 0 && !target.is_empty());
+            let link = if free > 0 && !target.is_empty() { Some(link) } else { None };
             let (max, whose) =
                 if link.is_some() { (own, " for this link") } else { (self.max, "") };
             self.reached.borrow_mut().insert(link, (max, Instant::now()));

@@ -44,9 +44,10 @@ struct Account {
 
 impl Account {
     fn idle_at(&self) -> Option<Instant> {
-        let after = self.after.filter(|_| {
-            self.uses == 0 && matches!(self.heard, Some((SleepState::Awake { .. }, _)))
-        })?;
+        let after = self.after?;
+        if self.uses != 0 || !matches!(self.heard, Some((SleepState::Awake { .. }, _))) {
+            return None;
+        }
         Some(self.last_request.checked_add(after)?.max(self.last_errand + after.min(AFTER_ERRAND)))
     }
 

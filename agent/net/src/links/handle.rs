@@ -170,7 +170,9 @@ impl SupervisedProcess for Tables {
     }
 
     fn lacks_process(&self, error: Option<io::Error>) {
-        if let Some(error) = error.filter(|_| !self.has_warned.swap(true, Relaxed)) {
+        if let Some(error) = error
+            && !self.has_warned.swap(true, Relaxed)
+        {
             log::error!("cannot run the process for links: {error}");
         }
     }

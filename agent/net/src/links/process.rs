@@ -177,7 +177,7 @@ async fn serve(
             Message::Visits => return Box::pin(visits::serve(shared, stream)).await,
             Message::Name { task, question } => {
                 // The relay asks again if the connection closes.
-                if !has_seat(&shared, task) {
+                if !has_address(&shared, task) {
                     return Ok(());
                 }
                 frame::send(
@@ -189,7 +189,7 @@ async fn serve(
             Message::Call { task, to, port } => {
                 let caller = Async::new(TcpStream::from(descriptor::receive(&stream).await?))?;
                 let begun = Instant::now();
-                while !has_seat(&shared, task) && begun.elapsed() < TABLES_DIFFER {
+                while !has_address(&shared, task) && begun.elapsed() < TABLES_DIFFER {
                     async_io::Timer::after(AGAIN_FIRST).await;
                 }
                 entry::serve_member(&shared, caller, |seat| seat.task == task, to, port);
@@ -213,8 +213,8 @@ async fn serve(
     Ok(())
 }
 
-/// A task without a switch may start a moment before the table with its seat arrives.
-fn has_seat(shared: &LinksState, task: TaskNumber) -> bool {
+/// A task without a switch may start a moment before the table with its address arrives.
+fn has_address(shared: &LinksState, task: TaskNumber) -> bool {
     shared
         .setting()
         .table

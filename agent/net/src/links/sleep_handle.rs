@@ -89,7 +89,9 @@ async fn talk(
 ) -> io::Result<()> {
     let stream = place.connect(ResidentProcess::Links).await?;
     frame::send(&mut &stream, &Message::Sleep).await?;
-    newer.try_recv().into_iter().for_each(|newer| *supply = newer);
+    if let Ok(newer) = newer.try_recv() {
+        *supply = newer;
+    }
     let tell = async {
         loop {
             frame::send(&mut &stream, &*supply).await?;

@@ -191,7 +191,7 @@ impl Counts {
             );
         }
         let works = self.opened > 0 && self.failing_since.is_none();
-        self.failing_since = traffic.refused_for_ms.and_then(before).filter(|_| !works);
+        self.failing_since = if works { None } else { traffic.refused_for_ms.and_then(before) };
         (self.open, self.opened, self.failed) =
             (self.open + traffic.open, self.opened + traffic.opened, self.failed + traffic.refused);
     }

@@ -211,7 +211,8 @@ impl Client {
             routing::follow(&shared, setting);
             switch.is_settled.set(true);
             let changed = async {
-                until_changed(&shared, self.pause.filter(|_| applied.is_none())).await;
+                let pause = if applied.is_none() { self.pause } else { None };
+                until_changed(&shared, pause).await;
                 Ok(())
             };
             // The runner sends nothing unasked, so the read returns only when the connection

@@ -210,7 +210,10 @@ impl ResidentProcesses {
     pub async fn prepare_for(&self, kinds_known: u32) -> io::Result<()> {
         let place = self.place();
         let home = self.place().home(ResidentProcess::Links);
-        let Some(table) = self.links.keeper.table().filter(|_| kinds_known <= KINDS_KNOWN) else {
+        if kinds_known > KINDS_KNOWN {
+            return Ok(());
+        }
+        let Some(table) = self.links.keeper.table() else {
             return Ok(());
         };
         home.predecessors()?;

@@ -163,7 +163,9 @@ impl<'a> LayerFolder<'a> {
         if self.is_layer && *name == b".wh..wh..opq" {
             return (self.report)(FolderAction::Opaque(before.join(&b'/')));
         }
-        if let Some(hidden) = name.strip_prefix(b".wh.").filter(|_| self.is_layer) {
+        if let Some(hidden) = name.strip_prefix(b".wh.")
+            && self.is_layer
+        {
             return self.hide(&parent, before, hidden);
         }
         // What the archive has already put at this path.

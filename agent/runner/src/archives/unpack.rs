@@ -338,18 +338,18 @@ pub(crate) fn confine(folder: &Path) -> io::Result<()> {
     // We do not use pivot_root(2), because it fails if the system runs from an initramfs.
     mount_move(".", "/")?;
     rustix::process::chroot(".")?;
-    keep_file_rights()
+    keep_file_privileges()
 }
 
 /// Drops all capabilities but those over the files that this process can reach.
-pub(crate) fn keep_file_rights() -> io::Result<()> {
+pub(crate) fn keep_file_privileges() -> io::Result<()> {
     set_no_new_privs(true)?;
-    let rights = CapabilitySets {
+    let capabilities = CapabilitySets {
         effective: CAPABILITIES,
         permitted: CAPABILITIES,
         inheritable: CapabilitySet::empty(),
     };
-    Ok(set_capabilities(None, rights)?)
+    Ok(set_capabilities(None, capabilities)?)
 }
 
 /// Marks a folder as opaque, which makes overlayfs hide the lower layers' files in it. Only root

@@ -44,7 +44,7 @@ pub(crate) fn pause(pid: u32, cgroup: Option<&Path>, on: bool) -> io::Result<()>
 /// the programs that `disco exec` and `disco run` started in the task. These programs have their
 /// own cgroups next to the task's. When pausing, it waits until all processes have stopped, and
 /// returns `false` if some are still running after `FROZEN_WITHIN`.
-pub(crate) fn for_copy(group: &Path, on: bool) -> bool {
+pub(crate) fn for_backup(group: &Path, on: bool) -> bool {
     let prefix = format!("{}{EXEC}", group.file_name().unwrap_or_default().to_string_lossy());
     let beside =
         group.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten().flatten();

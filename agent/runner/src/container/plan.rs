@@ -110,7 +110,7 @@ pub(super) struct DeclaredFile {
     #[cbor(n(1), with = "minicbor::bytes")]
     pub bytes: Vec<u8>,
     #[n(2)]
-    pub rights: FilePermissions,
+    pub permissions: FilePermissions,
 }
 
 /// Leaves out the content, which may be a secret.
@@ -460,12 +460,14 @@ fn environment(
 /// address.
 fn hosts(order: &TaskOrder, container: &ContainerSpec) -> Vec<(String, String)> {
     let links = order.spec.links.iter().flat_map(BTreeMap::keys).zip(0..);
-    let links = links
-        .filter(|_| order.address.is_none())
-        .map(|(name, index)| (address_of_link(order, container, index).to_string(), name.clone()));
-    links
-        .chain(container.hosts.iter().map(|(name, address)| (address.clone(), name.clone())))
-        .collect()
+    let mut hosts = Vec::new();
+    if order.address.is_none() {
+        hosts.extend(links.map(|(name, index)| {
+            (address_of_link(order, container, index).to_string(), name.clone())
+        }));
+    }
+    hosts.extend(container.hosts.iter().map(|(name, address)| (address.clone(), name.clone())));
+    hosts
 }
 
 fn address_of_link(order: &TaskOrder, container: &ContainerSpec, index: u8) -> Ipv4Addr {
@@ -499,6 +501,6 @@ fn given(
     Ok(DeclaredFile {
         path: inside(path)?,
         bytes: bytes.to_vec(),
-        rights: around.files.get(path).copied().unwrap_or_default(),
+        permissions: around.files.get(path).copied().unwrap_or_default(),
     })
 }

@@ -7,7 +7,7 @@ use super::{
     netlink::namespace::{inside, network_of},
     network::{
         attachment,
-        attachment::{address_of, connect, doors_of, reserve, spread},
+        attachment::{address_of, connect, mappings_of, reserve, spread},
         cleanup,
         switch::{SharedSwitch, SwitchPort},
         veth::{GATEWAY, HostInterface},
@@ -78,7 +78,7 @@ pub(crate) struct PendingContainer {
     child: Builder,
     control: UnixStream,
     task: TaskFile,
-    means: RunnerContext,
+    context: RunnerContext,
     /// The build order, which is sent to the child when the task's volumes are ready. `None` if it
     /// has been sent already.
     errand: Option<ChildCommand>,
@@ -103,7 +103,7 @@ impl PendingContainer {
             Ok(()) => {
                 let_run(
                     &self.task,
-                    &self.means.tasks.folder(self.task.number()),
+                    &self.context.tasks.folder(self.task.number()),
                     self.control,
                     opened,
                     must_stop,
@@ -116,7 +116,7 @@ impl PendingContainer {
             Ok(()) => {
                 self.child.0 = None;
                 if let Some(folders) =
-                    HostFolders::of(&self.task, &self.means.tasks.folder(self.task.number()))
+                    HostFolders::of(&self.task, &self.context.tasks.folder(self.task.number()))
                 {
                     helpers::unblock(move || folders.remember()).await;
                 }
@@ -125,12 +125,12 @@ impl PendingContainer {
             Err(why) => {
                 let child = self.child;
                 let mut task = self.task;
-                let means = self.means;
+                let context = self.context;
                 let reason = with_causes(&why);
                 let undo = move || {
                     drop(child);
                     cleanup::clean(&mut task);
-                    give_up(&means, &mut task, &reason);
+                    give_up(&context, &mut task, &reason);
                 };
                 helpers::unblock(undo).await;
                 Err(why)
@@ -149,7 +149,7 @@ impl PendingContainer {
                 storage::check_present(path.to_owned(), path.into(), Some(*had_much)).await?;
             }
         }
-        let folder = self.means.tasks.folder(self.task.number());
+        let folder = self.context.tasks.folder(self.task.number());
         if let Some(folders) = HostFolders::of(&self.task, &folder)
             && let Some(path) = helpers::unblock(move || folders.replaced()).await
         {
@@ -240,7 +240,7 @@ async fn let_run(
 /// files are left of the container.
 pub(crate) fn start(
     node: &NodeInfo,
-    means: &RunnerContext,
+    context: &RunnerContext,
     switch: &SharedSwitch,
     request: StartRequest,
     mut before: Option<TaskFile>,
@@ -302,7 +302,7 @@ pub(crate) fn start(
     plan.root.mark = storage::neighbours::mark(node.cluster, &order.service, &container.image.name);
     let mut switch_address = order.address;
     if plan.root.is_rootless {
-        refuse_options(&order.spec, container, means.cgroups.is_some())?;
+        refuse_options(&order.spec, container, context.cgroups.is_some())?;
         if let Network::Own { .. } = plan.root.network {
             let spare = switch.lock().spare_address(host).map_err(cannot("connect its network"))?;
             plan.root.network = Network::Spare(spare);
@@ -311,13 +311,13 @@ pub(crate) fn start(
     }
     let (shared, mut switched) = order
         .joins
-        .map(|owner| attachment::join(&mut plan, &means.tasks, owner))
+        .map(|owner| attachment::join(&mut plan, &context.tasks, owner))
         .transpose()?
         .map_or((None, None), |(network, switched)| (Some(network), switched));
     let gateway = if container.host_network { Ipv4Addr::LOCALHOST } else { GATEWAY };
     plan.name_node(&gateway.to_string());
 
-    let folder = means.tasks.folder(order.number);
+    let folder = context.tasks.folder(order.number);
     let named = order
         .spec
         .data()
@@ -340,38 +340,38 @@ pub(crate) fn start(
         )?;
     }
 
-    plan.root.before = hand_over::earlier(&means.tasks, order)?;
-    let mut stage = TaskResources::set(means, order, request.restarts, None)?;
+    plan.root.before = hand_over::earlier(&context.tasks, order)?;
+    let mut stage = TaskResources::set(context, order, request.restarts, None)?;
     plan.process.nice = stage.nice(&order.spec);
     if let Some(max) = container.pids_max
-        && !stage.limit_processes(means, max)
+        && !stage.limit_processes(context, max)
         && request.restarts == 0
     {
         stage.note("this node cannot limit the number of processes: `pids` is not enforced");
     }
-    plan.root.places = places(means, &stage.folder, node);
+    plan.root.places = places(context, &stage.folder, node);
     let mut namespaces = ALWAYS;
     namespaces |= if container.host_pids { 0 } else { libc::CLONE_NEWPID };
     namespaces |= if container.host_network || shared.is_some() { 0 } else { libc::CLONE_NEWNET };
     if plan.root.is_rootless {
-        id_map::choose(&mut plan, order, image, &means.tasks)
-            .inspect_err(|_| stage.strike(means))?;
+        id_map::choose(&mut plan, order, image, &context.tasks)
+            .inspect_err(|_| stage.strike(context))?;
     }
     let mut in_memory = shared_tmpfs::acquire(node.node, order)
         .map_err(cannot("make its shared tmpfs"))
         .inspect_err(|_| {
             shared_tmpfs::release(node.node, order);
-            stage.strike(means);
+            stage.strike(context);
         })?;
     let acquired = (!in_memory.is_empty()).then(|| order.clone());
     for mount in &mut plan.root.mounts {
         mount.tmpfs = in_memory.remove(&mount.path);
     }
-    let doors = doors_of(&order.spec, &ports, host);
+    let mappings = mappings_of(&order.spec, &ports, host);
     let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), shared).and_then(
         |(child, control, link)| {
             if let Some(address) = switch_address {
-                let plug = SwitchPort { pid: child.0.unwrap_or_default(), address, doors };
+                let plug = SwitchPort { pid: child.0.unwrap_or_default(), address, mappings };
                 switched = Some(attachment::plug_in(switch, &stage, &request.order, plug, host)?);
             }
             let mut errand = Some(ChildCommand::Build(Box::new(plan)));
@@ -395,9 +395,9 @@ pub(crate) fn start(
             if task.order.takes_over() {
                 std::fs::write(stage.folder.join(TAKES_OVER), []).map_err(unrecorded)?;
             }
-            means.tasks.write(&task).map_err(unrecorded)?;
+            context.tasks.write(&task).map_err(unrecorded)?;
             let reserved = reserve(&task);
-            if let Err(why) = hand_over::take_files(&means.tasks, &task.order)
+            if let Err(why) = hand_over::take_files(&context.tasks, &task.order)
                 .and_then(|()| connect(&stage, &task, link))
             {
                 cleanup::clean(&mut task);
@@ -411,7 +411,7 @@ pub(crate) fn start(
                     child,
                     control,
                     task,
-                    means: means.clone(),
+                    context: context.clone(),
                     errand,
                     volumes,
                     cluster: node.cluster,
@@ -427,7 +427,7 @@ pub(crate) fn start(
             if let Some(order) = acquired {
                 shared_tmpfs::release(node.node, &order);
             }
-            stage.strike(means);
+            stage.strike(context);
             Err(why)
         }
     }
@@ -515,16 +515,16 @@ fn runner_of(task: &Path) -> &Path {
     task.parent().unwrap_or(task)
 }
 
-pub(super) fn places(means: &RunnerContext, task: &Path, node: &NodeInfo) -> HostPaths {
+pub(super) fn places(context: &RunnerContext, task: &Path, node: &NodeInfo) -> HostPaths {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let runner = runner_of(task);
     let volumes = text(&folders::folder_of(runner, node.cluster));
     HostPaths {
         runner: text(runner),
         task: text(task),
-        own: means.own.iter().map(|path| text(path)).collect(),
+        own: context.own.iter().map(|path| text(path)).collect(),
         volumes,
-        daemon: text(&means.daemon),
+        daemon: text(&context.daemon),
         runner_pid: std::process::id(),
     }
 }

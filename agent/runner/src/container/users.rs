@@ -46,9 +46,9 @@ impl ProcessUser {
 
     /// Whether the user has these rights (4: read, 2: write, 1: enter) for a file with this owner,
     /// group and mode.
-    pub(super) fn may(&self, rights: u32, (uid, gid, mode): (u32, u32, u32)) -> bool {
+    pub(super) fn may(&self, permissions: u32, (uid, gid, mode): (u32, u32, u32)) -> bool {
         let shift = if uid == self.uid { 6 } else { 3 * u32::from(self.groups.contains(&gid)) };
-        self.uid == 0 || mode >> shift & rights == rights
+        self.uid == 0 || mode >> shift & permissions == permissions
     }
 }
 

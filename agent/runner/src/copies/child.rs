@@ -135,7 +135,7 @@ fn carry_out(
         && !order.is_move
         && let Ok(data) = look(path)
     {
-        files.will_copy(&data);
+        files.will_back_up(&data);
     }
     let began = Instant::now();
     let mut paused_at = None;
@@ -216,7 +216,7 @@ fn check_size(
     }
     let room = files.room().map_err(unreached())?;
     let data = look(path)?;
-    files.will_copy(&data);
+    files.will_back_up(&data);
     let Some((why, is_full)) = size_refusal(&order.name, &data, room, order.is_first) else {
         return Ok(());
     };

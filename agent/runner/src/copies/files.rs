@@ -51,7 +51,7 @@ impl RemoteRepository {
         }
     }
 
-    pub(super) fn will_copy(&mut self, data: &VolumeData) {
+    pub(super) fn will_back_up(&mut self, data: &VolumeData) {
         self.progress.bytes = if data.is_partial { 0 } else { data.bytes };
     }
 

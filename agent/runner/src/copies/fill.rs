@@ -52,7 +52,8 @@ pub(super) fn fill(
 ) -> Result<CopyOutcome, RunnerError> {
     let lost = (order.may_lack_files && !order.is_standby).then(|| beside(path, LOST));
     // If the volume has its file system already, the work is done in there.
-    let size = order.size.filter(|_| !loop_volume::needs_mount(path));
+    let size =
+        if order.size.is_some() && !loop_volume::needs_mount(path) { order.size } else { None };
     let path = &loop_volume::enter(path, None)?;
     let work =
         Work { folder: beside(path, "new"), size, lost: lost.as_deref(), is_move: order.is_move };
@@ -241,7 +242,8 @@ impl Work<'_> {
             .into()),
             Ok(_) => list.map_or(Ok(()), |list| list.sync_all()).map_err(unwritten),
             Err(Error::NoRoom { needed, room }) => {
-                Err(no_room(needed, room, self.size.filter(|_| inside < on_node)).into())
+                let size = if inside < on_node { self.size } else { None };
+                Err(no_room(needed, room, size).into())
             }
             Err(error) => {
                 files.is_damaged |= matches!(error, Error::Missing(_));

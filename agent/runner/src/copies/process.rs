@@ -178,9 +178,11 @@ pub(crate) async fn resume_all(runner: PathBuf) -> io::Result<()> {
     helpers::unblock(move || {
         for entry in fs::read_dir(&runner)? {
             let path = entry?.path();
+            if path.extension().is_none_or(|is| is != PAUSED) {
+                continue;
+            }
             let volume = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
-            let Some(volume) = volume.filter(|_| path.extension().is_some_and(|is| is == PAUSED))
-            else {
+            let Some(volume) = volume else {
                 continue;
             };
             let uses = |task: &record::TaskFile| {

@@ -147,7 +147,10 @@ impl Checks {
 
     /// Starts the checks, unless they are already running.
     pub(crate) fn go_on(&mut self) {
-        let Some(secrets) = self.secrets.clone().filter(|_| self.going_on.is_none()) else {
+        if self.going_on.is_some() {
+            return;
+        }
+        let Some(secrets) = self.secrets.clone() else {
             return;
         };
         let plan = (self.plan.clone(), if self.passed { Vec::new() } else { self.hooks.clone() });

@@ -63,10 +63,11 @@ impl Headers {
     pub(crate) fn of(spec: &ServiceSpec) -> Headers {
         let declared =
             spec.health.as_ref().and_then(|health| health.headers.clone()).unwrap_or_default();
-        let name = spec
-            .public_hosts()
-            .min_by_key(|host| is_wildcard(host))
-            .filter(|_| !declared.contains_key("host"));
+        let name = if declared.contains_key("host") {
+            None
+        } else {
+            spec.public_hosts().min_by_key(|host| is_wildcard(host))
+        };
         Headers { public_name: name.map(|host| host.replace('*', "www")), declared }
     }
 
@@ -78,12 +79,9 @@ impl Headers {
             ("accept", "*/*"),
             ("connection", "close"),
         ]);
-        all.extend(
-            self.public_name
-                .iter()
-                .filter(|_| is_public)
-                .flat_map(|name| [("host", &**name), ("x-forwarded-proto", "https")]),
-        );
+        if is_public && let Some(name) = &self.public_name {
+            all.extend([("host", &**name), ("x-forwarded-proto", "https")]);
+        }
         all.extend(self.declared.iter().map(|(name, value)| (&**name, &**value)));
         let line = |(name, value): (&str, &str)| {
             format!("{}{}: {value}\r\n", name[..1].to_ascii_uppercase(), &name[1..])

@@ -110,7 +110,9 @@ pub(crate) async fn serve(
     for socket in socket.into_iter().chain(listeners) {
         descriptor::send(stream, socket).await?;
     }
-    if let Some(task) = opens.filter(|_| !matches!(answer, LinkAnswer::Refused(_))) {
+    if let Some(task) = opens
+        && !matches!(answer, LinkAnswer::Refused(_))
+    {
         if let LinkAnswer::NodeNetwork { .. } = answer {
             let _ = (&*stream).read(&mut [0]).await;
         }

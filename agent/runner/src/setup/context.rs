@@ -87,15 +87,15 @@ pub(crate) struct TaskResources {
 impl TaskResources {
     /// `owner`: the user that the task will run as.
     pub(crate) fn set(
-        means: &RunnerContext,
+        context: &RunnerContext,
         order: &TaskOrder,
         restarts: u32,
         owner: Option<&Identity>,
     ) -> Result<TaskResources, RunnerError> {
         let spec = &order.spec;
-        let limits = means.cgroups.as_ref().map(|cgroups| cgroups.limits()).unwrap_or_default();
-        let folder = means.tasks.make_folder(order.number).map_err(unrecorded)?;
-        means.tasks.set_passed(order.number, false).map_err(unrecorded)?;
+        let limits = context.cgroups.as_ref().map(|cgroups| cgroups.limits()).unwrap_or_default();
+        let folder = context.tasks.make_folder(order.number).map_err(unrecorded)?;
+        context.tasks.set_passed(order.number, false).map_err(unrecorded)?;
         let (output, mut log) = pipe::make(&folder.join(pipe::NAME), owner)
             .map_err(cannot("make a pipe for its output"))?;
         if restarts == 0 {
@@ -103,11 +103,11 @@ impl TaskResources {
         }
         let null = File::open("/dev/null").map_err(cannot("open /dev/null"))?;
         let mut cgroup = None;
-        if let Some(cgroups) = &means.cgroups {
+        if let Some(cgroups) = &context.cgroups {
             match cgroups.make(
                 &order.number.0.to_string(),
-                spec.memory.filter(|_| limits.memory),
-                spec.cpus_milli.filter(|_| limits.cpu),
+                if limits.memory { spec.memory } else { None },
+                if limits.cpu { spec.cpus_milli } else { None },
             ) {
                 Ok((path, limited)) => {
                     if !limited && restarts == 0 {
@@ -135,8 +135,8 @@ impl TaskResources {
     }
 
     /// Limits the number of the task's processes and threads. `false`: this node cannot do it.
-    pub(crate) fn limit_processes(&self, means: &RunnerContext, max: u32) -> bool {
-        let limited = means.cgroups.as_ref().zip(self.cgroup.as_ref());
+    pub(crate) fn limit_processes(&self, context: &RunnerContext, max: u32) -> bool {
+        let limited = context.cgroups.as_ref().zip(self.cgroup.as_ref());
         limited.is_some_and(|(cgroups, leaf)| cgroups.limit_processes(leaf, max))
     }
 
@@ -201,8 +201,8 @@ impl TaskResources {
     }
 
     /// Removes the control group of a task that could not start. Its processes must have ended.
-    pub(crate) fn strike(&self, means: &RunnerContext) {
-        if let (Some(cgroups), Some(leaf)) = (&means.cgroups, &self.cgroup) {
+    pub(crate) fn strike(&self, context: &RunnerContext) {
+        if let (Some(cgroups), Some(leaf)) = (&context.cgroups, &self.cgroup) {
             let _ = cgroups.remove(leaf);
         }
     }

@@ -54,14 +54,14 @@ pub(crate) async fn until_open(task: &TaskFile, opened: Receiver<()>) {
 }
 
 /// Removes what is left of a task whose program did not run. All its processes must have ended.
-pub(crate) fn give_up(means: &RunnerContext, task: &mut TaskFile, why: &str) {
-    if let (Some(cgroups), Some(leaf)) = (&means.cgroups, &task.cgroup) {
+pub(crate) fn give_up(context: &RunnerContext, task: &mut TaskFile, why: &str) {
+    if let (Some(cgroups), Some(leaf)) = (&context.cgroups, &task.cgroup) {
         let _ = cgroups.remove(Path::new(leaf));
     }
     // Store the reason in the record. If the daemon misses our answer, it repeats its start call,
     // and the runner then answers from the record.
     (task.exit, task.failure) = (Some(ProcessExit::Unknown), Some(why.to_owned()));
-    if let Err(error) = means.tasks.write(task) {
+    if let Err(error) = context.tasks.write(task) {
         log::warn!("cannot record why task {} did not start: {error}", task.id());
     }
 }

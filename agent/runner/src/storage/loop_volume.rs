@@ -289,7 +289,9 @@ pub fn attach(path: &Path) -> io::Result<PathBuf> {
 /// # Errors
 /// As [`mount`].
 pub fn enter(path: &Path, size: Option<u64>) -> io::Result<PathBuf> {
-    if let Some(bytes) = size.filter(|_| !path.exists()) {
+    if let Some(bytes) = size
+        && !path.exists()
+    {
         create(path, bytes)?;
     }
     if !needs_mount(path) {
@@ -304,11 +306,13 @@ pub fn enter(path: &Path, size: Option<u64>) -> io::Result<PathBuf> {
 /// If the error text says that no space is left, adds the volume's size to the text. Only the
 /// wording depends on this.
 pub fn with_size(why: String, size: Option<u64>) -> String {
-    match size.filter(|_| why.contains(&io::Error::from_raw_os_error(libc::ENOSPC).to_string())) {
-        Some(bytes) => format!(
-            "the data does not fit into the volume's `size` of {}: {why}",
-            units::size(bytes)
-        ),
-        None => why,
+    match size {
+        Some(bytes) if why.contains(&io::Error::from_raw_os_error(libc::ENOSPC).to_string()) => {
+            format!(
+                "the data does not fit into the volume's `size` of {}: {why}",
+                units::size(bytes)
+            )
+        }
+        _ => why,
     }
 }

@@ -248,7 +248,9 @@ impl LogWriterHandle {
                 }
                 Err(error) => error,
             };
-            if let Some(scope) = scope.filter(|_| !self.is_heard.load(Ordering::Relaxed)) {
+            if let Some(scope) = scope
+                && !self.is_heard.load(Ordering::Relaxed)
+            {
                 scope_failures += 1;
                 if scope_failures == SCOPE_TRIES {
                     scope.refuse(&why);
@@ -357,7 +359,9 @@ impl LogWriterHandle {
                 }
                 Ok(Event::Said(FromLogWriter::Lost { pipe, lost })) => {
                     let task = self.pipes().open.get(&pipe).map(|pipe| pipe.task);
-                    task.into_iter().for_each(|task| (self.report_lost)(task, lost));
+                    if let Some(task) = task {
+                        (self.report_lost)(task, lost);
+                    }
                 }
                 Ok(Event::Said(FromLogWriter::Ready)) => {
                     self.is_heard.store(true, Ordering::Relaxed);

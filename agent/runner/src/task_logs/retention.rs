@@ -34,7 +34,8 @@ pub(super) struct EndedLog<'a> {
 impl<'a> EndedLog<'a> {
     /// Each `disco run` is a service of its own. Those of one service count together.
     fn owner(&self) -> (&'a str, bool) {
-        let run_of = single_of(self.service).filter(|_| migrated_by(self.service).is_none());
+        let run_of =
+            if migrated_by(self.service).is_none() { single_of(self.service) } else { None };
         (run_of.unwrap_or(self.service), run_of.is_some())
     }
 

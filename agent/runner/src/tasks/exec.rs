@@ -77,7 +77,7 @@ pub(crate) struct ExecTarget {
     pub task: TaskFile,
     /// Whether the task's own program has started. `disco exec` is refused until then.
     pub has_begun: bool,
-    pub means: RunnerContext,
+    pub context: RunnerContext,
     /// This channel closes when all programs that run beside tasks must end.
     pub over: Receiver<()>,
 }
@@ -211,14 +211,15 @@ pub(crate) fn start(beside: &ExecTarget, order: &ExecOrder) -> Result<Running, R
     static LAST: AtomicU64 = AtomicU64::new(0);
     let name = format!("{}{EXEC}{}", task.number().0, LAST.fetch_add(1, Ordering::Relaxed));
     let limits = (task.order.spec.memory, task.order.spec.cpus_milli);
-    let cgroups = beside.means.cgroups.as_ref();
+    let cgroups = beside.context.cgroups.as_ref();
     let mut group = cgroups
         .and_then(|cgroups| cgroups.make(&name, limits.0, limits.1).ok())
         .map(|(path, _)| path);
-    group
-        .iter()
-        .filter(|_| task.order.spec.builds_on.is_some())
-        .for_each(|group| groups::give_way(group));
+    if let Some(group) = &group
+        && task.order.spec.builds_on.is_some()
+    {
+        groups::give_way(group);
+    }
     let begun = match task.image {
         None => start_on_node(beside, order, &mut group),
         Some(_) => start_in_container(beside, order, &mut group),
@@ -249,7 +250,7 @@ fn start_on_node(
     group: &mut Option<PathBuf>,
 ) -> Result<(u32, Ours), RunnerError> {
     let task = &beside.task;
-    let user = beside.means.users.user_of(&task.order)?;
+    let user = beside.context.users.user_of(&task.order)?;
     let mut environment =
         start::environment(&beside.node, &task.order, &order.secrets, user.as_ref(), &task.ports);
     environment.extend(BESIDE.split_once('=').map(owned));

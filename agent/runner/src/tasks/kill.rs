@@ -65,7 +65,9 @@ pub fn sweep(task: &TaskFile, leader_held: bool) -> io::Result<()> {
             .into_iter()
             .filter_map(|(pid, started)| Some((pid, kill(pid, started).err()?)))
             .collect();
-        if let Some((pid, error)) = failed.first().filter(|_| failed.len() == count) {
+        if let Some((pid, error)) = failed.first()
+            && failed.len() == count
+        {
             return Err(io::Error::new(error.kind(), format!("cannot end process {pid}: {error}")));
         }
     }
@@ -78,7 +80,9 @@ pub fn sweep(task: &TaskFile, leader_held: bool) -> io::Result<()> {
 /// As [`living`].
 pub(crate) fn without_waiting(task: &TaskFile) -> io::Result<()> {
     let first = task.process().hold()?;
-    group_of(task).into_iter().for_each(|group| drop(groups::kill(group)));
+    if let Some(group) = group_of(task) {
+        let _ = groups::kill(group);
+    }
     // The second search finds what was forked during the first.
     for _ in 0..2 {
         signal_each(&living(task, first.is_some())?, SIGKILL, None);
@@ -158,12 +162,11 @@ fn strays(task: &TaskFile, leader_held: bool) -> io::Result<Vec<(u32, u64)>> {
     let namespace_of = |pid: u32| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
     let is_first = leader_held || syscall::process_started(task.pid) == Some(task.started);
     let own = namespace_of(std::process::id());
-    let of_container = task
-        .image
-        .as_ref()
-        .filter(|_| is_first)
-        .and_then(|_| namespace_of(task.pid))
-        .filter(|its| Some(its) != own.as_ref());
+    let of_container = if is_first && task.image.is_some() {
+        namespace_of(task.pid).filter(|its| Some(its) != own.as_ref())
+    } else {
+        None
+    };
     let is_left = |(pid, started): &(u32, u64)| {
         let of_its_session =
             leader_held && *started >= task.started && process::session_of(*pid) == Some(task.pid);

@@ -104,10 +104,9 @@ impl Ending {
     fn runs(&self) -> bool {
         let runs = self.first_runs();
         let Ok(left) = kill::living(&self.task, false) else { return runs };
-        if let Some(first) = self
-            .first
-            .as_ref()
-            .filter(|_| self.ignores && left.iter().all(|(pid, _)| *pid == self.task.pid))
+        if let Some(first) = self.first.as_ref()
+            && self.ignores
+            && left.iter().all(|(pid, _)| *pid == self.task.pid)
         {
             let _ = first.signal(SIGKILL);
         }

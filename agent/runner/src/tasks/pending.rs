@@ -48,10 +48,10 @@ impl PendingTask {
             PendingTask::Program(program, _) => {
                 until_open(&program.task, opened).await;
                 let release = move || {
-                    let HeldProgram { child, path, mut task, means } = program;
+                    let HeldProgram { child, path, mut task, context } = program;
                     let released =
                         child.release().map_err(|failure| words(failure, &task.order.spec, &path));
-                    released.inspect_err(|error| give_up(&means, &mut task, &with_causes(error)))
+                    released.inspect_err(|error| give_up(&context, &mut task, &with_causes(error)))
                 };
                 helpers::unblock(release).await
             }
@@ -64,7 +64,7 @@ pub(crate) struct HeldProgram {
     pub child: HeldChild,
     pub path: PathBuf,
     pub task: TaskFile,
-    pub means: RunnerContext,
+    pub context: RunnerContext,
 }
 
 /// Builds a message for the user that says why the program could not be started.

@@ -56,12 +56,12 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 /// left running.
 pub(crate) fn start(
     node: &NodeInfo,
-    means: &RunnerContext,
+    context: &RunnerContext,
     switch: &SharedSwitch,
     request: StartRequest,
     taken: &BTreeSet<u16>,
 ) -> Result<(StartedTask, Option<PendingTask>), RunnerError> {
-    let before = means
+    let before = context
         .tasks
         .read(request.order.number)
         .map_err(cannot("read the record of its last run"))?;
@@ -74,10 +74,10 @@ pub(crate) fn start(
     if let Some(found) = &request.order.port_in_use {
         return Err(ports::in_use(found.port.public, &found.holder).into());
     }
-    DiskReserve::of(means.tasks.top()).make_way();
-    means.lease.check(&request.order.spec)?;
+    DiskReserve::of(context.tasks.top()).make_way();
+    context.lease.check(&request.order.spec)?;
     if request.order.spec.container.is_some() {
-        let (started, building) = container::start(node, means, switch, request, before, taken)?;
+        let (started, building) = container::start(node, context, switch, request, before, taken)?;
         let binds_on_node = started
             .task
             .order
@@ -94,7 +94,7 @@ pub(crate) fn start(
     }
     let order = &request.order;
     let spec = &order.spec;
-    let user = means.users.user_of(order)?;
+    let user = context.users.user_of(order)?;
     let before = before.map(|task| task.ports).unwrap_or_default();
     let address = own_address(&node.host);
     let ports = ports::assign(&spec.ports, |_| address, &before, taken)?;
@@ -106,11 +106,12 @@ pub(crate) fn start(
     };
     let path = resolve(&command, &environment, &cwd)?;
     let program = program(&path, &command, &environment, &cwd, user.as_ref())?;
-    let mut stage = TaskResources::set(means, order, request.restarts, program.identity.as_ref())?;
+    let mut stage =
+        TaskResources::set(context, order, request.restarts, program.identity.as_ref())?;
     let program = Program { nice: stage.nice(spec), ..program };
     let started = stage.fork(&program).and_then(|child| {
         let (task, process) = stage.describe(node, request, child.pid, ports)?;
-        means.tasks.write(&task).map_err(unrecorded)?;
+        context.tasks.write(&task).map_err(unrecorded)?;
         let closing = ports::closing(&task, address);
         for port in closing.iter().map(SocketAddr::port) {
             stage.note(&format!(
@@ -120,7 +121,7 @@ pub(crate) fn start(
         }
         let held = if task.order.spec.links.is_some() || !closing.is_empty() {
             Some(PendingTask::Program(
-                HeldProgram { child, path, task: task.clone(), means: means.clone() },
+                HeldProgram { child, path, task: task.clone(), context: context.clone() },
                 closing,
             ))
         } else {
@@ -135,7 +136,7 @@ pub(crate) fn start(
             held,
         )),
         Err(why) => {
-            stage.strike(means);
+            stage.strike(context);
             Err(why)
         }
     }

@@ -82,7 +82,7 @@ pub(crate) struct WatchedTask {
     pub task: TaskFile,
     pub tasks: TaskRecords,
     pub cgroups: Option<Arc<Cgroups>>,
-    pub wishes: Receiver<StopRequest>,
+    pub stop_requests: Receiver<StopRequest>,
     /// Whether the task's first process is a child of this process. If so, its pid cannot be reused
     /// until we reap it. If an earlier runner process started the task, its parent is init instead.
     pub is_child: bool,
@@ -120,11 +120,11 @@ impl Stop {
         Stop { deadline: Some(Instant::now() + left), told_group: Some(signal), failure }
     }
 
-    fn ask(&mut self, wish: &StopRequest) -> i32 {
-        let end = Instant::now() + Duration::from_millis(wish.timeout_ms);
+    fn ask(&mut self, request: &StopRequest) -> i32 {
+        let end = Instant::now() + Duration::from_millis(request.timeout_ms);
         self.deadline = Some(self.deadline.map_or(end, |before| before.min(end)));
-        self.failure = self.failure.take().or_else(|| wish.failure.clone());
-        i32::try_from(wish.signal).unwrap_or(SIGTERM)
+        self.failure = self.failure.take().or_else(|| request.failure.clone());
+        i32::try_from(request.signal).unwrap_or(SIGTERM)
     }
 }
 
@@ -195,16 +195,16 @@ impl WatchedTask {
             };
             match event {
                 Event::Ended => return,
-                Event::Wish(wish) if wish.drains && stop.deadline.is_none() => {
-                    known = Some(self.drain(process, wish).await)
+                Event::Wish(request) if request.drains && stop.deadline.is_none() => {
+                    known = Some(self.drain(process, request).await)
                 }
-                Event::Wish(wish) if self.task.image.is_some() => {
-                    let signal = container::to_end(&self.task, stop.ask(&wish));
+                Event::Wish(request) if self.task.image.is_some() => {
+                    let signal = container::to_end(&self.task, stop.ask(&request));
                     self.record_stop(stop, signal).await;
                     self.end_container(process, signal, stop).await;
                 }
-                Event::Wish(wish) => {
-                    let signal = stop.ask(&wish);
+                Event::Wish(request) => {
+                    let signal = stop.ask(&request);
                     stop.told_group = Some(signal);
                     // The first process is alive or not reaped yet, so its pid is still the id of
                     // the task's process group.
@@ -238,15 +238,15 @@ impl WatchedTask {
     /// Waits until the task's clients have closed their connections or the timeout has expired.
     /// Then returns a stop request without `drains`, so that the signal is sent. If another event
     /// ends the wait earlier, returns that event.
-    async fn drain(&mut self, process: &Async<ProcessHandle>, wish: StopRequest) -> Event {
-        let end = Instant::now() + Duration::from_millis(wish.timeout_ms);
+    async fn drain(&mut self, process: &Async<ProcessHandle>, request: StopRequest) -> Event {
+        let end = Instant::now() + Duration::from_millis(request.timeout_ms);
         self.record_stop(&Stop { deadline: Some(end), ..Stop::default() }, NO_SIGNAL_YET).await;
         loop {
             let task = self.task.clone();
             if Instant::now() >= end
                 || !search(move || open_ports::has_callers(&task)).await.unwrap_or(false)
             {
-                return Event::Wish(StopRequest { drains: false, ..wish });
+                return Event::Wish(StopRequest { drains: false, ..request });
             }
             match self.next(process, Some(Instant::now() + LOOK_MAX)).await {
                 Event::Late | Event::Wish(StopRequest { drains: true, .. }) => {}
@@ -284,7 +284,7 @@ impl WatchedTask {
             let over = stop.deadline.is_some_and(|deadline| Instant::now() >= deadline);
             if over
                 || process.get_ref().wait(Duration::ZERO).unwrap_or(true)
-                || !self.wishes.is_empty()
+                || !self.stop_requests.is_empty()
             {
                 return;
             }
@@ -322,12 +322,12 @@ impl WatchedTask {
             };
             Event::Late
         };
-        ended.or(self.wish()).or(late).await
+        ended.or(self.next_stop_request()).or(late).await
     }
 
-    async fn wish(&self) -> Event {
-        match self.wishes.recv().await {
-            Ok(wish) => Event::Wish(wish),
+    async fn next_stop_request(&self) -> Event {
+        match self.stop_requests.recv().await {
+            Ok(request) => Event::Wish(request),
             Err(_) => std::future::pending().await,
         }
     }
@@ -336,7 +336,7 @@ impl WatchedTask {
     /// stop signal to each of them, except those that already received it through the task's
     /// process group.
     async fn other_processes(&self, stop: &mut Stop) {
-        let mut wish = self.declared_stop();
+        let mut request = self.declared_stop();
         let mut signalled = BTreeSet::new();
         let mut pause = LOOK_FIRST;
         while stop.told_group != Some(SIGKILL)
@@ -349,22 +349,22 @@ impl WatchedTask {
                 return;
             }
             if stop.deadline.is_none() {
-                stop.ask(&wish);
+                stop.ask(&request);
             }
             let new: Vec<(u32, u64)> =
                 left.into_iter().filter(|process| signalled.insert(*process)).collect();
-            let signal = i32::try_from(wish.signal).unwrap_or(SIGTERM);
+            let signal = i32::try_from(request.signal).unwrap_or(SIGTERM);
             let except = stop.told_group.map(|_| self.task.pid);
             kill::signal_each(&new, signal, except);
             let look = async {
                 async_io::Timer::after(pause).await;
                 Event::Late
             };
-            if let Event::Wish(another) = self.wish().or(look).await {
+            if let Event::Wish(another) = self.next_stop_request().or(look).await {
                 stop.ask(&another);
                 // Send the signal to all processes again, because the new request may name another
                 // signal.
-                (wish, stop.told_group) = (another, None);
+                (request, stop.told_group) = (another, None);
                 signalled.clear();
             }
             pause = (pause * 2).min(LOOK_MAX);

@@ -112,19 +112,22 @@ impl BuildSpec {
                         leave out `build.on`, or use { env: \"NAME\" }"
                 .into());
         }
-        let inside = plain_path(&build.context).filter(|_| !BuildSpec::is_address(&build.context));
-        if let Some(folder) = inside.clone().filter(|_| {
-            build
-                == BuildSpec {
-                    context: build.context.clone(),
-                    on_node: build.on_node,
-                    ..BuildSpec::default()
-                }
-        }) {
+        let inside =
+            if BuildSpec::is_address(&build.context) { None } else { plain_path(&build.context) };
+        let plain = BuildSpec {
+            context: build.context.clone(),
+            on_node: build.on_node,
+            ..BuildSpec::default()
+        };
+        if let Some(folder) = inside.clone()
+            && build == plain
+        {
             return Ok((folder, build));
         }
         value["context"] = json!(inside.as_ref().unwrap_or(&build.context));
-        value.as_object_mut().into_iter().for_each(|fields| drop(fields.remove("on")));
+        if let Some(fields) = value.as_object_mut() {
+            fields.remove("on");
+        }
         value.sort_all_objects();
         let json = value.to_string();
         if json.len() > BYTES_MAX {

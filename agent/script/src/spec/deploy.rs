@@ -43,8 +43,11 @@ pub(crate) fn read(project: &str, options: &Value) -> Result<(String, ServiceSpe
 
 fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), String> {
     let most = NAME_BYTES_MAX - SERVICE_PREFIX.len();
-    let project =
-        ProjectName::parse(project).filter(|_| is_new_name(project) && project.len() <= most);
+    let project = if is_new_name(project) && project.len() <= most {
+        ProjectName::parse(project)
+    } else {
+        None
+    };
     let project = project.ok_or_else(|| {
         format!(
             "name a project other than the first, with 1 to {most} letters, digits, `-` and `_`"
@@ -285,7 +288,7 @@ mod tests {
             );
             let source = spec.deploy.expect("it deploys");
             assert_eq!(
-                (source.host_keys.as_str(), source.rights().words()),
+                (source.host_keys.as_str(), source.permissions().words()),
                 ("ssh-rsa AAAAB\n", vec!["builds"])
             );
         }

@@ -465,7 +465,9 @@ impl Sources {
             // With `originate`, a node tries to join an existing cluster only if it has seeds.
             // Without seeds, it would never use the token.
             let tokens = ["token", "token_file"].iter().find_map(|name| self.settings.get(name));
-            if let Some(setting) = tokens.filter(|_| !self.settings.contains_key("seeds")) {
+            if let Some(setting) = tokens
+                && !self.settings.contains_key("seeds")
+            {
                 return Err(ConfigError::Needs { origin: setting.origin.clone(), other: "seeds" });
             }
         }
@@ -545,7 +547,9 @@ impl Sources {
         }
         // Without seeds, each machine that starts from the image would originate a cluster of its
         // own.
-        if let Some(setting) = self.settings.get("image").filter(|_| config.seeds.is_empty()) {
+        if let Some(setting) = self.settings.get("image")
+            && config.seeds.is_empty()
+        {
             return Err(ConfigError::Needs { origin: setting.origin.clone(), other: "seeds" });
         }
         let timings = [

@@ -180,7 +180,7 @@ pub(super) async fn resolve<'a>(
         let fixed = found
             .get(&name)
             .copied()
-            .or(before.filter(|_| known.stay))
+            .or(if known.stay { before } else { None })
             .or(known.pinned.get(&name).copied())
             .or_else(pushed);
         let policy = registries.scope.pull_policy(&name);
@@ -329,9 +329,10 @@ pub(super) async fn resolve<'a>(
         known.local_volumes.as_ref(),
         &roaming,
     )?;
-    for (service, spec) in services.iter().filter(|_| !registries.is_plan) {
-        if let Some(path) =
-            spec.container.iter().flat_map(|container| container.missing_files()).next()
+    for (service, spec) in &services {
+        if !registries.is_plan
+            && let Some(path) =
+                spec.container.iter().flat_map(|container| container.missing_files()).next()
         {
             return Err(format!(
                 "service `{service}`: the cluster does not have the files of {path} yet; `disco \

@@ -103,7 +103,7 @@ fn is_plan(call: &ScriptCall) -> bool {
 }
 
 fn is_confined(call: &ScriptCall) -> bool {
-    call.modules.rights.is_some_and(|rights| !rights.has(Permission::Run))
+    call.modules.permissions.is_some_and(|permissions| !permissions.has(Permission::Run))
 }
 
 /// The facts about this node and its cluster that scripts need.
@@ -323,7 +323,7 @@ impl Runner {
                 .map_err(|error| error.in_words())
                 .and_then(|outcome| outcome);
         }
-        let version = (call.modules.version, call.modules.rights);
+        let version = (call.modules.version, call.modules.permissions);
         let mut loaded = match self.loaded.take() {
             Some(loaded) if loaded.version == version => loaded,
             _ => LoadedScript { version, host: self.host_of(call) },
@@ -412,15 +412,13 @@ impl Runner {
                         report.moved_tags = findings.moved_tags;
                     }
                     Err(why) => {
-                        return Ok(
-                            match registries.without_login.into_inner().filter(|_| is_plan) {
-                                Some(registry) => Ok(ScriptReport {
-                                    unresolved: Some((registry, why)),
-                                    ..ScriptReport::default()
-                                }),
-                                None => Err(why),
-                            },
-                        );
+                        return Ok(match registries.without_login.into_inner() {
+                            Some(registry) if is_plan => Ok(ScriptReport {
+                                unresolved: Some((registry, why)),
+                                ..ScriptReport::default()
+                            }),
+                            _ => Err(why),
+                        });
                     }
                 }
                 if is_plan {

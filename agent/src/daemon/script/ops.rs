@@ -56,7 +56,7 @@ pub(super) struct ScriptFunctions {
     /// but must not change it.
     in_configure: bool,
     /// The state checks them too, but by then an administrator may have applied other modules.
-    rights: Option<Permissions>,
+    permissions: Option<Permissions>,
     /// A plan leaves no trace, and pipelines make plans for changes that nobody has read yet.
     hides_secrets: bool,
     images: Arc<Images>,
@@ -85,7 +85,7 @@ impl ScriptFunctions {
             project: call.project.clone(),
             has_provider: node_facts.has_provider,
             in_configure: call.hook == ScriptHook::Configure,
-            rights: call.modules.rights,
+            permissions: call.modules.permissions,
             hides_secrets: is_plan(call) && is_confined(call),
             images: node_facts.images.clone(),
             known_images: KnownImages { stay: true, ..call.images.clone() },
@@ -174,7 +174,9 @@ impl ScriptFunctions {
                 Err(format!("{function} changes the cluster, so it does not work in configure()"))
             }
             "cluster.scale"
-                if self.rights.is_some_and(|rights| !rights.has(Permission::Cluster)) =>
+                if self
+                    .permissions
+                    .is_some_and(|permissions| !permissions.has(Permission::Cluster)) =>
             {
                 Err(Permission::Cluster.missing(SCALES))
             }
@@ -214,8 +216,8 @@ impl ScriptFunctions {
                 )
                 .await?;
                 self.project.use_full_names(&mut spec);
-                self.rights.into_iter().try_for_each(|rights| {
-                    rights.check_service(&service(), &spec, spec.external.as_deref())
+                self.permissions.into_iter().try_for_each(|permissions| {
+                    permissions.check_service(&service(), &spec, spec.external.as_deref())
                 })?;
                 self.change(ProjectChange::ServiceSet { name: service(), spec }).await
             }

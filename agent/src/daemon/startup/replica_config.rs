@@ -82,7 +82,7 @@ pub(crate) fn replica_config(
         sign_deploy: |ca_key, ca, key, source, stamp_ms| {
             disco_pki::Authority::open(ca_key, ca)
                 .ok()?
-                .sign_deploy(key, &source.project(), Some(source.rights()), stamp_ms)
+                .sign_deploy(key, &source.project(), Some(source.permissions()), stamp_ms)
                 .ok()
         },
     })

@@ -193,7 +193,10 @@ impl Session {
         loop {
             let status = order.state().status;
             // The authority has checked the DNS records, so they can be removed.
-            if let Some(proof) = proof.filter(|_| status != OrderStatus::Pending && key.is_none()) {
+            if let Some(proof) = proof
+                && status != OrderStatus::Pending
+                && key.is_none()
+            {
                 block_on(proof.remove(&mut order));
             }
             match (status, key) {

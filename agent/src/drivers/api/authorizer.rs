@@ -121,7 +121,7 @@ impl Authorizer {
     /// Like `admin_or_manager`, but also accepts a deploy certificate with the permission `node`.
     pub(crate) fn may_mount_node<T>(&self, request: &Request<T>, what: &str) -> Result<(), Status> {
         match self.check(request)?.principal {
-            Principal::Deploy(_, Some(rights)) if rights.has(Permission::Node) => Ok(()),
+            Principal::Deploy(_, Some(permissions)) if permissions.has(Permission::Node) => Ok(()),
             _ => self.admin_or_manager(request, what).map(drop),
         }
     }

@@ -14,7 +14,7 @@ use async_io::Timer;
 use disco_model::{
     base::codec,
     projects::{
-        builds::{BuildOrder, GIVES, service_name},
+        builds::{BUILD_RISK, BuildOrder, service_name},
         permissions::{Permission, Permissions},
         project::ProjectName,
         secret::REGISTRY,
@@ -70,10 +70,10 @@ impl Build {
                 Err(refuse("invalid", "a build makes an image of its own project"))
             }
             Principal::Admin => Ok(order),
-            Principal::Deploy(_, rights) if rights.is_none_or(Permissions::may_build) => {
+            Principal::Deploy(_, permissions) if permissions.is_none_or(Permissions::may_build) => {
                 Ok(BuildOrder { options: None, ..order })
             }
-            _ => Err(denied(Permission::Builds.missing(GIVES))),
+            _ => Err(denied(Permission::Builds.missing(BUILD_RISK))),
         }
     }
 

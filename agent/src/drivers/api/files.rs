@@ -82,7 +82,7 @@ fn task_named<'a>(status: &'a v1::Status, wanted: &str) -> Result<&'a v1::Task, 
         service.tasks.iter().filter(move |task| task.id == wanted || service.name == wanted)
     });
     let rank = |task: &&v1::Task| {
-        let newness = Reverse(number_of(&task.id).filter(|_| task.pid == 0));
+        let newness = Reverse(if task.pid == 0 { number_of(&task.id) } else { None });
         (
             task.pid == 0,
             task.state == "pending",

@@ -101,9 +101,9 @@ impl Api {
             v1::ProgramRequest { commands_needed: self.member().await?.kinds_allowed, ..asked };
         // Only the step `look` needs to know whether this manager has the program. The check reads
         // the whole file, so skip it for the other steps.
-        let manager_has = match Digest::parse(&asked.sha256).filter(|_| asked.step == "look") {
-            Some(digest) => self.has_program(digest).await,
-            None => false,
+        let manager_has = match Digest::parse(&asked.sha256) {
+            Some(digest) if asked.step == "look" => self.has_program(digest).await,
+            _ => false,
         };
         let reply = if node == self.node {
             self.program_here(asked).await?
@@ -190,7 +190,9 @@ impl Api {
         // Build the reply first: a restarting node answers no more requests.
         let reply = self.program_reply().await;
         let is_confirmed = matches!(follows, Some(Input::Confirmed));
-        follows.into_iter().for_each(|input| self.replica.report(input));
+        if let Some(input) = follows {
+            self.replica.report(input);
+        }
         if is_confirmed {
             self.renewals.wake();
         }

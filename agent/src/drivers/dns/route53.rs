@@ -55,7 +55,9 @@ pub(crate) fn set_addresses(
     let is_own = marker.as_ref().is_some_and(|marker| marker.values == marker_of(&known).values);
     let wanted = sets_of(name, addresses);
     let mut changes = Vec::new();
-    if let Some(other) = known.first().filter(|_| !is_own) {
+    if let Some(other) = known.first()
+        && !is_own
+    {
         if !wanted.is_empty() {
             let kind = &other.kind;
             return Err(format!(

@@ -69,7 +69,7 @@ pub(super) fn read(json: &[u8]) -> serde_json::Result<BTreeMap<String, Container
             Some(owner) => all.iter().find(|other| other.id == owner || other.name() == owner),
             None => Some(listed),
         };
-        let address = owner.filter(|_| runs(&listed.state)).and_then(Listed::address);
+        let address = if runs(&listed.state) { owner.and_then(Listed::address) } else { None };
         let container = Container {
             name: listed.name().to_owned(),
             id: listed.id.clone(),

@@ -214,7 +214,9 @@ impl DockerWatch {
             is_new_table |= *address != present;
             *address = present;
         }
-        table.iter().filter(|_| is_new_table).for_each(|table| self.links.set(table.clone()));
+        if is_new_table && let Some(table) = table.as_ref() {
+            self.links.set(table.clone());
+        }
         self.replica.report(Input::Docker(Box::new(seen)));
     }
 }

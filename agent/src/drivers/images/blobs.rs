@@ -118,10 +118,9 @@ impl BlobStore {
         let mut room = self.room()?;
         let mut most = free();
         let mut grown_at = Instant::now();
-        while let Some(ask) = self
-            .asks_for_room
-            .as_ref()
-            .filter(|_| room < bytes && grown_at.elapsed() < ROOM_GROWS_WITHIN)
+        while let Some(ask) = self.asks_for_room.as_ref()
+            && room < bytes
+            && grown_at.elapsed() < ROOM_GROWS_WITHIN
         {
             ask(bytes);
             std::thread::sleep(LOOK_AGAIN);
@@ -311,8 +310,9 @@ impl BlobStore {
             {
                 Some((digest, record)) => {
                     blobs.extend(record.files().map(|blob| blob.digest.hex()));
-                    layers
-                        .extend(record.config.layers.into_iter().filter(|_| is_unpacked(&digest)));
+                    if is_unpacked(&digest) {
+                        layers.extend(record.config.layers);
+                    }
                 }
                 None => fs::remove_file(entry.path())?,
             }

@@ -42,12 +42,12 @@ pub(super) fn token(host: &str, region: &str) -> Result<String, HttpError> {
                 return HttpError::temporary(format!("cannot get a token for {host}: {why}"));
             }
             HttpError::LoginRefused(format!(
-                "login needed: this node gets no token for {host} ({why}); {RIGHTS}"
+                "login needed: this node gets no token for {host} ({why}); {PERMISSIONS_HINT}"
             ))
         })
 }
 
-pub(super) const RIGHTS: &str = "on AWS, the nodes' role needs ecr:GetAuthorizationToken, \
+pub(super) const PERMISSIONS_HINT: &str = "on AWS, the nodes' role needs ecr:GetAuthorizationToken, \
                                  ecr:BatchGetImage and ecr:GetDownloadUrlForLayer";
 
 #[cfg(test)]

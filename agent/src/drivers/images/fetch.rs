@@ -197,7 +197,8 @@ impl Job {
         let authorities = self.authorities.as_deref().map(Path::new);
         let hasty = Job { patience: self.patience.min(MIRROR_PATIENCE), ..self.clone() };
         let mut failures = String::new();
-        for url in self.mirrors.iter().filter(|_| name.is_on_hub()) {
+        let mirrors = if name.is_on_hub() { &self.mirrors[..] } else { &[] };
+        for url in mirrors {
             match work(&hasty, Registry::mirror(url, &name, authorities)).map_err(String::from) {
                 Ok(FetchReport::LoginRefused(why)) | Err(why) => {
                     // Standard error is the daemon's log.

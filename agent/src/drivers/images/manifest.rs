@@ -102,10 +102,12 @@ impl Platform {
 impl fmt::Display for Platform {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.os, self.architecture)?;
-        self.variant
-            .as_ref()
-            .filter(|_| !self.is_basic())
-            .map_or(Ok(()), |variant| write!(f, "/{variant}"))
+        if let Some(variant) = &self.variant
+            && !self.is_basic()
+        {
+            write!(f, "/{variant}")?;
+        }
+        Ok(())
     }
 }
 

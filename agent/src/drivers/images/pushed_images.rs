@@ -74,7 +74,7 @@ impl Images {
     /// from other nodes.
     pub fn have(self: &Arc<Images>, images: Vec<Image>) {
         let digests = images.iter().filter_map(|image| image.digest).collect();
-        let neighbours = self.neighbours.as_ref().filter(|_| !images.is_empty());
+        let neighbours = if images.is_empty() { None } else { self.neighbours.as_ref() };
         let copying = neighbours
             .map(|neighbours| neighbours.peers.spawner().0.spawn(self.clone().get(images)));
         // The assignment drops, and thereby cancels, the async task that the previous call started.
@@ -103,7 +103,10 @@ impl Images {
     /// replica up to date in the background.
     pub(crate) fn watch_handover(self: &Arc<Images>) {
         let mut left: Vec<Digest> = self.pushed.lock().0.iter().copied().collect();
-        let Some(neighbours) = self.neighbours.as_ref().filter(|_| !left.is_empty()) else {
+        if left.is_empty() {
+            return;
+        }
+        let Some(neighbours) = self.neighbours.as_ref() else {
             return;
         };
         neighbours.replica.report(Input::ImagesAwaited(true));

@@ -95,7 +95,9 @@ impl ImageRecord {
             match parse(&json)? {
                 Manifest::Index(choices) => {
                     digest = choose(&choices, &platform)
-                        .or_else(|why| choices.first().filter(|_| takes_any).ok_or(why))?
+                        .or_else(
+                            |why| if takes_any { choices.first().ok_or(why) } else { Err(why) },
+                        )?
                         .blob
                         .digest;
                 }

@@ -200,7 +200,10 @@ impl Registry {
     /// blobs does not get it.
     fn basic(&self, host: &str, path: &str) -> Result<Option<String>, HttpError> {
         let Some(RegistryLogin { user, password }) = &self.login else {
-            let region = ecr::region_of(host).filter(|_| host == self.name.registry);
+            if host != self.name.registry {
+                return Ok(None);
+            }
+            let region = ecr::region_of(host);
             return region
                 .map(|region| Ok(format!("Basic {}", ecr::token(host, region)?)))
                 .transpose();
@@ -279,7 +282,7 @@ impl Registry {
             None if ecr::region_of(registry).is_some() => HttpError::LoginRefused(format!(
                 "login refused: {registry} does not let this node read {}; {}",
                 self.name,
-                ecr::RIGHTS
+                ecr::PERMISSIONS_HINT
             )),
             // Registries do not tell anonymous clients which private images exist.
             None => HttpError::Permanent(format!(

@@ -170,7 +170,9 @@ pub(super) async fn send(
     }
     // Unreachable nodes may come back, but rejected certificates stay rejected. So warn only if the
     // certificate check failed with every node that we asked.
-    if let Some(why) = strangers.last().filter(|_| strangers.len() == asked.len()) {
+    if let Some(why) = strangers.last()
+        && strangers.len() == asked.len()
+    {
         peers.note_rejected(true, why);
     }
     best

@@ -153,10 +153,10 @@ impl RunnerHandle {
 
     /// `None` also if the runner rests, or is too old.
     pub(crate) async fn network_trouble(&self) -> Option<String> {
-        let stream = resident::connect(&self.runner)
-            .await
-            .ok()
-            .filter(|_| self.skipped.load(Relaxed) == 0)?;
+        let stream = resident::connect(&self.runner).await.ok()?;
+        if self.skipped.load(Relaxed) != 0 {
+            return None;
+        }
         ask(&stream, &Request::NetworkTrouble).await.ok()?
     }
 
@@ -166,10 +166,11 @@ impl RunnerHandle {
             // It has the rights of this process, and may rest.
             return Some(disco_runner::mirror::support());
         }
-        let stream = resident::connect(&self.runner).await.ok();
-        ask(&stream.filter(|_| self.skipped.load(Relaxed) == 0)?, &Request::MirrorSupport)
-            .await
-            .ok()
+        let stream = resident::connect(&self.runner).await.ok()?;
+        if self.skipped.load(Relaxed) != 0 {
+            return None;
+        }
+        ask(&stream, &Request::MirrorSupport).await.ok()
     }
 
     /// `folder`: the daemon's data dir.

@@ -136,7 +136,7 @@ impl Renewals {
         let own = digest.as_str();
         let may_renew = programs.record().trial.is_none();
         let available = if runner.is_service() { of_runner.as_deref() } else { Some(own) };
-        let mut old = residents.tend(own, available.filter(|_| may_renew)).await;
+        let mut old = residents.tend(own, if may_renew { available } else { None }).await;
         if of_runner.is_none_or(|program| program == own) {
             return Ok(old);
         }

@@ -154,10 +154,10 @@ impl Rig {
         let log = self.logs.join(format!("{number}.web")).join("log");
         until("a line of the task", BOUND, || {
             let text = fs::read_to_string(&log).ok()?;
-            text.lines()
-                .filter(|_| text.ends_with('\n'))
-                .find(|line| wanted(line))
-                .map(str::to_owned)
+            if !text.ends_with('\n') {
+                return None;
+            }
+            text.lines().find(|line| wanted(line)).map(str::to_owned)
         })
     }
 

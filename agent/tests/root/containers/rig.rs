@@ -257,8 +257,8 @@ impl Ground {
 
     /// Like `connect_as`, for a node of another cluster.
     pub fn connect_in(&self, cluster: ClusterId, host: &str) -> Rig {
-        if let Some(Person(name)) =
-            self.person.as_ref().filter(|_| !self.tasks().join("runner.lock").exists())
+        if let Some(Person(name)) = self.person.as_ref()
+            && !self.tasks().join("runner.lock").exists()
         {
             let given = Command::new("chown")
                 .arg("--recursive")
@@ -516,10 +516,10 @@ impl Rig {
     pub fn line(&self, number: u64, wanted: impl Fn(&str) -> bool) -> String {
         until("a line of the task", BOUND, || {
             let text = fs::read_to_string(self.log(number)).ok()?;
-            text.lines()
-                .filter(|_| text.ends_with('\n'))
-                .find(|line| wanted(line))
-                .map(str::to_owned)
+            if !text.ends_with('\n') {
+                return None;
+            }
+            text.lines().find(|line| wanted(line)).map(str::to_owned)
         })
     }
 

@@ -32,7 +32,11 @@ impl Way {
 
     /// For all nodes of a machine. A switch outlives its tasks, so its node ends first.
     pub fn assert_clean(self, grounds: &[&Ground]) {
-        grounds.iter().filter(|_| self == Way::Switch).for_each(|ground| ground.end());
+        if self == Way::Switch {
+            for ground in grounds {
+                ground.end();
+            }
+        }
         grounds.iter().for_each(|ground| ground.assert_clean());
     }
 }

@@ -234,7 +234,7 @@ pub(super) fn declared_length(fields: &HeaderFields) -> Result<BodyLength, HeadE
         let number = digits.iter().try_fold(0_u64, |sum, digit| {
             sum.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)?.into())
         });
-        let length = number.filter(|_| !digits.is_empty()).map(BodyLength::Bytes);
+        let length = if digits.is_empty() { None } else { number.map(BodyLength::Bytes) };
         length
             .filter(|length| [BodyLength::Unsaid, *length].contains(&known))
             .ok_or(HeadError::AmbiguousEnd)

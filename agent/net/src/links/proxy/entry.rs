@@ -276,8 +276,9 @@ async fn to_other_node<'a>(
     open: &OpenRequest,
     has_choice: bool,
 ) -> io::Result<(Upstream, Option<ConnectionSlot<'a>>)> {
-    if let Some(address) =
-        endpoint.routed.filter(|_| open.service.is_empty() && shared.switch.has_tun())
+    if let Some(address) = endpoint.routed
+        && open.service.is_empty()
+        && shared.switch.has_tun()
     {
         match Box::pin(over_lanes(shared, endpoint.node, address, open)).await {
             Ok(socket) => return Ok((Upstream::Socket(socket), None)),

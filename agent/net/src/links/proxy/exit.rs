@@ -182,7 +182,10 @@ pub(in crate::links) async fn wake(
     let target = sleeper.service.clone();
     let wake = async {
         let has_slept = used.until_awake(None).await? >= begun;
-        match sleeper.port.filter(|_| has_slept) {
+        if !has_slept {
+            return Ok(());
+        }
+        match sleeper.port {
             Some(port) if sleeper.is_container => used.until_awake(Some(port)).await.map(drop),
             // Only a connection shows whether a program in the node's network listens.
             Some(port) => {

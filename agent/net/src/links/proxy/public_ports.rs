@@ -56,9 +56,10 @@ impl PublicPorts {
             let open = if only_ipv6 { &shared.published_6 } else { &shared.published };
             let address =
                 if only_ipv6 { Some(Ipv6Addr::UNSPECIFIED.into()) } else { address_of(port, at) };
-            let Some(address) = address.filter(|_| !open.borrow().contains_key(port)) else {
+            let Some(address) = address else { continue };
+            if open.borrow().contains_key(port) {
                 continue;
-            };
+            }
             match Box::pin(publish(shared, port, address, only_ipv6)).await {
                 Ok(holding) => {
                     open.borrow_mut().insert(port.clone(), (address, holding));

@@ -82,13 +82,10 @@ pub(in crate::links) fn rest(shared: &Rc<LinksState>) {
 fn reopen(shared: &Rc<LinksState>) {
     let setting = shared.switch.applied();
     let mut all = shared.switch.lanes.borrow_mut();
-    for (node, peer) in setting
-        .table
-        .network
-        .iter()
-        .filter(|_| shared.switch.has_tun())
-        .flat_map(|network| &network.peers)
-    {
+    if !shared.switch.has_tun() {
+        return;
+    }
+    for (node, peer) in setting.table.network.iter().flat_map(|network| &network.peers) {
         if all.get(node).map_or(peer.is_lost, |lanes| !lanes.is_open()) {
             begin_to_open(shared, *node, all.entry(*node).or_default(), 0);
         }
@@ -97,16 +94,10 @@ fn reopen(shared: &Rc<LinksState>) {
 
 /// Where the daemon of a node listens. `None`: no lane may lead there.
 fn address_of(shared: &LinksState, node: NodeId) -> Option<String> {
-    shared
-        .switch
-        .applied()
-        .table
-        .network
-        .as_ref()?
-        .peers
-        .get(&node)
-        .filter(|_| shared.switch.has_tun())
-        .map(|peer| peer.at.clone())
+    if !shared.switch.has_tun() {
+        return None;
+    }
+    shared.switch.applied().table.network.as_ref()?.peers.get(&node).map(|peer| peer.at.clone())
 }
 
 fn buffer(shared: &LinksState) -> RefMut<'_, Vec<u8>> {
@@ -215,7 +206,10 @@ fn hold(shared: &LinksState, sender: Option<NodeId>, bytes: &[u8]) {
 pub(super) async fn reach(shared: &Rc<LinksState>, node: NodeId) -> io::Result<()> {
     let opening = match shared.switch.lanes.borrow_mut().entry(node).or_default() {
         lanes if lanes.is_open() => return Ok(()),
-        lanes => Some(begin_to_open(shared, node, lanes, 0)).filter(|_| lanes.failure.is_none()),
+        lanes => {
+            let opening = begin_to_open(shared, node, lanes, 0);
+            if lanes.failure.is_none() { Some(opening) } else { None }
+        }
     };
     if let Some(opening) = opening {
         opening.wait().await;

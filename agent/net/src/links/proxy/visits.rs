@@ -117,11 +117,10 @@ async fn begin_relay(
 /// could be compromised, and it must not reach any other service.
 fn is_public(shared: &LinksState, visit: &UpstreamRequest) -> bool {
     let setting = shared.setting();
-    let target = setting
-        .table
-        .targets
-        .get(&visit.target)
-        .filter(|_| setting.table.ingress.contains(&visit.target));
+    if !setting.table.ingress.contains(&visit.target) {
+        return false;
+    }
+    let target = setting.table.targets.get(&visit.target);
     target.is_some_and(|target| target.public_ports.contains(&visit.port))
 }
 

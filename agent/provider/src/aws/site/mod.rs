@@ -66,14 +66,17 @@ impl AwsProvider {
     ///
     /// # Errors
     /// EC2 does not know the image or the type, or they do not fit together.
-    pub fn resolve(&self, wish: &MachineChoice) -> Result<BTreeMap<String, String>, ProviderError> {
-        let kind = wish.instance_type.clone().unwrap_or_else(|| INSTANCE_TYPE.into());
+    pub fn resolve(
+        &self,
+        choice: &MachineChoice,
+    ) -> Result<BTreeMap<String, String>, ProviderError> {
+        let kind = choice.instance_type.clone().unwrap_or_else(|| INSTANCE_TYPE.into());
         let types = self
             .client
             .describe_instance_types(std::slice::from_ref(&kind))
             .map_err(|e| aws_error("look up the instance type", e))?;
         let offered = types.first().map(|found| found.architectures.clone()).unwrap_or_default();
-        let image = match &wish.image {
+        let image = match &choice.image {
             Some(id) => self.image(id)?,
             None => self.newest_image(&offered, &kind)?,
         };
@@ -93,8 +96,8 @@ impl AwsProvider {
             (parameter::USER, login(&image.name).to_owned()),
             (parameter::INSTANCE_TYPE, kind),
             (parameter::ROOT_DEVICE, root),
-            (parameter::DISK, wish.disk_gib.unwrap_or(DISK_GIB).to_string()),
-            (SPOT, wish.spot.to_string()),
+            (parameter::DISK, choice.disk_gib.unwrap_or(DISK_GIB).to_string()),
+            (SPOT, choice.spot.to_string()),
         ]
         .map(|(name, value)| (name.to_owned(), value))
         .into();

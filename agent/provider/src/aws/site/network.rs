@@ -290,10 +290,10 @@ pub(super) fn is_for_everybody(rule: &Rule) -> bool {
 /// that is created for services.
 pub(super) fn service_port(rule: &Rule) -> Option<OpenPort> {
     let (port, last) = rule.ports?;
-    let port = OpenPort {
-        port: u16::try_from(port).ok().filter(|_| port == last)?,
-        udp: rule.protocol == "udp",
-    };
+    if port != last {
+        return None;
+    }
+    let port = OpenPort { port: u16::try_from(port).ok()?, udp: rule.protocol == "udp" };
     (port.is_for_services() && for_everybody(port).contains(rule)).then_some(port)
 }
 

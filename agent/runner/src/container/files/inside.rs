@@ -58,7 +58,9 @@ fn carry_out(order: &FilesOrder, daemon: &UnixStream) -> io::Result<u64> {
 fn copy(order: &FilesOrder, daemon: &UnixStream) -> io::Result<u64> {
     let FilesOrder { root, work, process, .. } = order;
     enter(root, work.action.writes()).map_err(|why| io::Error::other(String::from(why)))?;
-    if let Some((_, cwd)) = process.as_ref().filter(|_| !work.path.starts_with('/')) {
+    if let Some((_, cwd)) = process.as_ref()
+        && !work.path.starts_with('/')
+    {
         env::set_current_dir(cwd)?;
     }
     let path = Path::new(&work.path);
@@ -98,7 +100,7 @@ fn enter(root: &FilesRoot, writes: bool) -> Result<(), RunnerError> {
         }
         FilesRoot::Stopped(plan) => root::build_for_files(plan, writes)?,
     }
-    unpack::keep_file_rights().map_err(cannot("give up rights"))
+    unpack::keep_file_privileges().map_err(cannot("give up rights"))
 }
 
 fn enter_running(pid: u32, started: u64) -> io::Result<()> {

@@ -41,17 +41,18 @@ use std::{
 /// Carries out one request. `has_begun`: the task's program runs, so its root is its image.
 pub(crate) async fn serve(
     stream: &Async<UnixStream>,
-    (means, mut has_begun): (RunnerContext, bool),
+    context: RunnerContext,
+    mut has_begun: bool,
     request: (NodeInfo, FilesPlace, FilesWork),
 ) -> io::Result<()> {
     // The child reads with blocking calls, and this process does not use the connection any more.
     stream.get_ref().set_nonblocking(false)?;
     loop {
-        let (daemon, means, request) =
-            (stream.get_ref().try_clone()?, means.clone(), request.clone());
+        let (daemon, context, request) =
+            (stream.get_ref().try_clone()?, context.clone(), request.clone());
         let started = helpers::unblock(move || {
             let (node, place, work) = request;
-            start(&daemon, &means, has_begun, &node, place, work)
+            start(&daemon, &context, has_begun, &node, place, work)
                 .map_err(|why| transfer::finish(&daemon, Err(io::Error::other(String::from(why)))))
         });
         let Ok(pid) = started.await else { return Ok(()) };
@@ -66,13 +67,13 @@ pub(crate) async fn serve(
 /// Returns the child's process id.
 fn start(
     daemon: &UnixStream,
-    means: &RunnerContext,
+    context: &RunnerContext,
     has_begun: bool,
     node: &NodeInfo,
     place: FilesPlace,
     work: FilesWork,
 ) -> Result<u32, RunnerError> {
-    let runner = means.tasks.top();
+    let runner = context.tasks.top();
     let own_uid = syscall::effective_uid();
     let mut identity = None;
     let (root, lock, task) = match place {
@@ -80,21 +81,22 @@ fn start(
             device::provide(&runner.join(VOLUMES), node.volumes_device.as_deref())?;
             let path = folders::path_of(runner, node.cluster, &name, number)?;
             // A backup, a move or a new size must not miss what is written.
-            let lock = Some(beside(&path, COPY_LOCK)).filter(|_| path.symlink_metadata().is_ok());
+            let lock =
+                if path.symlink_metadata().is_ok() { Some(beside(&path, COPY_LOCK)) } else { None };
             (FilesRoot::Volume(text(path)), lock, None)
         }
         FilesPlace::Task { number, volumes } => {
-            let task = means.tasks.read(number)?.ok_or_else(|| never_started("the task"))?;
+            let task = context.tasks.read(number)?.ok_or_else(|| never_started("the task"))?;
             let root = if task.image.is_none() {
-                let user = means.users.user_of(&task.order)?;
+                let user = context.users.user_of(&task.order)?;
                 identity = user.and_then(|user| user.to_become(own_uid));
                 FilesRoot::Node
             } else if has_begun {
                 FilesRoot::Running { pid: task.pid, started: task.started }
             } else {
-                FilesRoot::Stopped(Box::new(stopped(means, node, &task, &volumes)?))
+                FilesRoot::Stopped(Box::new(stopped(context, node, &task, &volumes)?))
             };
-            let lock = task.image.as_ref().map(|_| means.tasks.folder(number).join(FILES_LOCK));
+            let lock = task.image.as_ref().map(|_| context.tasks.folder(number).join(FILES_LOCK));
             (root, lock, Some(task))
         }
     };
@@ -139,13 +141,13 @@ fn start(
 /// The files of a container that does not run. Unlike a start, this makes no volume or folder that
 /// is missing, and delivers nothing into a volume. `current`: see `FilesPlace::Task`.
 fn stopped(
-    means: &RunnerContext,
+    context: &RunnerContext,
     node: &NodeInfo,
     task: &TaskFile,
     current: &[u64],
 ) -> Result<RootPlan, RunnerError> {
-    let (runner, order) = (means.tasks.top(), &task.order);
-    let folder = means.tasks.folder(order.number);
+    let (runner, order) = (context.tasks.top(), &task.order);
+    let folder = context.tasks.folder(order.number);
     let (Some(container), Some(image), true) =
         (&order.spec.container, &task.image, folder.join(UPPER).exists())
     else {
@@ -164,7 +166,7 @@ fn stopped(
         }
     }
     let mut root = RootPlan::of_files(image, order, container)?;
-    root.places = places(means, &folder, node);
+    root.places = places(context, &folder, node);
     root.is_rootless = syscall::effective_uid() != 0;
     root.mounts.retain(|mount| match &mount.source {
         MountOrigin::Node(path) => !is_socket(path),

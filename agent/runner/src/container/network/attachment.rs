@@ -80,7 +80,7 @@ pub(crate) fn adopt(switch: &mut Switch, task: &TaskFile) -> io::Result<()> {
     switch.adopt(
         task.number(),
         also_for_containers(
-            SwitchPort { pid: task.pid, address, doors: doors(task) },
+            SwitchPort { pid: task.pid, address, mappings: mappings(task) },
             &task.order.spec,
             host,
         ),
@@ -98,10 +98,10 @@ pub(in crate::container) fn join(
     const MISSING: &str = "the task whose network it shares does not run";
     let owner = tasks.read(owner).ok().flatten().ok_or(MISSING)?;
     // Check after opening, so that the id cannot be that of another process.
-    let network = network_of(owner.pid)
-        .ok()
-        .filter(|_| owner.process().alive().unwrap_or(false))
-        .ok_or(MISSING)?;
+    let network = network_of(owner.pid).map_err(|_| MISSING)?;
+    if !owner.process().alive().unwrap_or(false) {
+        return Err(MISSING.into());
+    }
     if owner.has_link_rules() || owner.has_own_relay() || !owner.has_own_network() {
         return Err(format!(
             "{} has no address in the cluster's network: restart its service",
@@ -129,7 +129,7 @@ pub(in crate::container) fn connect(
 ) -> Result<(), RunnerError> {
     let Some(link) = link else { return Ok(()) };
     let name = cleanup::table_of(task);
-    tables::make(&name, link, &doors(task), None, &[])
+    tables::make(&name, link, &mappings(task), None, &[])
         .map_err(cannot("connect its network (nftables)"))?;
     note_firewall(stage, firewall::let_through(&name_of(link.number), &name));
     Ok(())
@@ -150,10 +150,13 @@ pub(crate) fn reconnect(folder: &Path, renews: bool) -> io::Result<()> {
         let link = task.network.as_ref().and_then(|it| {
             Some(HostInterface::to(it.own.as_ref()?.parse().ok()?, it.address.parse().ok()?))
         });
-        let Some(link) = link.filter(|_| lives()) else { continue };
+        let Some(link) = link else { continue };
+        if !lives() {
+            continue;
+        }
         let name = cleanup::table_of(&task);
         if renews || !tables::exist(&name, link) {
-            tables::make(&name, link, &doors(&task), None, &[])?;
+            tables::make(&name, link, &mappings(&task), None, &[])?;
         }
         link.forward()?;
         firewall::let_through(&name_of(link.number), &name);
@@ -183,7 +186,7 @@ pub(in crate::container) fn spread(task: u64, node: NodeId) -> u16 {
 }
 
 /// Returns the address at which a port is opened. A public port is opened at all of the machine's
-/// addresses of the same family as `host` (for IPv6, `doors_of` adds IPv4; for IPv4, `discod links`
+/// addresses of the same family as `host` (for IPv6, `mappings_of` adds IPv4; for IPv4, `discod links`
 /// adds IPv6). Any other port is opened only at `host`, the address that other nodes use. If `host`
 /// is a loopback address, all ports are opened only at `host`, because several such nodes share one
 /// machine.
@@ -203,14 +206,14 @@ pub(in crate::container) fn address_of(port: &PortSpec, host: IpAddr) -> IpAddr 
 
 /// The ports to forward to the container. The list is empty if it uses the node's network, or has a
 /// relay of its own.
-fn doors(task: &TaskFile) -> Vec<PortMapping> {
+fn mappings(task: &TaskFile) -> Vec<PortMapping> {
     let host = task
         .network
         .as_ref()
         .map(|network| &network.address)
         .or(task.switched.as_ref().map(|switched| &switched.host));
     let host = host.and_then(|host| host.parse().ok());
-    host.map_or_else(Vec::new, |host| doors_of(&task.order.spec, &task.ports, host))
+    host.map_or_else(Vec::new, |host| mappings_of(&task.order.spec, &task.ports, host))
 }
 
 /// A node on a person's own machine opens ports only at loopback addresses, which no container
@@ -222,27 +225,33 @@ fn also_for_containers(mut plug: SwitchPort, spec: &ServiceSpec, host: IpAddr) -
         .as_ref()
         .and_then(|container| container.surroundings.as_ref()?.hairpin)
         .is_some();
-    let is_free = |door: &PortMapping| {
-        hairpin || spec.ports.iter().any(|port| port.public == Some(door.port) && port.at.is_none())
+    let is_free = |mapping: &PortMapping| {
+        hairpin
+            || spec.ports.iter().any(|port| port.public == Some(mapping.port) && port.at.is_none())
     };
-    let is_public = |door: &&PortMapping| {
-        door.address.is_loopback() && door.callers == AllowedSources::Everybody && is_free(door)
+    let is_public = |mapping: &&PortMapping| {
+        mapping.address.is_loopback()
+            && mapping.callers == AllowedSources::Everybody
+            && is_free(mapping)
     };
-    let public = plug.doors.iter().filter(|_| host.is_loopback()).filter(is_public);
+    if !host.is_loopback() {
+        return plug;
+    }
+    let public = plug.mappings.iter().filter(is_public);
     let more: Vec<PortMapping> =
-        public.map(|door| PortMapping { address: GATEWAY.into(), ..*door }).collect();
-    plug.doors.extend(more);
+        public.map(|mapping| PortMapping { address: GATEWAY.into(), ..*mapping }).collect();
+    plug.mappings.extend(more);
     plug
 }
 
 /// `ports`: the node's port for each declared one.
-pub(in crate::container) fn doors_of(
+pub(in crate::container) fn mappings_of(
     spec: &ServiceSpec,
     ports: &BTreeMap<u16, u16>,
     host: IpAddr,
 ) -> Vec<PortMapping> {
     let closed = spec.closed_ports();
-    let door = |port: &PortSpec| {
+    let mapping = |port: &PortSpec| {
         let (outside, callers) = match port.public {
             Some(public) => (public, AllowedSources::Everybody),
             None => (
@@ -262,15 +271,16 @@ pub(in crate::container) fn doors_of(
             callers,
         })
     };
-    let with_ipv4 = |(port, door): (&PortSpec, PortMapping)| {
-        let has_both = port.has_both_families() && door.address == Ipv6Addr::UNSPECIFIED;
-        [door].into_iter().chain(
-            has_both.then_some(PortMapping { address: Ipv4Addr::UNSPECIFIED.into(), ..door }),
+    let with_ipv4 = |(port, mapping): (&PortSpec, PortMapping)| {
+        let has_both = port.has_both_families() && mapping.address == Ipv6Addr::UNSPECIFIED;
+        [mapping].into_iter().chain(
+            has_both.then_some(PortMapping { address: Ipv4Addr::UNSPECIFIED.into(), ..mapping }),
         )
     };
-    let doors = spec.ports.iter().filter_map(|port| Some((port, door(port)?))).flat_map(with_ipv4);
+    let mappings =
+        spec.ports.iter().filter_map(|port| Some((port, mapping(port)?))).flat_map(with_ipv4);
     // A port at the address of another machine must not catch the packets for that machine.
-    doors.filter(|door| door.address == host || is_own(door.address)).collect()
+    mappings.filter(|mapping| mapping.address == host || is_own(mapping.address)).collect()
 }
 
 /// Reserves the node's ports that lead to a container, so that no other program gets them.
@@ -280,7 +290,9 @@ pub(crate) fn reserve(task: &TaskFile) -> ReservedPorts {
         return ReservedPorts::default();
     }
     ReservedPorts::new(
-        doors(task).into_iter().map(|door| (SocketAddr::new(door.address, door.port), door.udp)),
+        mappings(task)
+            .into_iter()
+            .map(|mapping| (SocketAddr::new(mapping.address, mapping.port), mapping.udp)),
     )
 }
 

@@ -157,8 +157,8 @@ pub(super) fn forget(comment: &str) {
     for Chain { family, table, name: chain, .. } in all().iter().filter(|chain| chain.is_known()) {
         for rule in nft::all_rules(*family, table, chain).unwrap_or_default() {
             let handle = attributes(&rule[4..]).into_iter().find(|(kind, _)| *kind == 3);
-            if let Some((_, handle)) =
-                handle.filter(|_| rule.windows(comment.len()).any(|part| part == comment))
+            if let Some((_, handle)) = handle
+                && rule.windows(comment.len()).any(|part| part == comment)
             {
                 let _ = nft::carry_out(vec![nft::no_rule(*family, table, chain, handle)]);
             }

@@ -66,7 +66,7 @@ fn mark_of(number: u16) -> u32 {
 pub(in crate::container) fn make(
     name: &str,
     link: HostInterface,
-    doors: &[PortMapping],
+    mappings: &[PortMapping],
     hidden: Option<[u8; 4]>,
     nodes: &[AddressRange],
 ) -> io::Result<()> {
@@ -107,24 +107,29 @@ pub(in crate::container) fn make(
             IpAddr::V6(own) => (nft::IPV6, own.octets().to_vec()),
         };
         let rule = || Rule::new(family);
-        let to_doors = |is_for: &dyn Fn(&PortMapping) -> bool| -> Vec<Rule> {
-            let doors =
-                doors.iter().filter(|door| door.address.is_ipv4() == own.is_ipv4() && is_for(door));
-            doors.map(|door| to_container(door, rule(), link.number, own)).collect()
+        let mapping_rules = |is_for: &dyn Fn(&PortMapping) -> bool| -> Vec<Rule> {
+            let mappings = mappings
+                .iter()
+                .filter(|mapping| mapping.address.is_ipv4() == own.is_ipv4() && is_for(mapping));
+            mappings.map(|mapping| to_container(mapping, rule(), link.number, own)).collect()
         };
         // A neighbour can send packets to our loopback addresses, and the kernel drops them only
         // after these rules.
-        let open_to =
-            |callers| to_doors(&|door| door.callers == callers && !door.address.is_loopback());
+        let open_to = |callers| {
+            mapping_rules(&|mapping| mapping.callers == callers && !mapping.address.is_loopback())
+        };
         let mut from_outside = open_to(AllowedSources::Everybody);
         let private = open_to(AllowedSources::Private);
         if !private.is_empty() {
             // Containers have private addresses too. Here `accept` only means that the packet is
             // not redirected.
             from_outside.push(rule().interface_in().is(PREFIX.as_bytes()).accept());
-            let network =
-                hidden.filter(|_| own.is_ipv4()).map(|range| AddressRange::of(range.into(), 16));
-            from_outside.extend(network.map(|range| rule().source_is_in(range).accept()));
+            if let Some(range) = hidden
+                && own.is_ipv4()
+            {
+                let network = AddressRange::of(range.into(), 16);
+                from_outside.push(rule().source_is_in(network).accept());
+            }
             let callers = private_callers()
                 .chain(nodes.iter().copied())
                 .filter(|range| range.first().is_ipv4() == own.is_ipv4());
@@ -194,7 +199,7 @@ pub(in crate::container) fn make(
             nft::OUTPUT,
             -100,
             None,
-            to_doors(&|_| true),
+            mapping_rules(&|_| true),
         ));
         changes.extend(nft::chain(
             family,
@@ -222,8 +227,8 @@ pub(super) fn exist(name: &str, link: HostInterface) -> bool {
     })
 }
 
-fn to_container(door: &PortMapping, rule: Rule, number: u16, own: IpAddr) -> Rule {
-    let rule = match door.address {
+fn to_container(mapping: &PortMapping, rule: Rule, number: u16, own: IpAddr) -> Rule {
+    let rule = match mapping.address {
         address if address.is_unspecified() => rule.destination_is_local(),
         // Other machines can send packets to this address, too.
         IpAddr::V4(GATEWAY) => {
@@ -232,8 +237,9 @@ fn to_container(door: &PortMapping, rule: Rule, number: u16, own: IpAddr) -> Rul
         IpAddr::V4(address) => rule.destination().is(&address.octets()),
         IpAddr::V6(address) => rule.destination().is(&address.octets()),
     };
-    let rule = rule.transport_is(if door.udp { 17 } else { 6 }).port().is(&door.port.to_be_bytes());
-    rule.mark_connection(mark_of(number)).redirect(own, door.inside)
+    let rule =
+        rule.transport_is(if mapping.udp { 17 } else { 6 }).port().is(&mapping.port.to_be_bytes());
+    rule.mark_connection(mark_of(number)).redirect(own, mapping.inside)
 }
 
 /// Removes the tables, if they exist. Also removes the kernel's tracking entries for connections

@@ -29,9 +29,9 @@ pub(in crate::container) fn attach(
     fs::create_dir(FOLDER).map_err(cannot("make a folder for `files`"))?;
     mount("tmpfs", FOLDER, "tmpfs", PLAIN, Some(c"mode=700"))
         .map_err(cannot("make a place for `files`"))?;
-    for (number, DeclaredFile { path, bytes, rights }) in files.iter().enumerate() {
+    for (number, DeclaredFile { path, bytes, permissions }) in files.iter().enumerate() {
         let file = format!("{FOLDER}/{number}");
-        let FilePermissions { uid, gid, mode, adapt } = *rights;
+        let FilePermissions { uid, gid, mode, adapt } = *permissions;
         let uid =
             who.filter(|who| adapt && !who.may(4, (uid, gid, mode))).map_or(uid, |who| who.uid);
         let flags = if mode & 0o111 == 0 { PLAIN } else { PLAIN - MountFlags::NOEXEC };

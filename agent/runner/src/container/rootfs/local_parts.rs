@@ -76,7 +76,9 @@ impl OpenPart<'_> {
             "{:016x}.took",
             codec::fingerprint(format!("{} {}", self.service, self.written).as_bytes())
         ));
-        if let Some(own) = self.own_copy.as_ref().filter(|_| !took.exists()) {
+        if let Some(own) = self.own_copy.as_ref()
+            && !took.exists()
+        {
             let own = AttachedMount::new(own)?;
             // A copy that was never written must not take the place of one that another service has
             // brought.
@@ -271,11 +273,14 @@ fn make_folders(volume: &Path, below: &Path) -> io::Result<()> {
 /// write now.
 fn suit(to: &Path, at: &Path, who: &ProcessUser, owners: &[u32], is_new: bool) -> io::Result<bool> {
     let about = fs::symlink_metadata(to)?;
-    let of_image = fs::metadata(at)
-        .ok()
-        .filter(|_| is_new && who.uid == 0)
-        .map(|like| (like.uid(), like.gid()));
-    let (uid, gid) = of_image.unwrap_or((who.uid, who.gid));
+    let (uid, gid) = if is_new
+        && who.uid == 0
+        && let Ok(of_image) = fs::metadata(at)
+    {
+        (of_image.uid(), of_image.gid())
+    } else {
+        (who.uid, who.gid)
+    };
     let user =
         ProcessUser { uid, gid, groups: [&who.groups[..], &[gid]].concat(), home: String::new() };
     let needs = if about.is_dir() { 7 } else { 6 };

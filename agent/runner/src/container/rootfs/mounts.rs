@@ -242,11 +242,10 @@ fn open_volume(
         VolumeContent::Nothing | VolumeContent::Part { .. } => Ok(InitialContent::Nothing),
         VolumeContent::Once(layer) => Ok(InitialContent::Packed(tree(&content_of(root, layer)?)?)),
         VolumeContent::Image => {
-            let Some(files) = before.filter(|_| {
-                root.before.iter().any(|before| before.paths.contains_key(&mount.path))
-            }) else {
+            let Some(files) = before else { return Ok(InitialContent::Image) };
+            if !root.before.iter().any(|before| before.paths.contains_key(&mount.path)) {
                 return Ok(InitialContent::Image);
-            };
+            }
             let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
             let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
             match openat2(files, &*mount.path, flags, Mode::empty(), resolve) {
@@ -473,7 +472,7 @@ pub(in crate::container) fn fill(
         parts.sort_by_key(|open| open.part.as_ref().map(|part| part.part.below.len()));
         for open in parts {
             let Some(part) = open.part.take() else { continue };
-            let writer = who.filter(|_| !open.mount.read_only);
+            let writer = if open.mount.read_only { None } else { who };
             let written = part.written;
             let place = PartMountPoint {
                 volume: &seen,
@@ -533,9 +532,10 @@ fn own_copy(
     if !mount.read_only && about.is_dir() {
         return Err(io::Error::other("the folder can only be attached with `:ro`"));
     }
-    let rights = if mount.read_only { 4 } else { 6 };
-    let lacking = who
-        .filter(|who| who.uid != 0 && !to.exists() && !may_all(who, rights, from).unwrap_or(true));
+    let permissions = if mount.read_only { 4 } else { 6 };
+    let lacking = who.filter(|who| {
+        who.uid != 0 && !to.exists() && !may_all(who, permissions, from).unwrap_or(true)
+    });
     if !to.exists() && (lacking.is_some() || !mount.read_only) {
         let new = copies.join("new");
         let _ = fs::remove_dir_all(&new).or_else(|_| fs::remove_file(&new));
@@ -550,12 +550,13 @@ fn own_copy(
     File::open(if to.exists() { &to } else { from })
 }
 
-fn may_all(who: &ProcessUser, rights: u32, path: &Path) -> io::Result<bool> {
+fn may_all(who: &ProcessUser, permissions: u32, path: &Path) -> io::Result<bool> {
     let about = fs::symlink_metadata(path)?;
-    let may = who.may(rights | u32::from(about.is_dir()), (about.uid(), about.gid(), about.mode()));
+    let may =
+        who.may(permissions | u32::from(about.is_dir()), (about.uid(), about.gid(), about.mode()));
     if may && about.is_dir() {
         return fs::read_dir(path)?
-            .try_fold(true, |all, entry| Ok(all && may_all(who, rights, &entry?.path())?));
+            .try_fold(true, |all, entry| Ok(all && may_all(who, permissions, &entry?.path())?));
     }
     Ok(may)
 }

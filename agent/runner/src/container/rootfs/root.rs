@@ -231,10 +231,11 @@ fn tmpfs(root: &RootPlan, path: &str) -> Result<(), RunnerError> {
     ] {
         flags.set(flag, is_set);
     }
-    let covered = fs::metadata(path)
-        .ok()
-        .filter(|_| root.surroundings.compose)
-        .map(|about| about.permissions().mode() & 0o7777);
+    let covered = if root.surroundings.compose {
+        fs::metadata(path).ok().map(|about| about.permissions().mode() & 0o7777)
+    } else {
+        None
+    };
     data.extend((!has_mode).then(|| format!("mode={:o}", covered.unwrap_or(0o1777))));
     new(path, "tmpfs", flags, &data.join(","))
 }

@@ -66,11 +66,10 @@ pub fn path_of(
 /// The name under which the volume `NAME.NUMBER` is in the folder `around`. A renamed volume keeps
 /// its folder, so only the number counts.
 pub(in crate::container) fn stored_name(around: &Path, name: &str) -> String {
-    let Some((_, number)) =
-        name.split_once('.').filter(|_| fs::symlink_metadata(around.join(name)).is_err())
-    else {
+    let Some((_, number)) = name.split_once('.') else { return name.into() };
+    if fs::symlink_metadata(around.join(name)).is_ok() {
         return name.into();
-    };
+    }
     let mut stored = fs::read_dir(around)
         .into_iter()
         .flatten()

@@ -51,7 +51,7 @@ struct Entry {
     content: Content,
     /// Owner, group and mode.
     #[n(1)]
-    rights: (u32, u32, u32),
+    permissions: (u32, u32, u32),
 }
 
 /// What a file or folder holds, by relative paths. The empty path is the file or folder itself.
@@ -72,7 +72,7 @@ impl FileListing {
             }
             let entry = Entry {
                 content: content_of(&path, &about)?,
-                rights: (about.uid(), about.gid(), about.mode()),
+                permissions: (about.uid(), about.gid(), about.mode()),
             };
             listing.0.insert(key(&name), entry);
         }
@@ -111,7 +111,7 @@ impl FileListing {
 
     /// The owner and group of the file or folder itself.
     fn owner(&self) -> Option<(u32, u32)> {
-        self.0.get(&key(Path::new(""))).map(|entry| (entry.rights.0, entry.rights.1))
+        self.0.get(&key(Path::new(""))).map(|entry| (entry.permissions.0, entry.permissions.1))
     }
 }
 
@@ -150,7 +150,9 @@ impl UploadDelivery<'_> {
                 self.now(path_of(name))?.filter(is_marked)
             };
             last.0.extend(
-                content.map(|content| (name.clone(), Entry { content, rights: entry.rights })),
+                content.map(|content| {
+                    (name.clone(), Entry { content, permissions: entry.permissions })
+                }),
             );
         }
         Ok(())
@@ -250,10 +252,11 @@ impl UploadDelivery<'_> {
             owner.zip(fs::symlink_metadata(self.to).ok().map(|about| (about.uid(), about.gid())));
         let mut folders = BTreeSet::new();
         for (name, entry) in &self.new.0 {
-            let has_other_rights =
-                self.last.0.get(name).is_some_and(|last| last.rights != entry.rights);
+            let has_other_permissions =
+                self.last.0.get(name).is_some_and(|last| last.permissions != entry.permissions);
             if changed.contains(name)
-                || (has_other_rights && self.now(path_of(name))?.as_ref() == Some(&entry.content))
+                || (has_other_permissions
+                    && self.now(path_of(name))?.as_ref() == Some(&entry.content))
             {
                 self.put(path_of(name), owners)?;
                 folders.extend(join(self.to, path_of(name)).parent().map(Path::to_owned));
@@ -271,9 +274,9 @@ impl UploadDelivery<'_> {
         }
         let mut marks: BTreeMap<&Path, Vec<u8>> = BTreeMap::new();
         for (name, entry) in &self.new.0 {
-            path_of(name).parent().into_iter().for_each(|folder| {
-                marks.entry(folder).or_default().extend(mark(name, &entry.content))
-            });
+            if let Some(folder) = path_of(name).parent() {
+                marks.entry(folder).or_default().extend(mark(name, &entry.content));
+            }
         }
         for (folder, marks) in marks {
             // Without marks, the user is asked more often after a restore. Old ones could hide an
@@ -327,14 +330,14 @@ impl UploadDelivery<'_> {
         copy::one(&from, &unfinished, &about).and_then(|()| suit(&unfinished, &about))?;
         // If the user has changed only the content, the file keeps the rights that the service has
         // given it.
-        let has_same_rights = self
+        let has_same_permissions = self
             .last
             .0
             .get(&key(name))
-            .is_some_and(|last| last.rights == self.new.0[&key(name)].rights);
+            .is_some_and(|last| last.permissions == self.new.0[&key(name)].permissions);
         if let Some(there) = fs::symlink_metadata(&to)
             .ok()
-            .filter(|there| has_same_rights && there.is_file() && about.is_file())
+            .filter(|there| has_same_permissions && there.is_file() && about.is_file())
         {
             lchown(&unfinished, Some(there.uid()), Some(there.gid()))
                 .and_then(|()| fs::set_permissions(&unfinished, there.permissions()))?;

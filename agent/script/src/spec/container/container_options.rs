@@ -73,7 +73,7 @@ pub(in crate::spec) fn read(
         let path = inside("files", path)?;
         let value = match value.get("content") {
             Some(content) => {
-                around.files.insert(path.clone(), rights(&at, value)?);
+                around.files.insert(path.clone(), permissions(&at, value)?);
                 content
             }
             None => value,
@@ -145,7 +145,7 @@ fn limit(at: &str, value: &Value) -> Result<Ulimit, String> {
     }
 }
 
-fn rights(at: &str, value: &Value) -> Result<FilePermissions, String> {
+fn permissions(at: &str, value: &Value) -> Result<FilePermissions, String> {
     let fields =
         Fields::of(value, &format!("{at}."), &["content", "uid", "gid", "mode", "adapt"], &[])?;
     let id = |at: &str, value: &Value| integer(at, value, 0, u32::MAX - 1);

@@ -116,8 +116,11 @@ fn check(spec: &ServiceSpec, options: &NetworkOptions, is_on_host: bool) -> Resu
         ("dns_search", !options.dns_search.is_empty()),
         ("dns_options", !options.dns_options.is_empty()),
     ];
-    let mut fields = only_own.into_iter().chain(also_host.into_iter().filter(|_| !is_on_host));
-    let Some((field, _)) = fields.find(|(_, is_set)| *is_set) else { return Ok(()) };
+    let mut fields = Vec::from(only_own);
+    if !is_on_host {
+        fields.extend(also_host);
+    }
+    let Some((field, _)) = fields.into_iter().find(|(_, is_set)| *is_set) else { return Ok(()) };
     Err(match &options.mode {
         Some(NetworkMode::Service(owner)) => {
             format!("the network is that of `{owner}`, so give `{field}` to that service")

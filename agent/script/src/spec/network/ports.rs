@@ -72,8 +72,10 @@ fn ports(at: &str, value: &Value, has_image: bool) -> Result<Vec<PortSpec>, Stri
 /// A node chooses the port of the container by the public port's number, whatever address the
 /// visitor has called.
 fn check_addresses(at: &str, one: &PortSpec, other: &PortSpec) -> Result<(), String> {
-    let Some(public) = one.public.filter(|_| (one.public, one.udp) == (other.public, other.udp))
-    else {
+    if (one.public, one.udp) != (other.public, other.udp) {
+        return Ok(());
+    }
+    let Some(public) = one.public else {
         return Ok(());
     };
     match (&one.at, &other.at) {

@@ -53,13 +53,13 @@ impl Api {
         }
         // Only a finished upgrade ensures that every manager enforces rights. Until then, a deploy
         // certificate is one of the earlier release, and `disco` says so.
-        let has_rights = self.kinds_allowed().await? >= AdminScope::KIND;
+        let has_permissions = self.kinds_allowed().await? >= AdminScope::KIND;
         let unfinished =
             || refuse("too_old", "finish the upgrade first with `disco upgrade --finish`");
         let (name, stamp_ms) = match self.authorizer.admins() {
-            _ if scope == AdminScope::Read && !has_rights => return Err(unfinished()),
+            _ if scope == AdminScope::Read && !has_permissions => return Err(unfinished()),
             Some(_) => {
-                self.list_admin(asked, key.clone(), by, has_rights.then_some(&scope)).await?
+                self.list_admin(asked, key.clone(), by, has_permissions.then_some(&scope)).await?
             }
             None if scope != AdminScope::Admin => return Err(unfinished()),
             // While some members run an earlier release, the cluster keeps no list, because those
@@ -68,9 +68,12 @@ impl Api {
         };
         let signed = match scope {
             AdminScope::Admin => self.trust.sign_admin(&key, stamp_ms),
-            AdminScope::Deploy(project, rights) => {
-                self.trust.sign_deploy(&key, &project, has_rights.then_some(rights), stamp_ms)
-            }
+            AdminScope::Deploy(project, permissions) => self.trust.sign_deploy(
+                &key,
+                &project,
+                has_permissions.then_some(permissions),
+                stamp_ms,
+            ),
             AdminScope::Read => self.trust.sign_reader(&key, stamp_ms),
         };
         Ok((name, signed.map_err(signing_error)?))
@@ -133,9 +136,9 @@ fn scope_of(asked: &v1::IssueAdminRequest) -> Result<AdminScope, Status> {
         (None, false, "") => Ok(AdminScope::Admin),
         (None, true, "") => Ok(AdminScope::Read),
         (Some(project), false, allow) => {
-            let rights = Permissions::parse(allow)
+            let permissions = Permissions::parse(allow)
                 .ok_or_else(|| refuse("invalid", format!("`allow` cannot be `{allow}`")))?;
-            Ok(AdminScope::Deploy(projects::named(project)?, rights))
+            Ok(AdminScope::Deploy(projects::named(project)?, permissions))
         }
         _ => Err(refuse("invalid", "`allow` needs `deploy`, and `read` excludes both")),
     }

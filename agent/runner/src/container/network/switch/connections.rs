@@ -154,17 +154,17 @@ fn change(
 /// Lets the connections to these ports choose their way anew, as far as they can. `is_own`: whether
 /// an address is one of this network.
 pub(super) fn forget_movable(
-    doors: &[&PortMapping],
+    mappings: &[&PortMapping],
     is_own: impl Fn(IpAddr) -> bool,
 ) -> io::Result<()> {
-    if doors.is_empty() {
+    if mappings.is_empty() {
         return Ok(());
     }
     forget(&in_this_network, |connection| {
         let asked = connection.ends[0].1;
-        let is_for = |door: &&PortMapping| {
-            door.port == asked.port() && door.udp == connection.tcp_state.is_none()
+        let is_for = |mapping: &&PortMapping| {
+            mapping.port == asked.port() && mapping.udp == connection.tcp_state.is_none()
         };
-        connection.can_move() && doors.iter().any(is_for) && is_own(asked.ip())
+        connection.can_move() && mappings.iter().any(is_for) && is_own(asked.ip())
     })
 }

@@ -63,7 +63,7 @@ const PROXY_PORT: u16 = 1;
 pub(in crate::container) struct SwitchPort {
     pub pid: u32,
     pub address: Ipv4Address,
-    pub doors: Vec<PortMapping>,
+    pub mappings: Vec<PortMapping>,
 }
 
 #[derive(Clone)]
@@ -120,7 +120,7 @@ pub(crate) struct Switch {
     policy: Policy,
     forwarded: Vec<PortForward>,
     /// What the rules have. `None`: not known.
-    leads: Option<Vec<PortForward>>,
+    forwards: Option<Vec<PortForward>>,
     served: Vec<OwnedFd>,
     /// As in the last order.
     closed_ports: BTreeMap<TaskNumber, Vec<u16>>,
@@ -199,7 +199,7 @@ impl Switch {
     pub(crate) fn unplug(&mut self, task: TaskNumber) -> io::Result<()> {
         let Some(plug) = self.plugs.remove(&task) else { return Ok(()) };
         self.left.insert(plug.address);
-        self.open_doors()
+        self.open_ports()
     }
 
     /// Removes the switch, unless a container is in it.
@@ -218,9 +218,13 @@ impl Switch {
     /// Makes sure that the machine has the rules for the switch. Returns a hint if its firewall may
     /// still be in the way.
     pub(crate) fn mend(&mut self) -> io::Result<Option<String>> {
-        let mended = self.open_doors().and_then(|()| {
+        let mended = self.open_ports().and_then(|()| {
             self.frame.as_ref().map_or(Ok(None), |frame| {
-                port_mappings::mend(frame, self.leads.as_deref().unwrap_or_default(), &self.nodes)
+                port_mappings::mend(
+                    frame,
+                    self.forwards.as_deref().unwrap_or_default(),
+                    &self.nodes,
+                )
             })
         });
         self.note(mended.as_ref().map_or_else(|error| Some(error.to_string()), Clone::clone));
@@ -263,7 +267,7 @@ impl Switch {
         if policy != self.policy {
             let frame = self.frame.as_mut().ok_or(ErrorKind::NotConnected)?;
             if frame.own().range() != policy.own.range() {
-                self.leads = None;
+                self.forwards = None;
             }
             frame.set_own(&self.folder, policy.own)?;
             self.inside(|| rules::follow(&policy))?;
@@ -273,27 +277,27 @@ impl Switch {
                 log::warn!("cannot end the connections of tasks that are gone: {error}");
             }
         }
-        let lead = |port: &ForwardedPort| {
+        let forward = |port: &ForwardedPort| {
             let address = port.at.ip().into();
             let callers = AllowedSources::Everybody;
-            let door = PortMapping {
+            let mapping = PortMapping {
                 address,
                 port: port.public.number,
                 udp: port.public.udp,
                 inside: port.port,
                 callers,
             };
-            Some((door, order.table.members.get(&port.target)?.takers.clone()))
+            Some((mapping, order.table.members.get(&port.target)?.takers.clone()))
         };
         self.closed_ports.clone_from(&order.closed_ports);
         if self.nodes != order.nodes {
-            (self.nodes, self.leads) = (order.nodes.clone(), None);
+            (self.nodes, self.forwards) = (order.nodes.clone(), None);
         }
         // `discod links` has these ports, so the relay could not open them. Its proxy serves them.
         if !is_rootless() {
-            self.forwarded = order.forwarded.iter().filter_map(lead).collect();
+            self.forwarded = order.forwarded.iter().filter_map(forward).collect();
         }
-        self.open_doors()
+        self.open_ports()
     }
 
     /// Keeps the kernel from forgetting the connections that it wrongly tracks as closed.
@@ -360,26 +364,29 @@ impl Switch {
         self.inside(tell_programs)
     }
 
-    fn open_doors(&mut self) -> io::Result<()> {
-        let as_ordered = |task: &TaskNumber, door: &PortMapping| match self.closed_ports.get(task) {
-            Some(closed) if door.callers != AllowedSources::Everybody => PortMapping {
-                callers: if closed.contains(&door.inside) {
-                    AllowedSources::Nobody
-                } else {
-                    AllowedSources::Private
+    fn open_ports(&mut self) -> io::Result<()> {
+        let as_ordered =
+            |task: &TaskNumber, mapping: &PortMapping| match self.closed_ports.get(task) {
+                Some(closed) if mapping.callers != AllowedSources::Everybody => PortMapping {
+                    callers: if closed.contains(&mapping.inside) {
+                        AllowedSources::Nobody
+                    } else {
+                        AllowedSources::Private
+                    },
+                    ..*mapping
                 },
-                ..*door
-            },
-            _ => *door,
-        };
+                _ => *mapping,
+            };
         let plugs = self.plugs.iter().rev();
         let of_plugs = plugs.flat_map(|(task, plug)| {
-            plug.doors.iter().map(move |door| (as_ordered(task, door), vec![plug.address]))
+            plug.mappings.iter().map(move |mapping| (as_ordered(task, mapping), vec![plug.address]))
         });
-        let leads: Vec<PortForward> = of_plugs.chain(self.forwarded.iter().cloned()).collect();
-        if let Some(frame) = self.frame.as_ref().filter(|_| self.leads.as_ref() != Some(&leads)) {
-            port_mappings::open(frame, &leads, self.leads.take().as_deref(), &self.nodes)?;
-            self.leads = Some(leads);
+        let forwards: Vec<PortForward> = of_plugs.chain(self.forwarded.iter().cloned()).collect();
+        if let Some(frame) = self.frame.as_ref()
+            && self.forwards.as_ref() != Some(&forwards)
+        {
+            port_mappings::open(frame, &forwards, self.forwards.take().as_deref(), &self.nodes)?;
+            self.forwards = Some(forwards);
         }
         Ok(())
     }

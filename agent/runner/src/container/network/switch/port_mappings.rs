@@ -27,58 +27,58 @@ const TABLE: &str = "doors";
 /// A port of the node, and the tasks behind it.
 pub(super) type PortForward = (PortMapping, Vec<Ipv4Address>);
 
-/// Of two leads for one port, the first counts. `before`: the leads until now, unless an earlier
-/// runner has made them.
+/// Opens the ports. If two forwards have the same port, the first one is used. `before`: the
+/// forwards that are in place, or `None` if they are unknown, as when an earlier runner made them.
 pub(super) fn open(
     frame: &SwitchNamespace,
-    leads: &[PortForward],
+    forwards: &[PortForward],
     before: Option<&[PortForward]>,
     nodes: &[AddressRange],
 ) -> io::Result<()> {
     if let Some(relay) = &frame.relay {
-        return open_at_relay(frame, relay, leads, before.unwrap_or_default(), nodes);
+        return open_at_relay(frame, relay, forwards, before.unwrap_or_default(), nodes);
     }
-    let inner = at_switch(leads);
+    let inner = at_switch(forwards);
     let on_machine = |is_open: &dyn Fn(&PortMapping) -> bool| {
-        let open = leads.iter().zip(&inner).filter(|((door, _), _)| is_open(door));
-        let doors: Vec<PortMapping> = open
-            .map(|((door, _), (inner, _))| PortMapping { inside: inner.port, ..*door })
+        let open = forwards.iter().zip(&inner).filter(|((mapping, _), _)| is_open(mapping));
+        let mappings: Vec<PortMapping> = open
+            .map(|((mapping, _), (inner, _))| PortMapping { inside: inner.port, ..*mapping })
             .collect();
         tables::make(
             &frame.name(),
             frame.uplink(),
-            &doors,
+            &mappings,
             Some(frame.own().range().ip().octets()),
             nodes,
         )
     };
-    // A door closes on the machine first. Otherwise the switch would refuse visitors meanwhile,
+    // A port closes on the machine first. Otherwise the switch would refuse visitors meanwhile,
     // whom `discod links` can take.
-    let has = |leads: &[PortForward], door: &PortMapping| {
-        leads
-            .iter()
-            .any(|(it, _)| (it.address, it.port, it.udp) == (door.address, door.port, door.udp))
+    let has = |forwards: &[PortForward], mapping: &PortMapping| {
+        forwards.iter().any(|(it, _)| {
+            (it.address, it.port, it.udp) == (mapping.address, mapping.port, mapping.udp)
+        })
     };
-    if before.is_none_or(|before| before.iter().any(|(door, _)| !has(leads, door))) {
-        on_machine(&|door| before.is_none_or(|before| has(before, door)))?;
+    if before.is_none_or(|before| before.iter().any(|(mapping, _)| !has(forwards, mapping))) {
+        on_machine(&|mapping| before.is_none_or(|before| has(before, mapping)))?;
     }
     let before = before.unwrap_or_default();
-    open_in_switch(frame, leads, before)?;
+    open_in_switch(frame, forwards, before)?;
     on_machine(&|_| true)?;
     // A sender that began before the port was open would otherwise stay on its old way for as long
     // as it sends.
     let own = disco_os::syscall::interface_addresses().unwrap_or_default();
-    connections::forget_movable(&changed(leads, before), |asked| {
+    connections::forget_movable(&changed(forwards, before), |asked| {
         asked.is_loopback() || own.iter().any(|(_, own)| *own == asked)
     })
 }
 
 fn open_in_switch(
     frame: &SwitchNamespace,
-    leads: &[PortForward],
+    forwards: &[PortForward],
     before: &[PortForward],
 ) -> io::Result<()> {
-    let inner = at_switch(leads);
+    let inner = at_switch(forwards);
     inside(&frame.network, || {
         in_switch(frame, &inner)?;
         connections::forget_movable(&changed(&inner, &at_switch(before)), |asked| {
@@ -90,12 +90,12 @@ fn open_in_switch(
 fn open_at_relay(
     frame: &SwitchNamespace,
     relay: &Relay,
-    leads: &[PortForward],
+    forwards: &[PortForward],
     before: &[PortForward],
     nodes: &[AddressRange],
 ) -> io::Result<()> {
-    open_in_switch(frame, leads, before)?;
-    let (for_containers, on_machine) = relayed(leads);
+    open_in_switch(frame, forwards, before)?;
+    let (for_containers, on_machine) = relayed(forwards);
     inside(&relay.edge, || {
         tables::make(&frame.name(), frame.uplink(), &for_containers, None, &[])
     })?;
@@ -104,8 +104,8 @@ fn open_at_relay(
 
 /// The ports with their numbers at the switch: those at the gateway's address, which only the
 /// relay's network has, and the others.
-fn relayed(leads: &[PortForward]) -> (Vec<PortMapping>, Vec<PortMapping>) {
-    let both = leads.iter().zip(at_switch(leads));
+fn relayed(forwards: &[PortForward]) -> (Vec<PortMapping>, Vec<PortMapping>) {
+    let both = forwards.iter().zip(at_switch(forwards));
     both.map(|((port, _), (inner, _))| PortMapping { inside: inner.port, ..*port })
         .partition(|port| port.address == GATEWAY)
 }
@@ -114,68 +114,68 @@ fn relayed(leads: &[PortForward]) -> (Vec<PortMapping>, Vec<PortMapping>) {
 /// may still be in the way.
 pub(super) fn mend(
     frame: &SwitchNamespace,
-    leads: &[PortForward],
+    forwards: &[PortForward],
     nodes: &[AddressRange],
 ) -> io::Result<Option<String>> {
     if let Some(relay) = &frame.relay {
-        return relay.open(frame.uplink().address, relayed(leads).1, nodes);
+        return relay.open(frame.uplink().address, relayed(forwards).1, nodes);
     }
     if !tables::exist(&frame.name(), frame.uplink()) {
         log::info!("the rules for containers are missing on this machine, and are made again");
-        open(frame, leads, Some(&[]), nodes)?;
+        open(frame, forwards, Some(&[]), nodes)?;
     }
     frame.uplink().forward()?;
     Ok(firewall::let_through(&name_of(frame.uplink().number), &frame.name()))
 }
 
-fn changed<'a>(leads: &'a [PortForward], before: &'a [PortForward]) -> Vec<&'a PortMapping> {
-    let changed = leads
+fn changed<'a>(forwards: &'a [PortForward], before: &'a [PortForward]) -> Vec<&'a PortMapping> {
+    let changed = forwards
         .iter()
-        .filter(|lead| !before.contains(lead))
-        .chain(before.iter().filter(|lead| !leads.contains(lead)));
-    changed.map(|(door, _)| door).collect()
+        .filter(|forward| !before.contains(forward))
+        .chain(before.iter().filter(|forward| !forwards.contains(forward)));
+    changed.map(|(mapping, _)| mapping).collect()
 }
 
-/// The leads with their ports at the switch, which does not see the address that a visitor has
-/// called. Each address shifts its ports, so that they stay the same while other doors come and go.
-fn at_switch(leads: &[PortForward]) -> Vec<PortForward> {
+/// The forwards with their ports at the switch, which does not see the address that a visitor has
+/// called. Each address shifts its ports, so that they stay the same while other ports come and go.
+fn at_switch(forwards: &[PortForward]) -> Vec<PortForward> {
     let mut owners = BTreeMap::new();
-    let shifted = |(door, tasks): &PortForward| {
-        let bits = match door.address {
+    let shifted = |(mapping, tasks): &PortForward| {
+        let bits = match mapping.address {
             IpAddr::V4(address) => address.to_bits(),
             IpAddr::V6(address) => address.to_bits() as u32,
         };
-        let first = door.port.wrapping_add((bits.wrapping_mul(0x9e37_79b9) >> 16) as u16);
-        let owner = (door.address, door.port);
+        let first = mapping.port.wrapping_add((bits.wrapping_mul(0x9e37_79b9) >> 16) as u16);
+        let owner = (mapping.address, mapping.port);
         let port = (first.max(1)..=u16::MAX)
             .chain(1..first)
             .find(|port| *owners.entry(*port).or_insert(owner) == owner);
-        (PortMapping { port: port.unwrap_or_default(), ..*door }, tasks.clone())
+        (PortMapping { port: port.unwrap_or_default(), ..*mapping }, tasks.clone())
     };
-    leads.iter().map(shifted).collect()
+    forwards.iter().map(shifted).collect()
 }
 
-fn in_switch(frame: &SwitchNamespace, leads: &[PortForward]) -> io::Result<()> {
+fn in_switch(frame: &SwitchNamespace, forwards: &[PortForward]) -> io::Result<()> {
     let mut changes = Vec::new();
     for own in frame.uplink().addresses() {
         let family = if own.is_ipv4() { IPV4 } else { IPV6 };
         let rule = || Rule::new(family);
         let from = |interfaces: &str| rule().interface_in().is(interfaces.as_bytes());
-        let address = |task: Ipv4Address| {
-            frame.address_6(task).filter(|_| own.is_ipv6()).map_or(task.ip().into(), IpAddr::V6)
+        let address = |task: Ipv4Address| match frame.address_6(task) {
+            Some(address) if own.is_ipv6() => IpAddr::V6(address),
+            _ => task.ip().into(),
         };
         let mut inward = Vec::new();
-        for (door, tasks) in leads
-            .iter()
-            .filter(|(door, _)| frame.relay.is_some() || door.address.is_ipv4() == own.is_ipv4())
-        {
+        for (mapping, tasks) in forwards.iter().filter(|(mapping, _)| {
+            frame.relay.is_some() || mapping.address.is_ipv4() == own.is_ipv4()
+        }) {
             let arrives = from(UPLINK)
-                .transport_is(if door.udp { 17 } else { 6 })
+                .transport_is(if mapping.udp { 17 } else { 6 })
                 .port()
-                .is(&door.port.to_be_bytes());
+                .is(&mapping.port.to_be_bytes());
             inward.extend(
                 in_turn(&arrives, tasks)
-                    .map(|(rule, task)| rule.redirect(address(*task), door.inside)),
+                    .map(|(rule, task)| rule.redirect(address(*task), mapping.inside)),
             );
         }
         changes.extend(nft::fresh_table(family, TABLE));
