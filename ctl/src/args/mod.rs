@@ -223,10 +223,8 @@ fn check_operands(spec: &Spec, words: &ParsedArguments) -> Result<(), Failure> {
         return Err(Failure::error(format!("`disco {name}` needs {}", missing.name))
             .hint(format!("usage: {}", help::usage(spec))));
     }
-    if let Some(extra) = words
-        .operands
-        .get(spec.operands.len())
-        .filter(|_| !spec.operands.iter().any(|o| o.takes_rest || o.name.ends_with("...")))
+    if let Some(extra) = words.operands.get(spec.operands.len())
+        && !spec.operands.iter().any(|o| o.takes_rest || o.name.ends_with("..."))
     {
         let habit = habits::hint(&format!("{name} {}", words.operands[0]));
         return Err(Failure::error(format!("`disco {name}` does not take `{extra}`"))

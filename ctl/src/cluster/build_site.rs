@@ -6,7 +6,7 @@ use super::{
 };
 use crate::terminal::message::{ErrorCode, Failure};
 use disco_model::projects::{
-    builds::{BUILDER, GIVES, PlannedBuilds},
+    builds::{BUILD_RISK, BUILDER, PlannedBuilds},
     permissions::Permission,
 };
 use std::env::{self, consts::ARCH};
@@ -73,9 +73,8 @@ fn nodes<'a>(
             .hint("run `disco upgrade`, or install a builder")
     })?;
     if !planned.may_build {
-        return Err(
-            Failure::negative(Permission::Builds.missing(GIVES)).coded(ErrorCode::own("denied"))
-        );
+        return Err(Failure::negative(Permission::Builds.missing(BUILD_RISK))
+            .coded(ErrorCode::own("denied")));
     }
     for base in &recipe.bases {
         nodes(base, Some(planned))?;

@@ -521,7 +521,10 @@ impl<'a> BuildRecipe<'a> {
 
     /// `None`: it is no file on this machine.
     pub fn dockerfile(&self) -> Option<PathBuf> {
-        let folder = self.context().filter(|_| self.build.inline.is_none())?;
+        if self.build.inline.is_some() {
+            return None;
+        }
+        let folder = self.context()?;
         let usual = || {
             ["Dockerfile", "dockerfile", "Containerfile"]
                 .into_iter()

@@ -47,8 +47,8 @@ pub fn archives(
         .collect();
     let is_missing =
         |one: &&String| !found.contains_key(*one) && !planned.of_builder.contains(*one);
-    let any =
-        planned.of_nodes.first().filter(|_| planned.of_nodes.iter().all(|one| is_missing(&one)));
+    let lacks_all = planned.of_nodes.iter().all(|one| is_missing(&one));
+    let any = if lacks_all { planned.of_nodes.first() } else { None };
     let lacks = Failure::negative("the cluster lacks the builder image");
     match needed.iter().find(is_missing).or(any) {
         None => Ok(found),

@@ -25,13 +25,19 @@ pub async fn containers<'a>(
                 .machine(&node.id, after)
                 .await
                 .map_err(|error| error.failure("cannot list Docker's containers"))?;
-            after = page.containers.last().filter(|_| page.has_more).map(|last| last.name.clone());
+            after = if page.has_more {
+                page.containers.last().map(|last| last.name.clone())
+            } else {
+                None
+            };
             if page.node.is_empty() {
                 found.gaps.push(format!(
                     "node {} does not answer, so Docker's containers there are missing",
                     node.name
                 ));
-            } else if let Some(why) = page.docker_trouble.filter(|_| after.is_none()) {
+            } else if let Some(why) = page.docker_trouble
+                && after.is_none()
+            {
                 found.gaps.push(format!(
                     "Docker's containers on {} are missing or out of date: {why}",
                     node.name

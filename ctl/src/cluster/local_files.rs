@@ -241,12 +241,8 @@ fn name_on_node(
         _ => {}
     }
     // Only a folder around the project's own is searched for other projects.
-    let beside = fs::read_dir(&there)
-        .into_iter()
-        .filter(|_| context.folder.starts_with(&there))
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path());
+    let entries = if context.folder.starts_with(&there) { fs::read_dir(&there).ok() } else { None };
+    let beside = entries.into_iter().flatten().flatten().map(|entry| entry.path());
     let folders = beside.chain([there.clone(), context.folder.clone()]);
     let keys = folders
         .flat_map(|folder| [guard::OWN, guard::IMAGE].map(|name| folder.join(name)))

@@ -20,7 +20,7 @@ use crate::{
 use disco_model::{
     base::codec,
     projects::{
-        builds::{GIVES, PlannedBuilds},
+        builds::{BUILD_RISK, PlannedBuilds},
         plan_line::PlannedChange,
         project::ProjectName,
     },
@@ -166,7 +166,8 @@ pub async fn send_changed_if(
                         continue;
                     }
                     out.say(built_on_node(&recipe));
-                    if let Some(may_build) = may_build.take().filter(|_| planned.options.is_none())
+                    if let Some(may_build) = may_build.take()
+                        && planned.options.is_none()
                         && !may_build(client).await?
                     {
                         return Err(Failure::negative("nothing was applied"));
@@ -320,7 +321,7 @@ fn node_builds(plan: &v1::PlanReply) -> Option<PlannedBuilds> {
 
 fn built_on_node(recipe: &BuildRecipe) -> String {
     plain(&format!(
-        "the image {} is built in the cluster, for {}: {GIVES}",
+        "the image {} is built in the cluster, for {}: {BUILD_RISK}",
         recipe.name,
         recipe.architectures.join(" and ")
     ))

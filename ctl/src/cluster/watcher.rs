@@ -103,8 +103,8 @@ impl Watcher {
             let asked = client.addresses().into_iter().next().unwrap_or_default();
             client.try_next_address();
             let since = *self.refused_since.get_or_insert_with(Instant::now);
-            if let Some(status) =
-                refusal.filter(|_| since.elapsed() > client.time_limits().answered)
+            if let Some(status) = refusal
+                && since.elapsed() > client.time_limits().answered
             {
                 self.refused_since = None;
                 return Err(client.unanswered(

@@ -41,22 +41,22 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
             out.data(format!("disco {}\n", env!("DISCO_VERSION"))).map(|()| Exit::Done)
         }
         Command::Manual => out.data(help::manual()).map(|()| Exit::Done),
-        Command::Up(wish) => projects::everyday::up::run(&global, out, spawner, wish).await,
-        Command::Build(wish) => projects::everyday::build::run(&global, out, spawner, wish).await,
+        Command::Up(args) => projects::everyday::up::run(&global, out, spawner, args).await,
+        Command::Build(args) => projects::everyday::build::run(&global, out, spawner, args).await,
         Command::Pull(services) => {
             projects::everyday::pull::run(&global, out, spawner, &services).await
         }
         Command::Ls => projects::everyday::ls::run(out, spawner).await,
-        Command::Config(wish) => projects::everyday::config::run(&global, out, wish),
-        Command::Autostart(wish) => {
-            projects::everyday::autostart::run(&global, out, spawner, wish).await
+        Command::Config(args) => projects::everyday::config::run(&global, out, args),
+        Command::Autostart(args) => {
+            projects::everyday::autostart::run(&global, out, spawner, args).await
         }
         Command::Everyday(command) => projects::everyday::run(session()?, command).await,
         Command::LogsOfMany(services, wanted) => {
             projects::everyday::all_logs::run(session()?, spawner, &services, wanted).await
         }
         Command::Completions(shell) => out.data(completions::script(shell)).map(|()| Exit::Done),
-        Command::InitImage(wish) => machines::node_image::run(&global, out, &wish).await,
+        Command::InitImage(args) => machines::node_image::run(&global, out, &args).await,
         Command::Init { compose: Some(files), provider, eject, .. } => {
             projects::add::init(&global, out, &provider, &files, eject)
         }
@@ -75,7 +75,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
             cluster::bootstrap::run(&global, out, spawner, ConsentFlags { yes, take_over }).await
         }
         Command::Backup(file) => cluster::backup_file::run(session()?, file.as_deref()).await,
-        Command::Restore(wish) => cluster::restore::run(&global, out, spawner, &wish).await,
+        Command::Restore(args) => cluster::restore::run(&global, out, spawner, &args).await,
         Command::Destroy { yes } => {
             match &projects::destroy_projects::of(&Context::new(&global)?)[..] {
                 [] => cluster::destroy::run(&global, out, spawner, yes).await,
@@ -117,8 +117,8 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Service(command) => services::service::run(session()?, command).await,
         Command::Logs(wanted) => services::logs::run(session()?, wanted).await,
         Command::BuildLogs(wanted) => services::logs::of_deploys(session()?, wanted).await,
-        Command::Deploy { wish, wait } => {
-            projects::deploy::command::run(session()?, wish, wait).await
+        Command::Deploy { request, wait } => {
+            projects::deploy::command::run(session()?, request, wait).await
         }
         Command::Link(command) => network::link::run(session()?, command).await,
         Command::List { name, stale } => {
@@ -142,8 +142,8 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Forward { service, port, local } => {
             network::forward::run(session()?, spawner, &service, port, local).await
         }
-        Command::Exec(wish) => services::exec::run(session()?, wish).await,
-        Command::Run(wish) => services::run::run(&global, out, spawner, wish).await,
+        Command::Exec(args) => services::exec::run(session()?, args).await,
+        Command::Run(args) => services::run::run(&global, out, spawner, args).await,
         Command::Eval(expression) => projects::eval::run(session()?, &expression).await,
         Command::Repl => projects::repl::run(session()?).await,
         Command::Names(kind) => completion_names::run(session()?, &kind).await,
@@ -151,7 +151,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Token(command) => cluster::token::run(session()?, command).await,
         Command::Connect(file) => cluster::connect::run(&global, out, spawner, &file).await,
         Command::Ca(command) => cluster::ca::run(session()?, spawner, command).await,
-        Command::Upgrade(wish) => cluster::upgrade::run(session()?, wish).await,
+        Command::Upgrade(args) => cluster::upgrade::run(session()?, args).await,
         Command::UpgradeFinish { yes } => cluster::upgrade::finish(session()?, yes).await,
         Command::Recover { consent } => cluster::recover::run(session()?, spawner, consent).await,
         Command::Kv(command) => projects::kv::run(session()?, command).await,

@@ -42,7 +42,10 @@ impl ClusterSession {
     /// What this folder declares for the command's project. Empty if that cannot be read: most
     /// commands must work while a file is broken.
     pub fn declared(&self) -> Modules {
-        Modules::collect(&self.context).ok().filter(|_| self.is_about_folder()).unwrap_or_default()
+        match Modules::collect(&self.context) {
+            Ok(modules) if self.is_about_folder() => modules,
+            _ => Modules::default(),
+        }
     }
 
     /// False if `--project` names another project than that of the folder's files.

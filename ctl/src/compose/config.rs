@@ -41,9 +41,10 @@ fn json_of(node: &Node, is_text: bool) -> Json {
             })
             .collect(),
         // The document can be read again.
-        Value::Text(text) => scalar::typed(&text.text)
-            .filter(|_| !is_text && text.form != TextStyle::Quoted)
-            .unwrap_or_else(|| json!(text.text.replace('$', "$$"))),
+        Value::Text(text) => match scalar::typed(&text.text) {
+            Some(typed) if !is_text && text.form != TextStyle::Quoted => typed,
+            _ => json!(text.text.replace('$', "$$")),
+        },
     }
 }
 

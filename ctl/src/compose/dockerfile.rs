@@ -108,7 +108,10 @@ fn port(text: &str, given: &Variables, budget: &SizeBudget) -> Result<Option<u16
                 // The program listens where its variable says, and the service's replaces ENV.
                 let at_start = |name: &str| {
                     let is_arg = stage.args.contains_key(name) && !stage.env.contains_key(name);
-                    given.get(name).filter(|_| !is_arg).map(str::to_owned).or_else(|| known(name))
+                    if is_arg {
+                        return known(name);
+                    }
+                    given.get(name).map(str::to_owned).or_else(|| known(name))
                 };
                 let ports = filled(&words.join(" "), &at_start).to_ascii_lowercase();
                 let first = ports.split_whitespace().find_map(tcp_port);

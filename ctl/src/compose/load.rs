@@ -114,12 +114,10 @@ impl Loader<'_> {
         let is_there = |path: &PathBuf| {
             !(self.files.read)(path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
         };
-        OVERRIDES
-            .iter()
-            .filter(|_| is_default(path) && !is_dockerfile(path))
-            .map(|name| path.with_file_name(name))
-            .filter(is_there)
-            .collect()
+        if !is_default(path) || is_dockerfile(path) {
+            return Vec::new();
+        }
+        OVERRIDES.iter().map(|name| path.with_file_name(name)).filter(is_there).collect()
     }
 
     /// The documents of these files, with their variables still in them. Their relative paths begin
@@ -130,7 +128,7 @@ impl Loader<'_> {
     pub fn documents(&self, paths: &[PathBuf], folder: &Path) -> Result<Vec<Node>, String> {
         let mut documents = Vec::new();
         for path in paths {
-            let folder = path.parent().filter(|_| is_dockerfile(path)).unwrap_or(folder);
+            let folder = if is_dockerfile(path) { path.parent().unwrap_or(folder) } else { folder };
             let file = Rc::new(File { name: self.files.name_of(path), folder: folder.to_owned() });
             let mut text =
                 self.files.text(path).map_err(|e| format!("cannot read {}: {e}", file.name))?;

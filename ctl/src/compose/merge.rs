@@ -152,7 +152,7 @@ fn long_form(name: &str, node: Node) -> Node {
                 let separator = text
                     .text
                     .find('=')
-                    .or_else(|| text.text.find(':').filter(|_| name == "extra_hosts"));
+                    .or_else(|| if name == "extra_hosts" { text.text.find(':') } else { None });
                 let (name, value) = match separator {
                     Some(at) => (text.text[..at].to_owned(), Value::Text(text.after(at + 1))),
                     None => (text.text, Value::Null),

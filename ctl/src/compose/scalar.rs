@@ -17,7 +17,8 @@ pub fn typed(text: &str) -> Option<Json> {
     let (digits, base) = bases.into_iter().find_map(|(sign, base)| {
         Some((unsigned.strip_prefix(sign).filter(|rest| !rest.is_empty())?, base))
     })?;
-    match u64::from_str_radix(digits, base).ok().filter(|_| !digits.starts_with('+')) {
+    let whole = if digits.starts_with('+') { None } else { u64::from_str_radix(digits, base).ok() };
+    match whole {
         Some(whole) if !text.starts_with('-') => Some(whole.into()),
         Some(whole @ 1..) if i64::try_from(whole).is_ok() => Some((-whole.cast_signed()).into()),
         _ => text.parse::<f64>().ok().filter(|number| number.is_finite()).map(Json::from),

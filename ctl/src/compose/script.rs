@@ -155,8 +155,10 @@ fn secret_of(value: &Value) -> Option<&str> {
 /// In these options the user chooses the keys, so `env: { secret: "a" }` is a variable and no
 /// secret.
 fn as_map(option: &str, value: &Value) -> Option<String> {
-    let text = secret_of(value)
-        .filter(|_| ["env", "links", "hosts", "args", "labels"].contains(&option))?;
+    if !["env", "links", "hosts", "args", "labels"].contains(&option) {
+        return None;
+    }
+    let text = secret_of(value)?;
     Some(format!("{{ secret: {} }}", text_of(text)))
 }
 

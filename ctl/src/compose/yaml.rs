@@ -110,7 +110,10 @@ impl Text {
     pub fn push(&mut self, text: &str, variable: Option<&str>) {
         let start = self.text.len();
         self.text.push_str(text);
-        let Some(variable) = variable.filter(|_| !text.is_empty()) else { return };
+        if text.is_empty() {
+            return;
+        }
+        let Some(variable) = variable else { return };
         match self.private.last_mut() {
             Some(last) if last.bytes.end == start && last.variable == variable => {
                 last.bytes.end = self.text.len()

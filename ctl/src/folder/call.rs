@@ -242,7 +242,7 @@ impl ComposeInvocation {
             Some(name) => Some(name.clone()),
             None => modules::stack_name_in(context, &file, &reading)?,
         };
-        let own = modules::project(context).ok().filter(|_| script.is_some());
+        let own = if script.is_some() { modules::project(context).ok() } else { None };
         let is_base = |(import, base): &&(String, ReadOptions)| {
             let is_named = |name: &String| {
                 base.name == Naming::Given(name.clone())

@@ -35,7 +35,7 @@ impl Sources {
         Sources { folder: folder.to_owned(), lists }
     }
 
-    /// Adds the names, rights and contents of the files to `hasher`.
+    /// Adds the names, permissions and contents of the files to `hasher`.
     ///
     /// # Errors
     /// A file cannot be read.

@@ -219,10 +219,12 @@ impl Machine {
     ) -> Result<InstallResult, Failure> {
         let what = format!("cannot install the node on {}", self.shown());
         let program = context.places().find(&self.arch)?;
-        let own_setup = setup::kept(context)?.filter(|_| !found.configured);
+        let own_setup = setup::kept(context)?;
         let mut installed = InstallResult { sent: None, configured: config.is_some() };
         let steps = async {
-            if let Some(script) = own_setup {
+            if !found.configured
+                && let Some(script) = own_setup
+            {
                 self.as_root_by_stdin("run `setup`", unit::once(&script), OWN_SETUP_MAX).await?;
             }
             if found.program.as_ref() != Some(&program.sha256) {

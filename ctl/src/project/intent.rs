@@ -8,7 +8,7 @@ use serde_json::Value;
 #[derive(Clone, Debug, Default)]
 pub struct PlannedSteps {
     /// The arguments of `start_instance`; null if client.js does not call it.
-    pub wish: Value,
+    pub instance_args: Value,
     /// The arguments of `set_key_pair`: the private and the public key.
     pub key_pair: Option<(String, String)>,
     pub nodes: u32,

@@ -155,7 +155,9 @@ async fn push(
         let permit_or_check = if is_first { disks::permit } else { disks::check };
         permit_or_check(folder.kind(), &folder.context, wanted, |line| folder.progress.line(line));
     }
-    if let Some(name) = bucket::added(&planned.changes).filter(|_| planned.error.is_empty()) {
+    if let Some(name) = bucket::added(&planned.changes)
+        && planned.error.is_empty()
+    {
         // The leader names the bucket, too.
         if !is_first {
             return Err(Failure::negative(format!("cluster.js adds bucket {}", plain(&name)))

@@ -299,9 +299,9 @@ pub trait ProviderBackend: Sync {
         Ok(None)
     }
 
-    /// The price of `nodes` machines, as text for the user. `wish`: the arguments of
+    /// The price of `nodes` machines, as text for the user. `args`: the arguments of
     /// `start_instance`. Returns `None` if the machines cost nothing.
-    fn bill(&self, _wish: &Value, _nodes: u32) -> Option<String> {
+    fn bill(&self, _args: &Value, _nodes: u32) -> Option<String> {
         None
     }
 
@@ -334,9 +334,9 @@ pub trait ProviderBackend: Sync {
         Vec::new()
     }
 
-    /// Whether client.js asks for other machines than the cluster launches. `wish`: see
-    /// [`PlannedSteps::wish`]. Asks no cloud.
-    fn wants_other_machines(&self, _context: &Context, _options: &Options, _wish: &Value) -> bool {
+    /// Whether client.js asks for other machines than the cluster launches. `args`: see
+    /// [`PlannedSteps::instance_args`]. Asks no cloud.
+    fn wants_other_machines(&self, _context: &Context, _options: &Options, _args: &Value) -> bool {
         false
     }
 
@@ -345,7 +345,7 @@ pub trait ProviderBackend: Sync {
         &self,
         _project: &mut Project,
         _options: &Options,
-        _wish: &Value,
+        _args: &Value,
     ) -> Result<(), Failure> {
         Ok(())
     }

@@ -12,7 +12,7 @@ pub fn highest(
 ) -> Option<v1::PlannedChange> {
     let nodes = plan.nodes_max?;
     let is_own = matches!(context.own_cluster(), Ok(Some(cluster)) if !cluster.provider.is_empty());
-    let price = site.ok().filter(|_| is_own).and_then(|site| site.price(context, nodes));
+    let price = if is_own && let Ok(site) = site { site.price(context, nodes) } else { None };
     Some(planned(&PlannedChange::HighestPrice { nodes, price }))
 }
 

@@ -202,7 +202,7 @@ impl Project {
                     .owns(service)
                     .then(|| PackedFiles::of(&self.context.folder, mount.written_path()))?
                     .ok()??;
-                Some(here.digests).filter(|_| here.matches(mount))
+                if here.matches(mount) { Some(here.digests) } else { None }
             })
         });
         // An earlier version of a service must not take a name away from files that the bucket has.

@@ -1,7 +1,7 @@
 //! Asks before a lower number of nodes deletes copies of volumes.
 
 use crate::{
-    render::volumes::{self, copies_on},
+    render::volumes::{self, backups_on},
     terminal::{message::Failure, out::Out, prompt::ask},
 };
 use proto::{states::NodeState, v1};
@@ -17,15 +17,15 @@ pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
     let has_data = |node: &str| {
         status.volumes.iter().chain(&status.given_up_volumes).any(|volume| volume.node == node)
     };
-    let has_copies = |node: &str| copies_on(status, node).next().is_some();
+    let has_backups = |node: &str| backups_on(status, node).next().is_some();
     let is_plain = |node: &str| {
         node.is_empty()
-            || (!has_data(node) && !has_copies(node) && status.leader.as_deref() != Some(node))
+            || (!has_data(node) && !has_backups(node) && status.leader.as_deref() != Some(node))
     };
     let suffice = machines.iter().filter(|node| is_plain(node)).count() >= surplus;
     let has_any = |node: &v1::Node| {
-        has_copies(&node.id)
-            || node.is(NodeState::Draining) && given_up_on(status, node).next().is_some()
+        has_backups(&node.id)
+            || node.is(NodeState::Draining) && trashed_on(status, node).next().is_some()
     };
     let may_end = |node: &&v1::Node| {
         surplus > 0
@@ -46,7 +46,7 @@ pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
 }
 
 /// The data of removed volumes that a person could still bring back.
-fn given_up_on<'a>(status: &'a v1::Status, node: &'a v1::Node) -> impl Iterator<Item = String> {
+fn trashed_on<'a>(status: &'a v1::Status, node: &'a v1::Node) -> impl Iterator<Item = String> {
     let all = status
         .given_up_volumes
         .iter()
@@ -63,8 +63,8 @@ pub async fn confirm(
     leaving: &[&v1::Node],
 ) -> Result<(), Failure> {
     let lost = leaving.iter().flat_map(|node| {
-        copies_on(status, &node.id)
-            .chain(given_up_on(status, node))
+        backups_on(status, &node.id)
+            .chain(trashed_on(status, node))
             .map(|copies| format!("{copies} on {}", node.name))
     });
     let lost: Vec<String> = lost.collect();

@@ -139,7 +139,9 @@ pub fn check_containers() -> Result<(), Failure> {
         // Both reasons name the command that helps.
         let why = user_namespace::forbidden()
             .or_else(|| user_namespace::IdRanges::find().err().map(String::from));
-        if let Some(why) = why.filter(|_| syscall::effective_uid() != 0) {
+        if let Some(why) = why
+            && syscall::effective_uid() != 0
+        {
             return Err(Failure::negative("you cannot run containers here").hint(why));
         }
     }

@@ -49,7 +49,9 @@ impl PublicSection {
                 .as_ref()
                 .or_else(|| status.public_node_addresses.get(&node.node));
             let of_node = || public.or_else(advertised)?.rsplit_once(':');
-            if let Some(https) = https.filter(|_| is_certified(host)) {
+            if let Some(https) = https
+                && is_certified(host)
+            {
                 return format!(
                     "https://{host}{}{path}",
                     if https.port() == 443 { String::new() } else { format!(":{}", https.port()) }

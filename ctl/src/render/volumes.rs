@@ -34,7 +34,7 @@ pub fn show_progress(meter: &ProgressBar, status: &v1::Status, verb: &str, names
 pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     let mut table =
         Table::new(&["VOLUME", "NODE", "USED BY", "AGE", "NEWEST COPY", "PROVED", "NOTE"]);
-    let copy = |volume: &v1::Volume| {
+    let backup = |volume: &v1::Volume| {
         let is_there =
             status.nodes.iter().any(|node| node.id == volume.node && !node.is(NodeState::Lost));
         let shown = if is_there { latest(volume) } else { newest(volume) };
@@ -97,7 +97,7 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
             node_of(volume, status),
             &users,
             &age(now_ms, volume.made_ms),
-            &copy(volume),
+            &backup(volume),
             &proved,
             &note,
         ]);
@@ -137,7 +137,7 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
             age(left.deleted_ms, now_ms),
             left.name
         );
-        table.row(&[&left.name, "-", "-", "-", &copy(left), "-", &note]);
+        table.row(&[&left.name, "-", "-", "-", &backup(left), "-", &note]);
     }
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
 }
@@ -171,20 +171,20 @@ pub fn is_usable(volume: &v1::Volume) -> bool {
         && volume.mirror.as_ref().is_none_or(|mirror| mirror.state != MirrorState::Waiting.as_str())
 }
 
-/// One copy of a volume.
-pub struct ListedCopy<'a> {
+/// One backup of a volume.
+pub struct ListedBackup<'a> {
     pub at_ms: u64,
-    /// The id of the copy's snapshot, or the beginning of that id.
+    /// The id of the backup's snapshot, or the beginning of that id.
     pub snapshot: &'a str,
     pub place: &'a v1::VolumeCopies,
 }
 
-impl ListedCopy<'_> {
+impl ListedBackup<'_> {
     pub fn is_unverified(&self) -> bool {
         (1..=self.at_ms).contains(&self.place.unverified_ms)
     }
 
-    /// `the copy 4f1c09aa of 2026-12-21 03:12:40.518`
+    /// `the backup 4f1c09aa of 2026-12-21 03:12:40.518`
     pub fn describe(&self) -> String {
         let time = local_time::written(self.at_ms, local_time::zone(self.at_ms));
         match self.snapshot {
@@ -195,9 +195,9 @@ impl ListedCopy<'_> {
     }
 }
 
-/// The last copy before the volume lost most of its data.
-pub fn held(volume: &v1::Volume) -> Option<ListedCopy<'_>> {
-    copies(volume).into_iter().find(|copy| copy.at_ms == copy.place.held_ms)
+/// The last backup before the volume lost most of its data.
+pub fn held(volume: &v1::Volume) -> Option<ListedBackup<'_>> {
+    copies(volume).into_iter().find(|backup| backup.at_ms == backup.place.held_ms)
 }
 
 /// The rest of a sentence about a volume that has lost most of its data.
@@ -211,7 +211,7 @@ pub fn shrunk(volume: &v1::Volume) -> Option<String> {
     ))
 }
 
-/// A warning if the newest copy may not be the one that a person wants back.
+/// A warning if the newest backup may not be the one that a person wants back.
 pub fn doubt(volume: &v1::Volume) -> Option<String> {
     let replaced = format!(
         "has data that was replaced since: `disco volume copies {}` lists the others",
@@ -221,7 +221,7 @@ pub fn doubt(volume: &v1::Volume) -> Option<String> {
     Some(format!("warning: the newest backup of {} {doubt}", volume.name))
 }
 
-/// How long the newest copy has paused the services.
+/// How long the newest backup has paused the services.
 pub fn pause(volume: &v1::Volume) -> Option<String> {
     latest(volume)?.paused_ms.map(duration)
 }
@@ -234,7 +234,7 @@ fn standby(volume: &v1::Volume, status: &v1::Status) -> Option<String> {
 }
 
 /// For the question before a volume is given up. Empty, or it begins with `; `.
-pub fn fate_of_copies(volume: &v1::Volume) -> String {
+pub fn fate_of_backups(volume: &v1::Volume) -> String {
     let stay = volume.kept_ms > 0 && !copies(volume).is_empty();
     if stay {
         format!("; its backups are deleted after {}", age(volume.kept_ms, 0))
@@ -244,7 +244,7 @@ pub fn fate_of_copies(volume: &v1::Volume) -> String {
 }
 
 /// The copies that would be lost with a node, like `ALL copies of volume data`.
-pub fn copies_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = String> {
+pub fn backups_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = String> {
     status.volumes.iter().chain(&status.left_copies).filter_map(move |volume| {
         let places = || {
             volume
@@ -261,31 +261,31 @@ pub fn copies_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Ite
 }
 
 /// Returns all of the volume's copies that the cluster lists, oldest first.
-pub fn copies(volume: &v1::Volume) -> Vec<ListedCopy<'_>> {
+pub fn copies(volume: &v1::Volume) -> Vec<ListedBackup<'_>> {
     let mut all = Vec::new();
     for place in volume.copies.iter().filter(|place| place.at_ms > 0) {
-        // After `disco restore`, `earlier` also contains the newest copy. Filter that copy out, so
-        // that it is not listed twice.
-        let earlier = place.earlier.iter().filter(|copy| copy.at_ms != place.at_ms);
-        all.extend(earlier.map(|copy| ListedCopy {
-            at_ms: copy.at_ms,
-            snapshot: &copy.snapshot,
+        // After `disco restore`, `earlier` also contains the newest backup. Filter that backup out,
+        // so that it is not listed twice.
+        let earlier = place.earlier.iter().filter(|backup| backup.at_ms != place.at_ms);
+        all.extend(earlier.map(|backup| ListedBackup {
+            at_ms: backup.at_ms,
+            snapshot: &backup.snapshot,
             place,
         }));
-        all.push(ListedCopy { at_ms: place.at_ms, snapshot: &place.snapshot, place });
+        all.push(ListedBackup { at_ms: place.at_ms, snapshot: &place.snapshot, place });
     }
-    all.sort_by_key(|copy| copy.at_ms);
+    all.sort_by_key(|backup| backup.at_ms);
     all
 }
 
-/// A table with one line for each copy. The times have milliseconds, so that passing one to `--at`
-/// selects exactly that copy.
+/// A table with one line for each backup. The times have milliseconds, so that passing one to
+/// `--at` selects exactly that backup.
 pub fn copies_table(volume: &v1::Volume, status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     let mut table = Table::new(&["TIME", "AGE", "ON", "SNAPSHOT"]);
-    for copy @ ListedCopy { at_ms, snapshot, place } in copies(volume) {
+    for backup @ ListedBackup { at_ms, snapshot, place } in copies(volume) {
         let doubt = if place.damaged {
             " (may be damaged)"
-        } else if copy.is_unverified() {
+        } else if backup.is_unverified() {
             " (not verified)"
         } else {
             ""
@@ -340,13 +340,13 @@ pub fn moves(volume: &v1::Volume, status: &v1::Status) -> String {
     format!("moves to {}: {step}", name_of(&volume.moves_to, &status.nodes))
 }
 
-/// Where the newest copy is, also if that is the volume's own node.
+/// Where the newest backup is, also if that is the volume's own node.
 fn latest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
     let made = volume.copies.iter().filter(|copies| copies.at_ms > 0);
     made.max_by_key(|copies| (!copies.of_other_data, copies.at_ms))
 }
 
-/// Where the newest copy is that survives the volume's node.
+/// Where the newest backup is that survives the volume's node.
 pub fn newest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
     // Ignore copies on the volume's own node, because they would be lost together with the volume.
     volume

@@ -49,7 +49,7 @@ impl HostOps for Stand {
             }
             "cluster.healthy" => Value::Bool(false),
             "cluster.start_instance" => {
-                asked.wish = args.clone();
+                asked.instance_args = args.clone();
                 asked.nodes = asked.nodes.max(1);
                 json!({ "id": "(new)", "address": NOWHERE, "private_address": NOWHERE, "state": "pending" })
             }
@@ -173,7 +173,9 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
             (plan["account"], plan["region"], plan["findings"]) =
                 (json!(found.account), json!(found.region), findings.collect());
         }
-        most.into_iter().for_each(|most| plan["nodes_max"] = most.into());
+        if let Some(most) = most {
+            plan["nodes_max"] = most.into();
+        }
         return out.document(&plan).map(|()| Exit::Changes);
     }
     out.say(format!(
@@ -188,7 +190,7 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
         ))?;
     }
     let bill = |named: Option<String>, nodes| {
-        named.or_else(|| site.bill(&asked.wish, nodes)).unwrap_or_else(|| {
+        named.or_else(|| site.bill(&asked.instance_args, nodes)).unwrap_or_else(|| {
             format!("+ {nodes} nodes on the {} provider, at no cost\n", options.provider)
         })
     };

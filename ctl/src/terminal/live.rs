@@ -36,7 +36,10 @@ fn fit(blocks: Vec<String>, expendable: &[ShrinkableBlock], rows: usize, columns
     for expendable in expendable.iter().rev() {
         let over = blocks.iter().map(Vec::len).sum::<usize>().saturating_sub(most);
         let (ShrinkableBlock::First(block) | ShrinkableBlock::Last(block)) = *expendable;
-        let Some(block) = blocks.get_mut(block).filter(|_| over > 0) else { continue };
+        if over == 0 {
+            continue;
+        }
+        let Some(block) = blocks.get_mut(block) else { continue };
         // Remove one extra line, to make room for the line that says how many lines are missing.
         // Always keep the block's first two lines, which are an empty line and the heading.
         let kept = block.len().saturating_sub(over + 1).max(2);

@@ -26,7 +26,10 @@ impl LocalTime {
         if let Ok(date) = Date::parse(text, &Iso8601::DATE) {
             return Some(LocalTime { date: Some(date), time: Time::MIDNIGHT });
         }
-        let time = Time::parse(text, &Iso8601::TIME).ok().filter(|_| text.contains(':'))?;
+        if !text.contains(':') {
+            return None;
+        }
+        let time = Time::parse(text, &Iso8601::TIME).ok()?;
         Some(LocalTime { date: None, time })
     }
 

@@ -28,7 +28,7 @@ impl Drop for RawMode {
 
 /// Rows and columns of the terminal; `None` if standard input or output is not a terminal.
 pub fn size() -> Option<(u32, u32)> {
-    window().filter(|_| stdin().is_terminal())
+    if stdin().is_terminal() { window() } else { None }
 }
 
 /// Rows and columns of the terminal that shows standard output; `None` if standard output is not a

@@ -62,7 +62,7 @@ fn cluster(services: &str) -> (Project, Vec<String>) {
     project.ok(&["image", "push", "app", &archive(project.path(), "page").display().to_string()]);
     write(&project, services);
     project.ok(&["apply", "--yes"]);
-    let doors = || -> Vec<String> {
+    let ingresses = || -> Vec<String> {
         let status = project.status().unwrap_or_default();
         status["public"]["nodes"]
             .as_array()
@@ -71,13 +71,13 @@ fn cluster(services: &str) -> (Project, Vec<String>) {
             .filter_map(|node| Some(node["http"].as_str()?.to_owned()))
             .collect()
     };
-    wait_until(SOON, "each node takes visitors", || doors().len() == 3, || project.tell());
-    let doors = doors();
-    (project, doors)
+    wait_until(SOON, "each node takes visitors", || ingresses().len() == 3, || project.tell());
+    let ingresses = ingresses();
+    (project, ingresses)
 }
 
-fn send(door: &str, service: &str, path: &str) -> TcpStream {
-    let mut stream = TcpStream::connect(door).expect("the ingress listens");
+fn send(ingress: &str, service: &str, path: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(ingress).expect("the ingress listens");
     let request =
         format!("GET {path} HTTP/1.1\r\nHost: {service}.test\r\nConnection: close\r\n\r\n");
     stream
@@ -107,7 +107,7 @@ fn until_in(project: &Project, state: &str, services: &[&str]) {
 }
 
 /// Where a node without a task of the service takes visitors.
-fn other_door(project: &Project, service: &str) -> String {
+fn other_ingress(project: &Project, service: &str) -> String {
     let status = project.status().expect("the cluster answers");
     let node = project.tasks(service).remove(0).node;
     let other = status["nodes"]
@@ -116,12 +116,12 @@ fn other_door(project: &Project, service: &str) -> String {
         .flatten()
         .find(|other| other["id"] != *node)
         .expect("there are three");
-    let door = status["public"]["nodes"]
+    let ingress = status["public"]["nodes"]
         .as_array()
         .into_iter()
         .flatten()
-        .find(|door| door["node"] == other["name"]);
-    door.and_then(|door| door["http"].as_str()).expect("it takes visitors").to_owned()
+        .find(|ingress| ingress["node"] == other["name"]);
+    ingress.and_then(|ingress| ingress["http"].as_str()).expect("it takes visitors").to_owned()
 }
 
 fn signal(name: &str, pids: &[u32]) {
@@ -136,7 +136,7 @@ fn signal(name: &str, pids: &[u32]) {
 
 #[test]
 fn a_site_and_its_database_wake_once_for_many_visitors_and_need_no_leader() {
-    let (project, doors) = cluster(PAIR);
+    let (project, ingresses) = cluster(PAIR);
     until_in(&project, "asleep", &["web", "db", "lone"]);
     let web = project.tasks("web").remove(0);
     let db = project.tasks("db").remove(0);
@@ -145,7 +145,7 @@ fn a_site_and_its_database_wake_once_for_many_visitors_and_need_no_leader() {
     assert_eq!(project.ok(&["status"]).matches("asleep").count(), 3);
 
     let visitors: Vec<TcpStream> =
-        (0..100).map(|visitor| send(&doors[visitor % 3], "web", "/starts")).collect();
+        (0..100).map(|visitor| send(&ingresses[visitor % 3], "web", "/starts")).collect();
     assert_eq!(Vec::from_iter(visitors.into_iter().map(page)), ["web\nweb\n"; 100]);
 
     let folder = |volume| -> String {
@@ -159,7 +159,7 @@ fn a_site_and_its_database_wake_once_for_many_visitors_and_need_no_leader() {
 
     // Only the node of `lone` keeps its daemon, so nobody leads.
     let host = project.tasks("lone").remove(0).address;
-    let door = other_door(&project, "lone");
+    let ingress = other_ingress(&project, "lone");
     let own = name(&project.instance_at(&host));
     let others: Vec<u32> = project
         .running()
@@ -175,7 +175,7 @@ fn a_site_and_its_database_wake_once_for_many_visitors_and_need_no_leader() {
             || fs::read(&ends).is_ok_and(|ends| ends.len() == times),
             String::new,
         );
-        assert_eq!(page(send(&door, "lone", "/")), "page");
+        assert_eq!(page(send(&ingress, "lone", "/")), "page");
     }
     signal("-CONT", &others);
     project.wait_for_managers(3, SOON);
@@ -200,21 +200,21 @@ fn a_site_and_its_database_wake_once_for_many_visitors_and_need_no_leader() {
 
 #[test]
 fn no_request_is_lost_while_a_program_wakes_answers_or_falls_asleep() {
-    let (project, doors) = cluster(PROGRAMS);
+    let (project, ingresses) = cluster(PROGRAMS);
     until_in(&project, "asleep", &["slow", "needed", "clock"]);
-    let door = &other_door(&project, "slow");
+    let ingress = &other_ingress(&project, "slow");
     let allow = |file| fs::remove_file(project.path().join(file)).expect("this test made it");
     let times = |words| project.ok(&["logs", "slow"]).matches(words).count();
     // This takes longer than the other services stay awake, and than a node waits for a silent one.
     let let_time_pass = || {
         let stops = || project.ok(&["logs", "clock"]).matches("asked to stop").count();
         let before = stops();
-        page(send(door, "clock", "/"));
+        page(send(ingress, "clock", "/"));
         wait_until(SOON, "clock falls asleep", || stops() > before, || project.tell());
     };
     ["start", "answer", "end"].into_iter().for_each(|file| project.write(file, ""));
 
-    let first = send(door, "slow", "/");
+    let first = send(ingress, "slow", "/");
     let_time_pass();
     allow("start");
     wait_until(SOON, "slow has the request", || times("at answer") > 0, || project.tell());
@@ -227,7 +227,7 @@ fn no_request_is_lost_while_a_program_wakes_answers_or_falls_asleep() {
     assert!(page(first).starts_with("first from slow."));
 
     wait_until(SOON, "slow is being stopped", || times("at end") == 2, || project.tell());
-    let late: Vec<TcpStream> = doors.iter().map(|door| send(door, "slow", "/")).collect();
+    let late: Vec<TcpStream> = ingresses.iter().map(|ingress| send(ingress, "slow", "/")).collect();
     assert_eq!(times("at start"), 2);
     allow("end");
     assert!(late.into_iter().map(page).all(|page| page.starts_with("first")));
@@ -247,7 +247,7 @@ fn no_request_is_lost_while_a_program_wakes_answers_or_falls_asleep() {
             || project.tell(),
         );
         until_in(&project, "asleep", &["slow"]);
-        assert!(page(send(door, "slow", "/")).starts_with(greeting));
+        assert!(page(send(ingress, "slow", "/")).starts_with(greeting));
     }
 
     write(&project, &PROGRAMS.replace("[80]", "[{ port: 80, public: 8080 }]"));

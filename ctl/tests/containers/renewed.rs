@@ -182,9 +182,10 @@ fn residents(project: &Project, program: &Path) -> Vec<(String, bool)> {
     let resident = |process: PathBuf| {
         let role = text(&fs::read(process.join("cmdline")).ok()?).split('\0').nth(1)?.to_owned();
         let is_ours = fs::read_link(process.join("exe")).ok()?.starts_with(project.path());
-        let file = fs::metadata(process.join("exe"))
-            .ok()
-            .filter(|_| is_ours && ["runner", "links", "ingress"].contains(&&*role))?;
+        if !is_ours || !["runner", "links", "ingress"].contains(&&*role) {
+            return None;
+        }
+        let file = fs::metadata(process.join("exe")).ok()?;
         // A node stores each program under its digest.
         let stored = |instance: &PathBuf| {
             fs::metadata(instance.join("data/programs").join(wanted.as_str()).join("discod")).ok()

@@ -433,7 +433,7 @@ Ctrl-C leaves the services running.",
                 ("images", ConfigOutput::Images),
                 ("profiles", ConfigOutput::Profiles),
             ];
-            let other = others.into_iter().find(|(flag, _)| w.switch(flag)).map(|(_, wish)| wish);
+            let other = others.into_iter().find(|(flag, _)| w.switch(flag)).map(|(_, kind)| kind);
             Ok(Command::Config(other.or(section).unwrap_or(if w.value("format") == Some("json") {
                 ConfigOutput::Json
             } else {

@@ -104,7 +104,7 @@ disco.toml and this folder's project for the image of a node; a second call rene
             let provider = w.value("provider").unwrap_or("local").to_owned();
             let compose = compose_files(w)?;
             let eject = w.switch("eject");
-            let wish = NodeImage {
+            let args = NodeImage {
                 volunteer: w.switch("volunteer"),
                 oci: w.switch("oci"),
                 architecture: w.value("arch").map(str::to_owned),
@@ -114,8 +114,8 @@ disco.toml and this folder's project for the image of a node; a second call rene
                 None if eject => Err(Failure::error("--eject needs a Compose file")
                     .hint("name it: `disco init compose.yaml --eject`")),
                 Some(_) if image => Err(Failure::error("--image takes no Compose file")),
-                None if image => Ok(Command::InitImage(wish)),
-                _ if wish != NodeImage::default() => {
+                None if image => Ok(Command::InitImage(args)),
+                _ if args != NodeImage::default() => {
                     Err(Failure::error("--oci, --volunteer and --arch need --image"))
                 }
                 compose => Ok(Command::Init { provider, compose, eject }),

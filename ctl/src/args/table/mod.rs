@@ -126,7 +126,7 @@ pub enum Command {
     /// `service` is empty.
     BuildLogs(LogsArgs),
     Deploy {
-        wish: Option<DeployRequest>,
+        request: Option<DeployRequest>,
         wait: bool,
     },
     Top,

@@ -86,15 +86,15 @@ or if new commits cannot arrive.",
 
 fn deploy(words: &ParsedArguments) -> Result<Command, Failure> {
     let pin = words.value("commit").map(|commit| DeployRequest::Pin(commit.into()));
-    let mut wishes = [
+    let mut requests = [
         words.switch("retry").then_some(DeployRequest::Retry),
         pin,
         words.switch("unpin").then_some(DeployRequest::Unpin),
     ]
     .into_iter()
     .flatten();
-    match (wishes.next(), wishes.next()) {
-        (wish, None) => Ok(Command::Deploy { wish, wait: !words.switch("no-wait") }),
+    match (requests.next(), requests.next()) {
+        (request, None) => Ok(Command::Deploy { request, wait: !words.switch("no-wait") }),
         _ => Err(Failure::error("give only one of --retry, --commit and --unpin")),
     }
 }
@@ -123,7 +123,7 @@ mod tests {
             ),
             (
                 "deploy --commit ab12",
-                Command::Deploy { wish: Some(DeployRequest::Pin("ab12".into())), wait: true },
+                Command::Deploy { request: Some(DeployRequest::Pin("ab12".into())), wait: true },
             ),
             ("connect -", Command::Connect("-".into())),
         ]);

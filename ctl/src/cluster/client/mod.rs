@@ -253,9 +253,10 @@ fn public_addresses(status: &v1::Status, managers: &[NodeId]) -> Option<Vec<Stri
         .collect();
     let lacks_own =
         status.launch.contains_key(parameter::ADDRESS) && status.public_address.is_none();
-    Some(distinct(
-        of_managers.filter(|_| !lacks_own)?.into_iter().chain(status.public_address.clone()),
-    ))
+    if lacks_own {
+        return None;
+    }
+    Some(distinct(of_managers?.into_iter().chain(status.public_address.clone())))
 }
 
 struct Endpoint {

@@ -318,8 +318,8 @@ impl Client {
     ) -> Result<v1::IssueAdminReply, CallError> {
         self.sequence += 1;
         let (deploy, allow) = match scope {
-            AdminScope::Deploy(project, rights) => {
-                (Some(project.name().to_owned()), rights.to_string())
+            AdminScope::Deploy(project, permissions) => {
+                (Some(project.name().to_owned()), permissions.to_string())
             }
             AdminScope::Admin | AdminScope::Read => Default::default(),
         };

@@ -99,9 +99,9 @@ async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> 
             && project.backup.is_none()
             && project.client()?.is_some()
         {
-            let wish = rehearsal::foresee(context).await.wish;
-            if !wish.is_null() {
-                project.kind()?.change_machines(&mut project, &options, &wish).await?;
+            let args = rehearsal::foresee(context).await.instance_args;
+            if !args.is_null() {
+                project.kind()?.change_machines(&mut project, &options, &args).await?;
             }
         }
         crate::project::steps::send_setup(&mut project).await?;

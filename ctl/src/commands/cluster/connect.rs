@@ -89,19 +89,19 @@ pub async fn issue(
     // A node with an older release ignores the limits that it does not know. So check what the node
     // signed.
     let signed = disco_pki::Identity::read(&reply.certificate).map_err(|e| broken(&e))?;
-    let rights = match (&scope, &signed.subject) {
+    let permissions = match (&scope, &signed.subject) {
         (AdminScope::Admin, Subject::Admin(_)) => "administers the cluster".to_owned(),
         (AdminScope::Read, Subject::Read(_)) => {
             "may read the cluster's status, events and metrics".to_owned()
         }
-        (AdminScope::Deploy(project, asked), Subject::Deploy(_, of, Some(rights)))
-            if (project, asked) == (of, rights) =>
+        (AdminScope::Deploy(project, asked), Subject::Deploy(_, of, Some(permissions)))
+            if (project, asked) == (of, permissions) =>
         {
-            match rights.words()[..] {
+            match permissions.words()[..] {
                 [] => format!("may apply project {project}, with ordinary containers only"),
                 _ => format!(
                     "may apply project {project}, with the permissions {}",
-                    rights.words().join(", ")
+                    permissions.words().join(", ")
                 ),
             }
         }
@@ -130,7 +130,7 @@ pub async fn issue(
     };
     let cluster = ClusterFile { id: reply.cluster_id, name: reply.cluster, provider };
     session.out.say(format!(
-        "everybody who has this line {rights}: keep it as secret as a password; use it with \
+        "everybody who has this line {permissions}: keep it as secret as a password; use it with \
          `disco connect FILE`"
     ));
     if !reply.name.is_empty() {

@@ -203,9 +203,9 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         let because = format!("it is one of the two nodes of volume {} ({state})", volume.name);
         return Err(Failure::negative(what).because(because).hint(hint));
     }
-    if let Some((volume, copies)) = volumes::on(&status, &node.id)
-        .filter(|_| is_away)
-        .find_map(|v| Some((v, volumes::newest(v)?)))
+    if is_away
+        && let Some((volume, copies)) =
+            volumes::on(&status, &node.id).find_map(|v| Some((v, volumes::newest(v)?)))
     {
         let because = format!(
             "volume {} can be restored from its backup on {}",
@@ -280,11 +280,11 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
     let data: Vec<String> = volumes::on(&status, &node.id)
         .map(|volume| volumes::sentence(volume, &status))
         .chain(aside)
-        .chain(volumes::copies_on(&status, &node.id))
+        .chain(volumes::backups_on(&status, &node.id))
         .collect();
     let can_move = !is_away
         && (volumes::on(&status, &node.id).next().is_some()
-            || volumes::copies_on(&status, &node.id).next().is_some());
+            || volumes::backups_on(&status, &node.id).next().is_some());
     if can_move {
         session.out.say(format!(
             "`disco node drain {} --volumes` first moves its volumes and backups to other nodes",

@@ -16,7 +16,7 @@ use crate::{
         journal::{Journal, JournalEntryKind},
     },
     provider::machines_of,
-    render::volumes::copies_on,
+    render::volumes::backups_on,
     terminal::{
         message::{Exit, Failure},
         out::now_ms,
@@ -89,7 +89,7 @@ pub async fn run(
     session.out.say(format!("lost managers, which will be removed: {}", names.join(", ")));
     if let Ok(status) = clients[place].status(true).await {
         for node in &lost {
-            copies_on(&status, &node.id).for_each(|copies| {
+            backups_on(&status, &node.id).for_each(|copies| {
                 session.out.say(format!("warning: {copies} are forgotten with {}", node.name))
             });
         }

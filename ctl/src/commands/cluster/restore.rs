@@ -37,15 +37,15 @@ pub async fn run(
     global: &GlobalFlags,
     out: Out,
     spawner: &Spawner,
-    wish: &RestoreArgs,
+    args: &RestoreArgs,
 ) -> Result<Exit, Failure> {
     let context =
-        if wish.drill { restoring::drill::context(global)? } else { Context::new(global)? };
+        if args.drill { restoring::drill::context(global)? } else { Context::new(global)? };
     let is_for_machine = context.is_for_machine();
     if !is_for_machine {
         Script::must_be_there(&context)?;
     }
-    let mut source = restore_source::find(&context, out, wish).await?;
+    let mut source = restore_source::find(&context, out, args).await?;
     let compose = is_for_machine
         .then(|| ComposeFolder::open(global, &context, &mut source.backup))
         .transpose();
@@ -53,8 +53,8 @@ pub async fn run(
     let compose = compose?;
     let context = compose.as_ref().map_or(context, |compose| compose.home.clone());
     let mut project = Project::open(context, out, spawner, site_of)?;
-    project.choose_drill(wish.drill)?;
-    if let Err(failure) = confirm(&project, &source, compose.as_ref(), wish.yes).await {
+    project.choose_drill(args.drill)?;
+    if let Err(failure) = confirm(&project, &source, compose.as_ref(), args.yes).await {
         project.leave_no_trace();
         return Err(failure);
     }
@@ -62,7 +62,7 @@ pub async fn run(
         compose.claim()?;
     }
     let clusters = source.backup.clusters();
-    project.consent = ConsentFlags { yes: wish.yes, take_over: None };
+    project.consent = ConsentFlags { yes: args.yes, take_over: None };
     project.backup = Some(source.backup);
     project.places = source.places;
     let mut project = bootstrap::run_scripts(project, false).await?;

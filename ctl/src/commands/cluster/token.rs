@@ -28,7 +28,7 @@ pub async fn run(session: ClusterSession, command: TokenCommand) -> Result<Exit,
 }
 
 /// Prints nothing but the token on stdout, so that it can be piped. A description of the token's
-/// rights goes to stderr.
+/// permissions goes to stderr.
 async fn create(
     mut session: ClusterSession,
     role: Role,
@@ -99,7 +99,7 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
     Ok(Exit::Done)
 }
 
-/// Creates a token with the same rights as an old one, then revokes the old one.
+/// Creates a token with the same permissions as an old one, then revokes the old one.
 async fn rotate(mut session: ClusterSession, id: String) -> Result<Exit, Failure> {
     let what = format!("cannot rotate token `{id}`");
     let answer = session

@@ -62,16 +62,18 @@ impl Remote {
         let status = session.client.status(false).await.map_err(|error| error.failure(what))?;
         let project = session.project()?;
         if let Holder::Backup(_) = holder {
-            let volume = volume::with_copies(&status, &project, name)?;
+            let volume = volume::with_backups(&status, &project, name)?;
             let at_ms = choice.at.map(|at| at.at_ms(now_ms()));
             let wanted = (at_ms, choice.snapshot.as_deref());
-            let (copy, is_chosen) = backup::choose(volume, &status, wanted, what)?;
-            if let Some(warning) = doubt(volume).filter(|_| !is_chosen) {
+            let (backup, is_chosen) = backup::choose(volume, &status, wanted, what)?;
+            if let Some(warning) = doubt(volume)
+                && !is_chosen
+            {
                 session.out.say(warning);
             }
-            session.out.say(format!("reading {}", copy.describe()));
-            remote.files.repository = Some(copy.place.repository);
-            remote.files.snapshot = copy.snapshot.into();
+            session.out.say(format!("reading {}", backup.describe()));
+            remote.files.repository = Some(backup.place.repository);
+            remote.files.snapshot = backup.snapshot.into();
             remote.hint = Some(format!(
                 "`disco volume files {name} --backup` lists its files, and `--at TIME` takes an \
                  earlier backup"
@@ -79,7 +81,7 @@ impl Remote {
             return Ok(remote);
         }
         let volume = volume::find(&status.volumes, &project, name)
-            .or_else(|| volume::find_given_up(&status.given_up_volumes, &project, name))
+            .or_else(|| volume::find_trashed(&status.given_up_volumes, &project, name))
             .ok_or_else(|| volume::unknown(&status, name))?;
         if volume.name.starts_with('/') {
             return Err(Failure::negative(what)

@@ -5,7 +5,7 @@ use crate::{
     commands::session::ClusterSession,
     folder::context::Context,
     provider::machines_of,
-    render::{json, status as screen, volumes::copies_on},
+    render::{json, status as screen, volumes::backups_on},
     terminal::{
         message::{Exit, Failure},
         out::Out,
@@ -111,7 +111,7 @@ async fn set(
         let nodes = status.nodes.iter().filter(|node| node.instance.as_ref() == Some(&id));
         question.extend(
             nodes
-                .flat_map(|node| copies_on(&status, &node.id))
+                .flat_map(|node| backups_on(&status, &node.id))
                 .map(|copies| format!(" This deletes {copies}.")),
         );
     }

@@ -10,7 +10,7 @@ use crate::{
         volumes::{backup, retire, volume},
     },
     provider::site_of,
-    render::{status::is_ready, volumes, volumes::copies_on},
+    render::{status::is_ready, volumes, volumes::backups_on},
     terminal::{
         message::{Exit, Failure},
         progress::Progress,
@@ -49,7 +49,7 @@ pub(in crate::commands) async fn run(
         names.join(", ")
     );
     let copies: Vec<String> =
-        old.iter().flat_map(|(_, node)| copies_on(&status, &node.id)).collect();
+        old.iter().flat_map(|(_, node)| backups_on(&status, &node.id)).collect();
     if !copies.is_empty() {
         question += &format!(
             " Backups move too. If that fails, this deletes {}; each volume then gets a new backup \
@@ -57,12 +57,12 @@ pub(in crate::commands) async fn run(
             copies.join(", ")
         );
     }
-    let given_up = status
+    let trashed = status
         .given_up_volumes
         .iter()
         .filter(|volume| old.iter().any(|(_, node)| node.id == volume.node));
     question.extend(
-        given_up
+        trashed
             .map(|volume| format!(" This deletes the former data {}.", volumes::numbered(volume))),
     );
     if !ask(session.out, yes, &question).await? {
@@ -203,11 +203,11 @@ async fn replace(
         session.out.say(format!("warning: {}", failure.in_one_line()));
     }
     let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
-    let has_copies = |volume: &&v1::Volume| {
+    let has_backups = |volume: &&v1::Volume| {
         volume.copies.iter().any(|copies| copies.node == old.id && copies.at_ms > 0)
             || volumes::has_only_own_disk(volume)
     };
-    for volume in status.volumes.iter().filter(has_copies) {
+    for volume in status.volumes.iter().filter(has_backups) {
         let keeper =
             status.nodes.iter().rev().find(|node| {
                 node.is(NodeState::Ready) && node.id != old.id && node.id != volume.node

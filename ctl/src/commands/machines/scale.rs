@@ -7,7 +7,7 @@ use crate::{
     folder::context::Context,
     project::{Project, scale_down, steps::BRIEFLY},
     provider::site_of,
-    render::volumes::copies_on,
+    render::volumes::backups_on,
     terminal::{
         message::{Exit, Failure},
         out::Out,
@@ -59,7 +59,7 @@ async fn ask(mut session: ClusterSession, nodes: u32, yes: bool) -> Result<Exit,
     session.remember(&status).await;
     for gone in before.nodes.iter().filter(|old| status.nodes.iter().all(|node| node.id != old.id))
     {
-        copies_on(&before, &gone.id).for_each(|copies| {
+        backups_on(&before, &gone.id).for_each(|copies| {
             session.out.say(format!("warning: {copies} are gone with {}", gone.name))
         });
     }

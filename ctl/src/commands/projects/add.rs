@@ -189,11 +189,11 @@ impl Addition {
                 .hint(modules::DO_WITHOUT));
         }
         // `disco up` goes on, and says them then.
-        stack
-            .warnings
-            .iter()
-            .filter(|_| !given.at_localhost)
-            .for_each(|warning| out.say(format!("warning: {}", plain(warning))));
+        if !given.at_localhost {
+            for warning in &stack.warnings {
+                out.say(format!("warning: {}", plain(warning)));
+            }
+        }
         let mut name: String =
             stack.name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
         // Add a prefix if the name begins with a digit, already occurs in cluster.js, or is

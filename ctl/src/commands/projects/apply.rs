@@ -580,7 +580,7 @@ pub async fn rollback(
     let role = provider::disk_change_or_warning(
         &session.context,
         session.out,
-        reply.disks.filter(|_| reply.error.is_empty()),
+        if reply.error.is_empty() { reply.disks } else { None },
     );
     if reply.error.is_empty() {
         reply.changes.extend(role.clone());

@@ -23,12 +23,11 @@ use std::collections::BTreeSet;
 
 /// Without flags, these are all that the folder has started.
 pub fn of(context: &Context) -> Vec<ProjectName> {
-    let owners = Machine::of_user()
-        .ok()
-        .filter(|_| context.is_for_machine())
-        .map(|machine| machine.owners())
-        .unwrap_or_default();
-    let named = modules::project(context).ok().filter(|_| context.node.is_some());
+    let owners = match Machine::of_user() {
+        Ok(machine) if context.is_for_machine() => machine.owners(),
+        _ => Default::default(),
+    };
+    let named = if context.node.is_some() { modules::project(context).ok() } else { None };
     let is_all = !context.call.flags.choose_files() && context.project.is_none();
     let own = owners.iter().filter(|(name, owner)| {
         is_all && owner.is(&context.folder)

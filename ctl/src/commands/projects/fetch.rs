@@ -50,12 +50,12 @@ struct Fetched {
 pub(super) async fn run(
     mut session: ClusterSession,
     project: &ProjectName,
-    wish: FetchArgs,
+    args: FetchArgs,
 ) -> Result<Exit, Failure> {
     let out = session.out;
-    let stored = read(&mut session, project, wish.version).await?;
+    let stored = read(&mut session, project, args.version).await?;
     let number = stored.number;
-    let folder = wish.to.as_ref().map_or(session.context.folder.clone(), PathBuf::from);
+    let folder = args.to.as_ref().map_or(session.context.folder.clone(), PathBuf::from);
     let Fetched { mut files, mut missing, notes } =
         Fetched::of(stored, project, &folder_name(&session.context));
     let broken = |name: &str, error: io::Error| {
@@ -73,7 +73,7 @@ pub(super) async fn run(
         }
     }
     let question = format!("Replace {} with the text of version {number}?", replaced.join(", "));
-    if !replaced.is_empty() && !ask(out, wish.yes, &question).await? {
+    if !replaced.is_empty() && !ask(out, args.yes, &question).await? {
         return Err(Failure::negative("nothing was written")
             .hint("`--to FOLDER` writes the files into another folder"));
     }
@@ -82,7 +82,7 @@ pub(super) async fn run(
         write(&folder.join(name), text).map_err(|e| broken(name, e))?;
         out.say(format!("wrote {}", plain(name)));
     }
-    if wish.to.is_none() {
+    if args.to.is_none() {
         version::note_seen(&mut session.client, &session.context, out, project, Some(number)).await;
     }
     missing.retain(|path, _| !folder.join(path).exists());

@@ -260,8 +260,8 @@ async fn say_other_machines(context: &Context, out: Out) {
     };
     if let Some(Ok((options, intent))) =
         proto::with_timeout(rehearsal::SILENT_MAX, rehearsal::rehearse(context, None)).await
-        && !intent.wish.is_null()
-        && site.wants_other_machines(context, &options, &intent.wish)
+        && !intent.instance_args.is_null()
+        && site.wants_other_machines(context, &options, &intent.instance_args)
     {
         out.say(format!(
             "warning: client.js asks for other machines: `disco bootstrap` chooses them for new \

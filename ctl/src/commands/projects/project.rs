@@ -19,15 +19,15 @@ use proto::v1::{self, project_write::Change};
 pub async fn run(mut session: ClusterSession, command: ProjectCommand) -> Result<Exit, Failure> {
     match command {
         ProjectCommand::Ls { stale } => list(session, stale).await,
-        ProjectCommand::Fetch(wish) => {
-            let name = match &wish.name {
+        ProjectCommand::Fetch(args) => {
+            let name = match &args.name {
                 Some(name) => name.clone(),
                 None => session.project()?.to_string(),
             };
             let status =
                 session.client.status(false).await.map_err(|e| e.failure(fetch::CANNOT))?;
             session.remember(&status).await;
-            fetch::run(session, &find(&status, &name)?, wish).await
+            fetch::run(session, &find(&status, &name)?, args).await
         }
         ProjectCommand::Rm { name, yes } => remove(session, &name, yes).await,
     }

@@ -114,11 +114,10 @@ async fn change(
                 .is_some_and(|cause| cause.reason.is_obstacle() && !cause.message.is_empty())
         };
         let is_awaited = |now: &&v1::Service| {
-            let old = before
-                .services
-                .iter()
-                .find(|old| old.name == now.name)
-                .filter(|_| users.contains(&now.name));
+            if !users.contains(&now.name) {
+                return false;
+            }
+            let old = before.services.iter().find(|old| old.name == now.name);
             // A service that lacks another secret too is no fault of this one.
             old.is_some_and(|old| {
                 (old.version != now.version || now.roll() != Roll::Done)

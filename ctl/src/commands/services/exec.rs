@@ -37,23 +37,23 @@ const READ_AGAIN: Duration = Duration::from_millis(10);
 /// If a signal ended a program, a shell exits with this number plus the number of the signal.
 const SIGNAL_CODE: i32 = 128;
 
-pub async fn run(mut session: ClusterSession, wish: ExecArgs) -> Result<Exit, Failure> {
-    let task = session.service_name(&wish.task).await?;
+pub async fn run(mut session: ClusterSession, args: ExecArgs) -> Result<Exit, Failure> {
+    let task = session.service_name(&args.task).await?;
     let what = format!("cannot run a program in task `{task}`");
-    let command = program(&session.context, &wish)?;
-    attach(session, task, command, wish.terminal, wish.user, &what).await
+    let command = program(&session.context, &args)?;
+    attach(session, task, command, args.terminal, args.user, &what).await
 }
 
 /// The program, inside a shell that sets its folder and variables if there are any.
-fn program(context: &Context, wish: &ExecArgs) -> Result<Vec<String>, Failure> {
+fn program(context: &Context, args: &ExecArgs) -> Result<Vec<String>, Failure> {
     const SCRIPT: &str = r#"cd -- "$1" || exit; shift; while [ "$1" != -- ]; do export "$1"; shift; done; shift; exec "$@""#;
     let command =
-        if wish.command.is_empty() { vec!["/bin/sh".into()] } else { wish.command.clone() };
-    let variables = variables(context, &wish.env)?;
-    if wish.workdir.is_none() && variables.is_empty() {
+        if args.command.is_empty() { vec!["/bin/sh".into()] } else { args.command.clone() };
+    let variables = variables(context, &args.env)?;
+    if args.workdir.is_none() && variables.is_empty() {
         return Ok(command);
     }
-    let shell = ["/bin/sh", "-c", SCRIPT, "sh", wish.workdir.as_deref().unwrap_or(".")];
+    let shell = ["/bin/sh", "-c", SCRIPT, "sh", args.workdir.as_deref().unwrap_or(".")];
     let pairs = variables.iter().map(|(name, value)| format!("{name}={value}"));
     Ok(shell
         .into_iter()
@@ -90,7 +90,7 @@ pub async fn attach(
     user: Option<String>,
     what: &str,
 ) -> Result<Exit, Failure> {
-    let terminal = raw::size().filter(|_| terminal).map(size);
+    let terminal = if terminal { raw::size().map(size) } else { None };
     let kind = std::env::var("TERM").unwrap_or_else(|_| "xterm".into());
     let start = v1::ExecStart { task, command, terminal, terminal_kind: kind, signal: None };
     let (input, inputs) = async_channel::bounded(AHEAD);
@@ -230,7 +230,10 @@ async fn follow_size(
     loop {
         async_io::Timer::after(RESIZE_LOOK).await;
         let now = raw::size().map(size);
-        if let Some(changed) = now.filter(|_| known.is_some() && now != known) {
+        if let Some(changed) = now
+            && known.is_some()
+            && now != known
+        {
             known = now;
             let _ = to.send(Input::Resize(changed)).await;
         }

@@ -101,7 +101,9 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
         let printed = print_all(&mut session, &next_request, &mut printer).await;
         request.follow &= until_ms > now_ms();
         printer.write(session.out).await?;
-        if let Some(unknown) = unknown.as_ref().filter(|_| printer.seen.printed_to.is_empty()) {
+        if let Some(unknown) = &unknown
+            && printer.seen.printed_to.is_empty()
+        {
             return Err(unknown.clone());
         }
         if request.removed {

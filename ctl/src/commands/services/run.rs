@@ -43,47 +43,47 @@ pub async fn run(
     global: &GlobalFlags,
     out: Out,
     spawner: &Spawner,
-    mut wish: RunArgs,
+    mut args: RunArgs,
 ) -> Result<Exit, Failure> {
     let mut global = global.clone();
     if let Ok(modules) = Modules::collect(&Context::new(&global)?)
-        && let Some(service) = modules.service_of_container(&wish.service)
+        && let Some(service) = modules.service_of_container(&args.service)
     {
-        wish.service.clone_from(service);
+        args.service.clone_from(service);
     }
     let adjustments = &mut global.compose.adjustments;
-    adjustments.named.push(wish.service.clone());
+    adjustments.named.push(args.service.clone());
     adjustments.overrides.extend(
-        wish.changes
+        args.changes
             .volumes
             .iter()
-            .map(|mount| (wish.service.clone(), json!({ "volumes": [mount] }))),
+            .map(|mount| (args.service.clone(), json!({ "volumes": [mount] }))),
     );
-    if !wish.changes.publish.is_empty() {
-        if !wish.changes.has_ports {
+    if !args.changes.publish.is_empty() {
+        if !args.changes.has_ports {
             let closed = json!({ "ports": null });
-            adjustments.overrides.push((wish.service.clone(), closed));
+            adjustments.overrides.push((args.service.clone(), closed));
         }
         adjustments
             .overrides
-            .push((wish.service.clone(), json!({ "ports": wish.changes.publish })));
+            .push((args.service.clone(), json!({ "ports": args.changes.publish })));
     }
     let context = Context::new(&global)?;
     if context.is_for_machine()
         || Modules::collect(&context).is_ok_and(|modules| modules.has_stacks)
     {
-        prepare::cluster(&global, out, spawner, Default::default(), wish.yes).await?;
+        prepare::cluster(&global, out, spawner, Default::default(), args.yes).await?;
     }
     let mut session = ClusterSession::open(&global, out, spawner)?;
-    let service = session.service_name(&wish.service).await?;
+    let service = session.service_name(&args.service).await?;
     let cannot = format!("cannot run a program with service `{service}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(cannot.as_str()))?;
     session.remember(&status).await;
-    if wish.changes.detach {
+    if args.changes.detach {
         selection::must_know(&status, "--detach")?;
     }
     let project = session.project()?;
-    let reply = match declared(&mut session, &service, &wish).await? {
+    let reply = match declared(&mut session, &service, &args).await? {
         Some(run) => session.client.change(&project, Change::Run(run)).await,
         None => {
             session
@@ -94,14 +94,14 @@ pub async fn run(
                 .await
         }
     };
-    let name_of = if wish.changes.detach { detached_name } else { single_name };
+    let name_of = if args.changes.detach { detached_name } else { single_name };
     let name = name_of(&service, reply.map_err(|e| e.failure(cannot.as_str()))?.index);
     if let Err(failure) = until_started(&mut session, &name, &cannot).await {
         // Best effort: the cluster also removes the task by itself, but later.
         let _ = session.client.write(Op::ServiceRemove(v1::ServiceName { name })).await;
         return Err(failure);
     }
-    if wish.changes.detach {
+    if args.changes.detach {
         if out.json {
             out.document(&json!({ "service": name }))?;
         } else {
@@ -109,7 +109,7 @@ pub async fn run(
         }
         return Ok(Exit::Done);
     }
-    exec::attach(session, name, wish.command, wish.terminal, None, &cannot).await
+    exec::attach(session, name, args.command, args.terminal, None, &cannot).await
 }
 
 /// Starts what the service depends on, sends what it needs, and returns it as the folder declares
@@ -118,11 +118,11 @@ pub async fn run(
 async fn declared(
     session: &mut ClusterSession,
     service: &str,
-    wish: &RunArgs,
+    args: &RunArgs,
 ) -> Result<Option<v1::RunTask>, Failure> {
     let project = session.project()?;
     let out = session.out;
-    let has_flags = wish.changes != Default::default();
+    let has_flags = args.changes != Default::default();
     let name = project.short_name(service).into_owned();
     let is_own = project.owns(service) && session.is_about_folder();
     let has_stacks = || {
@@ -138,7 +138,7 @@ async fn declared(
     }
     let mut modules = Modules::collect(&session.context)?;
     let needs = modules.needs.get(&name).cloned();
-    let edits_file = !wish.changes.volumes.is_empty() || !wish.changes.publish.is_empty();
+    let edits_file = !args.changes.volumes.is_empty() || !args.changes.publish.is_empty();
     if needs.is_none() && edits_file || !is_own {
         return Err(Failure::negative(format!(
             "these flags need a service of this folder's Compose file, which `{name}` is not"
@@ -162,7 +162,7 @@ async fn declared(
     }
     modules.choose([name.clone()], false);
     modules.check_protections(out, |_| false)?;
-    if let Some(needs) = needs.filter(|needs| !wish.no_deps && !needs.after.is_empty()) {
+    if let Some(needs) = needs.filter(|needs| !args.no_deps && !needs.after.is_empty()) {
         others.scope.keeps_images = true;
         // A run that is refused must have started nothing.
         plan::with_dependencies(session, &others, vec![name]).await?;
@@ -177,7 +177,7 @@ async fn declared(
                 is_step: true,
                 ..ApplyStyle::default()
             },
-            wish.yes,
+            args.yes,
         )
         .await?;
     }
@@ -190,7 +190,7 @@ async fn declared(
         &project,
         &modules,
         &planned,
-        wish.yes,
+        args.yes,
     )
     .await?;
     files.send(&mut session.client, out, &project).await?;
@@ -205,14 +205,14 @@ async fn declared(
         Failure::negative("cannot read the plan")
             .hint("use a `disco` that is as new as the cluster")
     })?;
-    let env = exec::variables(&session.context, &wish.changes.env)?;
-    let secrets = change(&mut spec, wish, &env, modules.secrets);
+    let env = exec::variables(&session.context, &args.changes.env)?;
+    let secrets = change(&mut spec, args, &env, modules.secrets);
     Ok(Some(v1::RunTask {
         service: service.into(),
         spec: codec::encode(&spec),
         secrets,
-        has_ports: wish.changes.has_ports || !wish.changes.publish.is_empty(),
-        detached: wish.changes.detach,
+        has_ports: args.changes.has_ports || !args.changes.publish.is_empty(),
+        detached: args.changes.detach,
     }))
 }
 

@@ -7,7 +7,7 @@ use crate::{
     cluster::status_watch::StatusWatch,
     commands::{cluster::backup_file, session::ClusterSession},
     compose::plain_path,
-    render::volumes::{self, ListedCopy, keeper_of},
+    render::volumes::{self, ListedBackup, keeper_of},
     terminal::{
         message::{Exit, Failure},
         meter::ProgressBar,
@@ -35,7 +35,7 @@ pub async fn run(
     accept: bool,
 ) -> Result<Exit, Failure> {
     let (reply, words) = make(&mut session, name, to, accept).await?;
-    // A restore finds the copy through the cluster backup.
+    // A restore finds the backup through the cluster backup.
     let stored = backup_file::until_stored(&mut session.client, session.out);
     match proto::with_timeout(CLUSTER_BACKUP_MAX, stored).await {
         Some(Ok(())) => {}
@@ -101,8 +101,8 @@ pub async fn make(
         .transpose()?
         .map(|node| node.id.clone())
         .unwrap_or_default();
-    // Before the copy, because it may fail, and after it, because it may be the first to notice the
-    // loss.
+    // Before the backup, because it may fail, and after it, because it may be the first to notice
+    // the loss.
     let acceptance = || Op::VolumeAccept(v1::VolumeAccept { name: full.clone() });
     let accepts_now = accept && named(&full).and_then(volumes::held).is_some();
     let mut writes = Vec::from_iter(accepts_now.then(acceptance));
@@ -152,9 +152,9 @@ pub async fn make(
             volumes::show_progress(&meter, status, "copying", &[&full]);
             continue;
         }
-        // The copy may have finished before this process saw it in progress. In that case
+        // The backup may have finished before this process saw it in progress. In that case
         // `waits_for` is `None`, so use the most recently changed repository. After damage, the
-        // copy has gone into a new repository, which has a higher number.
+        // backup has gone into a new repository, which has a higher number.
         let done = copies
             .iter()
             .filter(|copies| waits_for.is_none_or(|number| copies.repository >= number))
@@ -199,27 +199,27 @@ pub async fn make(
 pub struct RestoreTarget<'a> {
     pub to: Option<&'a str>,
     pub name: Option<&'a str>,
-    /// Use the last copy made at or before this time. `None`: use the newest copy.
+    /// Use the last backup made at or before this time. `None`: use the newest backup.
     pub at_ms: Option<u64>,
-    /// Use the copy whose id begins with this.
+    /// Use the backup whose id begins with this.
     pub snapshot: Option<&'a str>,
     pub yes: bool,
 }
 
 impl RestoreTarget<'_> {
-    pub fn names_copy(&self) -> bool {
+    pub fn names_backup(&self) -> bool {
         self.at_ms.is_some() || self.snapshot.is_some()
     }
 }
 
-/// Chooses the copy to restore. The flag says that it must be this one; otherwise the cluster goes
-/// back from it to a sound one. `at_ms` and `snapshot` are as in [`RestoreTarget`].
+/// Chooses the backup to restore. The flag says that it must be this one; otherwise the cluster
+/// goes back from it to a sound one. `at_ms` and `snapshot` are as in [`RestoreTarget`].
 pub fn choose<'a>(
     volume: &'a v1::Volume,
     status: &v1::Status,
     (at_ms, snapshot): (Option<u64>, Option<&str>),
     what: &str,
-) -> Result<(ListedCopy<'a>, bool), Failure> {
+) -> Result<(ListedBackup<'a>, bool), Failure> {
     let all = volumes::copies(volume);
     let oldest_ms = all.first().map(|oldest| oldest.at_ms).ok_or_else(|| {
         Failure::negative(what)
@@ -234,14 +234,14 @@ pub fn choose<'a>(
     if let Some(id) = snapshot.filter(|id| *id != LATEST) {
         let mut fitting = all
             .into_iter()
-            .filter(|copy| copy.snapshot.starts_with(id) || id.starts_with(copy.snapshot));
+            .filter(|backup| backup.snapshot.starts_with(id) || id.starts_with(backup.snapshot));
         return match (fitting.next(), fitting.next()) {
-            (Some(copy), None) if !id.is_empty() => Ok((copy, true)),
+            (Some(backup), None) if !id.is_empty() => Ok((backup, true)),
             _ => Err(lacks(format!("`{id}` is not the id of exactly one of its backups"))),
         };
     }
-    // Take the last copy up to a time even if it is unreachable, because the user would not expect
-    // a much older copy from another node.
+    // Take the last backup up to a time even if it is unreachable, because the user would not
+    // expect a much older backup from another node.
     if let Some(at_ms) = at_ms {
         let why = format!(
             "it has no backup from that time or before: the oldest one is {} old",
@@ -249,28 +249,33 @@ pub fn choose<'a>(
         );
         return all
             .into_iter()
-            .rfind(|copy| copy.at_ms <= at_ms)
-            .map(|copy| (copy, true))
+            .rfind(|backup| backup.at_ms <= at_ms)
+            .map(|backup| (backup, true))
             .ok_or_else(|| lacks(why));
     }
     let is_reachable =
         |id: &str| id.is_empty() || status.nodes.iter().any(|node| node.id == id && is_alive(node));
     let newest = all
         .into_iter()
-        .max_by_key(|copy| (is_reachable(&copy.place.node), !copy.place.of_other_data, copy.at_ms))
+        .max_by_key(|backup| {
+            (is_reachable(&backup.place.node), !backup.place.of_other_data, backup.at_ms)
+        })
         .expect("there is an oldest one");
-    // A lost volume that had gone back to an earlier copy continues from that one, and not from the
-    // data that it has replaced.
+    // A lost volume that had gone back to an earlier backup continues from that one, and not from
+    // the data that it has replaced.
     if newest.place.of_other_data && !is_reachable(&volume.node) {
         let source = volumes::copies(volume)
             .into_iter()
-            .find(|copy| copy.at_ms == volume.restored_ms && is_reachable(&copy.place.node));
+            .find(|backup| backup.at_ms == volume.restored_ms && is_reachable(&backup.place.node));
         return Ok(source.map_or((newest, false), |source| (source, true)));
     }
     // Nobody restores a volume to get nothing.
-    Ok(volumes::held(volume)
-        .filter(|_| newest.place.bytes == 0)
-        .map_or((newest, false), |held| (held, true)))
+    if newest.place.bytes == 0
+        && let Some(held) = volumes::held(volume)
+    {
+        return Ok((held, true));
+    }
+    Ok((newest, false))
 }
 
 /// The services of the volume whose task has ended with an error, and stays ended.
@@ -288,7 +293,7 @@ fn failed_jobs<'a>(
     jobs.filter(move |job| job.tasks.iter().any(has_failed)).map(|job| job.name.as_str())
 }
 
-/// Creates a volume from a copy. Unless `target` gives a different name, the new volume replaces
+/// Creates a volume from a backup. Unless `target` gives a different name, the new volume replaces
 /// the existing one.
 pub async fn restore(
     mut session: ClusterSession,
@@ -298,8 +303,8 @@ pub async fn restore(
 ) -> Result<Exit, Failure> {
     let what = format!("cannot restore volume `{}` from a backup", volume.name);
     let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
-    let (copy, is_chosen) = choose(volume, status, (target.at_ms, target.snapshot), &what)?;
-    let copies = copy.place;
+    let (backup, is_chosen) = choose(volume, status, (target.at_ms, target.snapshot), &what)?;
+    let copies = backup.place;
     let name = match target.name {
         Some(name) => session.project()?.full_name(name),
         None if volume.name.starts_with('/') => {
@@ -332,8 +337,10 @@ pub async fn restore(
             node_named(status, nodes.find(|id| is_alive(id)).unwrap_or(&volume.node))?
         }
     };
-    let old = age(now_ms(), copy.at_ms);
-    if let Some(warning) = volumes::doubt(volume).filter(|_| !is_chosen) {
+    let old = age(now_ms(), backup.at_ms);
+    if let Some(warning) = volumes::doubt(volume)
+        && !is_chosen
+    {
         session.out.say(warning);
     }
     if name == volume.name && volume.mirror.is_some() && !node.cannot_mirror.is_empty() {
@@ -363,7 +370,7 @@ pub async fn restore(
         }
     }
     let import = u64::from_be_bytes(disco_pki::random_bytes());
-    let at_ms = is_chosen.then_some(copy.at_ms);
+    let at_ms = is_chosen.then_some(backup.at_ms);
     let request = v1::VolumeFromCopy {
         name: name.clone(),
         node: node.id.clone(),
@@ -415,13 +422,16 @@ pub async fn restore(
         {
             let taken =
                 volumes::copies(now).into_iter().find(|taken| taken.at_ms == new.restored_ms);
-            let taken = taken.as_ref().unwrap_or(&copy);
-            if taken.at_ms < copy.at_ms {
+            let taken = taken.as_ref().unwrap_or(&backup);
+            if taken.at_ms < backup.at_ms {
                 session.out.say(format!(
                     "warning: the newest backup ({old} old) is damaged, so this is the newest \
                      sound one"
                 ));
-            } else if let Some(why) = why.filter(|_| is_damaged && name != volume.name) {
+            } else if let Some(why) = why
+                && is_damaged
+                && name != volume.name
+            {
                 let list = format!(
                     ".{}.lost",
                     volumes::numbered(new).rsplit('/').next().unwrap_or_default()

@@ -98,7 +98,7 @@ pub(in crate::commands) async fn run(
 fn check(status: &v1::Status, node: &v1::Node, to: Option<&v1::Node>) -> Result<(), Failure> {
     let refuse = |why: String, hint: &str| Err(Failure::negative(why).hint(hint));
     let has_data = volumes::on(status, &node.id).next().is_some()
-        || volumes::copies_on(status, &node.id).next().is_some();
+        || volumes::backups_on(status, &node.id).next().is_some();
     if has_data && !is_alive(node) {
         let hint =
             "wait for it, or go on with a backup of each volume: `disco volume restore NAME`";

@@ -87,7 +87,7 @@ async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
     let name = if name.starts_with('/') {
         name.to_owned()
     } else {
-        with_copies(&status, &session.project()?, name)?.name.clone()
+        with_backups(&status, &session.project()?, name)?.name.clone()
     };
     let reply = session
         .client
@@ -118,7 +118,7 @@ async fn inspect(mut session: ClusterSession, name: &str) -> Result<Exit, Failur
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let project = session.project()?;
     let volume = find(&status.volumes, &project, name)
-        .or_else(|| find_given_up(&status.given_up_volumes, &project, name));
+        .or_else(|| find_trashed(&status.given_up_volumes, &project, name));
     let volume = volume.ok_or_else(|| unknown(&status, name))?;
     // A volume whose name begins with `/` is a folder of the node's machine (a bind mount). The
     // cluster does not manage such folders, so it does not measure their data.
@@ -147,9 +147,9 @@ async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
         .status(false)
         .await
         .map_err(|e| e.failure(format!("cannot list the backups of volume `{name}`")))?;
-    let volume = with_copies(&status, &session.project()?, name)?;
+    let volume = with_backups(&status, &session.project()?, name)?;
     if session.out.json {
-        let one = |copy: screen::ListedCopy| {
+        let one = |copy: screen::ListedBackup| {
             let [node, bucket, folder] = [&copy.place.node, &copy.place.bucket, &copy.place.folder]
                 .map(|text| Some(text).filter(|text| !text.is_empty()));
             serde_json::json!({ "at_ms": copy.at_ms, "node": node, "bucket": bucket, "folder": folder, "snapshot": copy.snapshot, "damaged": copy.place.damaged, "unverified": copy.is_unverified() })
@@ -165,7 +165,7 @@ async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
 async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Result<Exit, Failure> {
     let what = format!("cannot show the password of the backups of volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
-    let volume = with_copies(&status, &session.project()?, name)?;
+    let volume = with_backups(&status, &session.project()?, name)?;
     if volume.copies.is_empty() {
         return Err(Failure::negative(what).because("it has no backups"));
     }
@@ -277,8 +277,11 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
             return session
                 .changed(&reply, format!("services that use {full} get an empty volume"));
         }
-        let volume =
-            find_given_up(&status.given_up_volumes, &project, name).filter(|_| name.contains('.'));
+        let volume = if name.contains('.') {
+            find_trashed(&status.given_up_volumes, &project, name)
+        } else {
+            None
+        };
         return delete(session, volume.ok_or_else(|| unknown(&status, name))?, &status, yes).await;
     };
     // The cluster never deletes a bind-mounted folder.
@@ -298,7 +301,7 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         yes,
         &format!(
             "{then}{}. Put {} into the trash?",
-            screen::fate_of_copies(volume),
+            screen::fate_of_backups(volume),
             screen::sentence(volume, &status)
         ),
     )
@@ -349,20 +352,22 @@ async fn restore(
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let project = session.project()?;
     // The status recommends this command for a volume on a lost node, and means its copy.
-    let needs_its_copy = |volume: &v1::Volume| {
+    let needs_its_backup = |volume: &v1::Volume| {
         let is_lost =
             !status.nodes.iter().any(|node| node.id == volume.node && backup::is_alive(node));
         is_lost && screen::newest(volume).is_some_and(|copies| !copies.of_other_data)
     };
-    let given_up = find_given_up(&status.given_up_volumes, &project, name)
-        .filter(|old| {
+    let trashed = if target.to.is_some() || target.name.is_some() || target.names_backup() {
+        None
+    } else {
+        find_trashed(&status.given_up_volumes, &project, name).filter(|old| {
             name.contains('.')
                 || !(old.ending
-                    || find(&status.volumes, &project, name).is_some_and(needs_its_copy))
+                    || find(&status.volumes, &project, name).is_some_and(needs_its_backup))
         })
-        .filter(|_| target.to.is_none() && target.name.is_none() && !target.names_copy());
-    let Some(volume) = given_up else {
-        let copied = with_copies(&status, &project, name)?;
+    };
+    let Some(volume) = trashed else {
+        let copied = with_backups(&status, &project, name)?;
         return backup::restore(session, copied, &status, target).await;
     };
     let yes = target.yes;
@@ -487,7 +492,7 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         .map(|why| format!("The backups that stay could NOT be checked ({}). ", why.in_one_line()))
         .unwrap_or_default();
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
-    let volume = with_copies(&status, &session.project()?, name)?;
+    let volume = with_backups(&status, &session.project()?, name)?;
     let is_removed = volume.node.is_empty();
     // A copy on the volume's own disk does not make up for one elsewhere.
     let is_safe = |copies: &v1::VolumeCopies| {
@@ -653,12 +658,12 @@ pub fn find<'a>(
 
 /// Finds the copies of a name. Those of a removed volume come without a node. `NAME.NUMBER` means
 /// the copies of `NAME`.
-pub fn with_copies<'a>(
+pub fn with_backups<'a>(
     status: &'a v1::Status,
     project: &ProjectName,
     name: &str,
 ) -> Result<&'a v1::Volume, Failure> {
-    let full = find_given_up(&status.given_up_volumes, project, name)
+    let full = find_trashed(&status.given_up_volumes, project, name)
         .map_or_else(|| project.volume_name(name), |old| old.name.clone());
     status
         .volumes
@@ -670,7 +675,7 @@ pub fn with_copies<'a>(
 
 /// Finds a given-up volume by `NAME.NUMBER`. Without a number, finds the most recently given-up
 /// volume of that name.
-pub fn find_given_up<'a>(
+pub fn find_trashed<'a>(
     volumes: &'a [v1::Volume],
     project: &ProjectName,
     name: &str,
@@ -725,7 +730,7 @@ mod tests {
     }
 
     #[test]
-    fn a_given_up_volume_is_the_newest_of_its_name_or_the_one_with_the_number() {
+    fn a_trashed_volume_is_the_newest_of_its_name_or_the_one_with_the_number() {
         let volume = |name: &str, number, deleted_ms| v1::Volume {
             name: name.into(),
             number,
@@ -750,13 +755,13 @@ mod tests {
             ("logs", None),
         ] {
             assert_eq!(
-                find_given_up(&volumes, &ProjectName::FIRST, name).map(|volume| volume.number),
+                find_trashed(&volumes, &ProjectName::FIRST, name).map(|volume| volume.number),
                 expected,
                 "{name}"
             );
         }
         assert_eq!(
-            find_given_up(&volumes, &ProjectName::of("shop/web"), "data")
+            find_trashed(&volumes, &ProjectName::of("shop/web"), "data")
                 .map(|volume| volume.number),
             Some(6)
         );

@@ -25,8 +25,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     if let Some(node) = service.get("devices") {
         let mut devices = Vec::new();
         for item in node.items()? {
-            let (path, rights) = device(item)?;
-            if rights.is_some_and(|rights| !rights.contains('w')) {
+            let (path, permissions) = device(item)?;
+            if permissions.is_some_and(|permissions| !permissions.contains('w')) {
                 service.unprotected.push(item.place.error(format!(
                     "`{}` can write to {path}: a device cannot be read-only",
                     service.name
@@ -167,9 +167,9 @@ pub fn device_rules(service: &mut Service) -> Result<(), String> {
 }
 
 /// `/dev/ttyUSB0`, `/dev/ttyUSB0:/dev/ttyUSB0:rwm`, or the long form. Returns its path and its
-/// rights.
+/// permissions.
 fn device(node: &Node) -> Result<(String, Option<String>), String> {
-    let (source, target, rights) = match &node.value {
+    let (source, target, permissions) = match &node.value {
         Value::Map(map) => {
             let text = |name: &str| map.get(name).map(Node::string).transpose();
             let source =
@@ -180,12 +180,12 @@ fn device(node: &Node) -> Result<(String, Option<String>), String> {
             let text = node.string()?;
             let mut parts = text.split(':');
             let source = parts.next().unwrap_or_default().to_owned();
-            let (targets, rights): (Vec<&str>, Vec<&str>) =
+            let (targets, permissions): (Vec<&str>, Vec<&str>) =
                 parts.partition(|part| part.starts_with('/'));
             (
                 source.clone(),
                 targets.first().map_or(source, |target| (*target).to_owned()),
-                rights.first().map(|rights| (*rights).to_owned()),
+                permissions.first().map(|permissions| (*permissions).to_owned()),
             )
         }
     };
@@ -194,7 +194,7 @@ fn device(node: &Node) -> Result<(String, Option<String>), String> {
             .place
             .error(format!("`{source}` is not supported: a device is a path like /dev/ttyUSB0")));
     }
-    Ok((if source == target { source } else { format!("{source}:{target}") }, rights))
+    Ok((if source == target { source } else { format!("{source}:{target}") }, permissions))
 }
 
 fn limits(service: &mut Service) -> Result<(), String> {

@@ -22,7 +22,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
 fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json), String> {
     let mut source = String::new();
     let mut target = None;
-    let mut rights = Options::new();
+    let mut permissions = Options::new();
     match &item.value {
         Value::Text(text) => source.clone_from(&text.text),
         _ => {
@@ -31,10 +31,10 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
                     "source" => source = value.string()?,
                     "target" => target = Some(value.string()?),
                     "mode" => {
-                        _ = rights
+                        _ = permissions
                             .insert(field.to_owned(), json!(format!("{:o}", value.mode()? & 0o777)))
                     }
-                    _ => _ = rights.insert(field.to_owned(), json!(value.number::<u32>()?)),
+                    _ => _ = permissions.insert(field.to_owned(), json!(value.number::<u32>()?)),
                 }
             }
         }
@@ -62,19 +62,25 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
                     &value.place.file.folder.join(service.at_home(&path, &value.place)?),
                 );
                 let text = service.shared.files.bytes(&file);
-                let is_declared =
-                    |name: &String| rights.contains_key(if name == "adapt" { "uid" } else { name });
-                let own: Vec<_> =
-                    rights_of(&file).into_iter().filter(|(name, _)| !is_declared(name)).collect();
-                rights.extend(own);
+                let is_declared = |name: &String| {
+                    permissions.contains_key(if name == "adapt" { "uid" } else { name })
+                };
+                let own: Vec<_> = permissions_of(&file)
+                    .into_iter()
+                    .filter(|(name, _)| !is_declared(name))
+                    .collect();
+                permissions.extend(own);
                 let text =
                     text.map_err(|e| value.place.error(format!("cannot read {path}: {e}")))?;
                 // A declaration holds only text.
-                str::from_utf8(&text)
-                    .ok()
-                    .filter(|_| section != "secrets")
-                    .inspect(|text| service.shared.files.keep(&file, text))
-                    .map_or_else(|| secrets.keep(&source, service.name, &text), |text| json!(text))
+                if section != "secrets"
+                    && let Ok(text) = str::from_utf8(&text)
+                {
+                    service.shared.files.keep(&file, text);
+                    json!(text)
+                } else {
+                    secrets.keep(&source, service.name, &text)
+                }
             }
             "environment" => {
                 let name = value.string()?;
@@ -89,32 +95,32 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
             }
             _ => continue,
         };
-        if rights.is_empty() {
+        if permissions.is_empty() {
             return Ok((path, content));
         }
-        rights.insert("content".to_owned(), content);
-        return Ok((path, rights.into()));
+        permissions.insert("content".to_owned(), content);
+        return Ok((path, permissions.into()));
     }
     Err(place
         .error(format!("`{source}` in `{section}` needs a `file`, `environment` or `content`")))
 }
 
-/// Docker mounts such a file, so it has its own rights. They are left out if all may read it and
-/// none may run it, because they would differ between two checkouts, and restart the service.
-fn rights_of(file: &Path) -> Options<String, Json> {
+/// Docker mounts such a file, so it has its own permissions. They are left out if all may read it
+/// and none may run it, because they would differ between two checkouts, and restart the service.
+fn permissions_of(file: &Path) -> Options<String, Json> {
     let Some(about) = fs::metadata(file).ok().filter(|about| about.mode() & 0o115 != 0o004) else {
         return Options::new();
     };
-    let mut rights =
+    let mut permissions =
         Options::from_iter([("mode".to_owned(), json!(format!("{:o}", about.mode() & 0o777)))]);
     if about.mode() & 0o004 == 0 {
         // A container without root has no larger numbers.
         let [uid, gid] = [about.uid(), about.gid()].map(|id| json!(u16::try_from(id).unwrap_or(0)));
-        rights.extend([
+        permissions.extend([
             ("uid".to_owned(), uid),
             ("gid".to_owned(), gid),
             ("adapt".to_owned(), json!(true)),
         ]);
     }
-    rights
+    permissions
 }

@@ -54,7 +54,9 @@ fn read_size(service: &mut Service, node: &Node, mut file_bytes: Option<u64>, mu
             _ => lost("Disco reads max-size and max-file"),
         }
     }
-    if let Some(bytes) = file_bytes.filter(|_| is_set) {
+    if let Some(bytes) = file_bytes
+        && is_set
+    {
         let bytes = bytes.saturating_mul(files).clamp(TASK_LOG_BYTES_MIN, 1 << 50);
         service.set_in("logs", "size", size(bytes));
     }

@@ -290,7 +290,7 @@ impl<'a> Service<'a> {
 
     /// The only port in `expose`, if the declaration has no ports.
     pub fn exposed(&self) -> Option<u16> {
-        ports::only(self).filter(|_| !self.options.contains_key("ports"))
+        if self.options.contains_key("ports") { None } else { ports::only(self) }
     }
 
     fn check(&self) -> Result<(), String> {

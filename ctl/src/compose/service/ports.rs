@@ -154,7 +154,7 @@ fn option(Port { inside, public, is_udp, at, is_host_mode }: Port) -> Json {
         ("protocol", json!(is_udp.then_some("udp"))),
         ("at", json!(at)),
     ];
-    let mode = ("mode", json!(public.filter(|_| is_host_mode).map(|_| "host")));
+    let mode = ("mode", if is_host_mode && public.is_some() { json!("host") } else { json!(null) });
     fields.into_iter().chain([mode]).filter(|(_, value)| !value.is_null()).collect()
 }
 
@@ -167,7 +167,7 @@ pub fn only(service: &Service) -> Option<u16> {
     let all = items.filter_map(|item| published(item).ok()).filter(|entry| !entry.is_udp);
     let ends: BTreeSet<u16> =
         all.flat_map(|entry| [*entry.inside.start(), *entry.inside.end()]).collect();
-    ends.first().copied().filter(|_| ends.len() == 1)
+    if ends.len() == 1 { ends.first().copied() } else { None }
 }
 
 fn published(item: &Node) -> Result<Published<'_>, String> {

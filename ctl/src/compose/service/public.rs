@@ -46,10 +46,9 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         notes.warn(place, format!("Traefik's labels do not make `{name}` public: {why}"));
         return Ok(());
     }
-    if let Some(network) = service
-        .named_network
-        .as_ref()
-        .filter(|_| service.shared.is_on_machine && !service.shared.traefik.is_left_out)
+    if let Some(network) = &service.named_network
+        && service.shared.is_on_machine
+        && !service.shared.traefik.is_left_out
     {
         notes.warn(
             place,

@@ -77,7 +77,9 @@ impl Middlewares {
             };
             let known = all.defined.entry(name.into()).or_insert(Some(Settings::new()));
             let value = label.value.unwrap_or_default();
-            if let Some(lines) = logins(&value.text).filter(|_| key == "basicauth.users") {
+            if let Some(lines) = logins(&value.text)
+                && key == "basicauth.users"
+            {
                 all.passwords.insert(
                     value.text.clone(),
                     secrets.keep(&format!("{name}-users"), name, lines),
@@ -119,9 +121,10 @@ impl Middlewares {
             .defined
             .get(name.to_ascii_lowercase().trim_end_matches("@docker"))
             .and_then(Option::as_ref);
-        let settings = settings
-            .filter(|_| effects.steps <= STEPS_MAX)
-            .ok_or_else(|| format!("its middleware `{name}` may be a login"))?;
+        let settings = match settings {
+            Some(settings) if effects.steps <= STEPS_MAX => settings,
+            _ => return Err(format!("its middleware `{name}` may be a login")),
+        };
         for (key, value) in settings {
             effects.bytes += key.len() + value.text.len();
             if effects.bytes > SETTINGS_BYTES_MAX {

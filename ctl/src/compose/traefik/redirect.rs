@@ -34,7 +34,10 @@ impl Redirect {
     /// go to one name.
     pub fn target(&self, name: &PublicName) -> Option<PublicName> {
         let address = format!("{name}/");
-        let address = address.strip_prefix("www.").filter(|_| self.skips_www).unwrap_or(&address);
+        let address = match address.strip_prefix("www.") {
+            Some(rest) if self.skips_www => rest,
+            _ => address.as_str(),
+        };
         match address.strip_prefix(&self.from) {
             Some(rest) => PublicName::parse(format!("{}{rest}", self.to).strip_suffix('/')?).ok(),
             None => (!self.from.starts_with(address)).then(|| name.clone()),

@@ -10,7 +10,10 @@ pub const ROUTES_MAX: usize = 32;
 pub fn names_in(rule: &str) -> Option<Vec<PublicName>> {
     let rule: String = rule.chars().filter(|c| !c.is_whitespace()).collect();
     let mut rest = rule.as_str();
-    let matches = any_of(&mut rest, 0).filter(|_| rest.is_empty())?;
+    let matches = any_of(&mut rest, 0)?;
+    if !rest.is_empty() {
+        return None;
+    }
     let name = |(host, path): Match| {
         PublicName::parse(&format!("{}{}", host?, path.unwrap_or_default())).ok()
     };
@@ -46,7 +49,8 @@ fn any_of<'a>(rest: &mut &'a str, depth: usize) -> Option<Vec<Match<'a>>> {
 
 fn matcher<'a>(rest: &mut &'a str, depth: usize) -> Option<Vec<Match<'a>>> {
     if depth < ROUTES_MAX && skip(rest, "(") {
-        return any_of(rest, depth + 1).filter(|_| skip(rest, ")"));
+        let matches = any_of(rest, depth + 1)?;
+        return if skip(rest, ")") { Some(matches) } else { None };
     }
     let (function, arguments) = rest.split_once('(')?;
     let (arguments, after) = arguments.split_once(')')?;

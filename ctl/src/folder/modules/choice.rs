@@ -100,7 +100,9 @@ impl Modules {
         let mut open = Vec::from_iter(names);
         let mut chosen = BTreeSet::new();
         while let Some(name) = open.pop() {
-            if let Some(needs) = self.needs.get(&name).filter(|_| !chosen.contains(&name)) {
+            if let Some(needs) = self.needs.get(&name)
+                && !chosen.contains(&name)
+            {
                 let after = needs
                     .after
                     .iter()

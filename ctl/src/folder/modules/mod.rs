@@ -446,13 +446,17 @@ fn with_files<T>(
 ) -> Result<(T, BTreeSet<PathBuf>), Failure> {
     let others = RefCell::new(BTreeSet::new());
     let read = |path: &Path| {
-        let given = env::var(ENV_FILE_VARIABLE).ok().filter(|_| path.ends_with(".env"));
-        if let Some(text) = given.as_ref().filter(|_| !path.exists()) {
+        let given = if path.ends_with(".env") { env::var(ENV_FILE_VARIABLE).ok() } else { None };
+        if let Some(text) = &given
+            && !path.exists()
+        {
             return Ok(text.clone().into_bytes());
         }
         let (mut bytes, outside) = guard::read(folder, path, COMPOSE_BYTES_MAX)?;
         // A Dockerfile has no `environment` through which they could reach the service.
-        if let Some(text) = given.filter(|_| compose::is_dockerfile(name)) {
+        if let Some(text) = given
+            && compose::is_dockerfile(name)
+        {
             bytes.extend(format!("\n{text}").bytes());
         }
         others.borrow_mut().extend(outside);

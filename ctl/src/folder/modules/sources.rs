@@ -56,7 +56,9 @@ impl Sources {
 
     pub(super) fn add_flags(&mut self, context: &Context) {
         let call = &context.call;
-        if let Some(other) = call.replacement.as_ref().filter(|_| call.project.is_none()) {
+        if let Some(other) = &call.replacement
+            && call.project.is_none()
+        {
             let files = [&other.file].into_iter().chain(other.reading.merge.iter().flatten());
             self.flags.extend(files.map(|file| format!("-f {file}")));
             let env_files = other.reading.env_files.iter();

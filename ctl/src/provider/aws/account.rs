@@ -4,7 +4,7 @@
 //! A finding stops the bootstrap only if it is certain. What cannot be checked is a warning,
 //! because a policy that was written for an earlier release lacks the permissions for the checks.
 
-use super::{AwsRecord, failed, notes::AwsOptions, preconditions, wish};
+use super::{AwsRecord, failed, machine_choice, notes::AwsOptions, preconditions};
 use crate::{
     folder::context::Context,
     project::{
@@ -38,9 +38,13 @@ pub(super) async fn examine(
     intent: &PlannedSteps,
 ) -> PreflightReport {
     let mut found = PreflightReport::default();
-    if !intent.wish.is_null() {
-        found.findings =
-            preconditions::foreseen(context, &wish(&intent.wish), intent.key_pair.as_ref()).await;
+    if !intent.instance_args.is_null() {
+        found.findings = preconditions::foreseen(
+            context,
+            &machine_choice(&intent.instance_args),
+            intent.key_pair.as_ref(),
+        )
+        .await;
     }
     let Some(given) = options.of_provider::<AwsOptions>() else { return found };
     let mut notes = AwsRecord::default();
@@ -76,10 +80,10 @@ pub(super) async fn examine(
             return found;
         }
     }
-    if intent.wish.is_null() {
+    if intent.instance_args.is_null() {
         return found;
     }
-    match aws.resolve(&wish(&intent.wish)) {
+    match aws.resolve(&machine_choice(&intent.instance_args)) {
         Ok(resolved) => {
             notes.parameters.extend(resolved);
             found.findings.extend(may_buy(&aws, &notes, intent));
@@ -191,7 +195,9 @@ fn quotas(
     let cpus = aws.cpu_quotas(kind, launch.get(SPOT).is_some_and(|spot| spot == "true"))?;
     let room = cpus.iter().map(Quota::room).sum::<u64>();
     let nodes = u64::from(intent.nodes.max(1));
-    if let Some(first) = cpus.first().filter(|_| room < nodes) {
+    if let Some(first) = cpus.first()
+        && room < nodes
+    {
         let what = format!(
             "the account may run {room} more {} with {} vCPUs each, but client.js asks for {nodes}",
             plain(kind),

@@ -25,7 +25,7 @@ pub fn drift(context: &Context) -> Result<Vec<String>, Failure> {
 pub fn repair(context: &Context) -> Result<Vec<String>, Failure> {
     let Some((aws, notes)) = of_folder(context)? else { return Ok(Vec::new()) };
     let cannot = "cannot repair what others have changed in AWS";
-    // Earlier releases gave the role other rights than it needs.
+    // Earlier releases gave the role other permissions than it needs.
     if sets_role(&notes) {
         aws.limit_role(&notes.parameters).map_err(failed(cannot))?;
     }
@@ -36,7 +36,7 @@ pub fn repair(context: &Context) -> Result<Vec<String>, Failure> {
     Ok([lines(site::repair(&aws, &notes.parameters).map_err(failed(cannot))?), gained].concat())
 }
 
-/// Whether this folder decides on the rights of the nodes' role.
+/// Whether this folder decides on the permissions of the nodes' role.
 pub(super) fn sets_role(notes: &AwsRecord) -> bool {
     notes.role.is_none()
         && !notes.keeps_role

@@ -91,11 +91,12 @@ fn close(project: &mut Project, group: &str) -> Result<(), Failure> {
 /// does not call that function again if the cluster is healthy by then.
 pub fn close_after_cut(project: &mut Project) -> Result<(), Failure> {
     let group = AwsRecord::read(&project.context)?.parameters.get(parameter::GROUP).cloned();
-    let Some(group) = group
-        .filter(|_| project.settled.as_ref().is_some_and(|site| site.journal.is_unfinished(STEP)))
-    else {
+    let Some(group) = group else { return Ok(()) };
+    let was_interrupted =
+        project.settled.as_ref().is_some_and(|site| site.journal.is_unfinished(STEP));
+    if !was_interrupted {
         return Ok(());
-    };
+    }
     let closed = close(project, &group);
     // If this folder has no certificate yet, leave the step unfinished in the journal, because
     // client.js will repeat the step.

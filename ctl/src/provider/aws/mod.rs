@@ -321,7 +321,7 @@ impl ProviderBackend for Aws {
     }
 
     fn bill(&self, args: &Value, nodes: u32) -> Option<String> {
-        Some(prices::bill(&wish(args), nodes))
+        Some(prices::bill(&machine_choice(args), nodes))
     }
 
     async fn examine(
@@ -337,17 +337,17 @@ impl ProviderBackend for Aws {
         true
     }
 
-    fn wants_other_machines(&self, context: &Context, _: &Options, wish: &Value) -> bool {
-        AwsRecord::read(context).is_ok_and(|notes| other_machines::differs(&notes.parameters, wish))
+    fn wants_other_machines(&self, context: &Context, _: &Options, args: &Value) -> bool {
+        AwsRecord::read(context).is_ok_and(|notes| other_machines::differs(&notes.parameters, args))
     }
 
     async fn change_machines(
         &self,
         project: &mut Project,
         _: &Options,
-        wish: &Value,
+        args: &Value,
     ) -> Result<(), Failure> {
-        other_machines::choose(project, wish).await
+        other_machines::choose(project, args).await
     }
 
     fn checks_intent(&self) -> bool {
@@ -554,16 +554,16 @@ async fn until_running(
 fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<AwsRecord, Failure> {
     let context = project.context.clone();
     let mut notes = AwsRecord::read(&context)?;
-    let wish = wish(args);
+    let choice = machine_choice(args);
     if notes.parameters.contains_key(parameter::IMAGE) {
         preconditions::has_program(&context, &notes.parameters)?;
         if notes.first.is_none() {
             check_account(project, aws, &notes)?;
         }
     } else {
-        preconditions::has_key_pair(&wish, notes.key.is_some())?;
+        preconditions::has_key_pair(&choice, notes.key.is_some())?;
         notes.parameters.extend(
-            aws.resolve(&wish).map_err(failed("cannot choose an instance type and image"))?,
+            aws.resolve(&choice).map_err(failed("cannot choose an instance type and image"))?,
         );
         // Check before the choice is stored, so that the user can still choose another type.
         preconditions::has_program(&context, &notes.parameters)
@@ -625,8 +625,10 @@ fn zones(
     aws: &AwsProvider,
     launch: &BTreeMap<String, String>,
 ) -> Option<String> {
-    let kind =
-        launch.get(parameter::INSTANCE_TYPE).filter(|_| !launch.contains_key(parameter::SUBNET))?;
+    if launch.contains_key(parameter::SUBNET) {
+        return None;
+    }
+    let kind = launch.get(parameter::INSTANCE_TYPE)?;
     let warn =
         |failure: Failure| project.progress.line(format!("warning: {}", failure.in_one_line()));
     let zones = aws
@@ -637,7 +639,7 @@ fn zones(
     (zones.len() > 1).then(|| zones.join(","))
 }
 
-fn wish(args: &Value) -> MachineChoice {
+fn machine_choice(args: &Value) -> MachineChoice {
     let text = |name: &str| args.get(name).and_then(Value::as_str).map(str::to_owned);
     MachineChoice {
         image: text("image"),
@@ -699,7 +701,8 @@ async fn launch(
         } else {
             None
         };
-        let no_spot = match refusal.filter(|_| spot) {
+        let no_spot = match refusal {
+            _ if !spot => None,
             Some((source, ErrorCode::SpotRoleMissing)) => {
                 remedy(source).map(|why| format!("{why};"))
             }

@@ -1,8 +1,8 @@
 //! Changes the type, the image or the disk of a running cluster's new machines.
 
 use super::{
-    changes::sets_role, failed, first_machine::ARCHITECTURES, notes::AwsRecord, provider, wish,
-    zones,
+    changes::sets_role, failed, first_machine::ARCHITECTURES, machine_choice, notes::AwsRecord,
+    provider, zones,
 };
 use crate::{folder::setup, project::Project, terminal::message::Failure};
 use disco_model::machines::instance::parameter::{SPOT, ZONES};
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 /// What client.js leaves out stays as it is, so a new default of a release changes no cluster.
 pub(super) fn differs(launch: &BTreeMap<String, String>, args: &Value) -> bool {
-    let MachineChoice { image, instance_type, disk_gib, .. } = wish(args);
+    let MachineChoice { image, instance_type, disk_gib, .. } = machine_choice(args);
     let spot = args["spot"].as_bool().map(|spot| spot.to_string());
     let given = [
         (parameter::IMAGE, image),
@@ -32,7 +32,7 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
         return Ok(());
     }
     let aws = provider(project)?;
-    let given = wish(args);
+    let given = machine_choice(args);
     let now = |name: &str| notes.parameters.get(name).cloned();
     let choice = MachineChoice {
         instance_type: given.instance_type.or(now(parameter::INSTANCE_TYPE)),

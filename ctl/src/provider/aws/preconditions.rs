@@ -74,8 +74,8 @@ pub async fn can_log_in(private: &Path, public: &str) -> Result<(), Failure> {
 }
 
 /// Checks that the first machine gets a key. An image of the user's own may contain one.
-pub(super) fn has_key_pair(wish: &MachineChoice, is_set: bool) -> Result<(), Failure> {
-    if is_set || wish.image.is_some() {
+pub(super) fn has_key_pair(choice: &MachineChoice, is_set: bool) -> Result<(), Failure> {
+    if is_set || choice.image.is_some() {
         return Ok(());
     }
     Err(Failure::error("the first machine would accept no SSH key").hint(
@@ -118,15 +118,15 @@ pub(super) fn or_another_type(context: &Context, failure: Failure) -> Failure {
 /// `cluster.set_key_pair`.
 pub(super) async fn foreseen(
     context: &Context,
-    wish: &MachineChoice,
+    choice: &MachineChoice,
     pair: Option<&(String, String)>,
 ) -> Vec<Finding> {
     let key = match pair.map(|(private, public)| key_pair(context, private, public)) {
         Some(Ok((private, public))) => can_log_in(&private, &public).await,
         Some(Err(failure)) => Err(failure),
-        None => has_key_pair(wish, false),
+        None => has_key_pair(choice, false),
     };
-    let kind = wish.instance_type.as_deref().unwrap_or(INSTANCE_TYPE);
+    let kind = choice.instance_type.as_deref().unwrap_or(INSTANCE_TYPE);
     let program = has_program_for(context, kind, architecture_by_name(kind))
         .map_err(|failure| or_another_type(context, failure));
     [("ssh_key", key), ("program", program)]

@@ -56,13 +56,13 @@ pub fn sum(kind: &str, gib: u32, nodes: u32) -> Option<String> {
 }
 
 /// One line for each item, and the sum, in US dollars a month.
-pub fn bill(wish: &MachineChoice, nodes: u32) -> String {
-    let kind = wish.instance_type.as_deref().unwrap_or(INSTANCE_TYPE);
-    let gib = wish.disk_gib.unwrap_or(DISK_GIB);
+pub fn bill(choice: &MachineChoice, nodes: u32) -> String {
+    let kind = choice.instance_type.as_deref().unwrap_or(INSTANCE_TYPE);
+    let gib = choice.disk_gib.unwrap_or(DISK_GIB);
     let machines = machine(kind).map(|price| price * f64::from(nodes));
     let disks = disk(gib) * f64::from(nodes);
     let addresses = address() * f64::from(nodes);
-    let paid = if wish.spot { "spot, at most" } else { "on demand" };
+    let paid = if choice.spot { "spot, at most" } else { "on demand" };
     let shown = machines.map_or("price unknown".to_owned(), |price| format!("${price:.2} a month"));
     let sum = machines.map_or("more than ".to_owned(), |_| "about ".to_owned());
     format!(

@@ -150,7 +150,7 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
             (parameter::GROUP.to_owned(), group.id),
             (parameter::REGION.to_owned(), notes.region.clone()),
         ]);
-        notes.vpc = group.vpc.filter(|_| notes.parameters.contains_key(parameter::SUBNET));
+        notes.vpc = if notes.parameters.contains_key(parameter::SUBNET) { group.vpc } else { None };
         (notes.taking_over, notes.keeps_role) = (false, true);
     })?;
     let [kind, image] = [parameter::INSTANCE_TYPE, parameter::IMAGE]

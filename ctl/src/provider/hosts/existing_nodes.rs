@@ -114,7 +114,10 @@ async fn look_around(project: &mut Project) -> Result<Visits, Failure> {
             Err(_) => {}
         }
     }
-    let Some(failure) = silent.filter(|_| found.own.is_empty()) else { return Ok(found) };
+    if !found.own.is_empty() {
+        return Ok(found);
+    }
+    let Some(failure) = silent else { return Ok(found) };
     Err(Failure::negative("cannot find out whether this cluster runs already")
         .because(failure.in_one_line())
         .hint(format!(

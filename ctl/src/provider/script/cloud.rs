@@ -138,7 +138,7 @@ impl Cloud {
             .unwrap_or_default()
             .trim()
             .to_owned();
-        let unset = token_variable.filter(|_| token.is_empty());
+        let unset = if token.is_empty() { token_variable } else { None };
         let file = module.trim_start_matches("./").to_owned();
         let module = ProviderModule {
             file,

@@ -43,7 +43,7 @@ const DESTROY_FIRST: &str =
 
 /// `cluster.start_instance()`: sets up what the machines share, launches the first one, and waits
 /// until it has an address.
-pub async fn start(project: &mut Project, wish: &Value) -> Result<InstanceObservation, Failure> {
+pub async fn start(project: &mut Project, args: &Value) -> Result<InstanceObservation, Failure> {
     if project
         .status(TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_secs(1) })
         .await?
@@ -62,7 +62,7 @@ pub async fn start(project: &mut Project, wish: &Value) -> Result<InstanceObserv
     }
     let id = match notes.first.clone() {
         Some(id) => id,
-        None => launch(project, &cloud, notes, wish)?,
+        None => launch(project, &cloud, notes, args)?,
     };
     until_running(project, &id).await
 }
@@ -71,13 +71,13 @@ fn launch(
     project: &mut Project,
     cloud: &Cloud,
     mut notes: CloudRecord,
-    wish: &Value,
+    args: &Value,
 ) -> Result<String, Failure> {
     // Until there is a machine, client.js may choose another kind. The list also shows that `list`
     // works before anything depends on it.
     if project.seen()?.is_empty() {
         notes.key.as_ref().ok_or_else(no_key)?;
-        notes = set_up(project, cloud, &notes, wish, CloudOffer::ask(cloud, wish)?)?;
+        notes = set_up(project, cloud, &notes, args, CloudOffer::ask(cloud, args)?)?;
     }
     let user_data = notes
         .host_key
@@ -103,18 +103,18 @@ fn launch(
 }
 
 /// What decides about the kind of machines.
-pub fn asked(notes: &CloudRecord, wish: &Value) -> Value {
-    json!({ "options": notes.given.options, "instance_type": wish["instance_type"], "image": wish["image"] })
+pub fn asked(notes: &CloudRecord, args: &Value) -> Value {
+    json!({ "options": notes.given.options, "instance_type": args["instance_type"], "image": args["image"] })
 }
 
 /// Chooses the machines of a running cluster anew. Returns whether they are others now.
-pub fn choose_again(project: &Project, wish: &Value) -> Result<bool, Failure> {
+pub fn choose_again(project: &Project, args: &Value) -> Result<bool, Failure> {
     let (cloud, notes) = cloud(project)?;
-    let asked = Some(asked(&notes, wish));
+    let asked = Some(asked(&notes, args));
     if notes.asked == asked || notes.key.is_none() {
         return Ok(false);
     }
-    let offer = match CloudOffer::ask(&cloud, wish) {
+    let offer = match CloudOffer::ask(&cloud, args) {
         // Perhaps nothing has changed, and the cluster's type is only sold out.
         Err(failure) if notes.asked.is_none() => {
             project.progress.line(format!("warning: {}", failure.in_one_line()));
@@ -143,14 +143,14 @@ pub fn choose_again(project: &Project, wish: &Value) -> Result<bool, Failure> {
             .because("new machines fetch their program from a manager")
             .hint("choose a type with the present processor"));
     }
-    set_up(project, &cloud, &notes, wish, offer).map(|_| true)
+    set_up(project, &cloud, &notes, args, offer).map(|_| true)
 }
 
 fn set_up(
     project: &Project,
     cloud: &Cloud,
     notes: &CloudRecord,
-    wish: &Value,
+    args: &Value,
     offer: CloudOffer,
 ) -> Result<CloudRecord, Failure> {
     let (_, public_key) = notes.key.as_ref().ok_or_else(no_key)?;
@@ -179,7 +179,7 @@ fn set_up(
     }
     let notes = CloudRecord::change(&project.context, |notes| {
         notes.parameters.insert(SETTINGS.into(), settings);
-        (notes.price, notes.asked) = (price, Some(asked(notes, wish)));
+        (notes.price, notes.asked) = (price, Some(asked(notes, args)));
         (notes.user, notes.callers) = (offer.user.unwrap_or_else(|| "root".into()), callers);
         if notes.pinned.is_empty() {
             let HostKey { private, public } = HostKey::new();

@@ -2,8 +2,8 @@
 //! (docs/reference/clouds.md).
 //!
 //! As on AWS, `disco` sets up what the machines share and installs the first one, and the leader
-//! launches the others. `cloud` calls the script, `offer` checks a wish before it costs money, and
-//! `first` makes the first node.
+//! launches the others. `cloud` calls the script, `offer` checks an order before it costs money,
+//! and `first` makes the first node.
 
 mod cloud;
 mod first_machine;
@@ -114,7 +114,9 @@ impl ProviderBackend for Script {
     /// Also does what client.js leaves out if the cluster is healthy: closes port 22 after an
     /// interruption, and lets this machine's present address in.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
-        if let Some(backup) = project.backup.as_ref().filter(|_| project.settled.is_none()) {
+        if let Some(backup) = &project.backup
+            && project.settled.is_none()
+        {
             check_has_ended(&Cloud::new(
                 &CloudRecord::default().with(&project.context, options)?,
                 backup.state.cluster,
@@ -220,10 +222,10 @@ impl ProviderBackend for Script {
         true
     }
 
-    fn wants_other_machines(&self, context: &Context, options: &Options, wish: &Value) -> bool {
+    fn wants_other_machines(&self, context: &Context, options: &Options, args: &Value) -> bool {
         let notes = CloudRecord::read(context).and_then(|notes| notes.with(context, options));
         notes.is_ok_and(|notes| {
-            notes.asked.as_ref().is_some_and(|before| *before != first_machine::asked(&notes, wish))
+            notes.asked.as_ref().is_some_and(|before| *before != first_machine::asked(&notes, args))
         })
     }
 
@@ -231,9 +233,9 @@ impl ProviderBackend for Script {
         &self,
         project: &mut Project,
         _: &Options,
-        wish: &Value,
+        args: &Value,
     ) -> Result<(), Failure> {
-        if first_machine::choose_again(project, wish)? {
+        if first_machine::choose_again(project, args)? {
             hand_over(project, None).await?;
             let price = self
                 .price(&project.context, 1)
@@ -313,7 +315,9 @@ impl ProviderBackend for Script {
         ports: Option<&v1::OpenPorts>,
     ) -> Result<Vec<v1::PlannedChange>, Failure> {
         let changes = self.port_changes(context, ports)?;
-        if let Some((cloud, notes)) = Cloud::of_folder(context)?.filter(|_| !changes.is_empty()) {
+        if let Some((cloud, notes)) = Cloud::of_folder(context)?
+            && !changes.is_empty()
+        {
             let ports: Vec<_> = wanted_ports(ports).map(|open| (open.port, open.udp)).collect();
             cloud.set_firewall(&CloudRecord { ports: ports.clone(), ..notes })?;
             CloudRecord::change(context, |notes| notes.ports = ports)?;
@@ -328,7 +332,7 @@ impl ProviderBackend for Script {
         intent: &PlannedSteps,
     ) -> PreflightReport {
         // A running cluster needs no first machine, so only the script and the token are checked.
-        let buys = !intent.wish.is_null();
+        let buys = !intent.instance_args.is_null();
         let key = match intent
             .key_pair
             .as_ref()
@@ -351,18 +355,20 @@ impl ProviderBackend for Script {
             cloud.check_is_usable()?;
             check_is_visible(&cloud, &notes)?;
             cloud.list()?;
-            if buys { CloudOffer::ask(&cloud, &intent.wish) } else { Ok(CloudOffer::default()) }
+            if buys {
+                CloudOffer::ask(&cloud, &intent.instance_args)
+            } else {
+                Ok(CloudOffer::default())
+            }
         });
         let bill = offer.as_ref().unwrap_or(&CloudOffer::default()).bill(intent.nodes);
         match offer {
             Ok(offer) => {
-                findings.extend(
-                    offer
-                        .check_program(context)
-                        .err()
-                        .filter(|_| buys)
-                        .map(|failure| Finding::stop("program", failure)),
-                );
+                if let Err(failure) = offer.check_program(context)
+                    && buys
+                {
+                    findings.push(Finding::stop("program", failure));
+                }
                 findings.extend(offer.warnings.iter().map(|warning| {
                     Finding::warning("provider_warns", Failure::error(plain(warning)))
                 }));

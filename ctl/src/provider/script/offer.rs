@@ -35,18 +35,21 @@ struct Price {
 }
 
 impl CloudOffer {
-    /// `wish`: the arguments of `start_instance`. Changes nothing in the cloud.
-    pub fn ask(cloud: &Cloud, wish: &Value) -> Result<CloudOffer, Failure> {
-        if let Some(option) = ["spot", "disk"].into_iter().find(|option| !wish[option].is_null()) {
+    /// `args`: the arguments of `start_instance`. Changes nothing in the cloud.
+    pub fn ask(cloud: &Cloud, args: &Value) -> Result<CloudOffer, Failure> {
+        if let Some(option) = ["spot", "disk"].into_iter().find(|option| !args[option].is_null()) {
             return Err(Failure::error(format!(
                 "start_instance() has no option `{option}` with a ScriptProvider"
             ))
             .hint("leave it out; the provider's `options` reach its script"));
         }
-        let wish = json!({ "instance_type": wish["instance_type"], "image": wish["image"] });
-        let offer =
-            cloud.call("check", vec![wish.clone()], "get the machines that client.js asks for")?;
-        Ok(offer.unwrap_or(CloudOffer { settings: wish, ..CloudOffer::default() }))
+        let settings = json!({ "instance_type": args["instance_type"], "image": args["image"] });
+        let offer = cloud.call(
+            "check",
+            vec![settings.clone()],
+            "get the machines that client.js asks for",
+        )?;
+        Ok(offer.unwrap_or(CloudOffer { settings, ..CloudOffer::default() }))
     }
 
     pub fn architecture(&self) -> &str {

@@ -85,7 +85,9 @@ fn a_service_goes_on_with_its_copy_by_itself_and_never_has_two_writers() {
 
     // Bring the node back. Its old volume must stay unchanged, and tasks must not use that volume.
     fs::rename(&away, &program).expect("the instance has its own program");
-    project.pid(&name(&instance)).into_iter().for_each(|pid| signal("-CONT", pid));
+    if let Some(pid) = project.pid(&name(&instance)) {
+        signal("-CONT", pid);
+    }
     project.wait_for_managers(3, SOON);
     wait_until(
         SOON,

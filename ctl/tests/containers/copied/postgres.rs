@@ -44,7 +44,7 @@ const CHECK: &str = "cd /shared/copy && rm postmaster.pid && echo \"select count
 
 /// Copies the volume and restores the copy. Returns the number of transfers in the copy, or the
 /// check's output if the check fails.
-fn try_copy(project: &Project, shared: &Path, round: usize) -> Result<u64, String> {
+fn try_backup(project: &Project, shared: &Path, round: usize) -> Result<u64, String> {
     let name = format!("copy{round}");
     let copy = shared.join("copy");
     project.ok(&["volume", "backup", "data"]);
@@ -56,7 +56,7 @@ fn try_copy(project: &Project, shared: &Path, round: usize) -> Result<u64, Strin
     let said = text(&output.stdout) + &text(&output.stderr);
     let transfers =
         said.split("transfers = \"").nth(1).and_then(|rest| rest.split('"').next()?.parse().ok());
-    transfers.filter(|_| said.contains("sound = \"t\"")).ok_or(said)
+    if said.contains("sound = \"t\"") { transfers.ok_or(said) } else { Err(said) }
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn postgres_under_load_is_sound_in_copies_with_a_pause_and_not_without() {
     let copies = rounds(2);
     let mut transfers = 0;
     for round in 0..copies {
-        let found = try_copy(&project, &shared, round)
+        let found = try_backup(&project, &shared, round)
             .unwrap_or_else(|why| panic!("copy {round} is broken: {why}"));
         assert!(
             found > transfers,
@@ -121,7 +121,7 @@ fn postgres_under_load_is_sound_in_copies_with_a_pause_and_not_without() {
         ["sound = ", "FATAL", "PANIC", "ERROR"].iter().any(|word| why.contains(word))
     };
     let broken = (1..=40).find_map(|round| {
-        Some((round, try_copy(&project, &shared, copies + round).err().filter(is_answer)?))
+        Some((round, try_backup(&project, &shared, copies + round).err().filter(is_answer)?))
     });
     let (round, why) = broken.expect("at least one of 40 copies without a pause must be broken");
     println!(

@@ -71,14 +71,14 @@ fn variable(name: &str) -> Option<String> {
 }
 
 /// The place that the user has typed, and the cluster if the path goes on into its folder.
-pub(super) fn address(wish: &RestoreArgs) -> Result<(BackupPlace, Option<ClusterId>), Failure> {
-    let invalid = || Failure::error(format!("{} is not a place of backups", plain(&wish.source)));
-    let whole = if wish.source.starts_with("s3:") {
-        wish.source.clone()
-    } else if wish.source.contains("://") || wish.endpoint.is_some() {
+pub(super) fn address(args: &RestoreArgs) -> Result<(BackupPlace, Option<ClusterId>), Failure> {
+    let invalid = || Failure::error(format!("{} is not a place of backups", plain(&args.source)));
+    let whole = if args.source.starts_with("s3:") {
+        args.source.clone()
+    } else if args.source.contains("://") || args.endpoint.is_some() {
         return Err(invalid().hint("write a bucket as s3://BUCKET/FOLDER --endpoint URL"));
     } else {
-        plain_path(&std::path::absolute(&wish.source).map_err(|e| invalid().caused_by(&e))?)
+        plain_path(&std::path::absolute(&args.source).map_err(|e| invalid().caused_by(&e))?)
             .display()
             .to_string()
     };
@@ -97,14 +97,14 @@ pub(super) fn address(wish: &RestoreArgs) -> Result<(BackupPlace, Option<Cluster
         (None, Some((at, _))) => (Some(rest[..at].to_owned()), &rest[at + 1..]),
         (None, None) => (None, ""),
     };
-    let region = wish
+    let region = args
         .region
         .clone()
         .or_else(|| variable("AWS_REGION"))
         .or_else(|| variable("AWS_DEFAULT_REGION"))
         .unwrap_or_else(|| "us-east-1".into());
     let endpoint = endpoint
-        .or(wish.endpoint.clone())
+        .or(args.endpoint.clone())
         .or_else(|| variable("AWS_ENDPOINT_URL_S3"))
         .or_else(|| variable("AWS_ENDPOINT_URL"))
         .unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));

@@ -34,7 +34,7 @@ pub struct Source {
     warnings: Vec<String>,
 }
 
-pub async fn find(context: &Context, out: Out, wish: &RestoreArgs) -> Result<Source, Failure> {
+pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Source, Failure> {
     let is_continued = context.file(CHOSEN).exists();
     let own = if is_continued {
         context.cluster()?.and_then(|cluster| cluster.cluster_id())
@@ -42,15 +42,15 @@ pub async fn find(context: &Context, out: Out, wish: &RestoreArgs) -> Result<Sou
         None
     };
     let ask_passphrase =
-        async || backup_file::passphrase(out, &format!("passphrase of {}", wish.source)).await;
-    let path = Path::new(&wish.source);
+        async || backup_file::passphrase(out, &format!("passphrase of {}", args.source)).await;
+    let path = Path::new(&args.source);
     let is_file = path.exists() && !path.is_dir();
     let mut places = Vec::new();
     let mut others = Clusters::new();
     let passphrase;
     let given = if is_file {
-        let failed = || Failure::negative(format!("cannot use the backup {}", wish.source));
-        if wish.endpoint.is_some() || wish.region.is_some() || wish.cluster.is_some() {
+        let failed = || Failure::negative(format!("cannot use the backup {}", args.source));
+        if args.endpoint.is_some() || args.region.is_some() || args.cluster.is_some() {
             return Err(Failure::error(
                 "--endpoint, --region and --cluster are for a place, not for a file",
             )
@@ -61,7 +61,7 @@ pub async fn find(context: &Context, out: Out, wish: &RestoreArgs) -> Result<Sou
         passphrase = ask_passphrase().await?;
         BackupFile::open(bytes, &passphrase).map_err(|why| failed().because(why))?
     } else {
-        let (address, in_path) = access::address(wish)?;
+        let (address, in_path) = access::address(args)?;
         places = access::open(context, out, &address, None).await?;
         passphrase = ask_passphrase().await?;
         others = clusters::read(&places, &passphrase, own);
@@ -69,11 +69,11 @@ pub async fn find(context: &Context, out: Out, wish: &RestoreArgs) -> Result<Sou
         for id in folders.filter(|id| Some(**id) != own && !others.contains_key(id)) {
             out.say(format!("warning: cluster {id} has a folder there, but no cluster backup"));
         }
-        let wanted = wish.cluster.clone().or(in_path.map(|id| id.to_string()));
+        let wanted = args.cluster.clone().or(in_path.map(|id| id.to_string()));
         clusters::choose(out, &mut others, wanted.as_deref())?
     };
     let cluster = given.backup.state.cluster;
-    let request = (cluster, is_file.then_some(given.backup.index), wish.as_is);
+    let request = (cluster, is_file.then_some(given.backup.index), args.as_is);
     // The choice for a file outlasts the restore, so that the same command stays a repetition.
     let prefix = if is_file { "restored-".to_owned() } else { format!("{CHOSEN}/") };
     let kept = format!("{prefix}{:x}.age", fingerprint(format!("{request:?}").as_bytes()));
@@ -83,7 +83,7 @@ pub async fn find(context: &Context, out: Out, wish: &RestoreArgs) -> Result<Sou
     if begun.is_some() {
         out.say("this folder has begun a restore, which goes on with the same cluster backup");
     }
-    let may_take_newer = begun.is_none() && !wish.as_is;
+    let may_take_newer = begun.is_none() && !args.as_is;
     let BackupFile { backup, bytes } = begun.unwrap_or(given);
     let mut source = Source {
         backup,

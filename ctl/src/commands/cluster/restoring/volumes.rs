@@ -66,7 +66,9 @@ pub(super) async fn fill(
             }
         }
         progress.line(format!("{} gets the newest backup of volume {}", node.name, volume.name));
-        doubt(volume).into_iter().for_each(|warning| progress.line(warning));
+        if let Some(warning) = doubt(volume) {
+            progress.line(warning);
+        }
     }
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default();

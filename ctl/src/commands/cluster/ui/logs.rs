@@ -49,9 +49,10 @@ impl Wanted {
     /// All deploys of a project are in one log. Call this with each line, in order.
     fn keeps(&mut self, line: &v1::LogLine) -> bool {
         // A line without a task says that a node's log cannot be read.
-        let Some(commit) = self.commit.as_ref().filter(|_| !line.task.is_empty()) else {
+        if line.task.is_empty() {
             return true;
-        };
+        }
+        let Some(commit) = &self.commit else { return true };
         let names_it = |start: &str| {
             Some(line.text.strip_prefix(start.as_bytes())?.starts_with(commit.as_bytes()))
         };

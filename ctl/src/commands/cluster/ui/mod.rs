@@ -139,7 +139,7 @@ impl Cluster {
             .status
             .volumes
             .iter()
-            .map(|volume| (&volume.name, newest_copy(volume, &self.status)))
+            .map(|volume| (&volume.name, newest_backup(volume, &self.status)))
             .collect();
         let projects = self
             .projects
@@ -154,7 +154,7 @@ impl Cluster {
     }
 }
 
-fn newest_copy(volume: &v1::Volume, status: &v1::Status) -> Value {
+fn newest_backup(volume: &v1::Volume, status: &v1::Status) -> Value {
     let newest = volumes::newest(volume);
     let damaged = newest.filter(|copies| copies.damaged).map(|_| "its backups are damaged");
     let problem =

@@ -62,7 +62,7 @@ struct Deploy {
 /// The project whose commits this service deploys. A person's own service may have such a name too.
 fn deployed_by(service: &v1::Service) -> Option<ProjectName> {
     let name = service.name.strip_prefix(SERVICE_PREFIX)?;
-    ProjectName::parse(name).filter(|_| service.command == ["disco", "__deploy"])
+    if service.command == ["disco", "__deploy"] { ProjectName::parse(name) } else { None }
 }
 
 pub fn is_from_git(status: &v1::Status, project: &ProjectName) -> bool {
@@ -139,7 +139,7 @@ pub fn to_json(
                 Some(format!("service={service}&task={}", failed.task))
             }),
         };
-        let number = deploy.version.filter(|_| deploy.outcome == Outcome::Earlier);
+        let number = if deploy.outcome == Outcome::Earlier { deploy.version } else { None };
         deploy.rollback =
             number.map(|number| format!("{disco} apply --rollback {number} --project {project}"));
     }

@@ -51,11 +51,11 @@ struct Step {
     target: Target,
 }
 
-pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit, Failure> {
+pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit, Failure> {
     let status = session.client.status(false).await.map_err(|e| e.failure(WHAT))?;
     session.remember(&status).await;
     let progress = Progress::new(session.out);
-    let mut programs = Programs::new(&session, &wish);
+    let mut programs = Programs::new(&session, &args);
     let mut steps = Vec::new();
     let mut seen = Vec::new();
     // A node that does not accept connections must not block the upgrade of the others. Such a node
@@ -82,7 +82,7 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
     let mut wanted = Vec::new();
     let befores: Vec<String> = seen.iter().map(|(_, runs)| runs.before.clone()).collect();
     for (node, runs) in seen {
-        let target = match wish.back {
+        let target = match args.back {
             // An interrupted upgrade has left this node on trial.
             true if runs.on_trial => {
                 end_trial(&mut session.client, &progress, node, &runs.sha256).await?;
@@ -120,12 +120,12 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
             false => steps.push(Step { node: node.clone(), target }),
         }
     }
-    let within = Duration::from_millis(wish.within_ms);
+    let within = Duration::from_millis(args.within_ms);
     let mut not_compared = None;
     let mut done = 0;
     for step in &steps {
         // The way back stays open, because the new program may be why a mirror is behind.
-        let counts = |_: &v1::Volume| !wish.back;
+        let counts = |_: &v1::Volume| !args.back;
         crate::cluster::mirrors::until_in_step(&mut session.client, counts, |words| {
             progress.line(words)
         })
@@ -150,7 +150,7 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
              ({why})"
         ));
     }
-    if !wish.back {
+    if !args.back {
         programs.tell_launches(&mut session).await?;
     }
     runner::renew(&mut session, &progress, wanted).await?;
@@ -177,7 +177,7 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
             "the other nodes are done; run the same command again, or replace discod there by hand",
         ));
     }
-    let words = match (done + ended, wish.back) {
+    let words = match (done + ended, args.back) {
         (0, _) => "every node already has this program".to_owned(),
         (1, true) => "1 node runs the previous program again".to_owned(),
         (1, false) => "1 node runs the new program; until the upgrade is finished, you can return \
@@ -191,7 +191,7 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
             )
         }
     };
-    if !wish.back {
+    if !args.back {
         name_opened_ports(&mut session).await;
     }
     session.changed(&v1::WriteReply::default(), words)
@@ -250,8 +250,8 @@ struct Programs {
 }
 
 impl Programs {
-    fn new(session: &ClusterSession, wish: &UpgradeArgs) -> Programs {
-        let files: Vec<PathBuf> = wish.binaries.iter().map(PathBuf::from).collect();
+    fn new(session: &ClusterSession, args: &UpgradeArgs) -> Programs {
+        let files: Vec<PathBuf> = args.binaries.iter().map(PathBuf::from).collect();
         let places = if files.is_empty() {
             session.context.places()
         } else {
@@ -271,11 +271,10 @@ impl Programs {
 
     /// Changes the launch parameters, so that future machines fetch the new program, too.
     async fn tell_launches(&self, session: &mut ClusterSession) -> Result<(), Failure> {
-        let Some(cluster) =
-            session.context.own_cluster()?.filter(|_| session.context.socket.is_none())
-        else {
+        let Some(cluster) = session.context.own_cluster()? else { return Ok(()) };
+        if session.context.socket.is_some() {
             return Ok(());
-        };
+        }
         let programs: Vec<(String, String)> = self
             .found
             .iter()

@@ -48,16 +48,16 @@ originate = true
 seeds = []
 ";
 
-pub async fn run(global: &GlobalFlags, out: Out, wish: &NodeImage) -> Result<Exit, Failure> {
+pub async fn run(global: &GlobalFlags, out: Out, args: &NodeImage) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let own = context.folder.join(IMAGE);
-    if wish.names_provider {
+    if args.names_provider {
         out.say(
             "warning: --provider has no effect with --image: you start the machines of an image \
              yourself",
         );
     }
-    let is_plain = !wish.volunteer && !wish.oci && wish.architecture.is_none();
+    let is_plain = !args.volunteer && !args.oci && args.architecture.is_none();
     if is_plain && !Modules::are_there(&context) {
         create(&own)?;
         out.say(format!(
@@ -72,11 +72,11 @@ pub async fn run(global: &GlobalFlags, out: Out, wish: &NodeImage) -> Result<Exi
         out.say("next: set `seeds` in disco.toml, and copy the folder into the machine image");
         return Ok(Exit::Done);
     }
-    let architecture = wish.architecture.as_deref().unwrap_or(std::env::consts::ARCH);
-    let program = wish.oci.then(|| context.places().locate(architecture)).transpose()?;
-    let kind = if wish.volunteer { VOLUNTEER } else { IMAGE };
+    let architecture = args.architecture.as_deref().unwrap_or(std::env::consts::ARCH);
+    let program = args.oci.then(|| context.places().locate(architecture)).transpose()?;
+    let kind = if args.volunteer { VOLUNTEER } else { IMAGE };
     let folder = context.folder.join(kind);
-    if wish.volunteer {
+    if args.volunteer {
         write_for_volunteers(&own, &folder)?;
         out.say(format!(
             "wrote {}; whoever has it can add workers, and read the images and secrets of their \
@@ -102,7 +102,7 @@ pub async fn run(global: &GlobalFlags, out: Out, wish: &NodeImage) -> Result<Exi
         (Some(program), false) => {
             let cluster =
                 config.get("cluster_name").and_then(|name| name.as_str()).unwrap_or_default();
-            let tag = oci::tag(cluster, if wish.volunteer { VOLUNTEER } else { "node" });
+            let tag = oci::tag(cluster, if args.volunteer { VOLUNTEER } else { "node" });
             let archive = context.file(&format!("{kind}.tar"));
             context.make_disco()?;
             oci::write(&archive, &tag, &program, architecture, &folder)

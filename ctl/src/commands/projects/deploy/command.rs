@@ -32,15 +32,15 @@ const LINES_IN_STATUS: usize = 10;
 
 pub async fn run(
     mut session: ClusterSession,
-    wish: Option<DeployRequest>,
+    request: Option<DeployRequest>,
     wait: bool,
 ) -> Result<Exit, Failure> {
     let (project, mut deploy) = find(&mut session).await?;
     // The commit for which this command answers, unless it follows the branch.
     let mut own = None;
-    if let Some(wish) = wish {
+    if let Some(request) = request {
         let pinned = if deploy.is_pinned { deploy.wanted.clone() } else { None };
-        let step = match wish {
+        let step = match request {
             DeployRequest::Retry => Step::Retry(v1::Done {}),
             DeployRequest::Unpin => Step::Unpin(v1::Done {}),
             DeployRequest::Pin(commit) => Step::Pin(
@@ -153,7 +153,8 @@ async fn whole_id(
         .chain([deploy.head, deploy.failed]);
     let mut meant: BTreeSet<String> =
         known.flatten().filter(|commit| start.len() >= 4 && commit.starts_with(start)).collect();
-    meant.pop_first().filter(|_| meant.is_empty()).ok_or_else(|| {
+    let only = if meant.len() == 1 { meant.pop_first() } else { None };
+    only.ok_or_else(|| {
         Failure::error(format!("`{}` does not name one commit of `disco history`", plain(start)))
             .hint("give the whole id, as `git rev-parse` prints it")
     })
@@ -218,11 +219,11 @@ async fn preview_rows(client: &mut Client, deploy: &v1::Deploy) -> Vec<String> {
 }
 
 fn to_text(project: &ProjectName, deploy: &v1::Deploy, previews: Vec<String>) -> String {
-    let pin = deploy
-        .pinned_version
-        .map(|number| format!("version {number}"))
-        .or(deploy.wanted.clone())
-        .filter(|_| deploy.is_pinned);
+    let pin = if deploy.is_pinned {
+        deploy.pinned_version.map(|number| format!("version {number}")).or(deploy.wanted.clone())
+    } else {
+        None
+    };
     let rows = [
         ("project", Some(project.to_string())),
         ("git", Some(deploy.git.clone())),

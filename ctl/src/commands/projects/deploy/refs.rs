@@ -34,7 +34,10 @@ pub fn prefixes(source: &DeploySource) -> Vec<String> {
 impl Found {
     /// What the cluster knows. `None`: no poll has worked, or the last one has failed.
     pub fn reported(deploy: &v1::Deploy) -> Option<Found> {
-        let head = deploy.head.clone().filter(|_| deploy.git_error.is_none())?;
+        if deploy.git_error.is_some() {
+            return None;
+        }
+        let head = deploy.head.clone()?;
         let branches = deploy.branches.iter().map(|one| (one.name.clone(), one.commit.clone()));
         Some(Found { head, branches: branches.collect() })
     }

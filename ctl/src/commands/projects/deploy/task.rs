@@ -47,7 +47,7 @@ use std::{
 pub const BEGINS: &str = "deploying commit ";
 pub const ENDS: &str = "commit ";
 pub(super) const CANNOT: &str = "cannot go on deploying";
-/// How often a manager is asked for the wishes of people during an attempt. A node serves too few
+/// How often a manager is asked for people's requests during an attempt. A node serves too few
 /// `Watch` streams to give each project one.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// However often the webhook is called.
@@ -160,7 +160,7 @@ pub fn run() -> Result<Infallible, Failure> {
     let wake = Wake::of_arguments(&arguments).ok_or_else(not_for_people)?;
     let source = briefing()?.source;
     let is_routine = wake.is_routine && wake.last == Polled::Worked;
-    let reported = fs::read(REPORTED).ok().filter(|_| is_routine);
+    let reported = if is_routine { fs::read(REPORTED).ok() } else { None };
     let reported: Option<Found> = reported.and_then(|text| serde_json::from_slice(&text).ok());
     if reported.as_ref().is_some_and(|known| block_on(unchanged::is_at(&source, known))) {
         process::exit(Polled::Worked as i32);
@@ -249,7 +249,11 @@ impl Follower {
 
     fn next(&self) -> Option<&String> {
         // Another deploy certificate could report a commit that is not on the branch.
-        self.known.next.as_ref().filter(|_| self.known.is_pinned || self.known.next == self.head)
+        if self.known.is_pinned || self.known.next == self.head {
+            self.known.next.as_ref()
+        } else {
+            None
+        }
     }
 
     async fn refresh(&mut self) -> Result<(), Failure> {
@@ -283,8 +287,12 @@ impl Follower {
         // An error may say after how many milliseconds it came.
         let words = |text: &String| text.replace(|c: char| c.is_ascii_digit(), "");
         let has_worked = self.last == Polled::Worked;
-        let found = match Found::reported(&self.known).filter(|_| has_worked && !expects_news) {
-            Some(known) if unchanged::is_at(&self.source, &known).await => Ok(known),
+        let found = match Found::reported(&self.known) {
+            Some(known)
+                if has_worked && !expects_news && unchanged::is_at(&self.source, &known).await =>
+            {
+                Ok(known)
+            }
             _ => programs::poll(&self.source).await.map_err(String::from),
         };
         // Only a whole list can remove a preview.
@@ -331,7 +339,10 @@ impl Follower {
             running.work.cancel().await;
             out.say(format!("{ENDS}{} is called off", running.commit));
         }
-        let Some(commit) = self.next().filter(|_| self.running.is_none()).cloned() else {
+        if self.running.is_some() {
+            return Ok(());
+        }
+        let Some(commit) = self.next().cloned() else {
             return Ok(());
         };
         let status = self.session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;

@@ -22,14 +22,14 @@ pub async fn run(
     global: &GlobalFlags,
     out: Out,
     spawner: &Spawner,
-    wish: Autostart,
+    choice: Autostart,
 ) -> Result<Exit, Failure> {
     let context = Context::new(global)?.of_cluster();
     let unit = unit_of(&context).ok_or_else(|| {
         Failure::negative("this folder has no node on this machine")
             .hint("`disco up` starts one; the nodes of servers start at boot anyway")
     })?;
-    match wish {
+    match choice {
         Autostart::Now => _ = prepare::start(context, out, spawner, false).await?,
         Autostart::Off => {
             remove(&unit)?;

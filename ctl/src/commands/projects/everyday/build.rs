@@ -18,13 +18,13 @@ pub async fn run(
     global: &GlobalFlags,
     out: Out,
     spawner: &Spawner,
-    wish: BuildArgs,
+    args: BuildArgs,
 ) -> Result<Exit, Failure> {
     let mut global = global.clone();
-    global.compose.adjustments.named.clone_from(&wish.services);
+    global.compose.adjustments.named.clone_from(&args.services);
     let first = Modules::collect(&Context::new(&global)?)?;
     let names =
-        wish.services.iter().map(|name| first.service(name)).collect::<Result<Vec<_>, _>>()?;
+        args.services.iter().map(|name| first.service(name)).collect::<Result<Vec<_>, _>>()?;
     let is_built = |name: &String| first.needs.get(name).is_none_or(|needs| needs.builds);
     // Only the plan knows the services of cluster.js.
     let may_build = if names.is_empty() {
@@ -36,20 +36,17 @@ pub async fn run(
         out.say("no service has `build`");
         return Ok(Exit::Done);
     }
-    prepare::cluster(&global, out, spawner, Default::default(), wish.yes).await?;
+    prepare::cluster(&global, out, spawner, Default::default(), args.yes).await?;
     let built: Vec<String> =
         if names.is_empty() { first.needs.keys().cloned().collect() } else { names.clone() };
     let context = Context::new(&global)?;
     let mut arguments = context.build_arguments(&modules::project(&context)?)?;
     arguments.retain(|service, _| !built.contains(service));
-    arguments.extend(
-        built
-            .iter()
-            .filter(|_| !wish.arguments.is_empty())
-            .map(|service| (service.clone(), wish.arguments.clone())),
-    );
+    if !args.arguments.is_empty() {
+        arguments.extend(built.iter().map(|service| (service.clone(), args.arguments.clone())));
+    }
     context.write_build_arguments(&modules::project(&context)?, &arguments)?;
-    let flags = [("no_cache", wish.no_cache), ("pull", wish.pull)]
+    let flags = [("no_cache", args.no_cache), ("pull", args.pull)]
         .into_iter()
         .filter(|(_, is_set)| *is_set);
     global
@@ -74,7 +71,7 @@ pub async fn run(
         &project,
         &modules,
         &planned,
-        wish.yes,
+        args.yes,
     )
     .await?;
     out.say(if planned.local_images.is_empty() {

@@ -11,7 +11,7 @@ use crate::{
 };
 use serde_json::Value;
 
-pub fn run(global: &GlobalFlags, out: Out, wish: ConfigOutput) -> Result<Exit, Failure> {
+pub fn run(global: &GlobalFlags, out: Out, choice: ConfigOutput) -> Result<Exit, Failure> {
     let mut global = global.clone();
     let context = Context::new(&global)?;
     if !modules::Modules::are_there(&context) && context.call.replacement.is_none() {
@@ -33,7 +33,7 @@ pub fn run(global: &GlobalFlags, out: Out, wish: ConfigOutput) -> Result<Exit, F
             fields["image"].as_str().map_or_else(|| format!("{name}-{service}"), str::to_owned)
         };
         let lines = |names: Vec<String>| names.into_iter().map(|name| name + "\n").collect();
-        texts.push(match wish {
+        texts.push(match choice {
             ConfigOutput::Nothing => String::new(),
             ConfigOutput::Names(section) => {
                 lines(entries(section).map(|(name, _)| name.clone()).collect())

@@ -71,7 +71,7 @@ pub async fn run(
         format!(
             "{} is in the trash: its data is deleted after 7 days{}",
             volumes::sentence(volume, &status),
-            volumes::fate_of_copies(volume)
+            volumes::fate_of_backups(volume)
         )
     }));
     doubts.iter().for_each(|doubt| out.say(doubt));

@@ -23,15 +23,15 @@ const DOCKER_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
 pub fn follow_flags(
     modules: &mut Modules,
-    wish: &UpArgs,
+    args: &UpArgs,
     project: &ProjectName,
     status: &v1::Status,
     out: Out,
 ) {
-    if wish.rebuilds {
+    if args.rebuilds {
         modules.scope.published.clear();
     }
-    if wish.no_build {
+    if args.no_build {
         let has_build = |name: String| {
             status.images.iter().any(|image| image.name == project.image_name(&name))
         };
@@ -44,7 +44,7 @@ pub fn follow_flags(
         modules.scope.published.extend(published);
         modules.skips_builds = true;
     }
-    let policy = match wish.pull {
+    let policy = match args.pull {
         None => return,
         Some(Pull::Always) => {
             modules.scope.pull_policies.clear();

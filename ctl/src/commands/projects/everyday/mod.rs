@@ -46,7 +46,11 @@ pub fn complete_flags(global: &mut GlobalFlags, command: &Command) {
     };
     let sets_up =
         matches!(command, Command::Init { .. } | Command::Add { .. } | Command::Connect { .. });
-    if let Some(name) = name.filter(|_| !sets_up && global.project.is_none() && is_on_machine()) {
+    if let Some(name) = name
+        && !sets_up
+        && global.project.is_none()
+        && is_on_machine()
+    {
         global.compose.name = Some(stack_name(&name));
     }
     global.compose.spares_orphans = !global.compose.files.is_empty()
@@ -122,7 +126,7 @@ pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Resul
         EverydayCommand::ToDocker { args, yes } => {
             Box::pin(super::from_docker::back(session, &args, yes)).await
         }
-        EverydayCommand::Ps(wish) => ps::run(&mut session, &wish).await,
+        EverydayCommand::Ps(args) => ps::run(&mut session, &args).await,
         EverydayCommand::Rm { services, stops, yes } => {
             down::remove_stopped(session, &services, stops, yes).await
         }
@@ -143,6 +147,6 @@ pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Resul
         EverydayCommand::Restart { services, timeout, wait } => {
             start_stop::restart(session, &services, timeout, wait).await
         }
-        EverydayCommand::Port(wish) => port::run(session, wish).await,
+        EverydayCommand::Port(args) => port::run(session, args).await,
     }
 }

@@ -8,8 +8,8 @@ use crate::{
 };
 use serde_json::json;
 
-pub async fn run(mut session: ClusterSession, wish: PortArgs) -> Result<Exit, Failure> {
-    let PortArgs { service: name, port, protocol, index } = wish;
+pub async fn run(mut session: ClusterSession, args: PortArgs) -> Result<Exit, Failure> {
+    let PortArgs { service: name, port, protocol, index } = args;
     let port = u32::from(port);
     let status = selection::status(&mut session, std::slice::from_ref(&name), false).await?;
     let service = status.services.first().ok_or_else(selection::none)?;

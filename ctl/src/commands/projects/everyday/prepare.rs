@@ -58,10 +58,8 @@ pub async fn cluster(
     let machine = Machine::of_user()?;
     let project = modules::project(&wanted)?;
     let _lock = machine.lock()?;
-    if let Some(Owner { directory, .. }) = machine
-        .owners()
-        .get(project.name())
-        .filter(|_| Context::new(&chosen).is_ok_and(|now| now.node.is_none()))
+    if let Some(Owner { directory, .. }) = machine.owners().get(project.name())
+        && Context::new(&chosen).is_ok_and(|now| now.node.is_none())
     {
         let taken = format!("project `{project}` belongs to {}", directory.display());
         // Whoever types `--yes` means this folder's services.

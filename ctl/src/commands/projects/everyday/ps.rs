@@ -13,16 +13,16 @@ use crate::{
 use disco_model::services::service::is_detached;
 use proto::v1;
 
-pub async fn run(session: &mut ClusterSession, wish: &PsArgs) -> Result<Exit, Failure> {
-    let quiet = wish.quiet;
-    let stale = wish.stale;
+pub async fn run(session: &mut ClusterSession, args: &PsArgs) -> Result<Exit, Failure> {
+    let quiet = args.quiet;
+    let stale = args.stale;
     let project = session.project()?;
     let declared = session.declared();
-    let mut status = selection::with_runs(session, &wish.services, stale).await?;
+    let mut status = selection::with_runs(session, &args.services, stale).await?;
     let out = session.out;
-    if !wish.states.is_empty() {
+    if !args.states.is_empty() {
         status.services.iter_mut().for_each(|service| {
-            service.tasks.retain(|task| wish.states.iter().any(|state| state == state_of(task)))
+            service.tasks.retain(|task| args.states.iter().any(|state| state == state_of(task)))
         });
         status.services.retain(|service| !service.tasks.is_empty());
     }
@@ -37,10 +37,10 @@ pub async fn run(session: &mut ClusterSession, wish: &PsArgs) -> Result<Exit, Fa
                 .unwrap_or(&name),
         )
     };
-    if wish.names {
+    if args.names {
         status.services.retain(|service| !is_detached(&service.name));
         out.data(status.services.iter().map(|service| short(service) + "\n").collect::<String>())?;
-    } else if wish.lines {
+    } else if args.lines {
         for (service, task) in status
             .services
             .iter()
@@ -60,7 +60,7 @@ pub async fn run(session: &mut ClusterSession, wish: &PsArgs) -> Result<Exit, Fa
                 .services
                 .iter()
                 .flat_map(|service| &service.tasks)
-                .filter(|task| wish.all || !wish.states.is_empty() || state_of(task) != "exited")
+                .filter(|task| args.all || !args.states.is_empty() || state_of(task) != "exited")
                 .map(|task| plain(&task.id) + "\n")
                 .collect::<String>(),
         )?;

@@ -35,7 +35,7 @@ pub fn find_project(
         || global.socket.is_some()
         || !global.compose.files.is_empty()
         || env::var_os("DISCO_DIR").is_some_and(|folder| !folder.is_empty())
-        || matches!(command, Command::Up(wish) if !wish.files.first.is_empty());
+        || matches!(command, Command::Up(args) if !args.files.first.is_empty());
     let is_destroy = matches!(command, Command::Destroy { .. });
     let Ok(here) = env::current_dir() else { return Ok(()) };
     if is_given || !(looks_upward(command) || is_destroy) || is_project(&here) {
@@ -56,7 +56,7 @@ pub fn find_project(
         .filter(|uid| *uid != me)
         .or(owner_of(&file).filter(|uid| ![0, me].contains(uid)));
     let runs_dockerfile = match command {
-        Command::Up(wish) => wish.services.iter().all(|name| name == DOCKERFILE_SERVICE),
+        Command::Up(args) => args.services.iter().all(|name| name == DOCKERFILE_SERVICE),
         _ => stranger.is_some() && reads_files(command),
     };
     let way = format!("`disco --dir {shown} …` means that one");
@@ -193,9 +193,9 @@ fn find_on_machine(global: &mut GlobalFlags, command: &mut Command) {
 fn names_in(command: &Command) -> Vec<&str> {
     use EverydayCommand::{Kill, Port, Ps, Restart, Start, Stop};
     match command {
-        Command::Exec(wish) => vec![&wish.task],
-        Command::Logs(wish) => vec![&wish.service],
-        Command::Everyday(Port(wish)) => vec![&wish.service],
+        Command::Exec(args) => vec![&args.task],
+        Command::Logs(args) => vec![&args.service],
+        Command::Everyday(Port(args)) => vec![&args.service],
         Command::Copy { from, to, .. } => {
             [from, to].into_iter().filter_map(|place| Some(place.split_once(':')?.0)).collect()
         }

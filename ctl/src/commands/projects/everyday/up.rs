@@ -42,45 +42,45 @@ pub async fn run(
     global: &GlobalFlags,
     out: Out,
     spawner: &Spawner,
-    wish: UpArgs,
+    args: UpArgs,
 ) -> Result<Exit, Failure> {
     let mut global = global.clone();
     if Modules::are_there(&Context::new(&global)?) || global.compose.choose_files() {
-        global.compose.add(&wish.files);
+        global.compose.add(&args.files);
     }
     let adjustments = &mut global.compose.adjustments;
-    adjustments.named.extend(wish.services.iter().chain(&wish.exit_code_from).cloned());
-    adjustments.overrides.extend(wish.scale.iter().map(|(name, count)| {
+    adjustments.named.extend(args.services.iter().chain(&args.exit_code_from).cloned());
+    adjustments.overrides.extend(args.scale.iter().map(|(name, count)| {
         (name.clone(), json!({ "scale": count, "deploy": { "replicas": count } }))
     }));
     // A service whose end is awaited must not start again.
-    let awaited = wish.exit_code_from.clone().or(wish.aborts.then(|| "*".to_owned()));
+    let awaited = args.exit_code_from.clone().or(args.aborts.then(|| "*".to_owned()));
     adjustments
         .overrides
         .extend(awaited.iter().map(|name| (name.clone(), json!({ "restart": "no" }))));
-    let is_new = prepare::cluster(&global, out, spawner, wish.files.clone(), wish.yes).await?;
+    let is_new = prepare::cluster(&global, out, spawner, args.files.clone(), args.yes).await?;
 
     let open = || ClusterSession::open(&global, out, spawner);
     let mut session = open()?;
-    if Box::pin(from_docker::before_up(&mut session, &wish)).await? {
+    if Box::pin(from_docker::before_up(&mut session, &args)).await? {
         super::autostart::suggest(&session.context, out);
         return Ok(Exit::Done);
     }
     // The tags of a stack from Docker move only with a pull.
-    if wish.pull == Some(Pull::Always) && !from_docker::records(&mut session).await?.is_empty() {
-        super::pull::run(&global, Out { json: false, ..out }, spawner, &wish.services).await?;
+    if args.pull == Some(Pull::Always) && !from_docker::records(&mut session).await?.is_empty() {
+        super::pull::run(&global, Out { json: false, ..out }, spawner, &args.services).await?;
     }
-    if wish.rebuilds {
+    if args.rebuilds {
         build::forget_arguments(&session.context)?;
     }
     let project = session.project()?;
     let before = selection::status(&mut session, &[], false).await?;
-    let modules = modules(&mut session, &wish, &before).await?;
+    let modules = modules(&mut session, &args, &before).await?;
     // As with `disco bootstrap`, the first services of a cluster need no question.
     let is_empty = is_new && before.projects.iter().all(|project| project.version == 0);
-    let asks = if wish.removes_orphans { apply::loses_data } else { is_weighty };
+    let asks = if args.removes_orphans { apply::loses_data } else { is_weighty };
     let typed =
-        wish.services.iter().map(|name| modules.service(name)).collect::<Result<Vec<_>, _>>()?;
+        args.services.iter().map(|name| modules.service(name)).collect::<Result<Vec<_>, _>>()?;
     let manner = ApplyStyle {
         named: Some(typed).filter(|names| !names.is_empty()),
         asks: if is_empty { |_| false } else { asks },
@@ -88,10 +88,10 @@ pub async fn run(
         ..ApplyStyle::default()
     };
     let waits = awaited.is_none();
-    let named = wish.exit_code_from.as_ref().map(|name| modules.service(name)).transpose()?;
+    let named = args.exit_code_from.as_ref().map(|name| modules.service(name)).transpose()?;
     let start = async {
-        if wish.no_recreate {
-            return up_missing::run(open()?, &modules, manner, &wish, &before)
+        if args.no_recreate {
+            return up_missing::run(open()?, &modules, manner, &args, &before)
                 .await
                 .map(|()| modules);
         }
@@ -118,10 +118,10 @@ pub async fn run(
             .collect();
         let mut chosen = selection::names(&before);
         chosen.retain(|name| modules.concerns(&project.short_name(name)));
-        let yes = wish.yes || is_empty;
+        let yes = args.yes || is_empty;
         let style = ApplyStyle { waits, ..manner };
         let mut planned = apply::Apply::plan(&mut session, modules, style, yes).await?;
-        if !yes && wish.pull.is_none() && std::io::stdin().is_terminal() {
+        if !yes && args.pull.is_none() && std::io::stdin().is_terminal() {
             planned.ask_about_tags(&mut session).await?;
         }
         planned.ask(&mut session, yes).await?;
@@ -129,7 +129,7 @@ pub async fn run(
         let sent = planned.send(&mut session).await?;
         let index = sent.index.unwrap_or_default();
         // Before the wait, because a service may fail for the files in its container.
-        if wish.recreates {
+        if args.recreates {
             let status = rollout::until_loaded(&mut session.client, &project, index).await?;
             let due = status.services.iter().filter(|service| {
                 chosen.contains(&service.name) && has_same_tasks(service, &before)
@@ -154,7 +154,7 @@ pub async fn run(
         Ok(applied.modules)
     };
     let late = async {
-        wish.timeout.map_or_else(async_io::Timer::never, async_io::Timer::after).await;
+        args.timeout.map_or_else(async_io::Timer::never, async_io::Timer::after).await;
         Err(Failure::negative("the services do not run within --wait-timeout")
             .hint("the cluster keeps trying; `disco ps` shows them"))
     };
@@ -185,10 +185,10 @@ pub async fn run(
     if !out.json {
         ps::run(&mut session, &PsArgs::default()).await?;
     }
-    if wish.watches {
-        return watch::run(&open, &modules, wish.yes).or(follow_for_ever()).await;
+    if args.watches {
+        return watch::run(&open, &modules, args.yes).or(follow_for_ever()).await;
     }
-    if !out.json && !wish.detach && std::io::stdout().is_terminal() {
+    if !out.json && !args.detach && std::io::stdout().is_terminal() {
         out.say(
             "following the logs; Ctrl-C leaves the services running, and `disco stop` stops them",
         );
@@ -200,19 +200,19 @@ pub async fn run(
 /// The folder's modules, with the scope of this command. `before`: the project's services.
 async fn modules(
     session: &mut ClusterSession,
-    wish: &UpArgs,
+    args: &UpArgs,
     before: &v1::Status,
 ) -> Result<Modules, Failure> {
     let project = session.project()?;
     let mut modules = Modules::collect(&session.context)?;
-    for name in wish.scale.iter().map(|(name, _)| name).chain(&wish.exit_code_from) {
+    for name in args.scale.iter().map(|(name, _)| name).chain(&args.exit_code_from) {
         modules.stack_service(name)?.ok_or_else(|| modules.no_service(name))?;
     }
     let of_stacks = before.services.iter().filter(|service| modules.is_of_stack(&project, service));
     let existing: Vec<String> =
         of_stacks.map(|service| project.short_name(&service.name).into_owned()).collect();
-    let is_whole = wish.services.is_empty();
-    let removes_orphans = wish.removes_orphans || wish.yes && is_whole;
+    let is_whole = args.services.is_empty();
+    let removes_orphans = args.removes_orphans || args.yes && is_whole;
     for name in existing.into_iter().filter(|name| !modules.needs.contains_key(name)) {
         // Another call may have other files or profiles.
         if modules.stack_services.contains_key(&name) || !removes_orphans {
@@ -222,19 +222,19 @@ async fn modules(
         }
     }
     if !is_whole {
-        let mut names = wish
+        let mut names = args
             .services
             .iter()
-            .chain(&wish.exit_code_from)
+            .chain(&args.exit_code_from)
             .map(|name| modules.service(name))
             .collect::<Result<Vec<_>, _>>()?;
         // Only the cluster runs cluster.js, and so knows what its services need.
-        if !wish.no_deps && names.iter().any(|name| !modules.needs.contains_key(name)) {
+        if !args.no_deps && names.iter().any(|name| !modules.needs.contains_key(name)) {
             names = plan::with_dependencies(session, &modules, names).await?;
         }
-        modules.choose(names, !wish.no_deps);
+        modules.choose(names, !args.no_deps);
     }
-    images::follow_flags(&mut modules, wish, &project, before, session.out);
+    images::follow_flags(&mut modules, args, &project, before, session.out);
     images::warn_of_newer_ones_in_docker(&modules, before, session.out).await;
     if !modules.scope.removed.is_empty() {
         // An earlier release would keep them, perhaps beside their successors on one volume.

@@ -21,7 +21,7 @@ pub async fn run(
     mut session: ClusterSession,
     modules: &Modules,
     style: ApplyStyle,
-    wish: &UpArgs,
+    args: &UpArgs,
     before: &v1::Status,
 ) -> Result<(), Failure> {
     let project = session.project()?;
@@ -36,10 +36,10 @@ pub async fn run(
     for change in read(&whole.changes) {
         match change {
             PlannedChange::ServiceAdded { service, .. } => missing.push(service),
-            PlannedChange::ServiceRemoved { service, lost, .. } if wish.removes_orphans => {
+            PlannedChange::ServiceRemoved { service, lost, .. } if args.removes_orphans => {
                 let question =
                     format!("Remove {service}, with what it has written outside of volumes?");
-                if lost.is_some() && !ask(session.out, wish.yes, &question).await? {
+                if lost.is_some() && !ask(session.out, args.yes, &question).await? {
                     return Err(Failure::negative("nothing was applied"));
                 }
                 orphans.push(service);
@@ -54,7 +54,7 @@ pub async fn run(
         modules.concerns(&project.short_name(name)) && !full(&orphans).contains(name)
     });
     let mut writes = selection::writes(&existing, Change::ServicesStart);
-    for (typed, replicas) in &wish.scale {
+    for (typed, replicas) in &args.scale {
         let name = project.full_name(&modules.service(typed)?);
         if existing.contains(&name) {
             writes.push(Op::ServiceScale(v1::ServiceScale { name, replicas: *replicas }));
@@ -65,12 +65,12 @@ pub async fn run(
         writes.extend(selection::writes(&full(&orphans), Change::ServicesRemove));
     } else {
         modules.choose(missing.clone(), false);
-        modules.scope.ignores_order = wish.no_deps;
+        modules.scope.ignores_order = args.no_deps;
         modules.scope.removed = orphans.into_iter().collect();
         let style = ApplyStyle { is_step: true, ..style };
-        let mut apply = Apply::plan(&mut session, modules, style, wish.yes).await?;
+        let mut apply = Apply::plan(&mut session, modules, style, args.yes).await?;
         refuse_restarts(apply.changes())?;
-        apply.ask(&mut session, wish.yes).await?;
+        apply.ask(&mut session, args.yes).await?;
         let sent = apply.send(&mut session).await?;
         addition = Some((apply, sent));
     }

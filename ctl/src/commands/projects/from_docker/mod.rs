@@ -37,39 +37,39 @@ use std::{fs::File, io::IsTerminal as _};
 use take_over::{Move, Outcome};
 
 /// The first step of `disco up`. Returns whether it has started all that the command is about.
-pub async fn before_up(session: &mut ClusterSession, wish: &UpArgs) -> Result<bool, Failure> {
+pub async fn before_up(session: &mut ClusterSession, args: &UpArgs) -> Result<bool, Failure> {
     let modules = &Modules::collect(&session.context)?;
-    if !modules.has_stacks && !wish.from_docker {
+    if !modules.has_stacks && !args.from_docker {
         return Ok(false);
     }
-    if wish.docker.project.is_some() && modules.stacks.len() > 1 {
+    if args.docker.project.is_some() && modules.stacks.len() > 1 {
         return Err(Failure::error("--docker-project needs a cluster.js with one Compose file"));
     }
     let records = records(session).await?;
     let mut moved = 0;
-    let mut is_any_found = !wish.from_docker;
+    let mut is_any_found = !args.from_docker;
     let mut missing = Failure::negative("this folder has no Compose file to take over")
         .hint("`disco add compose.yaml` adds one to cluster.js");
     for stack in &modules.stacks {
         let record = records.iter().find(|record| record.stack == stack.name);
-        if !wish.from_docker {
+        if !args.from_docker {
             if let Some(record) = record {
                 say_folders(session, record);
                 continue;
             }
-            if !is_offered(session, modules, stack, wish).await? {
+            if !is_offered(session, modules, stack, args).await? {
                 continue;
             }
         }
         let _lock = lock(session)?;
-        let args = &wish.docker;
-        let host = open_host(session, stack, record, args).await?;
+        let host = open_host(session, stack, record, &args.docker).await?;
         let progress = Progress::new(session.out);
-        let moving = Move { progress, session, host, modules, stack, args, yes: wish.yes };
+        let moving =
+            Move { progress, session, host, modules, stack, args: &args.docker, yes: args.yes };
         match moving.run(record.cloned()).await? {
             Outcome::Moved => moved += 1,
             Outcome::Unneeded => is_any_found = true,
-            Outcome::NotFound(failure) if wish.from_docker => missing = failure,
+            Outcome::NotFound(failure) if args.from_docker => missing = failure,
             Outcome::NotFound(failure) => return Err(failure),
             Outcome::Declined => return Err(Failure::negative("nothing was moved")),
         }
@@ -85,7 +85,7 @@ async fn is_offered(
     session: &mut ClusterSession,
     modules: &Modules,
     stack: &Stack,
-    wish: &UpArgs,
+    args: &UpArgs,
 ) -> Result<bool, Failure> {
     let status = steps::services_of(session, modules, stack).await?;
     if status.services.len() >= stack.services.len() {
@@ -100,7 +100,7 @@ async fn is_offered(
         node.name,
         Vec::from_iter(containers.chain(volumes)).join(", ")
     )));
-    let may_ask = std::io::stdin().is_terminal() && !wish.yes && wish.fits_a_move();
+    let may_ask = std::io::stdin().is_terminal() && !args.yes && args.fits_a_move();
     Ok(may_ask && ask(session.out, false, "Show the plan for that?").await?)
 }
 
