@@ -38,7 +38,8 @@ impl TaskHealth {
     /// `limits`.
     pub(super) fn begin(&mut self, limits: Option<HealthLimits>) {
         self.awaits_ports = limits == Some(HealthLimits::OF_PORTS);
-        (self.limits, self.starting) = (limits.filter(|_| !self.awaits_ports), None);
+        self.limits = if self.awaits_ports { None } else { limits };
+        self.starting = None;
         self.forgive();
     }
 
@@ -100,16 +101,15 @@ impl TaskHealth {
     /// Returns the time at which `verdict` may change even if no further check result arrives.
     /// Returns `None` if there is no such time.
     pub(super) fn deadline(&self, since: u64, ready: bool) -> Option<u64> {
-        self.limits.filter(|_| !ready).map(|limits| since + limits.grace_ms)
+        if ready { None } else { self.limits.map(|limits| since + limits.grace_ms) }
     }
 
     /// Returns the note about the checks (see `TaskReport::unhealthy`). `ready` says whether the
     /// task is running.
     pub(super) fn note(&self, ready: bool) -> Option<&DetailedNote> {
-        self.starting
-            .as_ref()
-            .filter(|_| !ready)
-            .map(|(noted, _)| noted)
-            .or(self.restarted.as_ref())
+        match &self.starting {
+            Some((noted, _)) if !ready => Some(noted),
+            _ => self.restarted.as_ref(),
+        }
     }
 }

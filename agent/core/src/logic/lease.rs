@@ -41,9 +41,10 @@ impl HeldLease {
 
     /// When to ask for a new lease.
     pub(crate) fn renewal_at(&self, shortest: Lease) -> u64 {
-        self.since
-            .filter(|_| !self.is_doubted)
-            .map_or(0, |since| since + shortest.renewed_after_ms())
+        if self.is_doubted {
+            return 0;
+        }
+        self.since.map_or(0, |since| since + shortest.renewed_after_ms())
     }
 
     /// Returns the call that passes the newest lease to the runtime, if such a call is due. Most

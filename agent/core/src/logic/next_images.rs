@@ -108,7 +108,9 @@ impl NextImages {
             Phase::Fetching(percent) => seen.fetched = Some(percent),
             Phase::There => seen.ready_for = Some(fetch.next.version),
         }
-        if let Some(error) = fetch.error.as_ref().filter(|_| seen.error.is_empty()) {
+        if seen.error.is_empty()
+            && let Some(error) = fetch.error.as_ref()
+        {
             (seen.error, seen.note) = (error.sentence(), Some(error.note));
         }
     }

@@ -579,12 +579,18 @@ impl TaskSupervisor {
                 if (has_image || entry.spec().container.is_none())
                     && must_wait(&self.entries, &entry.order) =>
             {
-                entry.waits_until.filter(|_| may_start)
+                if may_start {
+                    entry.waits_until
+                } else {
+                    None
+                }
             }
             TaskPhase::Waiting { has_image: true, .. } if Lease::of(entry.spec()).is_some() => None,
             TaskPhase::Waiting { until, .. } if may_start => Some(until),
             TaskPhase::Up { .. } if entry.drained_at.is_some() => entry.drained_at,
-            _ => entry.ready_at().or_else(|| entry.unhealthy_at().filter(|_| self.trusted)),
+            _ => {
+                entry.ready_at().or_else(|| if self.trusted { entry.unhealthy_at() } else { None })
+            }
         };
         let up = self.entries.values().filter(|entry| matches!(entry.phase, TaskPhase::Up { .. }));
         let lapses = up.filter_map(|entry| self.lease.end_of(entry.spec()));

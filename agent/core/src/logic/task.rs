@@ -142,10 +142,9 @@ impl SupervisedTask {
             TaskPhase::Ended { failed: false } => TaskState::Exited,
             TaskPhase::Ended { failed: true } => TaskState::Failed,
         };
-        let fetched = if let TaskPhase::Fetching { percent } = self.phase {
-            Some(percent).filter(|_| !self.has_slept)
-        } else {
-            None
+        let fetched = match self.phase {
+            TaskPhase::Fetching { percent } if !self.has_slept => Some(percent),
+            _ => None,
         };
         let exit = self.exit;
         let ports = self.ports.clone();

@@ -57,7 +57,7 @@ fn a_repeated_request_gets_the_same_reason_once_the_upgrade_is_finished() {
         };
         let reason = Some(Box::new(RefusalReason::NoToken { token: "t".into() }));
         assert_eq!(state.apply(2, 1, revoke()).1, refused(reason.clone()));
-        assert_eq!(state.apply(3, 1, revoke()).1, refused(reason.filter(|_| kind == 8)));
+        assert_eq!(state.apply(3, 1, revoke()).1, refused(if kind == 8 { reason } else { None }));
     }
 }
 

@@ -55,7 +55,7 @@ impl Ending {
         // predicted otherwise. A new leader has a different clock and may decide that the update
         // has timed out. The update may also replace tasks that the ending has stopped.
         let calm = world.options.services && world.workload.blocked == 0;
-        if let Some(breaks) = world.options.ending_moves.filter(|_| calm) {
+        if calm && let Some(breaks) = world.options.ending_moves {
             return if breaks { Ending::NodeBreaks } else { Ending::NodeComes };
         }
         if world.options.ending_is_loss {
@@ -162,7 +162,7 @@ fn a_node_comes(world: &mut World) {
     let count = world.workload.target + 1;
     // A restore that is still in progress moves the tasks of its volume when it ends.
     let is_restoring =
-        leader(world).state().given_up_volumes().any(|new| new.import.is_some() && !new.is_over);
+        leader(world).state().trashed_volumes().any(|new| new.import.is_some() && !new.is_over);
     world.note(51, count.into(), || "a person asks for one more node".into());
     world.workload.grow(count);
     settle(world);
@@ -240,7 +240,7 @@ fn leader(world: &World) -> &Replica {
 fn moving(world: &World) -> BTreeSet<String> {
     let state = leader(world).state();
     let is_restored = |name: &str| {
-        state.given_up_volumes().any(|new| new.name == name && new.import.is_some() && !new.is_over)
+        state.trashed_volumes().any(|new| new.name == name && new.import.is_some() && !new.is_over)
     };
     let restored = state.services.values().filter(|service| service.spec().data().any(is_restored));
     restored

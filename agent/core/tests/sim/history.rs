@@ -158,7 +158,9 @@ pub fn settle(world: &mut World) {
             if world.times.launch_abandoned_at > healed { ABANDONED_LAUNCH_MS } else { 0 };
         // A certificate may become due just when everything else has come to rest.
         let extra_ms = launch_ms + if world.options.public { RENEWED_SOON_MS } else { 0 };
-        if let Some(missing) = missing.filter(|_| world.now > healed + SETTLE_MAX_MS + extra_ms) {
+        if let Some(missing) = missing
+            && world.now > healed + SETTLE_MAX_MS + extra_ms
+        {
             panic!(
                 "violation: not at rest {} s after the last fault: {missing}",
                 (SETTLE_MAX_MS + extra_ms) / 1000

@@ -336,11 +336,10 @@ fn trace(origin: Origin) -> ExitCode {
 fn replay(origin: Origin) -> String {
     let mutant =
         origin.mutant.map(|mutant| format!(" --mutant {}", mutant.name())).unwrap_or_default();
-    let mix = origin
-        .mix
-        .filter(|_| mutant.is_empty())
-        .map(|mix| format!(" --mix {}", mix.name()))
-        .unwrap_or_default();
+    let mix = match origin.mix {
+        Some(mix) if mutant.is_empty() => format!(" --mix {}", mix.name()),
+        _ => String::new(),
+    };
     let seed = origin.seed;
     format!(
         "seed {seed}: cargo test --workspace --locked --test sim -- --seed {seed} \

@@ -197,7 +197,7 @@ impl Stage {
             ["stop", who] => self.who(who).and_then(|host| self.stop(&[host], 0)),
             ["unplug", who] => self.who(who).map(|host| self.unplug(host)),
             ["switch", "on", which @ ("all" | "others")] => {
-                let left_out = self.old.filter(|_| *which == "others");
+                let left_out = if *which == "others" { self.old } else { None };
                 self.world
                     .hosts()
                     .into_iter()

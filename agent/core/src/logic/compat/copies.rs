@@ -27,8 +27,11 @@ impl State {
             self.repositories_of(volume)
                 .filter(|(number, copies)| *number != newest && copies.newest.is_some())
         };
-        let surplus =
-            others().min_by_key(worth).filter(|_| others().count() > 1).map(|(number, _)| number);
+        let surplus = if others().count() > 1 {
+            others().min_by_key(worth).map(|(number, _)| number)
+        } else {
+            None
+        };
         if let Some(copies) = surplus.and_then(|number| self.change_repository(number)) {
             copies.is_over = true;
         }

@@ -71,8 +71,10 @@ const FORMER: [(&str, &str); 25] = [
 
 impl State {
     pub(in crate::logic) fn stored_sentence(&self, sentence: &str) -> String {
-        let parts = FORMER.iter().filter(|_| !self.allows(kinds::USUAL_WORDS));
-        parts.fold(sentence.to_owned(), |sentence, (now, then)| sentence.replace(now, then))
+        if self.allows(kinds::USUAL_WORDS) {
+            return sentence.to_owned();
+        }
+        FORMER.iter().fold(sentence.to_owned(), |sentence, (now, then)| sentence.replace(now, then))
     }
 
     pub(in crate::logic) fn stored_outcome(&self, outcome: &CommandOutcome) -> CommandOutcome {

@@ -80,7 +80,7 @@ impl State {
         let all = volumes
             .by_name
             .values_mut()
-            .chain(volumes.given_up.values_mut().map(|old| &mut old.record));
+            .chain(volumes.trashed.values_mut().map(|old| &mut old.record));
         all.filter(|volume| !new.contains(&volume.number))
             .for_each(|volume| volume.is_filled = Some(true));
     }

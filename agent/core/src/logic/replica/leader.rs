@@ -1,7 +1,7 @@
 //! The work of the leader: it observes, plans, proposes the planned commands and makes the planned
 //! calls.
 //!
-//! A term begins with the entry `LeaderState`. Until that entry is applied, the state may lack
+//! A term begins with `Command::Leading`. Until that entry is applied, the state may lack
 //! decisions of earlier leaders, so the leader does not plan yet.
 
 use super::{
@@ -403,7 +403,7 @@ impl Replica {
 
     fn set_clock_back(&mut self, correction: Command) -> bool {
         let proposed = self.execute(Decision::Propose(correction));
-        if let Some(leading) = self.leading.as_mut().filter(|_| proposed) {
+        if proposed && let Some(leading) = self.leading.as_mut() {
             leading.set_back_at = leading.proposed_to;
         }
         proposed

@@ -35,15 +35,12 @@ impl Replica {
         let name = &self.config.name;
         let is_wanted =
             self.seat.is_member() && !self.outbox.has_stopped() && !self.state.destroying;
-        let Some(url) = self
-            .state
-            .settings
-            .notify
-            .as_ref()
-            .filter(|_| is_wanted && self.monitors.outage.notices.is_due(now))
-        else {
+        let Some(url) = self.state.settings.notify.as_ref() else {
             return;
         };
+        if !is_wanted || !self.monitors.outage.notices.is_due(now) {
+            return;
+        }
         let problem = self.leaderless().map(|why| {
             NoticeLine::new(
                 format!("node {name} leaderless"),

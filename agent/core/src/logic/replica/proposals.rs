@@ -81,7 +81,7 @@ impl Replica {
         let proposed = consensus.propose(entries).map_err(ProposeError::Raft)?;
         // Make no plan until the command that raises the ceiling is applied. Otherwise the plan
         // could give a seat to a node whose program is too old for the new ceiling.
-        if let Some(leading) = self.leading.as_mut().filter(|_| raises) {
+        if raises && let Some(leading) = self.leading.as_mut() {
             leading.holds_plan_until(proposed.1);
         }
         Ok(proposed)

@@ -276,8 +276,10 @@ impl Replica {
     /// Adopts the node's architecture, and the name and the labels from its configuration. Earlier
     /// releases do not report them.
     fn handle_reported_description(&mut self, report: &NodeReport) {
-        let Some(node) = self.state.nodes.get(&report.node).filter(|_| !report.name.is_empty())
-        else {
+        if report.name.is_empty() {
+            return;
+        }
+        let Some(node) = self.state.nodes.get(&report.node) else {
             return;
         };
         let DescriptionChange { command, refused_labels } =

@@ -106,8 +106,8 @@ impl Replica {
             (request, Principal::Task(node, task)) => {
                 self.handle_task_request(ticket, *node, *task, request)
             }
-            (request, Principal::Deploy(project, rights)) => {
-                self.handle_deploy(ticket, project, *rights, request)
+            (request, Principal::Deploy(project, permissions)) => {
+                self.handle_deploy(ticket, project, *permissions, request)
             }
             (
                 Request::Read { stale, query: query @ (Query::Status | Query::Events { .. }) },
@@ -190,7 +190,7 @@ impl Replica {
         &mut self,
         ticket: RequestTicket,
         own: &ProjectName,
-        rights: Option<Permissions>,
+        permissions: Option<Permissions>,
         request: Request,
     ) {
         match request {
@@ -201,13 +201,14 @@ impl Replica {
                         ..
                     }),
                 ..
-            } if !self.state.may_report_deploy(own, rights) => {
+            } if !self.state.may_report_deploy(own, permissions) => {
                 self.outbox.refuse(ticket, "denied", only_deploys(own))
             }
             Request::Write { id, op }
-                if op.topic() == CommandTopic::Modules(own.clone()) || is_wish(&op, own) =>
+                if op.topic() == CommandTopic::Modules(own.clone())
+                    || is_deploy_request(&op, own) =>
             {
-                self.handle_write(ticket, id, op, None, rights)
+                self.handle_write(ticket, id, op, None, permissions)
             }
             Request::Read { stale, query: Query::Status } => {
                 self.handle_read(ticket, stale, Query::ProjectStatus(own.clone()))
@@ -225,7 +226,7 @@ impl Replica {
                 self.handle_read(ticket, stale, query)
             }
             Request::Plan { project, of } if project == *own => {
-                self.handle_plan(ticket, project, of, false, rights)
+                self.handle_plan(ticket, project, of, false, permissions)
             }
             _ => self.outbox.refuse(ticket, "denied", only_deploys(own)),
         }
@@ -291,7 +292,7 @@ impl Replica {
         }
     }
 
-    /// Turns an already authorized request into a log command. `rights`: those of the client's
+    /// Turns an already authorized request into a log command. `permissions`: those of the client's
     /// deploy certificate.
     fn handle_write(
         &mut self,
@@ -299,7 +300,7 @@ impl Replica {
         id: RequestId,
         op: WriteOp,
         fence: Option<u64>,
-        rights: Option<Permissions>,
+        permissions: Option<Permissions>,
     ) {
         if self.leading.is_none() {
             let answer = self.redirect();
@@ -456,8 +457,8 @@ impl Replica {
                 spec,
             );
         }
-        let command = match rights {
-            Some(rights) => match limited(command, rights) {
+        let command = match permissions {
+            Some(permissions) => match limited(command, permissions) {
                 Some(command) => command,
                 None => {
                     return self.outbox.refuse(
@@ -719,14 +720,14 @@ fn lost_leadership() -> Answer {
 }
 
 /// Whether this is `disco deploy` for the project. No script may send it.
-fn is_wish(op: &WriteOp, own: &ProjectName) -> bool {
+fn is_deploy_request(op: &WriteOp, own: &ProjectName) -> bool {
     let WriteOp::Command(Command::Project { project, change }) = op else { return false };
     project == own && matches!(change, ProjectChange::DeployWish(_))
 }
 
 /// The same command, but with these rights for the modules that it stores or returns to. `None`: it
 /// cannot have rights.
-fn limited(command: Command, rights: Permissions) -> Option<Command> {
+fn limited(command: Command, permissions: Permissions) -> Option<Command> {
     let (project, change) = match command {
         Command::Project { project, change } => (project, change),
         Command::ModulesPut(files) => (ProjectName::FIRST, ProjectChange::ModulesPut(files)),
@@ -734,7 +735,7 @@ fn limited(command: Command, rights: Permissions) -> Option<Command> {
         _ => return None,
     };
     let apply = |version| {
-        ProjectChange::Apply(Box::new(ProjectVersion { rights: Some(rights), ..version }))
+        ProjectChange::Apply(Box::new(ProjectVersion { permissions: Some(permissions), ..version }))
     };
     let change = match change {
         same @ (ProjectChange::DeployReport(_) | ProjectChange::DeployWish(_)) => same,
@@ -742,9 +743,11 @@ fn limited(command: Command, rights: Permissions) -> Option<Command> {
         ProjectChange::ModulesPut(files) => {
             apply(ProjectVersion { files, ..ProjectVersion::default() })
         }
-        ProjectChange::ModulesRollback => ProjectChange::LimitedReturn { number: None, rights },
+        ProjectChange::ModulesRollback => {
+            ProjectChange::LimitedReturn { number: None, permissions }
+        }
         ProjectChange::ReturnTo(number) => {
-            ProjectChange::LimitedReturn { number: Some(number), rights }
+            ProjectChange::LimitedReturn { number: Some(number), permissions }
         }
         _ => return None,
     };
@@ -785,7 +788,7 @@ fn may_write(
             ),
         ));
     }
-    if let Some(rights) = state.rights_of(project) {
+    if let Some(permissions) = state.permissions_of(project) {
         // The services may still have rights that these modules lack.
         if state.script_of(project).is_some_and(|script| script.applied != script.version) {
             return denied(
@@ -794,7 +797,7 @@ fn may_write(
             );
         }
         if op.topic() == CommandTopic::Size && project.is_first() {
-            rights
+            permissions
                 .need(Permission::Cluster, || SCALES.into())
                 .map_err(|error| ("denied", error.into()))?;
         }

@@ -244,7 +244,7 @@ impl Replica {
             volumes: self
                 .with_plan_input(|input| volumes(input.state, Some(input)))
                 .unwrap_or_else(|| volumes(&self.state, None)),
-            given_up_volumes: self.state.given_up_volumes().cloned().collect(),
+            trashed_volumes: self.state.trashed_volumes().cloned().collect(),
             left_copies: left_copies(&self.state),
             volume_sizes: self.state.volume_sizes(),
             disks: self
@@ -288,7 +288,7 @@ impl Replica {
         }
         status.ending_tasks.retain(|service| project.owns(service));
         status.volumes.retain(|volume| project.owns(&volume.name));
-        status.given_up_volumes.retain(|volume| project.owns(&volume.name));
+        status.trashed_volumes.retain(|volume| project.owns(&volume.name));
         status.copying.retain(|(volume, _)| project.owns(volume));
         status.left_copies.retain(|left| project.owns(&left.name));
         status.events.retain(|event| event.project().is_none_or(|of| of == *project));

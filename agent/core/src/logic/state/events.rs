@@ -54,9 +54,11 @@ impl State {
         }
         // The service of a `disco run` comes and goes with that run.
         let is_of_run = name.starts_with("service.") && awaits_program(&subject);
-        let importance = importance
-            .or(is_of_run.then_some(Importance::Routine))
-            .filter(|_| self.allows(kinds::OLDER_EVENTS));
+        let importance = if self.allows(kinds::OLDER_EVENTS) {
+            importance.or(is_of_run.then_some(Importance::Routine))
+        } else {
+            None
+        };
         self.events.push_back(Event {
             id: self.next_event,
             at_ms: self.stamp_ms,

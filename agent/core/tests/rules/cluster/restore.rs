@@ -101,7 +101,7 @@ fn the_copies_of_the_old_cluster_are_only_read() {
     assert_eq!(
         (
             cluster.state.volume("data").map(|volume| volume.node),
-            cluster.state.given_up_volumes().count()
+            cluster.state.trashed_volumes().count()
         ),
         (Some(NEW), 0)
     );
@@ -111,5 +111,5 @@ fn the_copies_of_the_old_cluster_are_only_read() {
     // A removed volume has no data here to keep. Its copies stay with its name.
     let mut cluster = restored();
     cluster.apply(Command::Volume(Remove { name: "data".into(), used: true }));
-    assert_eq!((folders(&cluster).len(), cluster.state.given_up_volumes().count()), (1, 0));
+    assert_eq!((folders(&cluster).len(), cluster.state.trashed_volumes().count()), (1, 0));
 }

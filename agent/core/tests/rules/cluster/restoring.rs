@@ -79,7 +79,7 @@ fn fill(cluster: &mut Cluster, name: &str) {
     let from =
         FromCopy { name: name.into(), node: NodeId(NEW), repository, import: 7, at_ms: None };
     assert_eq!(cluster.apply(Command::Volume(from)), CommandOutcome::Done);
-    let number = cluster.state.given_up_volumes().last().expect("it arrives").record.number;
+    let number = cluster.state.trashed_volumes().last().expect("it arrives").record.number;
     cluster.apply(Command::Volume(Filled(number)));
     cluster.settle();
 }
@@ -253,7 +253,7 @@ fn a_drill_fills_volumes_of_its_own_and_never_writes_to_a_place() {
     let orders = drill.state.orders_of(NodeId(NEW));
     assert_eq!(orders.len(), 2);
     for order in orders {
-        assert_eq!(order.spec.node_rights(), []);
+        assert_eq!(order.spec.node_privileges(), []);
         assert!(order.spec.network_options().is_some_and(|options| options.internal));
     }
 

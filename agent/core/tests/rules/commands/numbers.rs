@@ -238,7 +238,9 @@ impl Source {
         let mut found = BTreeSet::new();
         let mut next = vec!["Proposal", "State"];
         while let Some(name) = next.pop() {
-            if let Some(uses) = self.uses.get(name).filter(|_| found.insert(name)) {
+            if let Some(uses) = self.uses.get(name)
+                && found.insert(name)
+            {
                 next.extend(uses.iter().map(String::as_str));
             }
         }

@@ -299,7 +299,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 33] {
             images: Some(
                 [("nginx".into(), disco_model::base::digest::Digest::new([1; 32]))].into(),
             ),
-            rights: Some(Default::default()),
+            permissions: Some(Default::default()),
             commit: Some("c".repeat(40)),
             ..ProjectVersion::default()
         })),
@@ -347,7 +347,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 33] {
         ServicesStop(vec!["blog/web".into()]),
         ServicesStart(vec!["blog/web".into()]),
         ServicesRemove(vec!["blog/web".into()]),
-        LimitedReturn { number: Some(1), rights: Permissions::default() },
+        LimitedReturn { number: Some(1), permissions: Permissions::default() },
         Links {
             service: "blog/web".into(),
             links: [("db".into(), Some(LinkTarget { service: "blog/web".into(), port: Some(1) }))]

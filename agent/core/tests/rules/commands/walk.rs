@@ -431,9 +431,9 @@ impl Walker {
             }
             Command::Certificate(change) => self.fit_certificate(change, number),
             Command::Volume(change) => {
-                let given_up: Vec<TrashedVolume> = self.state.given_up_volumes().cloned().collect();
+                let trashed: Vec<TrashedVolume> = self.state.trashed_volumes().cloned().collect();
                 let (over, kept): (Vec<_>, Vec<_>) =
-                    given_up.iter().partition(|volume| volume.is_over);
+                    trashed.iter().partition(|volume| volume.is_over);
                 let [over, kept] = [over, kept]
                     .map(|volumes| volumes.iter().map(|volume| volume.record.number).collect());
                 let repositories: Vec<u64> =
@@ -482,7 +482,7 @@ impl Walker {
                     }
                     VolumeChange::Restore { number, import, .. } => {
                         *number = self.pick(kept, 99);
-                        let volume = given_up.iter().find(|volume| volume.record.number == *number);
+                        let volume = trashed.iter().find(|volume| volume.record.number == *number);
                         *import = volume.and_then(|volume| volume.import);
                     }
                     VolumeChange::Import { name, .. } => *name = format!("new{}", number % 5),
@@ -580,5 +580,7 @@ fn give_own_network(spec: &mut disco_model::services::service::ServiceSpec) {
         .container
         .as_mut()
         .and_then(|container| container.surroundings.as_mut()?.network.as_mut());
-    options.into_iter().for_each(|options| options.mode = None);
+    if let Some(options) = options {
+        options.mode = None;
+    }
 }

@@ -64,7 +64,7 @@ pub fn web(spec: ServiceSpec) -> Declaration {
 /// Answers the calls of scripts until none is due. Returns the rights with which `configure` ran.
 pub fn run_scripts(world: &mut World, declaration: &Declaration) -> Option<Permissions> {
     assert_eq!(world.hook(), Some(ScriptHook::Configure));
-    let rights = world.calls.iter().next().and_then(|(_, call)| call.modules.rights);
+    let permissions = world.calls.iter().next().and_then(|(_, call)| call.modules.permissions);
     while let Some(hook) = world.hook() {
         world.answer(Ok(ScriptReport {
             declared: (hook == ScriptHook::Configure).then(|| declaration.clone()),
@@ -72,7 +72,7 @@ pub fn run_scripts(world: &mut World, declaration: &Declaration) -> Option<Permi
         }));
         world.advance(10);
     }
-    rights
+    permissions
 }
 
 /// Modules that differ from all earlier ones.
@@ -300,7 +300,7 @@ fn the_cluster_itself_needs_a_permission_and_a_disk_an_administrator() {
 fn modules_have_the_rights_of_their_certificate_however_they_are_sent() {
     let mut world = World::new();
     let project = blog();
-    for (principal, rights) in
+    for (principal, permissions) in
         [(deployer(&project, "node"), Permissions::parse("node")), (Principal::Admin, None)]
     {
         let change = ProjectChange::ModulesPut(draft(&world).files);
@@ -308,7 +308,7 @@ fn modules_have_the_rights_of_their_certificate_however_they_are_sent() {
             principal,
             WriteOp::Command(Command::Project { project: project.clone(), change }),
         );
-        assert_eq!(run_scripts(&mut world, &Declaration::default()), rights);
+        assert_eq!(run_scripts(&mut world, &Declaration::default()), permissions);
     }
     world.ask(
         deployer(&ProjectName::FIRST, ""),
@@ -338,7 +338,7 @@ fn a_rollback_gains_no_rights_and_takes_none_from_the_stored_version() {
 
     world.ask(Principal::Admin, back(ProjectChange::ReturnTo(1)));
     assert_eq!(run_scripts(&mut world, &web(privileged())), None);
-    assert_eq!(world.service("blog/web").record.spec().node_rights().len(), 1);
+    assert_eq!(world.service("blog/web").record.spec().node_privileges().len(), 1);
     world.ask(Principal::Admin, back(ProjectChange::ReturnTo(2)));
     assert_eq!(
         run_scripts(&mut world, &Declaration::default()),
@@ -373,7 +373,7 @@ fn an_administrator_can_return_from_more_rights_to_the_version_of_a_deploy_certi
     assert_eq!(
         (
             error_of(&mut world, &project).as_str(),
-            world.service("blog/web").record.spec().node_rights()
+            world.service("blog/web").record.spec().node_privileges()
         ),
         ("", vec![])
     );

@@ -64,8 +64,8 @@ pub fn report(world: &mut World, report: DeployReport) -> Result<u64, &'static s
     change(world, deployer(&blog(), "builds"), ProjectChange::DeployReport(report))
 }
 
-fn wish(world: &mut World, wish: DeployRequest) -> Result<(), &'static str> {
-    change(world, Principal::Admin, ProjectChange::DeployWish(wish)).map(drop)
+fn request_deploy(world: &mut World, request: DeployRequest) -> Result<(), &'static str> {
+    change(world, Principal::Admin, ProjectChange::DeployWish(request)).map(drop)
 }
 
 /// Reports the head of the branch. Returns the commit that is next.
@@ -165,7 +165,7 @@ fn a_first_commit_that_has_lacked_a_secret_is_deployed_once_it_runs() {
 #[test]
 fn a_failed_commit_is_taken_back_and_waits_for_a_change() {
     let changes: [fn(&mut World); 2] = [
-        |world| wish(world, DeployRequest::Retry).expect("nothing is pinned"),
+        |world| request_deploy(world, DeployRequest::Retry).expect("nothing is pinned"),
         |world| declare(world, &following("other")),
     ];
     for change in changes {
@@ -217,14 +217,20 @@ fn a_rollback_calls_off_the_attempt_and_pins_the_version() {
         (Err("stale"), None, Some(id("a")))
     );
     assert_eq!(
-        [wish(world, DeployRequest::Retry), wish(world, DeployRequest::Pin("-b".into()))],
+        [
+            request_deploy(world, DeployRequest::Retry),
+            request_deploy(world, DeployRequest::Pin("-b".into()))
+        ],
         [Err("invalid"); 2]
     );
     assert_eq!(
-        (wish(world, DeployRequest::Pin(id("b"))), poll(world, "d")),
+        (request_deploy(world, DeployRequest::Pin(id("b"))), poll(world, "d")),
         (Ok(()), Some(id("b")))
     );
-    assert_eq!((wish(world, DeployRequest::Unpin), poll(world, "d")), (Ok(()), Some(id("d"))));
+    assert_eq!(
+        (request_deploy(world, DeployRequest::Unpin), poll(world, "d")),
+        (Ok(()), Some(id("d")))
+    );
 }
 
 #[test]

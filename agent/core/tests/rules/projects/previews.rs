@@ -111,7 +111,7 @@ fn with_volume() -> ServiceSpec {
 
 fn volumes(world: &World) -> Vec<&str> {
     let state = world.replica.state();
-    let kept = state.given_up_volumes().filter(|old| !old.is_over).map(|old| old.name.as_str());
+    let kept = state.trashed_volumes().filter(|old| !old.is_over).map(|old| old.name.as_str());
     state.volumes().map(|(name, _)| name).chain(kept).collect()
 }
 

@@ -44,7 +44,7 @@ fn load(cluster: &mut Cluster, project: &ProjectName, services: &[(&str, Service
     };
     set.scope().narrow(&mut declared.services);
     let mut declared = declared.with_full_names(project);
-    cluster.state.complete_version(project, &set, set.rights, &mut declared);
+    cluster.state.complete_version(project, &set, set.permissions, &mut declared);
     change(
         cluster,
         project,
@@ -131,12 +131,12 @@ fn an_external_volume_or_network_is_shared_only_with_the_permission_and_never_re
     let member =
         ServiceSpec { networks: Some([("proxy".into(), vec![])].into()), ..with("a", &["media"]) };
     let mut cluster = Cluster::new(1);
-    let mut found = |project: &str, scope: &str, rights| {
+    let mut found = |project: &str, scope: &str, permissions| {
         apply(
             &mut cluster,
             &ProjectName::parse(project).expect("a name"),
             scope,
-            ProjectVersion { rights, ..ProjectVersion::default() },
+            ProjectVersion { permissions, ..ProjectVersion::default() },
             &[("web", member.clone())],
         );
         let spec = cluster.service(&format!("{project}/web")).spec();

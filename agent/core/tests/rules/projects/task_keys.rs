@@ -32,7 +32,7 @@ fn a_task_gets_the_declared_access_to_the_keys_of_its_project_and_only_through_i
             Principal::Task(task.node, TaskNumber(9_999)),
         ] {
             for project in [blog(), ProjectName::FIRST] {
-                let access = keys.filter(|_| asker == own && project == blog());
+                let access = if asker == own && project == blog() { keys } else { None };
                 let mut reads = |query| {
                     allowed(world.request(asker.clone(), Request::Read { stale: false, query }))
                 };

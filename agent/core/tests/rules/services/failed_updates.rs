@@ -79,7 +79,9 @@ impl Site {
     /// and plans once.
     pub fn step(&mut self) {
         let script = &self.cluster.state.script;
-        if let Some(set) = script.current().filter(|_| script.applied != script.version) {
+        if script.applied != script.version
+            && let Some(set) = script.current()
+        {
             let mut declaration =
                 Box::new(self.versions[set.number.expect("it has a number") as usize - 1].clone());
             if !set.scope().only.is_empty() {
@@ -163,7 +165,7 @@ impl Site {
         let new = self
             .cluster
             .state
-            .given_up_volumes()
+            .trashed_volumes()
             .find(|new| new.import.is_some())
             .expect("it arrives")
             .record

@@ -366,11 +366,13 @@ impl World {
             .iter()
             .map(|entry| &entry.bytes)
             .chain(batch.snapshot.iter().map(|snapshot| &*snapshot.data));
-        for bytes in written.filter(|_| self.has_secrets) {
-            assert!(
-                !bytes.windows(PLAIN.len()).any(|part| part == PLAIN.as_bytes()),
-                "a secret was written to the disk in plain text"
-            );
+        if self.has_secrets {
+            for bytes in written {
+                assert!(
+                    !bytes.windows(PLAIN.len()).any(|part| part == PLAIN.as_bytes()),
+                    "a secret was written to the disk in plain text"
+                );
+            }
         }
         if let Some(RaftSeat::Take(member)) = batch.seat {
             self.disk = StoredState { member: Some(member), ..StoredState::default() };

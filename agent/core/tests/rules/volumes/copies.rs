@@ -63,7 +63,7 @@ pub fn complete(cluster: &mut Cluster) -> Vec<String> {
 }
 
 /// Lets `days` pass. Returns the hour of the day (UTC) of each copy that was made in that time.
-pub fn hours_of_copies(cluster: &mut Cluster, days: u64) -> Vec<u64> {
+pub fn hours_of_backups(cluster: &mut Cluster, days: u64) -> Vec<u64> {
     let mut hours = Vec::new();
     for _ in 0..days * 24 * 60 {
         cluster.advance(60_000);
@@ -149,8 +149,8 @@ fn a_volume_is_copied_unasked_once_a_night_to_another_node() {
 
 #[test]
 fn copies_count_from_three_at_night_in_the_zone_of_the_node() {
-    assert_eq!(hours_of_copies(&mut with_db(), 2), [3, 3]);
-    assert_eq!(hours_of_copies(&mut every(Some(6 * HOUR_MS)), 1), [3, 9, 15, 21]);
+    assert_eq!(hours_of_backups(&mut with_db(), 2), [3, 3]);
+    assert_eq!(hours_of_backups(&mut every(Some(6 * HOUR_MS)), 1), [3, 9, 15, 21]);
     // In the second rule, daylight saving time begins on the third simulated day (the first
     // Saturday of 1970). In the third rule, it ends on that day.
     for (rule, hours) in [
@@ -166,7 +166,7 @@ fn copies_count_from_three_at_night_in_the_zone_of_the_node() {
         );
         cluster.apply(cluster.state.zone_change(NodeId(1), rule).expect("the zone is new"));
         assert_eq!(cluster.state.zone_change(NodeId(1), rule), None);
-        assert_eq!(hours_of_copies(&mut cluster, 4), hours, "{rule}");
+        assert_eq!(hours_of_backups(&mut cluster, 4), hours, "{rule}");
     }
 }
 
@@ -224,11 +224,11 @@ fn a_copy_that_keeps_failing_does_not_pause_its_service_all_day() {
 #[test]
 fn copies_leave_a_full_node_and_its_old_ones_stay() {
     let mut cluster = with_db();
-    hours_of_copies(&mut cluster, 1);
+    hours_of_backups(&mut cluster, 1);
     cluster.advance(5 * HOUR_MS);
     cluster.plan();
     fail(&mut cluster, 2, true);
-    assert_eq!(hours_of_copies(&mut cluster, 2).len(), 3);
+    assert_eq!(hours_of_backups(&mut cluster, 2).len(), 3);
     let kept: Vec<_> = cluster
         .state
         .repositories_of(1)
@@ -330,7 +330,7 @@ fn until_an_upgrade_is_finished_repositories_are_replaced_and_deleted_whole() {
 #[test]
 fn an_earlier_copy_can_be_restored_and_the_list_of_them_is_bounded() {
     let mut cluster = every(Some(HOUR_MS));
-    hours_of_copies(&mut cluster, 10);
+    hours_of_backups(&mut cluster, 10);
     let earlier = cluster.state.repository(2).expect("the volume has copies").earlier.clone();
     let gaps: Vec<u64> =
         earlier.windows(2).map(|pair| (pair[1].at_ms - pair[0].at_ms) / HOUR_MS).collect();
@@ -357,7 +357,7 @@ fn an_earlier_copy_can_be_restored_and_the_list_of_them_is_bounded() {
     assert_eq!(cluster.apply(from(earlier[5].at_ms)), CommandOutcome::Done);
     let source = cluster
         .state
-        .given_up_volumes()
+        .trashed_volumes()
         .find_map(|new| new.copy.clone())
         .expect("a volume is arriving");
     assert_eq!(source.snapshot, format!("{:016x}", earlier[5].at_ms));
@@ -446,7 +446,7 @@ fn a_copy_takes_the_place_of_a_lost_volume_whose_data_stays() {
     cluster.advance(30 * DAY_MS);
     cluster.settle();
     assert!(
-        cluster.state.given_up_volumes().any(|volume| volume.record.number == 1 && !volume.is_over)
+        cluster.state.trashed_volumes().any(|volume| volume.record.number == 1 && !volume.is_over)
     );
     assert_eq!(change(&mut cluster, Delete { number: 1, early: true }), CommandOutcome::Done);
     assert!(
@@ -526,7 +526,7 @@ pub fn damage(cluster: &mut Cluster, repository: u64, volume: Option<u64>, is_fi
 #[test]
 fn a_copy_that_finds_damage_begins_a_new_repository_but_only_once() {
     let mut cluster = with_db();
-    hours_of_copies(&mut cluster, 1);
+    hours_of_backups(&mut cluster, 1);
     cluster.advance(DAY_MS);
     assert_eq!(cluster.plan(), copied());
     damage(&mut cluster, 2, None, false);

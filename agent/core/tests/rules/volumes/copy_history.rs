@@ -4,7 +4,7 @@
 use crate::{
     support::cluster::{Cluster, copy},
     volumes::{
-        copies::{DAY_MS, damage, declared, every, hours_of_copies},
+        copies::{DAY_MS, damage, declared, every, hours_of_backups},
         placement::{with, with_db},
     },
 };
@@ -118,7 +118,7 @@ fn a_restore_goes_back_to_a_sound_copy_and_only_another_name_takes_a_damaged_one
         );
         let mut tried = Vec::new();
         let arriving = |cluster: &Cluster| {
-            cluster.state.given_up_volumes().find(|new| !new.is_over)?.record.restored_ms
+            cluster.state.trashed_volumes().find(|new| !new.is_over)?.record.restored_ms
         };
         while let Some(at_ms) = arriving(&cluster) {
             tried.push(at_ms);
@@ -188,7 +188,7 @@ fn data_is_named_until_it_is_copied_and_a_folder_is_copied_if_that_is_declared()
         named(&cluster),
         ["the data of some volumes has no backup yet (/mnt/a, data)", folders]
     );
-    hours_of_copies(&mut cluster, 1);
+    hours_of_backups(&mut cluster, 1);
     assert_eq!((named(&cluster), listed(&cluster, "/mnt/a").len()), (vec![folders.into()], 1));
 }
 

@@ -45,7 +45,7 @@ impl Play {
                     };
                     match (
                         state.moving(),
-                        state.given_up_volumes().find(|new| new.record.number == volume),
+                        state.trashed_volumes().find(|new| new.record.number == volume),
                     ) {
                         (Some(moving), Some(_)) => {
                             Moved { repository, step: moving.step, snapshot: "ab".into() }
@@ -83,8 +83,10 @@ impl Play {
                 .is_some_and(|node| !state.is_lost(node))
         };
         let reachable = || self.made.iter().filter(|(_, repository)| is_reachable(**repository));
-        let Some((_, &repository)) = reachable().next_back().filter(|_| !state.is_lost(node))
-        else {
+        if state.is_lost(node) {
+            return;
+        }
+        let Some((_, &repository)) = reachable().next_back() else {
             return;
         };
         let sound =
@@ -106,7 +108,7 @@ impl Play {
         let aside = self
             .cluster
             .state
-            .given_up_volumes()
+            .trashed_volumes()
             .filter(|old| old.name == name && !old.is_over)
             .last()
             .map(|old| old.record.number);

@@ -3,7 +3,7 @@
 use crate::{
     support::cluster::Cluster,
     volumes::{
-        copies::{DAY_MS, complete, declared, fail, hours_of_copies},
+        copies::{DAY_MS, complete, declared, fail, hours_of_backups},
         copy_history::copy_of,
         placement::with_db,
     },
@@ -23,7 +23,7 @@ fn change(cluster: &mut Cluster, change: VolumeChange) {
     assert_eq!(cluster.apply(Command::Volume(change)), CommandOutcome::Done);
 }
 
-fn ask_for_copy(cluster: &mut Cluster) {
+fn ask_for_backup(cluster: &mut Cluster) {
     cluster.advance(1_000);
     change(cluster, Copy { name: "data".into(), node: None, is_planned: false });
 }
@@ -38,7 +38,7 @@ fn places(cluster: &Cluster) -> Vec<(Option<NodeId>, usize)> {
 fn a_folder_gets_the_nightly_copies_and_a_failure_there_is_a_problem_at_once() {
     let options = BackupOptions { folder: Some("/mnt/usb".into()), ..BackupOptions::default() };
     let mut cluster = declared(options, "backups of volumes");
-    assert!(hours_of_copies(&mut cluster, 3).len() >= 2);
+    assert!(hours_of_backups(&mut cluster, 3).len() >= 2);
     let keepers: Vec<_> = cluster.state.repositories().map(|(_, one)| one.keeper.clone()).collect();
     assert_eq!(
         (keepers, cluster.problems()),
@@ -50,7 +50,7 @@ fn a_folder_gets_the_nightly_copies_and_a_failure_there_is_a_problem_at_once() {
         cluster.notes()
     );
     let before = places(&cluster)[0].1;
-    ask_for_copy(&mut cluster);
+    ask_for_backup(&mut cluster);
     fail(&mut cluster, 2, true);
     assert!(cluster.problems()[0].ends_with("no luck"), "{:?}", cluster.problems());
     assert_eq!(places(&cluster)[0].1, before - 1, "a full disk loses its oldest backup");
@@ -89,7 +89,7 @@ fn moving() -> Cluster {
 #[test]
 fn a_repository_moves_with_its_history_and_the_next_copy_waits_for_that() {
     let mut cluster = moving();
-    ask_for_copy(&mut cluster);
+    ask_for_backup(&mut cluster);
     assert_eq!(cluster.calls(), [PlannedCall::Prune(2)]);
     change(&mut cluster, CopiesMoved { to: 3, problem: None });
     assert!(cluster.calls().contains(&PlannedCall::DeleteVolume {
@@ -113,7 +113,7 @@ fn a_repository_whose_move_fails_stays_where_it_is() {
         cluster.plan();
         change(&mut cluster, CopiesMoved { to: 3, problem: None });
         assert_eq!(places(&cluster), [(Some(NodeId(2)), 2)], "{case}");
-        ask_for_copy(&mut cluster);
+        ask_for_backup(&mut cluster);
         assert_eq!(complete(&mut cluster), ["data"], "{case}");
     }
 }

@@ -364,7 +364,7 @@ fn a_stuck_detach_is_a_problem_and_a_disk_at_another_place_is_closed_there() {
 
 #[test]
 fn a_given_up_disk_outlives_its_node_and_is_deleted_after_a_week() {
-    let given_up = || {
+    let trashed = || {
         let mut cluster = running(&["a", "a"]);
         cluster.apply(Command::ServiceRemove("db".into()));
         cluster.apply(Command::Volume(VolumeChange::Remove { name: "data".into(), used: true }));
@@ -374,7 +374,7 @@ fn a_given_up_disk_outlives_its_node_and_is_deleted_after_a_week() {
         assert_eq!(complete(&mut cluster), [""; 0]);
         cluster
     };
-    let mut cluster = given_up();
+    let mut cluster = trashed();
     assert_eq!(
         cluster.apply(Command::Volume(VolumeChange::Restore {
             number: 1,
@@ -385,7 +385,7 @@ fn a_given_up_disk_outlives_its_node_and_is_deleted_after_a_week() {
     );
     assert_eq!(complete(&mut cluster), ["attach i-3 /dev/xvdaa", "open n3 format=false"]);
 
-    let mut cluster = given_up();
+    let mut cluster = trashed();
     cluster.advance(2_000);
     assert_eq!((complete(&mut cluster), cluster.state.disk(1)), (vec!["delete".into()], None));
     for is_named in [false, true] {

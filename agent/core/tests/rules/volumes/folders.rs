@@ -177,7 +177,7 @@ fn a_volume_is_copied_into_the_one_around_it_after_its_tasks_have_ended() {
     }
     cluster.settle();
     assert_eq!(cluster.state.volumes().map(|(name, _)| name).collect::<Vec<_>>(), ["data"]);
-    assert_eq!(cluster.state.given_up_volumes().count(), 1, "its data stays for a while");
+    assert_eq!(cluster.state.trashed_volumes().count(), 1, "its data stays for a while");
 
     // The files stay where they are when nothing mounts the outer folder any more.
     apply(&mut cluster, "b=./data/media", Sent::default());

@@ -230,7 +230,7 @@ fn the_mirror_stays_through_a_rename_and_keeps_the_trash_of_a_removed_writer() {
     ] {
         assert_eq!(cluster.apply(command), CommandOutcome::Done);
     }
-    let trashed = cluster.state.given_up_volumes().find(|old| old.record.number == number);
+    let trashed = cluster.state.trashed_volumes().find(|old| old.record.number == number);
     assert_eq!(trashed.map(|old| old.record.node), Some(NodeId(2)));
     assert!(record(&cluster).1.is_doubted);
 }

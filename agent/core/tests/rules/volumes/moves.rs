@@ -76,7 +76,7 @@ fn the_volumes_of_a_service_move_together_and_the_last_copy_waits_for_its_end() 
         (vec![2, 2], vec!["2:a".into()], vec!["2:b".into()])
     );
     assert_eq!(
-        cluster.state.given_up_volumes().filter(|old| old.is_replaced && !old.is_over).count(),
+        cluster.state.trashed_volumes().filter(|old| old.is_replaced && !old.is_over).count(),
         2
     );
     let of_move = cluster
@@ -122,7 +122,7 @@ fn after_a_move_that_fails_the_service_runs_with_its_old_volume() {
             (Some(1), vec!["1:a".into()]),
             "{case}"
         );
-        assert!(cluster.state.given_up_volumes().all(|new| new.is_over), "{case}");
+        assert!(cluster.state.trashed_volumes().all(|new| new.is_over), "{case}");
     }
 }
 
@@ -157,7 +157,7 @@ fn a_recovery_ends_a_move_and_keeps_the_data_of_both_nodes() {
     cluster.state.recover(NodeId(1), &[], cluster.index);
     assert_eq!((cluster.state.moving(), nodes(&cluster)), (None, vec![1]));
     assert_eq!(
-        cluster.state.given_up_volumes().map(|new| new.deleted_ms()).collect::<Vec<_>>(),
+        cluster.state.trashed_volumes().map(|new| new.deleted_ms()).collect::<Vec<_>>(),
         [None]
     );
 }

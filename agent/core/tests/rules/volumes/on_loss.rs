@@ -67,7 +67,7 @@ fn arriving_after(cluster: &mut Cluster, ms: u64) -> Vec<u64> {
     cluster.plan();
     cluster
         .state
-        .given_up_volumes()
+        .trashed_volumes()
         .filter(|new| new.import.is_some() && !new.is_over)
         .map(|new| new.record.number)
         .collect()

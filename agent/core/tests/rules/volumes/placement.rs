@@ -414,14 +414,14 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     let mut cluster = with_db();
     let change = |cluster: &mut Cluster, change| cluster.apply(Command::Volume(change));
     let restore = |number, replace| VolumeChange::Restore { number, replace, import: None };
-    let given_up = |cluster: &Cluster| {
-        cluster.state.given_up_volumes().map(|volume| volume.record.number).collect::<Vec<_>>()
+    let trashed = |cluster: &Cluster| {
+        cluster.state.trashed_volumes().map(|volume| volume.record.number).collect::<Vec<_>>()
     };
     let remove = || VolumeChange::Remove { name: "data".into(), used: true };
     assert_eq!(change(&mut cluster, remove()), CommandOutcome::Done);
     cluster.settle();
     assert_eq!(
-        (cluster.state.volume("data").map(|volume| volume.number), given_up(&cluster)),
+        (cluster.state.volume("data").map(|volume| volume.number), trashed(&cluster)),
         (Some(2), vec![1])
     );
 
@@ -430,7 +430,7 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     assert_eq!(crate::codes::refusal(change(&mut cluster, restore(1, false))), ("taken", why));
     assert_eq!(change(&mut cluster, restore(1, true)), CommandOutcome::Done);
     assert_eq!(
-        (cluster.tasks("db").len(), given_up(&cluster)),
+        (cluster.tasks("db").len(), trashed(&cluster)),
         (0, vec![2]),
         "no task may keep using the replaced volume"
     );
@@ -460,7 +460,7 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
         [PlannedCall::DeleteVolume { node: NodeId(2), name: Some("data".into()), number: 2 }]
     );
     change(&mut cluster, VolumeChange::Forget(2));
-    assert_eq!((given_up(&cluster), cluster.plan(), cluster.calls()), (vec![], vec![], vec![]));
+    assert_eq!((trashed(&cluster), cluster.plan(), cluster.calls()), (vec![], vec![], vec![]));
 
     change(&mut cluster, remove());
     cluster.apply(Command::ServiceRemove("db".into()));

@@ -19,8 +19,7 @@ use disco_model::{
 /// Does what the leader's plan asks for. Returns whether it has pruned.
 fn prune(cluster: &mut Cluster) -> bool {
     let is_asked = cluster.calls().contains(&PlannedCall::Prune(2));
-    if let Some(pruning) =
-        cluster.state.repository(2).and_then(|copies| copies.pruning).filter(|_| is_asked)
+    if is_asked && let Some(pruning) = cluster.state.repository(2).and_then(|copies| copies.pruning)
     {
         change(cluster, Pruned { repository: 2, round: pruning.round });
     }
@@ -118,7 +117,7 @@ fn the_week_of_a_removed_volume_passes_although_its_node_reboots_each_day() {
     cluster.settle();
     change(&mut cluster, Remove { name: "data".into(), used: true });
     let mut hours = 0;
-    while cluster.state.given_up_volumes().any(|old| !old.is_over) && hours < 24 * 30 {
+    while cluster.state.trashed_volumes().any(|old| !old.is_over) && hours < 24 * 30 {
         if hours % 24 == 0 {
             cluster.change_leader(0);
         }

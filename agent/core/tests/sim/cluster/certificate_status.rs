@@ -207,7 +207,10 @@ impl World {
     pub fn check_keyring_opens(&self, host: usize) {
         let machine = &self.machines[host];
         let seated = machine.disk.durable.member.is_some();
-        let Some(keyring) = machine.disk.keyring.as_ref().filter(|_| seated) else { return };
+        if !seated {
+            return;
+        }
+        let Some(keyring) = machine.disk.keyring.as_ref() else { return };
         let opens = machine
             .certificate_files
             .known

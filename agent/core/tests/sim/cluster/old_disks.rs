@@ -87,7 +87,11 @@ impl World {
     /// Returns the machine's backup. Returns `None` after a CA change, because the cluster refuses
     /// certificates from an earlier CA.
     pub fn usable_backup(&self, host: usize) -> Option<Backup> {
-        self.old_disks.backups.get(&host).filter(|_| self.workload.ca_keys.len() == 1).cloned()
+        if self.workload.ca_keys.len() == 1 {
+            self.old_disks.backups.get(&host).cloned()
+        } else {
+            None
+        }
     }
 
     /// Makes backups of some machines, and rolls the victim's disk back to its backup, provided

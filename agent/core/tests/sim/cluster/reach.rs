@@ -129,7 +129,7 @@ impl World {
             Some(_) => Some(UnreachableCause::OtherNode),
             None => Some(UnreachableCause::NoConnection),
         };
-        let obstacle = obstacle.filter(|_| self.mutant != Some(Mutant::NeverUnreachable));
+        let obstacle = if self.mutant == Some(Mutant::NeverUnreachable) { None } else { obstacle };
         if obstacle.is_some() {
             self.network.not_reached_at.insert(node, self.now);
         }
@@ -169,7 +169,9 @@ pub fn play_in(world: &mut World) {
             .missing()
             .or_else(|| is_green(world, host).then(|| "the status names no problem".to_owned()));
         calm = if missing.is_none() { calm + 1 } else { 0 };
-        if let Some(missing) = missing.filter(|_| world.now > end) {
+        if let Some(missing) = missing
+            && world.now > end
+        {
             panic!(
                 "violation: n{host} is unreachable, and the others are not at rest after {} s: \
                  {missing}",

@@ -153,8 +153,8 @@ pub fn removed_members_return(world: &mut World) {
     let is_cut_off = world.rng.chance(400);
     let mut back = Vec::new();
     for host in hosts {
-        if let Some(backup) =
-            world.usable_backup(host).filter(|_| world.machines[host].disk.durable.member.is_none())
+        if let Some(backup) = world.usable_backup(host)
+            && world.machines[host].disk.durable.member.is_none()
         {
             world.restore(host, backup);
         }

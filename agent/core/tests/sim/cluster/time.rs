@@ -125,7 +125,9 @@ impl World {
         // The state ignores the time stamp of a repeated request, so later stamps may be lower than
         // that stamp. Use the state's own stamp.
         let stamp_ms = replica.state().stamp_ms;
-        if let Some((newest, _)) = self.times.newest.as_mut().filter(|_| !entries.is_empty()) {
+        if !entries.is_empty()
+            && let Some((newest, _)) = self.times.newest.as_mut()
+        {
             *newest = stamp_ms.min(*newest);
         }
         for index in new {

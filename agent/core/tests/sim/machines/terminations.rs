@@ -280,8 +280,10 @@ fn is_gone(operation: OperationId, state: InstanceState, cloud: &Cloud) {
 /// Checks that a refused launch does not count towards the hourly limit.
 fn check_refusal(before: &Before, after: &State, operation: OperationId, cloud: &Cloud) {
     // Until their upgrade is finished, clusters of earlier releases count refused launches.
-    let Some((instance, ..)) = before.about.as_ref().filter(|_| after.allows(KIND_OF_REFUSALS))
-    else {
+    if !after.allows(KIND_OF_REFUSALS) {
+        return;
+    }
+    let Some((instance, ..)) = before.about.as_ref() else {
         return;
     };
     // After a clock jump, the launch may seem older than an hour. The state has then already
@@ -347,13 +349,16 @@ impl World {
     /// Checks that a healthy voter is replaced only by a better node, and not by a node that only
     /// claims to have more memory.
     pub fn check_swap(&self, group: &Membership) {
-        let Some(state) = self.checkers.machines.state().filter(|_| group.is_joint()) else {
+        if !group.is_joint() {
+            return;
+        }
+        let Some(state) = self.checkers.machines.state() else {
             return;
         };
         let only = |from: &[MemberId], without: &[MemberId]| {
             let mut left = from.iter().filter(|member| !without.contains(member));
             let first = left.next().and_then(|member| state.node_of_member(*member));
-            first.filter(|_| left.next().is_none())
+            if left.next().is_none() { first } else { None }
         };
         let (Some(goes), Some(comes)) =
             (only(&group.outgoing, &group.voters), only(&group.voters, &group.outgoing))

@@ -48,11 +48,10 @@ impl World {
     }
 
     pub fn maybe_crash_inside_apply(&mut self, host: usize) {
-        let Some(state) = self
-            .replica(host)
-            .filter(|_| self.options.crash_every_ms != 0)
-            .map(|replica| replica.state())
-        else {
+        if self.options.crash_every_ms == 0 {
+            return;
+        }
+        let Some(state) = self.replica(host).map(|replica| replica.state()) else {
             return;
         };
         let waits = state.script.version != state.script.applied

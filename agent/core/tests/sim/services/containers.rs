@@ -120,7 +120,7 @@ impl Volumes {
                     self.replaced_by_copies.contains(number) || self.restores.has_replaced(*number)
                 }
                 Command::Volume(VolumeChange::Moved { .. }) => {
-                    let old = after.given_up_volumes().find(|old| old.record.number == *number);
+                    let old = after.trashed_volumes().find(|old| old.record.number == *number);
                     let arrived =
                         old.and_then(|old| self.arrived.get(&after.volume(&old.name)?.number));
                     assert!(
@@ -214,11 +214,11 @@ impl Volumes {
             .filter(|_| after.allows(HISTORY))
             .map(|copies| copies.volume_name().to_owned())
             .collect();
-        let lost = self
-            .copied
-            .difference(&names)
-            .next()
-            .filter(|_| !matches!(command, Command::NodeRemove(_)));
+        let lost = if matches!(command, Command::NodeRemove(_)) {
+            None
+        } else {
+            self.copied.difference(&names).next()
+        };
         assert!(lost.is_none(), "violation: {command:?} takes all copies from volume {lost:?}");
         self.copied = names;
     }
@@ -235,7 +235,7 @@ impl Volumes {
             .iter()
             .filter(|(number, _)| state.tasks.get(number).is_some_and(|t| !t.seen.state.ended()))
         {
-            let declared = state.services.get(user).filter(|_| user != service);
+            let declared = if user == service { None } else { state.services.get(user) };
             let declared: Vec<u64> = declared
                 .iter()
                 .flat_map(|s| s.spec().data())
@@ -300,12 +300,10 @@ fn new_image(state: &State, number: TaskNumber) -> Option<String> {
         .spec()
         .data()
         .any(|name| state.volume(name).is_some_and(|volume| volume.node == task.node));
-    let image = &service
-        .spec()
-        .container
-        .as_ref()
-        .filter(|_| stays && service.version != task.version)?
-        .image;
+    if !stays || service.version == task.version {
+        return None;
+    }
+    let image = &service.spec().container.as_ref()?.image;
     Some(image.name.clone())
 }
 
@@ -658,7 +656,7 @@ impl World {
         };
         check_tasks_have_their_volumes(state);
         let given_up: Vec<u64> =
-            state.given_up_volumes().map(|volume| volume.record.number).collect();
+            state.trashed_volumes().map(|volume| volume.record.number).collect();
         let kept: Vec<(String, u64)> =
             state.volumes().map(|(name, volume)| (name.to_string(), volume.number)).collect();
         let nodes: Vec<NodeId> = state.nodes.keys().copied().collect();
@@ -778,7 +776,7 @@ impl World {
             }));
             let aside = || {
                 state
-                    .given_up_volumes()
+                    .trashed_volumes()
                     .filter(|old| old.record.node == node && old.stays && !old.is_over)
             };
             todo.extend(aside().map(|old| {

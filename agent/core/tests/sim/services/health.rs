@@ -232,7 +232,7 @@ impl World {
             self.later((1, 1), Event::Tell { host, life: Some(self.machines[host].life), input });
         }
         // The mutant acts like an older runtime, which checks nothing.
-        Some(plan.limits).filter(|_| self.mutant != Some(Mutant::NotChecked))
+        if self.mutant == Some(Mutant::NotChecked) { None } else { Some(plan.limits) }
     }
 
     /// Returns what the runtime tells a restarted daemon about the health checks of a running task:

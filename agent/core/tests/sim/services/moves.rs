@@ -170,7 +170,10 @@ pub fn a_node_breaks(world: &mut World) {
     let end = world.now + MOVED_WITHIN_MS;
     loop {
         world.run_until(world.now + LOOK_EVERY_MS);
-        let Some(state) = state(world).filter(|_| world.now >= earliest) else { continue };
+        let Some(state) = state(world) else { continue };
+        if world.now < earliest {
+            continue;
+        }
         let has_place = |service| {
             state.nodes.values().any(|other| other.id != node && suits(state, service, other, None))
         };

@@ -80,7 +80,9 @@ pub fn play_in(world: &mut World) {
 
 /// Kills the leader for a moment, or sets the clocks of some machines.
 fn disturb(world: &mut World) {
-    if let Some(leader) = world.leader().filter(|_| world.rng.chance(500)) {
+    if let Some(leader) = world.leader()
+        && world.rng.chance(500)
+    {
         world.stop_process(leader);
         let away = world.rng.between(50, 8_000);
         return world.at(world.now + away, Event::Boot { host: leader });

@@ -138,7 +138,7 @@ impl World {
                 let is_cut = |(host, ..): (usize, u64, u64)| {
                     self.network.is_cut(Endpoint::Host(to), Endpoint::Host(host))
                 };
-                let answer = answer.filter(|_| !caller.is_some_and(is_cut));
+                let answer = if caller.is_some_and(is_cut) { None } else { answer };
                 self.answer_mirror(caller, answer);
             }
         }
@@ -315,7 +315,8 @@ impl World {
                 || device.peer.is_some_and(|peer| self.is_apart(host, peer))
             {
                 self.cut_link(number, host, MirrorLink::Unconnected);
-            } else if let Some(peer) = device.peer.filter(|_| device.status.is_primary)
+            } else if let Some(peer) = device.peer
+                && device.status.is_primary
                 && device.status.link == MirrorLink::Syncing
                 && device.synced_at <= self.now
                 && [host, peer]
@@ -348,7 +349,9 @@ impl World {
             .hosts()
             .into_iter()
             .find(|one| waits(self, *one, false) && !self.is_apart(host, *one));
-        if let Some(other) = other.filter(|_| waits(self, host, true)) {
+        if let Some(other) = other
+            && waits(self, host, true)
+        {
             self.begin_resync(number, host, other);
         }
     }
@@ -382,7 +385,7 @@ impl World {
         if !writer.acknowledges() {
             return;
         }
-        let mirror = writer.peer.filter(|_| writer.status.is_peer_up_to_date);
+        let mirror = if writer.status.is_peer_up_to_date { writer.peer } else { None };
         let is_lost =
             !writer.has_all && !mirror.is_some_and(|peer| self.device(number, peer).has_all);
         assert!(!is_lost, "violation: n{host} goes on with volume {number} without all writes");

@@ -125,9 +125,11 @@ impl World {
     }
 
     pub fn add_zones(&self, seen: &mut [InstanceObservation]) {
-        seen.iter_mut()
-            .filter(|_| self.options.ebs)
-            .for_each(|seen| seen.zone = Some(self.zone_of(&seen.id)));
+        if self.options.ebs {
+            for seen in seen {
+                seen.zone = Some(self.zone_of(&seen.id));
+            }
+        }
     }
 
     /// The provider carries out a call. Before that, an old call or order may arrive again.
@@ -347,7 +349,10 @@ impl World {
             return if is_mounted { failed("it is mounted") } else { changed(DiskChange::Closed) };
         }
         if old != Some(new) {
-            let Some(id) = self.device_on(host, order.number).filter(|_| !is_mounted) else {
+            if is_mounted {
+                return failed("no unused device");
+            }
+            let Some(id) = self.device_on(host, order.number) else {
                 return failed("no unused device");
             };
             let disk = self.ebs.disks.get_mut(&id).expect("it was just found");
@@ -369,7 +374,7 @@ impl World {
         let ids: Option<Vec<String>> = order
             .disks
             .iter()
-            .map(|number| self.device_on(host, *number).filter(|_| is_open(number)))
+            .map(|number| if is_open(number) { self.device_on(host, *number) } else { None })
             .collect();
         for id in ids.iter().flatten() {
             let number = self.ebs.disks[id].number;
@@ -433,11 +438,11 @@ impl World {
                 }
                 // A restore whose copy is gone waits until it times out.
                 DiskStep::Ready => state
-                    .given_up_volumes()
+                    .trashed_volumes()
                     .any(|new| new.record.number == number && new.import.is_some() && !new.is_over),
                 DiskStep::Free if one.is_named => !has_node || is_split(),
                 DiskStep::Free => state
-                    .given_up_volumes()
+                    .trashed_volumes()
                     .all(|old| old.record.number != number || !old.is_over || disk.id.is_none()),
                 _ => false,
             };

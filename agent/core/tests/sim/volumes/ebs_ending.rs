@@ -96,7 +96,7 @@ fn disturb(world: &mut World, host: usize) {
             let is_terminated = what == 5 && world.can_lose_a_disk();
             world.stop_process(host);
             world.tasks_end(host);
-            if let Some(id) = world.machines[host].instance.clone().filter(|_| is_terminated) {
+            if is_terminated && let Some(id) = world.machines[host].instance.clone() {
                 world.machines[host].gone = true;
                 world.cloud.set(&id, InstanceState::Terminated);
             }
@@ -111,7 +111,9 @@ fn disturb(world: &mut World, host: usize) {
     let first = world.ebs.rng.between(0, 6_000);
     let second = world.ebs.rng.between(2_000, 12_000);
     world.run_until(world.now + first);
-    if let Some(leader) = world.leader().filter(|_| world.ebs.rng.chance(400)) {
+    if let Some(leader) = world.leader()
+        && world.ebs.rng.chance(400)
+    {
         world.stop_process(leader);
         world.at(world.now + 1_500, Event::Boot { host: leader });
     }

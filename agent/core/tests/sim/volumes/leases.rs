@@ -55,7 +55,7 @@ impl Restores {
     /// Updates the records after a log entry. `present` has the numbers of the volumes that exist
     /// after the entry.
     pub fn changed(&mut self, after: &State, command: &Command, present: &BTreeSet<u64>) {
-        for new in after.given_up_volumes() {
+        for new in after.trashed_volumes() {
             let source = new.copy.as_ref().filter(|source| !source.together.is_empty());
             self.replaces.extend(source.map(|source| (new.record.number, source.replaces)));
         }
@@ -106,8 +106,11 @@ impl World {
     /// check.
     pub fn enforce_lease(&mut self, host: usize, number: TaskNumber, pid: u32) {
         let runtime = &self.machines[host].runtime;
-        let order =
-            runtime.records.get(&number).filter(|_| runtime.running.get(&number) == Some(&pid));
+        let order = if runtime.running.get(&number) == Some(&pid) {
+            runtime.records.get(&number)
+        } else {
+            None
+        };
         match order.and_then(|order| self.lease_end(host, order)) {
             None => {}
             Some(end) if end > self.now => {

@@ -65,7 +65,7 @@ impl Cloud {
         forgetful: bool,
         forgets_ended: bool,
     ) -> Launch {
-        let known = self.by_operation.get(&request.operation).filter(|_| !forgetful);
+        let known = if forgetful { None } else { self.by_operation.get(&request.operation) };
         let is_late = known.is_some();
         if let Some((id, first)) = known {
             let same = first.ordinal == request.ordinal
@@ -197,8 +197,8 @@ impl Cloud {
 
     fn view(&self, ago: u64) -> Vec<InstanceObservation> {
         let then = self.now.saturating_sub(ago);
-        if let Some((_, view)) =
-            self.past.iter().find(|(until, _)| *until > then).filter(|_| ago > 0)
+        if ago > 0
+            && let Some((_, view)) = self.past.iter().find(|(until, _)| *until > then)
         {
             return view.clone();
         }

@@ -404,9 +404,11 @@ impl World {
                     .find(|(made, _)| *made == id)
                     .map(|(_, request)| request.clone());
                 // A repetition of the machine's launch has been on its way all the time.
-                if let Some(request) = launch.filter(|_| {
-                    self.options.cloud_forgets && !self.cloud.is_healed && self.rng.chance(500)
-                }) {
+                if let Some(request) = launch
+                    && self.options.cloud_forgets
+                    && !self.cloud.is_healed
+                    && self.rng.chance(500)
+                {
                     self.launch(request);
                 }
                 outcome

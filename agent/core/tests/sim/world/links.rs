@@ -114,7 +114,7 @@ impl World {
         });
         let broken = self.rng.chance(self.options.snapshot_failed);
         let mut ok = !cut && !broken;
-        if let Some(host) = target.filter(|_| !cut) {
+        if !cut && let Some(host) = target {
             // The snapshot sometimes arrives although the sender is told that it failed. This
             // simulates the loss of the last acknowledgement.
             if ok || self.rng.chance(300) {

@@ -406,7 +406,7 @@ impl Machine {
             Clock { mono_base, started: world, drift_ppm: self.drift_ppm, skew_ms: self.skew_ms };
         let forgets = self.disk.mutant == Some(Mutant::ForgottenClient);
         let identity = &self.identity;
-        let originate = identity.genesis.clone().filter(|_| !self.disk.formed);
+        let originate = if self.disk.formed { None } else { identity.genesis.clone() };
         let config = Config {
             node: identity.node,
             boot,

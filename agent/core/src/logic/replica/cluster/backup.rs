@@ -311,7 +311,10 @@ impl Replica {
                 .seat
                 .consensus()
                 .is_some_and(|consensus| consensus.last_index() == self.applied.index());
-        let Some(keyring) = self.config.keyring.as_mut().filter(|_| is_idle) else {
+        if !is_idle {
+            return self.outbox.reply(ticket, Answer::Busy);
+        }
+        let Some(keyring) = self.config.keyring.as_mut() else {
             return self.outbox.reply(ticket, Answer::Busy);
         };
         // The keyring becomes durable before the state does. If the process ends in between, no

@@ -199,7 +199,7 @@ impl LeaderContact {
         // This node may be a clone that runs from a copied data folder. Then the original node
         // still answers at the address in the state. Try that address first, because the clone must
         // be detected before the other members learn its address.
-        let record = state.nodes.get(&config.node).filter(|_| returning.is_asking());
+        let record = if returning.is_asking() { state.nodes.get(&config.node) } else { None };
         let original = record.map(|record| ManagerAddress::to(record.id, record.address.clone()));
         let leader =
             self.leader.iter().map(|(node, address)| ManagerAddress::to(*node, address.clone()));
@@ -497,24 +497,17 @@ impl Replica {
     /// When to send the next report, if one is needed: to stay in contact, for a lease, or because
     /// the state of a task has changed.
     fn report_due(&self) -> Option<u64> {
-        let may_report = !self.seat.is_changing();
         let routine = self.wants_to_report().then_some(self.contact.next_report);
-        let lease = self
-            .tasks
-            .supervisor()
-            .lease_due()
-            .filter(|_| self.leading.is_none())
-            .map(|at| at.max(self.contact.next_report));
-        routine
-            .into_iter()
-            .chain(
-                self.tasks
-                    .news_due(&self.state, &self.config, &self.seat)
-                    .into_iter()
-                    .chain(lease)
-                    .filter(|_| may_report),
-            )
-            .min()
+        if self.seat.is_changing() {
+            return routine;
+        }
+        let lease = if self.leading.is_none() {
+            self.tasks.supervisor().lease_due().map(|at| at.max(self.contact.next_report))
+        } else {
+            None
+        };
+        let news = self.tasks.news_due(&self.state, &self.config, &self.seat);
+        routine.into_iter().chain(news).chain(lease).min()
     }
 
     /// The leader and its address, as far as this node knows.
@@ -525,7 +518,10 @@ impl Replica {
                 // for ever. To prevent that, check that the leader has sent a message recently.
                 let heard =
                     consensus.is_leader() || consensus.leader_silent_ms() <= LEADER_SILENT_MS;
-                let leader = self.state.node_of_member(consensus.leader().filter(|_| heard)?)?;
+                if !heard {
+                    return None;
+                }
+                let leader = self.state.node_of_member(consensus.leader()?)?;
                 Some((leader.id, self.monitors.moved.newest_address(leader)))
             }
             None => self.contact.leader(),

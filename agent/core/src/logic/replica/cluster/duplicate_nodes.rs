@@ -78,7 +78,7 @@ impl NodeProcesses {
         let first =
             self.refused.filter(|(_, last)| last + NAMED_MS > now).map_or(now, |(first, _)| first);
         self.refused = Some((first, now));
-        if let Some(why) = self.why_refused(now).filter(|_| !was_known) {
+        if !was_known && let Some(why) = self.why_refused(now) {
             outbox.log(LogLevel::Error, why);
         }
     }

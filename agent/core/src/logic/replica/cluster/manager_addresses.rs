@@ -111,7 +111,10 @@ impl MovedManagers {
         state: &State,
         seat: &OwnSeat,
     ) {
-        let Some(record) = state.nodes.get(&leader).filter(|_| seat.is_member()) else { return };
+        if !seat.is_member() {
+            return;
+        }
+        let Some(record) = state.nodes.get(&leader) else { return };
         if record.address == address {
             self.0.remove(&leader);
         } else {

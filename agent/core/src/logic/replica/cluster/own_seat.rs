@@ -157,7 +157,10 @@ impl OwnSeat {
     /// After an upgrade, a leader whose new program is not confirmed yet transfers leadership to
     /// another voter. Returns false if this node's program is confirmed or no other node can lead.
     pub(in crate::logic::replica) fn gives_up_leadership(&mut self, config: &Config) -> bool {
-        let Some(successor) = self.successor().filter(|_| config.on_trial.is_some()) else {
+        if config.on_trial.is_none() {
+            return false;
+        }
+        let Some(successor) = self.successor() else {
             return false;
         };
         if let Some(consensus) = self.consensus_mut().filter(|c| !c.is_transferring()) {

@@ -62,11 +62,10 @@ impl Replica {
             "this node has no copy of the cluster's state, because it is a worker; ask a manager";
         let none =
             || Box::new(Answer::Refused { code: "not_a_manager", why: why.into(), reason: None });
-        let consensus = self
-            .seat
-            .consensus()
-            .filter(|_| self.applied.index() > 0 && !self.seat.is_changing())
-            .ok_or_else(none)?;
+        if self.applied.index() == 0 || self.seat.is_changing() {
+            return Err(none());
+        }
+        let consensus = self.seat.consensus().ok_or_else(none)?;
         if let Some((leader, address)) = self.leader_address() {
             return Err(Box::new(
                 RefusalReason::HasLeader { leader: leader.to_string(), address }.into(),

@@ -66,15 +66,18 @@ impl Replica {
             leading.observed.hear_departure(node, departs && counts, self.now.mono);
         }
         let is_leader = seat.is_some() && seat == self.seat.consensus().and_then(RaftNode::leader);
-        if let Some(stopping) =
-            self.stopping.as_mut().filter(|_| is_leader || self.leading.is_some())
+        if (is_leader || self.leading.is_some())
+            && let Some(stopping) = self.stopping.as_mut()
         {
             stopping.leader_departs_at = (is_leader && departs).then_some(self.now.mono);
         }
     }
 
     pub(in crate::logic::replica) fn stop_if_due(&mut self) {
-        let Some(stopping) = self.stopping.as_ref().filter(|_| !self.outbox.has_stopped()) else {
+        if self.outbox.has_stopped() {
+            return;
+        }
+        let Some(stopping) = self.stopping.as_ref() else {
             return;
         };
         let group = self.seat.group();

@@ -69,7 +69,7 @@ impl StaleMemberCheck {
 
     pub(super) fn report_ended(&mut self, began: Option<u64>, has_leader: bool) {
         if let Some(asking) = &mut self.asking {
-            asking.tried_at = began.filter(|_| !has_leader);
+            asking.tried_at = if has_leader { None } else { began };
         }
     }
 
@@ -199,7 +199,9 @@ impl Replica {
                 LogLevel::Warn,
                 format!("node {node} says that the cluster was recovered without this node"),
             );
-        } else if let Some(leading) = self.leading.as_mut().filter(|_| log.leads) {
+        } else if log.leads
+            && let Some(leading) = self.leading.as_mut()
+        {
             leading.old_data.hear_other_leader(node, self.now.mono);
         }
     }

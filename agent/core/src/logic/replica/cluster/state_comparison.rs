@@ -78,8 +78,8 @@ impl Replica {
     }
 
     pub(in crate::logic::replica) fn digest_if_due(&mut self, index: u64, stamp_ms: u64) {
-        if let Some(consensus) =
-            self.seat.consensus().filter(|_| compares(&self.state, &self.config))
+        if let Some(consensus) = self.seat.consensus()
+            && compares(&self.state, &self.config)
         {
             self.monitors.comparing.digests.handle_entry(
                 index,
@@ -98,12 +98,11 @@ impl Replica {
         from: NodeId,
         facts: Option<StateFacts>,
     ) -> bool {
-        let member = self
-            .state
-            .nodes
-            .get(&from)
-            .and_then(|node| node.member)
-            .filter(|_| compares(&self.state, &self.config));
+        let member = if compares(&self.state, &self.config) {
+            self.state.nodes.get(&from).and_then(|node| node.member)
+        } else {
+            None
+        };
         let consensus = self.seat.consensus_mut().filter(|consensus| consensus.is_leader());
         let (Some(leading), Some(consensus), Some(member)) = (&mut self.leading, consensus, member)
         else {
@@ -249,7 +248,8 @@ impl Replica {
     /// Checks a node that was away for so long that it has lost its seat. Returns whether it must
     /// set its data aside.
     pub(in crate::logic::replica) fn check_former_member(&mut self, report: &NodeReport) -> bool {
-        let facts = report.state.as_deref().filter(|_| compares(&self.state, &self.config));
+        let facts =
+            if compares(&self.state, &self.config) { report.state.as_deref() } else { None };
         let has_forked = facts
             .is_some_and(|facts| self.state.has_forked_from_former(facts, self.applied.index()));
         // Only a node that really had this seat may raise the alarm.

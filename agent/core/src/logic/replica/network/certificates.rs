@@ -120,7 +120,7 @@ impl Replica {
             CertificateResult::Advised { renew_from_ms } => {
                 let is_due = renew_from_ms.is_some_and(|from_ms| from_ms <= self.time.reading(now));
                 let issued = self.state.certificate(name).and_then(|record| record.issued.as_ref());
-                leading.observed.advice.record(name, issued.filter(|_| is_due), now);
+                leading.observed.advice.record(name, if is_due { issued } else { None }, now);
             }
             CertificateResult::Ordered { .. } if self.state.nodes.len() > 1 => {
                 leading.observed.order_moved(name);

@@ -54,7 +54,10 @@ impl Replica {
 
 /// Returns the DNS provider and its credentials, or `None` if the cluster sets no DNS records.
 pub(super) fn dns_access(state: &State, config: &Config) -> Option<DnsAccess> {
-    let provider = state.settings.dns.filter(|_| state.sets_dns())?;
+    if !state.sets_dns() {
+        return None;
+    }
+    let provider = state.settings.dns?;
     let secret = SecretName::new(ProjectName::FIRST, ROUTE53);
     let login = match provider {
         DnsProvider::Provider => open_provider(state, config),

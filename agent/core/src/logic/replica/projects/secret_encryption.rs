@@ -90,12 +90,14 @@ pub(in crate::logic::replica) fn seal_version(
     }
     let sender = draft.sender.and_then(|key| Some(state.admins.as_ref()?.find(&key)?.name.clone()));
     let [author, subject] = [sender.or(draft.commit_author), draft.commit_subject].map(|text| {
-        text.filter(|_| state.allows(kinds::FAILED_UPDATES))
-            .map(|text| bounded(&text, EVENT_TEXT_BYTES_MAX))
+        if state.allows(kinds::FAILED_UPDATES) {
+            text.map(|text| bounded(&text, EVENT_TEXT_BYTES_MAX))
+        } else {
+            None
+        }
     });
-    let sources = draft
-        .sources
-        .filter(|_| state.allows(kinds::SOURCES))
+    let sources = if state.allows(kinds::SOURCES) { draft.sources } else { None };
+    let sources = sources
         .map(|sources| seal(&sealer, &sources_name(project), &sources).map(ByteVec::from))
         .transpose()
         .map_err(|why| format!("the Compose files are kept like a secret: {why}"))?;
@@ -103,7 +105,7 @@ pub(in crate::logic::replica) fn seal_version(
         files: draft.files,
         secrets: Some(secrets),
         images: Some(draft.images),
-        rights: None,
+        permissions: None,
         commit: draft.commit,
         author,
         subject,

@@ -152,9 +152,10 @@ impl NodeTasks {
     pub(in crate::logic::replica) fn handle_orders(&mut self, mut orders: NodeOrders) {
         if let Some(tables) = orders.tables.filter(|tables| tables.are_left_out) {
             // If this node has dropped them since its report, the next report asks for them.
-            let Some(known) =
-                self.answered.as_ref().filter(|_| self.edition() == Some(tables.edition))
-            else {
+            if self.edition() != Some(tables.edition) {
+                return;
+            }
+            let Some(known) = self.answered.as_ref() else {
                 return;
             };
             (orders.links, orders.ingress) = (known.links.clone(), known.ingress.clone());
@@ -170,7 +171,10 @@ impl NodeTasks {
 
     /// See `Report::tables`.
     pub(in crate::logic::replica) fn edition(&self) -> Option<u64> {
-        Some(self.answered.as_ref().filter(|_| !self.follows_stored)?.tables?.edition)
+        if self.follows_stored {
+            return None;
+        }
+        Some(self.answered.as_ref()?.tables?.edition)
     }
 
     pub(in crate::logic::replica) fn changes(&self) -> u64 {

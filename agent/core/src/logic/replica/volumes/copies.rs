@@ -79,7 +79,7 @@ impl Replica {
         match order {
             Ok(order) => {
                 let ordered = PendingCopyOrder {
-                    unpacks: order.fill_from.clone().filter(|_| order.is_standby),
+                    unpacks: if order.is_standby { order.fill_from.clone() } else { None },
                     reads_until_ms: order
                         .share
                         .filter(|(_, count)| *count > 0)
@@ -171,7 +171,7 @@ impl Replica {
         ticket: RequestTicket,
         repository: u64,
     ) {
-        let secret = secret_of_copies(repository, &self.state, &self.config);
+        let secret = repository_secret(repository, &self.state, &self.config);
         self.outbox.reply(ticket, Answer::CopiesSecret(secret));
     }
 
@@ -180,7 +180,7 @@ impl Replica {
         ticket: RequestTicket,
         repository: u64,
     ) {
-        let secret = secret_of_copies(repository, &self.state, &self.config);
+        let secret = repository_secret(repository, &self.state, &self.config);
         let found = match secret.zip(self.keeper_access(repository)) {
             Some((secret, access)) => access.map(|access| Box::new((secret, access))),
             None => Err("these backups are gone, or their node has left the cluster".into()),
@@ -233,9 +233,9 @@ impl Replica {
         let is_standby = self.state.standby_by_number(volume).is_some();
         if is_standby || ordered.unpacks.is_some() {
             // If the standby has taken over or ended meanwhile, the outcome means nothing.
-            if let Some(change) =
-                unpacked(repository, volume, ordered.unpacks.unwrap_or_default(), outcome)
-                    .filter(|_| is_standby)
+            if is_standby
+                && let Some(change) =
+                    unpacked(repository, volume, ordered.unpacks.unwrap_or_default(), outcome)
             {
                 self.propose_soon(Command::Volume(change));
             }
@@ -243,7 +243,7 @@ impl Replica {
         }
         let is_new = self
             .state
-            .given_up_volumes()
+            .trashed_volumes()
             .any(|new| new.record.number == volume && new.import.is_some());
         let failed = |why: &str, is_full: bool| {
             let why = bounded(why, EVENT_TEXT_BYTES_MAX);
@@ -282,10 +282,14 @@ impl Replica {
             }
             (CopyOutcome::Copied(copy), None) => {
                 let with_time = |facts: CopyFacts| CopyFacts {
-                    read_until_ms: ordered.reads_until_ms.filter(|_| facts.is_share_read),
+                    read_until_ms: if facts.is_share_read { ordered.reads_until_ms } else { None },
                     ..facts
                 };
-                let facts = copy.facts.filter(|_| self.state.allows(kinds::HISTORY)).map(with_time);
+                let facts = if self.state.allows(kinds::HISTORY) {
+                    copy.facts.map(with_time)
+                } else {
+                    None
+                };
                 let at_ms = copy.at_ms.min(self.time.reading(self.now.mono));
                 VolumeChange::Copied { repository, copy: CopyRecord { at_ms, facts, ..copy } }
             }
@@ -369,7 +373,7 @@ fn copy_order(
     time: &ClockTracker,
     now: u64,
 ) -> Option<CopyOrder> {
-    let new = state.given_up_volumes().find(|new| new.record.number == volume);
+    let new = state.trashed_volumes().find(|new| new.record.number == volume);
     let standby = state.standby_by_number(volume).map(|(_, standby)| standby);
     let known =
         new.map(|new| (new.name.as_str(), &new.record)).or_else(|| state.volume_by_number(volume));
@@ -381,7 +385,7 @@ fn copy_order(
     let plain = CopyOrder {
         repository,
         keeper,
-        secret: secret_of_copies(repository, state, config)?,
+        secret: repository_secret(repository, state, config)?,
         name: name.to_owned(),
         volume,
         holder: with_address(node, state)?,
@@ -511,7 +515,7 @@ pub(super) fn images_for(
     });
     for service in users {
         let Some(container) = &service.spec().container else { continue };
-        let secrets = state.secrets.as_ref().filter(|_| is_trusted);
+        let secrets = if is_trusted { state.secrets.as_ref() } else { None };
         let login = secrets
             .and_then(|all| {
                 secret::login(all, &ProjectName::of(&service.name), container.image.registry())
@@ -524,7 +528,7 @@ pub(super) fn images_for(
 }
 
 /// Every manager can derive the secret of each repository, so no log entry contains it.
-pub(super) fn secret_of_copies(
+pub(super) fn repository_secret(
     repository: u64,
     state: &State,
     config: &Config,

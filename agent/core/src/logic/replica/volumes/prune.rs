@@ -1,6 +1,6 @@
 //! Runs on the leader: orders the pruning or the move of a repository, and records the result.
 
-use super::copies::secret_of_copies;
+use super::copies::repository_secret;
 use crate::logic::{plan::CallKey, replica::Replica, state::bounded};
 use disco_model::{
     base::limits::EVENT_TEXT_BYTES_MAX,
@@ -25,7 +25,7 @@ impl Replica {
         let round = copies.pruning?.round;
         let retention = self.state.retention(copies);
         let keeper = self.keeper_access(repository)?;
-        let secret = secret_of_copies(repository, &self.state, &self.config)?;
+        let secret = repository_secret(repository, &self.state, &self.config)?;
         self.leading.as_mut()?.observed.begin(CallKey::Prune(repository), self.now.mono);
         match keeper {
             Ok(keeper) => self.outbox.push(Effect::Prune(Box::new(PruneOrder {

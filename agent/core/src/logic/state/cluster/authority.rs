@@ -62,7 +62,9 @@ impl State {
             i.id.is_none() || i.node.is_none() && i.desired == InstanceDesired::Running
         };
         let launched = self.instances.values().filter(|i| !i.ended()).filter(comes);
-        let launched = launched.filter(|_| rotation.stage != RotationStage::Introduced);
+        if rotation.stage == RotationStage::Introduced {
+            return nodes.collect();
+        }
         nodes.chain(launched.map(|i| i.id.clone().unwrap_or_else(|| i.pending_name()))).collect()
     }
 

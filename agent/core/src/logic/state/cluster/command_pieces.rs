@@ -25,8 +25,10 @@ impl State {
             self.pieces = None;
             return Some(whole.unwrap_or(command));
         };
-        let mut joined =
-            self.pieces.take().filter(|_| at != 0).unwrap_or_else(|| Vec::new().into());
+        let mut joined = match self.pieces.take() {
+            Some(earlier) if at != 0 => earlier,
+            _ => Vec::new().into(),
+        };
         if joined.len() as u64 == at {
             joined.extend(bytes);
             self.pieces = Some(joined);

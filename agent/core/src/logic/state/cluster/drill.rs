@@ -135,7 +135,8 @@ fn way_out(spec: &ServiceSpec) -> Option<String> {
         Some("follows a repository".into())
     } else if spec.schedule.is_some() {
         Some("runs on a schedule".into())
-    } else if let Some(privilege) = spec.node_rights().into_iter().find(|one| !is_harmless(one)) {
+    } else if let Some(privilege) = spec.node_privileges().into_iter().find(|one| !is_harmless(one))
+    {
         Some(privilege.to_string())
     } else if spec.network_options().is_some_and(|options| options.internal) {
         None

@@ -308,7 +308,7 @@ impl State {
             "removed from the cluster"
         };
         self.event("node.left", &node.name, why);
-        self.forget_given_up_on(id);
+        self.forget_trashed_on(id);
         CommandOutcome::Done
     }
 }

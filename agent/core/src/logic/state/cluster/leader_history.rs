@@ -59,7 +59,10 @@ impl State {
     /// Whether the other member has certainly applied entries that this state, which is at the
     /// index `applied`, has not.
     pub(crate) fn has_forked_from(&self, other: &StateFacts, applied: u64) -> bool {
-        let Some(lineage) = self.lineage.as_ref().filter(|_| other.epoch == self.epoch) else {
+        if other.epoch != self.epoch {
+            return false;
+        }
+        let Some(lineage) = self.lineage.as_ref() else {
             return false;
         };
         let LogPosition { term, index } = other.applied;

@@ -229,7 +229,7 @@ impl State {
     }
 
     fn is_arriving(&self, name: &str) -> bool {
-        self.given_up_volumes().any(|new| new.name == name && new.copy.is_some() && !new.is_over)
+        self.trashed_volumes().any(|new| new.name == name && new.copy.is_some() && !new.is_over)
     }
 
     /// How many nodes the restored cluster waits for; 0 once they have been ready.

@@ -27,7 +27,7 @@ impl State {
             volumes.last += NUMBERS_JUMP;
             // A log entry that only the lost managers had may have restored a given-up (removed)
             // volume. To be safe, restart the retention period of all given-up volumes.
-            volumes.given_up.values_mut().for_each(|volume| volume.since_ms = self.stamp_ms);
+            volumes.trashed.values_mut().for_each(|volume| volume.since_ms = self.stamp_ms);
             self.recover_move();
             self.recover_standbys();
             self.recover_disks(NUMBERS_JUMP);

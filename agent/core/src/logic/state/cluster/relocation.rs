@@ -1,7 +1,7 @@
 //! Fits a cluster backup to what `disco restore` finds: a place that has moved or has newer copies,
 //! and a project folder at another path.
 
-use super::restore::{ClusterBackup, UNKNOWN_DIGEST, expect_newer_copies};
+use super::restore::{ClusterBackup, UNKNOWN_DIGEST, expect_newer_backups};
 use crate::logic::state::State;
 use disco_model::{
     base::{ids::ClusterId, limits::EARLIER_COPIES_PER_REPOSITORY_MAX},
@@ -335,7 +335,7 @@ fn take_snapshots(copies: &mut Repository, snapshots: &[String]) -> bool {
         });
     }
     if has_others {
-        expect_newer_copies(copies);
+        expect_newer_backups(copies);
     }
     has_others && lists_all
 }

@@ -175,7 +175,9 @@ impl ClusterBackup {
                     .images
                     .as_mut()
                     .and_then(|images| images.get_mut(&image_name(&files.path)));
-                pushed.into_iter().for_each(|pushed| pushed.digest = packed.image);
+                if let Some(pushed) = pushed {
+                    pushed.digest = packed.image;
+                }
             } else if let (Some(fingerprint), Some(list)) =
                 (files.fingerprint.take(), lists.get(&ProjectName::of(service)))
                 && list.fingerprints.get(files.written_path()) == Some(&fingerprint)
@@ -205,7 +207,7 @@ impl ClusterBackup {
 
 /// Leaves it to the node that fills the volume to find the newest snapshot. The newest known one is
 /// listed by its id, so that `--at` selects no later one.
-pub(super) fn expect_newer_copies(copies: &mut Repository) {
+pub(super) fn expect_newer_backups(copies: &mut Repository) {
     copies.earlier.extend(copies.newest.as_ref().and_then(EarlierCopy::of));
     let first = CopyRecord {
         snapshot: String::new(),
@@ -242,7 +244,9 @@ impl State {
     /// Makes the scripts of these projects declare their services again.
     pub(super) fn forget_digests(&mut self, projects: BTreeSet<ProjectName>) {
         for project in projects {
-            self.script_mut(&project).into_iter().for_each(|script| script.digest = UNKNOWN_DIGEST);
+            if let Some(script) = self.script_mut(&project) {
+                script.digest = UNKNOWN_DIGEST;
+            }
         }
     }
 
@@ -257,24 +261,27 @@ impl State {
             }
             // Nobody has looked whether the old cluster has made further copies after the backup.
             if copies.found_at.is_none() {
-                expect_newer_copies(copies);
+                expect_newer_backups(copies);
             }
             copies.moves_to = None;
             (copies.is_due, copies.failures, copies.problem, copies.pruning) = Default::default();
         }
         self.begin_history();
-        self.forget_unused_copies();
+        self.forget_unused_backups();
     }
 
     /// Forgets each repository that came from an earlier cluster, once its volume is gone. The
     /// repository's files stay in the bucket. With [`kinds::HISTORY`], it stays with its name like
     /// any other.
-    pub(in crate::logic::state) fn forget_unused_copies(&mut self) {
+    pub(in crate::logic::state) fn forget_unused_backups(&mut self) {
         let forgets = self.origin.is_some() && !self.allows(kinds::HISTORY);
-        let Some(volumes) = self.volumes.as_mut().filter(|_| forgets) else { return };
+        if !forgets {
+            return;
+        }
+        let Some(volumes) = self.volumes.as_mut() else { return };
         volumes.repositories.retain(|number, copies| {
             let is_read = volumes
-                .given_up
+                .trashed
                 .values()
                 .filter_map(|new| new.copy.as_ref())
                 .any(|source| source.repository == *number);
@@ -282,7 +289,7 @@ impl State {
             copies.origin.is_none()
                 || is_read
                 || is_present
-                || volumes.given_up.contains_key(&copies.volume)
+                || volumes.trashed.contains_key(&copies.volume)
         });
     }
 }

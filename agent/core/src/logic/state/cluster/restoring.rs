@@ -47,7 +47,7 @@ impl State {
     /// one node.
     pub(crate) fn why_not_new(&self) -> Option<&'static str> {
         let has_volumes =
-            self.volumes().next().is_some() || self.given_up_volumes().next().is_some();
+            self.volumes().next().is_some() || self.trashed_volumes().next().is_some();
         if self.is_drill() {
             Some("it is a drill already; `disco destroy` in its folder ends that")
         } else if self.origin.is_some() {
@@ -174,7 +174,7 @@ impl State {
             .collect();
         let Some(volumes) = &mut self.volumes else { return };
         // The disks belong to the old cluster, which may still use them.
-        (volumes.given_up, volumes.zones, volumes.moving, volumes.disks, volumes.standbys) =
+        (volumes.trashed, volumes.zones, volumes.moving, volumes.disks, volumes.standbys) =
             Default::default();
         volumes.mirrors = None;
         volumes.by_name.retain(|_, volume| !needless.contains(&volume.number));

@@ -14,7 +14,11 @@ impl State {
     pub(crate) fn offer_change(&self, node: NodeId, offer: &ShareOffer) -> Option<Command> {
         let known = self.nodes.get(&node)?.offer();
         // A daemon that has just started does not know yet whether it can mirror.
-        let mirrors = offer.mirrors.filter(|_| self.allows(kinds::MIRRORS)).or(known.mirrors);
+        let mirrors = if self.allows(kinds::MIRRORS) {
+            offer.mirrors.or(known.mirrors)
+        } else {
+            known.mirrors
+        };
         let offer = ShareOffer { mirrors, ..*offer };
         (offer != known && self.allows(kinds::SHARES))
             .then(|| Command::NodeOffer { node, offer: Box::new(offer) })

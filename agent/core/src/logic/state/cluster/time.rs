@@ -116,7 +116,7 @@ impl State {
             volumes.disks.values_mut().for_each(|disk| by.correct(&mut disk.since_ms));
             let mirrors = volumes.mirrors.iter_mut().flat_map(|all| all.values_mut());
             mirrors.filter_map(|one| one.behind_since_ms.as_mut()).for_each(|at| by.correct(at));
-            for TrashedVolume { record, since_ms, .. } in volumes.given_up.values_mut() {
+            for TrashedVolume { record, since_ms, .. } in volumes.trashed.values_mut() {
                 by.correct(&mut record.made_ms);
                 record.restored_ms.iter_mut().for_each(|at| by.correct(at));
                 by.correct(since_ms);

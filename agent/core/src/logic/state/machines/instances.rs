@@ -130,10 +130,8 @@ impl State {
                 format!("instance `{id}` is being terminated"),
             );
         }
-        if let Some(refused) = instance
-            .node
-            .filter(|_| desired == InstanceDesired::Terminated)
-            .and_then(|node| self.check_data(node).err())
+        if desired == InstanceDesired::Terminated
+            && let Some(refused) = instance.node.and_then(|node| self.check_data(node).err())
         {
             return refused;
         }
@@ -147,7 +145,7 @@ impl State {
         // The instance was stopped on purpose and should now run again, so its node may have been
         // lost for a long time. Restart the count of how long the node has been lost. Otherwise the
         // plan might replace the instance instead of starting it.
-        if let Some(node) = node.filter(|_| wanted_again).and_then(|id| self.nodes.get_mut(&id)) {
+        if wanted_again && let Some(node) = node.and_then(|id| self.nodes.get_mut(&id)) {
             node.since_ms = self.stamp_ms;
         }
         CommandOutcome::Done
@@ -284,7 +282,9 @@ impl State {
             count += 1;
             oldest = oldest.into_iter().chain([(instance.ordinal, instance.operation)]).min();
         }
-        if let Some((_, oldest)) = oldest.filter(|_| count > INSTANCES_ENDED_KEPT) {
+        if count > INSTANCES_ENDED_KEPT
+            && let Some((_, oldest)) = oldest
+        {
             self.instances.remove(&oldest);
         }
     }

@@ -92,8 +92,7 @@ impl State {
             Some(format!("backups of volume {}", copies.volume_name()))
         };
         let earlier = || {
-            let old =
-                self.given_up_volumes().find(|old| !old.is_over && old.record.node == node)?;
+            let old = self.trashed_volumes().find(|old| !old.is_over && old.record.node == node)?;
             Some(format!("data of volume {}", old.name))
         };
         let standby = || {
@@ -127,17 +126,20 @@ impl State {
     /// The task's own files, if they count as data. They do not if its service expects tasks to
     /// come and go.
     fn files_to_keep(&self, task: &TaskRecord) -> Option<String> {
-        let spec = self.spec_of(task).filter(|_| task.wanted && task.has_run())?;
+        if !task.wanted || !task.has_run() {
+            return None;
+        }
+        let spec = self.spec_of(task)?;
         let container = spec.container.as_ref()?;
         if self.services.get(&task.service)?.halt.is_some() {
             return Some(format!("the files of the stopped service {}", task.service));
         }
         let is_fixed = matches!(spec.replicas, Replicas::Count(_)) && spec.schedule.is_none();
-        container
-            .own_data()
-            .first()
-            .filter(|_| is_fixed)
-            .map(|path| format!("{path} of a task of {}", task.service))
+        if is_fixed {
+            container.own_data().first().map(|path| format!("{path} of a task of {}", task.service))
+        } else {
+            None
+        }
     }
 
     pub(in crate::logic::state) fn check_node_range(settings: &Settings) -> Result<(), String> {

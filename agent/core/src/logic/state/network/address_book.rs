@@ -136,7 +136,9 @@ impl AddressBook {
     /// Gives the service its first block, if one is free.
     pub(super) fn admit(&mut self, service: &str) {
         let free = self.free_blocks().next();
-        if let Some(block) = free.filter(|_| !self.services.contains_key(service)) {
+        if let Some(block) = free
+            && !self.services.contains_key(service)
+        {
             self.add_block(service, block);
         }
     }
@@ -194,10 +196,9 @@ impl AddressBook {
     }
 
     pub(super) fn vacate(&mut self, service: &str, address: Ipv4Address) {
-        self.services
-            .get_mut(service)
-            .into_iter()
-            .for_each(|holding| holding.vacated.push(offset_of(address)));
+        if let Some(holding) = self.services.get_mut(service) {
+            holding.vacated.push(offset_of(address));
+        }
     }
 
     pub(super) fn doubt(&mut self, address: Ipv4Address, node: NodeId, newest: TaskNumber) {

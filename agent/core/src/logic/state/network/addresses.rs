@@ -29,7 +29,8 @@ impl State {
             return;
         }
         let before = self.addresses.as_ref().map(|book| book.range);
-        let in_use = before.filter(|_| self.tasks.values().any(|task| task.address.is_some()));
+        let in_use =
+            if self.tasks.values().any(|task| task.address.is_some()) { before } else { None };
         let range = self.settings.network_range.or(in_use).unwrap_or_else(|| self.free_range());
         let book = self.addresses.get_or_insert_default();
         book.range = range;
@@ -144,11 +145,12 @@ impl State {
             .tasks_of(&service)
             .find(|task| task.address.map(offset_of) == Some(offset_of(address)))
             .map(|task| task.number);
-        before
-            .and_then(|before| self.tasks.get_mut(&before))
-            .into_iter()
-            .for_each(|task| task.address = None);
-        self.tasks.get_mut(&number).into_iter().for_each(|task| task.address = Some(address));
+        if let Some(task) = before.and_then(|before| self.tasks.get_mut(&before)) {
+            task.address = None;
+        }
+        if let Some(task) = self.tasks.get_mut(&number) {
+            task.address = Some(address);
+        }
         if let Some(book) = &mut self.addresses {
             book.claim(&service, address);
             book.ordinals

@@ -106,12 +106,13 @@ impl State {
                 }));
             }
         }
-        let trusted_proxies = self.settings.trusted_proxies.clone().filter(|_| !routes.is_empty());
-        let network = self
-            .addresses
-            .as_ref()
-            .filter(|_| !routes.is_empty())
-            .map(|book| AddressRange::of(book.range.ip().into(), 16));
+        let trusted_proxies =
+            if routes.is_empty() { None } else { self.settings.trusted_proxies.clone() };
+        let network = if routes.is_empty() {
+            None
+        } else {
+            self.addresses.as_ref().map(|book| AddressRange::of(book.range.ip().into(), 16))
+        };
         IngressTable {
             routes,
             trusted_proxies,

@@ -114,9 +114,10 @@ impl State {
                 .iter()
                 .filter(|port| !port.udp || self.tasks_of(name).any(TaskRecord::is_routed))
             {
-                let Some(published) =
-                    PublishedPort::of(name, port).filter(|_| !port.is_host_mode())
-                else {
+                if port.is_host_mode() {
+                    continue;
+                }
+                let Some(published) = PublishedPort::of(name, port) else {
                     continue;
                 };
                 if self
@@ -300,12 +301,12 @@ impl State {
     fn endpoint(&self, task: &TaskRecord) -> Option<TaskEndpoint> {
         let address = self.spec_of(task).and(self.nodes.get(&task.node))?.address.clone();
         let own_network = task.seen.listening.is_some();
-        let routed = self.seat_address(task).filter(|_| task.is_routed());
+        let routed = if task.is_routed() { self.seat_address(task) } else { None };
         // Before the first scan, `ports_of` has the ports on the node, which are not those at the
         // task's address.
         let ports =
             if routed.is_some() && !own_network { BTreeMap::new() } else { self.ports_of(task) };
-        let routed = routed.filter(|_| !self.may_sleep(task));
+        let routed = if routed.is_some() && self.may_sleep(task) { None } else { routed };
         Some(TaskEndpoint {
             task: task.number,
             node: task.node,

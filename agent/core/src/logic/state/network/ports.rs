@@ -69,9 +69,9 @@ impl State {
                      listen: choose another one"
                 ));
             }
-            if let Some(site) = site
-                .as_ref()
-                .filter(|_| self.meets_ingress(port) && !(had_site && is_old(name, port)))
+            if let Some(site) = site.as_ref()
+                && self.meets_ingress(port)
+                && !(had_site && is_old(name, port))
             {
                 return Err(format!(
                     "service `{short}` cannot have the public port {number}, which the nodes need \
@@ -138,7 +138,7 @@ impl State {
         found: PortInUse,
     ) -> CommandOutcome {
         let is_new = self.is_new_port_in_use(node, &found);
-        if let Some(service) = self.services.get_mut(&found.port.target).filter(|_| is_new) {
+        if is_new && let Some(service) = self.services.get_mut(&found.port.target) {
             let list = service.ports_in_use.get_or_insert_default();
             list.retain(|(at, _)| self.nodes.contains_key(at));
             list.push((
@@ -238,10 +238,10 @@ impl State {
 
     /// See `StatusView::finishing_opens`.
     pub(crate) fn ports_without_ipv6(&self) -> Vec<String> {
-        let services = self
-            .services
-            .values()
-            .filter(|_| !self.allows(kinds::PORTS) && self.has_own_machines());
+        if self.allows(kinds::PORTS) || !self.has_own_machines() {
+            return Vec::new();
+        }
+        let services = self.services.values();
         let ports = services
             .flat_map(|service| service.spec().ports.iter().map(move |port| (&service.name, port)));
         let open = ports.filter(|(_, port)| port.at.is_none()).filter_map(|(name, port)| {

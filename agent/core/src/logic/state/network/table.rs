@@ -116,8 +116,11 @@ impl State {
             .live_tasks(service)
             .filter_map(|task| Some((task.version, self.spec_of(task)?)))
             .collect();
-        let declared =
-            self.services.get(service).filter(|_| specs.is_empty()).map(ServiceRecord::spec);
+        let declared = if specs.is_empty() {
+            self.services.get(service).map(ServiceRecord::spec)
+        } else {
+            None
+        };
         specs.into_values().chain(declared).collect()
     }
 
@@ -222,11 +225,11 @@ impl State {
         let Some(spec) = self.spec_of(task) else { return Vec::new() };
         // The task of `disco run` must not get the calls for its service's `hostname`.
         let is_declared = single_of(&task.service).is_none();
-        let declared = spec
-            .container
-            .as_ref()
-            .and_then(|container| container.hostname.clone())
-            .filter(|_| is_declared);
+        let declared = if is_declared {
+            spec.container.as_ref().and_then(|container| container.hostname.clone())
+        } else {
+            None
+        };
         let host = declared
             .unwrap_or_else(|| host_name(&task.service, task.host.unwrap_or(task.number.0), spec));
         let of_compose = (is_declared && self.serves(task) && spec.is_of_compose()).then(|| {

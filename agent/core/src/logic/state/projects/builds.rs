@@ -201,10 +201,10 @@ impl State {
 
     /// Why a build has no task yet: its node makes one after the other, the oldest first.
     pub(crate) fn waits_for_build(&self, service: &ServiceRecord) -> Option<String> {
-        let node = self
-            .nodes
-            .get(&service.spec().builds_on?)
-            .filter(|_| self.tasks_of(&service.name).next().is_none())?;
+        let node = self.nodes.get(&service.spec().builds_on?)?;
+        if self.tasks_of(&service.name).next().is_some() {
+            return None;
+        }
         let index = |service: &ServiceRecord| service.name.rsplit('~').next()?.parse::<u64>().ok();
         let is_ahead = |other: &ServiceRecord| {
             other.spec().builds_on == Some(node.id) && index(other) < index(service)

@@ -185,6 +185,6 @@ impl State {
     /// Whether the volume exists, or can still be taken back.
     fn has_data(&self, volume: &str) -> bool {
         self.volume(volume).is_some()
-            || self.given_up_volumes().any(|old| old.name == volume && !old.is_over)
+            || self.trashed_volumes().any(|old| old.name == volume && !old.is_over)
     }
 }

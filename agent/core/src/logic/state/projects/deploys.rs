@@ -82,10 +82,11 @@ impl State {
     pub(crate) fn may_report_deploy(
         &self,
         project: &ProjectName,
-        rights: Option<Permissions>,
+        permissions: Option<Permissions>,
     ) -> bool {
         self.deploy_of(project).is_none_or(|(_, source)| {
-            Permissions::common(rights, Some(source.rights())) == Some(source.rights())
+            Permissions::common(permissions, Some(source.permissions()))
+                == Some(source.permissions())
         })
     }
 
@@ -99,14 +100,14 @@ impl State {
         CommandOutcome::Done
     }
 
-    pub(super) fn deploy_wish(
+    pub(super) fn request_deploy(
         &mut self,
         project: &ProjectName,
-        wish: DeployRequest,
+        request: DeployRequest,
     ) -> CommandOutcome {
         let Some(record) = self.deploy_mut(project) else { return not_deployed(project) };
-        let is_retry = wish == DeployRequest::Retry;
-        match (wish, &record.pin) {
+        let is_retry = request == DeployRequest::Retry;
+        match (request, &record.pin) {
             (DeployRequest::Retry, Some(PinnedCommit::Version(number))) => {
                 let why = format!(
                     "a rollback has pinned version {number}; `disco deploy --unpin` follows the \
@@ -223,11 +224,11 @@ impl State {
         if fallback.is_some()
             && self.script_of(project).and_then(|script| script.current()?.number) != fallback
         {
-            let rights = self.deploy_of(project).map(|(_, source)| source.rights());
+            let permissions = self.deploy_of(project).map(|(_, source)| source.permissions());
             if self.allows(kinds::FAILED_UPDATES) {
-                self.undo_version(project, fallback, rights, ("", &why, None));
+                self.undo_version(project, fallback, permissions, ("", &why, None));
             } else {
-                self.return_to(project, fallback, rights);
+                self.return_to(project, fallback, permissions);
             }
         }
     }

@@ -14,43 +14,44 @@ use disco_model::{
 
 impl State {
     /// The rights of the modules whose script the leader runs.
-    pub(crate) fn rights_of(&self, project: &ProjectName) -> Option<Permissions> {
-        self.script_of(project)?.rights()
+    pub(crate) fn permissions_of(&self, project: &ProjectName) -> Option<Permissions> {
+        self.script_of(project)?.permissions()
     }
 
-    pub(super) fn check_rights(
+    pub(super) fn check_permissions(
         &self,
         project: &ProjectName,
         declaration: &Declaration,
-        rights: Permissions,
+        permissions: Permissions,
         is_admins_return: bool,
     ) -> Result<(), String> {
         for (name, spec) in &declaration.services {
-            self.check_rights_of_service(project, name, spec, rights)?;
+            self.check_permissions_of_service(project, name, spec, permissions)?;
             // An administrator may take back what an administrator gave.
             if !is_admins_return {
-                self.check_may_replace(project, name, rights)?;
+                self.check_may_replace(project, name, permissions)?;
             }
         }
         if self.with_settings(&declaration.settings)? != self.settings {
-            rights.need(Permission::Cluster, || "init() changes options of the cluster".into())?;
+            permissions
+                .need(Permission::Cluster, || "init() changes options of the cluster".into())?;
         }
         if project.is_first() && declaration.builds != self.script.builds {
-            rights
+            permissions
                 .need(Permission::Cluster, || "cluster.builds() changes how nodes build".into())?;
         }
         // The first project's bucket gets the backup of the whole cluster.
         let [now, new] = [&self.script.backups, &declaration.backups]
             .map(|backups| backups.as_ref().and_then(|all| all.bucket.as_ref()));
         if project.is_first() && new != now {
-            rights.need(Permission::Cluster, || {
+            permissions.need(Permission::Cluster, || {
                 "cluster.backups() changes where the cluster's backup goes".into()
             })?;
         }
         let folder =
             self.script_of(project).and_then(|script| script.backups.as_ref()?.folder.as_ref());
         if declaration.backups_folder().is_some_and(|new| Some(new) != folder) {
-            rights.need(Permission::Node, || {
+            permissions.need(Permission::Node, || {
                 "cluster.backups() writes to a folder of the nodes".into()
             })?;
         }
@@ -87,40 +88,39 @@ impl State {
         }
         // The hooks of the version that the cluster has gone back to run again.
         let is_undone = self.script_of(project).is_some_and(|script| script.failed.is_some());
-        if let Some(volume) = self
-            .changed_volumes(&name, &spec)
-            .first()
-            .filter(|_| is_undone && self.has_run_before(&name, &spec))
+        if let Some(volume) = self.changed_volumes(&name, &spec).first()
+            && is_undone
+            && self.has_run_before(&name, &spec)
         {
             return CommandOutcome::refused(
                 "stale",
                 format!("a newer image of service `{name}` has run on the volume {volume}"),
             );
         }
-        let Some(rights) = self.rights_of(project) else {
+        let Some(permissions) = self.permissions_of(project) else {
             return self.service_set(project, name, spec);
         };
         if let Err(why) = self
-            .check_rights_of_service(project, &name, &spec, rights)
-            .and_then(|()| self.check_may_replace(project, &name, rights))
+            .check_permissions_of_service(project, &name, &spec, permissions)
+            .and_then(|()| self.check_may_replace(project, &name, permissions))
         {
             return CommandOutcome::refused("denied", why);
         }
         let outcome = self.service_set(project, name, spec);
-        self.forget_versions_beyond(project, rights);
+        self.forget_versions_beyond(project, permissions);
         outcome
     }
 
-    fn check_rights_of_service(
+    fn check_permissions_of_service(
         &self,
         project: &ProjectName,
         name: &str,
         spec: &ServiceSpec,
-        rights: Permissions,
+        permissions: Permissions,
     ) -> Result<(), String> {
         let known = self.services.get(name);
         let short = project.short_name(name);
-        rights.check_service(
+        permissions.check_service(
             name,
             spec,
             known.and_then(|known| known.spec().external.as_deref()),
@@ -135,7 +135,7 @@ impl State {
                 .tasks_of(owner)
                 .filter(|task| task.wanted)
                 .filter_map(|task| self.spec_of(task));
-            in_use.try_for_each(|spec| rights.check_service(owner, spec, None))?;
+            in_use.try_for_each(|spec| permissions.check_service(owner, spec, None))?;
         }
         let is_new = |new: &&PublicName| {
             !known.is_some_and(|known| public_names(known.spec()).any(|old| old == *new))
@@ -146,7 +146,7 @@ impl State {
                 public_names(other.spec())
                     .any(|taken| taken.host == new.host && !taken.is_webhook() && !new.is_webhook())
             }) {
-                rights.need(Permission::Projects, || {
+                permissions.need(Permission::Projects, || {
                     format!("service `{short}` is public at {new}, on a host of another project")
                 })?;
             }
@@ -158,7 +158,7 @@ impl State {
         &self,
         project: &ProjectName,
         name: &str,
-        rights: Permissions,
+        permissions: Permissions,
     ) -> Result<(), String> {
         let known = self.services.get(name);
         let short = project.short_name(name);
@@ -168,7 +168,7 @@ impl State {
                 .filter_map(|task| known.specs.get(&task.version).map(Box::as_ref))
                 .chain([known.spec()])
         });
-        if let Some((permission, right)) = in_use.find_map(|spec| rights.lacks(spec)) {
+        if let Some((permission, right)) = in_use.find_map(|spec| permissions.lacks(spec)) {
             return Err(permission
                 .missing(&format!("this changes service `{short}`, which at present {right}")));
         }
@@ -177,9 +177,13 @@ impl State {
 
     /// Otherwise a service could gain rights by going back to an earlier version, for example after
     /// an update that fails on purpose.
-    pub(super) fn forget_versions_beyond(&mut self, project: &ProjectName, rights: Permissions) {
+    pub(super) fn forget_versions_beyond(
+        &mut self,
+        project: &ProjectName,
+        permissions: Permissions,
+    ) {
         let is_beyond = |name: &str, spec: &ServiceSpec| {
-            rights.check_service(name, spec, spec.external.as_deref()).is_err()
+            permissions.check_service(name, spec, spec.external.as_deref()).is_err()
         };
         let own = self.services.iter().filter(|(name, _)| project.owns(name));
         let names = own

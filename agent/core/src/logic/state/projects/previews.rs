@@ -75,7 +75,10 @@ impl State {
         // An attempt goes on, and a server that fails for one branch does not hold up the others.
         fn turn(service: &ServiceRecord) -> Option<(bool, bool, &str)> {
             let record = service.deploy.as_ref().filter(|record| record.has_work())?;
-            site_of(service).filter(|_| service.halt.is_none())?;
+            site_of(service)?;
+            if service.halt.is_some() {
+                return None;
+            }
             Some((record.building.is_none(), record.git_error.is_some(), &service.name))
         }
         site_of(service)?;
@@ -108,7 +111,9 @@ impl State {
         let moved: Vec<ProjectName> =
             moved.iter().filter_map(|name| previews.get(name.as_str()).copied().cloned()).collect();
         for preview in moved {
-            self.deploy_mut(&preview).into_iter().for_each(|record| record.awaits_poll = true);
+            if let Some(record) = self.deploy_mut(&preview) {
+                record.awaits_poll = true;
+            }
         }
         self.update_previews()
     }
@@ -128,8 +133,9 @@ impl State {
                 }
                 Step::SetService(project, spec) => {
                     self.set_spec(service_of(&project), *spec);
-                    let record = self.deploy_mut(&project);
-                    record.into_iter().for_each(|record| record.awaits_poll = true);
+                    if let Some(record) = self.deploy_mut(&project) {
+                        record.awaits_poll = true;
+                    }
                 }
                 Step::Remove(project) => self.remove_preview(&project),
             }
@@ -278,7 +284,7 @@ impl State {
             return Ok(());
         };
         let check = |(name, spec): (&String, &ServiceSpec)| {
-            source.rights().check_service(name, spec, None).map_err(|error| error.what)?;
+            source.permissions().check_service(name, spec, None).map_err(|error| error.what)?;
             let mut outside = self.services_of(&mark.of).flat_map(|other| &other.spec().external);
             match outside.find(|address| spec.external.as_ref() == Some(address)) {
                 Some(address) => Err(format!(

@@ -170,8 +170,8 @@ impl State {
             ProjectChange::ReturnTo(number) => {
                 self.modules_rollback(project, index, Some(number), None)
             }
-            ProjectChange::LimitedReturn { number, rights } => {
-                self.modules_rollback(project, index, number, Some(rights))
+            ProjectChange::LimitedReturn { number, permissions } => {
+                self.modules_rollback(project, index, number, Some(permissions))
             }
             ProjectChange::Declare { version, declaration } => {
                 self.declare(project, index, version, *declaration)
@@ -183,7 +183,7 @@ impl State {
             }
             ProjectChange::Links { service, links } => self.service_links(project, service, links),
             ProjectChange::DeployReport(report) => self.deploy_report(project, index, report),
-            ProjectChange::DeployWish(wish) => self.deploy_wish(project, wish),
+            ProjectChange::DeployWish(request) => self.request_deploy(project, request),
             ProjectChange::DeployPass(pass) => self.deploy_pass(project, pass),
             ProjectChange::ServicesStop(names) => {
                 self.with_services(project, &names, State::stop_services)

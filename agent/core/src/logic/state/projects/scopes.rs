@@ -16,22 +16,24 @@ use disco_model::{
 use std::collections::BTreeMap;
 
 impl State {
-    /// Like [`State::complete`], for a version that may have a scope. `rights`: those with which
-    /// its script has run.
+    /// Like [`State::complete`], for a version that may have a scope. `permissions`: those with
+    /// which its script has run.
     pub fn complete_version(
         &self,
         project: &ProjectName,
         set: &ModuleSet,
-        rights: Option<Permissions>,
+        permissions: Option<Permissions>,
         declaration: &mut Declaration,
     ) {
         let scope = set.scope();
-        self.share_with_projects(project, &scope, rights, declaration);
+        self.share_with_projects(project, &scope, permissions, declaration);
         let untouched = self.untouched(project, set, &scope, declaration);
         // The others may share folders with them.
         declaration.services.extend(untouched.clone());
         self.complete(project, declaration, set.version == 0);
-        self.preview_site(project).into_iter().for_each(|site| site.confine(declaration));
+        if let Some(site) = self.preview_site(project) {
+            site.confine(declaration);
+        }
         declaration.services.values_mut().for_each(|spec| self.keep_update_rules(Some(set), spec));
         declaration.untouched = (!scope.only.is_empty() || !untouched.is_empty())
             .then(|| untouched.keys().cloned().collect());
@@ -86,10 +88,10 @@ impl State {
         &self,
         project: &ProjectName,
         scope: &VersionScope,
-        rights: Option<Permissions>,
+        permissions: Option<Permissions>,
         declaration: &mut Declaration,
     ) {
-        if rights.is_some_and(|rights| !rights.has(Permission::Projects)) {
+        if permissions.is_some_and(|permissions| !permissions.has(Permission::Projects)) {
             return;
         }
         for (name, spec) in &mut declaration.services {
@@ -152,7 +154,7 @@ impl State {
     /// Says where an external network or volume is not the one that its name suggests.
     pub(crate) fn unshared(&self, project: &ProjectName, set: &ModuleSet) -> Vec<String> {
         let scope = set.scope();
-        if set.rights.is_some_and(|rights| !rights.has(Permission::Projects)) {
+        if set.permissions.is_some_and(|permissions| !permissions.has(Permission::Projects)) {
             let stays = |name| {
                 Permission::Projects
                     .missing(&format!("the external `{name}` is not shared with other projects"))

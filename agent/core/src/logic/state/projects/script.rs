@@ -47,8 +47,10 @@ impl State {
         let repeated = !new_modules
             && (script.digest == digest
                 || (script.digest == UNKNOWN_DIGEST && self.origin.is_some()));
-        let set =
-            ModuleSet { rights: script.rights(), ..script.current().cloned().unwrap_or_default() };
+        let set = ModuleSet {
+            permissions: script.permissions(),
+            ..script.current().cloned().unwrap_or_default()
+        };
         let is_undo = script.failed.is_some();
         let mut secrets = if new_modules {
             self.secret_changes(project, &set, script.is_return.is_some())
@@ -61,7 +63,7 @@ impl State {
             // What a person has removed since the apply stays away.
             scope.retain(|name, prior| prior.is_removed || self.services.contains_key(name));
         }
-        let is_admins_return = script.is_return.is_some() && script.return_rights.is_none();
+        let is_admins_return = script.is_return.is_some() && script.return_permissions.is_none();
         if !repeated
             && let Err(why) =
                 self.check_declaration(project, &declaration, &set, &secrets, is_admins_return)
@@ -114,12 +116,10 @@ impl State {
             own.filter(|name| !declaration.services.contains_key(*name)).cloned().collect();
         // New volumes need their options, and some are made right now.
         let sizes = self.volume_sizes();
-        self.script_mut(project)
-            .into_iter()
-            .for_each(|script| script.backups.clone_from(&declaration.backups));
-        self.script_mut(project)
-            .into_iter()
-            .for_each(|script| script.builds.clone_from(&declaration.builds));
+        if let Some(script) = self.script_mut(project) {
+            script.backups.clone_from(&declaration.backups);
+            script.builds.clone_from(&declaration.builds);
+        }
         let merged = if self.allows(kinds::LOCAL_VOLUMES) {
             self.begin_merges(project, &declaration)
         } else {
@@ -157,7 +157,9 @@ impl State {
         }
         self.check_update_copies();
         self.set_stack_secrets(project, secrets);
-        set.rights.into_iter().for_each(|rights| self.forget_versions_beyond(project, rights));
+        if let Some(permissions) = set.permissions {
+            self.forget_versions_beyond(project, permissions);
+        }
         merged.iter().for_each(|name| self.forget_earlier_versions(name));
         for (key, value) in &declaration.keys {
             if self.key(project, key).is_none_or(|record| record.value != value.as_bytes()) {
@@ -241,8 +243,8 @@ impl State {
         }
         self.check_copies(project, declaration)?;
         self.check_previews(project, declaration)?;
-        set.rights.into_iter().try_for_each(|rights| {
-            self.check_rights(project, declaration, rights, is_admins_return)
+        set.permissions.into_iter().try_for_each(|permissions| {
+            self.check_permissions(project, declaration, permissions, is_admins_return)
         })?;
         // A service that stays as it is may wait for one that `disco down` has removed.
         let is_exempt = |name: &str| self.allows(kinds::NAMED_CHANGES) && declaration.leaves(name);

@@ -85,9 +85,10 @@ impl State {
             let is_unproved = self.services_of(project).any(|service| {
                 service.roll != Rollout::Done && new_secrets(service).contains(&name)
             });
-            let known = self.secret(project, &name).filter(|_| is_usual).cloned();
-            let previous = known.map(|mut known| {
-                known.previous.take().filter(|_| is_unproved).unwrap_or_else(|| Box::new(known))
+            let known = if is_usual { self.secret(project, &name).cloned() } else { None };
+            let previous = known.map(|mut known| match known.previous.take() {
+                Some(previous) if is_unproved => previous,
+                _ => Box::new(known),
             });
             if self.store_secret(
                 key,
@@ -269,24 +270,25 @@ impl State {
             .map(|service| (service.name.clone(), service.version, unproved(service)))
             .collect();
         self.replace_users_of_secrets(project, names);
-        let takes_back = self.allows(kinds::FAILED_UPDATES);
-        for (name, version, unproved) in before.into_iter().filter(|_| takes_back) {
-            // An update that has placed no task yet needs no further version.
-            let waits = |service: &ServiceRecord| {
-                service.roll == Rollout::InProgress
-                    && service.spec().secrets().any(|own| names.contains(own))
-            };
-            let Some(service) = self
-                .services
-                .get_mut(&name)
-                .filter(|service| service.version != version || waits(service))
-            else {
-                continue;
-            };
-            if !matches!(service.origin, Some(UpdateOrigin::Apply { .. })) {
-                service.went_back = None;
-                let all: BTreeSet<String> = names.iter().cloned().chain(unproved).collect();
-                service.origin = Some(UpdateOrigin::Secrets(all.into_iter().collect()));
+        if self.allows(kinds::FAILED_UPDATES) {
+            for (name, version, unproved) in before {
+                // An update that has placed no task yet needs no further version.
+                let waits = |service: &ServiceRecord| {
+                    service.roll == Rollout::InProgress
+                        && service.spec().secrets().any(|own| names.contains(own))
+                };
+                let Some(service) = self
+                    .services
+                    .get_mut(&name)
+                    .filter(|service| service.version != version || waits(service))
+                else {
+                    continue;
+                };
+                if !matches!(service.origin, Some(UpdateOrigin::Apply { .. })) {
+                    service.went_back = None;
+                    let all: BTreeSet<String> = names.iter().cloned().chain(unproved).collect();
+                    service.origin = Some(UpdateOrigin::Secrets(all.into_iter().collect()));
+                }
             }
         }
     }
@@ -330,11 +332,10 @@ impl State {
                 || self.tasks_of(&s.name).any(|task| task.version == s.version)
         };
         let user = |service: &ServiceRecord| {
-            let name = service
-                .spec()
-                .secrets()
-                .find(|name| names.contains(*name))
-                .filter(|_| has_begun(service))?;
+            let name = service.spec().secrets().find(|name| names.contains(*name))?;
+            if !has_begun(service) {
+                return None;
+            }
             Some((service.name.clone(), format!("the secret `{name}` was set")))
         };
         let users: Vec<_> = self

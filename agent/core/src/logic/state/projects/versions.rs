@@ -58,8 +58,16 @@ impl State {
         }
         self.open_project(project).expect("`check_version` has found room for it");
         self.adopt_rules_of_kind_8(project);
-        let ProjectVersion { files, secrets, images, rights, commit, author, subject, sources } =
-            version;
+        let ProjectVersion {
+            files,
+            secrets,
+            images,
+            permissions,
+            commit,
+            author,
+            subject,
+            sources,
+        } = version;
         let is_by_hand = commit.is_none();
         let set = ModuleSet {
             version: index,
@@ -67,7 +75,7 @@ impl State {
             files,
             secrets,
             images,
-            rights,
+            permissions,
             commit,
             ..ModuleSet::default()
         };
@@ -75,7 +83,7 @@ impl State {
         let add = if self.allows(kinds::VERSIONS) { add_numbered } else { add_as_before };
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         let is_new = add(script, set);
-        (script.version, script.is_return, script.return_rights) = (index, None, None);
+        (script.version, script.is_return, script.return_permissions) = (index, None, None);
         script.failed = None;
         script.return_scope = None;
         // The error came from the previous modules, so clear it.
@@ -187,7 +195,7 @@ impl State {
     fn call_leader_again(&mut self, project: &ProjectName) {
         // Earlier releases (before kind 7) call the hook only after an election.
         let calls_again = self.allows(kinds::LEADER_HOOK_PER_APPLY);
-        if let Some(script) = self.script_mut(project).filter(|_| calls_again) {
+        if calls_again && let Some(script) = self.script_mut(project) {
             script.led_term = 0;
         }
     }
@@ -222,10 +230,10 @@ impl State {
         project: &ProjectName,
         index: u64,
         number: Option<u32>,
-        rights: Option<Permissions>,
+        permissions: Option<Permissions>,
     ) -> CommandOutcome {
         let was_undone = self.script_of(project).is_some_and(|script| script.failed.is_some());
-        let outcome = self.return_to(project, number, rights);
+        let outcome = self.return_to(project, number, permissions);
         if outcome == CommandOutcome::Done {
             // The cluster's own return has left some services out, so the same version must be
             // declared anew.
@@ -249,7 +257,7 @@ impl State {
         &mut self,
         project: &ProjectName,
         number: Option<u32>,
-        rights: Option<Permissions>,
+        permissions: Option<Permissions>,
     ) -> CommandOutcome {
         let (version, scope) = match self.rollback_target(project, number) {
             Ok(set) => (set.version, self.rollback_scope(project, set.number)),
@@ -260,7 +268,8 @@ impl State {
         if is_return.is_some() {
             give_numbers(script);
         }
-        (script.version, script.is_return, script.return_rights) = (version, is_return, rights);
+        (script.version, script.is_return, script.return_permissions) =
+            (version, is_return, permissions);
         script.failed = None;
         script.return_scope = scope;
         script.error.clear();
@@ -344,8 +353,11 @@ impl State {
                 author: set.author.clone(),
                 subject: set.subject.clone(),
                 failure: set.failure.clone().or_else(|| {
-                    Some(script.error.clone())
-                        .filter(|_| is_current && standing == VersionStatus::Failed)
+                    if is_current && standing == VersionStatus::Failed {
+                        Some(script.error.clone())
+                    } else {
+                        None
+                    }
                 }),
             }
         };
@@ -363,7 +375,7 @@ fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
         .iter_mut()
         .find(|known| known.version == script.version && is_same(known, &set));
     if let Some(known) = same {
-        (known.version, known.files, known.rights) = (set.version, set.files, set.rights);
+        (known.version, known.files, known.permissions) = (set.version, set.files, set.permissions);
         if set.commit.is_some() {
             (known.commit, known.author, known.subject) = (set.commit, set.author, set.subject);
         }
@@ -372,10 +384,8 @@ fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
         return false;
     }
     set.number = Some(script.sets.back().and_then(|last| last.number).unwrap_or(0) + 1);
-    set.previous = script.number_in_force.or(script
-        .current()
-        .filter(|_| script.error.is_empty())
-        .and_then(|current| current.number));
+    let working = if script.error.is_empty() { script.current() } else { None };
+    set.previous = script.number_in_force.or(working.and_then(|current| current.number));
     let mut needed = vec![set.number, set.previous];
     if set.kind >= Some(kinds::NAMED_CHANGES) {
         // A rollback may skip the version in force, and those that have only started services.

@@ -160,11 +160,11 @@ impl State {
                 // Tasks of a removed service with this name may still be running. Choose a version
                 // number above theirs, so that those tasks are not mistaken for tasks of the new
                 // spec.
-                let former = self
-                    .tasks_of(&name)
-                    .map(|task| task.version)
-                    .max()
-                    .filter(|_| self.allows(kinds::VERSION_HISTORY));
+                let former = if self.allows(kinds::VERSION_HISTORY) {
+                    self.tasks_of(&name).map(|task| task.version).max()
+                } else {
+                    None
+                };
                 let version = former.unwrap_or(0) + 1;
                 let update_copies = self.copy_before(&name, &spec);
                 let migration = self.next_migration(&name, &spec);
@@ -414,7 +414,9 @@ impl State {
     }
 
     pub(in crate::logic::state) fn service_restart(&mut self, name: &str) -> CommandOutcome {
-        self.services.get_mut(name).into_iter().for_each(|service| service.ports_in_use = None);
+        if let Some(service) = self.services.get_mut(name) {
+            service.ports_in_use = None;
+        }
         match self.services.get(name) {
             None => return no_service(name),
             Some(service) if service.halt.is_some() => {
@@ -431,11 +433,11 @@ impl State {
         self.copy_again(name);
         // A task with the old value of a secret has the same spec, but must serve until one with
         // the new value runs.
-        let renewed = self
-            .services
-            .get(name)
-            .and_then(|service| service.renewed)
-            .filter(|_| self.allows(kinds::FAILED_UPDATES));
+        let renewed = if self.allows(kinds::FAILED_UPDATES) {
+            self.services.get(name).and_then(|service| service.renewed)
+        } else {
+            None
+        };
         let is_outdated = self
             .tasks_of(name)
             .any(|task| task.wanted && Some(task.version) < renewed && task.hands_over.is_none());
@@ -480,8 +482,10 @@ impl State {
         let spec = service.specs.get(&target).expect("a rollback target is a kept spec");
         let spec = ServiceSpec::clone(spec);
         // Earlier releases (before kind 7) do not keep the reason.
-        let why = if let Rollout::Stopped(why) = &service.roll {
-            Some(why.clone()).filter(|_| self.allows(kinds::VERSION_HISTORY))
+        let why = if let Rollout::Stopped(why) = &service.roll
+            && self.allows(kinds::VERSION_HISTORY)
+        {
+            Some(why.clone())
         } else {
             None
         };
@@ -661,7 +665,7 @@ impl State {
     /// `only`: the one service that has changed. Earlier releases look at all services anyway.
     pub(super) fn update_health_of(&mut self, only: Option<&str>) {
         self.advance_halts();
-        let only = only.filter(|_| self.allows(kinds::CAPACITY));
+        let only = if self.allows(kinds::CAPACITY) { only } else { None };
         let services =
             self.services.values().filter(|service| only.is_none_or(|name| service.name == name));
         let assessor = self.allows(kinds::CONDITIONS).then(|| Assessor::new(self));

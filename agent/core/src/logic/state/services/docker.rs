@@ -54,7 +54,10 @@ impl State {
         // A volunteer's container with the right name would get the links to a database, or block
         // them.
         let node = self.nodes.get(&id).filter(|node| !is_volunteer(node))?;
-        let seen = seen.filter(|_| self.allows(kinds::DOCKER))?;
+        if !self.allows(kinds::DOCKER) {
+            return None;
+        }
+        let seen = seen?;
         let container = |name: &String| {
             // A node that begins to watch must not interrupt the links to other nodes while it
             // looks.
@@ -65,11 +68,10 @@ impl State {
             let now = seen.containers.get(name).or(known.as_ref())?;
             // Docker lists no ports for a stopped container, but a task that starts meanwhile needs
             // NAME_PORT.
-            let ports = &known
-                .as_ref()
-                .filter(|_| now.presence == ContainerPresence::Stopped)
-                .unwrap_or(now)
-                .ports;
+            let ports = match &known {
+                Some(known) if now.presence == ContainerPresence::Stopped => &known.ports,
+                _ => &now.ports,
+            };
             Some((
                 name.clone(),
                 ContainerObservation {
@@ -108,7 +110,10 @@ impl State {
         let mut found = Vec::new();
         let mut is_watched = false;
         for node in self.nodes.values() {
-            let Some(docker) = node.docker.as_ref().filter(|_| may_have(node, target)) else {
+            if !may_have(node, target) {
+                continue;
+            }
+            let Some(docker) = node.docker.as_ref() else {
                 continue;
             };
             is_watched = true;

@@ -16,7 +16,8 @@ impl State {
     pub(crate) fn containers(&self) -> Vec<ContainerView> {
         // Labels steer a proxy for all projects.
         let may_label = |project: &&ProjectName| {
-            self.rights_of(project).is_none_or(|rights| rights.has(Permission::Projects))
+            self.permissions_of(project)
+                .is_none_or(|permissions| permissions.has(Permission::Projects))
         };
         let scopes = self
             .projects()

@@ -39,8 +39,8 @@ pub(in crate::logic::state) enum Attempt {
 }
 
 impl State {
-    /// Drops the newer options that the script of `set` did not have when it was applied,
-    /// although it may have the same words.
+    /// Clears the options that did not exist yet when `set` was applied, so that running its script
+    /// again after an upgrade yields the same spec.
     pub fn keep_update_rules(&self, set: Option<&ModuleSet>, spec: &mut ServiceSpec) {
         if !self.allows(kinds::FAILED_UPDATES) || set.is_some_and(|set| set.kind.is_none()) {
             (spec.update.shares_data, spec.update.written_rollback) = (None, None);
@@ -76,11 +76,10 @@ impl State {
 
     /// Called when an update has stopped.
     pub(super) fn take_back(&mut self, name: &str, why: &str, attempt: Attempt) {
-        let Some(service) = self
-            .services
-            .get(name)
-            .filter(|_| self.allows(kinds::FAILED_UPDATES) && single_of(name).is_none())
-        else {
+        if !self.allows(kinds::FAILED_UPDATES) || single_of(name).is_some() {
+            return;
+        }
+        let Some(service) = self.services.get(name) else {
             return;
         };
         let spec = service.spec();
@@ -136,8 +135,8 @@ impl State {
                     && target.is_some()
                     && is_newest
                 {
-                    let rights = script.and_then(|script| script.rights());
-                    return self.undo_version(&project, target, rights, (name, why, task));
+                    let permissions = script.and_then(|script| script.permissions());
+                    return self.undo_version(&project, target, permissions, (name, why, task));
                 }
             }
             Some(UpdateOrigin::Secrets(names))
@@ -175,7 +174,9 @@ impl State {
     }
 
     fn keep_new_image(&mut self, name: &str, volumes: Vec<String>) {
-        if let Some(service) = self.services.get_mut(name).filter(|_| !volumes.is_empty()) {
+        if !volumes.is_empty()
+            && let Some(service) = self.services.get_mut(name)
+        {
             service.changed_data =
                 Some(Box::new(ChangedData { volumes, is_being_restored: false }));
         }
@@ -194,21 +195,19 @@ impl State {
 
     /// Called before a new version takes effect. See `ModuleSet::updated_images`.
     pub(in crate::logic::state) fn note_updated_images(&mut self, project: &ProjectName) {
-        let in_force = self
-            .script_of(project)
-            .and_then(|script| script.in_force())
-            .filter(|_| self.allows(kinds::FAILED_UPDATES));
+        if !self.allows(kinds::FAILED_UPDATES) {
+            return;
+        }
+        let in_force = self.script_of(project).and_then(|script| script.in_force());
         let Some((number, pinned)) = in_force.and_then(|set| set.number.zip(set.images.as_ref()))
         else {
             return;
         };
         let updated = |service: &ServiceRecord| {
-            let image = &service
-                .spec()
-                .container
-                .as_ref()
-                .filter(|_| service.changed_data.is_none() && service.roll == Rollout::Done)?
-                .image;
+            if service.changed_data.is_some() || service.roll != Rollout::Done {
+                return None;
+            }
+            let image = &service.spec().container.as_ref()?.image;
             Some((
                 service.name.clone(),
                 image
@@ -222,13 +221,13 @@ impl State {
         self.change_version(project, number, |set| set.updated_images = images);
     }
 
-    /// Returns to the version `target`, because the current one has failed. `rights` keep a deploy
-    /// certificate from gaining any that way.
+    /// Returns to the version `target`, because the current one has failed. `permissions` keep a
+    /// deploy certificate from gaining any that way.
     pub(in crate::logic::state) fn undo_version(
         &mut self,
         project: &ProjectName,
         target: Option<u32>,
-        rights: Option<Permissions>,
+        permissions: Option<Permissions>,
         (service, why, task): (&str, &str, Option<String>),
     ) {
         let Some(script) = self.script_of(project).filter(|script| script.failed.is_none()) else {
@@ -252,7 +251,7 @@ impl State {
         });
         self.event("version.failed", project.name(), &format!("version {number}: {why}"));
         let scope = self.undo_scope(project, target, service);
-        self.return_to(project, target, rights);
+        self.return_to(project, target, permissions);
         if let Some(script) = self.script_mut(project) {
             script.failed = Some(Box::new(failed));
             script.return_scope = scope;
@@ -268,8 +267,8 @@ impl State {
             && self.script_of(&ProjectName::of(&service.name)).filter(is_pending).is_some()
     }
 
-    /// Fits the declaration to which the cluster itself returns. Returns the services that stay as
-    /// they are, which it no longer has then.
+    /// Adjusts the declaration of the version that an automatic rollback restores. Removes the
+    /// services that must stay as they are from it, and returns their names.
     pub(in crate::logic::state) fn limit_undo(
         &mut self,
         project: &ProjectName,
@@ -348,11 +347,13 @@ impl State {
         before: &BTreeMap<String, Before>,
         untouched: &BTreeSet<String>,
     ) {
-        let Some(script) = self.script_of(project).filter(|_| self.allows(kinds::FAILED_UPDATES))
-        else {
+        if !self.allows(kinds::FAILED_UPDATES) {
+            return;
+        }
+        let Some(script) = self.script_of(project) else {
             return;
         };
-        let number = script.number_in_force.filter(|_| script.is_return.is_none());
+        let number = if script.is_return.is_none() { script.number_in_force } else { None };
         let failed = script.failed.clone();
         let spares_others = self.allows(kinds::NAMED_CHANGES);
         for service in self
@@ -431,7 +432,9 @@ impl State {
         {
             self.change_version(&project, number, |set| set.failure = None);
         }
-        self.services.get_mut(name).into_iter().for_each(|service| service.changed_data = None);
+        if let Some(service) = self.services.get_mut(name) {
+            service.changed_data = None;
+        }
     }
 
     /// Called when a volume has got other data. A service that has waited for the data from before
@@ -463,7 +466,8 @@ impl State {
                 (Some(volumes), Some(data)) => {
                     **data = ChangedData { volumes, is_being_restored: true }
                 }
-                (_, data) => data.into_iter().for_each(|data| data.is_being_restored = true),
+                (_, Some(data)) => data.is_being_restored = true,
+                (_, None) => {}
             }
         }
     }
@@ -473,12 +477,10 @@ impl State {
         let script = self.script_of(&ProjectName::of(service))?;
         let stays =
             self.services.get(service).is_some_and(|service| service.changed_data.is_some());
-        script
-            .failed
-            .as_ref()
-            .filter(|_| stays)
-            .map(|failed| failed.number)
-            .or(script.shown_number())
+        match &script.failed {
+            Some(failed) if stays => Some(failed.number),
+            _ => script.shown_number(),
+        }
     }
 
     pub(crate) fn rollback_problems(&self) -> impl Iterator<Item = Problem> {

@@ -107,7 +107,9 @@ impl State {
             }
         }
         for (name, halt) in due {
-            self.services.get_mut(name).into_iter().for_each(|service| service.halt = halt);
+            if let Some(service) = self.services.get_mut(name) {
+                service.halt = halt;
+            }
             if halt.is_none() && self.allows(kinds::NAMED_CHANGES) {
                 self.resume_as_declared(name);
             }

@@ -160,9 +160,13 @@ impl State {
     pub(super) fn finish_hand_over(&mut self, number: TaskNumber) {
         let Some(task) = self.tasks.get(&number) else { return };
         for (before, _) in self.line_of(task) {
-            self.tasks.get_mut(&before).into_iter().for_each(|task| task.hands_over = None);
+            if let Some(task) = self.tasks.get_mut(&before) {
+                task.hands_over = None;
+            }
         }
-        self.tasks.get_mut(&number).into_iter().for_each(|task| task.follows = None);
+        if let Some(task) = self.tasks.get_mut(&number) {
+            task.follows = None;
+        }
     }
 
     /// `TaskRecord::follows` and `TaskRecord::host` of a task that is placed now.

@@ -37,7 +37,7 @@ impl State {
         if self.needs_migration(name, spec) {
             return Some(Migration::Due);
         }
-        self.services.get(name)?.migration.filter(|_| spec.before.is_some())
+        if spec.before.is_some() { self.services.get(name)?.migration } else { None }
     }
 
     /// Like `set_spec`, for a rollback. It runs no migration, so it stops at a version that still

@@ -23,16 +23,21 @@ impl State {
 
     pub(in crate::logic::state) fn remove_services(&mut self, names: &[String]) {
         let mut removed = BTreeMap::new();
-        for name in names.iter().filter(|_| self.allows(kinds::ORDERED_REMOVAL)) {
-            let dependents = self.dependents(name, names);
-            let outlives = self.tasks.values().filter(|task| {
-                dependents.contains(task.service.as_str()) && task.removed.is_none()
-            });
-            let outlives: Vec<_> = outlives.map(|task| task.number).collect();
-            for task in self.tasks_of(name).filter(|task| task.removed.is_none()) {
-                removed.extend(self.spec_of(task).map(|spec| {
-                    (task.number, RemovedTask { spec: resources(spec), outlives: outlives.clone() })
-                }));
+        if self.allows(kinds::ORDERED_REMOVAL) {
+            for name in names {
+                let dependents = self.dependents(name, names);
+                let outlives = self.tasks.values().filter(|task| {
+                    dependents.contains(task.service.as_str()) && task.removed.is_none()
+                });
+                let outlives: Vec<_> = outlives.map(|task| task.number).collect();
+                for task in self.tasks_of(name).filter(|task| task.removed.is_none()) {
+                    removed.extend(self.spec_of(task).map(|spec| {
+                        (
+                            task.number,
+                            RemovedTask { spec: resources(spec), outlives: outlives.clone() },
+                        )
+                    }));
+                }
             }
         }
         for name in names {

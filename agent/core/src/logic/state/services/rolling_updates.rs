@@ -57,7 +57,10 @@ impl State {
     /// See `TaskOrder::drains`. Only the ingress waits for a task. So for other callers, draining
     /// helps only if another task takes over.
     pub(super) fn drains(&self, task: &TaskRecord, is_auth: bool) -> bool {
-        let Some(service) = self.services.get(&task.service).filter(|_| !task.wanted) else {
+        if task.wanted {
+            return false;
+        }
+        let Some(service) = self.services.get(&task.service) else {
             return false;
         };
         let spec = service.spec();

@@ -23,7 +23,10 @@ impl State {
         index: u64,
         name: &str,
     ) -> CommandOutcome {
-        let Some(service) = self.services.get(name).filter(|_| single_of(name).is_none()) else {
+        if single_of(name).is_some() {
+            return no_service(name);
+        }
+        let Some(service) = self.services.get(name) else {
             return no_service(name);
         };
         self.add_single(single_name(name, index), name, service.spec().for_single_task())
@@ -74,15 +77,17 @@ impl State {
             single.logs = spec.logs;
         }
         let outcome = self.add_single(run.clone(), &service, single);
-        for (name, sealed) in secrets.into_iter().filter(|_| outcome == CommandOutcome::Done) {
-            let set_by = Some(SecretOrigin::Run(run.clone()));
-            let record = SecretRecord {
-                sealed: sealed.into(),
-                changed_ms: self.stamp_ms,
-                set_by,
-                previous: None,
-            };
-            self.store_secret(SecretName::new(project.clone(), &name), record);
+        if outcome == CommandOutcome::Done {
+            for (name, sealed) in secrets {
+                let set_by = Some(SecretOrigin::Run(run.clone()));
+                let record = SecretRecord {
+                    sealed: sealed.into(),
+                    changed_ms: self.stamp_ms,
+                    set_by,
+                    previous: None,
+                };
+                self.store_secret(SecretName::new(project.clone(), &name), record);
+            }
         }
         outcome
     }

@@ -36,7 +36,7 @@ impl State {
                 .find(|port| first.is_none_or(|first| first == *port));
             let listens = port.is_some() && (task.seen.listening.is_some() || !is_container);
             let after_ms =
-                spec.sleep_ms.filter(|_| listens && task.seen.state == TaskState::Running);
+                if listens && task.seen.state == TaskState::Running { spec.sleep_ms } else { None };
             // Services that need each other would wait for each other, and keep each other awake.
             // Their calls wake them.
             let needs = self.needed_by(spec).filter(|(name, _)| !self.needs(name, &task.service));

@@ -29,12 +29,11 @@ impl State {
         let is_updated = service.roll != Rollout::Done || service.spec().schedule.is_some();
         let is_updated =
             is_updated && single_of(&service.name).is_none() && self.allows(kinds::FAILED_UPDATES);
-        let image = service
-            .spec()
-            .container
-            .as_ref()
-            .filter(|_| is_updated)
-            .map(|container| &container.image);
+        let image = if is_updated {
+            service.spec().container.as_ref().map(|container| &container.image)
+        } else {
+            None
+        };
         let project = ProjectName::of(&service.name);
         let migrating = || {
             image
@@ -95,11 +94,11 @@ impl State {
             .iter()
             .flatten()
             .map(|(name, milestone)| (name.as_str(), *milestone));
-        let owner = service
-            .spec()
-            .network_owner()
-            .filter(|_| single_of(&service.name).is_none())
-            .map(|owner| (owner, WaitCondition::Started));
+        let owner = if single_of(&service.name).is_none() {
+            service.spec().network_owner().map(|owner| (owner, WaitCondition::Started))
+        } else {
+            None
+        };
         // A task gets NAME_PORT only at its start.
         let sought = service
             .spec()

@@ -174,7 +174,7 @@ impl State {
         };
         let news = seen.iter().map(|seen| self.as_kept(seen.clone())).filter(is_new);
         news.map(|seen| TaskReport {
-            attachment: seen.attachment.filter(|_| self.takes_reports_of(kinds::NETWORK)),
+            attachment: if self.takes_reports_of(kinds::NETWORK) { seen.attachment } else { None },
             ..seen
         })
         .collect()
@@ -209,7 +209,9 @@ impl State {
         seen.unhealthy = seen
             .unhealthy
             .map(|why| crate::logic::state::events::bounded(&why, EVENT_TEXT_BYTES_MAX));
-        seen.note = seen.note.filter(|_| self.takes_reports_of(kinds::CODES));
+        if !self.takes_reports_of(kinds::CODES) {
+            seen.note = None;
+        }
         // A daemon that has just started does not know how an ended process was connected.
         let is_told = (seen.attachment.is_some() || seen.pid != 0)
             && task.is_some_and(|task| task.address.is_some());
@@ -336,10 +338,9 @@ impl State {
         if self.allows(kinds::HOST_PATHS) {
             let has_host_paths =
                 self.spec_of(task).is_some_and(|spec| spec.host_paths().next().is_some());
-            self.services
-                .get_mut(&service)
-                .into_iter()
-                .for_each(|service| service.last_node = has_host_paths.then_some(node));
+            if let Some(service) = self.services.get_mut(&service) {
+                service.last_node = has_host_paths.then_some(node);
+            }
         }
         self.give_up_run(&service, number, node);
         self.fix_host(&service);

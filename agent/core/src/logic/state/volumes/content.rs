@@ -36,8 +36,9 @@ impl State {
         spec: &ServiceSpec,
     ) -> BTreeMap<u64, bool> {
         let had_data = |name: &str| {
-            let number =
-                self.volume(name).filter(|_| self.backup_of(name).every_ms.is_some())?.number;
+            let number = self.volume(name)?.number;
+            // Only volumes with regular backups count.
+            self.backup_of(name).every_ms?;
             let newest = self.current_copy(number)?.1;
             let bytes = self.held_copy(number).unwrap_or(newest).bytes;
             (bytes > 0).then_some((number, bytes > CLEARED_BYTES_MAX))

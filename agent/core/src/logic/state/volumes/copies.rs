@@ -389,12 +389,12 @@ impl State {
         let before = copies.clone();
         (copies.damaged_ms, copies.is_due, copies.pruning) =
             (before.damaged_ms.or(Some(now)), false, None);
-        if let Some(new) = volume.filter(|_| is_filled) {
+        if is_filled && let Some(new) = volume {
             self.volume_filled(new);
         }
-        if volume
-            .is_some_and(|new| self.standby_by_number(new).is_some() || self.take_another_copy(new))
-        {
+        if volume.is_some_and(|new| {
+            self.standby_by_number(new).is_some() || self.take_another_backup(new)
+        }) {
             let why = format!("a backup is damaged: {why}");
             self.event(
                 "volume.not_restored",
@@ -409,8 +409,10 @@ impl State {
         // as after any other failure.
         let of =
             self.volume_by_number(before.volume).map(|(name, of)| (name.to_owned(), of.clone()));
-        if let Some((name, of)) =
-            of.filter(|_| before.is_due && before.newest.is_some() && !before.is_over)
+        if let Some((name, of)) = of
+            && before.is_due
+            && before.newest.is_some()
+            && !before.is_over
             && self.has_repository_for(&of, &before.keeper)
         {
             self.make_due(&name, &of, before.keeper, before.is_planned, before.turn);
@@ -431,7 +433,7 @@ impl State {
         let prunes = self.allows(kinds::PRUNING);
         let why = bounded(&why, EVENT_TEXT_BYTES_MAX);
         let unfilled = volume
-            .and_then(|volume| self.volumes.as_mut()?.given_up.get_mut(&volume))
+            .and_then(|volume| self.volumes.as_mut()?.trashed.get_mut(&volume))
             .filter(|new| new.copy.is_some());
         let mut name = unfilled.map(|new| {
             new.is_over = true;
@@ -487,7 +489,7 @@ impl State {
     }
 
     /// Marks a volume's repositories for deletion.
-    pub(super) fn end_copies_of(&mut self, volume: u64) {
+    pub(super) fn end_backups_of(&mut self, volume: u64) {
         self.change_repositories()
             .filter(|repository| repository.volume == volume)
             .for_each(|repository| repository.is_over = true);

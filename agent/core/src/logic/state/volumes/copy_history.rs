@@ -40,9 +40,11 @@ impl State {
 
     /// Called when a volume has got this name. `restored_ms`: the time of the copy from which it
     /// has just been filled.
-    pub(super) fn gather_copies(&mut self, name: &str, restored_ms: Option<u64>) {
-        let Some(volume) = self.volume(name).filter(|_| self.allows(kinds::HISTORY)).cloned()
-        else {
+    pub(super) fn gather_backups(&mut self, name: &str, restored_ms: Option<u64>) {
+        if !self.allows(kinds::HISTORY) {
+            return;
+        }
+        let Some(volume) = self.volume(name).cloned() else {
             return;
         };
         let of_move: Vec<u64> =
@@ -60,7 +62,7 @@ impl State {
     }
 
     /// Called when a person has removed the volume with this number.
-    pub(super) fn leave_copies(&mut self, volume: u64) {
+    pub(super) fn leave_backups(&mut self, volume: u64) {
         let now = self.stamp_ms;
         let has_history = self.allows(kinds::HISTORY);
         for copies in
@@ -76,11 +78,11 @@ impl State {
     /// copies stayed with the data from which they were made.
     pub(in crate::logic::state) fn begin_history(&mut self) {
         let names: Vec<String> = self.volumes().map(|(name, _)| name.to_owned()).collect();
-        names.iter().for_each(|name| self.gather_copies(name, None));
+        names.iter().for_each(|name| self.gather_backups(name, None));
         let left =
             self.repositories().filter(|(_, copies)| self.volume(copies.volume_name()).is_none());
         let left: BTreeSet<u64> = left.map(|(_, copies)| copies.volume).collect();
-        left.into_iter().for_each(|volume| self.leave_copies(volume));
+        left.into_iter().for_each(|volume| self.leave_backups(volume));
     }
 
     /// The last copy before this volume lost most of its data.
@@ -165,8 +167,9 @@ impl State {
             .iter()
             .min_by_key(|(_, copies)| at_ms(copies).saturating_sub(copies.made_ms))
             .map(|(number, _)| *number);
-        if let Some(number) =
-            shortest.filter(|_| expired.is_empty() && count > REPOSITORIES_PER_VOLUME_MAX)
+        if expired.is_empty()
+            && count > REPOSITORIES_PER_VOLUME_MAX
+            && let Some(number) = shortest
         {
             self.end_repository(
                 number,
@@ -174,7 +177,9 @@ impl State {
             );
         }
         for number in expired {
-            self.change_repository(number).into_iter().for_each(|copies| copies.is_over = true);
+            if let Some(copies) = self.change_repository(number) {
+                copies.is_over = true;
+            }
         }
     }
 
@@ -227,7 +232,7 @@ impl State {
             .filter(|(number, _)| left.contains(number))
             .map(|(_, copies)| &mut copies.waited_ms);
         for waited_ms in
-            copies.chain(volumes.given_up.values_mut().map(|volume| &mut volume.waited_ms))
+            copies.chain(volumes.trashed.values_mut().map(|volume| &mut volume.waited_ms))
         {
             *waited_ms = Some(waited_ms.unwrap_or(0).saturating_add(ms));
         }
@@ -235,13 +240,17 @@ impl State {
     }
 
     /// Called before the repositories of a removed node are forgotten.
-    pub(super) fn end_copies_on(&mut self, node: NodeId) {
+    pub(super) fn end_backups_on(&mut self, node: NodeId) {
+        if !self.allows(kinds::HISTORY) {
+            return;
+        }
         let there = self
             .repositories()
             .filter(|(_, copies)| copies.node() == Some(node) && copies.newest.is_some());
-        let there: Vec<u64> =
-            there.filter(|_| self.allows(kinds::HISTORY)).map(|(number, _)| number).collect();
-        there.into_iter().for_each(|number| self.end_repository(number, "its node was removed"));
+        let there: Vec<u64> = there.map(|(number, _)| number).collect();
+        for number in there {
+            self.end_repository(number, "its node was removed");
+        }
     }
 
     fn end_repository(&mut self, number: u64, why: &str) {

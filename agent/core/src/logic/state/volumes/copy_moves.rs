@@ -36,9 +36,9 @@ impl State {
                        deletes old ones";
             return CommandOutcome::refused("limit", why.into());
         }
-        let keeper = match self.folder_for(copies.volume_name()).filter(|_| copies.is_in_folder()) {
-            Some(folder) => RepositoryLocation::Folder(to, folder),
-            None => RepositoryLocation::Node(to),
+        let keeper = match self.folder_for(copies.volume_name()) {
+            Some(folder) if copies.is_in_folder() => RepositoryLocation::Folder(to, folder),
+            _ => RepositoryLocation::Node(to),
         };
         let volumes = self.volumes.get_or_insert_default();
         volumes.last += 1;

@@ -54,7 +54,7 @@ impl State {
         }
         let now = self.stamp_ms;
         let has_history = self.allows(kinds::HISTORY);
-        let restored_ms = at_ms.or(source.at_ms()).filter(|_| has_history);
+        let restored_ms = if has_history { at_ms.or(source.at_ms()) } else { None };
         let began_with = (has_history && at_ms.is_none()).then_some(repository);
         if let Some(source) = self.change_repository(repository) {
             source.problem.clear();
@@ -89,11 +89,11 @@ impl State {
     /// had this name becomes a given-up volume (see `trash.rs`). The old volume's data may be newer
     /// than the copy, so that data stays until a user deletes it.
     pub(super) fn replace_by_copy(&mut self, number: u64) -> CommandOutcome {
-        let given_up = |state: &State| {
-            state.volumes.as_ref().and_then(|volumes| volumes.given_up.get(&number)).cloned()
+        let trashed = |state: &State| {
+            state.volumes.as_ref().and_then(|volumes| volumes.trashed.get(&number)).cloned()
         };
         let Some(TrashedVolume { name, import, copy: Some(source), is_over: false, .. }) =
-            given_up(self)
+            trashed(self)
         else {
             return CommandOutcome::Done;
         };
@@ -109,8 +109,10 @@ impl State {
         if let CommandOutcome::Refused { why, .. } = refused {
             return self.volume_copy_failed(source.repository, Some(number), why, false);
         }
-        if let Some(volumes) = self.volumes.as_mut().filter(|_| present != 0) {
-            volumes.given_up.entry(present).and_modify(|old| old.stays = true);
+        if present != 0
+            && let Some(volumes) = self.volumes.as_mut()
+        {
+            volumes.trashed.entry(present).and_modify(|old| old.stays = true);
             // The new volume takes over the old volume's repositories, so the old copies stay until
             // new copies exist on another node.
             volumes
@@ -125,13 +127,13 @@ impl State {
     /// Called when the copy for this new volume is damaged. Goes on with the next older copy,
     /// unless a person has chosen the time. If all are damaged, a volume with another name gets
     /// what is readable of the newest one. Returns false if there is nothing more to try.
-    pub(super) fn take_another_copy(&mut self, number: u64) -> bool {
+    pub(super) fn take_another_backup(&mut self, number: u64) -> bool {
         let Some((source, at_ms)) =
-            self.given_up_volume(number).ok().and_then(|new| self.next_source(new))
+            self.trashed_volume(number).ok().and_then(|new| self.next_source(new))
         else {
             return false;
         };
-        let new = self.volumes.get_or_insert_default().given_up.entry(number);
+        let new = self.volumes.get_or_insert_default().trashed.entry(number);
         new.and_modify(|new| (new.copy, new.record.restored_ms) = (Some(source), Some(at_ms)));
         true
     }
@@ -149,7 +151,7 @@ impl State {
             .filter(|(_, copies)| copies.is_displaced == first.is_displaced)
             .flat_map(|(repository, copies)| copies.listed().map(move |copy| (repository, copy)));
         // Nobody watches `on_loss`, so it does not go back to data that a person has replaced.
-        let lost = self.volume(&new.name).filter(|_| !tried.together.is_empty());
+        let lost = if tried.together.is_empty() { None } else { self.volume(&new.name) };
         let is_own = |at_ms: u64| {
             lost.is_none_or(|lost| at_ms >= lost.made_ms || Some(at_ms) == lost.restored_ms)
         };

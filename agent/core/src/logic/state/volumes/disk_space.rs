@@ -31,9 +31,9 @@ impl State {
                 let Some((project, number)) = self.spare_version() else {
                     return CommandOutcome::refused("stale", "no version may be deleted".into());
                 };
-                self.script_mut(&project)
-                    .into_iter()
-                    .for_each(|script| script.sets.retain(|set| set.number != Some(number)));
+                if let Some(script) = self.script_mut(&project) {
+                    script.sets.retain(|set| set.number != Some(number));
+                }
                 let of = if project.is_first() {
                     String::new()
                 } else {

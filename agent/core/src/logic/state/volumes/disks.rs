@@ -51,7 +51,7 @@ impl State {
     pub(crate) fn disk_volume(&self, number: u64) -> Option<DiskVolume<'_>> {
         let disk = self.disk(number)?;
         let volumes = self.volumes.as_ref()?;
-        match volumes.given_up.get(&number) {
+        match volumes.trashed.get(&number) {
             Some(old) => {
                 Some(DiskVolume { name: &old.name, volume: &old.record, disk, is_named: false })
             }
@@ -287,8 +287,11 @@ impl State {
         if is_named && !disk.step.is_held() {
             self.stop_users_of(&name);
         }
-        (disk.turn, disk.since_ms, disk.moves_to) =
-            (turn + 1, self.stamp_ms, disk.moves_to.filter(|_| is_named));
+        disk.turn = turn + 1;
+        disk.since_ms = self.stamp_ms;
+        if !is_named {
+            disk.moves_to = None;
+        }
         self.volumes.get_or_insert_default().disks.insert(number, disk);
         self.set_node_of_volume(number, node);
         CommandOutcome::Done
@@ -311,7 +314,7 @@ impl State {
     /// Records the user's request to move a volume with a disk, and all volumes that are used with
     /// it. The plan carries out the steps.
     pub(super) fn disk_move(&mut self, name: &str, to: NodeId) -> CommandOutcome {
-        let mut wishes = Vec::new();
+        let mut targets = Vec::new();
         for (other, volume) in self
             .used_together(name)
             .into_iter()
@@ -324,7 +327,7 @@ impl State {
                 );
             };
             let is_there = volume.node == to && disk.step == DiskStep::Ready;
-            if let Some(why) = self.check_can_go(disk, to).err().filter(|_| !is_there) {
+            if !is_there && let Err(why) = self.check_can_go(disk, to) {
                 let copy = format!(
                     "; `disco volume backup {other}` and `disco volume restore {other} --to NODE` \
                      make a disk in another zone"
@@ -335,14 +338,14 @@ impl State {
                     if is_elsewhere { why + &copy } else { why },
                 );
             }
-            wishes.push((volume.number, (!is_there).then_some(to)));
+            targets.push((volume.number, (!is_there).then_some(to)));
         }
-        for (number, wish) in wishes {
+        for (number, target) in targets {
             self.volumes
                 .get_or_insert_default()
                 .disks
                 .entry(number)
-                .and_modify(|disk| disk.moves_to = wish);
+                .and_modify(|disk| disk.moves_to = target);
         }
         CommandOutcome::Done
     }
@@ -409,7 +412,7 @@ impl State {
         let is_arriving = |new: &&TrashedVolume| {
             new.import.is_some() && !new.is_over && self.disk(new.record.number).is_some()
         };
-        for new in self.given_up_volumes().filter(is_arriving).cloned().collect::<Vec<_>>() {
+        for new in self.trashed_volumes().filter(is_arriving).cloned().collect::<Vec<_>>() {
             let name = new.name.clone();
             let number = new.record.number;
             self.event(
@@ -421,13 +424,13 @@ impl State {
             );
             self.volumes
                 .get_or_insert_default()
-                .given_up
+                .trashed
                 .insert(number, TrashedVolume { import: None, copy: None, ..new });
         }
         // The lost entries may have restored a given-up volume, too. So only a user may delete any
         // of these disks.
-        let Volumes { given_up, disks, .. } = self.volumes.get_or_insert_default();
-        given_up.iter_mut().for_each(|(number, old)| old.stays |= disks.contains_key(number));
+        let Volumes { trashed, disks, .. } = self.volumes.get_or_insert_default();
+        trashed.iter_mut().for_each(|(number, old)| old.stays |= disks.contains_key(number));
         let all: Vec<(u64, u64)> =
             self.disk_volumes().map(|one| (one.volume.number, one.disk.turn + jump)).collect();
         for (number, turn) in all {

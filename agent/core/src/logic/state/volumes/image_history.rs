@@ -55,8 +55,10 @@ impl State {
     /// Called when an update is complete. Its image works on the data, so only the image before it
     /// is still of interest.
     pub(in crate::logic::state) fn forget_other_writers(&mut self, name: &str) {
-        let Some(service) = self.services.get(name).filter(|_| self.allows(kinds::FAILED_UPDATES))
-        else {
+        if !self.allows(kinds::FAILED_UPDATES) {
+            return;
+        }
+        let Some(service) = self.services.get(name) else {
             return;
         };
         let Some(image) = service.spec().image_fingerprint() else { return };
@@ -114,11 +116,10 @@ impl State {
         let is_changed = |volume: &&str| {
             unseen.contains(volume) || self.first_newer_writer(name, old, volume).is_some()
         };
-        old.data()
-            .filter(|_| self.allows(kinds::FAILED_UPDATES) && !is_safe)
-            .filter(is_changed)
-            .map(str::to_owned)
-            .collect()
+        if !self.allows(kinds::FAILED_UPDATES) || is_safe {
+            return Vec::new();
+        }
+        old.data().filter(is_changed).map(str::to_owned).collect()
     }
 
     /// Whether the image of this spec is known to have run on one of its volumes.

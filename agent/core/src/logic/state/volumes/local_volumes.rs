@@ -76,10 +76,10 @@ impl State {
         }
         let merge = |(path, is_file): (&String, &bool)| {
             let from = project.full_name(&volume_name(path));
-            let from_number = self
-                .volume(&from)
-                .filter(|_| !declaration.services.values().any(|spec| uses(spec, &from)))?
-                .number;
+            let from_number = self.volume(&from)?.number;
+            if declaration.services.values().any(|spec| uses(spec, &from)) {
+                return None;
+            }
             let (into, root) = mounts().find_map(|files| {
                 let root = &files.part.as_ref().filter(|part| contains(&part.root, path))?.root;
                 Some((files.volume.clone()?, root))
@@ -157,9 +157,7 @@ impl State {
                 continue;
             };
             let is_implied = donor.is_some() || local_files(spec).any(|files| files.part.is_some());
-            if let Some((data, there)) =
-                placed.find(|(_, node)| *node != home).filter(|_| is_implied)
-            {
+            if is_implied && let Some((data, there)) = placed.find(|(_, node)| *node != home) {
                 let name = short(name);
                 let data = short(data);
                 let home = name_of(home);
@@ -257,11 +255,10 @@ impl State {
     /// The merges that this task carries out. The volume of a merge may have been moved or restored
     /// since the merge began.
     fn merges_of(&self, task: &TaskRecord) -> Vec<VolumeMerge> {
-        let merges = self
-            .spec_of(task)
-            .filter(|_| task.merges == Some(true))
-            .into_iter()
-            .flat_map(|spec| self.merges_into(spec));
+        if task.merges != Some(true) {
+            return Vec::new();
+        }
+        let merges = self.spec_of(task).into_iter().flat_map(|spec| self.merges_into(spec));
         merges
             .filter_map(|merge| {
                 Some(VolumeMerge { from_number: self.volume(&merge.from)?.number, ..merge.clone() })

@@ -48,7 +48,7 @@ impl State {
     /// The volume with this number. It may be a given-up one, unless its data is being deleted.
     pub(crate) fn mirrored_volume(&self, number: u64) -> Option<&VolumeRecord> {
         let named = self.volume_by_number(number).map(|(_, volume)| volume);
-        named.or_else(|| Some(&self.given_up_volume(number).ok()?.record))
+        named.or_else(|| Some(&self.trashed_volume(number).ok()?.record))
     }
 
     /// The volume's size, if cluster.js declares a mirror for it.
@@ -312,7 +312,7 @@ impl State {
                 self.restart_users_of(&name);
             }
         } else if is_deleted && record.stage != MirrorStage::Off {
-            let trashed = self.given_up_volumes().find(|old| old.record.number == number);
+            let trashed = self.trashed_volumes().find(|old| old.record.number == number);
             let writer = trashed.map(|old| old.record.node);
             self.turn_mirror(number, |record| {
                 pair(record, None);
@@ -467,7 +467,7 @@ impl State {
         }
         for number in all {
             if is_writer {
-                // Their attempts to start have become rare meanwhile.
+                // Restart the volume's services now, because their restart back-off has grown long.
                 let name = self.volume_by_number(number).map(|(name, _)| name.to_owned());
                 name.iter().for_each(|name| self.restart_users_of(name));
             } else {
@@ -533,7 +533,7 @@ impl State {
 
     /// A volume in the trash outlives its removed node on the mirror, which may lack writes.
     pub(super) fn keep_trashed_mirrors(&mut self, removed: NodeId) {
-        let here = self.given_up_volumes().filter(|old| old.record.node == removed);
+        let here = self.trashed_volumes().filter(|old| old.record.node == removed);
         for number in here.map(|old| old.record.number).collect::<Vec<_>>() {
             self.change_roles(number, "its mirror");
             self.turn_mirror(number, |record| record.is_doubted = true);

@@ -100,7 +100,7 @@ impl State {
         let now = self.stamp_ms;
         let is_filled = self.filled_mark();
         let volumes = self.volumes.get_or_insert_default();
-        if volumes.given_up.len() + all.len() > volumes_max
+        if volumes.trashed.len() + all.len() > volumes_max
             || volumes.repositories.len() + all.len() > repositories_max
         {
             return CommandOutcome::refused(
@@ -120,7 +120,7 @@ impl State {
                 VolumeRecord { node: to, number: new, is_filled, restored_ms: None, ..old },
                 now,
             );
-            volumes.given_up.insert(new, TrashedVolume { import: Some(new), ..arriving });
+            volumes.trashed.insert(new, TrashedVolume { import: Some(new), ..arriving });
             volumes
                 .repositories
                 .insert(repository, Repository::new(new, &name, RepositoryLocation::Node(to), now));
@@ -182,14 +182,14 @@ impl State {
         for MovePart { name, old, new, .. } in moving.parts {
             let volumes = self.volumes.get_or_insert_default();
             let mut arrived =
-                volumes.given_up.remove(&new).expect("`check_move` has found the new volume");
+                volumes.trashed.remove(&new).expect("`check_move` has found the new volume");
             arrived.record.writers =
                 volumes.by_name.get(&name).and_then(|volume| volume.writers.clone());
             let left = volumes
                 .by_name
                 .insert(name.clone(), arrived.record)
                 .expect("`check_move` has found the old volume");
-            volumes.given_up.insert(
+            volumes.trashed.insert(
                 old,
                 TrashedVolume {
                     is_replaced: true,
@@ -236,7 +236,7 @@ impl State {
             "the volumes of its services have changed meanwhile"
         } else if self.nodes.get(&moving.to).is_none_or(|node| self.is_leaving(node)) {
             "the new node leaves the cluster"
-        } else if moving.parts.iter().any(|part| self.given_up_volume(part.new).is_err()) {
+        } else if moving.parts.iter().any(|part| self.trashed_volume(part.new).is_err()) {
             "the data on the new node was deleted, by a person or because the move took a day"
         } else {
             return;
@@ -249,7 +249,7 @@ impl State {
         for part in self.take_move().into_iter().flat_map(|moving| moving.parts) {
             self.volumes
                 .get_or_insert_default()
-                .given_up
+                .trashed
                 .entry(part.new)
                 .and_modify(|new| new.is_over = true);
             self.event("volume.not_moved", &part.name, &bounded(why, EVENT_TEXT_BYTES_MAX));
@@ -264,7 +264,7 @@ impl State {
         for part in self.take_move().into_iter().flat_map(|moving| moving.parts) {
             self.volumes
                 .get_or_insert_default()
-                .given_up
+                .trashed
                 .entry(part.new)
                 .and_modify(|new| (new.import, new.stays) = (None, true));
             let why = format!(
@@ -278,7 +278,7 @@ impl State {
     /// Removes the record of the move, and marks the move's temporary repositories for deletion.
     fn take_move(&mut self) -> Option<Box<VolumeMove>> {
         let moving = self.volumes.as_mut()?.moving.take()?;
-        moving.parts.iter().for_each(|part| self.end_copies_of(part.new));
+        moving.parts.iter().for_each(|part| self.end_backups_of(part.new));
         Some(moving)
     }
 }

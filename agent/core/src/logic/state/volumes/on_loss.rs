@@ -96,7 +96,7 @@ impl State {
                     .max(spec.and_then(|spec| Lease::of(spec)).ok_or_else(may_write)?.0);
             }
         }
-        if self.volumes().count().max(self.given_up_volumes().count() + loss.parts.len())
+        if self.volumes().count().max(self.trashed_volumes().count() + loss.parts.len())
             >= volumes_max
         {
             return Err("there are too many volumes: `disco volume rm NAME.NUMBER` deletes one \
@@ -114,13 +114,13 @@ impl State {
 
     /// The new volumes that are being filled from copies.
     pub(super) fn arriving(&self) -> impl Iterator<Item = (&TrashedVolume, &CopySource)> {
-        self.given_up_volumes()
+        self.trashed_volumes()
             .filter(|new| !new.is_over)
             .filter_map(|new| Some((new, new.copy.as_ref()?)))
     }
 
     fn change_source(&mut self, number: u64) -> Option<&mut CopySource> {
-        self.volumes.as_mut()?.given_up.get_mut(&number)?.copy.as_mut()
+        self.volumes.as_mut()?.trashed.get_mut(&number)?.copy.as_mut()
     }
 
     pub(super) fn volume_lost(&mut self, name: &str, to: NodeId, silent_ms: u64) -> CommandOutcome {
@@ -149,9 +149,9 @@ impl State {
         let together: Vec<u64> =
             together.into_iter().map(|number| self.use_standby(number).unwrap_or(number)).collect();
         for number in &together {
-            self.change_source(*number)
-                .into_iter()
-                .for_each(|source| source.together.clone_from(&together));
+            if let Some(source) = self.change_source(*number) {
+                source.together.clone_from(&together);
+            }
         }
         CommandOutcome::Done
     }
@@ -187,7 +187,7 @@ impl State {
             if let Some(new) = self
                 .volumes
                 .as_mut()
-                .and_then(|volumes| volumes.given_up.get_mut(&new.record.number))
+                .and_then(|volumes| volumes.trashed.get_mut(&new.record.number))
             {
                 new.record.dropped = is_recorded.then_some(dropped);
             }
@@ -214,7 +214,7 @@ impl State {
         self.volumes().filter_map(|(name, volume)| {
             let DroppedWrites { copy_age_ms, volume: number } = volume.dropped?;
             let newer =
-                self.given_up_volume(number).ok().map(|newer| format!("{}.{number}", newer.name));
+                self.trashed_volume(number).ok().map(|newer| format!("{}.{number}", newer.name));
             Some(Problem::VolumeWritesDropped { volume: name.into(), copy_age_ms, newer })
         })
     }
@@ -226,7 +226,7 @@ impl State {
             self.event("volume.not_restored", &new.name, why);
             self.volumes
                 .get_or_insert_default()
-                .given_up
+                .trashed
                 .entry(new.record.number)
                 .and_modify(|new| new.is_over = true);
         }
@@ -252,11 +252,11 @@ impl State {
                     _ if source
                         .together
                         .iter()
-                        .any(|other| self.given_up_volume(*other).is_err()) =>
+                        .any(|other| self.trashed_volume(*other).is_err()) =>
                     {
                         "another volume of its services has failed"
                     }
-                    _ if self.given_up_volumes().count() >= volumes_max => {
+                    _ if self.trashed_volumes().count() >= volumes_max => {
                         "there are too many volumes in the trash"
                     }
                     _ => return None,

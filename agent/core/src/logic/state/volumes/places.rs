@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 /// choose where it goes.
 fn is_place_of_admin(script: &ScriptRecord) -> bool {
     // A version without a number is too old to say who has applied it.
-    let is_admins = |set: &ModuleSet| set.number.is_some() && set.rights.is_none();
+    let is_admins = |set: &ModuleSet| set.number.is_some() && set.permissions.is_none();
     script.is_place_of_admin.unwrap_or_else(|| script.in_force().is_some_and(is_admins))
 }
 
@@ -123,7 +123,7 @@ impl State {
         }
         let [old, new] =
             [&script.backups, &declaration.backups].map(|options| options.as_ref()?.place());
-        let is_admins = set.rights.is_none() && set.number.is_some();
+        let is_admins = set.permissions.is_none() && set.number.is_some();
         script.is_place_of_admin = Some(is_admins || old == new && is_place_of_admin(script));
     }
 
@@ -230,8 +230,8 @@ impl State {
             .as_mut()
             .and_then(|backups| backups.bucket.as_mut())
             .filter(|bucket| bucket.uses_role());
-        if let Some((declared, shared)) =
-            declared.zip(self.shared_bucket(project)).filter(|_| !project.is_first())
+        if !project.is_first()
+            && let Some((declared, shared)) = declared.zip(self.shared_bucket(project))
         {
             declared.clone_from(shared);
         }

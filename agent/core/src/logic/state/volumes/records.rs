@@ -40,7 +40,7 @@ pub struct Volumes {
     /// The volumes that were given up or are still being filled, by their numbers.
     #[n(2)]
     #[cbor(default)]
-    pub given_up: BTreeMap<u64, TrashedVolume>,
+    pub trashed: BTreeMap<u64, TrashedVolume>,
     /// The repositories (folders that hold the copies of a volume), by their numbers. Repositories
     /// and volumes share one sequence of numbers.
     #[n(3)]
@@ -115,7 +115,7 @@ impl State {
     /// those copies.
     fn kept_aside_on(&self, node: NodeId) -> impl Iterator<Item = &TrashedVolume> {
         let aside = self
-            .given_up_volumes()
+            .trashed_volumes()
             .filter(move |old| old.record.node == node && old.stays && !old.is_over);
         aside.filter(|old| self.disk(old.record.number).is_none())
     }
@@ -202,7 +202,10 @@ impl State {
     /// Refuses to remove a node, or to end its machine, as long as the node has volumes.
     /// `disco destroy` is an exception: it gives up all data.
     pub(in crate::logic::state) fn check_data(&self, node: NodeId) -> Result<(), CommandOutcome> {
-        match self.keeps_data(node).filter(|_| !self.destroying) {
+        if self.destroying {
+            return Ok(());
+        }
+        match self.keeps_data(node) {
             Some(why) => Err(CommandOutcome::refused(
                 "has_volumes",
                 format!("{why}; `disco node drain NODE --volumes` moves volumes and backups away"),
@@ -260,7 +263,7 @@ impl State {
         volumes.last += 1;
         let number = volumes.last;
         volumes.by_name.insert(name.to_owned(), VolumeRecord::new(node, self.stamp_ms, number));
-        self.gather_copies(name, None);
+        self.gather_backups(name, None);
         self.add_disk(name, number, node);
         let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
         self.event("volume.created", name, &format!("on {on}"));
@@ -273,7 +276,7 @@ impl State {
         let records = volumes
             .by_name
             .values_mut()
-            .chain(volumes.given_up.values_mut().map(|old| &mut old.record));
+            .chain(volumes.trashed.values_mut().map(|old| &mut old.record));
         records.filter(|volume| volume.number == number).for_each(|volume| volume.node = node);
         // A copy must be on another node than its volume.
         let beside = volumes
@@ -284,7 +287,7 @@ impl State {
     }
 
     /// Gives up a volume at a user's request. If `used` is set, does so even if services use the
-    /// volume. These services then restart with an empty volume. See `given_up` for what happens to
+    /// volume. These services then restart with an empty volume. See `trash` for what happens to
     /// the data.
     pub(in crate::logic::state) fn volume_remove(
         &mut self,
@@ -312,7 +315,7 @@ impl State {
             return refused;
         }
         self.free_name(name);
-        self.leave_copies(number);
+        self.leave_backups(number);
         self.event("volume.removed", name, "");
         CommandOutcome::Done
     }

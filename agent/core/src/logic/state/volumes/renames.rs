@@ -41,10 +41,10 @@ impl State {
             if let Err(refused) = self.give_up_volume(&to) {
                 return refused;
             }
-            self.leave_copies(other);
+            self.leave_backups(other);
             self.volumes
                 .get_or_insert_default()
-                .given_up
+                .trashed
                 .entry(other)
                 .and_modify(|other| other.is_replaced = true);
         }
@@ -70,7 +70,7 @@ impl State {
         let volumes = &mut self.volumes.get_or_insert_default().by_name;
         volumes.remove(name);
         volumes.insert(to.clone(), record);
-        self.gather_copies(&to, None);
+        self.gather_backups(&to, None);
         self.stop_users_of(name);
         self.event("volume.renamed", &to, &format!("it was {name}"));
         CommandOutcome::Done
@@ -80,7 +80,7 @@ impl State {
         let project = ProjectName::of(name);
         let merges = || self.volumes.iter().flat_map(|volumes| volumes.merges.iter().flatten());
         let is_arriving = |name: &str| {
-            self.given_up_volumes()
+            self.trashed_volumes()
                 .any(|new| new.name == name && new.import.is_some() && !new.is_over)
         };
         let is_busy = |name: &&str| {

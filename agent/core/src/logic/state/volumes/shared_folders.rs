@@ -25,11 +25,9 @@ impl State {
     /// volumes may have moved since.
     pub(super) fn share_folders(&self, declaration: &mut Declaration, is_new: bool) {
         let together = |name: &String| {
-            if let Some(known) = self
-                .services
-                .get(name)
-                .and_then(|service| service.spec().container.as_ref())
-                .filter(|_| !is_new)
+            if !is_new
+                && let Some(known) =
+                    self.services.get(name).and_then(|service| service.spec().container.as_ref())
             {
                 return (name.clone(), known.shares.clone().unwrap_or_default());
             }
@@ -94,11 +92,8 @@ impl State {
 /// The folders of the node that a service with one task mounts, and whether it writes to them.
 /// Programs that mount `/` watch a machine; they do not work with the files of other services.
 fn folders(spec: &ServiceSpec) -> impl Iterator<Item = (&str, bool)> {
-    let mounts = spec
-        .container
-        .iter()
-        .filter(|_| spec.has_one_task())
-        .flat_map(|container| &container.mounts);
+    let container = if spec.has_one_task() { spec.container.as_ref() } else { None };
+    let mounts = container.into_iter().flat_map(|container| &container.mounts);
     mounts.filter_map(|mount| match &mount.source {
         MountSource::Node(path) if path != "/" => Some((path.as_str(), !mount.read_only)),
         _ => None,

@@ -9,11 +9,8 @@ impl State {
     /// Returns the size limit in bytes of the volume with this full name, or `None` if it has no
     /// limit.
     pub fn size_of(&self, volume: &str) -> Option<u64> {
-        self.backups_of(volume)?
-            .sizes
-            .get(volume)
-            .copied()
-            .filter(|_| self.disk_of(volume).is_none())
+        let size = *self.backups_of(volume)?.sizes.get(volume)?;
+        if self.disk_of(volume).is_some() { None } else { Some(size) }
     }
 
     /// The size limits (`size_of`) of all volumes, including volumes that were removed but still
@@ -22,7 +19,7 @@ impl State {
         let names = self
             .volumes()
             .map(|(name, _)| name)
-            .chain(self.given_up_volumes().map(|volume| volume.name.as_str()));
+            .chain(self.trashed_volumes().map(|volume| volume.name.as_str()));
         names.filter_map(|name| Some((name.to_owned(), self.size_of(name)?))).collect()
     }
 

@@ -117,17 +117,17 @@ impl State {
     /// Lets the restore that was just prepared with this number fill the standby's folder instead,
     /// if that is on the same node. Returns the number of the new volume.
     pub(super) fn use_standby(&mut self, number: u64) -> Option<u64> {
-        let new = self.given_up_volume(number).ok()?;
+        let new = self.trashed_volume(number).ok()?;
         let lost = new.copy.as_ref()?.replaces;
         // Without a snapshot, the node may have an old runner, which has finished the folder with
         // an older copy.
         self.standby_of(lost)
             .filter(|standby| standby.node == new.record.node && standby.snapshot.is_some())?;
         let standby = self.take_standby(lost)?;
-        let given_up = &mut self.volumes.as_mut()?.given_up;
-        let mut new = given_up.remove(&number)?;
+        let trashed = &mut self.volumes.as_mut()?.trashed;
+        let mut new = trashed.remove(&number)?;
         new.record.number = standby.record.number;
-        given_up.insert(standby.record.number, new);
+        trashed.insert(standby.record.number, new);
         Some(standby.record.number)
     }
 
@@ -154,7 +154,7 @@ impl State {
             self.event("volume.not_restored", &folder.name, &why);
             self.volumes
                 .get_or_insert_default()
-                .given_up
+                .trashed
                 .insert(folder.record.number, TrashedVolume { stays: true, ..folder });
         }
     }
@@ -167,7 +167,7 @@ impl State {
             let number = folder.record.number;
             self.volumes
                 .get_or_insert_default()
-                .given_up
+                .trashed
                 .insert(number, TrashedVolume { is_over: true, import: Some(number), ..folder });
         }
     }

@@ -94,19 +94,19 @@ impl State {
         self.check_copy_moves();
         self.check_standbys();
         self.check_update_copies();
-        self.forget_unused_copies();
+        self.forget_unused_backups();
         outcome
     }
 
-    pub fn given_up_volumes(&self) -> impl Iterator<Item = &TrashedVolume> {
-        self.volumes.iter().flat_map(|volumes| volumes.given_up.values())
+    pub fn trashed_volumes(&self) -> impl Iterator<Item = &TrashedVolume> {
+        self.volumes.iter().flat_map(|volumes| volumes.trashed.values())
     }
 
-    pub(super) fn given_up_volume(&self, number: u64) -> Result<&TrashedVolume, CommandOutcome> {
+    pub(super) fn trashed_volume(&self, number: u64) -> Result<&TrashedVolume, CommandOutcome> {
         let volume = self
             .volumes
             .as_ref()
-            .and_then(|volumes| volumes.given_up.get(&number))
+            .and_then(|volumes| volumes.trashed.get(&number))
             .filter(|volume| !volume.is_over);
         volume.ok_or_else(|| CommandOutcome::because(RefusalReason::NoGivenUpVolume { number }))
     }
@@ -122,7 +122,7 @@ impl State {
         let Some(volumes) = &mut self.volumes else { return Ok(()) };
         // A name that begins with `/` is a folder that belongs to the node. Only its record is
         // removed, and its data is not deleted.
-        if !name.starts_with('/') && volumes.given_up.len() >= volumes_max {
+        if !name.starts_with('/') && volumes.trashed.len() >= volumes_max {
             let remedy = "`disco volume rm NAME.NUMBER` deletes the data of one";
             return Err(CommandOutcome::refused(
                 "limit",
@@ -136,7 +136,7 @@ impl State {
             && (self.nodes.contains_key(&record.node) || volumes.disks.contains_key(&record.number))
         {
             let volume = TrashedVolume::new(name.to_owned(), record, since_ms);
-            volumes.given_up.insert(volume.record.number, volume);
+            volumes.trashed.insert(volume.record.number, volume);
         }
         self.stop_users_of(name);
         Ok(())
@@ -165,7 +165,7 @@ impl State {
         replace: bool,
         import: Option<u64>,
     ) -> CommandOutcome {
-        let volume = match self.given_up_volume(number) {
+        let volume = match self.trashed_volume(number) {
             Ok(volume) => volume.clone(),
             Err(refused) => return refused,
         };
@@ -206,7 +206,9 @@ impl State {
         let present = self.volume(&name).map(|present| present.number);
         let restored_ms = import.and(record.restored_ms);
         // Imported data may come from any image that has run so far.
-        if let Some(present) = self.volume(&name).filter(|_| import.is_some()) {
+        if import.is_some()
+            && let Some(present) = self.volume(&name)
+        {
             record.writers = writers_until(present, restored_ms.unwrap_or(u64::MAX));
         }
         record.former_names = self
@@ -225,13 +227,13 @@ impl State {
             }
         }
         if let Some(volumes) = &mut self.volumes {
-            volumes.given_up.remove(&number);
-            if let Some(old) = present.and_then(|present| volumes.given_up.get_mut(&present)) {
+            volumes.trashed.remove(&number);
+            if let Some(old) = present.and_then(|present| volumes.trashed.get_mut(&present)) {
                 old.is_replaced = import.is_some();
             }
             volumes.by_name.insert(name.clone(), record);
         }
-        self.gather_copies(&name, restored_ms);
+        self.gather_backups(&name, restored_ms);
         self.resume_returns(&name);
         self.return_with_data(&name);
         // The newest copy has the data that was just given up. If no node takes a copy now, the
@@ -291,7 +293,7 @@ impl State {
         let since_ms = self.stamp_ms;
         let is_filled = self.filled_mark();
         let volumes = self.volumes.get_or_insert_default();
-        if volumes.by_name.len().max(volumes.given_up.len()) >= volumes_max {
+        if volumes.by_name.len().max(volumes.trashed.len()) >= volumes_max {
             return Err(CommandOutcome::refused("limit", self.too_many_volumes()));
         }
         volumes.last += 1;
@@ -300,14 +302,14 @@ impl State {
         let record = VolumeRecord { is_filled, ..VolumeRecord::new(node, since_ms, number) };
         let volume =
             TrashedVolume { import: Some(import), ..TrashedVolume::new(name, record, since_ms) };
-        Ok(self.volumes.get_or_insert_default().given_up.entry(number).or_insert(volume))
+        Ok(self.volumes.get_or_insert_default().trashed.entry(number).or_insert(volume))
     }
 
     /// Marks a given-up volume for deletion. From now on the volume cannot be restored, and the
     /// leader tells the node to delete the data. `early` is true if a user asked for the deletion
     /// before the retention time has passed.
     fn volume_delete(&mut self, number: u64, early: bool) -> CommandOutcome {
-        match self.given_up_volume(number) {
+        match self.trashed_volume(number) {
             Ok(volume) if !early && volume.deleted_ms().is_none_or(|at| self.stamp_ms < at) => {
                 return CommandOutcome::refused(
                     "stale",
@@ -318,7 +320,7 @@ impl State {
             Err(refused) => return refused,
         }
         if let Some(volume) =
-            self.volumes.as_mut().and_then(|volumes| volumes.given_up.get_mut(&number))
+            self.volumes.as_mut().and_then(|volumes| volumes.trashed.get_mut(&number))
         {
             volume.is_over = true;
         }
@@ -330,12 +332,12 @@ impl State {
     fn volume_forget(&mut self, number: u64) -> CommandOutcome {
         let Some(volumes) = &mut self.volumes else { return CommandOutcome::Done };
         volumes.repositories.retain(|known, repository| *known != number || !repository.is_over);
-        if volumes.given_up.get(&number).is_some_and(|volume| volume.is_over)
-            && let Some(volume) = volumes.given_up.remove(&number)
+        if volumes.trashed.get(&number).is_some_and(|volume| volume.is_over)
+            && let Some(volume) = volumes.trashed.remove(&number)
         {
             volumes.disks.remove(&number);
             if !self.allows(kinds::HISTORY) {
-                self.end_copies_of(number);
+                self.end_backups_of(number);
             }
             if volume.import.is_none() {
                 self.event("volume.deleted", &volume.name, "");
@@ -346,8 +348,8 @@ impl State {
 
     /// Forgets all given-up volumes and copies on a removed node, because their data is lost with
     /// the node.
-    pub(in crate::logic::state) fn forget_given_up_on(&mut self, node: NodeId) {
-        self.end_copies_on(node);
+    pub(in crate::logic::state) fn forget_trashed_on(&mut self, node: NodeId) {
+        self.end_backups_on(node);
         self.keep_trashed_mirrors(node);
         let Some(volumes) = &mut self.volumes else { return };
         volumes.repositories.retain(|_, repository| repository.node() != Some(node));
@@ -355,10 +357,10 @@ impl State {
         let is_gone = |number: &u64, volume: &mut TrashedVolume| {
             volume.record.node == node && !volumes.disks.contains_key(number)
         };
-        let gone: Vec<(u64, TrashedVolume)> = volumes.given_up.extract_if(.., is_gone).collect();
+        let gone: Vec<(u64, TrashedVolume)> = volumes.trashed.extract_if(.., is_gone).collect();
         // A disk outlives the node, so its record stays until the provider has deleted it. But no
         // data can arrive any more.
-        let with_disks = volumes.given_up.values_mut().filter(|volume| volume.record.node == node);
+        let with_disks = volumes.trashed.values_mut().filter(|volume| volume.record.node == node);
         with_disks.for_each(|volume| volume.is_over |= volume.import.is_some());
         // Keep the copies of these volumes on other nodes: those copies are now all that is left of
         // the data.

@@ -48,11 +48,10 @@ impl State {
         spec: &'a ServiceSpec,
         options: Option<&BackupOptions>,
     ) -> Vec<(&'a str, UpdateCopyPlan)> {
-        let Some(container) = spec
-            .container
-            .as_ref()
-            .filter(|_| self.allows(kinds::UPDATE_COPIES) && single_of(name).is_none())
-        else {
+        if !self.allows(kinds::UPDATE_COPIES) || single_of(name).is_some() {
+            return Vec::new();
+        }
+        let Some(container) = spec.container.as_ref() else {
             return Vec::new();
         };
         let service = self.services.get(name);
@@ -143,7 +142,8 @@ impl State {
                 let earlier = before.iter().find(|copy| copy.volume == volume).and_then(|copy| {
                     match is_unfinished {
                         true => copy.earlier.or(copy.copy),
-                        false => copy.copy.filter(|_| goes_back),
+                        false if goes_back => copy.copy,
+                        false => None,
                     }
                 });
                 let step = UpdateCopyStep::Asked(self.stamp_ms);
@@ -219,12 +219,12 @@ impl State {
         let at = |step| UpdateCopy { step, ..update.clone() };
         let UpdateCopyStep::Asked(asked_ms) = update.step else { return update.clone() };
         // `backup: false` is the way out for a person who will not wait.
-        let Some(volume) = self
-            .volume(&update.volume)
-            .filter(|_| self.backup_of(&update.volume).every_ms.is_some())
-        else {
+        let Some(volume) = self.volume(&update.volume) else {
             return at(UpdateCopyStep::Over);
         };
+        if self.backup_of(&update.volume).every_ms.is_none() {
+            return at(UpdateCopyStep::Over);
+        }
         if let Some((_, copy)) =
             self.current_copy(volume.number).filter(|(_, copy)| copy.at_ms >= asked_ms)
         {

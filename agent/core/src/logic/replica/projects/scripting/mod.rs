@@ -72,7 +72,10 @@ impl HookScheduler {
             timetable.running.is_none()
                 && (!timetable.queue.is_empty() || self.due_once(timetable, state, now).is_some())
         };
-        let next_turn = self.hooks_turn_ends(now).filter(|_| self.timetables.iter().any(waits));
+        let next_turn = match self.hooks_turn_ends(now) {
+            Some(at) if self.timetables.iter().any(waits) => Some(at),
+            _ => None,
+        };
         own.chain(next_turn).chain(self.questions_deadline(now)).min()
     }
 

@@ -83,7 +83,7 @@ impl HookScheduler {
     }
 
     pub(super) fn questions_deadline(&self, now: u64) -> Option<u64> {
-        self.questions_turn_ends(now).filter(|_| !self.questions.is_empty())
+        if self.questions.is_empty() { None } else { self.questions_turn_ends(now) }
     }
 
     fn questions_turn_ends(&self, now: u64) -> Option<u64> {
@@ -102,7 +102,7 @@ impl Replica {
         project: ProjectName,
         of: PlanSubject,
         is_admin: bool,
-        rights: Option<Permissions>,
+        permissions: Option<Permissions>,
     ) {
         if self.leading.is_none() {
             let answer = self.redirect();
@@ -111,7 +111,7 @@ impl Replica {
         let is_return = matches!(of, PlanSubject::Rollback(_));
         match self.version_to_plan(&project, of) {
             Ok(mut set) => {
-                set.rights = Permissions::common(set.rights, rights);
+                set.permissions = Permissions::common(set.permissions, permissions);
                 self.ask_script(ScriptQuery {
                     ticket,
                     project,
@@ -151,14 +151,14 @@ impl Replica {
         let version = seal_version(keyring, &self.state, project, draft)
             .map_err(|why| CommandOutcome::Refused { code: "invalid", why, reason: None })?;
         self.state.check_version(project, &version)?;
-        let ProjectVersion { files, secrets, images, rights, .. } = version;
+        let ProjectVersion { files, secrets, images, permissions, .. } = version;
         let kind = self.state.kind_of_new_versions();
         Ok(ModuleSet {
             pushed_ms: self.state.stamp_ms,
             files,
             secrets,
             images,
-            rights,
+            permissions,
             kind,
             ..ModuleSet::default()
         })
@@ -231,7 +231,7 @@ impl Replica {
         let local_images: Vec<String> = declared.local_images().into_iter().collect();
         let local_files = missing_files(project, &declared, state);
         let mut declared = declared.with_full_names(project);
-        state.complete_version(project, set, set.rights, &mut declared);
+        state.complete_version(project, set, set.permissions, &mut declared);
         let is_partial = !set.scope().only.is_empty();
         let chosen = declared
             .services
@@ -255,10 +255,13 @@ impl Replica {
             if question.is_admin { Ok(()) } else { state.check_adds_no_disk(&declared) }
         });
         // No `disco` sends anything for a stored version.
-        let unsent = local_files
-            .first()
-            .filter(|_| question.is_return)
-            .map(|files| format!("this version lacks the files of {}", files.path));
+        let unsent = if question.is_return {
+            local_files
+                .first()
+                .map(|files| format!("this version lacks the files of {}", files.path))
+        } else {
+            None
+        };
         let checked = checked.and_then(|()| unsent.map_or(Ok(()), Err));
         let is_early = declared.kind() >= kinds::COMPOSE && !state.allows(declared.kind());
         let others = state
@@ -306,7 +309,7 @@ impl Replica {
             .concat(),
             registry_without_login: String::new(),
             node_builds: state.allows(kinds::BUILDS).then(|| PlannedBuilds {
-                may_build: set.rights.is_none_or(Permissions::may_build),
+                may_build: set.permissions.is_none_or(Permissions::may_build),
                 is_admin: question.is_admin,
                 ..state.planned_builds(project, &declared, &local_images)
             }),

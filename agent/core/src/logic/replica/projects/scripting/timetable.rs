@@ -188,17 +188,17 @@ impl HookScheduler {
         state: &State,
         outbox: &mut Outbox,
     ) {
-        let (loaded, rights) =
-            timetable.loaded.as_ref().map_or((0, None), |set| (set.version, set.rights));
+        let (loaded, permissions) =
+            timetable.loaded.as_ref().map_or((0, None), |set| (set.version, set.permissions));
         let Some(script) = state
             .script_of(&timetable.project)
-            .filter(|script| (script.version, script.rights()) != (loaded, rights))
+            .filter(|script| (script.version, script.permissions()) != (loaded, permissions))
         else {
             return;
         };
         let modules = script
             .current()
-            .map(|set| Arc::new(ModuleSet { rights: script.rights(), ..set.clone() }));
+            .map(|set| Arc::new(ModuleSet { permissions: script.permissions(), ..set.clone() }));
         if loaded != 0 {
             self.reset_script(timetable, outbox);
         }
@@ -348,7 +348,7 @@ impl Replica {
             self.state.complete_version(
                 &timetable.project,
                 set,
-                self.state.rights_of(&timetable.project),
+                self.state.permissions_of(&timetable.project),
                 &mut declared,
             );
         }
@@ -420,7 +420,7 @@ impl Replica {
             )),
             _ => None,
         };
-        if let Some(why) = why.filter(|_| declares) {
+        if declares && let Some(why) = why {
             timetable.configured = None;
             self.hook_failed(timetable, ScriptHook::Configure, why);
         } else if refused.is_some() {
