@@ -202,7 +202,8 @@ impl Project {
                     .owns(service)
                     .then(|| PackedFiles::of(&self.context.folder, mount.written_path()))?
                     .ok()??;
-                if here.matches(mount) { Some(here.digests) } else { None }
+                let digests = here.digests.clone();
+                if here.matches(mount) { Some(digests) } else { None }
             })
         });
         // An earlier version of a service must not take a name away from files that the bucket has.

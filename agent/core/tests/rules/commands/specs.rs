@@ -27,6 +27,7 @@ use std::collections::BTreeMap;
 /// A spec that fills every field.
 pub fn full_spec() -> ServiceSpec {
     let surroundings = ContainerOptions {
+        unset_env: None,
         network: Some(NetworkOptions {
             mode: Some(NetworkMode::Off),
             dns: vec!["192.0.2.53".into()],
