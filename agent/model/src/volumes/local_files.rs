@@ -34,6 +34,8 @@ use core::fmt;
 /// The name of the module that holds the list. It cannot collide with a user's module, because the
 /// names of those modules never begin with a dot.
 pub const LIST: &str = ".files";
+/// What a new disk or a new checkout has in a folder without data.
+pub const PLACEHOLDERS: [&str; 4] = ["lost+found", ".gitkeep", ".gitignore", ".keep"];
 
 /// Whether this is the name of an image that holds files uploaded with cluster.js.
 pub fn is_image_name(name: &str) -> bool {

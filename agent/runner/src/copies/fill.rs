@@ -21,6 +21,7 @@ use disco_model::{
     volumes::{
         copies::{CopyOutcome, LATEST},
         copy_progress::CopyStage,
+        local_files::PLACEHOLDERS,
     },
 };
 use disco_os::{
@@ -39,8 +40,6 @@ use std::{
 const LOST_NAMES_MAX: usize = 8;
 /// The work folder of a bind mount. It is inside, because the bind mount may be a disk of its own.
 const WORK_INSIDE: &str = ".disco-restore";
-/// What a new disk or a new checkout has in a folder without data.
-const NOT_DATA: [&str; 5] = [WORK_INSIDE, "lost+found", ".gitkeep", ".gitignore", ".keep"];
 
 /// The caller holds the volume's lock.
 pub(super) fn fill(
@@ -118,7 +117,8 @@ pub(super) fn fill_bind_mount(
     let complete = work.folder.join("complete");
     if !complete.exists() {
         let mut entries = fs::read_dir(&top).map_err(unwritten)?.flatten();
-        if entries.any(|entry| NOT_DATA.iter().all(|name| entry.file_name() != *name)) {
+        let not_data = || PLACEHOLDERS.into_iter().chain([WORK_INSIDE]);
+        if entries.any(|entry| not_data().all(|name| entry.file_name() != name)) {
             return Err(format!(
                 "the folder has files, which no backup replaces: move them away, or go on with \
                  them by `disco volume accept {shown}`"

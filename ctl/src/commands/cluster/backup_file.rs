@@ -228,20 +228,27 @@ pub(super) async fn passphrase(out: Out, what: &str) -> Result<Vec<u8>, Failure>
     if stdin().is_terminal() { hidden(out, what).await } else { secret::from_stdin() }
 }
 
+/// On a terminal, a typing error gets another try.
 async fn new_passphrase(out: Out) -> Result<Vec<u8>, Failure> {
-    let first = passphrase(out, "new passphrase for the backups").await?;
-    // Refuse control characters, because the `age` tool reads a passphrase as one line from the
-    // terminal.
-    if first.len() < PASSPHRASE_BYTES_MIN || first.iter().any(u8::is_ascii_control) {
-        return Err(Failure::negative(format!(
-            "the passphrase must be one line of at least {PASSPHRASE_BYTES_MIN} characters"
-        ))
-        .hint("without a terminal, `disco` reads it from standard input"));
+    let rule =
+        format!("the passphrase must be one line of at least {PASSPHRASE_BYTES_MIN} characters");
+    let is_typed = stdin().is_terminal();
+    loop {
+        let first = passphrase(out, "new passphrase for the backups").await?;
+        // Refuse control characters, because the `age` tool reads a passphrase as one line from the
+        // terminal.
+        if first.len() < PASSPHRASE_BYTES_MIN || first.iter().any(u8::is_ascii_control) {
+            if !is_typed {
+                return Err(Failure::negative(rule)
+                    .hint("without a terminal, `disco` reads it from standard input"));
+            }
+            out.say(&rule);
+        } else if is_typed && hidden(out, "the same passphrase again").await? != first {
+            out.say("the two passphrases differ");
+        } else {
+            return Ok(first);
+        }
     }
-    if stdin().is_terminal() && hidden(out, "the same passphrase again").await? != first {
-        return Err(Failure::negative("the two passphrases differ; nothing was changed"));
-    }
-    Ok(first)
 }
 
 /// Decrypts and checks a whole file.

@@ -93,6 +93,12 @@ async fn confirm(
     project
         .check_may_restore()
         .map_err(|failure| compose.map_or(failure, ComposeFolder::has_node))?;
+    if project.is_restored() {
+        project.out.say(
+            "this cluster is restored already, so only what is missing is filled; `disco volume \
+             restore` takes a volume back to its backup",
+        );
+    }
     if project.drill.is_some() {
         return restoring::drill::confirm(project, yes).await;
     }

@@ -132,7 +132,7 @@ pub(in crate::commands) async fn write_missing(
 }
 
 /// `number`: `None` for the version in force, or the newest if none is.
-async fn read(
+pub(super) async fn read(
     session: &mut ClusterSession,
     project: &ProjectName,
     number: Option<u32>,

@@ -4,14 +4,17 @@
 use crate::{
     args::GlobalFlags,
     commands::{
-        projects::{everyday::prepare, fetch},
+        projects::{
+            everyday::{adopt, prepare},
+            fetch,
+        },
         session::ClusterSession,
     },
     compose::plain_path,
     folder::{
         context::Context,
         machine::{Machine, Owner},
-        modules::{self, ENTRY, Modules},
+        modules::{self, Modules},
     },
     project::Project,
     provider::local,
@@ -71,11 +74,8 @@ impl ComposeFolder {
                 .hint("give the folder the name of its project, or name that with --project"));
             }
         };
-        let script =
-            state.script_of(&project).and_then(|script| script.in_force()?.files.get(ENTRY));
-        let had_script = script.is_some_and(|script| {
-            modules::stacks_of(script).iter().any(|(_, reading)| reading.at_localhost)
-        });
+        let version = state.script_of(&project).and_then(|script| script.in_force());
+        let had_script = version.is_some_and(|version| adopt::has_own_script(&version.files));
         backup.move_project_folder(&project, |path| {
             plain_path(&context.folder.join(path)).display().to_string()
         });
@@ -103,12 +103,11 @@ impl ComposeFolder {
             let live = FileList::of(&set.files).on_node;
             let old =
                 live.iter().find_map(|(path, there)| there.strip_suffix(path.strip_prefix('.')?));
-            let must_stay = old.map_or(String::new(), |folder| {
-                format!(", and mounts files of {folder}, so its folder must be there")
-            });
+            let mounts =
+                old.map_or(String::new(), |folder| format!(", with its files in {folder}"));
             out.say(plain(&format!(
-                "project {project} is restored too{must_stay}. Before `disco up`, get its \
-                 cluster.js: `disco --dir {} project fetch {project} --to {}`",
+                "project {project} is restored too{mounts}. `disco up` beside its Compose file \
+                 takes it. If that file is lost: `disco --dir {} project fetch {project} --to {}`",
                 self.machine.folder.display(),
                 old.unwrap_or("FOLDER")
             )));

@@ -1,6 +1,7 @@
 //! The commands that users of Docker Compose know. They work on the named services, or else on all
 //! of the project.
 
+pub mod adopt;
 pub mod all_logs;
 pub mod autostart;
 pub mod build;

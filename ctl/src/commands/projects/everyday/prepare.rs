@@ -1,5 +1,6 @@
 //! Gives a folder the scripts and the running cluster that `up`, `run` and `build` need.
 
+use super::adopt;
 use crate::{
     args::{GlobalFlags, table::ComposeFiles},
     cluster::client::{Client, TimeLimits},
@@ -83,6 +84,15 @@ pub async fn cluster(
             return Err(Failure::negative(format!("nothing was changed: the {taken}")).hint(way));
         }
     }
+    let home = machine_folder(global, &machine)?;
+    let mut is_new = None;
+    if wanted.node.is_none() && home.cluster()?.is_some() {
+        is_new = Some(start(home.clone(), out, spawner, yes).await?);
+        // Only a restore leaves a project without a folder.
+        let is_restored = !machine.owners().contains_key(project.name());
+        let wants_script = is_restored && !global.compose.choose_files();
+        adopt::project(&home.folder, &wanted, out, spawner, &project, wants_script).await?;
+    }
     write_script(
         global,
         &context,
@@ -90,7 +100,6 @@ pub async fn cluster(
         ComposeFiles { at_localhost: true, ..remembered },
         Some(project.name()),
     )?;
-    let home = machine_folder(global, &machine)?;
     let directory = wanted.call.directory.clone().unwrap_or_else(|| wanted.folder.clone());
     machine.claim(project.name(), &Owner { folder: wanted.folder, directory })?;
 
@@ -101,7 +110,10 @@ pub async fn cluster(
             machine.folder.display()
         ));
     }
-    start(home, out, spawner, yes).await
+    match is_new {
+        Some(is_new) => Ok(is_new),
+        None => start(home, out, spawner, yes).await,
+    }
 }
 
 /// The folder of the machine's node, with its client.js. The caller holds the machine's lock.
