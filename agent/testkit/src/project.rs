@@ -200,6 +200,22 @@ impl Project {
         nodes.iter().find(|n| n["leader"] == true)?["instance"].as_str().map(String::from)
     }
 
+    /// Kills these instances of [`Self::running`], and waits until the cluster has no leader.
+    pub fn kill_majority(&self, lost: &[(String, u32)]) {
+        let rename = |from: &str, to: &str| {
+            for (instance, _) in lost {
+                let folder = self.path().join(".disco/instances").join(instance);
+                fs::rename(folder.join(from), folder.join(to)).expect("it has its own program");
+            }
+        };
+        // Until the leader steps down, it would start them again.
+        rename("discod", "discod.away");
+        kill_together(&Vec::from_iter(lost.iter().map(|(_, pid)| *pid)));
+        let has_none = || self.leader_instance().is_none();
+        wait_until(Duration::from_secs(120), "the leader to step down", has_none, || self.tell());
+        rename("discod.away", "discod");
+    }
+
     /// Number of ready managers. 0 if the cluster does not answer.
     pub fn ready_managers(&self) -> usize {
         let Some(status) = self.status() else { return 0 };

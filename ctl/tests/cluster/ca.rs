@@ -72,7 +72,7 @@ fn another_folder_gets_access_and_keeps_it_after_the_ca_was_replaced() {
         );
     }
     let others = project.running().into_iter().filter(|(instance, _)| instance != "i-1");
-    testkit::project::kill_together(&others.map(|(_, pid)| pid).collect::<Vec<_>>());
+    project.kill_majority(&Vec::from_iter(others));
     let not_confirmed = |output: &Output| text(&output.stderr).contains("nothing was changed");
     let asked = || not_confirmed(&elsewhere(&there, &["recover"]));
     wait_until(SOON, "`disco recover` to ask for consent", asked, || {

@@ -11,7 +11,7 @@ use std::{
 };
 use testkit::{
     chance::{Chance, rounds},
-    project::{Project, Writing, is_running, kill, kill_together, text},
+    project::{Project, Writing, is_running, kill, text},
     wait::wait_until,
 };
 
@@ -137,7 +137,7 @@ fn a_lost_majority_is_reported_and_the_cluster_continues_without_it_only_after_c
 
     let lost: Vec<(String, u32)> =
         project.running().into_iter().filter(|(instance, _)| instance != "i-1").collect();
-    kill_together(&lost.iter().map(|(_, pid)| *pid).collect::<Vec<_>>());
+    project.kill_majority(&lost);
     let refused = no(&["kv", "set", "unknown", "w"]);
     assert!(refused.contains("no majority of the 3 managers: waiting for "), "{refused}");
     let refused = no(&["recover"]);
