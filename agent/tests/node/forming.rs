@@ -40,7 +40,7 @@ fn three_nodes_of_one_image_that_start_together_form_one_cluster() {
     fs::write(&list, format!("# all three\n{addresses}")).expect("the disk works");
     for node in &nodes {
         let more = format!(
-            "originate = true\noriginate_after = \"2s\"\nimage = {:?}\nseeds = [\"file://{}\"]\n",
+            "originate = true\nimage = {:?}\nseeds = [\"file://{}\"]\n",
             image.path().display().to_string(),
             list.display()
         );

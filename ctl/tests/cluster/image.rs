@@ -115,7 +115,7 @@ fn machines_that_start_from_an_image_at_once_are_one_cluster_that_a_person_can_u
     let baked = fs::read_to_string(&toml)
         .expect("the file was written")
         .replace("seeds = []", &format!("seeds = {addresses:?}"));
-    fs::write(&toml, baked + "originate_after = \"1s\"\n").expect("this test made the folder");
+    fs::write(&toml, baked).expect("this test made the folder");
     let machines: Vec<Machine> =
         addresses.iter().map(|address| Machine::start(folder.path(), address)).collect();
     let all_logs = || machines.iter().map(Machine::log).collect::<Vec<_>>().join("----\n");
