@@ -55,7 +55,7 @@ pub struct VersionScope {
     /// The volumes that another project may have.
     pub volumes: BTreeSet<String>,
     /// What Docker's API says about a service beyond its declaration: a line of JSON with `name`,
-    /// `labels`, `expose` and `env`.
+    /// `labels`, `expose`, `env` and `start_period_ms`.
     pub descriptions: BTreeMap<String, String>,
 }
 

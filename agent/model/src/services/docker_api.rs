@@ -3,6 +3,7 @@
 
 use super::{
     container::{Image, Mount},
+    health::HealthSpec,
     service::{PortSpec, RestartPolicy},
     task::{TaskNumber, TaskReport},
 };
@@ -59,6 +60,9 @@ pub struct ContainerView {
     #[n(15)]
     #[cbor(default)]
     pub settings: ContainerSettings,
+    /// See `TaskRecord::started_ms`.
+    #[n(16)]
+    pub started_ms: Option<u64>,
 }
 
 /// What the declaration adds to the image, or replaces in it.
@@ -89,5 +93,5 @@ pub struct ContainerSettings {
     #[n(10)]
     pub has_no_network: bool,
     #[n(11)]
-    pub is_check_off: bool,
+    pub health: Option<HealthSpec>,
 }

@@ -71,6 +71,9 @@ pub struct TaskRecord {
     /// The `--timeout` of the command that stops it, in place of the declared one (kind 10).
     #[n(17)]
     pub stop_timeout_ms: Option<u64>,
+    /// When its node first reported its latest process (kind 10).
+    #[n(18)]
+    pub started_ms: Option<u64>,
 }
 
 /// What the successor of a container gets of its files.
@@ -287,6 +290,10 @@ pub struct TaskOrder {
     /// See `TaskRecord::stop_timeout_ms`.
     #[n(41)]
     pub stop_timeout_ms: Option<u64>,
+    /// A start must fail if the same service has one of its bind mounts outside of the cluster.
+    #[n(45)]
+    #[cbor(default)]
+    pub is_only_writer: bool,
 }
 
 /// Declared TCP ports.

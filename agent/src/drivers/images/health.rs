@@ -16,6 +16,10 @@ pub(crate) struct Healthcheck {
 }
 
 impl Healthcheck {
+    pub(super) fn start_period_ms(&self) -> u64 {
+        u64::try_from(self.start_period / 1_000_000).unwrap_or(0)
+    }
+
     /// Converts the check to a `HealthSpec`, or returns `None` if the image has no check. `shell`
     /// is the image's shell for `CMD-SHELL`. If `shell` is empty, `/bin/sh -c` is used.
     pub(super) fn read(self, shell: &[String]) -> Option<HealthSpec> {

@@ -1,7 +1,7 @@
 //! What Docker's API says about an image. A record has only what a container needs, so the rest
 //! comes from the image's own documents.
 
-use super::{Images, blobs::BlobStore, record::Document};
+use super::{Images, blobs::BlobStore, health::Healthcheck, record::Document};
 use disco_model::{
     base::{digest::Digest, ids::NodeId},
     services::{container::ImageConfig, docker_api::shows_variable},
@@ -19,6 +19,8 @@ pub(crate) struct ImageMetadata {
     pub labels: BTreeMap<String, String>,
     pub created: Option<String>,
     pub bytes: u64,
+    /// Of its health check.
+    pub start_period_ms: u64,
 }
 
 impl Images {
@@ -51,6 +53,7 @@ fn read(store: &BlobStore, digest: Digest) -> Option<ImageMetadata> {
     #[derive(Default, Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Settings {
+        healthcheck: Option<Healthcheck>,
         exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
         labels: Option<BTreeMap<String, Option<String>>>,
     }
@@ -67,6 +70,7 @@ fn read(store: &BlobStore, digest: Digest) -> Option<ImageMetadata> {
         config,
         exposed: settings.exposed_ports.unwrap_or_default().into_keys().collect(),
         labels: labels.map(|(name, value)| (name, value.unwrap_or_default())).collect(),
+        start_period_ms: settings.healthcheck.unwrap_or_default().start_period_ms(),
         created: document.created,
         bytes: record.layers.iter().map(|layer| layer.bytes).sum(),
     })

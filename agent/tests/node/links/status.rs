@@ -59,6 +59,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
             address: None,
             joins: None,
             stop_timeout_ms: None,
+            started_ms: None,
         }
     };
     let specs = [(1, ServiceSpec::default().into())].into();

@@ -223,6 +223,11 @@ pub fn description(stack: &str, service: &Entry, declared: Option<&Service>) -> 
     let exposed: Json = exposed.into_iter().map(port).collect();
     let name = field("container_name").and_then(|name| name.string().ok());
     let mut description = serde_json::json!({ "name": name, "labels": labels, "expose": exposed });
+    if let Some(ms) =
+        field("healthcheck").and_then(|check| check.field("start_period")?.duration_ms().ok())
+    {
+        description["start_period_ms"] = ms.into();
+    }
     if let Some(declared) = declared {
         let env = declared.options.get("env").and_then(Json::as_object).into_iter().flatten();
         for (name, value) in env.filter(|(name, _)| shows_variable(name)) {

@@ -46,6 +46,7 @@ fn the_three_definitions_of_healthy_differ_for_lost_nodes_and_paused_tasks() {
             address: None,
             joins: None,
             stop_timeout_ms: None,
+            started_ms: None,
         };
         assert_eq!(
             [task.is_up(), task.is_up_on(node), task.is_healthy(node)],

@@ -45,7 +45,7 @@ impl State {
                 mounts: container.mounts.clone(),
                 joins: task.joins,
                 has_no_network: container.network_mode() == Some(&NetworkMode::Off),
-                is_check_off: check == Some(&HealthCheck::Off),
+                health: spec.health.clone(),
             };
             Some(ContainerView {
                 settings,
@@ -54,6 +54,7 @@ impl State {
                 seen: task.seen.clone(),
                 is_wanted: self.serves(task) && self.is_alive(task),
                 placed_ms: task.placed_ms,
+                started_ms: task.started_ms,
                 node: task.node,
                 node_address: self.nodes.get(&task.node)?.address.clone(),
                 image: container.image.clone(),

@@ -124,6 +124,7 @@ mod tests {
             address: None,
             joins: None,
             stop_timeout_ms: None,
+            started_ms: None,
         }
     }
 

@@ -11,6 +11,7 @@ use disco_model::{
     },
     cluster::settings::BelowMin,
     event::Importance,
+    projects::project::ProjectName,
     services::{
         migration::awaits_program,
         service::{Reservation, ServiceSpec},
@@ -20,9 +21,19 @@ use disco_model::{
             TaskRecord, TaskReport, TaskState,
         },
     },
+    volumes::neighbours::WrittenFolder,
 };
 
 impl State {
+    /// A version from before the option existed may share a folder on purpose, and an upgrade must
+    /// not keep its tasks from starting.
+    fn could_allow_other_writers(&self, service: &str) -> bool {
+        match self.script_of(&ProjectName::of(service)).and_then(|script| script.in_force()) {
+            Some(version) => version.kind >= Some(kinds::ONLY_WRITER),
+            None => self.allows(kinds::ONLY_WRITER),
+        }
+    }
+
     /// The tasks that a node must run, and those that it must stop.
     pub fn orders_of(&self, node: NodeId) -> Vec<TaskOrder> {
         let auth_ports = self.auth_ports();
@@ -64,6 +75,8 @@ impl State {
                 .and_then(|service| service.specs.get(&service.rollback_target()?));
             let deploy = self.services.get(&service).and_then(|service| service.deploy.as_ref());
             TaskOrder {
+                is_only_writer: !WrittenFolder::all_of(&service, &spec).is_empty()
+                    && self.could_allow_other_writers(&service),
                 awaits_poll: wanted
                     && deploy.is_some_and(|record| {
                         record.awaits_poll || record.building.is_none() && record.next().is_some()
@@ -287,6 +300,7 @@ impl State {
         let removed = None;
         let record = TaskRecord {
             stop_timeout_ms: None,
+            started_ms: None,
             number,
             service: name,
             version,
@@ -357,6 +371,7 @@ impl State {
         node: NodeId,
         tasks: Vec<TaskReport>,
     ) -> CommandOutcome {
+        let notes_starts = self.takes_reports_of(kinds::COMPOSE_RULES);
         for seen in tasks.into_iter().take(TASKS_PER_NODE_MAX) {
             let seen = self.as_kept(seen);
             let Some(task) = self.tasks.get_mut(&seen.number).filter(|t| t.node == node) else {
@@ -365,6 +380,9 @@ impl State {
             let before = std::mem::replace(&mut task.seen, seen);
             if task.seen.pid != before.pid {
                 task.stop_timeout_ms = None;
+                if notes_starts && task.seen.pid != 0 {
+                    task.started_ms = Some(self.stamp_ms);
+                }
             }
             task.started |= task.seen.state == TaskState::Running;
             let subject = format!("{}.{}", task.service, task.number.0);

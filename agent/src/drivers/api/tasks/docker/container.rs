@@ -5,11 +5,13 @@ use disco_model::{
     projects::project::ProjectName,
     services::{
         docker_api::ContainerView,
-        health::HealthCheck,
+        health::HealthPlan,
         service::{PortScope, single_of},
         task::{ProcessExit, TaskState},
+        task_note::TaskNote,
     },
 };
+use disco_os::wall_clock::wall_ms;
 use serde::Deserialize;
 use serde_json::Value;
 use std::{collections::BTreeMap, sync::Arc};
@@ -29,6 +31,8 @@ pub(super) struct Container {
     pub network_mode: String,
     pub image: Arc<ImageMetadata>,
     pub view: ContainerView,
+    /// At the time of the list, so that two lists show a change.
+    health: Option<&'static str>,
 }
 
 type Ports = BTreeMap<(u16, &'static str), Vec<(String, u16)>>;
@@ -42,6 +46,7 @@ struct Description {
     /// Numbers, or texts like `53/udp`.
     expose: Vec<Value>,
     env: BTreeMap<String, String>,
+    start_period_ms: Option<u64>,
 }
 
 /// It changes with the labels, as in Docker, where clients read labels only once.
@@ -68,6 +73,7 @@ impl Container {
         let described: Description = serde_json::from_str(&view.description).unwrap_or_default();
         let ports = ports(&view, &described, image.as_deref());
         let image = image.unwrap_or_default();
+        let health = health(&view, &described, &image);
         let is_run = single_of(&view.service).is_some();
         let mut labels = BTreeMap::new();
         let mut env = BTreeMap::new();
@@ -93,7 +99,7 @@ impl Container {
         };
         let service = short_name(&view.service).replace('~', "-run-");
         let name = described.name.unwrap_or_else(|| format!("{service}-{}", view.ordinal));
-        Container { id: id_of(&view), name, labels, env, ports, network_mode, image, view }
+        Container { id: id_of(&view), name, labels, env, ports, network_mode, image, view, health }
     }
 
     pub(super) fn task(&self) -> String {
@@ -114,21 +120,8 @@ impl Container {
         self.state() == "running"
     }
 
-    /// Proxies wait while it is `starting`, so a task that is not ready says that even without a
-    /// check.
     pub(super) fn health(&self) -> Option<&'static str> {
-        let ContainerView { seen, has_check, settings, .. } = &self.view;
-        let of_image = self.image.config.health.as_ref().and_then(|health| health.check.as_ref());
-        let has_check = *has_check
-            || (!settings.is_check_off && of_image.is_some_and(|check| *check != HealthCheck::Off));
-        match seen.state {
-            _ if !self.runs() => None,
-            TaskState::Running => has_check.then_some("healthy"),
-            TaskState::Stopping => Some("unhealthy"),
-            // Docker would not have restarted it, so the failure lasts until a check passes.
-            _ if seen.restarts > 0 && seen.unhealthy.is_some() => Some("unhealthy"),
-            _ => Some("starting"),
-        }
+        if self.runs() { self.health } else { None }
     }
 
     pub(super) fn exit_code(&self) -> i64 {
@@ -160,6 +153,37 @@ impl Container {
 
     pub(super) fn image_id(&self) -> String {
         self.view.image.digest.map(|digest| digest.to_string()).unwrap_or_default()
+    }
+}
+
+pub(super) fn started_ms(view: &ContainerView) -> u64 {
+    view.started_ms.unwrap_or(view.placed_ms)
+}
+
+/// Proxies wait while it is `starting`, so a task that is not ready says that even without a check.
+fn health(
+    view: &ContainerView,
+    described: &Description,
+    image: &ImageMetadata,
+) -> Option<&'static str> {
+    let declared = view.settings.health.as_ref();
+    let plan = HealthPlan::of(declared, image.config.health.as_ref());
+    let start_period_ms = described
+        .start_period_ms
+        .or(declared.and_then(|health| health.grace_ms))
+        .unwrap_or(image.start_period_ms);
+    // Disco lets a task start for minutes. Docker gives it the start period and the retries.
+    let is_overdue = plan.as_ref().is_some_and(|plan| {
+        let retries_ms = plan.every_ms.saturating_mul(plan.limits.failures.into());
+        wall_ms().saturating_sub(started_ms(view)) >= start_period_ms.saturating_add(retries_ms)
+    });
+    match view.seen.state {
+        TaskState::Running => (view.has_check || plan.is_some()).then_some("healthy"),
+        TaskState::Stopping => Some("unhealthy"),
+        // Docker would not have restarted it, so the failure lasts until a check passes.
+        _ if view.seen.note == Some(TaskNote::Unhealthy) => Some("unhealthy"),
+        _ if is_overdue && view.seen.unhealthy.is_some() => Some("unhealthy"),
+        _ => Some("starting"),
     }
 }
 

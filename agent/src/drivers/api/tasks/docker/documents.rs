@@ -1,6 +1,6 @@
 //! Disco's tasks in the JSON of Docker's API.
 
-use super::container::{Container, digest_of, short_name};
+use super::container::{Container, digest_of, short_name, started_ms};
 use disco_model::{
     base::{ids::NodeId, units::rfc3339},
     services::{container::Mount, image::full_name, service::RestartPolicy},
@@ -57,7 +57,10 @@ impl Container {
             .unwrap_or_default();
         let status = match self.state() {
             "running" => {
-                format!("Up {}{health}", age(wall_ms().saturating_sub(self.view.placed_ms) / 1000))
+                format!(
+                    "Up {}{health}",
+                    age(wall_ms().saturating_sub(started_ms(&self.view)) / 1000)
+                )
             }
             "exited" => format!("Exited ({})", self.exit_code()),
             other => other[..1].to_ascii_uppercase() + &other[1..],
@@ -72,7 +75,7 @@ impl Container {
 
     pub(super) fn details(&self) -> Value {
         let view = &self.view;
-        let since = rfc3339(self.view.placed_ms);
+        let since = rfc3339(started_ms(view));
         let mut state = json!({
             "Status": self.state(), "Running": self.runs(), "Paused": false, "Restarting": self.state() == "restarting", "Dead": false,
             "OOMKilled": false, "Pid": view.seen.pid, "ExitCode": self.exit_code(), "Error": "", "StartedAt": since, "FinishedAt": NEVER,
@@ -104,7 +107,7 @@ impl Container {
         };
         let [entrypoint, command] = self.program();
         json!({
-            "Id": self.id, "Name": format!("/{}", self.name), "Created": since, "Image": self.image_id(), "State": state,
+            "Id": self.id, "Name": format!("/{}", self.name), "Created": rfc3339(view.placed_ms), "Image": self.image_id(), "State": state,
             "Mounts": self.mounts(), "RestartCount": view.seen.restarts, "Platform": "linux",
             "HostConfig": {
                 "NetworkMode": self.network_mode, "LogConfig": { "Type": "json-file", "Config": {} },
