@@ -35,6 +35,8 @@ pub(super) struct PlannedMount {
     /// The folder in memory that stands for the volume (`volumes::shared_tmpfs`).
     #[n(6)]
     pub tmpfs: Option<String>,
+    #[n(7)]
+    pub tmpfs_options: Option<String>,
 }
 
 impl PlannedMount {
@@ -48,6 +50,7 @@ impl PlannedMount {
             merges: Vec::new(),
             subpath: None,
             tmpfs: None,
+            tmpfs_options: None,
         }
     }
 }
@@ -239,6 +242,7 @@ fn attached(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> {
         merges,
         subpath: mount.subpath.as_deref().map(below).transpose()?,
         tmpfs: None,
+        tmpfs_options: mount.tmpfs.clone(),
     })
 }
 

@@ -15,7 +15,7 @@ use crate::{
             copy::AttachedMount,
             folders,
             folders::{InitialContent, UnfilledVolume},
-            nfs,
+            nfs, shared_tmpfs,
         },
     },
     error::{RunnerError, cannot},
@@ -202,7 +202,13 @@ pub(in crate::container) fn open<'a>(
         // With Docker's own socket, the daemon has made none.
         MountOrigin::KeySocket(_) => sockets.is_some() || root.surroundings.keys.is_some(),
         // That task may have put a link in its place.
-        MountOrigin::Task(task) => file_of_task(places, task, &mount.path).is_ok(),
+        MountOrigin::Task(task) if file_of_task(places, task, &mount.path).is_err() => {
+            eprintln!(
+                "disco: {} is not shared with the service whose network it has: there, it is no plain file",
+                mount.path
+            );
+            false
+        }
         _ => true,
     };
     let mounts =
@@ -581,6 +587,10 @@ pub(in crate::container) fn attach(open: Open<'_>) -> Result<(), RunnerError> {
         Path::new(path),
         tree.metadata().map_err(cannot(format!("open what belongs at {path}")))?.is_dir(),
     )?;
+    if let Some(options) = &open.mount.tmpfs_options {
+        shared_tmpfs::set_owner(&tree, options)
+            .map_err(cannot(format!("set the owner of {path}")))?;
+    }
     // This needs Linux 5.12. Older kernels cannot make the submounts of a folder read-only.
     restrict_mounts(&tree, *read_only, false).map_err(cannot(format!("protect {path}")))?;
     // Follow a symbolic link at the target path, as Docker does. For example, /var/run is a link in

@@ -159,6 +159,14 @@ fn of_limits(
             ));
         }
     }
+    for mount in &container.mounts {
+        if mount.tmpfs.as_ref().is_some_and(|options| options.contains("size=")) {
+            warnings.push(format!(
+                "only the size of /dev/shm limits the shared tmpfs at {}",
+                mount.path
+            ));
+        }
+    }
     for (name, resource) in resources() {
         let wanted = match container.surroundings.as_ref().and_then(|all| all.limits.get(name)) {
             Some(limit) => limit.hard.unwrap_or(u64::MAX),

@@ -10,19 +10,24 @@ use disco_model::{
     services::{container::Mount, container_options::Tmpfs, task::TaskOrder},
 };
 use disco_os::{folder, syscall::effective_uid, user_namespace::is_rootless};
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use rustix::{
+    fs::{Mode, OFlags, openat},
+    mount::{MountFlags, UnmountFlags, mount, unmount},
+};
 use std::{
     collections::BTreeMap,
     ffi::CString,
     fs::{self, DirBuilder, File, Permissions},
     io,
-    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, fchown},
     path::{Path, PathBuf},
     sync::Mutex,
 };
 
 const FILES: &str = "files";
 const USERS: &str = "users";
+/// Without root, the mode of the files' folder until `set_owner` has run.
+const NEW_MODE: u32 = 0o7700;
 
 /// Tasks start and end on several threads.
 static CHANGING: Mutex<()> = Mutex::new(());
@@ -64,6 +69,21 @@ pub(in crate::container) fn release(node: NodeId, order: &TaskOrder) {
     }
 }
 
+/// Gives a new folder the owner and the mode that these options of a tmpfs name.
+/// Only a container can do this, because the ids are those of its user namespace.
+pub(in crate::container) fn set_owner(tree: &File, options: &str) -> io::Result<()> {
+    if tree.metadata()?.mode() & 0o7777 != NEW_MODE {
+        return Ok(());
+    }
+    let folder = File::from(openat(tree, ".", OFlags::CLOEXEC, Mode::empty())?);
+    let number = |name: &str, radix| {
+        let value = options.rsplit(',').find_map(|option| option.trim().strip_prefix(name))?;
+        u32::from_str_radix(value, radix).ok()
+    };
+    fchown(&folder, number("uid=", 10).or(Some(0)), number("gid=", 10).or(Some(0)))?;
+    folder.set_permissions(Permissions::from_mode(number("mode=", 8).unwrap_or(0o1777)))
+}
+
 /// Each such mount of a task, with its options and its folder.
 fn volumes(node: NodeId, order: &TaskOrder) -> impl Iterator<Item = (&Mount, &str, PathBuf)> {
     let mounts = order.spec.container.iter().flat_map(|container| &container.mounts);
@@ -86,7 +106,7 @@ fn check_owner(top: &Path) -> io::Result<()> {
 fn make(files: &Path, options: &str) -> io::Result<()> {
     fs::create_dir_all(files)?;
     if is_rootless() {
-        return fs::set_permissions(files, Permissions::from_mode(0o1777));
+        return fs::set_permissions(files, Permissions::from_mode(NEW_MODE));
     }
     let Tmpfs { exec, data, .. } =
         Tmpfs::parse(options).map_err(|why| io::Error::other(why.to_string()))?;
