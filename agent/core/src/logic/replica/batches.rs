@@ -35,10 +35,13 @@ fn part_of_batch(state: &State, write: WriteOp) -> Result<Command, Box<Answer>> 
         WriteOp::Command(
             command @ (Command::ServiceRestart(_)
             | Command::ServiceImage { .. }
+            | Command::ServiceScale { .. }
+            | Command::ImageRemove(_)
             | Command::Volume(Remove { .. } | Delete { .. } | Accept(_) | Copy { .. })
             | Command::Project {
                 change:
                     ProjectChange::Remove
+                    | ProjectChange::StopTimeout { .. }
                     | ServicesStop(_)
                     | ServicesStart(_)
                     | ServicesRemove(_)
