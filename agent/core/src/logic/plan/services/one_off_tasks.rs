@@ -19,8 +19,11 @@ pub(in crate::logic::plan) fn is_over(input: &PlanInput, service: &ServiceRecord
     // removes such a service itself.
     let keeps_failure = is_detached(&service.name);
     let ended = |task: &TaskRecord| {
+        if keeps_failure && !task.has_run() && task.seen.exit.is_none() {
+            return false;
+        }
         !task.wanted
-            || (task.seen.state.ended() && !(keeps_failure && task.seen.exit.is_none()))
+            || task.seen.state.ended()
             || input.state.nodes.get(&task.node).is_none_or(is_gone)
     };
     // A build that waits for its turn can go to no other node.
