@@ -14,7 +14,7 @@ use crate::{
         session::ClusterSession,
     },
     folder::{context::Context, modules::Modules},
-    render::plan::{is_weighty, service as service_of},
+    render::plan::is_weighty,
     terminal::{
         message::{Exit, Failure},
         out::Out,
@@ -22,7 +22,7 @@ use crate::{
     },
 };
 use disco_model::{
-    projects::project::ProjectName,
+    projects::{plan_line::PlannedChange, project::ProjectName},
     services::condition::{Cause, Reason},
 };
 use futures_lite::FutureExt as _;
@@ -240,8 +240,8 @@ async fn modules(
         // An earlier release would keep them, perhaps beside their successors on one volume.
         let planned =
             plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
-        if !planned.changes.iter().any(|change| change.sign == "-" && service_of(change).is_some())
-        {
+        let mut changes = up_missing::read(&planned.changes);
+        if !changes.any(|change| matches!(change, PlannedChange::ServiceRemoved { .. })) {
             return Err(Failure::negative(
                 "this cluster cannot remove orphans beside named services",
             )

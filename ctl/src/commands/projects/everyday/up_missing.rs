@@ -83,7 +83,7 @@ pub async fn run(
     start_stop::start(session, &all, true).await.map(drop)
 }
 
-fn read(changes: &[v1::PlannedChange]) -> impl Iterator<Item = PlannedChange> {
+pub fn read(changes: &[v1::PlannedChange]) -> impl Iterator<Item = PlannedChange> {
     changes.iter().filter_map(|change| PlannedChange::read(&change.coded.as_ref()?.into()))
 }
 
