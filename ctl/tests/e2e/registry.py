@@ -41,7 +41,7 @@ class SlowRegistry(BaseHTTPRequestHandler):
 
     def do_HEAD(self):
         data = FILES.get(self.path.split("/")[-1], b"{}")
-        self.send_response(200)
+        self.send_response(404 if "/manifests/" in self.path and data == b"{}" else 200)
         self.send_header("Content-Type", OCI + "manifest.v1+json")
         self.send_header("Content-Length", str(len(data)))
         self.send_header("Docker-Content-Digest", f"sha256:{hashlib.sha256(data).hexdigest()}")

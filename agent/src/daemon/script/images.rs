@@ -166,7 +166,13 @@ pub(super) async fn resolve<'a>(
         {
             let published = Image { name: name.clone(), digest: None };
             match registries.takes_published(&published, known).await {
-                Ok(true) => *image = published,
+                Ok(true) => {
+                    let built = registries.project.image_name(&image.name);
+                    if known.by_name.contains_key(&built) && known.last(name).is_none() {
+                        moved.push(name.clone());
+                    }
+                    *image = published;
+                }
                 Ok(false) => {}
                 Err(why) => warnings.push(format!(
                     "service `{service}` is built, because {name} cannot be pulled: {why}"

@@ -205,7 +205,7 @@ impl Apply {
                 session.out.say(
                     "it stays as it is; with `pull_policy: missing`, only `disco pull` moves it",
                 );
-                self.modules.scope.pull_policies.insert(tag, PullPolicy::Missing);
+                self.modules.scope.pull_policies.insert(tag, PullPolicy::Never);
                 self.planned = plan::ask(&mut session.client, &self.project, &self.modules).await?;
             }
         }

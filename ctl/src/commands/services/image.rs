@@ -2,7 +2,7 @@
 
 use crate::{
     args::table::ImageCommand,
-    cluster::archive::Archive,
+    cluster::{archive::Archive, taken_over},
     commands::session::ClusterSession,
     render::json,
     terminal::{
@@ -14,7 +14,7 @@ use crate::{
     },
 };
 use disco_model::{
-    projects::builds::BUILDER,
+    projects::{builds::BUILDER, project::ProjectName},
     services::image::{full_name, owner},
     volumes::local_files::is_image_name,
 };
@@ -107,6 +107,17 @@ async fn prune(mut session: ClusterSession, all: bool, yes: bool) -> Result<Exit
     let unused = status.images.into_iter().filter(|image| image.used_by.is_empty());
     let mut names: Vec<String> = unused.map(|image| image.name).collect();
     names.retain(|name| (all || owner(name).is_some()) && name != BUILDER && !is_image_name(name));
+    // After a `down`, these may be the last copies of what a stack has brought from Docker.
+    for project in status.projects.iter().filter_map(|project| ProjectName::parse(&project.name)) {
+        let records = taken_over::read_all(&mut session.client, &project)
+            .await
+            .map_err(|e| e.failure(cannot))?;
+        for service in records.iter().flat_map(|record| record.services.values()) {
+            if let (Some(image), Some(_)) = (&service.image, &service.stands_for) {
+                names.retain(|name| *name != full_name(image));
+            }
+        }
+    }
     if names.is_empty() {
         return session.changed(&v1::WriteReply::default(), "there is no image to remove");
     }

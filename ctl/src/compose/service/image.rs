@@ -67,7 +67,7 @@ fn policy(service: &Service) -> Result<(Option<PullPolicy>, bool), String> {
         "always" => (None, true),
         "missing" | "if_not_present" => (Some(PullPolicy::Missing), true),
         "never" => (Some(PullPolicy::Never), false),
-        "build" => (None, false),
+        "build" | "" => (None, false),
         _ if ["daily", "weekly", "refresh"].contains(&&*word) || word.starts_with("every_") => {
             let why = format!("`pull_policy: {word}` of `{}` counts as `always`", service.name);
             service.shared.notes.warn(&node.place, why);
@@ -75,7 +75,9 @@ fn policy(service: &Service) -> Result<(Option<PullPolicy>, bool), String> {
         }
         _ => {
             let known = "always, missing, never or build";
-            return Err(node.place.error(format!("`pull_policy` is {known}, not `{word}`")));
+            let why = format!("`pull_policy: {word}` has no effect: write {known}");
+            service.shared.notes.warn(&node.place, why);
+            (None, false)
         }
     })
 }

@@ -38,7 +38,12 @@ pub async fn run(
     }
     let mut session = ClusterSession::open(&global, out, spawner)?;
     let project = session.project()?;
-    let mut declared = session.declared();
+    let has_files = Modules::are_there(&session.context) || session.context.call.project.is_some();
+    let mut declared = if has_files && session.is_about_folder() {
+        Modules::collect(&session.context)?
+    } else {
+        Modules::default()
+    };
     declared.scope.only =
         typed.iter().map(|name| declared.service(name)).collect::<Result<_, _>>()?;
     images::warn_of_builds(&declared, out);
@@ -53,7 +58,7 @@ pub async fn run(
     if !others.is_empty() {
         services.extend(selection::status(&mut session, &others, false).await?.services);
     }
-    let found = look_up_all(&mut session, &declared, &services).await?;
+    let (found, exit) = look_up_all(&mut session, &declared, &services).await?;
 
     let is_pushed = |name: &str| status.images.iter().any(|image| image.name == full_name(name));
     let pulled =
@@ -80,22 +85,24 @@ pub async fn run(
     }
     if out.json {
         out.document(&document.into())?;
-    } else if document.is_empty() {
+    } else if document.is_empty() && exit == Exit::Done {
         out.say("no service has an image to pull");
     }
-    Ok(Exit::Done)
+    Ok(exit)
 }
 
 /// By the full name of the service. A tag in the Compose file counts, even if it does not run yet.
+/// One that cannot be found does not hold up the others, but sets the exit status.
 async fn look_up_all(
     session: &mut ClusterSession,
     declared: &Modules,
     services: &[v1::Service],
-) -> Result<BTreeMap<String, v1::NewestImageReply>, Failure> {
+) -> Result<(BTreeMap<String, v1::NewestImageReply>, Exit), Failure> {
     let project = session.project()?;
     let is_pulled = |name: &str| {
         !name.is_empty() && declared.scope.pull_policy(name) != Some(PullPolicy::Never)
     };
+    let mut failed = Vec::new();
     let mut found = BTreeMap::new();
     for image in declared.concerned_images().filter(|image| !declared.is_built(&image.service)) {
         let full = project.full_name(&image.service);
@@ -109,21 +116,37 @@ async fn look_up_all(
                 _ = found
                     .insert(full, v1::NewestImageReply { name: name.clone(), digest, is_new: true })
             }
-            // A build can stand in, and cluster.js may give a service another image.
-            Err(failure) if runs.is_some() || declared.needs[&image.service].builds => {
+            // A build can stand in.
+            Err(failure) if declared.needs[&image.service].builds => {
                 session.out.say(format!("warning: {}", failure.in_one_line()));
             }
-            Err(failure) => return Err(failure),
+            Err(_) if is_replaced(session, declared, name).await? => {}
+            Err(failure) => {
+                session.out.say(format!("error: {}", failure.in_one_line()));
+                session.out.say("hint: if no registry has it, `pull_policy: never` leaves it out");
+                failed.push(full);
+            }
         }
     }
     for v1::Service { name, image_name, .. } in services {
-        if is_pulled(image_name) && !found.contains_key(name) {
+        if is_pulled(image_name) && !found.contains_key(name) && !failed.contains(name) {
             let cannot = format!("cannot look for a newer image of `{name}`");
             let newest = session.client.newest_image(name).await.map_err(|e| e.failure(cannot))?;
             found.insert(name.clone(), newest);
         }
     }
-    Ok(found)
+    Ok((found, if failed.is_empty() { Exit::Done } else { Exit::No }))
+}
+
+/// Whether cluster.js gives another image to the services that have this one in their Compose file.
+async fn is_replaced(
+    session: &mut ClusterSession,
+    declared: &Modules,
+    name: &str,
+) -> Result<bool, Failure> {
+    let request = declared.request(&session.project()?);
+    let planned = session.client.plan(request).await.map_err(|e| e.failure("cannot pull"))?;
+    Ok(planned.error.is_empty() && !planned.images.contains_key(name))
 }
 
 /// The digest of a tag that no service runs. A plan for this image alone asks with the project's
