@@ -5,6 +5,7 @@ use super::{
     guard::OWN,
     machine::{HOME, MARK, Machine, OWNERS},
 };
+use disco_os::syscall::effective_uid;
 use std::{
     collections::BTreeSet,
     fs,
@@ -34,6 +35,13 @@ pub fn running() -> BTreeSet<LocalCluster> {
     };
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     processes.filter_map(|process| cluster_of(process.path())).collect()
+}
+
+/// The running nodes on which other users have their Compose folders.
+pub fn of_other_users() -> BTreeSet<LocalCluster> {
+    let mut nodes = running();
+    nodes.retain(|node| node.folder.ends_with(HOME) && node.uid != effective_uid());
+    nodes
 }
 
 /// The node of another user, or in another home, that has a project of this folder. `project`: only
@@ -93,7 +101,7 @@ impl LocalCluster {
     pub fn command(&self) -> String {
         let home = self.folder.ancestors().nth(HOME.split('/').count()).unwrap_or(&self.folder);
         let mut words = String::new();
-        if self.uid != disco_os::syscall::effective_uid() {
+        if self.uid != effective_uid() {
             words = format!("sudo -H -u {} ", user_name(self.uid));
         }
         if words.is_empty() || account(self.uid).is_none_or(|(_, usual)| usual != home) {

@@ -86,7 +86,13 @@ pub fn before_first_up(
             "run this there, without -p; if that folder is gone, an empty one of that name will do",
         ));
     }
-    Modules::collect(&context)?;
+    let modules = Modules::collect(&context)?;
+    // The name may be that of a container that runs for another folder.
+    for name in search::names_in(command) {
+        if !modules.stack_services.contains_key(&modules.service(name)?) {
+            return Err(modules.no_service(name));
+        }
+    }
     out.say("this folder has no services yet; `disco up` fetches their images and starts them");
     if out.json {
         out.document(&if matches!(command, Command::Everyday(Ps(_))) {

@@ -13,7 +13,7 @@ use crate::{
         guard::OWN,
         machine::Machine,
         modules::{ENTRY, Modules},
-        other_nodes::{LocalCluster, holder_of, user_name},
+        other_nodes::{LocalCluster, holder_of, of_other_users, user_name},
     },
     terminal::{message::Failure, out::Out},
 };
@@ -45,7 +45,7 @@ pub fn find_project(
     let Some((above, file)) = here.ancestors().skip(1).find_map(|it| Some((it, project_file(it)?)))
     else {
         if !has_dockerfile {
-            find_on_machine(global, command);
+            find_on_machine(global, command)?;
         }
         return Ok(());
     };
@@ -73,7 +73,16 @@ pub fn find_project(
     } else if is_destroy {
         return Err(Failure::negative(format!("nothing was destroyed: the project is in {shown}"))
             .hint(way));
+    } else if has_dockerfile
+        && matches!(command, Command::Everyday(EverydayCommand::Down { volumes: true, .. }))
+    {
+        // `up` would mean another project here.
+        let what = format!("nothing was removed: the volumes belong to the project in {shown}");
+        return Err(Failure::negative(what).hint(way));
     } else {
+        if has_dockerfile {
+            out.say(format!("the project is in {shown}"));
+        }
         global.dir = Some(above.to_owned());
     }
     Ok(())
@@ -119,7 +128,8 @@ fn looks_upward(command: &Command) -> bool {
 /// What makes a folder above the current one a project. Programs for Node.js have a cluster.js too.
 fn project_file(folder: &Path) -> Option<PathBuf> {
     let compose = default_file(folder).filter(|file| !is_dockerfile(file)).map(PathBuf::from);
-    compose.or(Some(folder.join(OWN)).filter(|own| own.exists()))
+    let own = [OWN, "disco.d.ts"].map(|name| folder.join(name));
+    compose.or(own.into_iter().find(|path| path.exists()))
 }
 
 fn is_project(folder: &Path) -> bool {
@@ -137,11 +147,11 @@ fn owner_of(path: &Path) -> Option<u32> {
 
 /// Far from any project, `-p` or the name of a container says which one of the machine's node is
 /// meant.
-fn find_on_machine(global: &mut GlobalFlags, command: &mut Command) {
-    let Ok(machine) = Machine::of_user() else { return };
+fn find_on_machine(global: &mut GlobalFlags, command: &mut Command) -> Result<(), Failure> {
+    let Ok(machine) = Machine::of_user() else { return Ok(()) };
     let owners = machine.owners();
-    if reads_files(command) || !looks_upward(command) || owners.is_empty() {
-        return;
+    if reads_files(command) || !looks_upward(command) {
+        return Ok(());
     }
     let flags_for = |project: &String| {
         let mut flags =
@@ -166,6 +176,7 @@ fn find_on_machine(global: &mut GlobalFlags, command: &mut Command) {
         names.iter().all(has)
     };
     let found = match global.compose.name.as_ref().or(global.project.as_ref()) {
+        _ if owners.is_empty() => None,
         Some(project) => flags_for(project),
         None if is_for_cluster(command) || names.iter().any(|name| name.contains('/')) => {
             Some(GlobalFlags { dir: Some(machine.folder.clone()), ..global.clone() })
@@ -177,21 +188,32 @@ fn find_on_machine(global: &mut GlobalFlags, command: &mut Command) {
             if all.len() == 1 { all.pop() } else { None }
         }
     };
-    let is_plain = !global.json && global.compose.name.is_none() && global.project.is_none();
-    match found {
-        Some(flags) => *global = flags,
-        None if is_plain
-            && *command == Command::Everyday(EverydayCommand::Ps(PsArgs::default())) =>
-        {
-            *command = Command::Ls;
-        }
-        None => {}
+    if let Some(flags) = found {
+        *global = flags;
+        return Ok(());
     }
+    let others = of_other_users();
+    if !names.is_empty() || global.compose.name.is_some() || global.project.is_some() {
+        if let Some(first) = others.first() {
+            let users = Vec::from_iter(others.iter().map(|node| user_name(node.uid))).join(" or ");
+            let failure = Failure::negative(format!(
+                "this name is none of yours; it may belong to the user {users}"
+            ));
+            return Err(failure
+                .hint(format!("use `{} …`; `sudo disco ls` lists all tasks", first.command())));
+        }
+    } else if !global.json
+        && *command == Command::Everyday(EverydayCommand::Ps(PsArgs::default()))
+        && (!owners.is_empty() || !others.is_empty())
+    {
+        *command = Command::Ls;
+    }
+    Ok(())
 }
 
-/// The services that a command names, if Docker has that command for containers.
-fn names_in(command: &Command) -> Vec<&str> {
-    use EverydayCommand::{Kill, Port, Ps, Restart, Start, Stop};
+/// The services that a command names.
+pub(super) fn names_in(command: &Command) -> Vec<&str> {
+    use EverydayCommand::{Down, Kill, Port, Ps, Restart, Rm, Start, Stop};
     match command {
         Command::Exec(args) => vec![&args.task],
         Command::Logs(args) => vec![&args.service],
@@ -205,7 +227,9 @@ fn names_in(command: &Command) -> Vec<&str> {
             | Stop { services, .. }
             | Start { services, .. }
             | Restart { services, .. }
-            | Kill { services, .. },
+            | Kill { services, .. }
+            | Rm { services, .. }
+            | Down { services, .. },
         ) => services.iter().map(String::as_str).collect(),
         _ => Vec::new(),
     }
@@ -252,8 +276,8 @@ pub fn check_user(global: &GlobalFlags, command: &Command) -> Result<(), Failure
         return Ok(());
     }
     // `sudo -E` keeps HOME. Root must not start that user's node, or leave its own files there.
-    let may_start_node =
-        reads_files(command) || matches!(command, Destroy { .. } | Bootstrap { .. } | Autostart(_));
+    let may_start_node = reads_files(command)
+        || matches!(command, Destroy { .. } | Bootstrap { .. } | Restore(_) | Autostart(_));
     let borrowed = Machine::of_user().ok().and_then(|Machine { folder }| {
         Some(LocalCluster {
             uid: owner_of(&folder.join(OWN)).filter(|uid| *uid != effective_uid())?,
