@@ -143,6 +143,25 @@ fn two_services_on_one_node_swap_their_ports() {
 }
 
 #[test]
+fn no_node_listens_for_a_stopped_service() {
+    let mut cluster = rented();
+    cluster.run("git", with(&[port(22)]));
+    let listeners = |cluster: &Cluster| {
+        let tables = [1, 2].map(|node| cluster.state.links_of(NodeId(node)));
+        tables.iter().map(|table| table.published.len() + table.published_6.len()).sum::<usize>()
+    };
+    let command = |change| Command::Project { project: ProjectName::FIRST, change };
+    cluster.apply(command(ProjectChange::ServicesStop(vec!["git".into()])));
+    assert_eq!(listeners(&cluster), 3, "its task is still ending");
+    cluster.report_change(cluster.newest("git").number, |seen| {
+        (seen.state, seen.pid) = (TaskState::Held, 0)
+    });
+    assert_eq!(listeners(&cluster), 0);
+    cluster.apply(command(ProjectChange::ServicesStart(vec!["git".into()])));
+    assert_eq!(listeners(&cluster), 3);
+}
+
+#[test]
 fn only_the_tasks_node_opens_a_port_in_host_mode() {
     let mut cluster = rented();
     cluster.run("git", with(&[PortSpec { scope: Some(PortScope::Host), ..port(22) }]));

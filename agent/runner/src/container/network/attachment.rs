@@ -53,8 +53,12 @@ pub(in crate::container) fn plug_in(
         .map_err(cannot("connect its network"))?;
     note_firewall(stage, hint);
     for (port, at) in order.spec.ports.iter().filter_map(|port| port.public.zip(port.address())) {
-        // The kernel translates neither between the families nor from ::1.
-        if !is_rootless() && at.is_ipv6() && (at.is_loopback() || !switch.has_ipv6()) {
+        // The kernel translates neither between the families nor from ::1. The proxy serves `::`.
+        if !is_rootless()
+            && at.is_ipv6()
+            && !at.is_unspecified()
+            && (at.is_loopback() || !switch.has_ipv6())
+        {
             stage.note(&format!(
                 "port {port} is not open at {at} on this node, which cannot lead that address to \
                  a container: use IPv4"

@@ -114,7 +114,7 @@ impl State {
                 .iter()
                 .filter(|port| !port.udp || self.tasks_of(name).any(TaskRecord::is_routed))
             {
-                if port.is_host_mode() {
+                if port.is_host_mode() || self.has_stopped(name) {
                     continue;
                 }
                 let Some(published) = PublishedPort::of(name, port) else {

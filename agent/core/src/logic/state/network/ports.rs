@@ -259,8 +259,8 @@ impl State {
         let mut over_ipv6: BTreeSet<PublishedPort> = table.all_published().cloned().collect();
         for (task, spec) in self.tasks.on(node).filter_map(|task| Some((task, self.spec_of(task)?)))
         {
-            let public =
-                || spec.ports.iter().filter_map(|port| PublishedPort::of(&task.service, port));
+            let ports = if self.has_stopped(&task.service) { &[][..] } else { &spec.ports };
+            let public = || ports.iter().filter_map(|port| PublishedPort::of(&task.service, port));
             if fails_to_start(task) && self.allows(kinds::PORTS) && self.port_in_use(task).is_none()
             {
                 table.awaited.extend(public());

@@ -152,6 +152,12 @@ impl State {
         })
     }
 
+    /// No node listens for such a service, so that another engine can run it in the meantime.
+    pub(in crate::logic::state) fn has_stopped(&self, name: &str) -> bool {
+        self.services.get(name).is_some_and(|service| service.halt == Some(ManualStop::Stopped))
+            && self.tasks_of(name).all(|task| task.seen.pid == 0)
+    }
+
     pub(super) fn hold_of(&self, task: &TaskRecord) -> Option<TaskHold> {
         match self.services.get(&task.service).and_then(|service| service.halt) {
             Some(ManualStop::Stopped | ManualStop::Starting) => Some(TaskHold::Stop),
