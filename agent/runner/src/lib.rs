@@ -536,7 +536,11 @@ async fn serve_neighbours(
         return disco_os::frame::send(&mut &*stream, &NeighbourReport::default()).await;
     }
     let _ = messages.send(Message::Unpacking).await;
-    let report = storage::neighbours::look(runner, cluster, query).await;
+    let report = if query.of_running_tasks {
+        storage::neighbours::look_again(runner, cluster, query).await
+    } else {
+        storage::neighbours::look(runner, cluster, query).await
+    };
     let _ = messages.send(Message::ExecOver).await;
     disco_os::frame::send(&mut &*stream, &report?).await
 }

@@ -138,5 +138,9 @@ pub(crate) const COMPARED_MIRRORS: u32 = 10;
 /// The cluster's place of backups is the default of its projects, and folders get the cluster
 /// backup too. A copy in a bucket is read back less often, and counts even if that fails.
 pub(crate) const PLACES: u32 = 10;
+/// A service that comes from Docker waits for no backup.
+pub(crate) const FROM_DOCKER: u32 = 10;
+/// No task starts as a second writer on a bind mount, unless it has the option `other_writers`.
+pub const ONLY_WRITER: u32 = 10;
 /// A project remembers what its tags stand for. Compose files unset variables, and share a tmpfs.
 pub const COMPOSE_RULES: u32 = 10;

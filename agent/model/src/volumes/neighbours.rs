@@ -59,6 +59,9 @@ pub struct NeighbourReport {
     pub containers: Vec<String>,
     #[n(2)]
     pub volumes: Vec<String>,
+    /// One of `containers` runs.
+    #[n(3)]
+    pub is_running: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -121,7 +124,7 @@ impl WrittenFolder {
         let mut folders = Vec::new();
         for mount in container.mounts.iter().filter(|mount| !mount.read_only) {
             if let MountSource::Node(path) = &mount.source
-                && !super::host_paths::is_system(path)
+                && may_have_data(path)
             {
                 folders.push(WrittenFolder {
                     service: single_of(service).unwrap_or(service).into(),
@@ -184,6 +187,11 @@ impl WrittenFolder {
             runs: other.runs,
         })
     }
+}
+
+/// Desktops mount disks below /run/media.
+pub fn may_have_data(path: &str) -> bool {
+    !super::host_paths::is_system(path) || contains("/run/media", path)
 }
 
 /// `postgres` for `docker.io/library/postgres:17`. A built image keeps its whole name.

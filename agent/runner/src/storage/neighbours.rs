@@ -3,14 +3,21 @@
 
 use crate::{error::RunnerError, layers, record::TaskFile};
 use disco_model::{
-    base::ids::ClusterId,
+    base::{codec::fingerprint, ids::ClusterId},
     services::service::single_of,
     volumes::neighbours::{NeighbourQuery, NeighbourReport, WrittenFolder, program_of},
 };
-use disco_os::frame;
+use disco_os::{frame, helpers, process};
 use futures_lite::future::zip;
 use smol::Async;
-use std::{io, os::unix::net::UnixStream, path::Path};
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io::{self, Read},
+    os::unix::net::UnixStream,
+    path::Path,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+};
 
 /// Each container names itself in the source of its mount `/dev/pts`, as
 /// `disco,CLUSTER,SERVICE,IMAGE`. Unlike all else about a process, any user may read its mounts.
@@ -18,6 +25,52 @@ pub const MARK: &str = "disco,";
 
 pub(crate) fn mark(cluster: ClusterId, service: &str, image: &str) -> String {
     format!("{MARK}{cluster},{},{}", single_of(service).unwrap_or(service), program_of(image))
+}
+
+/// What tells the mount namespace of a process from all others, also to a user without rights. It is
+/// the beginning of proc_pid_mountinfo(5), which has the id of a mount.
+pub fn namespace_of(pid: u32) -> Option<u64> {
+    let mut head = [0; 16];
+    File::open(format!("/proc/{pid}/mountinfo")).ok()?.read_exact(&mut head).ok()?;
+    Some(fingerprint(&head))
+}
+
+/// The first process of each mount namespace.
+///
+/// # Errors
+/// /proc cannot be listed.
+pub fn namespaces() -> io::Result<BTreeMap<u64, u32>> {
+    let mut all = BTreeMap::new();
+    for (pid, _) in process::all()? {
+        if let Some(namespace) = namespace_of(pid) {
+            all.entry(namespace).or_insert(pid);
+        }
+    }
+    Ok(all)
+}
+
+/// Like [`look`], for the node's repeated question. It starts no child while the machine has the same
+/// containers as in two searches that found no second writer. One is not enough, because Docker
+/// reports a container as running only a moment after it has its mounts.
+pub(crate) async fn look_again(
+    runner: &Path,
+    cluster: ClusterId,
+    query: &NeighbourQuery,
+) -> io::Result<NeighbourReport> {
+    static CLEAR_ONCE: AtomicU64 = AtomicU64::new(0);
+    static CLEAR_TWICE: AtomicU64 = AtomicU64::new(0);
+    let mut present = 0_u64;
+    for (namespace, pid) in helpers::unblock(namespaces).await? {
+        present = present.wrapping_add(namespace ^ u64::from(pid));
+    }
+    if present == CLEAR_TWICE.load(Relaxed) {
+        return Ok(NeighbourReport::default());
+    }
+    let report = look(runner, cluster, query).await?;
+    let is_clear = report.shared.iter().all(|shared| !shared.is_second_writer);
+    let before = CLEAR_ONCE.swap(if is_clear { present } else { 0 }, Relaxed);
+    CLEAR_TWICE.store(if is_clear && before == present { present } else { 0 }, Relaxed);
+    Ok(report)
 }
 
 /// `runner`: the runner's folder.
@@ -47,12 +100,15 @@ pub(crate) async fn check(
 ) -> Result<(), RunnerError> {
     let mut folders = WrittenFolder::all_of(&task.order.service, &task.order.spec);
     folders.retain(|folder| !folder.allows_others);
-    if folders.is_empty() {
+    if folders.is_empty() || !task.order.is_only_writer {
         return Ok(());
     }
     let query = NeighbourQuery { folders, ..NeighbourQuery::default() };
-    let report = look(runner, cluster, &query).await;
-    let report = report.map_err(crate::error::cannot("see who else writes to its bind mounts"))?;
+    let report = look(runner, cluster, &query).await.unwrap_or_else(|error| {
+        // A hung mount of some other container must not keep all services down after a boot.
+        log::warn!("cannot see who else writes to the folders of {}: {error}", task.order.service);
+        NeighbourReport::default()
+    });
     // A container that is stopped does not keep a crashed task from coming back.
     let is_first_start = task.restarts == 0;
     match report.shared.iter().find(|it| it.is_second_writer && (it.runs || is_first_start)) {

@@ -4,12 +4,12 @@ use disco_model::{
     services::container::contains,
     volumes::neighbours::{Neighbour, NeighbourIdentity},
 };
-use disco_os::process;
-use disco_runner::storage::neighbours::MARK;
+use disco_runner::{
+    record,
+    storage::neighbours::{MARK, namespace_of, namespaces},
+};
 use std::{
-    collections::BTreeSet,
-    fs::{self, File},
-    io::{self, Read},
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -25,31 +25,46 @@ struct Mount<'a> {
 }
 
 /// Leaves out the tasks of `cluster`, and Docker's containers with these ids.
-pub(super) fn other_containers(cluster: &str, ids: &[String]) -> io::Result<Vec<Neighbour>> {
+pub(super) fn other_containers(
+    runner: &Path,
+    cluster: &str,
+    ids: &[String],
+) -> io::Result<Vec<Neighbour>> {
     let own = fs::read("/proc/self/mountinfo")?;
     let own = String::from_utf8_lossy(&own);
     let own = parse(&own);
-    let mut namespaces = BTreeSet::new();
-    let mut read_once = |pid: u32| {
-        let mut file = File::open(format!("/proc/{pid}/mountinfo")).ok()?;
-        // The file begins with the id of a mount, which no other namespace has.
-        let mut table = vec![0; 16];
-        file.read_exact(&mut table).ok()?;
-        if !namespaces.insert(table.clone()) {
-            return None;
+    let mut others = namespaces()?;
+    // Tasks that a release up to 88f832cc has started do not name their cluster.
+    for task in runners_of_cluster(runner).iter().flat_map(|it| record::all_in(it)).flatten() {
+        if disco_os::syscall::process_started(task.pid) == Some(task.started)
+            && let Some(namespace) = namespace_of(task.pid)
+        {
+            others.remove(&namespace);
         }
-        file.read_to_end(&mut table).ok()?;
-        Some(String::from_utf8_lossy(&table).into_owned())
-    };
-    let neighbour = |(pid, _)| {
-        let table = read_once(pid)?;
+    }
+    let neighbour = |pid| {
+        let table = fs::read(format!("/proc/{pid}/mountinfo")).ok()?;
+        let table = String::from_utf8_lossy(&table);
         // Docker mounts /etc/hostname from a folder that is named after the container.
         if ids.iter().any(|id| table.contains(id)) {
             return None;
         }
         container(&own, &parse(&table), cluster, pid)
     };
-    Ok(process::all()?.filter_map(neighbour).collect())
+    Ok(others.into_values().filter_map(neighbour).collect())
+}
+
+/// The provider `local` keeps the folders of a cluster's nodes side by side.
+fn runners_of_cluster(runner: &Path) -> Vec<PathBuf> {
+    for instance in runner.ancestors() {
+        if let Some(around) = instance.parent()
+            && around.ends_with("instances")
+            && let (Ok(all), Ok(below)) = (fs::read_dir(around), runner.strip_prefix(instance))
+        {
+            return all.flatten().map(|other| other.path().join(below)).collect();
+        }
+    }
+    vec![runner.into()]
 }
 
 fn container(own: &[Mount], theirs: &[Mount], cluster: &str, pid: u32) -> Option<Neighbour> {
@@ -58,8 +73,9 @@ fn container(own: &[Mount], theirs: &[Mount], cluster: &str, pid: u32) -> Option
     if own.iter().any(|it| it.point == "/" && it.device == top.device && it.root == top.root) {
         return None;
     }
-    // Only Disco names layers by descriptors. Without a mark, this is `disco cp`, or a task of a
-    // release up to 88f832cc, which may well be of this cluster.
+    // Only Disco names layers by descriptors. Without a mark, this is `disco cp`, or a task of an
+    // earlier release, which has the usual source in that place.
+    let has_usual_source = theirs.iter().any(|mount| mount.source == "devpts");
     let is_of_disco = (top.options.split_once("lowerdir="))
         .is_some_and(|(_, layers)| layers.split([':', ',']).take(1).all(is_number));
     let identity = match theirs.iter().find_map(|mount| mount.source.strip_prefix(MARK)) {
@@ -69,7 +85,7 @@ fn container(own: &[Mount], theirs: &[Mount], cluster: &str, pid: u32) -> Option
             }
             _ => return None,
         },
-        None if is_of_disco => return None,
+        None if is_of_disco && !has_usual_source => return None,
         None => {
             let program = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
             NeighbourIdentity::Unknown { program: program.trim().into(), pid }
@@ -132,6 +148,7 @@ mod tests {
         let of_cluster =
             |id| found(&format!("{task}\n53 50 0:45 / /dev/pts rw - devpts disco,{id},db,pg rw"));
         assert_eq!(of_cluster("b2").unwrap().to_string(), "db of another Disco node (process 0)");
+        assert!(found(&format!("{task}\n53 50 0:45 / /dev/pts rw - devpts devpts rw")).is_some());
         assert_eq!([of_cluster("a1"), found(task), found(OWN)], [None, None, None]);
     }
 }

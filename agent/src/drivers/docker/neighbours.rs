@@ -18,12 +18,14 @@ use std::{
     os::{fd::AsFd, unix::net::UnixStream},
     path::{Path, PathBuf},
     process::ExitCode,
+    sync::mpsc,
+    thread,
     time::Duration,
 };
 
-const DOCKER_MAX: Duration = Duration::from_secs(3);
+const DOCKER_MAX: Duration = Duration::from_secs(5);
 /// A path may lead to a network file system that hangs.
-const SECONDS_MAX: u32 = 30;
+const SECONDS_MAX: u32 = 15;
 const FINDINGS_MAX: usize = 256;
 /// A folder with one of these is that of a project.
 const PROJECT_FILES: [&str; 5] =
@@ -37,7 +39,12 @@ pub(crate) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
         let mut asker = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         let mut query = blocking::receive(&mut asker)?.ok_or(io::ErrorKind::UnexpectedEof)?;
         add_recorded(&mut query, runner.as_ref())?;
-        let report = answer(query, &cluster.to_string_lossy(), &docker_host.to_string_lossy())?;
+        let report = answer(
+            query,
+            runner.as_ref(),
+            &cluster.to_string_lossy(),
+            &docker_host.to_string_lossy(),
+        )?;
         blocking::send(&mut asker, &report)
     };
     if serve().is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -58,7 +65,12 @@ fn add_recorded(query: &mut NeighbourQuery, runner: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn answer(mut query: NeighbourQuery, cluster: &str, host: &str) -> io::Result<NeighbourReport> {
+fn answer(
+    mut query: NeighbourQuery,
+    runner: &Path,
+    cluster: &str,
+    host: &str,
+) -> io::Result<NeighbourReport> {
     if query.folders.is_empty() && query.stacks.is_empty() {
         return Ok(NeighbourReport::default());
     }
@@ -66,11 +78,15 @@ fn answer(mut query: NeighbourQuery, cluster: &str, host: &str) -> io::Result<Ne
         folder.path = without_links(&folder.path);
     }
     let asked = socket_of(host).and_then(|socket| {
-        smol::block_on(proto::with_timeout(DOCKER_MAX, ask_docker(&socket, &query)))?.ok()
+        // On a thread, because the mount of any container may hang.
+        let (sender, answer) = mpsc::channel();
+        let query = query.clone();
+        thread::spawn(move || _ = sender.send(smol::block_on(ask_docker(&socket, &query))));
+        answer.recv_timeout(DOCKER_MAX).ok()?.ok()
     });
     let DockerAnswer { ids, mut neighbours, mut report } = asked.unwrap_or_default();
     if !query.folders.is_empty() {
-        neighbours.extend(mounts::other_containers(cluster, &ids)?);
+        neighbours.extend(mounts::other_containers(runner, cluster, &ids)?);
     }
     for folder in &query.folders {
         let project = query.project_folder.as_deref().or_else(|| project_around(&folder.path));
@@ -135,6 +151,7 @@ async fn ask_docker(socket: &Path, query: &NeighbourQuery) -> io::Result<DockerA
         found.ids.push(id.into());
         if is_of_stack(container) {
             found.report.containers.push(name.clone());
+            found.report.is_running |= container["State"] == "running";
             let mounted = items(&container["Mounts"]).iter().filter_map(|it| it["Name"].as_str());
             found.report.volumes.extend(mounted.map(str::to_owned));
         }
@@ -146,7 +163,11 @@ async fn ask_docker(socket: &Path, query: &NeighbourQuery) -> io::Result<DockerA
             continue;
         }
         // The list has no restart policy, and no image name once the tag has moved.
-        let details = get(&format!("/containers/{id}/json")).await?;
+        let Ok(details) = get(&format!("/containers/{id}/json")).await else {
+            // It is gone, or else its mounts tell.
+            found.ids.pop();
+            continue;
+        };
         let runs = details["State"]["Running"] == true;
         let returns = details["HostConfig"]["RestartPolicy"]["Name"] == "always"
             && details["State"]["Status"] == "exited";

@@ -1,7 +1,10 @@
 //! Tests that one apply is one version: what its plan shows, when it takes effect, and what a
 //! rollback brings back.
 
-use crate::support::single_node::{PLAIN, World, spec};
+use crate::support::{
+    cluster::Cluster,
+    single_node::{PLAIN, World, spec},
+};
 use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     base::{
@@ -214,6 +217,23 @@ fn the_script_of_a_release_gets_no_second_writer_by_an_upgrade() {
         state.keep_update_rules(Some(&ModuleSet { kind, ..stored.clone() }), &mut db);
         assert_eq!((db.update.start_first, db.may_start_first()), (true, may_start_first));
     }
+}
+
+#[test]
+fn the_version_of_a_release_may_go_on_sharing_a_folder_with_docker() {
+    let mut world = World::new();
+    let mounts = vec![Mount::new(MountSource::Node("/srv/db".into()), "/data".into(), false)];
+    let container =
+        ContainerSpec { mounts, ..ContainerSpec::new(Image { name: "db".into(), digest: None }) };
+    let db = ServiceSpec { container: Some(container.into()), ..spec("db", 1) };
+    apply(&mut world, draft("a", &[]), vec![("db".into(), db.clone())]);
+    let mut cluster = Cluster::new(1);
+    cluster.run("db", db);
+    cluster.state.script = world.replica.state().script.clone();
+    let node = cluster.newest("db").node;
+    assert!(cluster.state.orders_of(node)[0].is_only_writer);
+    cluster.state.script.sets[0].kind = Some(9);
+    assert!(!cluster.state.orders_of(node)[0].is_only_writer);
 }
 
 #[test]

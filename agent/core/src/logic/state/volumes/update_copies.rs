@@ -20,6 +20,10 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
+/// Begins the names of the images that a move takes from Docker. No registry has this name
+/// (RFC 2606), and it hides no tag from other projects.
+pub const FROM_DOCKER_REGISTRY: &str = "from-docker.invalid";
+
 /// What happens to a volume before an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UpdateCopyPlan {
@@ -55,6 +59,13 @@ impl State {
             return Vec::new();
         };
         let service = self.services.get(name);
+        // This image has written the data, Docker keeps the original, and the service is down.
+        if service.is_none()
+            && self.allows(kinds::FROM_DOCKER)
+            && container.image.name.starts_with(FROM_DOCKER_REGISTRY)
+        {
+            return Vec::new();
+        }
         // After a broken promise, the newest spec has never run, but the one before it is running.
         let ran = service.and_then(|old| match old.copies().broken_promise() {
             Some(_) => old.completed_spec(),
