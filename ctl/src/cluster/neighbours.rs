@@ -1,11 +1,12 @@
 //! Asks the nodes what else on their machines writes to a bind mount, before a command changes
 //! anything. Each node looks again before it starts a task.
 
-use super::client::Client;
+use super::{client::Client, taken_over};
 use crate::{
     folder::context::Context,
     terminal::message::{ErrorCode, Failure},
 };
+use disco_core::logic::kinds;
 use disco_model::{
     base::codec,
     projects::{plan_line::PlannedChange, project::ProjectName},
@@ -58,16 +59,18 @@ pub async fn check_plan(
         let folders = folders.iter().filter(may_be_here).cloned().collect();
         NeighbourQuery { folders, ..NeighbourQuery::default() }
     };
-    judge(ask(client, context, &status, query_for).await)
+    judge(&status, ask(client, context, &status, query_for).await)
 }
 
-/// Like [`check_plan`], for services that start as they are declared.
+/// Like [`check_plan`], for services that start as they are declared. Docker must not have their
+/// newest data either.
 pub async fn check_services(
     client: &mut Client,
     context: &Context,
     status: &v1::Status,
     names: &[String],
 ) -> Result<(), Failure> {
+    taken_over::check_services(client, status, names).await?;
     let query_for = |node: &v1::Node| {
         let here = status.services.iter().filter(|service| {
             names.contains(&service.name)
@@ -77,17 +80,23 @@ pub async fn check_services(
         let services = here.map(|service| service.name.clone()).collect();
         NeighbourQuery { services, ..NeighbourQuery::default() }
     };
-    judge(ask(client, context, status, query_for).await).map(drop)
+    judge(status, ask(client, context, status, query_for).await).map(drop)
 }
 
-fn judge(reports: Vec<(&v1::Node, NeighbourReport)>) -> Result<Vec<v1::PlannedChange>, Failure> {
+fn judge(
+    status: &v1::Status,
+    reports: Vec<(&v1::Node, NeighbourReport)>,
+) -> Result<Vec<v1::PlannedChange>, Failure> {
     let mut lines = Vec::new();
     let mut causes = Vec::new();
     for (node, report) in reports {
         for SharedFolder { service, path, other, is_second_writer, .. } in report.shared {
+            // Until an upgrade is finished, nobody can allow what has been shared on purpose.
+            let is_spared = status.kinds_allowed < kinds::ONLY_WRITER
+                && status.services.iter().any(|known| known.name == service);
             let service = ProjectName::of(&service).short_name(&service).into_owned();
             let node = node.name.clone();
-            if is_second_writer {
+            if is_second_writer && !is_spared {
                 causes.push(format!("{service} mounts {path} on {node}, and so does {other}"));
             } else {
                 let line = PlannedChange::FolderShared { path, service, node, other };

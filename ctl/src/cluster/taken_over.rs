@@ -30,8 +30,10 @@ pub struct TakenOver {
     pub docker_project: String,
     /// Its id.
     pub node: String,
-    /// The node is on the machine of the project folder.
+    /// The node is on the machine of the project folder, and no other machine applies to it.
     pub is_local: bool,
+    /// Where the move was begun.
+    pub project_folder: String,
     pub at_ms: u64,
     /// Where the node has each bind mount, by its [`portable`] source.
     pub folders: BTreeMap<String, String>,
@@ -163,6 +165,25 @@ pub async fn request(
     Ok(changed.request(project))
 }
 
+/// # Errors
+/// Docker has newer data than one of the services with these full names.
+pub async fn check_services(
+    client: &mut Client,
+    status: &v1::Status,
+    names: &[String],
+) -> Result<(), Failure> {
+    let cannot = |error: CallError| error.failure("nothing was started");
+    let stopped = status.services.iter().filter(|it| it.stopped && names.contains(&it.name));
+    for project in BTreeSet::from_iter(stopped.map(|service| ProjectName::of(&service.name))) {
+        for record in read_all(client, &project).await.map_err(cannot)? {
+            if record.services.keys().any(|name| names.contains(&project.full_name(name))) {
+                record.check_has_data().map_err(cannot)?;
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Lets services leave Docker's images. `pulled`: what a pull has found, by their full names.
 pub async fn release_images(
     client: &mut Client,
@@ -271,7 +292,10 @@ impl TakenOver {
             let below = Path::new(&source).strip_prefix(known).ok()?;
             (!below.starts_with("..")).then_some((Path::new(there), below))
         })?;
-        let has_moved_with_project = self.is_local && there.try_exists().is_ok_and(|is| !is);
+        let is_gone = |path: &Path| path.try_exists().is_ok_and(|exists| !exists);
+        // A folder that is gone alone may be on a disk that is not mounted.
+        let has_moved_with_project =
+            self.is_local && is_gone(there) && is_gone(self.project_folder.as_ref());
         (!has_moved_with_project).then(|| there.join(below).components().collect())
     }
 }

@@ -58,7 +58,8 @@ pub struct ErrorCode {
 }
 
 /// The codes of failures that are no refusals of the cluster.
-pub const OWN_CODES: [&str; 5] = ["failed", "usage", "no_cluster", "unanswered", "interrupted"];
+pub const OWN_CODES: [&str; 7] =
+    ["failed", "usage", "no_cluster", "unanswered", "interrupted", "second_writer", "at_docker"];
 
 impl ErrorCode {
     pub fn own(code: &'static str) -> ErrorCode {

@@ -45,8 +45,8 @@ const DOCKER: &str = "docker:";
 /// zeros).
 const NO_FILES: [u8; 1024] = [0; 1024];
 
-/// `rows` and Docker's `shop_rows` mean the volume `shop-rows` of a Compose file, unless a service
-/// uses a volume of that very name.
+/// `rows` and Docker's `shop_rows` mean the volume `shop-rows` of a Compose file, unless there
+/// is a volume of that very name.
 pub async fn volume_meant(session: &mut ClusterSession, typed: String) -> Result<String, Failure> {
     let declared = session.declared();
     let mut meant = Vec::new();
@@ -64,10 +64,10 @@ pub async fn volume_meant(session: &mut ClusterSession, typed: String) -> Result
     let full = session.project()?.full_name(&typed);
     let status = session.client.status(false).await;
     let status = status.map_err(|e| e.failure("cannot look at the volumes"))?;
-    let is_used = status.volumes.iter().any(|it| it.name == full && !it.used_by.is_empty());
+    let exists = status.volumes.iter().any(|it| it.name == full);
     match &meant[..] {
-        [only] if !is_used => Ok(only.clone()),
-        [_, _, ..] if !is_used => {
+        [only] if !exists => Ok(only.clone()),
+        [_, _, ..] if !exists => {
             Err(Failure::negative(format!("several stacks have a volume `{typed}`"))
                 .hint(format!("name one: {}", meant.join(", "))))
         }

@@ -65,7 +65,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             let name = service.name;
             let why = format!(
                 "port {port} of `{name}` is open at localhost only, because its import has \
-                 `ports: \"localhost\"`"
+                 `ports: \"localhost\"`, unless it was taken over from Docker"
             );
             service.shared.notes.warn(entry.place, why);
         }

@@ -50,6 +50,14 @@ pub async fn inventory(host: &Host, stopped: &[FormerContainer]) -> Result<Inven
     })
 }
 
+/// Whether the firewall keeps some visitors from Docker's containers. Only root can tell.
+pub async fn has_own_rules(host: &Host) -> Result<bool, Failure> {
+    let script = "PATH=$PATH:/usr/sbin; iptables -S DOCKER-USER 2>/dev/null || true";
+    let rules = host.run("look at the firewall", script).await?;
+    let mut targets = rules.lines().filter_map(|rule| Some(rule.rsplit_once(" -j ")?.1));
+    Ok(targets.any(|target| !["RETURN", "ACCEPT"].contains(&target)))
+}
+
 /// The SHA-256 of each file that can be read.
 pub async fn digests(host: &Host, files: &[&str]) -> Result<BTreeMap<String, String>, Failure> {
     let files: Vec<String> = files.iter().map(|file| quoted(file)).collect();

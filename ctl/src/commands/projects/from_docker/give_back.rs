@@ -11,11 +11,13 @@ use super::{
 };
 use crate::{
     cluster::taken_over::{CopiedVolume, Phase, TakenOver, list, tag_of},
-    commands::volumes::volume::look,
+    commands::{projects::selection, volumes::volume::look},
     compose::{Stack, full_name},
     terminal::message::Failure,
 };
-use disco_model::{base::codec::fingerprint, projects::project::ProjectName};
+use disco_model::{
+    base::codec::fingerprint, projects::project::ProjectName, services::service::is_detached,
+};
 use proto::v1;
 use std::collections::BTreeSet;
 
@@ -38,14 +40,24 @@ pub async fn run(mut moving: Move<'_>, mut record: TakenOver) -> Result<(), Fail
         return Err(Failure::negative("nothing was moved: Docker has no containers of the stack")
             .hint(format!("run `docker compose create` on {}", moving.host.node.name)));
     }
+    // Those that have come since the move must stay stopped too.
+    for (name, _) in &moving.stack.services {
+        record.services.entry(name.clone()).or_default();
+    }
+    let have_both_run = steps::has_run_since(&record, &found);
     record.containers = groups.iter().flatten().map(|it| it.former.clone()).collect();
     if record.has_data() {
-        copy(&mut moving, &mut record, &found, &groups).await?;
+        copy(&mut moving, &mut record, &found, &groups, have_both_run).await?;
     }
-    steps::remove_services(moving.session, moving.modules, moving.stack).await?;
+    steps::stop_services(moving.session, moving.modules, moving.stack).await?;
     moving.progress.line("starting Docker's containers");
     let resumed = steps::resume_docker(moving.session, &moving.host, &mut record).await;
-    resumed.map_err(|failure| failure.hint("Docker has all data; correct this, and repeat it"))
+    resumed.map_err(|failure| {
+        failure.hint(
+            "Docker has all data; correct this, and repeat it. `disco down` frees the ports 80 and \
+             443 of a public name",
+        )
+    })
 }
 
 async fn copy(
@@ -53,6 +65,7 @@ async fn copy(
     record: &mut TakenOver,
     found: &Inventory,
     groups: &[Vec<&Container>],
+    have_both_run: bool,
 ) -> Result<(), Failure> {
     let Move { session, host, modules, stack, args, yes, progress } = moving;
     let project = session.project()?;
@@ -61,16 +74,31 @@ async fn copy(
         let in_memory = text(mount).split(':').next().map(|name| project.full_name(name));
         status.volumes.retain(|volume| Some(&volume.name) != in_memory.as_ref());
     }
+    let runs = steps::runs_of(session, &selection::names(&status)).await?;
+    if let Some(run) = runs.iter().find(|run| !is_detached(run)) {
+        return Err(
+            Failure::negative(format!("nothing was moved: {run} is at work")).hint("let it end")
+        );
+    }
     let containers = groups.concat();
     containers.iter().try_for_each(|container| check_may_stop(container))?;
-    let (returns, differences) = compare(&project, stack, &status, record, found, &containers);
+    let (returns, mut differences) = compare(&project, stack, &status, record, found, &containers);
+    if have_both_run && !returns.is_empty() {
+        let what = "Docker has run the stack since its move, so its volumes may be newer";
+        differences.add("overwrite", what.into());
+    }
+    for (path, uid) in steps::shifted_owners(host, record) {
+        differences
+            .add("owners", format!("Docker would see files in {path} as those of user {uid}"));
+    }
 
     let mut lines = BTreeSet::new();
-    let (_, room) = docker::sizes(host, &Vec::from_iter(returns.iter().map(|it| it.to))).await?;
+    let (sizes, room) =
+        docker::sizes(host, &Vec::from_iter(returns.iter().map(|it| it.to))).await?;
     let mut needed = 0;
-    for Return { from, to, saved } in &returns {
+    for (Return { from, to, saved }, in_docker) in returns.iter().zip(sizes) {
         if !record.saved.contains(saved) {
-            needed += look(session, from).await?.bytes;
+            needed += look(session, from).await?.bytes.max(in_docker);
         }
         let fate = format!("is copied to {}, whose files are kept in {saved}", shown_volume(to));
         lines.insert((format!("volume {}", project.short_name(&from.name)), fate));
@@ -79,7 +107,7 @@ async fn copy(
         lines.insert(check_room(needed, room, "Docker")?);
     }
     for service in &status.services {
-        let fate = "is removed, with its files outside of volumes".into();
+        let fate = "stays stopped; its files outside of volumes are not copied".into();
         lines.insert((format!("service {}", project.short_name(&service.name)), fate));
     }
     for container in &containers {
@@ -186,7 +214,8 @@ fn compare<'a>(
     // After `disco down`, only the file tells which image has run last.
     for (name, known) in &record.services {
         let is_removed = status.services.iter().all(|it| it.name != project.full_name(name));
-        if is_removed && tag_of(stack, name) != known.stands_for.as_deref() {
+        if is_removed && known.image.is_some() && tag_of(stack, name) != known.stands_for.as_deref()
+        {
             differences.add("images", format!("{name} may have run a newer image than Docker's"));
         }
     }

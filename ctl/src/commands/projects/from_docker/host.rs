@@ -9,6 +9,7 @@ use crate::{
 use disco_provider::unit;
 use proto::v1;
 use std::{
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::Duration,
@@ -68,6 +69,14 @@ impl Host {
 
     pub fn is_here(&self) -> bool {
         self.server.is_none()
+    }
+
+    /// Whose node it is, if it runs without root. Under `sudo`, that is not this process's user.
+    pub fn ordinary_user(&self) -> Option<u32> {
+        if !self.is_here() || self.data_dir == Path::new(unit::DATA_DIR) {
+            return None;
+        }
+        self.data_dir.metadata().ok().map(|about| about.uid()).filter(|uid| *uid != 0)
     }
 
     /// Returns the script's output. It first waits for the script of an interrupted command, which

@@ -119,6 +119,11 @@ impl Inventory {
     }
 }
 
+/// Whether its files are in Docker's own folder. Other machines may write to any other volume.
+pub fn is_plain(volume: &Value) -> bool {
+    matches!(text(&volume["Driver"]), "" | "local") && volume["Options"]["device"].is_null()
+}
+
 /// A label that Compose has given to a volume, or to the `Config` of a container.
 pub fn label<'a>(object: &'a Value, name: &str) -> &'a str {
     text(&object["Labels"][format!("com.docker.compose.{name}")])

@@ -8,6 +8,7 @@ mod give_back;
 mod host;
 mod inventory;
 mod ports;
+mod recovery;
 mod steps;
 mod survey;
 mod take_over;
@@ -39,7 +40,11 @@ use take_over::{Move, Outcome};
 /// The first step of `disco up`. Returns whether it has started all that the command is about.
 pub async fn before_up(session: &mut ClusterSession, args: &UpArgs) -> Result<bool, Failure> {
     let modules = &Modules::collect(&session.context)?;
-    if !modules.has_stacks && !args.from_docker {
+    if modules.stacks.is_empty() && args.from_docker {
+        return Err(Failure::negative("this folder has no Compose file to take over")
+            .hint("`disco add compose.yaml` adds one to cluster.js"));
+    }
+    if modules.stacks.is_empty() {
         return Ok(false);
     }
     if args.docker.project.is_some() && modules.stacks.len() > 1 {
@@ -47,14 +52,13 @@ pub async fn before_up(session: &mut ClusterSession, args: &UpArgs) -> Result<bo
     }
     let records = records(session).await?;
     let mut moved = 0;
-    let mut is_any_found = !args.from_docker;
-    let mut missing = Failure::negative("this folder has no Compose file to take over")
-        .hint("`disco add compose.yaml` adds one to cluster.js");
+    let mut missing = None;
     for stack in &modules.stacks {
         let record = records.iter().find(|record| record.stack == stack.name);
         if !args.from_docker {
             if let Some(record) = record {
                 say_folders(session, record);
+                warn_of_two_copies(session, record).await?;
                 continue;
             }
             if !is_offered(session, modules, stack, args).await? {
@@ -68,14 +72,14 @@ pub async fn before_up(session: &mut ClusterSession, args: &UpArgs) -> Result<bo
             Move { progress, session, host, modules, stack, args: &args.docker, yes: args.yes };
         match moving.run(record.cloned()).await? {
             Outcome::Moved => moved += 1,
-            Outcome::Unneeded => is_any_found = true,
-            Outcome::NotFound(failure) if args.from_docker => missing = failure,
-            Outcome::NotFound(failure) => return Err(failure),
+            Outcome::Unneeded => {}
+            Outcome::NotFound(failure) => missing = Some(failure),
             Outcome::Declined => return Err(Failure::negative("nothing was moved")),
         }
     }
-    if moved == 0 && !is_any_found {
-        return Err(missing);
+    if let Some(failure) = missing {
+        // A plain `up` would start that stack empty.
+        return Err(failure);
     }
     Ok(moved == modules.stacks.len())
 }
@@ -100,8 +104,30 @@ async fn is_offered(
         node.name,
         Vec::from_iter(containers.chain(volumes)).join(", ")
     )));
+    let project = session.project()?;
+    let is_here = |name| status.volumes.iter().any(|it| it.name == project.full_name(name));
+    if stack.own_volumes().any(is_here) {
+        return Ok(false);
+    }
     let may_ask = std::io::stdin().is_terminal() && !args.yes && args.fits_a_move();
     Ok(may_ask && ask(session.out, false, "Show the plan for that?").await?)
+}
+
+async fn warn_of_two_copies(
+    session: &mut ClusterSession,
+    record: &TakenOver,
+) -> Result<(), Failure> {
+    let mut status = steps::status(session).await?;
+    status.nodes.retain(|node| node.id == record.node);
+    let found = find(session, &status, &record.docker_project).await;
+    if record.has_data() && found.iter().any(|(_, report)| report.is_running) {
+        session.out.say(format!(
+            "warning: Docker runs `{}` again, on its own volumes; stop it there, or take its data \
+             with `disco up --from-docker`",
+            record.stack
+        ));
+    }
+    Ok(())
 }
 
 /// The nodes whose Docker has containers or volumes of a Compose project.

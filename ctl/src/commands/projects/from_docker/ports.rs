@@ -41,6 +41,13 @@ pub fn as_in_docker(declared: &[Value], bindings: &Value, has_other_nodes: bool)
     opened
 }
 
+/// The published ports that are open at all addresses of IPv6, but not of IPv4.
+pub fn only_over_ipv6(bindings: &Value) -> impl Iterator<Item = &String> {
+    let has = |bound: &Value, at: &str| list(Some(bound)).iter().any(|it| it["HostIp"] == at);
+    let all = bindings.as_object().into_iter().flatten();
+    all.filter(move |(_, bound)| has(bound, "::") && !has(bound, "0.0.0.0")).map(|(port, _)| port)
+}
+
 fn inside(port: &Value) -> &Value {
     port.get("port").unwrap_or(port)
 }

@@ -14,8 +14,9 @@ use crate::{
         text::{plain, size},
     },
 };
+use disco_model::services::service::{is_detached, single_of};
 use proto::v1::{self, project_write::Change};
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _};
 
 pub async fn status(session: &mut ClusterSession) -> Result<v1::Status, Failure> {
     session.client.status(false).await.map_err(|e| e.failure("cannot look at the cluster"))
@@ -39,6 +40,16 @@ pub async fn services_of(
     Ok(status)
 }
 
+/// What `disco run` has started of these services.
+pub async fn runs_of(
+    session: &mut ClusterSession,
+    names: &[String],
+) -> Result<Vec<String>, Failure> {
+    let mut runs = selection::names(&status(session).await?);
+    runs.retain(|run| names.iter().any(|name| single_of(run) == Some(name)));
+    Ok(runs)
+}
+
 /// Returns their names, when their tasks have ended.
 pub async fn stop_services(
     session: &mut ClusterSession,
@@ -47,26 +58,30 @@ pub async fn stop_services(
 ) -> Result<Vec<String>, Failure> {
     let before = services_of(session, modules, stack).await?;
     let names = selection::names(&before);
-    selection::change(session, &names, Change::ServicesStop).await?;
+    let mut with_runs = runs_of(session, &names).await?;
+    with_runs.retain(|name| is_detached(name));
+    with_runs.extend_from_slice(&names);
+    selection::change(session, &with_runs, Change::ServicesStop).await?;
     let left = |status: &v1::Status| {
         // Those of `disco run` write too.
         let own = status.services.iter().filter(|service| {
-            let name = disco_model::services::service::single_of(&service.name);
+            let name = single_of(&service.name);
             names.iter().any(|own| own == name.unwrap_or(&service.name))
         });
         own.flat_map(|service| &service.tasks).filter(|task| selection::may_run(task)).count()
+            + selection::ending_tasks(status, |name| with_runs.contains(name))
     };
     selection::until_ended(session, &before, left).await?;
     Ok(names)
 }
 
-/// A stopped service would keep its ports.
 pub async fn remove_services(
     session: &mut ClusterSession,
     modules: &Modules,
     stack: &Stack,
 ) -> Result<(), Failure> {
     let project = session.project()?;
+    stop_services(session, modules, stack).await?;
     let before = services_of(session, modules, stack).await?;
     selection::change(session, &selection::names(&before), Change::ServicesRemove).await?;
     let left = |status: &v1::Status| selection::ending_tasks(status, |name| project.owns(name));
@@ -90,6 +105,22 @@ pub fn has_run_since(record: &TakenOver, found: &Inventory) -> bool {
         let is_known = record.containers.iter().any(|known| state["StartedAt"] == known.started_at);
         state["Running"] == true || state["Status"] != "created" && !is_known
     })
+}
+
+/// The owners of a folder and of its entries.
+pub fn owners(path: &str) -> impl Iterator<Item = u32> {
+    let inside = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.metadata());
+    inside.chain([fs::metadata(path)]).flatten().map(|about| about.uid())
+}
+
+/// The bind mounts in which containers without root have left an id from /etc/subuid.
+pub fn shifted_owners<'a>(host: &Host, record: &'a TakenOver) -> Vec<(&'a String, u32)> {
+    /// No id of an account is higher.
+    const NOBODY: u32 = 65534;
+    let Some(user) = host.ordinary_user() else { return Vec::new() };
+    let shifted =
+        |path: &'a String| Some((path, owners(path).find(|uid| *uid > NOBODY && *uid != user)?));
+    record.folders.values().filter_map(shifted).collect()
 }
 
 /// Returns a line for [`confirm`].

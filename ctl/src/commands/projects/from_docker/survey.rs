@@ -1,7 +1,7 @@
 //! Compares a stack with what Docker runs of it, and decides what moves where. It does no I/O.
 
 use super::{
-    inventory::{Container, Inventory, Origin, label, text, variables},
+    inventory::{Container, Inventory, Origin, is_plain, label, text, variables},
     ports,
 };
 use crate::{
@@ -12,15 +12,14 @@ use crate::{
     compose::{Stack, full_name},
     terminal::message::Failure,
 };
+use disco_core::logic::state::FROM_DOCKER_REGISTRY;
 use disco_model::{
     services::{container::contains, docker::is_socket, image},
-    volumes::{host_paths::is_system, image_volumes},
+    volumes::{image_volumes, neighbours::may_have_data},
 };
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// No registry has this name (RFC 2606), and it hides no tag from other projects.
-const REGISTRY: &str = "from-docker.invalid";
 /// Where a service mounts the empty volume that keeps it on the stack's node.
 const ANCHOR: &str = "/.disco-node";
 
@@ -144,6 +143,10 @@ impl<'a> Survey<'a> {
         let mut service = TakenService::default();
         let first = containers.first().copied();
         let image = self.add_image(name, first, &mut service);
+        if containers.is_empty() {
+            let fate = "has no container in Docker, so its nameless volumes begin empty";
+            self.lines.insert((format!("service {name}"), fate.into()));
+        }
         for container in containers {
             self.add_mounts(name, options, container, image, &mut service);
             self.compare_variables(name, options, container, image);
@@ -158,6 +161,17 @@ impl<'a> Survey<'a> {
         if let Some(container) = first
             && !options.contains_key("network")
         {
+            for port in ports::only_over_ipv6(&container.former.ports) {
+                let what = format!("port {port} of {name} would be open over IPv4 too");
+                self.differences.add("networks", what);
+            }
+            if containers
+                .iter()
+                .any(|it| it.former.runs && it.former.ports != container.former.ports)
+            {
+                let what = format!("{name} would have only the ports of {}", container.name());
+                self.differences.add("networks", what);
+            }
             let declared = opened;
             opened = ports::as_in_docker(&declared, &container.former.ports, has_other_nodes);
             let written = written_ports(self.stack, name).to_vec();
@@ -201,7 +215,8 @@ impl<'a> Survey<'a> {
         };
         let id: String =
             text(&image["Id"]).trim_start_matches("sha256:").chars().take(12).collect();
-        let pushed = format!("{REGISTRY}/{id}/{}", ran.rsplit('/').next().unwrap_or(&ran));
+        let pushed =
+            format!("{FROM_DOCKER_REGISTRY}/{id}/{}", ran.rsplit('/').next().unwrap_or(&ran));
         let until = if declared.is_some() { "`disco pull`" } else { "the next `up` builds it" };
         self.lines.insert((subject, format!("stays Docker's {ran} until {until}")));
         self.images.insert(pushed.clone(), image);
@@ -228,7 +243,7 @@ impl<'a> Survey<'a> {
                 });
             let has_one_task = options.get("replicas").is_none_or(|replicas| replicas == 1);
             let is_placed = match (origin, declared) {
-                (Origin::Folder(path), _) if is_system(path) || is_socket(path) => true,
+                (Origin::Folder(path), _) if !may_have_data(path) || is_socket(path) => true,
                 (Origin::Folder(path), Some((source, _, is_written))) if is_path(source) => {
                     self.written.extend(is_written.then_some(path));
                     self.lines.insert((format!("folder {path}"), "is used where it is".into()));
@@ -260,8 +275,14 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Returns false if one of the two volumes has another partner.
+    /// Returns false if one of the two volumes has another partner, or if Docker's is a share.
     fn add_volume(&mut self, name: &str, in_docker: &str, service: &str, target: &str) -> bool {
+        if !self.docker.volume(in_docker).is_some_and(is_plain) {
+            let what =
+                format!("{in_docker} is not on Docker's own disk, so {name} would begin empty");
+            self.differences.add("data", what);
+            return false;
+        }
         let volumes = &mut self.record.volumes;
         if let Some(known) = volumes.iter().find(|it| it.name == name || it.in_docker == in_docker)
         {
@@ -358,7 +379,7 @@ impl<'a> Survey<'a> {
         for volume in &self.docker.volumes {
             let name = text(&volume["Name"]);
             if label(volume, "project") == self.record.docker_project
-                && volume["Options"]["device"].is_null()
+                && is_plain(volume)
                 && self.record.volumes.iter().all(|copied| copied.in_docker != name)
             {
                 let fate = "is not copied, because no service mounts it".into();

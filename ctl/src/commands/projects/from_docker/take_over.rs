@@ -7,12 +7,16 @@ use super::{
     docker,
     host::Host,
     inventory::{Inventory, Origin, label},
-    steps::{self, check_room, confirm, remove_services, resume_docker, services_of, shown_volume},
+    recovery::after_start,
+    steps::{self, check_room, confirm, remove_services, services_of, shown_volume},
     survey::{Survey, anchor, file_of},
 };
 use crate::{
     args::table::DockerArgs,
-    cluster::taken_over::{Phase, TakenOver},
+    cluster::{
+        rollout::{self, Wait},
+        taken_over::{Phase, TakenOver},
+    },
     commands::{
         projects::{
             apply::{self, Apply, ApplyStyle},
@@ -26,8 +30,8 @@ use crate::{
     terminal::{message::Failure, out::now_ms, progress::Progress, text::size},
 };
 use disco_model::{base::codec, projects::project::ProjectName, services::service::ServiceSpec};
-use proto::v1::project_write::Change;
-use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _, path::Path};
+use proto::v1;
+use std::{collections::BTreeSet, path::Path};
 
 /// A plan takes such an image for one that is sent later.
 const IMAGE_TO_COME: &str = "./from-docker.tar";
@@ -44,7 +48,7 @@ pub struct Move<'a> {
 
 pub enum Outcome {
     Moved,
-    /// An earlier command has finished the move.
+    /// An earlier command has finished the move, and a plain `up` starts the services.
     Unneeded,
     /// Docker has nothing of the stack. The failure says what it has.
     NotFound(Failure),
@@ -67,11 +71,12 @@ impl Move<'_> {
                 |name| record.services.values().any(|it| it.image.as_ref() == Some(name));
             let has_moved_on = status.services.iter().any(|it| !is_of_docker(&it.image_name));
             if record.phase == Phase::AtDisco || has_moved_on {
-                return Ok(Outcome::Unneeded);
+                return self.until_running(&status).await;
             }
             self.start(&mut record).await.map_err(after_start)?;
             return Ok(Outcome::Moved);
         }
+        let is_docker_newer = earlier.is_some() && !is_moved;
         let docker_project = match self.docker_project(&found, earlier) {
             Ok(name) => name,
             Err(failure) => return Ok(Outcome::NotFound(failure)),
@@ -82,34 +87,59 @@ impl Move<'_> {
             stack: self.stack.name.clone(),
             docker_project,
             node: self.host.node.id.clone(),
-            is_local: self.host.is_here(),
+            is_local: self.host.is_here() && self.session.context.socket.is_none(),
+            project_folder: self.session.context.folder.display().to_string(),
             at_ms: now_ms(),
             ..TakenOver::default()
         };
         let mut survey = Survey::new(self.stack, &found, record, status.nodes.len() > 1)?;
-        if is_moved && !survey.record.volumes.is_empty() {
-            let what = "both have run the stack since its move, and Docker's volumes would win";
-            survey.differences.add("data", what.into());
+        let has_ports = survey
+            .record
+            .services
+            .values()
+            .flat_map(|service| &service.ports)
+            .flat_map(|ports| &ports.opened)
+            .any(|port| port.get("public").is_some());
+        if has_ports && docker::has_own_rules(&self.host).await? {
+            let what = "the firewall's rules in DOCKER-USER may not cover Disco's ports";
+            survey.differences.add("networks", what.into());
         }
-        if !self.ask(&mut survey).await? {
+        if !self.ask(&mut survey, is_docker_newer).await? {
             return Ok(Outcome::Declined);
         }
         self.prepare(&survey).await?;
         let Survey { mut record, groups, .. } = survey;
         let project = self.session.project()?;
         record.write(&mut self.session.client, &project, Phase::Between).await?;
-        let moved = async {
+        let copied = async {
             remove_services(self.session, self.modules, self.stack).await?;
             self.progress
                 .line("stopping Docker's containers; after an interruption, repeat this command");
             docker::stop(&self.host, &groups).await?;
             self.copy(&mut record).await?;
-            self.start(&mut record).await
+            steps::status(self.session).await
         };
-        match moved.await {
-            Ok(()) => Ok(Outcome::Moved),
-            Err(failure) => Err(self.recover(&mut record, failure).await),
+        let before = match copied.await {
+            Ok(status) => status,
+            Err(failure) => return Err(self.resume(&mut record, failure).await),
+        };
+        let Err(failure) = self.start(&mut record).await else { return Ok(Outcome::Moved) };
+        if record.has_data() && self.withdraw(&mut record, &before).await != Ok(true) {
+            return Err(after_start(failure));
         }
+        Err(self.resume(&mut record, failure).await)
+    }
+
+    /// Repeats a finished move. An `up` would replace Docker's images with new builds.
+    async fn until_running(&mut self, status: &v1::Status) -> Result<Outcome, Failure> {
+        if status.services.iter().filter(|it| !it.stopped).count() < self.stack.services.len() {
+            return Ok(Outcome::Unneeded);
+        }
+        let wait = Wait { unchanged: selection::names(status), retries: true, ..Wait::default() };
+        let tell = |words: &str| self.progress.line(words);
+        rollout::until_settled(&mut self.session.client, &wait, tell).await.map_err(after_start)?;
+        let words = format!("{} runs here already; `disco up` applies changes", self.stack.name);
+        self.session.changed(&v1::WriteReply::default(), words).map(|_| Outcome::Moved)
     }
 
     fn docker_project(
@@ -169,7 +199,11 @@ impl Move<'_> {
     }
 
     /// Shows what would happen, and asks. It changes nothing.
-    async fn ask(&mut self, survey: &mut Survey<'_>) -> Result<bool, Failure> {
+    async fn ask(
+        &mut self,
+        survey: &mut Survey<'_>,
+        is_docker_newer: bool,
+    ) -> Result<bool, Failure> {
         let project = self.session.project()?;
         let status = steps::status(self.session).await?;
         let own = selection::names(&services_of(self.session, self.modules, self.stack).await?);
@@ -189,9 +223,14 @@ impl Move<'_> {
             }
             !is_of_others
         });
-        for path in written.iter().filter(|path| self.host.is_here() && is_foreign(path)) {
-            let what = format!("{path} has files of another user, so it needs `sudo disco`");
-            differences.add("owners", what);
+        if let Some(user) = self.host.ordinary_user() {
+            for path in written.iter().filter(|path| steps::owners(path).any(|uid| uid != user)) {
+                let what = format!(
+                    "{path} has files of another user, which only root's node can keep: `disco \
+                     destroy` takes this folder off yours, and `sudo disco up --from-docker` moves it"
+                );
+                differences.add("owners", what);
+            }
         }
         let names: Vec<&str> = record.volumes.iter().map(|it| it.in_docker.as_str()).collect();
         let (sizes, _) = docker::sizes(&self.host, &names).await?;
@@ -200,6 +239,13 @@ impl Move<'_> {
                 format!("is copied from {} ({})", shown_volume(&copied.in_docker), size(*bytes));
             if status.volumes.iter().any(|volume| volume.name == project.full_name(&copied.name)) {
                 fate += "; its PRESENT data goes into the trash";
+                if !is_docker_newer {
+                    let what = format!(
+                        "volume {} exists here, and may be newer than Docker's",
+                        copied.name
+                    );
+                    differences.add("overwrite", what);
+                }
             }
             lines.insert((format!("volume {}", copied.name), fate));
         }
@@ -220,7 +266,10 @@ impl Move<'_> {
         modules.check_protections(self.session.out, |_| false)?;
         let out = self.session.out;
         let planned =
-            plan::ask_with_logins(&mut self.session.client, out, &project, &modules).await?;
+            plan::ask_with_logins(&mut self.session.client, out, &project, &modules).await;
+        // A difference may be the cause, and its way out is made for a move.
+        let planned =
+            planned.or_else(|failure| differences.check(&self.args.accepted).and(Err(failure)))?;
         let weighty = planned.changes.into_iter().filter(is_weighty);
         lines.extend(weighty.map(|change| (change.subject, change.detail)));
 
@@ -304,67 +353,10 @@ impl Move<'_> {
             "{} runs here now; Docker keeps all that it had, and `disco down --to-docker` goes back",
             record.stack
         );
-        self.session
-            .changed(&proto::v1::WriteReply { index, ..Default::default() }, words)
-            .map(drop)
-    }
-
-    /// Lets Docker run the stack again, if it is certain that no task has touched the data.
-    async fn recover(&mut self, record: &mut TakenOver, failure: Failure) -> Failure {
-        if record.has_data() && self.withdraw(record).await != Ok(true) {
-            return after_start(failure);
-        }
-        match resume_docker(self.session, &self.host, record).await {
-            Ok(()) => failure.inside("the move has failed, and Docker runs the stack again"),
-            Err(other) => (failure.because(other.in_one_line()))
-                .hint("Docker has all data; `disco down --to-docker` starts the stack there"),
-        }
-    }
-
-    /// Removes the services, unless one of them may have run.
-    async fn withdraw(&mut self, record: &mut TakenOver) -> Result<bool, Failure> {
-        if self.may_have_run(record).await? {
-            return Ok(false);
-        }
-        let names = steps::stop_services(self.session, self.modules, self.stack).await?;
-        if self.may_have_run(record).await? {
-            return selection::change(self.session, &names, Change::ServicesStart)
-                .await
-                .map(|_| false);
-        }
-        let project = self.session.project()?;
-        record.write(&mut self.session.client, &project, Phase::Between).await?;
-        remove_services(self.session, self.modules, self.stack).await.map(|()| true)
-    }
-
-    async fn may_have_run(&mut self, record: &TakenOver) -> Result<bool, Failure> {
-        let status = services_of(self.session, self.modules, self.stack).await?;
-        // A migration or a scheduled run leaves no task behind.
-        let migrates = self.stack.services.iter().any(|(_, options)| {
-            options.get("update").is_some_and(|update| update.get("before").is_some())
-        });
-        let mut tasks = status.services.iter().flat_map(|service| &service.tasks);
-        Ok(migrates
-            || status.services.len() < record.services.len()
-            || status.services.iter().any(|service| !service.runs.is_empty())
-            || tasks.any(|task| task.has_run || selection::is_cut_off(task, &status)))
+        self.session.changed(&v1::WriteReply { index, ..Default::default() }, words).map(drop)
     }
 }
 
 fn style() -> ApplyStyle {
     ApplyStyle { asks: |_| false, retries: true, is_step: true, ..ApplyStyle::default() }
-}
-
-fn after_start(failure: Failure) -> Failure {
-    failure.hint(
-        "Disco has the newest data now: correct this and run `disco up`, or go back with `disco \
-         down --to-docker`",
-    )
-}
-
-/// Whether a node without root would meet owners that its containers cannot be.
-fn is_foreign(path: &str) -> bool {
-    let user = disco_os::syscall::effective_uid();
-    let inside = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.metadata());
-    user != 0 && inside.chain([fs::metadata(path)]).flatten().any(|about| about.uid() != user)
 }

@@ -2,6 +2,7 @@
 
 use super::{
     inventory::{Container, Inventory},
+    recovery::shows_a_run,
     survey::Survey,
 };
 use crate::{
@@ -9,6 +10,7 @@ use crate::{
     cluster::taken_over::TakenOver,
     folder::{context::Context, modules::Modules},
 };
+use proto::v1;
 use serde_json::{Value, json};
 
 const FILE: &str = "name: shop
@@ -57,7 +59,11 @@ fn survey(file: &str, containers: &[Value]) -> Result<(TakenOver, Vec<&'static s
         json!({ "com.docker.compose.project": "shop", "com.docker.compose.volume": "rows" });
     let docker = Inventory {
         containers: containers.iter().map(|json| Container::new(json.clone(), &[])).collect(),
-        volumes: vec![json!({ "Name": "shop_rows", "Labels": labels }), json!({ "Name": "f00" })],
+        volumes: vec![
+            json!({ "Name": "shop_rows", "Labels": labels }),
+            json!({ "Name": "f00" }),
+            json!({ "Name": "nas", "Options": { "type": "cifs", "device": "//nas/pg" } }),
+        ],
         images: vec![json!({ "Id": "sha256:abc", "Config": config })],
         ..Inventory::default()
     };
@@ -97,11 +103,14 @@ fn later_declarations_have_dockers_folders_ports_and_image_until_the_file_change
 #[test]
 fn each_difference_needs_its_word() {
     let db = || container("shop", "db");
+    let with = |old, new| vec![db().to_string().replace(old, new).parse::<Value>().unwrap()];
     for (file, containers, expected) in [
         (FILE.replace("${WORD}", "other"), vec![db()], &["variables"][..]),
         (FILE.replace("WORD: '${WORD}'", ""), vec![db()], &["variables"]),
         (FILE.replace("rows:/pg", "/srv/pg:/pg"), vec![db()], &["data"]),
         (FILE.into(), vec![db(), container("shop", "orphan")], &["services"]),
+        (FILE.into(), with("shop_rows", "nas"), &["data"]),
+        (FILE.into(), with("127.0.0.1", "::"), &["networks"]),
         (FILE.into(), vec![db(), db()], &["services"]),
         (FILE.into(), vec![db(), container("proxy", "caddy")], &["data", "networks"]),
     ] {
@@ -116,4 +125,21 @@ fn each_difference_needs_its_word() {
 fn without_containers_a_named_volume_is_found_but_no_folder_of_a_server() {
     let (record, words) = survey(FILE, &[]).unwrap();
     assert_eq!((record.volumes[0].in_docker.as_str(), &words[..]), ("shop_rows", &["data"][..]));
+}
+
+#[test]
+fn a_stack_without_services_has_run_only_if_an_event_says_so() {
+    for (name, subject, has_run) in [
+        ("service.removed", "shop-db", false),
+        ("task.started", "blog-db.4", false),
+        ("task.started", "shop-db.4", true),
+        ("task.exited", "shop-db~before.4", true),
+    ] {
+        let event = v1::Event { name: name.into(), subject: subject.into(), ..Default::default() };
+        assert_eq!(
+            shows_a_run(&["shop-db".into()], &v1::Status::default(), &[event]),
+            has_run,
+            "{subject}"
+        );
+    }
 }

@@ -1,0 +1,108 @@
+//! What follows a failed move. Docker runs the stack again, if it is certain that no task has touched
+//! the data.
+
+use super::{steps, survey::anchor, take_over::Move};
+use crate::{
+    cluster::{
+        rollout::script_of,
+        taken_over::{Phase, TakenOver},
+        version,
+    },
+    commands::projects::selection,
+    terminal::message::Failure,
+};
+use disco_model::{base::limits::EVENTS_KEPT, services::service::single_of};
+use proto::v1::{self, project_write::Change, read_reply, read_request::Query};
+
+pub fn after_start(failure: Failure) -> Failure {
+    failure.hint(
+        "Disco has the newest data now: correct this and run `disco up`, or go back with `disco \
+         down --to-docker`",
+    )
+}
+
+impl Move<'_> {
+    /// For a failure while Docker has the data.
+    pub async fn resume(&mut self, record: &mut TakenOver, failure: Failure) -> Failure {
+        let verb = if record.containers.iter().any(|it| it.runs) { "runs" } else { "has" };
+        match steps::resume_docker(self.session, &self.host, record).await {
+            Ok(()) => (failure
+                .inside(format!("the move has failed, and Docker {verb} the stack again")))
+            .hint("correct this, and repeat the command"),
+            Err(other) => (failure.because(other.in_one_line()))
+                .hint("Docker has all data; `disco down --to-docker` starts the stack there"),
+        }
+    }
+
+    /// Removes the services, unless one of them may have run. `before`: the cluster without them.
+    pub async fn withdraw(
+        &mut self,
+        record: &mut TakenOver,
+        before: &v1::Status,
+    ) -> Result<bool, Failure> {
+        if self.may_have_run(record, before).await? {
+            return Ok(false);
+        }
+        self.cancel_version(record, before).await?;
+        let names = steps::stop_services(self.session, self.modules, self.stack).await?;
+        if self.may_have_run(record, before).await? {
+            selection::change(self.session, &names, Change::ServicesStart).await?;
+            return Ok(false);
+        }
+        let project = self.session.project()?;
+        record.write(&mut self.session.client, &project, Phase::Between).await?;
+        steps::remove_services(self.session, self.modules, self.stack).await.map(|()| true)
+    }
+
+    /// The leader tries a failed script again. So a version that concerns no service takes its place.
+    async fn cancel_version(
+        &mut self,
+        record: &TakenOver,
+        before: &v1::Status,
+    ) -> Result<(), Failure> {
+        let project = self.session.project()?;
+        let script = script_of(&steps::status(self.session).await?, &project);
+        if script.version == script.applied || script.version == script_of(before, &project).version
+        {
+            return Ok(());
+        }
+        let mut modules = self.modules.clone();
+        modules.choose([anchor(&record.stack)], true);
+        let planned = v1::PlanReply { knows_versions: true, ..Default::default() };
+        let sent = version::send(&mut self.session.client, &project, &modules, &planned).await;
+        sent.map(drop).map_err(|e| e.failure("cannot take the version back"))
+    }
+
+    async fn may_have_run(
+        &mut self,
+        record: &TakenOver,
+        before: &v1::Status,
+    ) -> Result<bool, Failure> {
+        let project = self.session.project()?;
+        let names = Vec::from_iter(record.services.keys().map(|name| project.full_name(name)));
+        let status = steps::status(self.session).await?;
+        let after = before.events.iter().map(|event| event.id).max().unwrap_or(0);
+        let query = Query::Events(v1::EventsQuery { after, limit: EVENTS_KEPT as u32 });
+        Ok(match self.session.client.read(false, query).await {
+            Ok(read_reply::Result::Events(since)) => shows_a_run(&names, &status, &since.events),
+            _ => true,
+        })
+    }
+}
+
+/// Only events tell of tasks that are gone: of a migration, or of a version that was undone.
+pub fn shows_a_run(services: &[String], status: &v1::Status, events: &[v1::Event]) -> bool {
+    let is_own = |name: &str| services.iter().any(|own| own == single_of(name).unwrap_or(name));
+    let own = status.services.iter().filter(|service| is_own(&service.name));
+    let tasks = Vec::from_iter(own.flat_map(|service| &service.tasks));
+    let is_of_gone_task = |event: &v1::Event| {
+        matches!(event.name.as_str(), "task.started" | "task.exited")
+            && event.subject.rsplit_once('.').is_some_and(|(service, _)| is_own(service))
+            && tasks.iter().all(|task| task.id != event.subject)
+    };
+    let may_lack_events = events.len() >= EVENTS_KEPT;
+    may_lack_events
+        || events.iter().any(is_of_gone_task)
+        || status.ending_services.iter().any(|name| is_own(name))
+        || tasks.iter().any(|task| task.has_run || selection::is_cut_off(task, status))
+}
