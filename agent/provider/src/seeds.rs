@@ -16,7 +16,6 @@ use std::{
     path::Path,
     time::Duration,
 };
-use ureq::tls::TlsConfig;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -44,8 +43,7 @@ pub async fn resolve(seeds: &[String]) -> Vec<String> {
 /// may hide behind them.
 pub async fn any_answers(seeds: &[String]) -> bool {
     let answers = |seed: &String| match is_list(seed) {
-        true => fetch(seed, TlsConfig::default())
-            .is_ok_and(|text| parse(&text.unwrap_or_default()).is_ok()),
+        true => fetch(seed, None).is_ok_and(|text| parse(&text.unwrap_or_default()).is_ok()),
         false => {
             seed.parse::<SocketAddr>().is_ok()
                 || seed.rsplit_once(':').is_some_and(|(host, _)| syscall::is_lookup_answered(host))
@@ -81,7 +79,7 @@ async fn addresses(seeds: &[String]) -> Vec<String> {
 
 async fn read(url: &str) -> io::Result<Vec<String>> {
     let place = url.to_owned();
-    let text = helpers::unblock(move || fetch(&place, TlsConfig::default())).await?;
+    let text = helpers::unblock(move || fetch(&place, None)).await?;
     parse(&text.ok_or_else(|| io::Error::other("there is no such list"))?).map_err(io::Error::other)
 }
 
@@ -100,23 +98,28 @@ fn parse(text: &str) -> Result<Vec<String>, String> {
         .collect()
 }
 
-/// `tls`: which certificates to trust for an https URL; by default those that browsers trust.
+/// `authorities`: a file that replaces those that are installed on the machine.
 /// `None`: there is no such list.
-fn fetch(url: &str, tls: TlsConfig) -> io::Result<Option<String>> {
+fn fetch(url: &str, authorities: Option<&Path>) -> io::Result<Option<String>> {
     let mut text = String::new();
     let most = SEED_LIST_BYTES_MAX as u64 + 1;
     if let Some(path) = url.strip_prefix("file://") {
         plain_file::open(Path::new(path))
             .and_then(|file| file.take(most).read_to_string(&mut text))?;
     } else {
-        let config = ureq::Agent::config_builder()
-            .https_only(true)
-            .timeout_global(Some(FETCH_TIMEOUT))
-            .user_agent("disco");
-        let mut answer = match config.tls_config(tls).build().new_agent().get(url).call() {
-            Err(ureq::Error::StatusCode(404)) => return Ok(None),
-            answer => answer.map_err(io::Error::other)?,
-        };
+        let client = disco_http::Client::new(authorities, |config| {
+            config
+                .https_only(true)
+                .max_redirects(disco_http::REDIRECTS_MAX)
+                .timeout_global(Some(FETCH_TIMEOUT))
+        });
+        let mut answer =
+            client.call(url, |agent| agent.get(url).call()).map_err(io::Error::other)?;
+        match answer.status().as_u16() {
+            200..300 => {}
+            404 => return Ok(None),
+            _ => return Err(io::Error::other(format!("it answers {}", answer.status()))),
+        }
         answer.body_mut().as_reader().take(most).read_to_string(&mut text)?;
     }
     if text.len() > SEED_LIST_BYTES_MAX {
@@ -134,11 +137,10 @@ mod tests {
         pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer},
     };
     use std::{io::Write, net::TcpListener, sync::Arc, thread};
-    use ureq::tls::{Certificate, RootCerts};
 
     /// Starts a web server on loopback that answers each caller with the next of `pages`. Returns
-    /// its URL, client settings that trust its certificate, and its thread.
-    fn https(pages: Vec<String>) -> (String, TlsConfig, thread::JoinHandle<()>) {
+    /// its URL, its certificate in PEM, and its thread.
+    fn https(pages: Vec<String>) -> (String, String, thread::JoinHandle<()>) {
         let CertifiedKey { cert, signing_key } =
             generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a valid name");
         let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(signing_key.serialize_der()));
@@ -155,7 +157,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let url = format!("https://{}/seeds", listener.local_addr().expect("the socket is bound"));
         let server = thread::spawn(move || {
-            for page in pages {
+            let mut pages = pages.into_iter();
+            while pages.len() > 0 {
                 let (tcp, _) = listener.accept().expect("a client connects");
                 let mut tls = StreamOwned::new(
                     ServerConnection::new(config.clone()).expect("the settings are complete"),
@@ -164,6 +167,7 @@ mod tests {
                 let mut request = [0; 1024];
                 // A client that does not trust our certificate makes this read fail.
                 if tls.read(&mut request).is_ok() {
+                    let page = pages.next().expect("one is left");
                     let head = format!(
                         "HTTP/1.1 200 OK\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
                         page.len()
@@ -174,26 +178,25 @@ mod tests {
                 }
             }
         });
-        let roots =
-            RootCerts::Specific(Arc::new(vec![Certificate::from_der(cert.der()).to_owned()]));
-        (url, TlsConfig::builder().root_certs(roots).build(), server)
+        (url, disco_pki::pem::certificate_to_pem(cert.der()), server)
     }
 
     #[test]
     fn a_list_over_https_is_read_completely_or_refused_and_needs_a_trusted_server() {
-        let (url, trusting, server) = https(vec![
+        let (url, certificate, server) = https(vec![
             "# two\n10.0.0.1\n10.0.0.2:99\n".into(),
             "x".repeat(SEED_LIST_BYTES_MAX + 1),
-            "10.0.0.3".into(),
         ]);
+        let installed = tempfile::NamedTempFile::new().expect("the disk works");
+        let trusting = Some(installed.path());
+        fetch(&url, trusting).expect_err("the server's certificate is not installed yet");
+        std::fs::write(&installed, certificate).expect("the disk works");
         assert_eq!(
-            fetch(&url, trusting.clone()).expect("the server answers").as_deref(),
+            fetch(&url, trusting).expect("the server answers").as_deref(),
             Some("# two\n10.0.0.1\n10.0.0.2:99\n")
         );
-        let too_long =
-            fetch(&url, trusting.clone()).expect_err("a long answer is refused").to_string();
+        let too_long = fetch(&url, trusting).expect_err("a long answer is refused").to_string();
         assert!(too_long.contains("longer than"), "{too_long}");
-        fetch(&url, TlsConfig::default()).expect_err("the server's certificate is not trusted");
         server.join().expect("the server has answered all requests");
         fetch(&url.replace("https", "http"), trusting).expect_err("a URL without TLS is refused");
     }

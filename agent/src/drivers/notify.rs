@@ -1,17 +1,21 @@
 //! Sends notices about problems, and the heartbeat, to addresses outside the cluster.
 //!
 //! The same JSON object works for several kinds of webhook receiver. Slack, Mattermost and others
-//! read `text`, and Discord reads `content`. Programs read the other fields.
+//! read `text`, and Discord reads `content`. Programs read the other fields. Google Chat refuses
+//! fields that it does not know, and gets only `text`.
 //! `docs/reference/json.md` describes all of them.
 
+use disco_http::{Client, certificate_error, untrusted};
 use disco_model::cluster::notice::{Notice, NoticeLine, shown};
 use disco_os::helpers;
 use serde_json::{Value, json};
 use std::time::Duration;
+use ureq::http::Uri;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 /// Discord accepts at most 2000 characters per message.
 const TEXT_CHARS_MAX: usize = 1900;
+const GOOGLE_CHAT: &str = "chat.googleapis.com";
 
 /// # Errors
 /// The receiver cannot be reached, or does not accept the notice. The error message omits the
@@ -29,17 +33,15 @@ pub(crate) async fn heartbeat(url: String) -> Result<(), String> {
 }
 
 fn send(url: &str, body: Option<&Value>) -> Result<(), String> {
-    // Follow no redirects, because a redirect would turn the POST into a GET without the notice.
-    let config = ureq::Agent::config_builder()
-        .timeout_global(Some(ANSWER_WITHIN))
-        .max_redirects(0)
-        .http_status_as_error(false);
-    let agent = config.user_agent("disco").build().new_agent();
-    let answer = match body {
+    let client = Client::new(None, |config| config.timeout_global(Some(ANSWER_WITHIN)));
+    let answer = client.call(url, |agent| match body {
         Some(body) => agent.post(url).content_type("application/json").send(body.to_string()),
         None => agent.get(url).call(),
-    };
-    let answer = answer.map_err(|error| error.to_string().replace(url, &shown(url)))?;
+    });
+    let answer = answer.map_err(|error| match certificate_error(&error) {
+        Some(rejected) => untrusted("it", rejected),
+        None => error.to_string().replace(url, &shown(url)),
+    })?;
     if answer.status().is_success() {
         Ok(())
     } else {
@@ -49,6 +51,11 @@ fn send(url: &str, body: Option<&Value>) -> Result<(), String> {
 
 fn body(notice: &Notice) -> Value {
     let text = text(notice);
+    let uri: Uri = notice.url.parse().unwrap_or_default();
+    if uri.host().is_some_and(|host| host.eq_ignore_ascii_case(GOOGLE_CHAT)) {
+        // `<users/all>` would notify everyone.
+        return json!({ "text": text.replace('<', "‹").replace('>', "›") });
+    }
     let list = |problems: &[NoticeLine]| {
         problems.iter().map(|p| json!({ "about": p.about, "text": p.text })).collect::<Vec<_>>()
     };
@@ -125,6 +132,14 @@ mod tests {
         );
         let long = Notice { begun: vec![NoticeLine::new("a", "ä".repeat(3_000))], ..notice() };
         assert!(super::text(&long).chars().count() < 2_000);
+    }
+
+    #[test]
+    fn google_chat_gets_only_the_text() {
+        let body = |url: &str| body(&Notice { url: url.into(), ..notice() });
+        let text = text(&notice()).replace("<!channel>", "‹!channel›");
+        assert_eq!(body("https://chat.googleapis.com/v1/spaces/a?key=b"), json!({ "text": text }));
+        assert_eq!(body("https://example.org/chat.googleapis.com")["cluster"], "lab");
     }
 
     #[test]

@@ -78,14 +78,11 @@ pub(super) fn start(
 
 fn fetch(request: Request, secrets: &Value, confined: bool) -> Result<Value, String> {
     let timeout = Duration::from_millis(request.timeout_ms.unwrap_or(FETCH_TIMEOUT_MS));
-    let mut config = ureq::Agent::config_builder()
-        .http_status_as_error(false)
-        .timeout_global(Some(timeout))
-        .user_agent("disco")
-        .allow_non_standard_methods(true);
-    if !request.secrets().is_empty() {
-        // A redirect would take the secret to a server that the script has not named.
-        config = config.max_redirects(0);
+    let mut config =
+        disco_http::config().timeout_global(Some(timeout)).allow_non_standard_methods(true);
+    // A redirect would take a secret to a server that the script has not named.
+    if request.secrets().is_empty() {
+        config = config.max_redirects(disco_http::REDIRECTS_MAX);
     }
     let agent = match confined {
         // A proxy would resolve the name itself.

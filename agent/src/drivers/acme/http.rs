@@ -13,7 +13,7 @@ use std::{
 use ureq::{
     Agent, Body,
     http::{Request, Response, StatusCode, header::RETRY_AFTER},
-    tls::{Certificate, RootCerts, TlsConfig},
+    tls::Certificate,
 };
 
 const REQUEST_MAX: Duration = Duration::from_secs(20);
@@ -35,17 +35,13 @@ impl Http {
     /// # Errors
     /// The certificate cannot be read.
     pub(super) fn new(root: Option<&str>) -> Result<Http, String> {
-        let mut tls = TlsConfig::builder();
+        let mut roots = Vec::new();
         if let Some(root) = root {
             let root = Certificate::from_pem(root.as_bytes())
                 .map_err(|error| format!("`root` of `certificates` cannot be read: {error}"))?;
-            tls = tls.root_certs(RootCerts::new_with_certs(&[root]));
+            roots.push(root);
         }
-        let config = Agent::config_builder()
-            .tls_config(tls.build())
-            .https_only(true)
-            .http_status_as_error(false)
-            .max_redirects(0);
+        let config = disco_http::config_trusting(roots).https_only(true);
         let agent = config.timeout_global(Some(REQUEST_MAX)).build().new_agent();
         Ok(Http { agent, retry_after: Arc::default() })
     }

@@ -7,10 +7,7 @@ use disco_model::{
 use disco_runner::task_logs::lines::LogLine;
 use serde_json::json;
 use std::{collections::BTreeMap, io, time::Duration};
-use ureq::{
-    Agent,
-    tls::{RootCerts, TlsConfig},
-};
+use ureq::Agent;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 const BUFFER_BYTES: usize = 16 * 1024;
@@ -32,17 +29,8 @@ impl HttpDrain {
     pub(super) fn new(order: &DrainOrder) -> HttpDrain {
         let url = order.text(&order.drain.to).to_owned();
         let roots = if url.starts_with("https:") { roots::of(&order.drain) } else { Vec::new() };
-        let tls = TlsConfig::builder()
-            .root_certs(if roots.is_empty() { RootCerts::WebPki } else { roots.into() })
-            .build();
-        // A redirect would take the secrets to a server that the service has not named.
-        let config = Agent::config_builder()
-            .max_redirects(0)
-            .http_status_as_error(false)
-            .timeout_global(Some(ANSWER_WITHIN));
-        let config = config
-            .tls_config(tls)
-            .user_agent("disco")
+        let config = disco_http::config_trusting(roots)
+            .timeout_global(Some(ANSWER_WITHIN))
             .input_buffer_size(BUFFER_BYTES)
             .output_buffer_size(BUFFER_BYTES);
         let mut headers =

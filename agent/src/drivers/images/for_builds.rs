@@ -1,8 +1,9 @@
 //! Tells a build how this node reaches registries, and which layers it has, in the files that
 //! `disco-build` reads.
 
-use super::{Images, RegistryLogin, http::authority_files};
+use super::{Images, RegistryLogin};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use disco_http::authority_files;
 use disco_model::{base::digest::Digest, projects::builds::given_file};
 use disco_os::helpers;
 use serde_json::{Map, json};

@@ -5,26 +5,16 @@
 //! only the header that is meant for it.
 
 use super::name::is_loopback;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs, io,
-    path::{Path, PathBuf},
-    sync::{Mutex, OnceLock, PoisonError},
-    time::Duration,
-};
+use disco_http::{Client, ConfigBuilder, certificate_error, host_of, tls_error, untrusted};
+use std::{collections::BTreeMap, io, path::Path, time::Duration};
 use ureq::{
-    Agent, Body, Proxy,
+    Body, Proxy,
     http::{HeaderMap, Method, Request, Response, Uri, header},
-    tls::{PemItem, RootCerts, TlsConfig, parse_pem},
 };
 
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 /// A request fails if the server sends nothing for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// The files in which Debian, Red Hat and Alpine keep the certificates that are installed on the
-/// machine.
-pub(crate) const INSTALLED_ROOTS: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 const REDIRECTS_MAX: usize = 5;
 const BUFFER_BYTES: usize = 32 * 1024;
 
@@ -59,16 +49,7 @@ pub(super) struct HttpRequest<'a> {
 }
 
 pub(super) struct Http {
-    /// An HTTP client that trusts the certificate authorities that browsers trust.
-    public: Agent,
-    /// Files that may contain the certificates of additional authorities.
-    authorities: Vec<PathBuf>,
-    /// An HTTP client that trusts the additional authorities, which are installed on this machine
-    /// or named in the settings. It is `None` if there are no such authorities. This client uses
-    /// extra memory, so it is created only when `public` rejects a server's certificate.
-    private: OnceLock<Option<Agent>>,
-    /// Hosts that need `private`.
-    private_hosts: Mutex<BTreeSet<String>>,
+    client: Client,
     /// Whether the registry is on this machine. Only then are unencrypted requests allowed.
     is_local: bool,
 }
@@ -79,10 +60,7 @@ impl Http {
     pub(super) fn new(host: &str, authorities: Option<&Path>) -> Http {
         let is_local = is_loopback(host);
         Http {
-            public: agent(RootCerts::WebPki, is_local),
-            authorities: authority_files(authorities),
-            private: OnceLock::new(),
-            private_hosts: Mutex::default(),
+            client: Client::new(authorities, move |config| configure(config, is_local)),
             is_local,
         }
     }
@@ -136,16 +114,6 @@ impl Http {
         Err(HttpError::Permanent(format!("{:.200} redirects too many times", outgoing.url)))
     }
 
-    fn private(&self) -> Option<&Agent> {
-        let make = || {
-            self.authorities
-                .iter()
-                .find_map(|path| read_roots(path))
-                .map(|roots| agent(roots, self.is_local))
-        };
-        self.private.get_or_init(make).as_ref()
-    }
-
     fn run(&self, outgoing: &HttpRequest, url: &str) -> Result<Response<Body>, ureq::Error> {
         let host = url.parse().map(|uri| host_of(&uri)).unwrap_or_default();
         let request = {
@@ -161,59 +129,18 @@ impl Http {
             }
             request.body(())?
         };
-        let private_hosts = || self.private_hosts.lock().unwrap_or_else(PoisonError::into_inner);
-        if !private_hosts().contains(&host) {
-            match self.public.run(request.clone()) {
-                Err(error) if certificate_error(&error).is_some() && self.private().is_some() => {}
-                answer => return answer,
-            }
-        }
-        let answer = self.private().unwrap_or(&self.public).run(request);
-        if answer.is_ok() {
-            private_hosts().insert(host);
-        }
-        answer
+        self.client.call(url, |agent| agent.run(request.clone()))
     }
 }
 
-/// Where to look for the certificates of additional authorities. The first file that can be read
-/// counts.
-pub(super) fn authority_files(given: Option<&Path>) -> Vec<PathBuf> {
-    given.map_or_else(
-        || INSTALLED_ROOTS.iter().map(PathBuf::from).collect(),
-        |path| vec![path.to_owned()],
-    )
-}
-
-fn agent(roots: RootCerts, is_local: bool) -> Agent {
-    let tls = TlsConfig::builder().root_certs(roots).build();
-    let config =
-        Agent::config_builder().tls_config(tls).user_agent("disco").http_status_as_error(false);
-    // We follow redirects ourselves, because one server may need the agent `public` and the next
-    // server may need the agent `private`.
-    let config = config.max_redirects(0).max_redirects_will_error(false).https_only(!is_local);
+fn configure(config: ConfigBuilder, is_local: bool) -> ConfigBuilder {
+    let config = config.https_only(!is_local);
     let config = config.proxy(if is_local { None } else { Proxy::try_from_env() });
     let config = config
         .timeout_connect(Some(CONNECT_MAX))
         .timeout_per_read(Some(SILENCE_MAX))
         .timeout_per_write(Some(SILENCE_MAX));
-    config.input_buffer_size(BUFFER_BYTES).output_buffer_size(BUFFER_BYTES).build().new_agent()
-}
-
-/// The certificates in a file; `None` if there are none.
-fn read_roots(path: &Path) -> Option<RootCerts> {
-    let text = fs::read(path).ok()?;
-    let certificates = parse_pem(&text).filter_map(|item| match item {
-        Ok(PemItem::Certificate(certificate)) => Some(certificate),
-        _ => None,
-    });
-    let certificates: Vec<_> = certificates.collect();
-    (!certificates.is_empty()).then(|| RootCerts::from(certificates))
-}
-
-/// The host, with the port if the URL has one.
-pub(super) fn host_of(uri: &Uri) -> String {
-    uri.authority().map(ToString::to_string).unwrap_or_default()
+    config.input_buffer_size(BUFFER_BYTES).output_buffer_size(BUFFER_BYTES)
 }
 
 fn redirect(response: &Response<Body>, from: &Uri) -> Option<Uri> {
@@ -235,21 +162,6 @@ pub(super) fn text(headers: &HeaderMap, name: header::HeaderName) -> Option<&str
     headers.get(name)?.to_str().ok()
 }
 
-fn tls_error(error: &ureq::Error) -> Option<&rustls::Error> {
-    match error {
-        ureq::Error::Rustls(error) => Some(error),
-        ureq::Error::Io(error) => error.get_ref()?.downcast_ref(),
-        _ => None,
-    }
-}
-
-fn certificate_error(error: &ureq::Error) -> Option<&rustls::CertificateError> {
-    match tls_error(error)? {
-        rustls::Error::InvalidCertificate(error) => Some(error),
-        _ => None,
-    }
-}
-
 fn is_unreachable(error: &ureq::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
     match error {
@@ -264,11 +176,7 @@ fn is_unreachable(error: &ureq::Error) -> bool {
 
 fn failure(host: &str, error: &ureq::Error) -> HttpError {
     if let Some(error) = certificate_error(error) {
-        return HttpError::Permanent(format!(
-            "{host} has a certificate that this node does not trust ({error}); if its authority \
-             is a private one, install the authority's certificate on the nodes \
-             (update-ca-certificates)"
-        ));
+        return HttpError::Permanent(untrusted(host, error));
     }
     if let Some(rustls::Error::InvalidMessage(_)) = tls_error(error) {
         return HttpError::Permanent(format!(

@@ -39,8 +39,6 @@ pub(crate) use neighbours::Neighbours;
 pub use order::RegistryLogin;
 pub use pushed_images::NewImage;
 
-pub(crate) use self::http::INSTALLED_ROOTS;
-
 use self::{
     blobs::BlobStore,
     child::FetchChild,

@@ -8,11 +8,12 @@
 
 use super::{
     ecr,
-    http::{Http, HttpError, HttpRequest, host_of, text},
+    http::{Http, HttpError, HttpRequest, text},
     name::{ImageName, is_loopback},
     order::RegistryLogin,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use disco_http::host_of;
 use disco_model::base::{digest::Digest, limits::IMAGE_MANIFEST_BYTES_MAX};
 use serde::Deserialize;
 use std::{

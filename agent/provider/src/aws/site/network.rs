@@ -161,15 +161,11 @@ impl AwsProvider {
         if is_local {
             return Ok("127.0.0.1/32".into());
         }
-        let config = ureq::Agent::config_builder()
-            .https_only(true)
-            .timeout_global(Some(ASK_MAX))
-            .user_agent("disco")
-            .build();
-        let answer = config
-            .new_agent()
-            .get(CALLER)
-            .call()
+        let client = disco_http::Client::new(None, |config| {
+            config.https_only(true).http_status_as_error(true).timeout_global(Some(ASK_MAX))
+        });
+        let answer = client
+            .call(CALLER, |agent| agent.get(CALLER).call())
             .and_then(|mut answer| answer.body_mut().with_config().limit(64).read_to_string());
         let answer = answer.map_err(|error| ProviderError::Answer {
             what: format!("cannot get this machine's public address from {CALLER}: {error}"),

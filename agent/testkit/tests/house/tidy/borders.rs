@@ -9,15 +9,16 @@ const NOT_FOR_ROOT: [&str; 9] =
     ["rustls", "ureq", "hyper", "tonic", "prost", "proto", "boa_engine", "disco-core", "redb"];
 
 /// Our crates, the lowest first, each with those of ours that it may use.
-const LAYERS: [(&str, &[&str]); 10] = [
+const LAYERS: [(&str, &[&str]); 11] = [
     ("disco-model", &[]),
     ("disco-copies", &[]),
+    ("disco-http", &[]),
     ("disco-core", &["disco-model"]),
     ("disco-os", &["disco-model"]),
-    ("disco-script", &["disco-model", "disco-os"]),
+    ("disco-script", &["disco-http", "disco-model", "disco-os"]),
     ("disco-runner", &["disco-model", "disco-os", "disco-copies"]),
     ("disco-pki", &["disco-model", "disco-os"]),
-    ("disco-provider", &["disco-model", "disco-os", "disco-pki"]),
+    ("disco-provider", &["disco-http", "disco-model", "disco-os", "disco-pki"]),
     ("disco-net", &["disco-model", "disco-os", "disco-pki"]),
     (
         "ctl",
@@ -25,6 +26,7 @@ const LAYERS: [(&str, &[&str]); 10] = [
             "disco-model",
             "disco-copies",
             "disco-core",
+            "disco-http",
             "disco-os",
             "disco-script",
             "disco-pki",

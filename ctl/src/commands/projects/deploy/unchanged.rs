@@ -17,7 +17,6 @@ use crate::install::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use disco_model::projects::deploy::{DeploySource, LOGIN_VARIABLE};
 use std::{env, path::Path, time::Duration};
-use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: u64 = 64 * 1024;
@@ -57,16 +56,8 @@ fn packets(answer: &str) -> Option<Vec<&str>> {
 }
 
 fn over_http(source: &DeploySource, request: &str) -> Option<String> {
-    let roots: Vec<_> = parse_pem(source.ca.as_bytes())
-        .filter_map(
-            |item| if let Ok(PemItem::Certificate(root)) = item { Some(root) } else { None },
-        )
-        .collect();
-    let roots = if roots.is_empty() { RootCerts::WebPki } else { roots.into() };
-    let agent = ureq::Agent::config_builder()
-        .tls_config(TlsConfig::builder().root_certs(roots).build())
+    let agent = disco_http::config_trusting(disco_http::certificates(source.ca.as_bytes()))
         .timeout_global(Some(ANSWER_MAX))
-        .max_redirects(0)
         .input_buffer_size(ANSWER_BYTES_MAX as usize)
         .output_buffer_size(16 * 1024)
         .user_agent("git/disco")
