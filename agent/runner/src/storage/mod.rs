@@ -11,6 +11,7 @@
 pub mod device;
 pub mod disk;
 pub(super) mod disk_report;
+mod exact_copy;
 mod file_system;
 mod inspection;
 pub mod loop_volume;

@@ -6,12 +6,10 @@
 //! system and finishes the job.
 
 use super::{
-    file_system,
+    exact_copy, file_system,
     inspection::count,
     loop_volume,
     paths::{COPY_LOCK, GROWS, SIZE_LOCK, SPARE, beside, remove, try_lock},
-    tool,
-    tool::INPUT,
 };
 use crate::record;
 use disco_model::base::units;
@@ -222,20 +220,14 @@ fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
     let new = size
         .map(|bytes| loop_volume::format(&spare, bytes).and_then(|()| loop_volume::mount(&spare)))
         .transpose()?;
-    let from =
-        File::open(old.as_ref().map_or_else(|| path.to_owned(), loop_volume::DetachedMount::data))?;
+    let from = old.as_ref().map_or_else(|| path.to_owned(), loop_volume::DetachedMount::data);
     let to = new.as_ref().map_or_else(|| spare.clone(), loop_volume::DetachedMount::data);
     fs::create_dir(&to)?;
     let target = File::open(&to)?;
-    // Add `--preserve=xattr`, because with `--archive` alone, cp silently skips extended attributes
-    // that it cannot set.
-    let mut copy = tool::command(&format!("cp --archive --preserve=xattr {INPUT}/. ."));
-    copy.current_dir(&to);
-    // `cp` exits with 1 for every error, so only its words tell. It runs without a locale, so they
-    // are always these.
-    let is_full =
-        |error: &io::Error| size.is_some() && error.to_string().contains("No space left on device");
-    tool::run(copy, &from, 0).map_err(|error| if is_full(&error) { too_small() } else { error })?;
+    exact_copy::folder(&from, &to).map_err(|error| match error.kind() {
+        ErrorKind::StorageFull if size.is_some() => too_small(),
+        _ => io::Error::other(format!("cannot copy its files: {error}")),
+    })?;
     syncfs(target)?;
     renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE)?;
     sync_folder_of(path)

@@ -1,5 +1,5 @@
 //! Runs the file system tools that are installed on the node: the programs of e2fsprogs,
-//! `mkfs.xfs`, `blkid` and `cp`.
+//! `mkfs.xfs` and `blkid`.
 
 use std::{
     fs::File,
@@ -48,7 +48,7 @@ pub(super) fn code(mut command: Command, input: &File, fine: i32) -> io::Result<
             io::Error::other("this node lacks the package kmod")
         }
         ErrorKind::NotFound => io::Error::other(format!(
-            "this node lacks `{name}`: install the packages e2fsprogs, util-linux and coreutils"
+            "this node lacks `{name}`: install the packages e2fsprogs and util-linux"
         )),
         _ => io::Error::other(format!("cannot run `{name}`: {error}")),
     })?;
