@@ -1,9 +1,9 @@
 //! Implements `disco plan` when there is no cluster yet: runs client.js, and records the requested
 //! steps instead of carrying them out.
 //!
-//! Nothing is changed. The script's questions are printed and answered with "no". The script
-//! functions `run` and `fetch` would have real effects, so each call to them fails with an error
-//! that names the function.
+//! Nothing is changed. The script's questions are answered with "yes", so that the plan prices
+//! what the user may agree to. The script functions `run` and `fetch` would have real effects, so
+//! each call to them fails with an error that names the function.
 
 use crate::{
     folder::context::Context,
@@ -24,12 +24,45 @@ const FILE: &str = "client.js";
 /// A placeholder address for the script, because there is no machine yet.
 const NOWHERE: &str = "0.0.0.0";
 /// A script may wait for something that never happens in a rehearsal.
-pub const SILENT_MAX: Duration = Duration::from_secs(5);
+const SILENT_MAX: Duration = Duration::from_secs(5);
+/// A script may ask until it gets a "no".
+const CONSENTS_MAX: usize = 8;
 
 struct Stand {
+    /// This many of the first questions get a "yes", unless they are repeated.
+    consents: usize,
+    questions: RefCell<Vec<String>>,
     asked: RefCell<PlannedSteps>,
     /// `None`: nothing is printed.
     out: Option<Out>,
+}
+
+impl Stand {
+    fn new(consents: usize, out: Option<Out>) -> Stand {
+        Stand { consents, questions: RefCell::default(), asked: RefCell::default(), out }
+    }
+
+    fn answer(&self, question: String) -> bool {
+        let mut earlier = self.questions.borrow_mut();
+        let agrees = earlier.len() < self.consents && !earlier.contains(&question);
+        if let Some(out) = self.out {
+            let answer = if agrees { "yes" } else { "no" };
+            out.say(format!("{question} {answer} (assumed for this plan)"));
+        }
+        if earlier.len() <= self.consents {
+            earlier.push(question);
+        }
+        agrees
+    }
+
+    /// Ends when the script has run on for long after a question.
+    async fn stalls(&self) -> Result<Options, Failure> {
+        while self.questions.borrow().is_empty() {
+            async_io::Timer::after(Duration::from_millis(100)).await;
+        }
+        async_io::Timer::after(SILENT_MAX).await;
+        Err(Failure::negative("client.js keeps waiting"))
+    }
 }
 
 impl HostOps for Stand {
@@ -40,13 +73,7 @@ impl HostOps for Stand {
     ) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
         let mut asked = self.asked.borrow_mut();
         let answer = match op {
-            "ask" => {
-                if let Some(out) = self.out {
-                    let question = plain(args["question"].as_str().unwrap_or_default());
-                    out.say(format!("{question} no (`disco plan` answers every question with no)"));
-                }
-                Value::Bool(false)
-            }
+            "ask" => self.answer(plain(args["question"].as_str().unwrap_or_default())).into(),
             "cluster.healthy" => Value::Bool(false),
             "cluster.start_instance" => {
                 asked.instance_args = args.clone();
@@ -108,7 +135,7 @@ async fn play(context: &Context, stand: &Stand) -> Result<Options, Failure> {
 /// `nodes.max` of cluster.js. Its faults are reported when the cluster loads it.
 async fn nodes_max(context: &Context) -> Option<u32> {
     let files = crate::folder::modules::Modules::collect(context).ok()?.texts;
-    let stand = Stand { asked: RefCell::default(), out: None };
+    let stand = Stand::new(0, None);
     let mut host = ScriptHost::start(ScriptOptions {
         rehearsal: true,
         ..ScriptOptions::new(Modules::Memory(files))
@@ -127,24 +154,54 @@ pub async fn rehearse(
     context: &Context,
     out: Option<Out>,
 ) -> Result<(Options, PlannedSteps), Failure> {
-    let stand = Stand { asked: RefCell::default(), out };
+    let stand = Stand::new(CONSENTS_MAX, out);
+    let played = smol::future::or(play(context, &stand), stand.stalls()).await;
+    let steps = stand.asked.into_inner();
+    if stand.questions.into_inner().is_empty() || (played.is_ok() && steps.nodes > 0) {
+        return Ok((played?, steps));
+    }
+    // The question may have been "Stop here?", or have led to a call of `run`.
+    if let (Some(out), Err(failure)) = (out, played) {
+        out.say(format!("warning: this plan lacks what follows a yes: {}", failure.in_one_line()));
+    }
+    let stand = Stand::new(0, out);
     Ok((play(context, &stand).await?, stand.asked.into_inner()))
 }
 
 /// Like [`rehearse`], but only `init()` must succeed.
 pub async fn machines(context: &Context) -> Result<(Options, PlannedSteps), Failure> {
-    let stand = Stand { asked: RefCell::default(), out: None };
+    let stand = Stand::new(CONSENTS_MAX, None);
     let (mut host, options) = init(context, &stand).await?;
     proto::with_timeout(SILENT_MAX, host.call("bootstrap", vec![Arg::Handle], &stand)).await;
     Ok((options, stand.asked.into_inner()))
 }
 
-/// The steps that client.js asks for until it ends, fails or takes too long. Prints nothing: the
-/// real run reports the script's faults.
+/// Runs client.js until it ends, fails or takes too long. Prints nothing: the real run reports the
+/// script's faults.
+async fn play_silently(context: &Context, consents: usize) -> (Option<Options>, Stand) {
+    let stand = Stand::new(consents, None);
+    let played = proto::with_timeout(SILENT_MAX, play(context, &stand)).await;
+    (played.and_then(Result::ok), stand)
+}
+
+/// The steps that need no consent, and the options if client.js gets to its end. Only these steps
+/// may change a cluster before the user is asked.
+pub async fn without_consent(context: &Context) -> (Option<Options>, PlannedSteps) {
+    let (options, stand) = play_silently(context, 0).await;
+    (options, stand.asked.into_inner())
+}
+
+/// The steps that come with the first machine. It assumes no more consent than that machine needs,
+/// so that no quota stops a bootstrap for machines that the user would decline.
 pub async fn foresee(context: &Context) -> PlannedSteps {
-    let stand = Stand { asked: RefCell::default(), out: None };
-    proto::with_timeout(SILENT_MAX, play(context, &stand)).await;
-    stand.asked.into_inner()
+    for consents in 0..=CONSENTS_MAX {
+        let (_, stand) = play_silently(context, consents).await;
+        let steps = stand.asked.into_inner();
+        if steps.nodes > 0 || stand.questions.into_inner().len() <= consents {
+            return steps;
+        }
+    }
+    PlannedSteps::default()
 }
 
 /// # Errors
@@ -194,6 +251,10 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
             format!("+ {nodes} nodes on the {} provider, at no cost\n", options.provider)
         })
     };
+    if asked.nodes == 0 && site.launches_machines() {
+        out.data("  the price is unknown: client.js has asked for no machine in this plan\n")?;
+        return Ok(Exit::Changes);
+    }
     out.data(bill(found.bill.clone(), asked.nodes))?;
     if let Some(nodes) = most {
         let named = if found.bill.is_some() {

@@ -152,14 +152,23 @@ fn a_plan_without_a_cluster_shows_the_future_cluster_and_changes_nothing() {
         plan("console.warn('careful'); await cluster.scale(await ask('Five?') ? 5 : 2)");
     assert_eq!(
         (code, out.as_str()),
-        (2, "+ 2 nodes on the local provider, at no cost\n"),
+        (2, "+ 5 nodes on the local provider, at no cost\n"),
         "{words}"
     );
     assert!(
         words.contains("warning: careful\n")
-            && words.contains("Five? no (`disco plan` answers every question with no)\n"),
+            && words.contains("Five? yes (assumed for this plan)\n"),
         "{words}"
     );
+    for statements in [
+        "if (!await ask('Go on?')) return; await cluster.scale(3)",
+        "if (await ask('Stop?')) return; await cluster.scale(3)",
+        "if (await ask('A key?')) await run('touch', ['made']); await cluster.scale(3)",
+        "let nodes = 2; while (await ask('One more?')) nodes++; await cluster.scale(nodes)",
+    ] {
+        let (code, out, words) = plan(statements);
+        assert!(code == 2 && out.starts_with("+ 3 nodes"), "{statements}: {out}{words}");
+    }
     for (statement, name) in
         [("run('touch', ['made'])", "run()"), ("fetch('http://127.0.0.1:9/')", "fetch()")]
     {
@@ -474,7 +483,7 @@ fn a_secret_reaches_the_service_that_names_it_and_no_screen() {
         (
             2,
             format!(
-                "+ service app  1 of `sleep 1000000`; it runs outside a container; it reads the \
+                "+ service app  1 replica of `sleep 1000000`; it runs outside a container; it reads the \
                  secret `db`; it waits, because {waits}\n"
             )
         )

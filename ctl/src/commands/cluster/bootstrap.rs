@@ -99,7 +99,8 @@ async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> 
             && project.backup.is_none()
             && project.client()?.is_some()
         {
-            let args = rehearsal::foresee(context).await.instance_args;
+            let (_, planned) = rehearsal::without_consent(context).await;
+            let args = planned.instance_args;
             if !args.is_null() {
                 project.kind()?.change_machines(&mut project, &options, &args).await?;
             }

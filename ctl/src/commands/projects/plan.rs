@@ -258,8 +258,7 @@ async fn say_other_machines(context: &Context, out: Out) {
     else {
         return;
     };
-    if let Some(Ok((options, intent))) =
-        proto::with_timeout(rehearsal::SILENT_MAX, rehearsal::rehearse(context, None)).await
+    if let (Some(options), intent) = rehearsal::without_consent(context).await
         && !intent.instance_args.is_null()
         && site.wants_other_machines(context, &options, &intent.instance_args)
     {
