@@ -29,6 +29,7 @@ use crate::{
     compose::read_options::ReadOptions,
     folder::{
         files::{read_whole, replace_file},
+        guard::hide_from_git,
         programs::{SearchPaths, own_folder},
     },
     terminal::message::Failure,
@@ -181,12 +182,13 @@ impl Context {
         self.node.as_ref().unwrap_or(&self.folder).join(".disco")
     }
 
-    /// Makes `.disco/`, which only its owner can read.
+    /// Makes `.disco/`, which only its owner can read, and which git ignores.
     ///
     /// # Errors
     /// As mkdir(2).
     pub fn make_disco(&self) -> Result<(), Failure> {
-        fs::DirBuilder::new().mode(0o700).recursive(true).create(self.disco()).map_err(|e| {
+        let made = fs::DirBuilder::new().mode(0o700).recursive(true).create(self.disco());
+        made.and_then(|()| hide_from_git(&self.disco())).map_err(|e| {
             Failure::error(format!("cannot make {}", self.disco().display())).caused_by(&e)
         })
     }
@@ -471,6 +473,8 @@ impl Context {
             .filter(|i| i.desired == "stopped")
             .map(|i| i.id.clone())
             .collect();
+        // For the folder of an earlier release, which may be read-only.
+        let _ = hide_from_git(&self.disco());
         self.write_managers(managers)?;
         self.write_addresses(addresses)?;
         // The folder of an image knows the seeds before the cluster has loaded its cluster.js.
@@ -640,7 +644,8 @@ mod tests {
             fs::metadata(context.file("admin.key")).unwrap().permissions().mode() & 0o777,
             0o600
         );
-        assert_eq!(fs::read_dir(context.disco()).unwrap().count(), 6);
+        assert_eq!(fs::read_dir(context.disco()).unwrap().count(), 7);
+        assert_eq!(fs::read_to_string(context.file(".gitignore")).unwrap(), "*\n");
     }
 
     #[test]

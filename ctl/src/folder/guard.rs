@@ -15,6 +15,20 @@ pub const OWN: &str = ".disco";
 /// The folder that `disco init --image` writes.
 pub const IMAGE: &str = "image";
 
+pub const GITIGNORE: &str = ".gitignore";
+
+/// Makes git ignore all of a folder, whatever the repository's own rules are.
+///
+/// # Errors
+/// The folder cannot be written.
+pub fn hide_from_git(folder: &Path) -> io::Result<()> {
+    let path = folder.join(GITIGNORE);
+    if fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.len() > 0) {
+        return Ok(());
+    }
+    fs::write(path, "*\n")
+}
+
 /// Whether this is a folder with keys of a cluster, which no build and no container may get.
 pub fn has_keys(path: &Path) -> bool {
     let has = |name: &str| path.join(name).exists();

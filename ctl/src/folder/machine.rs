@@ -1,7 +1,10 @@
 //! The node that all of a user's Compose folders on this machine share, and which folder has which
 //! project there.
 
-use super::{files::replace_file, guard::OWN};
+use super::{
+    files::replace_file,
+    guard::{GITIGNORE, OWN, hide_from_git},
+};
 use crate::terminal::message::Failure;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -91,6 +94,7 @@ impl Machine {
         // Without the mark, a folder that cannot be written works too, until it is moved.
         let own = owner.folder.join(OWN);
         let _ = fs::create_dir_all(&own)
+            .and_then(|()| hide_from_git(&own))
             .and_then(|()| fs::write(own.join(MARK), owner.folder.as_os_str().as_encoded_bytes()));
         let written = serde_json::to_vec(owner).map_err(io::Error::other);
         let written = written
@@ -108,9 +112,16 @@ impl Machine {
             Failure::error(format!("cannot remove {}", path.display())).caused_by(&e)
         })?;
         if !self.owners().values().any(|owner| owner.is(folder)) {
-            let _ = fs::remove_file(folder.join(OWN).join(FOLLOWS_ENV_FILE));
-            let _ = fs::remove_file(folder.join(OWN).join(MARK))
-                .and_then(|()| fs::remove_dir(folder.join(OWN)));
+            let own = folder.join(OWN);
+            let _ = fs::remove_file(own.join(FOLLOWS_ENV_FILE));
+            let _ = fs::remove_file(own.join(MARK));
+            // The keys of a server may be there too, and must stay hidden.
+            let is_unused = fs::read_dir(&own)
+                .is_ok_and(|entries| entries.flatten().all(|entry| entry.file_name() == GITIGNORE));
+            if is_unused {
+                let _ = fs::remove_file(own.join(GITIGNORE));
+                let _ = fs::remove_dir(own);
+            }
         }
         Ok(())
     }

@@ -6,7 +6,10 @@
 //! still be machines to look for.
 
 use crate::{
-    folder::context::{CLUSTER, Context, JOURNAL, LOCK, Lock},
+    folder::{
+        context::{CLUSTER, Context, JOURNAL, LOCK, Lock},
+        guard::GITIGNORE,
+    },
     terminal::message::Failure,
 };
 use disco_os::folder;
@@ -16,11 +19,11 @@ use std::{
 };
 
 /// These files are removed after all others, in this order.
-const LAST: [&str; 3] = [CLUSTER, JOURNAL, LOCK];
+const LAST: [&str; 4] = [CLUSTER, JOURNAL, GITIGNORE, LOCK];
 
 impl Context {
-    /// Whether `.disco/` contains at most `cluster.json`, the journal and the lock file. An
-    /// interrupted removal can leave the folder in this state, because these three files are
+    /// Whether `.disco/` contains at most `cluster.json`, the journal, `.gitignore` and the lock. An
+    /// interrupted removal can leave the folder in this state, because these files are
     /// removed last. The cluster is gone in that case, because a removal starts only after the
     /// cluster has ended.
     ///
@@ -104,8 +107,8 @@ mod tests {
         context.finish_removal().unwrap();
         assert_eq!(
             fs::read_dir(context.disco()).unwrap().count(),
-            1,
-            "only the lock file must remain"
+            2,
+            "only .gitignore and the lock file must remain"
         );
         context.remove_disco(lock).unwrap();
     }

@@ -237,7 +237,7 @@ RULES: dict[str, dict[str, Rule]] = {
         ),
     },
     "docs/reference/projects.md": {
-        "disco connect": Rule(before="disco init --dir new --project blog", swap={"disco connect": "mv line new; cd new; disco connect"}),
+        "disco connect": Rule(before="disco init --dir new --project blog", swap={"disco connect": "mv ../line .; cd new; disco connect"}),
     },
     "docs/reference/public.md": {
         "certificates:": Rule(head='import { root } from "./root.js";', before="""

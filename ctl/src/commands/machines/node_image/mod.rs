@@ -10,7 +10,7 @@ use crate::{
     folder::{
         context::{ClusterFile, Context, Identity, read_small},
         files::replace_file,
-        guard::IMAGE,
+        guard::{IMAGE, hide_from_git},
         modules::Modules,
     },
     terminal::{
@@ -126,13 +126,8 @@ fn create(folder: &Path) -> Result<(), Failure> {
     ImageFiles::new(folder)
         .write(&authority.key(), authority.certificate(), &new_token(&authority))
         .map_err(unwritable(folder))?;
-    hide_from_git(folder)?;
+    hide_from_git(folder).map_err(unwritable(folder))?;
     write(&folder.join(CONFIG), IMAGE_TOML, 0o644)
-}
-
-/// A cluster.js that was written by hand has no .gitignore beside it.
-fn hide_from_git(folder: &Path) -> Result<(), Failure> {
-    write(&folder.join(".gitignore"), "*\n", 0o644)
 }
 
 fn new_token(authority: &Authority) -> String {
@@ -185,7 +180,6 @@ async fn write_with_project(
     }
     let admin = connect(context, out, &authority, &rehearsed.name, seeds_in(&config))?;
     context.make_disco()?;
-    hide_from_git(&context.disco())?;
     rehearsed.pack(context, out, &folder.join(PROJECT), architecture, admin).await
 }
 
@@ -261,7 +255,7 @@ fn write_for_volunteers(own: &Path, folder: &Path) -> Result<(), Failure> {
     config.entry("data_dir").or_insert(DATA_DIR.into());
     config.entry("on_stop").or_insert("leave".into());
     fs::create_dir_all(folder).map_err(unwritable(folder))?;
-    hide_from_git(folder)?;
+    hide_from_git(folder).map_err(unwritable(folder))?;
     write(&folder.join(CONFIG), &config.to_string(), 0o644)
 }
 
