@@ -1,9 +1,14 @@
 //! Builds images on this machine with Docker, Podman or Buildah.
 
 use crate::{
-    compose::images_of_dockerfile,
-    folder::{guard::outside, modules::Modules, sources::Sources},
-    terminal::{message::Failure, out::Out},
+    compose::{images_of_dockerfile, steps_of_dockerfile},
+    folder::{
+        guard::outside,
+        modules::Modules,
+        private_files::{is_private, reaches_image},
+        sources::Sources,
+    },
+    terminal::{message::Failure, out::Out, text::plain},
 };
 use disco_os::digest::{Digest, Hasher, digest_of};
 use disco_pki::random_bytes;
@@ -154,20 +159,50 @@ impl<'a> BuildRecipe<'a> {
         Ok(())
     }
 
-    fn named_images(&self) -> Vec<String> {
+    /// The build arguments whose values this machine knows.
+    fn arguments(&self) -> BTreeMap<String, String> {
         let argument = |(name, value): (&String, &BuildValue)| match value {
             BuildValue::Text(text) => Some((name.clone(), text.clone())),
             BuildValue::Variable(variable) => Some((name.clone(), self.variable(variable)?)),
             BuildValue::File(_) | BuildValue::Secret(_) => None,
         };
-        let arguments = self.build.args.iter().filter_map(argument).collect();
-        let mut names = images_of_dockerfile(&self.text().unwrap_or_default(), &arguments);
+        self.build.args.iter().filter_map(argument).collect()
+    }
+
+    fn named_images(&self) -> Vec<String> {
+        let mut names = images_of_dockerfile(&self.text().unwrap_or_default(), &self.arguments());
         names.retain(|name| !self.build.contexts.contains_key(name));
         let contexts = self.build.contexts.values();
         names.extend(
             contexts.filter_map(|place| Some(place.strip_prefix("docker-image://")?.into())),
         );
         names
+    }
+
+    /// Warns of each file with secrets that the image would contain.
+    pub fn warn_of_private_files(&self, out: Out) {
+        for base in &self.bases {
+            base.warn_of_private_files(out);
+        }
+        let steps = steps_of_dockerfile(&self.text().unwrap_or_default(), &self.arguments());
+        // The name of each of the sources. The main context has none.
+        let named = self.build.contexts.iter().filter(|(_, place)| !BuildSpec::is_address(place));
+        let main = self.context().map(|_| None);
+        let names = main.into_iter().chain(named.map(|(name, _)| Some(name.as_str())));
+        for (context, sources) in names.zip(self.sources()) {
+            let list = sources.ignore_file();
+            let list = list.strip_prefix(self.folder).unwrap_or(list).display();
+            // The build itself reports a folder that cannot be read.
+            for file in sources.find(is_private).unwrap_or_default() {
+                if reaches_image(&steps, self.build.target.as_deref(), context, &file) {
+                    out.say(plain(&format!(
+                        "warning: the build of {} copies {file} into the image, where its secrets \
+                         are plain text: add the line `{file}` to {list}",
+                        self.name
+                    )));
+                }
+            }
+        }
     }
 
     /// Of the Dockerfile, if this machine has it.

@@ -133,6 +133,7 @@ pub async fn send_changed_if(
                 .await?
             {
                 BuildSite::Here(builder) => {
+                    recipe.warn_of_private_files(out);
                     let mut images = Vec::new();
                     let mut fingerprint = None;
                     for architecture in &recipe.architectures {
@@ -165,6 +166,7 @@ pub async fn send_changed_if(
                     {
                         continue;
                     }
+                    recipe.warn_of_private_files(out);
                     out.say(built_on_node(&recipe));
                     if let Some(may_build) = may_build.take()
                         && planned.options.is_none()
@@ -295,6 +297,7 @@ pub async fn save(
                     .map_err(|error| unreadable(&path, &error))?;
             }
             LocalImageSource::Built(recipe) => {
+                recipe.warn_of_private_files(out);
                 let builder = Builder::find().await?;
                 let (image, _) = recipe.run(builder, &plan.architecture, out).await?;
                 let status = image

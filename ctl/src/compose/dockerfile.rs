@@ -158,6 +158,35 @@ pub fn images_of_dockerfile(text: &str, given: &BTreeMap<String, String>) -> Vec
     images
 }
 
+/// The words of each instruction, with the latest values of `ARG` and `ENV` filled in. `given`: the
+/// arguments of the build.
+pub fn steps_of_dockerfile(text: &str, given: &BTreeMap<String, String>) -> Vec<Vec<String>> {
+    let budget = SizeBudget::default();
+    let mut values = Values::new();
+    let mut steps = instructions(text.trim_start_matches('\u{feff}'));
+    for step in &mut steps {
+        let Some((verb, words)) = step.split_first_mut() else { continue };
+        verb.make_ascii_uppercase();
+        for word in words.iter_mut() {
+            let value_of = |name: &str| given.get(name).or(values.get(name)).cloned();
+            if let Ok(filled) = expand(word, &value_of, &budget, &mut Vec::new()) {
+                *word = filled.text;
+            }
+        }
+        match (verb.as_str(), &*words) {
+            ("ENV", [name, value]) if !name.contains('=') => {
+                values.insert(name.clone(), value.clone());
+            }
+            ("ARG" | "ENV", words) => {
+                let pairs = words.iter().filter_map(|word| word.split_once('='));
+                values.extend(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            }
+            _ => {}
+        }
+    }
+    steps
+}
+
 /// Of `80`, `80/tcp` or `80-90`.
 fn tcp_port(word: &str) -> Option<u16> {
     let ports = Some(word.trim_end_matches("/tcp")).filter(|ports| !ports.contains('/'))?;

@@ -31,7 +31,9 @@ mod yaml;
 #[cfg(test)]
 mod tests;
 
-pub use dockerfile::{DOCKERFILE_SERVICE, images_of_dockerfile, is_dockerfile};
+pub use dockerfile::{
+    DOCKERFILE_SERVICE, images_of_dockerfile, is_dockerfile, steps_of_dockerfile,
+};
 pub use env_file::read_env_file;
 pub use files::ReadFile;
 pub use load::{DEFAULTS, PROJECT_NAME, plain_path};

@@ -10,6 +10,7 @@ pub mod journal;
 pub mod machine;
 pub mod modules;
 pub mod other_nodes;
+pub mod private_files;
 pub mod programs;
 pub mod removal;
 pub mod setup;

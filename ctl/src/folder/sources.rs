@@ -106,10 +106,29 @@ impl Sources {
         })
     }
 
-    /// Docker does not know `.containerignore`, so that list comes last.
-    fn ignored(&self) -> io::Result<Ignored> {
+    /// The paths in the context of the plain files that `is_wanted` chooses.
+    ///
+    /// # Errors
+    /// A folder cannot be read.
+    pub fn find(&self, is_wanted: fn(&Path, &fs::Metadata) -> bool) -> io::Result<Vec<String>> {
+        let mut found = Vec::new();
+        Sources::walk(&self.folder, &self.ignored()?, &mut Vec::new(), &mut |path, about| {
+            if about.is_file() && is_wanted(path, about) {
+                found.push(path.strip_prefix(&self.folder).unwrap_or(path).display().to_string());
+            }
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
+    /// The list that counts. Docker does not know `.containerignore`, so that one comes last.
+    pub fn ignore_file(&self) -> &Path {
         let [own, other, usual] = &self.lists;
-        Ignored::read([own, usual].into_iter().find(|list| list.exists()).unwrap_or(other))
+        [own, usual, other].into_iter().find(|list| list.exists()).unwrap_or(usual)
+    }
+
+    fn ignored(&self) -> io::Result<Ignored> {
+        Ignored::read(self.ignore_file())
     }
 
     /// Keeps the keys of clusters from the builder: `COPY . .` would put them into the image.
@@ -248,7 +267,7 @@ impl Ignored {
 }
 
 /// Matches one name as Go's `filepath.Match` does, with `*`, `?`, `[a-z]` and `\`.
-fn fits(mut pattern: &str, mut name: &str) -> bool {
+pub(super) fn fits(mut pattern: &str, mut name: &str) -> bool {
     // What follows the last `*`, and the part of the name that this star has not taken.
     let mut star: Option<(&str, &str)> = None;
     loop {

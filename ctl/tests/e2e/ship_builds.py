@@ -60,12 +60,12 @@ def begin(s: Ship, name: str, awaited: str) -> tuple[subprocess.Popen[bytes], Pa
 
 def a_machine_without_a_builder_has_a_node_build(s: Ship) -> None:
     bare = {"PATH": "/nowhere"}
-    s.files({"a.log": "", "keep.log": "", "out/junk": "", "index.html": "one"})
+    s.files({"a.log": "", "keep.log": "", "out/junk": "", "index.html": "one", ".env": "KEY=1"})
     s.files({".dockerignore": "*.log\n!keep.log\nout\nDockerfile\n*.js\n*.yaml"})
     s.files({"Dockerfile": f'FROM {BASE}\nRUN echo step-$((6*7))\nCOPY . /app\nHEALTHCHECK --interval=1s CMD touch /checked'})
     s.files({"cluster.js": s.script('cluster.service("web", { build: ".", command: ["serve"], stop: { signal: "SIGKILL" } });')})
     s.host("ln -s .disco/admin.key link; chmod 751 index.html")
-    says(str(outcome(lambda: s.disco("plan", **bare))), "gives that node to the Dockerfile")
+    says(str(outcome(lambda: s.disco("plan", **bare))), "can take control of the node")
     refused = str(outcome(lambda: s.disco("apply", **bare)))
     says(refused, "+ service web", "Build on a node, and apply 1 to add, 0 to change, 0 to remove? no")
     same("an image without consent", f"{s.project}/" in s.disco("image", "ls", "--json"), False)
@@ -75,9 +75,9 @@ def a_machine_without_a_builder_has_a_node_build(s: Ship) -> None:
         same(f"the questions in {said}", said.count("[yes/no]"), 1)
         return said
 
-    says(apply_at_a_terminal(), "step-42", "built image ./")
+    says(apply_at_a_terminal(), "step-42", "built image ./", "add the line `.env` to .dockerignore")
     found = inside(s, "cd /app; ls -A; stat -c %a index.html; cat link 2>&-; ls /checked")
-    same("files", found, ".dockerignore index.html keep.log link 751 /checked")
+    same("files", found, ".dockerignore .env index.html keep.log link 751 /checked")
     same("it builds again", "building on" in s.disco("apply", "--yes", **bare), False)
     s.host("rm .disco/images; touch -d 2020-01-01 . index.html")
     says(s.disco("apply", "--yes", **bare), "building on", "nothing to change")
@@ -164,7 +164,7 @@ def a_deploy_certificate_needs_a_permission_to_build(s: Ship) -> None:
         s.cluster.disco(s.folder, "connect", "-", stdin=issued.encode())
 
     connect()
-    says(fails(s, web()), "gives that node to the Dockerfile", "--allow builds")
+    says(fails(s, web()), "can take control of the node", "--allow builds")
     connect("--allow", "builds")
     says(fails(s, web(rest='capabilities: { add: ["SYS_ADMIN"] }')), "--allow node")
     says(s.apply(web()), "built image")

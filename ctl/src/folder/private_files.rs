@@ -1,0 +1,184 @@
+//! Finds the files with secrets that a Dockerfile copies into its image.
+//!
+//! A file is followed through the stages, because many builds read `.env` in one stage and ship
+//! only the result. What `RUN` does with a file is unknown.
+
+use super::{files::read_whole, sources::fits};
+use std::{collections::BTreeSet, fs::Metadata, path::Path};
+
+/// How the names of env files without real values end.
+const SAMPLES: [&str; 6] = ["example", "sample", "template", "dist", "defaults", "test"];
+const LOGIN_BYTES_MAX: u64 = 16 * 1024;
+/// Each `COPY --from` can double the copies of a file.
+const COPIES_MAX: usize = 64;
+
+/// Whether this is an env file, a copy of the key in `.disco`, or a line of `disco ca issue`.
+pub fn is_private(path: &Path, metadata: &Metadata) -> bool {
+    if metadata.len() == 0 || path.iter().any(|name| name == "node_modules") {
+        return false;
+    }
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    if name == ".env" || name.starts_with(".env.") {
+        return !SAMPLES.iter().any(|ending| name.ends_with(ending));
+    }
+    if metadata.len() > LOGIN_BYTES_MAX {
+        return false;
+    }
+    let bytes = read_whole(path, LOGIN_BYTES_MAX).unwrap_or_default();
+    (name == "admin.key" || bytes.starts_with(b"{\"cluster\":"))
+        && String::from_utf8_lossy(&bytes).contains("PRIVATE KEY-----")
+}
+
+/// The names on the way to a file.
+type Names = Vec<String>;
+
+#[derive(Clone, Default)]
+struct Stage {
+    name: String,
+    workdir: Names,
+    /// Where the stage has the file.
+    copies: BTreeSet<Names>,
+}
+
+/// Whether the image has the `file` of a build context. `context`: its name, unless it is the main
+/// one. `target`: the stage that is built, unless it is the last.
+pub fn reaches_image(
+    steps: &[Vec<String>],
+    target: Option<&str>,
+    context: Option<&str>,
+    file: &str,
+) -> bool {
+    let in_context = Stage { copies: [resolve(&[], file)].into(), ..Stage::default() };
+    let mut stages: Vec<Stage> = Vec::new();
+    for (verb, words) in steps.iter().filter_map(|step| step.split_first()) {
+        let (flags, operands) =
+            words.split_at(words.iter().take_while(|word| word.starts_with("--")).count());
+        let from = match verb.as_str() {
+            "FROM" => operands.first().map(String::as_str),
+            _ => flags.iter().find_map(|flag| flag.strip_prefix("--from=")),
+        };
+        let source = if from == context {
+            Some(&in_context)
+        } else {
+            from.and_then(|name| find(&stages, name))
+        };
+        let source = source.cloned().unwrap_or_default();
+        match (verb.as_str(), stages.last_mut()) {
+            ("FROM", _) => {
+                stages.push(Stage { name: operands.get(2).cloned().unwrap_or_default(), ..source });
+            }
+            ("WORKDIR", Some(stage)) => {
+                stage.workdir = resolve(&stage.workdir, &operands.join(" "))
+            }
+            ("COPY" | "ADD", Some(stage)) => stage.copy(&source, flags, operands),
+            _ => {}
+        }
+    }
+    let image = target.map_or(stages.last(), |name| find(&stages, name));
+    image.is_some_and(|stage| !stage.copies.is_empty())
+}
+
+impl Stage {
+    fn copy(&mut self, source: &Stage, flags: &[String], operands: &[String]) {
+        let line = operands.join(" ");
+        let paths: Vec<&str> = match line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'))
+        {
+            Some(list) => list.split(',').map(str::trim).collect(),
+            None => operands.iter().map(String::as_str).collect(),
+        };
+        let Some((to, patterns)) = paths.split_last() else { return };
+        let is_excluded = |names: &[String]| {
+            let mut excluded = flags.iter().filter_map(|flag| flag.strip_prefix("--exclude="));
+            excluded.any(|pattern| below(pattern, names).is_some())
+        };
+        for file in source.copies.iter().take(COPIES_MAX) {
+            for mut rest in patterns.iter().filter_map(|pattern| below(pattern, file)) {
+                // A single file keeps its name if it goes into a folder.
+                if rest.is_empty() && to.ends_with(['/', '.']) {
+                    rest = &file[file.len().saturating_sub(1)..];
+                }
+                if !is_excluded(rest) {
+                    self.copies.insert([&resolve(&self.workdir, to), rest].concat());
+                }
+            }
+        }
+    }
+}
+
+/// By its name or number.
+fn find<'a>(stages: &'a [Stage], name: &str) -> Option<&'a Stage> {
+    let named = stages.iter().find(|stage| stage.name.eq_ignore_ascii_case(name));
+    named.or_else(|| stages.get(name.parse::<usize>().ok()?))
+}
+
+/// The rest of the path, if the pattern matches the file or a folder around it.
+fn below<'a>(pattern: &str, file: &'a [String]) -> Option<&'a [String]> {
+    if let Some(pattern) = pattern.strip_prefix("**/") {
+        let pattern = pattern.trim_start_matches("**/");
+        return (0..file.len()).find_map(|skipped| below(pattern, &file[skipped..]));
+    }
+    let parts = resolve(&[], pattern);
+    let (start, rest) = file.split_at_checked(parts.len())?;
+    parts.iter().zip(start).all(|(part, name)| fits(part, name)).then_some(rest)
+}
+
+fn resolve(workdir: &[String], path: &str) -> Names {
+    let mut names = if path.starts_with('/') { Vec::new() } else { workdir.to_vec() };
+    for name in path.split('/') {
+        match name {
+            "" | "." => {}
+            ".." => drop(names.pop()),
+            _ => names.push(name.to_owned()),
+        }
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{compose::steps_of_dockerfile, folder::sources::Sources};
+    use std::fs;
+
+    #[test]
+    fn a_file_is_followed_into_the_image() {
+        let steps = |last: &str| {
+            let first = "FROM a AS build\nENV HOME /app\nWORKDIR $HOME\nCOPY . .";
+            steps_of_dockerfile(&format!("{first}\nFROM b\n{last}"), &[].into())
+        };
+        for (last, expected) in [
+            ("copy --chown=1 ./ /app", true),
+            ("ADD [\"a\", \".env\", \"/app/\"]", true),
+            ("COPY * /app/", true),
+            ("COPY src *.json .", false),
+            ("ARG DIR=src\nCOPY $DIR .", false),
+            ("COPY --exclude=**/.env* . .", false),
+            ("COPY <<EOF .env\nCOPY . .\nEOF", false),
+            ("COPY --from=build /app/dist .", false),
+            ("COPY --from=build /app .", true),
+            ("COPY --from=0 /app/.env .", true),
+            ("COPY --from=other . .", false),
+            ("FROM build", true),
+            ("COPY", false),
+        ] {
+            assert_eq!(reaches_image(&steps(last), None, None, ".env"), expected, "{last}");
+        }
+        assert!(reaches_image(&steps(""), Some("build"), None, "api/.env"));
+        assert!(reaches_image(&steps("COPY --from=other . ."), None, Some("other"), ".env"));
+    }
+
+    #[test]
+    fn env_files_and_logins_are_found_until_they_are_ignored() {
+        let folder = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
+        for name in [".env", ".env.local", ".env.example", "main.py"] {
+            write(name, "A=1");
+        }
+        write("line", r#"{"cluster":{},"key":"PRIVATE KEY-----"}"#);
+        let sources = Sources::new(folder.path(), "Dockerfile");
+        let found = sources.find(is_private).unwrap();
+        assert_eq!(found, [".env", ".env.local", "line"]);
+        fs::write(sources.ignore_file(), found.join("\n")).unwrap();
+        assert!(sources.find(is_private).unwrap().is_empty());
+    }
+}
