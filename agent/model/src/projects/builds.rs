@@ -17,7 +17,7 @@ pub const BUILDER: &str = "disco-builder:latest";
 /// Where a build has its node's cache.
 pub const CACHE: &str = "/cache";
 /// What [`super::permissions::Permission::Builds`] is needed for.
-pub const BUILD_RISK: &str = "a build on a node gives that node to the Dockerfile";
+pub const BUILD_RISK: &str = "a Dockerfile can take control of the node that builds it";
 
 /// Kinds of processors, as Rust names them: `x86_64`, `aarch64`.
 pub type Architectures = BTreeSet<String>;

@@ -135,7 +135,22 @@ impl PlannedChange {
         match self {
             ClusterChanged { changes, .. } => changes.join(", "),
             ServiceAdded { replicas, program, notes, .. } => {
-                with(format!("{replicas} of `{program}`"), notes)
+                let replicas = match replicas.as_str() {
+                    "1" => "1 replica".into(),
+                    "every-node" => "on each node, 1 replica".into(),
+                    count => format!("{count} replicas"),
+                };
+                // An image of the project is named after its folder or archive.
+                let is_digest = |text: &str| {
+                    text.trim_end_matches(')').bytes().all(|byte| byte.is_ascii_hexdigit())
+                };
+                let program = match program.rsplit_once(" (") {
+                    Some((path, digest)) if path.starts_with('.') && is_digest(digest) => {
+                        format!("the image from `{path}`")
+                    }
+                    _ => format!("`{program}`"),
+                };
+                with(format!("{replicas} of {program}"), notes)
             }
             ServiceChanged { changes, notes, .. } => with(changes.join(", "), notes),
             ServiceRemoved { tasks, lost, .. } => {

@@ -40,7 +40,7 @@ fn declared_services_run_and_registered_functions_are_called() {
     assert_eq!(
         changes,
         [
-            "+ service sleeper: 2 of `sleep 1000`; it runs outside a container",
+            "+ service sleeper: 2 replicas of `sleep 1000`; it runs outside a container",
             "+ key greeting: hello"
         ]
     );

@@ -92,6 +92,8 @@ pub enum CallError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionHint {
     Start,
+    /// Like `Start`, where a security group admits only some addresses.
+    SecurityGroup,
     /// Like `Start`, in a folder that knows no manager yet.
     Seeds,
     /// A node can be reached, but the node rejects our certificate, or we reject the node's
@@ -121,6 +123,13 @@ impl ConnectionHint {
                 "`disco bootstrap` starts stopped instances again; if managers are off for good, \
                  `disco recover` continues without them; if all are lost, `disco restore` makes a \
                  new cluster from the backups"
+            }
+            ConnectionHint::SecurityGroup => {
+                "if your public address has changed, the security group keeps you out: `disco \
+                 bootstrap` in the folder that made the cluster admits its new address, or those of \
+                 `allow` in client.js. It also starts stopped instances again; if managers are off \
+                 for good, `disco recover` continues without them; if all are lost, `disco restore` \
+                 makes a new cluster from the backups"
             }
             ConnectionHint::Seeds => {
                 "start a node; if the name in .disco/seeds does not lead to it from here, write \
@@ -285,7 +294,8 @@ pub struct Client {
     outside: bool,
     /// Where to look if no known manager answers.
     seeds: Vec<String>,
-    knows_only_seeds: bool,
+    /// What to advise if no node can be reached.
+    hint: ConnectionHint,
 }
 
 impl Client {
@@ -331,11 +341,15 @@ impl Client {
                 .hint("`disco up` or `disco bootstrap` restarts them here, with their data"));
         }
         let seeds = context.seeds()?;
-        let client = Client {
-            knows_only_seeds: addresses.is_empty() && !seeds.is_empty(),
-            seeds,
-            ..Client::with_certificate(&identity, &addresses, spawner)?
+        let hint = if addresses.is_empty() && !seeds.is_empty() {
+            ConnectionHint::Seeds
+        } else if cluster.provider == "aws" {
+            ConnectionHint::SecurityGroup
+        } else {
+            ConnectionHint::Start
         };
+        let client =
+            Client { hint, seeds, ..Client::with_certificate(&identity, &addresses, spawner)? };
         Ok(if cluster.is_elsewhere() { client.called_from_outside() } else { client })
     }
 
@@ -379,7 +393,7 @@ impl Client {
             sequence: 0,
             outside: false,
             seeds: Vec::new(),
-            knows_only_seeds: false,
+            hint: ConnectionHint::Start,
         }
     }
 
@@ -406,7 +420,7 @@ impl Client {
     /// The error for a request that no node has answered. `tried`: each address, and why it did not
     /// answer.
     pub fn unanswered(&self, tried: Vec<(String, String)>, remedy: ConnectionHint) -> CallError {
-        let remedy = if self.knows_only_seeds { remedy.max(ConnectionHint::Seeds) } else { remedy };
+        let remedy = remedy.max(self.hint);
         let remedy =
             if matches!(self.key, Key::Socket) { ConnectionHint::OtherSocket } else { remedy };
         CallError::Unanswered { tried, remedy }

@@ -385,7 +385,7 @@ fn a_plan_shows_each_difference_and_changes_nothing() {
     let changes: Vec<_> =
         changes.iter().map(|change| (change.sign(), change.subject(), change.detail())).collect();
     let expected = [
-        line('+', "service cron", "1 of `c`; it runs outside a container"),
+        line('+', "service cron", "1 replica of `c`; it runs outside a container"),
         line(
             '~',
             "service web",

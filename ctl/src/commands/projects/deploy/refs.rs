@@ -81,7 +81,7 @@ impl Found {
             }
             (None, "") => (
                 default.and_then(|name| name.strip_prefix(HEADS)),
-                commits.get("HEAD").copied().ok_or("branch that is its default".into()),
+                commits.get("HEAD").copied().ok_or("default branch".into()),
             ),
             (None, branch) => {
                 let found = below(HEADS).find(|(name, _)| *name == branch).map(|(_, id)| id);
@@ -89,6 +89,13 @@ impl Found {
             }
         };
         let head = head.map_err(|what| {
+            // Git takes a web page, such as a notice of maintenance, for an empty repository.
+            if commits.is_empty() {
+                return format!(
+                    "the server lists no {what}: push it, or name another one; if it exists, check \
+                     whether the address shows a maintenance or login page"
+                );
+            }
             format!("the repository has no {what}: push it, or name another one")
         })?;
         let is_previewed = |name: &str| {
@@ -162,6 +169,7 @@ mod tests {
         }
         let source = DeploySource { branch: "main".into(), ..source };
         assert!(read(&source, "<a> refs/heads/main2").unwrap_err().contains("no branch main"));
+        assert!(read(&source, "").unwrap_err().contains("maintenance"));
     }
 
     #[test]
