@@ -218,7 +218,13 @@ impl Session {
                             until = Instant::now() + PATIENCE;
                         }
                         Some(_) => {}
-                        None => block_on(answer_challenges(&mut order)).map_err(failed)?,
+                        None => {
+                            let is_served =
+                                block_on(answer_challenges(name, &mut order)).map_err(failed)?;
+                            if !is_served && Instant::now() + 2 * LOOK_AGAIN > until {
+                                return Ok(not_now("the ingress does not serve its challenge yet"));
+                            }
+                        }
                     }
                 }
                 (OrderStatus::Ready | OrderStatus::Processing | OrderStatus::Valid, None) => {
@@ -269,8 +275,9 @@ impl Session {
 }
 
 /// Tells the authority that it can now verify the order's HTTP challenges. Every node that serves
-/// public names can answer these challenges.
-async fn answer_challenges(order: &mut Order) -> Result<(), Error> {
+/// public names can answer these challenges. Returns false if one must still learn of the order: the
+/// authority asks only once, and counts each failure.
+async fn answer_challenges(name: &str, order: &mut Order) -> Result<bool, Error> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization?;
@@ -280,10 +287,13 @@ async fn answer_challenges(order: &mut Order) -> Result<(), Error> {
         let mut challenge =
             authorization.challenge(ChallengeType::Http01).ok_or(Error::Unsupported("http-01"))?;
         if challenge.status == ChallengeStatus::Pending {
+            if reach::lags(name, challenge.key_authorization().as_str()) {
+                return Ok(false);
+            }
             challenge.set_ready().await?;
         }
     }
-    Ok(())
+    Ok(true)
 }
 
 fn signing_request(name: &str, key: &SecretValue) -> Result<Vec<u8>, String> {

@@ -36,11 +36,32 @@ pub(crate) struct NameProblem {
 /// An address does not give the right answer. The error names the first such address, and the DNS
 /// record to correct.
 pub(crate) fn leads_here(name: &str, thumbprint: &str) -> Result<(), NameProblem> {
-    let found = (name, PORT)
-        .to_socket_addrs()
-        .map(|addresses| addresses.map(|address| address.ip()).collect())
-        .unwrap_or_default();
-    check(name, found, PORT, thumbprint)
+    check(name, addresses_of(name), PORT, thumbprint)
+}
+
+/// Whether an ingress of this cluster would still pass the authority's request on to a service.
+/// `proof` is the key authorization, `TOKEN.THUMBPRINT`.
+pub(super) fn lags(name: &str, proof: &str) -> bool {
+    // Behind a router, the node may reach only its own ingress.
+    let own = IpAddr::from([127, 0, 0, 1]);
+    let mut all = [own].into_iter().chain(addresses_of(name).into_iter().take(ADDRESSES_MAX));
+    all.any(|address| lags_at((address, PORT).into(), name, proof))
+}
+
+fn lags_at(address: SocketAddr, name: &str, proof: &str) -> bool {
+    let Some((_, thumbprint)) = proof.rsplit_once('.') else { return false };
+    // An ingress answers all tokens of a host or none. A new one is in no cache of a CDN.
+    let answers = |start: &str| {
+        let token = format!("{start}{}", hex::encode(disco_pki::random_bytes::<16>()));
+        let expected = format!("{token}.{thumbprint}");
+        ask(address, name, &token).is_ok_and(|answer| answer.trim_end().ends_with(&expected))
+    };
+    answers(TEST_TOKEN) && !answers("")
+}
+
+fn addresses_of(name: &str) -> BTreeSet<IpAddr> {
+    let found = (name, PORT).to_socket_addrs().into_iter().flatten();
+    found.map(|address| address.ip()).collect()
 }
 
 fn check(
@@ -106,6 +127,27 @@ mod tests {
         net::{Ipv4Addr, TcpListener},
         thread,
     };
+
+    #[test]
+    fn only_an_ingress_that_knows_no_order_holds_the_validation_up() {
+        for (answered, requests, expected) in
+            [(TEST_TOKEN, 2, true), ("", 2, false), ("-", 1, false)]
+        {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port is free");
+            let address = listener.local_addr().expect("it is bound");
+            let ingress = thread::spawn(move || {
+                for mut stream in listener.incoming().flatten().take(requests) {
+                    let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+                    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+                    let token = head[0].split([' ', '/']).nth(4).expect("the path has a token");
+                    let body = if token.starts_with(answered) { token } else { "other" };
+                    write!(stream, "HTTP/1.0 200 OK\r\n\r\n{body}.print").expect("it is open");
+                }
+            });
+            assert_eq!(lags_at(address, "example.org", "token.print"), expected, "{answered}");
+            ingress.join().expect("it has answered");
+        }
+    }
 
     /// A web server for one request, which answers with the request's token and this thumbprint.
     /// Like some proxies, it uses chunked encoding if the client supports it.
