@@ -88,6 +88,42 @@ pub fn harmless(text: &str, paint: Paint) -> String {
     text.char_indices().map(|(at, c)| if stays(at, c) { c } else { '?' }).collect()
 }
 
+/// Like [`plain`] for a line of a log. It keeps tabs. Its colours are shown if `paint` is on, and end
+/// with the line; otherwise they are dropped.
+pub fn log_text(line: &str, paint: Paint) -> String {
+    let mut text = String::new();
+    let mut rest = line.trim_end_matches('\r');
+    while let Some(c) = rest.chars().next() {
+        let colour = colour_at_start(rest);
+        match colour {
+            Some(sequence) if paint.on => text += sequence,
+            Some(_) => {}
+            None => text.push(if c.is_control() && c != '\t' { '?' } else { c }),
+        }
+        rest = &rest[colour.map_or(c.len_utf8(), str::len)..];
+    }
+    if text.contains('\x1b') { text + "\x1b[0m" } else { text }
+}
+
+/// An SGR sequence that sets only colours and emphasis. It may not hide text, blink or change the font.
+fn colour_at_start(text: &str) -> Option<&str> {
+    let rest = text.strip_prefix("\x1b[")?;
+    let end = rest.find(|c: char| !c.is_ascii_digit() && c != ';')?;
+    let mut codes = rest[..end].split(';').map(|code| format!("0{code}").parse::<u8>().ok());
+    while let Some(code) = codes.next() {
+        match code? {
+            38 | 48 => match codes.next()?? {
+                5 => _ = codes.next()??,
+                2 => _ = codes.nth(2)??,
+                _ => return None,
+            },
+            0..=4 | 7 | 9 | 22..=49 | 90..=97 | 100..=107 => {}
+            _ => return None,
+        }
+    }
+    rest[end..].starts_with('m').then(|| &text[..end + 3])
+}
+
 /// The age in one unit: `3s`, `5m`, `2h` or `4d`. The age is `0s` if `at_ms` is in the future,
 /// which can happen when a node's clock is ahead of ours.
 pub fn age(now_ms: u64, at_ms: u64) -> String {
@@ -145,6 +181,19 @@ mod tests {
             "?]0;T? ?[2J ?[8m ?2J ?"
         );
         assert_eq!(harmless(&paint.red("a"), Paint::off()), "?[31ma?[0m");
+    }
+
+    #[test]
+    fn a_log_keeps_its_colours_and_no_other_sequence() {
+        let paint = Paint { on: true };
+        for codes in ["", "31", "01;92", "38;5;8", "48;2;0;8;255;1"] {
+            let line = format!("a\t\x1b[{codes}mü");
+            assert_eq!(log_text(&line, paint), format!("{line}\x1b[0m"));
+            assert_eq!(log_text(&line, Paint::off()), "a\tü");
+        }
+        for rest in ["[2J", "[8m", "[31;08m", "[38;5m", "[31", "[31ü", "[>4;2m", "]0;m", "[999m"] {
+            assert_eq!(log_text(&format!("\x1b{rest}\r"), paint), format!("?{rest}"));
+        }
     }
 
     #[test]

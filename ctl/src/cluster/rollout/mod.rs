@@ -13,7 +13,7 @@ use crate::{
     terminal::{
         message::{Exit, Failure},
         meter::ProgressBar,
-        text::plain,
+        text::{Paint, log_text, plain},
     },
 };
 use disco_model::{
@@ -320,7 +320,7 @@ async fn last_lines(client: &mut Client, service: &str, task: &str) -> Option<Ve
         lines.push(plain(&format!(
             "{} | {:.300}",
             line.task,
-            String::from_utf8_lossy(&line.text).trim_end()
+            log_text(String::from_utf8_lossy(&line.text).trim_end(), Paint::off())
         )));
     }
     // A task that starts again and again often says the same each time.

@@ -18,7 +18,7 @@ use crate::{
         local_time,
         message::{Exit, Failure},
         out::{Out, now_ms},
-        text::Paint,
+        text::{Paint, log_text},
     },
 };
 use disco_model::{
@@ -377,7 +377,11 @@ impl Printer {
             .request
             .as_ref()
             .map_or_else(|| line.text.clone(), |request| request_text(request).into_bytes());
-        bytes.extend(if std::io::stdout().is_terminal() { for_terminal(&text) } else { text });
+        bytes.extend(if std::io::stdout().is_terminal() {
+            for_terminal(&text, session.out.paint)
+        } else {
+            text
+        });
         bytes.push(b'\n');
         self.unwritten.extend(bytes);
         Ok(())
@@ -407,14 +411,9 @@ fn painted(paint: Paint, line: &v1::LogLine, text: &str) -> String {
     paint.one_of(number.unwrap_or(0), text)
 }
 
-/// Replaces control characters except tabs with `?`, so that a log cannot control the terminal.
-fn for_terminal(text: &[u8]) -> Vec<u8> {
-    let text = String::from_utf8_lossy(text);
-    text.trim_end_matches('\r')
-        .chars()
-        .map(|c| if c.is_control() && c != '\t' { '?' } else { c })
-        .collect::<String>()
-        .into_bytes()
+/// A log must not control the terminal.
+fn for_terminal(text: &[u8], paint: Paint) -> Vec<u8> {
+    log_text(&String::from_utf8_lossy(text), paint).into_bytes()
 }
 
 /// Records how much of each task's log was printed, so that the command can skip lines that arrive
@@ -543,7 +542,7 @@ mod tests {
             prefix(&v1::LogLine { node: "00ab000000000007".into(), ..line("web.3", 1) }, &nodes),
             "web.3@00ab0000"
         );
-        assert_eq!(for_terminal(b"a\tb\x1b[2J\xff\r"), "a\tb?[2J\u{fffd}".as_bytes());
+        assert_eq!(for_terminal(b"a\tb\x1b[2J\xff\r", Paint::off()), "a\tb?[2J\u{fffd}".as_bytes());
     }
 
     #[test]
