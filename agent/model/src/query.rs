@@ -21,6 +21,7 @@ use super::{
         plan_line::PlannedChange,
         project::ProjectName,
         secret::{SecretValue, TaskSecrets},
+        variables::{Composition, StoredVariables},
         version::{PlanSubject, VersionDraft, VersionFiles, VersionView},
     },
     refusal::RefusalReason,
@@ -205,6 +206,7 @@ pub enum WriteOp {
         project: ProjectName,
         run: Box<super::projects::change::RunRequest>,
         secrets: BTreeMap<String, SecretValue>,
+        compositions: BTreeMap<String, Composition>,
     },
 }
 
@@ -264,6 +266,7 @@ pub enum Query {
     ProjectStatus(ProjectName),
     /// The secrets of a project, without their values.
     Secrets(ProjectName),
+    Variables(ProjectName),
     /// The stored versions of a project, oldest first.
     History(ProjectName),
     /// The files of the version with this number.
@@ -476,6 +479,8 @@ pub enum QueryResult {
     /// finished.
     Admins(Option<Admins>),
     Secrets(Vec<SecretView>),
+    /// `None`: the upgrade to kind 10 is not finished.
+    Variables(Option<StoredVariables>),
     History(Vec<VersionView>),
     /// `None`: the project keeps no such version.
     VersionFiles(Option<Box<VersionFiles>>),
@@ -586,6 +591,7 @@ pub struct ProjectView {
     /// The version in force, as `disco history` counts.
     pub number: Option<u32>,
     pub failed: Option<Box<super::projects::rollback::FailedVersion>>,
+    pub preview: Option<super::projects::deploy::PreviewView>,
 }
 
 /// A service with its tasks.

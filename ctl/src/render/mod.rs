@@ -5,6 +5,7 @@ pub mod json;
 pub mod metrics;
 pub mod old_processes;
 pub mod plan;
+pub mod previews;
 pub mod projects;
 pub mod public;
 pub mod services;

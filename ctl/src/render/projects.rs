@@ -22,6 +22,7 @@ pub fn table(status: &v1::Status, paint: Paint) -> String {
             .failed
             .as_ref()
             .map(|failed| format!("version {} failed", failed.number))
+            .or(project.preview.as_ref().map(|it| format!("preview of {}, {}", it.of, it.state)))
             .unwrap_or_default();
         let note = project.error.lines().next().unwrap_or(&failed);
         table.row(&[

@@ -2,6 +2,7 @@
 
 use crate::terminal::table::Table;
 use crate::terminal::text::{Paint, plain};
+use disco_model::projects::project::ProjectName;
 use proto::v1;
 use proto::wire::traffic::Traffic;
 use serde_json::{Value, json};
@@ -80,6 +81,12 @@ impl PublicSection {
     pub fn only(mut self, services: &[String]) -> PublicSection {
         self.addresses.retain(|(service, ..)| services.contains(service));
         self
+    }
+
+    pub fn addresses_of(&self, project: &str) -> String {
+        let all = self.addresses.iter();
+        let own = all.filter(|(service, ..)| ProjectName::of(service).name() == project);
+        own.map(|(_, address, _)| address.as_str()).collect::<Vec<_>>().join(" ")
     }
 
     /// `traffic` has the traffic of each service. It is `None` if traffic was not measured.

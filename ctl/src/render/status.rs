@@ -1,24 +1,35 @@
 //! Shows the whole cluster (for `disco status`), as well as individual nodes and instances.
 
-use super::services;
+use super::{previews, public::PublicSection, services};
 use crate::terminal::{
     live::ShrinkableBlock::{self, First, Last},
     table::Table,
     text::{Paint, age, plain, short, size},
 };
 use disco_model::cluster::node::TaskUsers;
-use proto::{states::NodeState, v1};
-use std::fmt::Write as _;
+use proto::{states::NodeState, v1, wire::traffic::Traffic};
+use std::{collections::BTreeMap, fmt::Write as _};
 
 /// `disco status` shows at most this many events; `disco events` shows more.
 const EVENTS_SHOWN: usize = 8;
 
 /// The blocks that may be shortened to fit a small terminal, from most to least important: nodes,
-/// services, instances and events.
-pub const EXPENDABLE: [ShrinkableBlock; 4] = [First(3), First(4), First(5), Last(7)];
+/// services, instances, previews and events.
+pub const EXPENDABLE: [ShrinkableBlock; 5] = [First(3), First(4), First(5), First(6), Last(8)];
 
-/// The parts of the screen, from top to bottom. `sites` shows the addresses of the public services.
-pub fn blocks(status: &v1::Status, sites: String, now_ms: u64, paint: Paint) -> Vec<String> {
+/// The parts of the screen, from top to bottom. `traffic`: see `PublicSection::screen`.
+pub fn blocks(
+    status: &v1::Status,
+    public: &PublicSection,
+    traffic: Option<&BTreeMap<String, Traffic>>,
+    now_ms: u64,
+    paint: Paint,
+) -> Vec<String> {
+    let (of_previews, listed): (Vec<_>, Vec<_>) =
+        status.services.iter().cloned().partition(|one| previews::has_service(status, &one.name));
+    let names: Vec<String> = listed.iter().map(|service| service.name.clone()).collect();
+    let mut certified = status.certificates.clone();
+    certified.retain(|known| of_previews.iter().all(|one| !one.public.contains(&known.name)));
     let block = |is_there: bool, text: &dyn Fn() -> String| {
         if is_there { format!("\n{}", text()) } else { String::new() }
     };
@@ -40,17 +51,14 @@ pub fn blocks(status: &v1::Status, sites: String, now_ms: u64, paint: Paint) -> 
     vec![
         headline(status, paint),
         block(!status.problems.is_empty(), &problems),
-        sites,
+        public.clone().only(&names).screen(traffic, paint),
         block(true, &|| nodes(status, now_ms, paint)),
-        block(!status.services.is_empty(), &|| {
-            services::screen(&status.services, &status.nodes, paint)
-        }),
+        block(!listed.is_empty(), &|| services::screen(&listed, &status.nodes, paint)),
         block(!status.instances.is_empty(), &|| instances(&status.instances, &status.nodes, paint)),
+        previews::tables(status, public, paint),
         notes,
         block(!status.events.is_empty(), &events),
-        block(!status.certificates.is_empty(), &|| {
-            certificates(&status.certificates, now_ms, paint)
-        }),
+        block(!certified.is_empty(), &|| certificates(&certified, now_ms, paint)),
     ]
 }
 
@@ -251,14 +259,12 @@ mod tests {
     use crate::render::samples;
 
     #[test]
-    fn the_screen_begins_with_the_problems_and_the_sites() {
+    fn the_screen_begins_with_the_problems_and_has_one_line_for_a_preview() {
         let expected = "\
 cluster lab 00000000: leader n1, 1 of 3 nodes ready, 2 managers
 
 problems
   node n2 is lost: silent for 5 s
-
-the sites
 
 NODE  ID        ADDRESS          ROLE     STATE  SINCE  TASKS
 n1    00000000  127.80.3.1:5080  manager  ready  61s    2      leader
@@ -270,6 +276,10 @@ web      2/2      2        127.80.3.1:41001 127.80.3.1:41002
 INSTANCE  ADDRESS     STATE    WANTED   NODE  PROBLEM
 i-2       127.80.3.2  stopped  running  n2    no?[31m space
 
+previews of shop
+BRANCH  PROJECT  STATE   PUBLIC AT
+fix/a   shop-a   asleep
+
 last events
    12s ago  node.lost            n2  silent for 5 s
 ";
@@ -279,9 +289,14 @@ last events
             "done",
             &[("running", 2, true), ("running", 2, true), ("exited", 1, false)],
         );
-        let status = v1::Status { services: vec![web], ..samples::status() };
+        let idle = |name| samples::service(name, 0, "done", &[]);
+        let services = vec![web, idle("deploy-shop-a"), idle("shop-a/web")];
+        let preview =
+            Some(v1::Preview { of: "shop".into(), branch: "fix/a".into(), state: "asleep".into() });
+        let projects = vec![v1::Project { name: "shop-a".into(), preview, ..Default::default() }];
+        let status = v1::Status { services, projects, ..samples::status() };
         assert_eq!(
-            blocks(&status, "\nthe sites\n".into(), 62_000, Paint::off()).concat(),
+            blocks(&status, &PublicSection::default(), None, 62_000, Paint::off()).concat(),
             expected
         );
     }

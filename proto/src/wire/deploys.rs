@@ -6,6 +6,7 @@ use disco_model::{
     command::ProjectChange,
     projects::deploy::{DeployFailure, DeployReport, DeployRequest, DeployView, PinnedCommit},
 };
+use std::collections::BTreeMap;
 use tonic::Status;
 
 pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> {
@@ -16,9 +17,7 @@ pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> 
         Step::Pin(commit) => change_for(DeployRequest::Pin(commit)),
         Step::Unpin(_) => change_for(DeployRequest::Unpin),
         Step::Head(commit) => report(DeployReport::Head(commit)),
-        Step::Branches(listed) => report(DeployReport::Branches(
-            listed.branches.into_iter().map(|branch| (branch.name, branch.commit)).collect(),
-        )),
+        Step::Branches(listed) => report(branches(listed.branches)),
         Step::GitError(why) => report(DeployReport::GitError(why)),
         Step::Begin(commit) => report(DeployReport::Begin(commit)),
         Step::End(v1::DeployEnd { attempt, fault }) => {
@@ -32,6 +31,17 @@ pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> 
     })
 }
 
+fn branches(listed: Vec<v1::DeployBranch>) -> DeployReport {
+    let times: BTreeMap<_, _> =
+        listed.iter().filter_map(|one| Some((one.name.clone(), one.committed_ms?))).collect();
+    let commits = listed.into_iter().map(|branch| (branch.name, branch.commit)).collect();
+    if times.is_empty() {
+        DeployReport::Branches(commits)
+    } else {
+        DeployReport::DatedBranches(commits, times)
+    }
+}
+
 pub(super) fn view(view: DeployView) -> v1::Deploy {
     let DeployView { git, branch, record, is_watched, tag, preview_of, mut previews } = view;
     let wanted = record.wanted().cloned();
@@ -41,6 +51,7 @@ pub(super) fn view(view: DeployView) -> v1::Deploy {
         project: previews.remove(&name),
         name,
         commit: branch.commit,
+        committed_ms: branch.committed_ms,
     });
     v1::Deploy {
         branches: branches.collect(),

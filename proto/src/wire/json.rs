@@ -120,6 +120,7 @@ pub fn project(project: &v1::Project) -> Value {
         "applied": project.applied,
         "error": some(&project.error),
         "keys": project.keys,
+        "preview": project.preview.as_ref().map(|it| json!({ "of": it.of, "branch": it.branch, "state": it.state })),
     })
 }
 

@@ -10,6 +10,7 @@ use disco_model::{
         change::{LinkTarget, RunRequest},
         project::ProjectName,
         secret::SecretValue,
+        variables::Composition,
         version::{PlanSubject, StackSecret, VersionDraft, VersionFiles, VersionView},
     },
     query::{ProjectView, Query, Request, SecretView, WriteOp},
@@ -53,7 +54,11 @@ pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
         Wire::StopTimeout(v1::StopTimeout { services, ms }) => {
             ProjectChange::StopTimeout { services, ms: ms.min(u32::MAX.into()) }
         }
-        Wire::Run(v1::RunTask { service, spec, secrets, has_ports, detached }) => {
+        Wire::Run(v1::RunTask { service, spec, secrets, has_ports, detached, compositions }) => {
+            let compositions = compositions
+                .into_iter()
+                .map(|(name, bytes)| Ok((name, composition_of(&bytes)?)))
+                .collect::<Result<_, Status>>()?;
             let spec = codec::decode(&spec).map_err(|_| invalid("spec", "unreadable"))?;
             let secrets =
                 secrets.into_iter().map(|one| (one.name, SecretValue::new(one.value))).collect();
@@ -67,6 +72,7 @@ pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
                     is_detached: detached.then_some(true),
                 }),
                 secrets,
+                compositions,
             });
         }
         Wire::PortsRetry(_) => ProjectChange::PortsRetry,
@@ -108,15 +114,18 @@ fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
         commit_author,
         commit_subject,
         sender,
+        variables,
     } = apply;
-    let secret = |v1::StackSecret { name, stack, value }| {
-        (name, StackSecret { stack, value: SecretValue::new(value) })
+    let secret = |v1::StackSecret { name, stack, value, composition }| {
+        let composition =
+            if composition.is_empty() { None } else { Some(composition_of(&composition)?) };
+        Ok((name, StackSecret { stack, value: SecretValue::new(value), composition }))
     };
     let image = |(name, digest): (String, String)| {
         Ok((name, digest.parse().map_err(|_| invalid("images", &digest))?))
     };
     let images = images.into_iter().map(image).collect::<Result<_, Status>>()?;
-    let secrets = secrets.into_iter().map(secret).collect();
+    let secrets = secrets.into_iter().map(secret).collect::<Result<_, Status>>()?;
     let sender = (!sender.is_empty()).then_some(PublicKey(sender));
     Ok(VersionDraft {
         files: files.into_iter().collect(),
@@ -127,7 +136,12 @@ fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
         commit_author,
         commit_subject,
         sender,
+        variables,
     })
+}
+
+fn composition_of(bytes: &[u8]) -> Result<Composition, Status> {
+    codec::decode(bytes).map_err(|_| invalid("composition", "unreadable"))
 }
 
 /// # Errors
@@ -140,7 +154,9 @@ pub fn plan(
             return Err(refuse("invalid", "`rollback` cannot be used together with `files`"));
         }
         true => PlanSubject::Rollback(version),
-        false => PlanSubject::Draft(draft(v1::Apply { files, secrets, ..Default::default() })?),
+        false => {
+            PlanSubject::Draft(Box::new(draft(v1::Apply { files, secrets, ..Default::default() })?))
+        }
     };
     Ok(Request::Plan { project: named(&project)?, of })
 }
@@ -168,6 +184,7 @@ pub fn query(read: v1::ProjectRead) -> Result<Query, Status> {
             limit: list.limit,
         },
         Wire::Secrets(v1::SecretList {}) => Query::Secrets(project),
+        Wire::Variables(v1::Done {}) => Query::Variables(project),
         Wire::Deploy(v1::Done {}) => Query::Deploy(project),
         Wire::History(v1::HistoryQuery {}) => Query::History(project),
         Wire::VersionFiles(number) => Query::VersionFiles(project, number),
@@ -216,6 +233,11 @@ pub fn status(view: ProjectView) -> v1::Project {
         error: view.error,
         keys: view.keys.try_into().unwrap_or(u32::MAX),
         number: view.number,
+        preview: view.preview.map(|preview| v1::Preview {
+            of: preview.of.to_string(),
+            branch: preview.branch,
+            state: preview.state.into(),
+        }),
         failed: view.failed.map(|failed| v1::FailedVersion {
             version: failed.version,
             number: failed.number,

@@ -7,6 +7,7 @@ use super::{
     deploy::{DeploySource, PREVIEW_PREFIX, PreviewSite, service_of},
     project::ProjectName,
     script::Declaration,
+    site::{SITE_SERVICE, answering, main_host, name_in_file},
 };
 use crate::{
     base::{codec::fingerprint, limits::NAME_BYTES_MAX},
@@ -90,8 +91,13 @@ impl ServiceSpec {
 }
 
 impl PreviewSite {
-    /// Changes a declaration that has full names.
-    pub fn confine(&self, declaration: &mut Declaration) {
+    pub fn host_of(&self, service: &str) -> String {
+        let label = format!("{}-{service}", self.label);
+        self.public.replacen('*', &dns_label(&label, DNS_LABEL_BYTES_MAX), 1)
+    }
+
+    /// Changes a declaration that has full names. See `VersionScope::knows_address`.
+    pub fn confine(&self, declaration: &mut Declaration, knows_address: bool) {
         let services = &mut declaration.services;
         services.retain(|_, spec| spec.schedule.is_none());
         if services.values().all(|spec| spec.public.is_none()) {
@@ -101,7 +107,11 @@ impl PreviewSite {
             let fronts = services.iter_mut().filter(|(name, _)| !called.contains(*name));
             fronts.for_each(|(_, spec)| publish_port(spec));
         }
-        let hosts = self.hosts(services);
+        let mut hosts = self.hosts(services);
+        if knows_address {
+            let told = self.host_of(SITE_SERVICE);
+            hosts.extend(main_host(services, &told).map(|main| (main, told)));
+        }
         let stay_awake: BTreeSet<String> = services.values().flat_map(kept_awake_by).collect();
         for (name, spec) in services.iter_mut() {
             spec.public = spec.public.take().and_then(|public| self.renamed(&public, &hosts));
@@ -144,13 +154,8 @@ impl PreviewSite {
         for (name, service) in names {
             hosts.entry(name.host).or_insert_with(|| {
                 let count = *counts.entry(service).and_modify(|count| *count += 1).or_insert(1);
-                let project = ProjectName::of(service);
-                let short = project.short_name(service);
-                // The services of a stack begin with its name.
-                let own = short.strip_prefix(&format!("{project}-")).unwrap_or(&short);
                 let number = if count > 1 { format!("-{count}") } else { String::new() };
-                let label = format!("{}-{own}{number}", self.label);
-                self.public.replacen('*', &dns_label(&label, DNS_LABEL_BYTES_MAX), 1)
+                self.host_of(&(name_in_file(service) + &number))
             });
         }
         hosts
@@ -168,10 +173,6 @@ impl PreviewSite {
         }
         (!routes.is_empty()).then(|| Box::new(PublicSpec::of_routes(routes)))
     }
-}
-
-fn answering(public: &PublicSpec) -> Vec<PublicRoute> {
-    public.all_routes().iter().filter(|route| route.redirect.is_none()).cloned().collect()
 }
 
 /// A project without public names is reached at its ports, and a preview gets none.

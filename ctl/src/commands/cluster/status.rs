@@ -72,7 +72,7 @@ pub async fn public(session: &mut ClusterSession, status: &v1::Status) -> Public
 }
 
 fn to_text(status: &v1::Status, public: &PublicSection, paint: Paint) -> String {
-    screen::blocks(status, public.screen(None, paint), now_ms(), paint).concat()
+    screen::blocks(status, public, None, now_ms(), paint).concat()
 }
 
 fn to_json(status: &v1::Status, public: &PublicSection) -> Value {
@@ -201,8 +201,9 @@ impl StatusScreen<'_> {
         if self.out.json {
             return self.out.line(&to_json(status, &self.public));
         }
-        let sites = self.public.screen(self.visitors.traffic().as_ref(), self.out.paint);
-        let blocks = screen::blocks(status, sites, now_ms(), self.out.paint);
+        let traffic = self.visitors.traffic().clone();
+        let blocks =
+            screen::blocks(status, &self.public, traffic.as_ref(), now_ms(), self.out.paint);
         self.out.data(if self.terminal {
             frame(blocks, &screen::EXPENDABLE)
         } else {

@@ -76,6 +76,9 @@ impl Replica {
             ),
             Query::Containers => QueryResult::Containers(self.state.containers()),
             Query::Deploy(project) => QueryResult::Deploy(self.state.deploy_view(project)),
+            Query::Variables(project) => {
+                QueryResult::Variables(self.state.stored_variables(project))
+            }
             Query::Secrets(project) => QueryResult::Secrets(secrets_view(project, &self.state)),
         }
     }
@@ -86,7 +89,11 @@ impl Replica {
     fn status(&self) -> StatusView {
         let mut status = self.facts();
         let unplaced = self.with_plan_input(plan::unplaced).unwrap_or_default();
-        status.problems = self.problems(&unplaced);
+        let all = self.problems_with_previews(&unplaced).into_iter();
+        let (of_previews, problems): (Vec<_>, _) =
+            all.partition(|problem| self.state.concerns_only_previews(problem));
+        status.problems = problems;
+        status.notes.extend(of_previews.iter().map(Problem::to_string));
         status.problems.extend(self.notices_fail());
         // A slow disk is only a note while there is a leader. Without a leader it is a problem,
         // because it may be preventing the election.
@@ -118,6 +125,7 @@ impl Replica {
         status.notes.extend(plan::spreading_notes(&self.state));
         status.notes.extend(self.state.share_notes());
         status.notes.extend(self.state.deploy_notes());
+        status.notes.extend(self.state.sharing_notes());
         status.notes.extend(self.backup_note());
         status.notes.extend(self.with_plan_input(plan::copies_notes).unwrap_or_default());
         self.explain(&mut status.services, unplaced);
@@ -150,6 +158,12 @@ impl Replica {
 
     /// All problems known to this node. `unplaced`: the result of `plan::unplaced`.
     pub(super) fn problems(&self, unplaced: &UnplacedReplicas) -> Vec<Problem> {
+        let mut problems = self.problems_with_previews(unplaced);
+        problems.retain(|problem| !self.state.concerns_only_previews(problem));
+        problems
+    }
+
+    fn problems_with_previews(&self, unplaced: &UnplacedReplicas) -> Vec<Problem> {
         let leaderless =
             || self.leaderless().map(|why| Problem::NoLeader { why }).into_iter().collect();
         let mut problems = self
@@ -364,18 +378,23 @@ fn keys_view(
 
 fn secrets_view(project: &ProjectName, state: &State) -> Vec<SecretView> {
     let mut users = state.users_of_secrets(project);
-    let volume = |name: &String| {
+    let mut through_variables = state.users_of_variables(project, |_, _| true);
+    let volume = |name: &str| {
         format!(
             "volume:{}",
             if name.starts_with('/') { name.into() } else { project.short_name(name) }
         )
     };
-    let view = |(name, record): (&str, &SecretRecord)| SecretView {
-        name: name.into(),
-        changed_ms: record.changed_ms,
-        used_by: users
-            .remove(name)
-            .unwrap_or_else(|| state.volumes_keeping(project, record).map(volume).collect()),
+    let view = |(name, record): (&str, &SecretRecord)| {
+        let mut used_by = users.remove(name).unwrap_or_default();
+        let mut others = through_variables.remove(name).unwrap_or_default();
+        others.retain(|other| !used_by.contains(other));
+        used_by.extend(others);
+        if used_by.is_empty() {
+            let of_stack = state.volumes_keeping(project, record).map(String::as_str);
+            used_by.extend(of_stack.chain(state.data_keeping(project, record)).map(volume));
+        }
+        SecretView { name: name.into(), changed_ms: record.changed_ms, used_by }
     };
     state.secrets_of(project).map(view).collect()
 }
@@ -391,6 +410,7 @@ fn projects(state: &State) -> Vec<ProjectView> {
             keys: state.keys_of(project)?.len(),
             number: script.shown_number(),
             failed: script.failed.clone(),
+            preview: state.preview_view(project),
         })
     };
     state.projects().filter_map(view).collect()

@@ -13,9 +13,8 @@ use disco_core::logic::state::ClusterBackup;
 use disco_model::{
     base::ids::NodeId,
     command::{Command, ProjectChange},
-    problem::Problem,
     projects::{
-        deploy::{DeployReport, DeploySource, PreviewOptions},
+        deploy::{DeployFailure, DeployReport, DeploySource, PreviewOptions},
         project::ProjectName,
         script::Declaration,
         secret::SecretValue,
@@ -141,11 +140,8 @@ fn previews_take_turns_and_have_no_task_between_commits() {
     let world = &mut world();
     push(world, &[("a", "a"), ("b", "a"), ("c", "a"), ("d", "a")]);
     assert_eq!(deploying(world), ["a", "b"]);
-    let problems = world.status(Query::Status).problems;
-    assert!(
-        matches!(&problems[..], [Problem::PreviewsRefused { branches, .. }] if branches == "d"),
-        "{problems:?}"
-    );
+    let status = world.status(Query::Status);
+    assert!(status.problems.is_empty() && status.notes.concat().contains("no preview of d:"));
     for name in ["blog-a", "blog-b", "blog-c"] {
         deploy(world, name, &web(ordinary()));
     }
@@ -227,7 +223,7 @@ fn other_options_of_previews_leave_production_alone_and_the_plan_names_those_tha
     push(world, &[("x", "a")]);
     let mut other = following(|options| options.branches = "y".into());
     other.services.get_mut("deploy-blog").unwrap().env.insert("PREVIEW_KEY".into(), "2".into());
-    let of = PlanSubject::Draft(draft(world));
+    let of = PlanSubject::Draft(Box::new(draft(world)));
     let ticket = world.send(Request::Plan { project: ProjectName::FIRST, of });
     run_scripts(world, &other);
     let Some(Answer::Planned(plan)) = world.answers.remove(&ticket) else { panic!("no plan") };
@@ -294,4 +290,56 @@ fn a_preview_gets_nothing_of_production() {
     assert!(error.contains("`blog/db` of another project, which a preview may not"), "{error}");
     declare(world, &following(|options| options.certificate = Some("all".into())));
     assert_eq!(Vec::from_iter(world.replica.state().public_hosts()), ["*.try.org", "blog.org"]);
+}
+
+fn states(world: &mut World) -> Vec<String> {
+    let previews = world.status(Query::Status).projects.into_iter().filter_map(|one| one.preview);
+    previews.map(|preview| format!("{} {}", preview.branch, preview.state)).collect()
+}
+
+#[test]
+fn a_broken_commit_is_a_problem_only_in_production() {
+    let world = &mut world();
+    push(world, &[("x", "a")]);
+    for (name, problems) in [("blog-x", 0), ("blog", 1)] {
+        let mut tell = |report| send(world, name, ProjectChange::DeployReport(report)).unwrap();
+        tell(DeployReport::Head(id("a")));
+        let attempt = tell(DeployReport::Begin(id("a")));
+        tell(DeployReport::End { attempt, fault: Some(DeployFailure::default()) });
+        let status = world.status(Query::Status);
+        assert_eq!(status.problems.len(), problems);
+        assert!(status.notes.concat().contains("of project `blog-x` failed"));
+    }
+    assert_eq!(states(world), ["x failed"]);
+}
+
+#[test]
+fn the_newest_branches_get_the_places_of_idle_previews_whose_data_waits_for_them() {
+    let mut world = world();
+    let dated = [("a", 1), ("b", 3), ("c", 4), ("d", 2)];
+    let commits = dated.map(|(name, _)| (name.into(), id("a"))).into();
+    let found =
+        DeployReport::DatedBranches(commits, dated.map(|(name, at)| (name.into(), at)).into());
+    send(&mut world, "blog", ProjectChange::DeployReport(found)).unwrap();
+    let port = PortSpec { port: 80, public: None, udp: false, at: None, scope: None };
+    deploy(&mut world, "blog-b", &web(with_volume()));
+    deploy(&mut world, "blog-c", &web(ordinary()));
+    deploy(&mut world, "blog-d", &web(ServiceSpec { ports: vec![port], ..public("a.org") }));
+
+    let mut all = ["a", "b", "c", "d", "e", "f"].map(|name| (name, "a"));
+    push(&mut world, &all);
+    assert_eq!(states(&mut world), ["b parked", "d running", "e deploying", "f deploying"]);
+    assert!(world.running.values().all(|order| !order.service.contains("blog-b")));
+    let number = |world: &World| world.replica.state().volume("blog-b/data").unwrap().number;
+    let before = number(&world);
+    all[1] = ("b", "b");
+    push(&mut world, &all);
+    assert_eq!(deploy(&mut world, "blog-b", &web(with_volume())), "");
+    assert_eq!(states(&mut world), ["b running", "d running", "f deploying"]);
+    assert_eq!(number(&world), before);
+
+    push(&mut world, &[("b", "b"), ("d", "a"), ("g", "a"), ("h", "a")]);
+    assert_eq!(states(&mut world)[0], "b parked");
+    push(&mut world, &[]);
+    assert_eq!((projects(&world), volumes(&world)), (vec![], vec![]));
 }

@@ -110,7 +110,12 @@ pub fn to_json(
 ) -> Value {
     let Details { versions, git, .. } = details;
     let script = script_of(status, project);
-    let failed_commit = failed_commit(status, project);
+    // That of a preview is no problem of the status.
+    let fault = git.fault.as_ref().map(|fault| fault.why.clone());
+    let failed_commit = match script.preview {
+        Some(_) => git.failed.clone().zip(fault),
+        None => failed_commit(status, project),
+    };
     let (updates, why) = updates(status, project);
     let mut deploys: Vec<Deploy> = versions.iter().rev().map(Deploy::of).collect();
     let current = versions.iter().find(|version| version.is_current).map(|version| version.number);

@@ -5,9 +5,10 @@ use super::requests::{read, send};
 use crate::{
     cluster::client::Client,
     commands::{projects::history, session::ClusterSession},
+    render::public::PublicSection,
     terminal::{
         message::{Exit, Failure},
-        text::plain,
+        text::{Paint, log_text, plain},
     },
 };
 use disco_model::{
@@ -66,7 +67,7 @@ pub async fn run(
     if session.out.json {
         session.out.document(&to_json(&project, &deploy))?;
     } else {
-        let previews = preview_rows(&mut session.client, &deploy).await;
+        let previews = preview_rows(&mut session, &deploy).await;
         session.out.data(to_text(&project, &deploy, previews))?;
     }
     if let Some(commit) = &own
@@ -161,7 +162,7 @@ async fn whole_id(
 }
 
 /// Also ends as soon as the project is to get another commit than `own`.
-async fn until_settled(
+pub async fn until_settled(
     client: &mut Client,
     project: &ProjectName,
     own: Option<&String>,
@@ -200,20 +201,26 @@ fn to_json(project: &ProjectName, deploy: &v1::Deploy) -> Value {
     })
 }
 
-async fn preview_rows(client: &mut Client, deploy: &v1::Deploy) -> Vec<String> {
+async fn preview_rows(session: &mut ClusterSession, deploy: &v1::Deploy) -> Vec<String> {
     let mut rows = Vec::new();
+    if deploy.branches.is_empty() {
+        return rows;
+    }
+    let (status, usage) = session.look().await.unwrap_or_default();
+    let public = PublicSection::new(&status, &usage);
     for branch in &deploy.branches {
         let Some(project) = branch.project.as_deref().and_then(ProjectName::parse) else {
             continue;
         };
         // A deploy certificate may read only its own project.
-        let state = match read(client, &project, true).await {
+        let state = match read(&mut session.client, &project, true).await {
             Ok(own) if own.building.is_some() || own.awaits_poll => " (deploying)",
             Ok(own) if own.failed.is_some() => " (failed)",
             Ok(own) if own.is_pinned => " (pinned)",
             _ => "",
         };
-        rows.push(format!("{}: {project}{state}", branch.name));
+        let addresses = public.addresses_of(project.name());
+        rows.push(format!("{}: {project}{state}  {addresses}", branch.name).trim_end().into());
     }
     rows
 }
@@ -265,7 +272,7 @@ fn last_lines(project: &ProjectName, deploy: &v1::Deploy, most: usize) -> String
         .fault
         .iter()
         .flat_map(|fault| fault.log.lines())
-        .map(|line| format!("  {}\n", plain(line)))
+        .map(|line| format!("  {}\n", log_text(line, Paint::off())))
         .collect();
     match &lines[lines.len().saturating_sub(most)..] {
         [] => String::new(),

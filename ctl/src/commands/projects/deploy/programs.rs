@@ -7,6 +7,7 @@ use futures_lite::{AsyncBufReadExt as _, AsyncReadExt as _, io::BufReader};
 use proto::with_timeout;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::{
+    collections::BTreeMap,
     fs, io,
     os::unix::process::CommandExt as _,
     process::{Command, Output, Stdio},
@@ -19,6 +20,7 @@ pub const HOME: &str = "/var/lib/deploy";
 pub const SSH_KEY: &str = "/var/lib/deploy/head/key";
 /// And the references here. A pipe would fill up while `run` reads the errors.
 const REFS: &str = "/var/lib/deploy/head/refs";
+const TIMES: &str = "/var/lib/deploy/times/list";
 const POLL_MAX: Duration = Duration::from_secs(30);
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 
@@ -68,6 +70,18 @@ pub async fn poll(source: &DeploySource) -> Result<Found, ProgramError> {
     }
     let list = fs::read(REFS).map_err(broken)?;
     Ok(Found::read(source, String::from_utf8_lossy(&list).lines())?)
+}
+
+/// The time of each commit, in milliseconds. Empty if git fails: previews work without it.
+pub async fn commit_times(source: &DeploySource, commits: &[&str]) -> BTreeMap<String, u64> {
+    let mut command = git(source, &["times"]);
+    command.args(commits);
+    with_timeout(POLL_MAX, run(command, Stdio::null(), |_| {})).await;
+    let read = |line: &str| {
+        let (commit, seconds) = line.split_once(' ')?;
+        Some((commit.to_owned(), seconds.parse::<u64>().ok()?.checked_mul(1000)?))
+    };
+    fs::read_to_string(TIMES).unwrap_or_default().lines().filter_map(read).collect()
 }
 
 /// Calls `tell` with each line of the standard error. Dropping the future kills the program and its

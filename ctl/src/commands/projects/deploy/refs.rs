@@ -118,7 +118,7 @@ impl Found {
     pub fn list(&self) -> v1::DeployBranches {
         let branches = self.branches.clone().into_iter();
         let branches =
-            branches.map(|(name, commit)| v1::DeployBranch { name, commit, project: None });
+            branches.map(|(name, commit)| v1::DeployBranch { name, commit, ..Default::default() });
         v1::DeployBranches { branches: branches.collect() }
     }
 }

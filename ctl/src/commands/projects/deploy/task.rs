@@ -20,6 +20,7 @@ use crate::{
     terminal::{message::Failure, out::Out},
 };
 use async_io::Timer;
+use disco_core::logic::kinds;
 use disco_model::{
     base::codec,
     projects::deploy::{BRIEFING_VARIABLE, DeployOrder, DeploySource},
@@ -299,7 +300,9 @@ impl Follower {
         if let Ok(found) = &found {
             let known = self.known.branches.iter().map(|branch| (&branch.name, &branch.commit));
             if !known.eq(&found.branches) {
-                self.report(Step::Branches(found.list())).await?;
+                let mut list = found.list();
+                self.add_times(&mut list.branches).await?;
+                self.report(Step::Branches(list)).await?;
             }
         }
         let found = found.map(|found| found.head);
@@ -329,6 +332,28 @@ impl Follower {
             _ => return Ok(()),
         };
         self.report(step).await.map(drop)
+    }
+
+    /// A poll that finds several new branches cannot tell which was pushed last. If they compete for
+    /// the previews, the times of their commits decide.
+    async fn add_times(&mut self, branches: &mut [v1::DeployBranch]) -> Result<(), Failure> {
+        let is_new = |branch: &&v1::DeployBranch| {
+            let mut known = self.known.branches.iter();
+            !known.any(|old| old.name == branch.name && old.commit == branch.commit)
+        };
+        let new: Vec<&str> = branches.iter().filter(is_new).map(|one| &*one.commit).collect();
+        let max = self.source.previews.as_ref().map_or(0, |options| options.max as usize);
+        if new.len() < 2 || branches.len() <= max {
+            return Ok(());
+        }
+        let status = self.session.client.status(true).await.map_err(|e| e.failure(CANNOT))?;
+        if status.kinds_allowed >= kinds::ENVIRONMENTS {
+            let times = programs::commit_times(&self.source, &new).await;
+            for branch in branches {
+                branch.committed_ms = times.get(&branch.commit).copied();
+            }
+        }
+        Ok(())
     }
 
     /// Ends the attempt that the cluster has called off, and begins the one that is next.

@@ -3,8 +3,11 @@
 //! The task of `cluster.deploy` reports the branches. Each one gets a marked project, and a service
 //! like that of `cluster.deploy`, which has a task only while there is a commit to deploy.
 
-use super::records::PreviewMark;
-use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
+use super::records::{PreviewMark, ProjectRecord};
+use crate::logic::{
+    kinds,
+    state::{State, apply::CommandOutcome, events::bounded},
+};
 use disco_model::{
     base::limits::EVENT_TEXT_BYTES_MAX,
     problem::Problem,
@@ -16,7 +19,7 @@ use disco_model::{
         permissions::Permission,
         previews::{BRANCHES_MAX, is_branch, labels, matches},
         project::ProjectName,
-        script::Declaration,
+        script::{Declaration, ScriptRecord},
         secret::SecretName,
     },
     services::{service::ServiceSpec, service_record::ServiceRecord},
@@ -30,6 +33,7 @@ const DEPLOYS_AT_ONCE: usize = 2;
 enum Step {
     Add(ProjectName, PreviewMark),
     SetService(ProjectName, Box<ServiceSpec>),
+    Park(ProjectName),
     Remove(ProjectName),
 }
 
@@ -92,6 +96,7 @@ impl State {
         &mut self,
         project: &ProjectName,
         branches: BTreeMap<String, String>,
+        times: &BTreeMap<String, u64>,
     ) -> CommandOutcome {
         let is_valid = |(name, commit): (&String, &String)| is_branch(name) && is_commit(commit);
         if branches.len() > BRANCHES_MAX || !branches.iter().all(is_valid) {
@@ -104,7 +109,8 @@ impl State {
         for (name, commit) in branches {
             let same = before.get(&name).filter(|known| known.commit == commit).cloned();
             moved.extend(same.is_none().then(|| name.clone()));
-            let branch = same.unwrap_or(BranchRecord { commit, changed_ms: now });
+            let committed_ms = times.get(&name).copied();
+            let branch = same.unwrap_or(BranchRecord { commit, changed_ms: now, committed_ms });
             record.branches.get_or_insert_default().insert(name, branch);
         }
         let previews = self.previews_of(project);
@@ -137,6 +143,7 @@ impl State {
                         record.awaits_poll = true;
                     }
                 }
+                Step::Park(project) => self.park_preview(&project),
                 Step::Remove(project) => self.remove_preview(&project),
             }
         }
@@ -155,17 +162,65 @@ impl State {
             else {
                 return Some(Step::Remove(project.clone()));
             };
-            if self.services.get(&service_of(project)).is_none_or(|known| *known.spec() != spec) {
+            let known = self.services.get(&service_of(project));
+            if mark.is_parked.is_none() && known.is_none_or(|known| *known.spec() != spec) {
                 return Some(Step::SetService(project.clone(), spec.into()));
             }
         }
         self.deploys().find_map(|(service, source)| {
-            self.without_preview(service, source, now_ms).into_iter().find_map(|branch| {
+            let waiting = self.without_preview(service, source, now_ms);
+            let newest = *waiting.first()?;
+            if self.check_max(source).is_err() {
+                let idle = self.gives_way(service, source, newest)?;
+                self.name_for(source, newest).ok()?;
+                let has_data = self.volumes().any(|(name, _)| idle.owns(name));
+                return Some(if has_data { Step::Park(idle) } else { Step::Remove(idle) });
+            }
+            waiting.into_iter().find_map(|branch| {
                 let project = self.name_for(source, branch).ok()?;
-                let mark = PreviewMark { of: source.project(), branch: branch.clone() };
+                let mark =
+                    PreviewMark { of: source.project(), branch: branch.clone(), is_parked: None };
                 Some(Step::Add(project, mark))
             })
         })
+    }
+
+    /// The preview with the oldest branch among those that nobody uses, if `waiting` is newer.
+    fn gives_way(
+        &self,
+        service: &ServiceRecord,
+        source: &DeploySource,
+        waiting: &str,
+    ) -> Option<ProjectName> {
+        if !self.allows(kinds::ENVIRONMENTS) || !self.is_polling(service) {
+            return None;
+        }
+        let branches = service.deploy.as_ref()?.branches.as_ref()?;
+        let newness_of = |branch: &str| branches.get(branch).map(newness);
+        let idle = self.previews_of(&source.project()).into_iter().filter(|(branch, project)| {
+            newness_of(branch) < newness_of(waiting) && !self.is_preview_in_use(project)
+        });
+        idle.min_by_key(|(branch, _)| newness_of(branch)).map(|(_, project)| project.clone())
+    }
+
+    fn park_preview(&mut self, project: &ProjectName) {
+        let own = self.services_of(project).map(|service| service.name.clone());
+        let services: Vec<_> = own.chain([service_of(project)]).collect();
+        self.remove_services(&services);
+        let Some(ProjectRecord { script, preview: Some(mark), .. }) =
+            self.projects.as_mut().and_then(|projects| projects.get_mut(project))
+        else {
+            return;
+        };
+        // Without a version, no leader declares the services again.
+        *script = ScriptRecord {
+            backups: script.backups.take(),
+            local_volumes: script.local_volumes.take(),
+            ..ScriptRecord::default()
+        };
+        mark.is_parked = Some(true);
+        let branch = mark.branch.clone();
+        self.event("preview.removed", project.name(), &branch);
     }
 
     fn is_polling(&self, service: &ServiceRecord) -> bool {
@@ -177,7 +232,8 @@ impl State {
 
     /// The project of each branch that has a preview.
     pub(super) fn previews_of(&self, project: &ProjectName) -> BTreeMap<&str, &ProjectName> {
-        let own = self.previews().filter(|(_, mark)| mark.of == *project);
+        let own =
+            self.previews().filter(|(_, mark)| mark.of == *project && mark.is_parked.is_none());
         own.map(|(preview, mark)| (mark.branch.as_str(), preview)).collect()
     }
 
@@ -192,20 +248,32 @@ impl State {
         let mut waiting: Vec<_> = wanted_branches(service, now_ms)
             .filter(|(name, _)| !previews.contains_key(name.as_str()))
             .collect();
-        waiting.sort_by_key(|(_, branch)| Reverse(branch.changed_ms));
+        waiting.sort_by_key(|(_, branch)| Reverse(newness(branch)));
         waiting.into_iter().map(|(name, _)| name).collect()
+    }
+
+    fn check_max(&self, source: &DeploySource) -> Result<(), String> {
+        let max = source.previews.as_ref().map_or(0, |options| options.max) as usize;
+        if self.previews_of(&source.project()).len() >= max {
+            return Err(format!(
+                "`previews.max` is {max}, and each preview is in use or has a newer push"
+            ));
+        }
+        Ok(())
     }
 
     /// The name for a new preview, or why the branch gets none.
     fn name_for(&self, source: &DeploySource, branch: &str) -> Result<ProjectName, String> {
         let of = source.project();
-        let max = source.previews.as_ref().map_or(0, |options| options.max) as usize;
-        if self.previews().filter(|(_, mark)| mark.of == of).count() >= max {
-            return Err(format!("`previews.max` is {max}; raise it, or delete a branch"));
-        }
+        let parked = self.previews().find(|(_, mark)| mark.of == of && mark.branch == branch);
         let most = self.capacity();
-        if self.projects().count() >= most.projects || self.services.len() >= most.services {
+        if parked.is_none() && self.projects().count() >= most.projects
+            || self.services.len() >= most.services
+        {
             return Err("the cluster has as many projects or services as it can have".into());
+        }
+        if let Some((project, _)) = parked {
+            return Ok(project.clone());
         }
         // A removed project leaves its volumes and backups.
         let is_free = |project: &ProjectName| {
@@ -236,7 +304,10 @@ impl State {
     }
 
     fn remove_preview(&mut self, project: &ProjectName) {
-        let Some(PreviewMark { of, branch }) = self.preview_mark(project).cloned() else { return };
+        let Some(PreviewMark { of, branch, is_parked }) = self.preview_mark(project).cloned()
+        else {
+            return;
+        };
         // Any other reason may be a mistake in the options, or a wrong clock.
         let is_deleted = self.deploy_of(&of).is_some_and(|(service, source)| {
             let mut listed = service.deploy.iter().flat_map(|record| &record.branches).flatten();
@@ -254,7 +325,9 @@ impl State {
                 self.change_volume(VolumeChange::Delete { number, early: true });
             }
         }
-        self.event("preview.removed", project.name(), &branch);
+        if is_parked.is_none() {
+            self.event("preview.removed", project.name(), &branch);
+        }
     }
 
     /// Refuses what only a project that is no preview may do. `what` ends the sentence.
@@ -326,7 +399,8 @@ impl State {
     pub(super) fn preview_problems(&self) -> impl Iterator<Item = Problem> {
         self.deploys().filter_map(|(service, source)| {
             let waiting = self.without_preview(service, source, self.stamp_ms);
-            let why = self.name_for(source, waiting.first()?).err()?;
+            let newest = waiting.first()?;
+            let why = self.check_max(source).and_then(|()| self.name_for(source, newest)).err()?;
             let branches = waiting.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
             let branches = bounded(&branches, EVENT_TEXT_BYTES_MAX);
             Some(Problem::PreviewsRefused { project: source.project.clone(), branches, why })
@@ -336,6 +410,10 @@ impl State {
 
 fn site_of(service: &ServiceRecord) -> Option<&PreviewSite> {
     service.spec().deploy.as_ref()?.preview.as_deref()
+}
+
+fn newness(branch: &BranchRecord) -> (u64, Option<u64>) {
+    (branch.changed_ms, branch.committed_ms)
 }
 
 /// The branches that shall have a preview, if there is room.
@@ -384,6 +462,7 @@ fn deploy_spec(
         branch: mark.branch.clone(),
         allow: Permission::Builds.as_str().into(),
         tag: None,
+        share: None,
         public: Some(options.public.clone()),
         previews: None,
         preview: Some(site.into()),

@@ -1,0 +1,77 @@
+//! What the status says about previews. A broken branch is everyday work, so it raises no alarm.
+
+use crate::logic::state::State;
+use disco_model::{
+    problem::Problem,
+    projects::{
+        deploy::{DeployRecord, PreviewView},
+        project::ProjectName,
+    },
+    services::{service_record::ServiceRecord, task::TaskState},
+};
+
+impl State {
+    pub(crate) fn preview_view(&self, project: &ProjectName) -> Option<PreviewView> {
+        let mark = self.preview_mark(project)?;
+        let state = match self.record_of_deploy(project) {
+            None => "parked",
+            Some(record) if record.git_error.is_some() => "failed",
+            Some(record) if record.has_work() => "deploying",
+            Some(record) if record.failed.is_some() => "failed",
+            _ if self.sites(project).next().is_some() && !self.is_visited(project) => "asleep",
+            _ => "running",
+        };
+        Some(PreviewView { of: mark.of.clone(), branch: mark.branch.clone(), state })
+    }
+
+    pub(super) fn is_preview_in_use(&self, project: &ProjectName) -> bool {
+        let record = self.record_of_deploy(project);
+        record.is_some_and(|record| record.building.is_some() || record.pin.is_some())
+            || self.is_visited(project)
+    }
+
+    /// Faults of nodes stay problems, also if only a preview has met them so far.
+    pub(crate) fn concerns_only_previews(&self, problem: &Problem) -> bool {
+        use Problem::*;
+        match problem {
+            PreviewsRefused { .. } => true,
+            DeployFailed { project, .. }
+            | GitFails { project, .. }
+            | ScriptFailed { project, .. }
+            | VersionFailed { project, .. } => self.is_of_preview(&format!("{project}/")),
+            FilesHeldBack { service, .. }
+            | RollbackWaits { service, .. }
+            | RunFailed { service, .. }
+            | RunWaits { service, .. }
+            | ServiceNotReady { service, .. }
+            | ServiceWaitsForVolume { service, .. }
+            | TasksMissing { service, .. }
+            | TaskTroubled { service, .. }
+            | UpdateStopped { service, .. }
+            | UpdateWaits { service, .. }
+            | UpdateWentBack { service, .. } => {
+                self.is_of_preview(service) || self.deploys_preview(service)
+            }
+            CertificateFails { name, .. } => self.services.values().any(|service| {
+                self.is_of_preview(&service.name)
+                    && service.spec().public_hosts().any(|host| host == name)
+            }),
+            _ => false,
+        }
+    }
+
+    fn record_of_deploy(&self, project: &ProjectName) -> Option<&DeployRecord> {
+        self.deploy_of(project)?.0.deploy.as_deref()
+    }
+
+    /// The services that only visits keep awake. A worker may do that for a database.
+    fn sites<'a>(&'a self, project: &'a ProjectName) -> impl Iterator<Item = &'a ServiceRecord> {
+        self.services_of(project)
+            .filter(|service| service.spec().public.is_some() && service.spec().sleep_ms.is_some())
+    }
+
+    fn is_visited(&self, project: &ProjectName) -> bool {
+        let mut tasks = self.sites(project).flat_map(|service| self.tasks_of(&service.name));
+        tasks.any(|task| task.wanted && task.seen.state == TaskState::Running && task.seen.pid != 0)
+    }
+}

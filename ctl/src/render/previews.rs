@@ -1,0 +1,33 @@
+//! Lists previews under their projects, with one line each, so that they do not crowd production
+//! out of the status.
+
+use super::public::PublicSection;
+use crate::terminal::{table::Table, text::Paint};
+use disco_model::projects::{deploy::SERVICE_PREFIX, project::ProjectName};
+use proto::v1;
+use std::collections::BTreeMap;
+
+pub fn find<'a>(status: &'a v1::Status, project: &str) -> Option<&'a v1::Preview> {
+    status.projects.iter().find(|known| known.name == project)?.preview.as_ref()
+}
+
+/// Whether the service belongs to a preview, or deploys one.
+pub fn has_service(status: &v1::Status, service: &str) -> bool {
+    find(status, ProjectName::of(service).name()).is_some()
+        || service.strip_prefix(SERVICE_PREFIX).is_some_and(|name| find(status, name).is_some())
+}
+
+pub fn tables(status: &v1::Status, public: &PublicSection, paint: Paint) -> String {
+    let mut tables = BTreeMap::new();
+    for project in &status.projects {
+        let Some(v1::Preview { of, branch, state }) = &project.preview else { continue };
+        let new = || Table::new(&["BRANCH", "PROJECT", "STATE", "PUBLIC AT"]);
+        let addresses = public.addresses_of(&project.name);
+        tables.entry(of).or_insert_with(new).row(&[branch, &project.name, state, &addresses]);
+    }
+    let render = |(of, table): (&String, Table)| {
+        let rows = table.render(|heading| paint.dim(heading), |_, cell| cell.to_owned());
+        format!("\n{}\n{rows}", paint.bold(&format!("previews of {of}")))
+    };
+    tables.into_iter().map(render).collect()
+}
