@@ -327,8 +327,12 @@ declare class Cluster {
     branch?: string;
     /** in place of `branch`: a pattern like "v*"; the highest tag is deployed */
     tag?: string;
-    /** the public name of a repository that has only a Dockerfile */
+    /** the public name of a repository without cluster.js; it replaces that of a Compose file */
     public?: string;
+    /** the secrets of `env` that the ARGs of a lone Dockerfile get; they always get its texts */
+    build_args?: string[];
+    /** the volumes, paths and public hosts that it may share with its other environments */
+    share?: string[];
     /** a project for each matching branch: docs/reference/previews.md */
     previews?: {
       /** like "feature/*" */

@@ -27,6 +27,7 @@ pub struct GlobalFlags {
     pub discod: Option<PathBuf>,
     pub binaries: Option<PathBuf>,
     pub project: Option<String>,
+    pub local: bool,
     pub json: bool,
     /// Only some commands have this flag.
     pub no_color: bool,
@@ -42,6 +43,8 @@ pub struct ComposeFlags {
     pub adjustments: CommandOverrides,
     /// Whether "all services" are only those of `files`.
     pub spares_orphans: bool,
+    /// See `VersionScope::shared`.
+    pub shared: Vec<String>,
 }
 
 impl ComposeFlags {
@@ -201,10 +204,12 @@ fn global(words: &ParsedArguments, before: &ParsedArguments) -> GlobalFlags {
         discod: words.value("discod").map(PathBuf::from),
         binaries: words.value("binaries").map(PathBuf::from),
         project: words.value("project").map(str::to_owned),
+        local: words.switch("local"),
         json: words.switch("json"),
         no_color: words.switch("no-color"),
         compose: ComposeFlags {
             spares_orphans: false,
+            shared: words.values("share").to_vec(),
             files: before.values("file").to_vec(),
             env_files: before.values("env-file").to_vec(),
             name: before.value("project-name").map(str::to_owned),

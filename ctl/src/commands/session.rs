@@ -3,6 +3,7 @@
 use crate::{
     args::GlobalFlags,
     cluster::client::{CallError, Client, ManagerList},
+    cluster::variables,
     folder::{context::Context, modules, modules::Modules},
     terminal::{
         message::{Exit, Failure},
@@ -11,6 +12,7 @@ use crate::{
 };
 use disco_model::projects::project::ProjectName;
 use proto::{Spawner, v1};
+use std::io::IsTerminal as _;
 
 pub struct ClusterSession {
     pub out: Out,
@@ -39,10 +41,24 @@ impl ClusterSession {
         modules::project(&self.context)
     }
 
+    /// Whether a person is there who could take a server for this machine.
+    pub fn is_remote_at_terminal(&self) -> bool {
+        self.context.remote_cluster().is_some() && std::io::stdin().is_terminal()
+    }
+
+    /// See [`variables::modules`].
+    pub async fn modules(&mut self) -> Result<Modules, Failure> {
+        // A fault in cluster.js gets the better message from reading all of it.
+        let project = self
+            .project()
+            .map_err(|unclear| Modules::outline(&self.context).err().unwrap_or(unclear))?;
+        variables::modules(&mut self.client, &self.context, &project).await
+    }
+
     /// What this folder declares for the command's project. Empty if that cannot be read: most
     /// commands must work while a file is broken.
     pub fn declared(&self) -> Modules {
-        match Modules::collect(&self.context) {
+        match Modules::outline(&self.context) {
             Ok(modules) if self.is_about_folder() => modules,
             _ => Modules::default(),
         }
@@ -75,6 +91,16 @@ impl ClusterSession {
             .filter(|(name, stack)| **name == crate::compose::full_name(stack, service));
         let meant = meant.map(|(name, _)| name).chain(declared.service_of_container(service));
         let meant: Vec<&str> = meant.map(String::as_str).collect();
+        let full = project.full_name(service);
+        let lacks_files = typed.contains('/') || declared.stack_services.is_empty();
+        if lacks_files && !ProjectName::of(&full).is_first() {
+            let status = self.client.status(true).await;
+            let status =
+                status.map_err(|e| e.failure(format!("cannot find service `{service}`")))?;
+            return Ok(
+                in_only_stack(&status.services, &full).unwrap_or(full) + &typed[service.len()..]
+            );
+        }
         if declared.stack_services.is_empty()
             || typed.contains('/')
             || declared.stack_services.contains_key(service) && meant.is_empty()
@@ -158,7 +184,10 @@ impl ClusterSession {
     /// error here is only a warning.
     pub fn note_pushed(&self, modules: &Modules) {
         if self.context.socket.is_none()
-            && let Err(failure) = self.context.write_pushed(&modules.digest())
+            && let Err(failure) = self
+                .context
+                .write_pushed(&modules.digest())
+                .and_then(|()| variables::remember(&self.context, &self.project()?, modules))
         {
             self.out.say(format!("warning: {}", failure.in_one_line()));
         }
@@ -176,10 +205,47 @@ impl ClusterSession {
     }
 }
 
+/// `shop/shop-web` for `shop/web`, in a project whose files are elsewhere. `None`: a service has that
+/// very name, or no stack has it for certain.
+fn in_only_stack(services: &[v1::Service], full: &str) -> Option<String> {
+    if services.iter().any(|known| known.name == full) {
+        return None;
+    }
+    let project = ProjectName::of(full);
+    let short = project.short_name(full);
+    let own = services.iter().filter(|known| known.of_compose && project.owns(&known.name));
+    let names: Vec<_> = own.map(|known| project.short_name(&known.name)).collect();
+    let members = |stack| names.iter().filter(|it| it.starts_with(&format!("{stack}-"))).count();
+    // Otherwise `web` could find `shop-admin-web`.
+    let usual = project.stems().chain([project.name()]).filter(|stack| members(*stack) > 0).last();
+    let mut others = names.iter().filter_map(|name| name.strip_suffix(&format!("-{short}")));
+    let stack = usual.or_else(|| others.find(|stack| members(*stack) == names.len()))?;
+    let name = crate::compose::full_name(stack, &short);
+    names.iter().any(|known| *known == name).then(|| project.full_name(&name))
+}
+
 /// With `--json`, prints the log index of a change.
 ///
 /// # Errors
 /// Standard output cannot be written.
 pub fn at(out: Out, reply: &v1::WriteReply) -> Result<(), Failure> {
     if out.json { out.document(&serde_json::json!({ "index": reply.index })) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_is_found_by_its_name_in_the_compose_file() {
+        let names =
+            ["a/a-web", "a-x/a-x-web", "a-y/a-web", "b/app-web", "c/c-old-web", "d/d-web", "d/web"];
+        let services = names.map(|name| v1::Service {
+            name: name.into(),
+            of_compose: true,
+            ..Default::default()
+        });
+        let found = |name: &str| in_only_stack(&services, &ProjectName::of(name).full_name("web"));
+        assert_eq!(Vec::from_iter(names.into_iter().filter_map(found)), names[..4]);
+    }
 }

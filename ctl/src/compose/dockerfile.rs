@@ -5,10 +5,15 @@ use super::{
     budget::{SizeBudget, VALUE_BYTES},
     files::Files,
     read_options::ReadOptions,
+    stored::{Ledger, has_placeholder},
     variables::{Variables, expand},
 };
 use serde_json::json;
-use std::{collections::BTreeMap, io::ErrorKind, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::ErrorKind,
+    path::Path,
+};
 
 pub const DOCKERFILE: &str = "Dockerfile";
 /// The name of the service.
@@ -25,20 +30,38 @@ pub(super) fn as_compose(
     (path, text): (&Path, &str),
     reading: &ReadOptions,
     given: &Variables,
+    ledger: &Ledger,
 ) -> Result<String, String> {
     let mut service = json!({ "build": ".", "restart": "unless-stopped" });
     // A folder `.env` is usually Python's.
     let has_env = !(files.read)(&path.with_file_name(".env"))
         .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory));
     let whole = |file: &String| files.project.join(file).to_string_lossy().replace('$', "$$");
+    let env_file = files.name_of(&path.with_file_name(".env"));
     match &reading.env_files[..] {
-        [] if has_env => service["env_file"] = json!([".env"]),
-        [] => {}
+        [] if has_env || ledger.knows_file(&env_file) => service["env_file"] = json!([".env"]),
+        [] => ledger.note_unknown(&env_file),
         named => service["env_file"] = named.iter().map(whole).collect(),
     }
     let name = files.name_of(path);
+    let passed = &reading.adjustments.build_args;
+    let (args, others): (Vec<_>, Vec<_>) =
+        arguments(text).into_iter().partition(|argument| passed.contains(argument));
+    if !args.is_empty() {
+        service["build"] = json!({ "context": ".", "args": args });
+    }
+    // Only a deploy passes any.
+    if !passed.is_empty() {
+        for argument in others.iter().filter(|argument| given.get(argument).is_some()) {
+            let why = format!(
+                "`ARG {argument}` gets no value: cluster.deploy() passes the texts of `env`, and a \
+                 secret only with `build_args: [\"{argument}\"]`"
+            );
+            files.notes.warn(&name, why);
+        }
+    }
     // On a server, nobody has asked to open the port, and other apps may expose the same one.
-    match port(text, given, files.budget).map_err(|why| format!("{name}: {why}"))? {
+    match port(text, given, passed, files.budget).map_err(|why| format!("{name}: {why}"))? {
         Some(port) if reading.at_localhost => service["ports"] = json!([format!("{port}:{port}")]),
         Some(port) => service["expose"] = json!([port]),
         None if reading.at_localhost => files.notes.warn(
@@ -51,6 +74,18 @@ pub(super) fn as_compose(
     Ok(json!({ "services": { DOCKERFILE_SERVICE: service } }).to_string())
 }
 
+/// The names that `ARG` declares, in any stage.
+fn arguments(text: &str) -> BTreeSet<String> {
+    let all = instructions(text.trim_start_matches('\u{feff}'));
+    let lines = all.iter().filter_map(|words| words.split_first());
+    let declared = lines.filter(|(verb, _)| verb.eq_ignore_ascii_case("ARG"));
+    declared.flat_map(|(_, words)| words).map(|word| name_of(word).to_owned()).collect()
+}
+
+fn name_of(argument: &str) -> &str {
+    argument.split_once('=').map_or(argument, |(name, _)| name)
+}
+
 type Values = BTreeMap<String, String>;
 
 #[derive(Clone, Default)]
@@ -61,7 +96,12 @@ struct Stage {
 }
 
 /// The first TCP port that the last stage exposes, or else that of the stage it is made from.
-fn port(text: &str, given: &Variables, budget: &SizeBudget) -> Result<Option<u16>, String> {
+fn port(
+    text: &str,
+    given: &Variables,
+    passed: &[String],
+    budget: &SizeBudget,
+) -> Result<Option<u16>, String> {
     let mut named: BTreeMap<String, Stage> = BTreeMap::new();
     // The arguments before the first FROM.
     let mut global: Option<Values> = None;
@@ -92,6 +132,11 @@ fn port(text: &str, given: &Variables, budget: &SizeBudget) -> Result<Option<u16
                 };
                 let pairs: Values = words.iter().filter_map(pair).collect();
                 stage.args.extend(pairs);
+                for name in
+                    passed.iter().filter(|name| words.iter().any(|word| name_of(word) == *name))
+                {
+                    stage.args.extend(given.get(name).map(|value| (name.clone(), value.into())));
+                }
             }
             "ENV" => {
                 let pairs = match words {
@@ -114,6 +159,9 @@ fn port(text: &str, given: &Variables, budget: &SizeBudget) -> Result<Option<u16
                     given.get(name).map(str::to_owned).or_else(|| known(name))
                 };
                 let ports = filled(&words.join(" "), &at_start).to_ascii_lowercase();
+                if has_placeholder(&ports) {
+                    return Err(format!("EXPOSE {ports} names no port"));
+                }
                 let first = ports.split_whitespace().find_map(tcp_port);
                 (stage.port, has_own_port) = (first.or(stage.port), first.is_some());
             }
@@ -253,6 +301,14 @@ mod tests {
     }
 
     #[test]
+    fn a_passed_argument_replaces_its_default() {
+        let text = "ARG A\nFROM a\narg PORT=1 B\nEXPOSE $PORT";
+        assert_eq!(Vec::from_iter(arguments(text)), ["A", "B", "PORT"]);
+        let given = Variables::default().or([("PORT".into(), "7000".into())].into());
+        assert_eq!(port(text, &given, &["PORT".into()], &SizeBudget::default()), Ok(Some(7000)));
+    }
+
+    #[test]
     fn the_port_is_the_first_that_the_last_stage_exposes() {
         let given = Variables::default().or([("GIVEN".into(), "7000".into())].into());
         for (text, expected) in [
@@ -277,7 +333,7 @@ mod tests {
             ("FROM a\nCOPY <<A <<B /\nB\nA\nEXPOSE 1\nB\nRUN cat <<<a\nEXPOSE 2", Some(2)),
             ("", None),
         ] {
-            assert_eq!(port(text, &given, &SizeBudget::default()), Ok(expected), "{text}");
+            assert_eq!(port(text, &given, &[], &SizeBudget::default()), Ok(expected), "{text}");
         }
     }
 }

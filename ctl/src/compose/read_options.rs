@@ -3,6 +3,7 @@
 //! `import blog from "./compose.yaml" with { name: "blog" }`, so that each later command reads the
 //! same.
 
+use super::stored::Known;
 use serde_json::Value as Json;
 
 /// Separates the paths in an attribute, as in `COMPOSE_FILE`.
@@ -21,6 +22,8 @@ pub struct ReadOptions {
     pub traefik: bool,
     /// Whether published ports that name no address are open at 127.0.0.1 alone.
     pub at_localhost: bool,
+    /// Whether the override file is left to `disco --local`.
+    pub skips_override: bool,
     pub adjustments: CommandOverrides,
 }
 
@@ -39,6 +42,11 @@ pub struct CommandOverrides {
     pub is_on_machine: bool,
     /// Another stack of the project runs Traefik.
     pub has_traefik: bool,
+    /// `--env-file` has named the files with variables, so a missing one is a typing error.
+    pub has_typed_env_files: bool,
+    pub known: Box<Known>,
+    /// The variables that the `ARG`s of a Dockerfile get, if that is the whole stack.
+    pub build_args: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -79,12 +87,16 @@ impl ReadOptions {
                 "env_file" => reading.env_files = paths(),
                 "labels" if value == "traefik" => reading.traefik = true,
                 "labels" => return Err(format!("`labels` can only be \"traefik\", not `{value}`")),
+                "override" if value == "local" => reading.skips_override = true,
+                "override" => {
+                    return Err(format!("`override` can only be \"local\", not `{value}`"));
+                }
                 "ports" if value == "localhost" => reading.at_localhost = true,
                 "ports" => return Err(format!("`ports` can only be \"localhost\", not `{value}`")),
                 _ => {
                     return Err(format!(
                         "the import of a Compose file has no attribute `{key}`, only name, merge, \
-                         env_file, labels, ports"
+                         env_file, labels, ports, override"
                     ));
                 }
             }
@@ -101,6 +113,7 @@ impl ReadOptions {
             ("env_file", (!self.env_files.is_empty()).then(|| joined(&self.env_files))),
             ("labels", self.traefik.then(|| "traefik".to_owned())),
             ("ports", self.at_localhost.then(|| "localhost".to_owned())),
+            ("override", self.skips_override.then(|| "local".to_owned())),
         ];
         let attributes = attributes
             .into_iter()

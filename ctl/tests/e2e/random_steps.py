@@ -6,6 +6,7 @@ promises, and use it in a habit of random_habits.py.
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import socket
@@ -177,6 +178,50 @@ def up(user: User, role: str = "") -> None:
 @step
 def apply(user: User) -> None:
     deploy(user, "apply --yes" if user.status.services else "up -d --yes", user.file)
+
+
+@step
+def colleague(user: User) -> None:
+    """An `up` in a second checkout. The setting of `web` is in .env, so it stays as it was applied."""
+    if not user.site.form.is_compose or not user.site.form.servers or not any(role_of(one.name) == "web" for one in user.deployed):
+        return
+    own = user.file
+    with user.site.in_checkout():
+        if "web" in user.declared:
+            user.file = own | {"web": replace(own["web"], setting=user.declared["web"].setting)}
+            outcome = deploy(user, "up -d --yes", user.file)
+        else:
+            user.may_be_stopped |= user.stopped
+            user.stopped.clear()
+            outcome = user.disco("up -d --yes")
+            if outcome.code == 0:
+                user.deployed |= {start.version for start in outcome.starts}
+            elif not user.unsound(own):
+                user.alarm("false-failure", outcome.last_words)
+            user.forget_versions()
+    user.file = own
+    if any(not process.version.setting.isalpha() for process in outcome.after):
+        user.alarm("lost-variable", outcome.after)
+
+
+@step
+def rotate(user: User, value: str) -> None:
+    """`secret set` replaces the value of .env, until that is edited."""
+    if not user.site.form.is_compose or user.declared != user.file or user.unsound(user.file):
+        return
+    if set(user.status.states.values()) != {"ready"}:
+        return
+    web = user.file["web"]
+    (user.site.folder / "new.env").write_text(f"SECRET={value}\n")
+    for line, touched in (("secret set --env-file new.env", ["web"]), ("up -d --yes", [])):
+        outcome = user.disco(line)
+        if outcome.code:
+            user.alarm("false-failure", outcome.last_words)
+        rules.success_is_true(user, outcome, {"web": replace(web, setting=value)})
+        rules.others_are_untouched(user, outcome, touched)
+    user.forget_versions()
+    setting(user, "web", web.setting + value)
+    up(user)
 
 
 @step
@@ -459,3 +504,35 @@ def mend(user: User) -> None:
     with user.witness.turn:
         if user.witness.read_ledger():
             user.alarm("lost-write", "the ledger lacks acknowledged writes")
+
+
+# Staging
+
+
+STAGING = "-p app-staging -f compose.yaml -f staging.yaml"
+
+
+@step
+def stage(user: User) -> None:
+    """Staging asks for production's volume, and empties what it gets. The witness would miss its ledger."""
+    if not user.site.form.is_compose or "registry" in user.outside.outages or "db" not in user.declared:
+        return
+    name = user.file["db"].name
+    # Without the app, its process is none of production's.
+    idle = {"image": "127.0.0.1:5000/db:1", "command": ["sleep", "9999"], "healthcheck": {"disable": True}, "stop_signal": "SIGKILL"}
+    override = {"services": {name: idle}, "volumes": {"data": {"external": True, "name": "app-data"}}}
+    (user.site.lan.project / "staging.yaml").write_text(json.dumps(override))
+    for line in (f"up -d --yes {name}", f"exec -T {name} busybox find /data -type f -exec busybox rm {{}} +"):
+        outcome = user.disco(f"{STAGING} {line}")
+        rules.others_are_untouched(user, outcome, ())
+        if outcome.code != 0:
+            user.alarm("false-failure", outcome.last_words)
+
+
+@step
+def unstage(user: User) -> None:
+    override = user.site.lan.project / "staging.yaml"
+    if override.exists():
+        override.unlink()
+        for line in ("-p app-staging down -v --yes", "volume rm --yes app-staging/app-data"):
+            rules.others_are_untouched(user, user.disco(line), ())

@@ -47,7 +47,7 @@ class Status:
     def __init__(self, document: Any) -> None:
         self.document = document or {"services": [], "volumes": [], "problem_details": [{"code": "no answer"}]}
         self.problems: set[str] = {problem["code"] for problem in self.document["problem_details"]}
-        services = [service for service in self.document["services"] if "~" not in service["name"]]
+        services = [service for service in self.document["services"] if not re.search("~|-staging/", service["name"])]
         self.services = {re.split("[-/]", service["name"])[-1]: service for service in services}
         self.states = {name: self.state_of(service) for name, service in self.services.items()}
         self.is_at_rest = bool(document) and set(self.states.values()) <= {"ready", "stopped"}

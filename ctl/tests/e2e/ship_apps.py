@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 
 from box import image
 from scene import LONG_PATIENCE, becomes, outcome, same, says
@@ -60,12 +61,14 @@ def a_branch_has_a_site_that_sleeps_and_goes_with_it(s: Ship) -> None:
     repo.push(shop(s, "cart 2"))
     answers(s, site, "cart 2")
     same("its data", inside(s, preview, "ls /data; echo $DB"), ["only-in-the-preview", password])
-    says(s.disco("deploy"), f"feature/Cart: {preview}")
+    says(s.disco("deploy"), f"https://{site}.{DOMAIN}")
     says(str(outcome(lambda: s.disco("status"))), f"https://{site}.{DOMAIN}")
 
     repo.git("push", "origin", "HEAD:feature/more", "HEAD:other")
-    becomes("the refusal", lambda: "no preview of feature/more: `previews.max` is 1" in str(s.problems()))
+    becomes("it gives way", lambda: f"preview of {s.project}, parked" in s.disco("project", "ls"))
     repo.git("push", "origin", ":feature/more")
+    answers(s, site, "cart 2")
+    same("its data", inside(s, preview, "ls /data; echo $DB"), ["only-in-the-preview", password])
     repo.bare.rename(away := repo.bare.with_suffix(".away"))
     becomes("the failed poll", lambda: state(s)["git_error"] is not None)
     same("the previews", (preview_projects(s), len(folders())), ([preview], 1))
@@ -83,6 +86,7 @@ def a_dockerfile_is_released_by_tags_and_by_ci(s: Ship) -> None:
 
     def release(page: str, tag: str) -> str:
         start = f"FROM {REGISTRY}/served" if page == "new" else f"FROM {BASE}\nEXPOSE 8080"
+        start += "\nARG WORD HIDDEN NAMED\nENV BUILT=$WORD,$HIDDEN,$NAMED"
         commit = repo.push({"Dockerfile": f"{start}\nCOPY index.html /www/\n", "index.html": page})
         repo.git("tag", "-a", "-m", tag, tag)
         repo.git("push", "origin", tag)
@@ -95,12 +99,14 @@ def a_dockerfile_is_released_by_tags_and_by_ci(s: Ship) -> None:
     repo.git("push", "origin", "HEAD:refs/tags/v1.0")
     s.files({"cluster.js": s.script("")})
     s.secret(f"{s.project}-logins", "ann:open-sesame")
-    options = f'every: "1s", tag: "v*", public: "{s.project}.{DOMAIN}", env: {{ WORD: "tulip" }}, '
+    options = f'every: "1s", tag: "v*", public: "{s.project}.{DOMAIN}", build_args: ["NAMED"], '
+    options += f'env: {{ WORD: "tulip", HIDDEN: secret("{s.project}-logins"), NAMED: secret("{s.project}-logins") }}, '
     follow(s, repo, options + previews(f'password: secret("{s.project}-logins")'))
     reaches(s, "failed", "is public, but has no port")
     new, old, early = release("new", "v1.10"), release("old", "v1.9"), release("early", "v2.0-rc1")
     reaches(s, "deployed", new)
     same("the app", runs(), ["new", new, "tulip"])
+    same("what it was told", inside(s, s.project, "echo $BUILT $DISCO_URL"), ["tulip,,ann:open-sesame", f"https://{s.project}.{DOMAIN}"])
     says(str(s.service(f"{s.project}-web")["public"]), f"{s.project}.{DOMAIN}")
     repo.git("push", "origin", f"{early}:refs/heads/feature/{s.project}")
 
@@ -112,6 +118,26 @@ def a_dockerfile_is_released_by_tags_and_by_ci(s: Ship) -> None:
     same("the app", runs(), ["old", old, "tulip"])
     if not eventually(lambda: outcome(lambda: s.cluster.request(f"feature-{s.project}-web")[0]) == 401, LONG_PATIENCE):
         raise Failed(f"the preview asks for no password: {s.problems()}")
+
+
+def a_compose_file_learns_its_address_and_the_newest_branch_is_previewed(s: Ship) -> None:
+    repo = s.repo()
+    app = {"image": BASE, "expose": [8080], "environment": {"URL": "${DISCO_URL}"}}
+    first = repo.push({"compose.yaml": json.dumps({"services": {"app": app}})})
+    repo.git("push", "origin", "HEAD:refs/heads/feature/ancient")
+    # Git counts in seconds.
+    time.sleep(1)
+    repo.git("switch", "-c", "feature/today")
+    repo.push({"news": "today"})
+    s.files({"cluster.js": s.script("")})
+    follow(s, repo, f'public: "{s.project}.{DOMAIN}", ' + previews("max: 1"))
+    reaches(s, "deployed", first)
+    preview = f"{s.project}-feature-today"
+    same("the previews", preview_projects(s), [preview])
+    becomes("the preview", lambda: f"preview of {s.project}, running" in s.disco("project", "ls"))
+    for project, host in ((s.project, f"{s.project}.{DOMAIN}"), (preview, f"feature-today-web.{DOMAIN}")):
+        says(s.cluster.disco(s.cluster.home, "exec", "-T", "--project", project, "app", "env"), f"URL=https://{host}")
+        says(s.cluster.disco(s.cluster.home, "service", "inspect", f"{project}/app"), host)
 
 
 def with_submodule(repo: Repo, inner: Repo, url: str, files: dict[str, str]) -> str:
@@ -142,5 +168,6 @@ def an_environment_gets_submodules_and_no_pointer_of_lfs(s: Ship) -> None:
 TOGETHER = [
     a_branch_has_a_site_that_sleeps_and_goes_with_it,
     a_dockerfile_is_released_by_tags_and_by_ci,
+    a_compose_file_learns_its_address_and_the_newest_branch_is_previewed,
     an_environment_gets_submodules_and_no_pointer_of_lfs,
 ]

@@ -140,3 +140,7 @@ pub(crate) const COMPARED_MIRRORS: u32 = 10;
 pub(crate) const PLACES: u32 = 10;
 /// A project remembers what its tags stand for. Compose files unset variables, and share a tmpfs.
 pub const COMPOSE_RULES: u32 = 10;
+/// Staging gets no data and no public name of production. A preview gives way to a newer branch.
+pub const ENVIRONMENTS: u32 = 10;
+/// `disco secret set NAME` reaches `${NAME}`, and generated secrets stay with their project's data.
+pub(crate) const VARIABLES: u32 = 10;

@@ -204,9 +204,11 @@ impl ProjectChange {
             | ScriptLed(_)
             | Remove => 6,
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => 8,
+            DeployReport(super::deploy::DeployReport::DatedBranches(..)) => 10,
             DeployReport(super::deploy::DeployReport::Branches(_)) | PreviewsDue => 9,
             DeployReport(_) | DeployWish(_) | DeployPass(_) => 8,
             SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
+            Apply(version) if version.has_variables() => 10,
             Apply(version) if version.author.is_some() || version.subject.is_some() => 9,
             Apply(version) if version.sources.is_some() => 9,
             Apply(_) | ReturnTo(_) | LimitedReturn { .. } => 8,

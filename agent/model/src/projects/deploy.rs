@@ -87,6 +87,9 @@ pub enum DeployReport {
     /// All branches that match `previews.branches`, with their commits (kind 9).
     #[n(4)]
     Branches(#[n(0)] BTreeMap<String, String>),
+    /// The same, and [`BranchRecord::committed_ms`] of some of them (kind 10).
+    #[n(5)]
+    DatedBranches(#[n(0)] BTreeMap<String, String>, #[n(1)] BTreeMap<String, u64>),
 }
 
 /// What `disco deploy` asks for.
@@ -135,4 +138,13 @@ pub struct DeployView {
     pub preview_of: Option<String>,
     /// The project of each branch that has a preview.
     pub previews: BTreeMap<String, String>,
+}
+
+/// What the status says about a project that is a preview.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PreviewView {
+    pub of: ProjectName,
+    pub branch: String,
+    /// `deploying`, `failed`, `running`, `asleep` or `parked`.
+    pub state: &'static str,
 }

@@ -41,7 +41,7 @@ pub struct DeploySource {
     /// A pattern. The highest tag that matches takes the place of a branch (kind 9).
     #[n(9)]
     pub tag: Option<String>,
-    /// The public name of a repository that has only a Dockerfile (kind 9).
+    /// The public name of a repository without cluster.js (kind 9).
     #[n(10)]
     pub public: Option<String>,
     /// Kind 9.
@@ -50,6 +50,12 @@ pub struct DeploySource {
     /// Set if the project is a preview. No script can declare this (kind 9).
     #[n(12)]
     pub preview: Option<Box<PreviewSite>>,
+    /// The secrets of `env` that a Dockerfile's `ARG` gets. The task's order adds the texts (kind 10).
+    #[n(30)]
+    pub build_args: Option<Vec<String>>,
+    /// See `VersionScope::shared` (kind 10).
+    #[n(31)]
+    pub share: Option<Vec<String>>,
 }
 
 /// The option `previews`. Its `env` is among the variables of the service.
@@ -97,11 +103,18 @@ pub struct BranchRecord {
     /// When a poll first saw that commit.
     #[n(1)]
     pub changed_ms: u64,
+    /// The commit's own time. It ranks the branches that one poll has found (kind 10).
+    #[n(2)]
+    pub committed_ms: Option<u64>,
 }
 
 impl DeploySource {
     pub(crate) fn is_of_kind_9(&self) -> bool {
         self.tag.is_some() || self.public.is_some() || self.previews.is_some()
+    }
+
+    pub(crate) fn is_of_kind_10(&self) -> bool {
+        self.build_args.is_some() || self.share.is_some()
     }
 
     pub(crate) fn options(&self) -> impl Iterator<Item = (String, Vec<String>)> {
@@ -119,6 +132,8 @@ impl DeploySource {
             public,
             previews,
             preview: _,
+            build_args,
+            share,
         } = self;
         let previews = previews.iter().flat_map(|previews| {
             let PreviewOptions { branches, public, max, keep_ms, sleep_ms, password, certificate } =
@@ -148,6 +163,8 @@ impl DeploySource {
         .into_iter()
         .chain([option("tag", tag.clone()), option("public name", public.clone())])
         .chain(previews)
+        .chain(build_args.clone().map(|names| option("build_args", names)))
+        .chain(share.clone().map(|names| option("share", names)))
     }
 }
 

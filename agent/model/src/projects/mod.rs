@@ -2,6 +2,7 @@
 
 pub mod builds;
 pub mod change;
+pub mod claim;
 pub mod deploy;
 pub(super) mod deploy_record;
 pub mod key_socket;
@@ -13,4 +14,6 @@ pub mod rollback;
 pub mod scope;
 pub mod script;
 pub mod secret;
+pub mod site;
+pub mod variables;
 pub mod version;

@@ -48,6 +48,11 @@ impl ProjectName {
         &self.0
     }
 
+    /// The names of which this may be an environment: `my` and `my-shop` for `my-shop-staging`.
+    pub fn stems(&self) -> impl Iterator<Item = &str> {
+        self.0.match_indices('-').map(|(at, _)| &self.0[..at])
+    }
+
     /// The full name of a service. `written` is the name in this project's files: `web` for a
     /// service of this project, `shop/web` for one of another project, or `/web` for one of the
     /// first project.

@@ -54,6 +54,12 @@ pub struct VersionScope {
     pub networks: BTreeSet<String>,
     /// The volumes that another project may have.
     pub volumes: BTreeSet<String>,
+    /// The folder's own project, if the version is for an environment of it.
+    pub production: Option<String>,
+    /// `--share`: the claims that the project may have in common with its other environments.
+    pub shared: BTreeSet<String>,
+    /// The files use `DISCO_URL` or `DISCO_HOST`, so the site of a preview must have that name.
+    pub knows_address: bool,
     /// What Docker's API says about a service beyond its declaration: a line of JSON with `name`,
     /// `labels`, `expose` and `env`.
     pub descriptions: BTreeMap<String, String>,
@@ -83,6 +89,9 @@ impl VersionScope {
                 "add-dependencies" => scope.adds_dependencies = true,
                 "network" => _ = scope.networks.insert(rest.to_owned()),
                 "volume" => _ = scope.volumes.insert(rest.to_owned()),
+                "production" => scope.production = Some(rest.to_owned()),
+                "share" => _ = scope.shared.insert(rest.to_owned()),
+                "knows-address" => scope.knows_address = true,
                 "ignore-order" => scope.ignores_order = true,
                 "keep-images" => scope.keeps_images = true,
                 "pull-missing" => _ = scope.pull_policies.insert(rest.into(), PullPolicy::Missing),
@@ -103,6 +112,7 @@ impl VersionScope {
             ("remove", &self.removed),
             ("network", &self.networks),
             ("volume", &self.volumes),
+            ("share", &self.shared),
         ];
         let names = sets
             .into_iter()
@@ -110,6 +120,7 @@ impl VersionScope {
         let flags = [
             ("ignore-order\n", self.ignores_order),
             ("keep-images\n", self.keeps_images),
+            ("knows-address\n", self.knows_address),
             ("add-dependencies\n", self.adds_dependencies),
         ];
         let flags =
@@ -122,6 +133,7 @@ impl VersionScope {
         names
             .chain(flags)
             .chain(policies)
+            .chain(self.production.iter().map(|name| format!("production {name}\n")))
             .chain(self.published.iter().map(|(name, image)| format!("published {name} {image}\n")))
             .chain(self.descriptions.iter().map(|(name, json)| format!("describe {name} {json}\n")))
             .collect()
@@ -184,6 +196,9 @@ mod tests {
             only,
             stay,
             removed: one("old"),
+            production: Some("/".into()),
+            shared: one("/srv/a b"),
+            knows_address: true,
             adds_dependencies: true,
             ignores_order: true,
             keeps_images: true,

@@ -2,6 +2,7 @@
 
 use super::{
     builds::BuildOptions,
+    claim::Claim,
     permissions::Permissions,
     project::ProjectName,
     rollback::{FailedVersion, PriorServices, VersionEffect},
@@ -89,6 +90,13 @@ pub struct ModuleSet {
     /// Kind 10.
     #[n(20)]
     pub effect: Option<Box<VersionEffect>>,
+    /// Which variables its Compose files have read, in a form that only `disco` reads (kind 10). It
+    /// has no values.
+    #[n(25)]
+    pub variables: Option<String>,
+    /// What the services had claimed when they were removed, or when another version came (kind 10).
+    #[n(30)]
+    pub claims: Option<BTreeSet<Claim>>,
 }
 
 impl ModuleSet {

@@ -262,6 +262,7 @@ impl ServiceSpec {
     pub fn kind(&self) -> u32 {
         if self.container.as_ref().is_some_and(|container| container.is_of_kind_10())
             || self.declares_sigterm.is_some()
+            || self.deploy.as_ref().is_some_and(|source| source.is_of_kind_10())
             || self.surroundings().is_some_and(|options| options.other_writers.is_some())
             || self.ports.iter().filter_map(PortSpec::address).any(|at| at.is_unspecified())
         {

@@ -26,8 +26,22 @@ use disco_model::{
 use serde_json::{Value, json};
 
 const KNOWN: &[&str] = &[
-    "git", "branch", "folder", "compose", "login", "host_key", "ca", "every", "webhook", "env",
-    "allow", "tag", "public", "previews",
+    "git",
+    "branch",
+    "folder",
+    "compose",
+    "login",
+    "host_key",
+    "ca",
+    "every",
+    "webhook",
+    "env",
+    "allow",
+    "tag",
+    "public",
+    "previews",
+    "build_args",
+    "share",
 ];
 const PREVIEWS: &[&str] =
     &["branches", "public", "max", "keep", "sleep", "password", "certificate", "env"];
@@ -67,6 +81,12 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
         let env = fields.map(|fields| fields.read("env", environment)).transpose()?.flatten();
         let named = |(name, value)| (format!("{prefix}{name}"), value);
         variables.extend(env.into_iter().flatten().map(named));
+    }
+    for name in fields.read("build_args", texts)?.unwrap_or_default() {
+        let wanted = [APPLY_PREFIX, PREVIEW_PREFIX].map(|prefix| format!("{prefix}{name}"));
+        if variables.iter().all(|(known, _)| !wanted.contains(known)) {
+            return Err(format!("`build_args` names {}, which `env` does not have", cut(&name)));
+        }
     }
     variables.extend(fields.read("login", secret)?.map(|login| (LOGIN_VARIABLE.into(), login)));
     if let Some(webhook) = fields.read("webhook", secret)? {
@@ -192,6 +212,8 @@ fn source(project: ProjectName, fields: &Fields) -> Result<DeploySource, String>
         public: fields.read("public", public_name)?,
         previews: None,
         preview: None,
+        build_args: fields.read("build_args", texts)?,
+        share: fields.read("share", texts)?,
     })
 }
 
@@ -316,6 +338,7 @@ mod tests {
             (json!({ "ca": "./ca.pem" }), "in PEM"),
             (json!({ "every": 10 }), "at least"),
             (json!({ "allow": ["all"] }), "may list run"),
+            (json!({ "build_args": ["A"], "env": { "B": "1" } }), "`env` does not have"),
             (json!({ "tags": "v1" }), "no field `tags`"),
             (json!({ "tag": "v[0-9]" }), "only `*`"),
             (json!({ "tag": "v*", "branch": "main" }), "either"),

@@ -1,7 +1,7 @@
 //! The commands that users of Docker Compose know.
 
 use super::{
-    Command, ComposeFiles, PROFILE, STALE, Spec, YES,
+    Command, ComposeFiles, PROFILE, SHARE, STALE, Spec, YES,
     folder::{ENV_FILE, FILE, NO_WAIT, typed_files},
     may_have, needs, switch, valued,
 };
@@ -325,6 +325,7 @@ pub const SPECS: &[Spec] = &[
             FILE,
             ENV_FILE,
             PROFILE,
+            SHARE,
             YES,
             switch("wait", "the same as --detach"),
             valued("wait-timeout", "SECONDS", "fail if the services do not run by then"),

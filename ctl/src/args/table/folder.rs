@@ -1,6 +1,6 @@
 //! The commands that create, show, change and remove a project folder's cluster.
 
-use super::{Command, ComposeFiles, STALE, Spec, YES, may_have, needs, switch, valued};
+use super::{Command, ComposeFiles, SHARE, STALE, Spec, YES, may_have, needs, switch, valued};
 use crate::args::spec::{Flag, ParsedArguments};
 use crate::terminal::message::Failure;
 
@@ -13,6 +13,15 @@ pub struct NodeImage {
     pub architecture: Option<String>,
     /// `--provider` was given. It has no effect, but scripts may pass it.
     pub names_provider: bool,
+}
+
+/// The flags of `disco init --host`, as they were typed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HostArgs {
+    pub host: String,
+    pub host_key: Option<String>,
+    pub public: Option<String>,
+    pub files: ComposeFiles,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -77,6 +86,13 @@ pub const SPECS: &[Spec] = &[
         words: &["init"],
         operands: &[may_have("COMPOSE_FILE")],
         flags: &[
+            valued("host", "USER@HOST", "set the folder up for this server, which SSH reaches"),
+            valued(
+                "public",
+                "NAME",
+                "with --host: the site's domain; web=NAME or web:8000=NAME also says what serves it",
+            ),
+            valued("host-key", "KEY", "with --host: the server's fingerprint, like SHA256:…"),
             PROVIDER,
             FILE,
             ENV_FILE,
@@ -94,12 +110,18 @@ pub const SPECS: &[Spec] = &[
             ),
             ARCH,
         ],
-        summary: "write the files of a new project",
+        summary: "write the files of a new project; with --host, for your server",
         about: "Writes client.js, cluster.js, the files that they import, disco.d.ts and .gitignore. Never overwrites a file. If you
 name a Compose file in this folder, cluster.js declares its services (docs/reference/compose.md). In a folder with a Dockerfile and no
 Compose file, it builds and runs that. With --image, writes a new CA, a token, a
-disco.toml and this folder's project for the image of a node; a second call renews the project (docs/reference/node-images.md).",
+disco.toml and this folder's project for the image of a node; a second call renews the project (docs/reference/node-images.md).
+
+With --host, checks the login, and takes the Compose file or Dockerfile that is there; `disco up` then runs it on that server. The
+cluster.js of an earlier `disco up` on this machine is adapted, and `disco --local` reaches that run (docs/start/server.md).",
         parse: |w| {
+            if let Some(args) = host_args(w)? {
+                return Ok(Command::InitHost(args));
+            }
             let image = w.switch("image");
             let provider = w.value("provider").unwrap_or("local").to_owned();
             let compose = compose_files(w)?;
@@ -178,7 +200,7 @@ a bug report. The exit status is 1 if there is an error, and 0 if there are at m
     Spec {
         words: &["plan"],
         operands: &[],
-        flags: &[],
+        flags: &[SHARE],
         summary: "show what `disco apply` would change",
         about: "The leader runs configure(cluster) of this folder's cluster.js without changing anything.
 The exit status is 0 if nothing would change, 2 if something would, and 1 if the script fails or no node answers.
@@ -196,6 +218,7 @@ others have changed in the cluster's AWS resources.",
                 "bring back the version that was in force before, or VERSION of `disco history`",
             ),
             switch("overwrite", "let changed files replace what services have written to them"),
+            SHARE,
             NO_WAIT,
         ],
         summary: "send cluster.js and its modules to the cluster, and apply it",
@@ -276,6 +299,24 @@ On the node that Compose folders share, it removes only this folder's project, u
         parse: |w| Ok(Command::Destroy { yes: w.switch("yes") }),
     },
 ];
+
+fn host_args(words: &ParsedArguments) -> Result<Option<HostArgs>, Failure> {
+    let value = |flag| words.value(flag).map(str::to_owned);
+    let Some(host) = value("host") else {
+        if words.switch("public") || words.switch("host-key") {
+            return Err(Failure::error("--public and --host-key need --host")
+                .hint("name the server: `disco init --host admin@203.0.113.10`"));
+        }
+        return Ok(None);
+    };
+    for flag in ["provider", "eject", "image", "oci", "volunteer", "arch", "project"] {
+        if words.value(flag).is_some_and(|value| (flag, value) != ("provider", "hosts")) {
+            return Err(Failure::error(format!("--host cannot be used with --{flag}")));
+        }
+    }
+    let files = typed_files(words, words.operand(0));
+    Ok(Some(HostArgs { host, host_key: value("host-key"), public: value("public"), files }))
+}
 
 fn compose_files(words: &ParsedArguments) -> Result<Option<ComposeFiles>, Failure> {
     match typed_files(words, words.operand(0)) {

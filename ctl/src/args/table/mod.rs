@@ -18,7 +18,7 @@ mod volumes;
 pub use everyday::{
     Autostart, BuildArgs, ConfigOutput, DockerArgs, EverydayCommand, PortArgs, PsArgs, Pull, UpArgs,
 };
-pub use folder::{NodeImage, RestoreArgs};
+pub use folder::{HostArgs, NodeImage, RestoreArgs};
 pub use images::ImageCommand;
 pub use links::LinkCommand;
 pub use machines::{CaCommand, InstanceCommand, NodeCommand, TokenCommand, UpgradeArgs};
@@ -51,6 +51,7 @@ pub enum Command {
     Autostart(Autostart),
     Everyday(EverydayCommand),
     InitImage(NodeImage),
+    InitHost(HostArgs),
     /// `provider`: the kind of provider. `compose`: a Compose file with the services.
     Init {
         provider: String,
@@ -232,6 +233,8 @@ pub(super) const FOLLOW: Flag = Flag {
 };
 pub(super) const PROFILE: Flag =
     valued("profile", "NAME...", "also the services with this profile");
+pub(super) const SHARE: Flag =
+    valued("share", "NAME...", "let staging and production share this volume, path or host name");
 const OTHERS: &[Spec] = &[
     Spec {
         words: &["version"],
@@ -285,6 +288,7 @@ fish: `disco completions fish > ~/.config/fish/completions/disco.fish`.",
 /// The flags that every command takes.
 pub const GLOBAL: &[Flag] = &[
     valued("dir", "D", "the project folder (default: $DISCO_DIR, or the current one)"),
+    switch("local", "use this machine's node instead of the folder's server"),
     valued("socket", "PATH", "connect to a node on this machine through its control.sock"),
     valued(
         "discod",

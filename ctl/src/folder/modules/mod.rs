@@ -11,21 +11,34 @@ mod images;
 mod imports;
 mod project;
 pub mod sources;
+pub mod staging;
 mod syntax;
 
 use crate::{
     compose,
-    compose::{Stack, is_compose, read_options::ReadOptions},
+    compose::{
+        Stack, is_compose,
+        read_options::ReadOptions,
+        stored::{Findings, Known, Obstacle},
+    },
     folder::{context::Context, guard},
     terminal::{message::Failure, out::Out, text::plain},
 };
 use disco_model::{
-    base::limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX},
-    projects::{project::ProjectName, scope, scope::VersionScope},
+    base::{
+        codec,
+        limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX},
+    },
+    projects::{
+        project::ProjectName,
+        scope,
+        scope::VersionScope,
+        variables::{Composition, VariableUse},
+    },
     services::container::OverwriteConsent,
     volumes::local_files::{FileList, LIST},
 };
-use disco_script::{CALLERS_ENV, is_built_in, read_file, resolve};
+use disco_script::{CALLERS_ENV, LOCAL_RUN, is_built_in, read_file, resolve};
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -60,6 +73,11 @@ pub struct Modules {
     pub secrets: BTreeMap<String, Vec<u8>>,
     /// Maps the name of each of these secrets to the name of its stack.
     pub secret_owners: BTreeMap<String, String>,
+    /// See `Stack::uses`.
+    uses: BTreeMap<String, Vec<VariableUse>>,
+    pub variables: Findings,
+    /// What the Compose files were read with.
+    pub known: Known,
     /// The names of the variables whose values came from the environment of `disco`, for a Compose
     /// file or for `disco/env`.
     pub shell_variables: BTreeSet<String>,
@@ -100,27 +118,41 @@ impl Modules {
         context.folder.join(ENTRY).symlink_metadata().is_ok()
     }
 
+    /// Reads the folder alone. What is to be applied needs `cluster::variables::modules`.
+    ///
     /// # Errors
     /// There is no cluster.js, an imported file is missing, hidden or outside of the folder, or the
     /// modules are too many or too large.
     pub fn collect(context: &Context) -> Result<Modules, Failure> {
-        let modules = Modules::read(context, false)?;
+        Modules::collect_with(context, &Known::default())
+    }
+
+    /// For the names of services and volumes, which a checkout without `.env` has too.
+    pub fn outline(context: &Context) -> Result<Modules, Failure> {
+        Modules::collect_with(context, &Known { is_outline: true, ..Known::default() })
+    }
+
+    pub fn collect_with(context: &Context, known: &Known) -> Result<Modules, Failure> {
+        let modules = Modules::read(context, known, false)?;
         if modules.stacks.len() > 1 && modules.stacks.iter().any(|stack| stack.runs_traefik) {
-            Modules::read(context, true)
+            Modules::read(context, known, true)
         } else {
             Ok(modules)
         }
     }
 
     /// `has_traefik`: see `CommandOverrides::has_traefik`.
-    fn read(context: &Context, has_traefik: bool) -> Result<Modules, Failure> {
+    fn read(context: &Context, known: &Known, has_traefik: bool) -> Result<Modules, Failure> {
         let given = context
             .call
             .script(&project(context).unwrap_or_default())
             .map_or_else(|| env::var(ENTRY_VARIABLE), Ok);
         let mut adjustments = context.call.flags.adjustments.clone();
+        *adjustments.known = known.clone();
+        adjustments.has_typed_env_files = !context.call.flags.env_files.is_empty();
         (adjustments.has_traefik, adjustments.is_on_machine) =
             (has_traefik, context.is_for_machine());
+        adjustments.build_args = staging::build_args();
         adjustments.overrides.extend(
             context
                 .build_arguments(&project(context).unwrap_or_default())?
@@ -140,9 +172,15 @@ impl Modules {
             .or_else(|_| module(context, ENTRY))
             .map_err(|why| Failure::negative(format!("cannot send {ENTRY}")).because(why))?;
         let mut modules = BTreeMap::from([(ENTRY.to_owned(), text)]);
-        let mut found = Modules::default();
+        let mut found = Modules { known: known.clone(), ..Modules::default() };
         for name in env::var(SECRETS_VARIABLE).unwrap_or_default().split_whitespace() {
             if let Some(value) = env::var(name).ok().filter(|value| !value.is_empty()) {
+                let used = VariableUse {
+                    name: name.into(),
+                    bytes: 0..value.len(),
+                    ..VariableUse::default()
+                };
+                found.uses.insert(name.into(), vec![used]);
                 found.secrets.insert(name.into(), value.into());
                 found.secret_owners.insert(name.into(), "preview".into());
             }
@@ -174,7 +212,10 @@ impl Modules {
                     .map_err(|why| refuse(why.into()))?;
                 if name == CALLERS_ENV {
                     environment::add(&mut modules, &importer, &import, |name| env::var(name).ok())?;
-                    found.shell_variables.extend(import.names.into_iter().flatten());
+                    for name in import.names.into_iter().flatten() {
+                        found.variables.unreached.insert((name.clone(), Obstacle::NoSecret));
+                        found.shell_variables.insert(name);
+                    }
                     continue;
                 }
                 if is_compose(&name) {
@@ -194,16 +235,22 @@ impl Modules {
                         .replacement
                         .as_ref()
                         .filter(|replacement| replacement.import == name);
-                    let (file, reading) = replacement
+                    let (file, mut reading) = replacement
                         .map_or((&name, reading), |other| (&other.file, other.reading.clone()));
+                    if context.is_local_run {
+                        reading.at_localhost = true;
+                        reading.skips_override = false;
+                    }
                     if !context.folder.join(file).exists() {
                         return Err(refuse(format!("cannot read {file}: there is no such file")));
                     }
-                    let stack = stack(
-                        context,
-                        file,
-                        &ReadOptions { adjustments: adjustments.clone(), ..reading.clone() },
-                    )?;
+                    let mut adjusted =
+                        ReadOptions { adjustments: adjustments.clone(), ..reading.clone() };
+                    let mut stack = stack(context, file, &adjusted)?;
+                    if let Some(site) = staging::site_override(&stack)? {
+                        adjusted.adjustments.overrides.push(site);
+                        stack = self::stack(context, file, &adjusted)?;
+                    }
                     claim(&mut volumes, &stack)?;
                     found.sources.add(context, &stack, &reading);
                     modules.insert(name, found.add_stack(stack));
@@ -223,8 +270,12 @@ impl Modules {
             }
         }
         check(&modules)?;
+        if context.is_local_run {
+            modules.insert(LOCAL_RUN.to_owned(), String::new());
+        }
         found.sources.add_flags(context);
         found.add_pull_policies();
+        found.add_environment(context);
         Ok(Modules { texts: modules, ..found })
     }
 
@@ -245,6 +296,8 @@ impl Modules {
         self.secret_owners
             .extend(stack.secrets.keys().map(|secret| (secret.clone(), stack.name.clone())));
         self.secrets.extend(stack.secrets);
+        self.uses.extend(stack.uses);
+        self.variables.add(stack.variables);
         self.build_values.extend(stack.build_values);
         self.mounts.extend(stack.mounts);
         self.shell_variables.extend(stack.shell_variables);
@@ -328,10 +381,27 @@ impl Modules {
 
     /// Names the modules in a message, like `cluster.js and 2 more`.
     pub fn summary(&self) -> String {
-        match self.texts.keys().filter(|name| *name != LIST).count() {
+        match self.texts.keys().filter(|name| ![LIST, LOCAL_RUN].contains(&name.as_str())).count() {
             1 => ENTRY.to_owned(),
             many => format!("{ENTRY} and {} more", many - 1),
         }
+    }
+
+    /// Where the variables are in a secret, as requests have it.
+    pub fn composition(&self, secret: &str) -> Option<Vec<u8>> {
+        let mut uses = self.uses.get(secret)?.clone();
+        for used in &mut uses {
+            used.replaced_ms = self.known.replaced_ms(&self.variables, &used.name);
+        }
+        Some(codec::encode(&Composition { uses, frame: 0 }))
+    }
+
+    /// See `ModuleSet::variables`.
+    pub fn manifest(&self) -> String {
+        let is_sent = |name: &String| self.secrets.contains_key(name);
+        let manifest =
+            self.known.next_manifest(&self.variables, self.scope.only.is_empty(), is_sent);
+        serde_json::json!(manifest).to_string()
     }
 
     /// Builds the request that asks what these modules would change in a project.
@@ -340,6 +410,7 @@ impl Modules {
             name: name.clone(),
             stack: self.secret_owners.get(name).cloned().unwrap_or_default(),
             value: value.clone(),
+            composition: self.composition(name).unwrap_or_default(),
         };
         let scope = Some((scope::MODULE.to_owned(), self.scope.text()))
             .filter(|(_, text)| !text.is_empty());
@@ -521,6 +592,7 @@ pub fn project(context: &Context) -> Result<ProjectName, Failure> {
         Failure::negative("cannot tell which project this folder is").because(why).hint(rule)
     };
     match project::exported(&text) {
+        Ok(None) if context.is_local_run => Ok(local_project(context, &text)),
         Ok(None) => Ok(ProjectName::FIRST),
         Ok(Some(name)) => {
             ProjectName::parse(&name).filter(|project| project.name() == name).ok_or_else(|| {
@@ -539,6 +611,20 @@ pub fn project(context: &Context) -> Result<ProjectName, Failure> {
             Err(unclear(format!("{ENTRY}:{line}: write it as `export const project = \"blog\";`")))
         }
     }
+}
+
+/// On the machine's node, the first project of a server is named after its stack, or else after its
+/// folder. Among several stacks, the one that has named it keeps doing so.
+fn local_project(context: &Context, script: &str) -> ProjectName {
+    let stacks = stacks_of(script).into_iter().filter_map(|(_, reading)| match reading.name {
+        compose::read_options::Naming::Given(name) => Some(name),
+        _ => None,
+    });
+    let mut names = Vec::from_iter(stacks.chain([sources::folder_name(context), "local".into()]));
+    let owners = super::machine::Machine::of_user().map(|it| it.owners()).unwrap_or_default();
+    names.sort_by_key(|name| !owners.get(name).is_some_and(|owner| owner.is(&context.folder)));
+    let mut valid = names.iter().filter_map(|name| ProjectName::parse(name));
+    valid.find(|project| !project.is_first()).expect("`local` is a valid name")
 }
 
 /// Checks the number and size of the modules. The cluster enforces the same limits, but here the

@@ -3,11 +3,13 @@
 pub mod builds;
 pub mod deploy_permissions;
 pub mod deploys;
-pub mod isolation;
+pub mod environments;
+mod isolation;
 pub mod previews;
 pub mod scopes;
 pub mod scripts;
 pub mod secrets;
 mod sequences;
 pub mod task_keys;
+mod variables;
 pub mod versions;

@@ -17,11 +17,13 @@ use crate::{
     folder::{
         context::Context,
         guard::OWN,
+        modules::staging::{BUILD_ARGS_VARIABLE, HOST_VARIABLE, SITE_VARIABLE, URL_VARIABLE},
         modules::{ENTRY, ENTRY_VARIABLE, ENV_FILE_VARIABLE, SECRETS_VARIABLE},
     },
     terminal::{message::Failure, out::Out},
 };
 use disco_model::projects::deploy::{APPLY_PREFIX, DeploySource};
+use disco_model::{network::public::is_wildcard, projects::site::SITE_SERVICE};
 use proto::{v1::DeployFault, with_timeout};
 use serde_json::{Value, json};
 use std::{
@@ -39,8 +41,6 @@ const FILES: &str = "/work/commit";
 const USER: u32 = 1000;
 /// The exit code of `disco-git` for a commit that another attempt would not fetch either.
 const UNUSABLE: i32 = 3;
-/// For the app. A variable of this name in the deploy's `env` replaces it.
-const SOURCE_COMMIT: &str = "SOURCE_COMMIT";
 const FETCH_MAX: Duration = Duration::from_secs(30 * 60);
 /// The codes of errors for which the commit is not to blame.
 const PASSING: [&str; 5] = ["interrupted", "unanswered", "unavailable", "busy", "unlisted"];
@@ -154,16 +154,17 @@ fn script_for(
     if file.as_ref().is_some_and(is_dockerfile) {
         let service = &mut changes[DOCKERFILE_SERVICE];
         *service = json!({});
-        if env::var_os(format!("{APPLY_PREFIX}{SOURCE_COMMIT}")).is_none() {
-            service["env"] = json!({ SOURCE_COMMIT: commit });
+        for (name, value) in own_variables(source, commit) {
+            if !value.is_empty() && env::var_os(format!("{APPLY_PREFIX}{name}")).is_none() {
+                service["env"][name] = value.into();
+            }
         }
         if let Some(name) = public {
             service["public"] = name.as_str().into();
         }
-    } else if public.is_some() && preview.is_none() {
+    } else if file.is_none() && public.is_some() && preview.is_none() {
         return Err(format!(
-            "its {} says what is public: take `public` out of cluster.deploy()",
-            file.as_deref().unwrap_or(ENTRY)
+            "its {ENTRY} says what is public: take `public` out of cluster.deploy()"
         ));
     }
     let attributes =
@@ -174,6 +175,21 @@ fn script_for(
              function configure(cluster) {{\n  cluster.stack(stack, {changes});\n}}\n"
         )
     }))
+}
+
+/// What the app can learn about itself. A variable of the same name in `env` replaces each.
+fn own_variables(source: &DeploySource, commit: &str) -> [(&'static str, String); 4] {
+    let (label, name) = match &source.preview {
+        Some(site) => (site.label.clone(), site.host_of(SITE_SERVICE)),
+        None => (String::new(), source.public.clone().unwrap_or_default()),
+    };
+    let url = if name.is_empty() { String::new() } else { format!("https://{name}") };
+    [
+        ("SOURCE_COMMIT", commit.to_owned()),
+        ("DISCO_PREVIEW", label),
+        (HOST_VARIABLE, name.split('/').next().unwrap_or_default().to_owned()),
+        (URL_VARIABLE, url),
+    ]
 }
 
 fn give_away(path: &Path) -> io::Result<()> {
@@ -206,10 +222,16 @@ async fn apply(
             value.replace('\\', "\\\\").replace('"', "\\\"").replace('$', "\\$")
         )
     };
-    let label = source.preview.as_ref().map_or("", |site| &site.label);
+    let own = own_variables(source, commit);
+    let mut build_args = source.build_args.clone().unwrap_or_default();
+    build_args.extend(own.iter().map(|(name, _)| (*name).to_owned()));
+    // A preview has its `previews.public` here, unless production has a name.
+    let site = source.public.iter().filter(|name| source.preview.is_none() || !is_wildcard(name));
     command
         .env_clear()
-        .envs([(SOURCE_COMMIT, commit), ("DISCO_PREVIEW", label)])
+        .envs(own)
+        .env(BUILD_ARGS_VARIABLE, build_args.join(" "))
+        .envs(site.map(|name| (SITE_VARIABLE, name)))
         .envs(given())
         .envs(given().next().map(|_| (ENV_FILE_VARIABLE, given().map(line).collect::<String>())));
     command.envs(

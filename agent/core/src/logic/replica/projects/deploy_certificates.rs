@@ -75,11 +75,10 @@ pub(super) fn add_briefings(
 }
 
 fn briefing(order: &TaskOrder, state: &State, config: &Config) -> Option<DeployOrder> {
-    let (pass, _) = state
-        .pass_of(state.services.get(&order.service)?)
-        .filter(|(pass, _)| pass.task == order.number)?;
+    let service = state.services.get(&order.service)?;
+    let (pass, _) = state.pass_of(service).filter(|(pass, _)| pass.task == order.number)?;
     Some(DeployOrder {
-        source: order.spec.deploy.as_deref()?.clone(),
+        source: state.source_for_task(service)?,
         is_signalled: state.allows(kinds::POLL_SIGNALS),
         cluster: (state.cluster, state.name.clone()),
         managers: state

@@ -10,9 +10,9 @@ use disco_model::{
     problem::Problem,
     projects::{
         deploy::{
-            DeployAttempt, DeployCertificate, DeployFailure, DeployRecord, DeployReport,
-            DeployRequest, DeploySource, DeployView, LOG_BYTES_KEPT, PinnedCommit, SERVICE_PREFIX,
-            is_commit, service_of,
+            APPLY_PREFIX, DeployAttempt, DeployCertificate, DeployFailure, DeployRecord,
+            DeployReport, DeployRequest, DeploySource, DeployView, LOG_BYTES_KEPT, PinnedCommit,
+            SERVICE_PREFIX, is_commit, service_of,
         },
         permissions::Permissions,
         project::ProjectName,
@@ -55,6 +55,21 @@ impl State {
             .get_mut(&service_of(project))
             .filter(|service| service.spec().deploy.is_some())?;
         Some(service.deploy.get_or_insert_default())
+    }
+
+    /// The options as the task gets them, with what it cannot know.
+    pub(crate) fn source_for_task(&self, service: &ServiceRecord) -> Option<DeploySource> {
+        let mut source = service.spec().deploy.as_deref()?.clone();
+        // In its environment, texts and secrets look alike.
+        let texts = service.spec().env.keys().filter_map(|name| name.strip_prefix(APPLY_PREFIX));
+        source.build_args.get_or_insert_default().extend(texts.map(String::from));
+        // A preview declares production's site, which then gets another name like any other.
+        if let Some(name) =
+            self.preview_mark(&source.project()).and_then(|mark| self.site_name(&mark.of))
+        {
+            source.public = Some(name.host);
+        }
+        Some(source)
     }
 
     /// The pass that is valid, with its task. A task with earlier options may have rights that were
@@ -150,7 +165,12 @@ impl State {
             .map(|event| event.id);
         let Some(record) = self.deploy_mut(project) else { return not_deployed(project) };
         match report {
-            DeployReport::Branches(branches) => return self.set_branches(project, branches),
+            DeployReport::Branches(branches) => {
+                return self.set_branches(project, branches, &[].into());
+            }
+            DeployReport::DatedBranches(branches, times) => {
+                return self.set_branches(project, branches, &times);
+            }
             DeployReport::Head(commit) if !is_commit(&commit) => return no_commit(),
             DeployReport::Head(commit) => {
                 (record.git_error, record.awaits_poll) = (None, false);
@@ -373,9 +393,9 @@ impl State {
     }
 
     pub(crate) fn deploy_notes(&self) -> impl Iterator<Item = String> {
-        self.deploy_records().filter_map(|(DeploySource { project, .. }, record)| {
+        self.deploy_records().filter_map(|(DeploySource { project, preview, .. }, record)| {
             match (&record.building, &record.pin) {
-                (Some(attempt), _) => Some(format!(
+                (Some(attempt), _) if preview.is_none() => Some(format!(
                     "commit {:.12} of project `{project}` is being deployed",
                     attempt.commit
                 )),

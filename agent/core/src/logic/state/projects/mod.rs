@@ -3,14 +3,17 @@
 pub(super) mod builds;
 pub(super) mod compose_secrets;
 pub(super) mod deploys;
+mod environments;
 pub(super) mod kept_tags;
 pub(super) mod kv;
 pub(super) mod permissions;
+mod preview_status;
 pub(super) mod previews;
 pub(super) mod records;
 pub(super) mod returns;
 pub(super) mod scopes;
 pub(super) mod script;
 pub(super) mod secrets;
+mod variables;
 mod version_diff;
 pub(super) mod versions;

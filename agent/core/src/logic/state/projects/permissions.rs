@@ -86,6 +86,12 @@ impl State {
         if let Err(why) = self.check_is_no_preview(project, "whose hooks cannot set services") {
             return CommandOutcome::refused("denied", why);
         }
+        if let Some(set) = self.script_of(project).and_then(|script| script.current())
+            && let Err(why) =
+                self.check_separation(project, set, &[(name.clone(), spec.clone())].into())
+        {
+            return CommandOutcome::refused("denied", why);
+        }
         // The hooks of the version that the cluster has gone back to run again.
         let is_undone = self.script_of(project).is_some_and(|script| script.failed.is_some());
         if let Some(volume) = self.changed_volumes(&name, &spec).first()

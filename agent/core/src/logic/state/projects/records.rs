@@ -34,6 +34,9 @@ pub struct PreviewMark {
     pub of: ProjectName,
     #[n(1)]
     pub branch: String,
+    /// It has given its place to a newer branch, and keeps only its data and secrets (kind 10).
+    #[n(2)]
+    pub is_parked: Option<bool>,
 }
 
 impl State {
@@ -194,6 +197,7 @@ impl State {
             ProjectChange::ServicesRemove(names) => {
                 self.with_services(project, &names, |state, names| {
                     names.iter().for_each(|name| state.blame_versions(name));
+                    state.remember_claims(project, None);
                     state.remove_services(names);
                 })
             }
@@ -256,8 +260,8 @@ impl State {
             record.kv.iter().map(|(key, kept)| (key.len() + kept.value.len()) as u64).sum::<u64>();
         let services: Vec<String> =
             self.services.keys().filter(|name| project.owns(name)).cloned().collect();
+        self.drop_secrets_of(project, &record.script);
         self.remove_services(&services);
-        self.drop_secrets_of(project);
         self.event(
             "script.reloaded",
             project.name(),

@@ -1,13 +1,16 @@
 //! Applies a version's `VersionScope`: the services that it leaves as they are, and the networks
 //! and volumes that it shares with other projects.
 
-use crate::logic::state::State;
+use super::environments::{Separation, called};
+use crate::logic::{kinds, state::State};
 use disco_model::{
     projects::{
+        claim::{Claim, are_namesakes},
         permissions::{Permission, Permissions},
         project::ProjectName,
         scope::{UntouchedServices, VersionScope},
         script::{Declaration, ModuleSet},
+        site::move_site,
         version::StackSecret,
     },
     services::{container::MountSource, service::ServiceSpec},
@@ -26,13 +29,18 @@ impl State {
         declaration: &mut Declaration,
     ) {
         let scope = set.scope();
-        self.share_with_projects(project, &scope, permissions, declaration);
+        let separation = self.separation(project, set, &declaration.services);
+        self.share_with_projects(project, &scope, &separation, permissions, declaration);
         let untouched = self.untouched(project, set, &scope, declaration);
         // The others may share folders with them.
         declaration.services.extend(untouched.clone());
         self.complete(project, declaration, set.version == 0);
         if let Some(site) = self.preview_site(project) {
-            site.confine(declaration);
+            site.confine(declaration, scope.knows_address);
+        } else if let Some(name) = self.site_name(project)
+            && (set.commit.is_some() || set.kind >= Some(kinds::ENVIRONMENTS))
+        {
+            move_site(&mut declaration.services, &name);
         }
         declaration.services.values_mut().for_each(|spec| self.keep_update_rules(Some(set), spec));
         declaration.untouched = (!scope.only.is_empty() || !untouched.is_empty())
@@ -72,7 +80,11 @@ impl State {
             let known = self.secret(project, name)?;
             Some((
                 name.to_owned(),
-                StackSecret { stack: known.stack()?.clone(), value: known.sealed.clone().into() },
+                StackSecret {
+                    stack: known.stack()?.clone(),
+                    value: known.sealed.clone().into(),
+                    composition: known.composition.as_deref().cloned(),
+                },
             ))
         };
         let secrets =
@@ -88,13 +100,14 @@ impl State {
         &self,
         project: &ProjectName,
         scope: &VersionScope,
+        separation: &Separation,
         permissions: Option<Permissions>,
         declaration: &mut Declaration,
     ) {
         if permissions.is_some_and(|permissions| !permissions.has(Permission::Projects)) {
             return;
         }
-        for (name, spec) in &mut declaration.services {
+        for spec in declaration.services.values_mut() {
             if let Some(networks) = &mut spec.networks {
                 let own: Vec<_> = scope
                     .networks
@@ -108,7 +121,7 @@ impl State {
             for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
                 if let MountSource::Volume(volume) = &mut mount.source
                     && scope.volumes.contains(&*project.short_name(volume))
-                    && let Some(other) = self.volume_elsewhere(name, volume)
+                    && let [other] = self.volumes_elsewhere(volume, separation)[..]
                 {
                     *volume = other.to_owned();
                 }
@@ -116,25 +129,33 @@ impl State {
         }
     }
 
-    /// The volume of another project that `volume` stands for. The project's own one comes first,
-    /// then the one that the service uses.
-    fn volume_elsewhere(&self, service: &str, volume: &str) -> Option<&str> {
-        let is_used = |name: &&str| {
-            self.services
-                .get(service)
-                .is_some_and(|known| known.spec().data().any(|used| used == *name))
-        };
-        match &self.namesakes(volume)[..] {
-            [only] => Some(only),
-            all => all.iter().copied().find(is_used),
+    /// The volumes of other projects for which `volume` may stand. One that environments share on
+    /// purpose comes first, then the project's own, then the one that the project uses.
+    fn volumes_elsewhere(&self, volume: &str, separation: &Separation) -> Vec<&str> {
+        let (mut shared, mut free): (Vec<_>, Vec<_>) =
+            (self.namesakes(volume).into_iter()).partition(|name| separation.replaces(name));
+        shared.retain(|name| separation.grants(&Claim::Volume((*name).into())));
+        if self.volume(volume).is_some() {
+            free.clear();
         }
+        let mut all = if shared.is_empty() { free } else { shared };
+        let project = ProjectName::of(volume);
+        let mut used = self.services_of(&project).flat_map(|service| service.spec().data());
+        if let Some(used) = used.find_map(|used| all.iter().find(|name| **name == used)) {
+            return vec![used];
+        }
+        // A new staging must not make production's volume ambiguous for a third project.
+        let owners: Vec<_> = all.iter().map(|name| ProjectName::of(name)).collect();
+        all.retain(|name| {
+            let production = self.production_of_project(&ProjectName::of(name));
+            production.is_none_or(|production| !owners.contains(&production))
+        });
+        all
     }
 
-    /// The volumes of other projects with that name, unless the project has its own. Those of
-    /// uploaded folders have no name in Docker.
+    /// The volumes of other projects with that name. Those of uploaded folders have no name in
+    /// Docker.
     fn namesakes(&self, volume: &str) -> Vec<&str> {
-        // Docker calls the volume `blog-data` `blog_data`.
-        let key = |name: &str| ProjectName::of(name).short_name(name).replace('_', "-");
         let is_of_folder = |name: &str| {
             let project = ProjectName::of(name);
             self.local_volumes(&project)
@@ -142,9 +163,9 @@ impl State {
                 .any(|path| project.full_name(&volume_name(path)) == name)
         };
         let fits = |name: &&str| {
-            self.volume(volume).is_none()
+            *name != volume
                 && !name.starts_with('/')
-                && key(name) == key(volume)
+                && are_namesakes(name, volume)
                 && !is_of_folder(name)
                 && !self.is_of_preview(name)
         };
@@ -152,7 +173,12 @@ impl State {
     }
 
     /// Says where an external network or volume is not the one that its name suggests.
-    pub(crate) fn unshared(&self, project: &ProjectName, set: &ModuleSet) -> Vec<String> {
+    pub(crate) fn unshared(
+        &self,
+        project: &ProjectName,
+        set: &ModuleSet,
+        declaration: &Declaration,
+    ) -> Vec<String> {
         let scope = set.scope();
         if set.permissions.is_some_and(|permissions| !permissions.has(Permission::Projects)) {
             let stays = |name| {
@@ -177,18 +203,21 @@ impl State {
                  `external` there, and apply that"
             ))
         };
+        let separation = self.separation(project, set, &declaration.services);
         let unclear = |volume: &String| {
-            let all = self.namesakes(&project.full_name(volume));
-            let is_used = || {
-                self.services_of(project)
-                    .any(|service| service.spec().data().any(|used| all.contains(&used)))
+            let own = project.full_name(volume);
+            let all = self.volumes_elsewhere(&own, &separation);
+            let why = match all.len() {
+                _ if self.volume(&own).is_some() => return None,
+                0 => {
+                    let other = *self.namesakes(&own).first()?;
+                    let holder = called(separation.holder(&Claim::Volume(other.into()))?);
+                    format!("{holder} keeps its own; {}", separation.how_to_share([other]))
+                }
+                1 => return None,
+                _ => format!("it could be {}", all.join(" or ")),
             };
-            (all.len() > 1 && !is_used()).then(|| {
-                format!(
-                    "the external volume `{volume}` begins empty: it could be {}",
-                    all.join(" or ")
-                )
-            })
+            Some(format!("the external volume `{volume}` begins empty: {why}"))
         };
         scope
             .networks

@@ -88,6 +88,9 @@ impl State {
             declaration.images().map(|(name, digest)| (name.clone(), digest)).collect();
         let images = (!images.is_empty()).then_some(images);
         self.record_place(project, &declaration, &set, new_modules && !is_undo);
+        if new_modules {
+            self.remember_claims(project, Some(&set));
+        }
         let before = self.services_before(project);
         if is_return {
             self.narrow_return(project, return_scope.as_ref(), &mut declaration, &mut secrets);
@@ -243,6 +246,7 @@ impl State {
         }
         self.check_copies(project, declaration)?;
         self.check_previews(project, declaration)?;
+        self.check_separation(project, set, &declaration.services)?;
         set.permissions.into_iter().try_for_each(|permissions| {
             self.check_permissions(project, declaration, permissions, is_admins_return)
         })?;

@@ -135,7 +135,7 @@ impl Replica {
         of: PlanSubject,
     ) -> Result<ModuleSet, CommandOutcome> {
         let draft = match of {
-            PlanSubject::Draft(draft) => draft,
+            PlanSubject::Draft(draft) => *draft,
             PlanSubject::Rollback(number) => {
                 return Ok(ModuleSet {
                     version: 0,
@@ -302,7 +302,7 @@ impl Replica {
                 plan::mirrors::warnings(state, project, &declared),
                 plan::unprotected_ports(project, &declared),
                 plan::interruptions(state, project, &declared, &secrets),
-                state.unshared(project, set),
+                state.unshared(project, set, &declared),
                 state.ending_previews(project, &declared),
                 of_return,
             ]

@@ -1,0 +1,122 @@
+//! What a service takes from the cluster or its nodes by a name that is the same in every project.
+//! Staging and production come from one file, so they would both take it.
+
+use super::project::ProjectName;
+use crate::services::{container::MountSource, service::ServiceSpec};
+use alloc::{collections::BTreeSet, string::String};
+use core::fmt;
+use minicbor::{Decode, Encode};
+
+/// They hold no data of an app, and many files mount them without `:ro`.
+const SYSTEM_PATHS: [&str; 9] = [
+    "/dev",
+    "/etc/localtime",
+    "/etc/ssl",
+    "/etc/timezone",
+    "/lib/modules",
+    "/proc",
+    "/run",
+    "/sys",
+    "/var/run",
+];
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub enum Claim {
+    /// The full name of a volume of another project.
+    #[n(0)]
+    Volume(#[n(0)] String),
+    /// A bind mount, or an NFS share as `HOST:/PATH`.
+    #[n(1)]
+    Path {
+        #[n(0)]
+        path: String,
+        #[n(1)]
+        is_written: bool,
+    },
+    /// The host of a public name.
+    #[n(2)]
+    Host(#[n(0)] String),
+}
+
+impl Claim {
+    pub fn all_of(project: &ProjectName, spec: &ServiceSpec) -> BTreeSet<Claim> {
+        let mut claims: BTreeSet<_> =
+            spec.public_hosts().map(|host| Claim::Host(host.into())).collect();
+        for mount in spec.container.iter().flat_map(|container| &container.mounts) {
+            let path = match &mount.source {
+                MountSource::Node(path) => path,
+                MountSource::Nfs(share) => &share.source,
+                MountSource::Volume(name) if !project.owns(name) => {
+                    claims.insert(Claim::Volume(name.clone()));
+                    continue;
+                }
+                MountSource::Volume(_) | MountSource::Local(_) => continue,
+            };
+            if path != "/" && !SYSTEM_PATHS.iter().any(|system| is_within(path, system)) {
+                claims.insert(Claim::Path { path: path.clone(), is_written: !mount.read_only });
+            }
+        }
+        claims
+    }
+
+    pub fn name(&self) -> &str {
+        let (Claim::Volume(name) | Claim::Path { path: name, .. } | Claim::Host(name)) = self;
+        name
+    }
+
+    /// Whether two projects with these claims would share data or clients.
+    pub fn overlaps(&self, other: &Claim) -> bool {
+        match (self, other) {
+            (Claim::Path { path: a, is_written }, Claim::Path { path: b, is_written: also }) => {
+                (*is_written || *also) && (is_within(a, b) || is_within(b, a))
+            }
+            _ => self == other,
+        }
+    }
+
+    /// Whether a project that has this claim gains nothing by `new`.
+    pub fn covers(&self, new: &Claim) -> bool {
+        match (self, new) {
+            (Claim::Path { path, is_written }, Claim::Path { path: inner, is_written: writes }) => {
+                (*is_written || !writes) && is_within(inner, path)
+            }
+            _ => self == new,
+        }
+    }
+
+    /// Whether a person who writes `typed` means this.
+    pub fn is_called(&self, typed: &str) -> bool {
+        match self {
+            Claim::Volume(name) => {
+                name == typed || !typed.contains('/') && are_namesakes(name, typed)
+            }
+            Claim::Path { path, .. } => parts(path).eq(parts(typed)),
+            Claim::Host(host) => host.eq_ignore_ascii_case(typed),
+        }
+    }
+}
+
+impl fmt::Display for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Claim::Volume(name) => write!(f, "the volume {name}"),
+            Claim::Path { path, .. } => write!(f, "the path {path}"),
+            Claim::Host(host) => write!(f, "the public name {host}"),
+        }
+    }
+}
+
+/// Whether two volumes have one name in their projects. Docker calls `blog-data` `blog_data`.
+pub fn are_namesakes(one: &str, other: &str) -> bool {
+    let key = |name: &str| ProjectName::of(name).short_name(name).replace('_', "-");
+    key(one) == key(other)
+}
+
+fn parts(path: &str) -> impl Iterator<Item = &str> {
+    path.split('/').filter(|part| !["", "."].contains(part))
+}
+
+fn is_within(path: &str, folder: &str) -> bool {
+    let mut own = parts(path);
+    parts(folder).all(|part| own.next() == Some(part))
+}

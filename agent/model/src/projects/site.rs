@@ -1,0 +1,65 @@
+//! Moves the site of a repository to the name in the option `public` of `cluster.deploy`.
+
+use super::project::ProjectName;
+use crate::{
+    network::public::{PublicName, PublicRoute, PublicSpec},
+    services::service::ServiceSpec,
+};
+use alloc::{boxed::Box, collections::BTreeMap, format, string::String, vec::Vec};
+
+/// The usual name of the service that has the site.
+pub const SITE_SERVICE: &str = "web";
+
+/// Gives the main host the name `site`. Another one, like `api.example.org`, keeps its first label.
+pub fn move_site(services: &mut BTreeMap<String, ServiceSpec>, site: &PublicName) {
+    let Some(main) = main_host(services, &site.host) else { return };
+    for spec in services.values_mut() {
+        let Some(public) = &spec.public else { continue };
+        // The name takes the place of the published port, which only one project can have.
+        if let Some(port) = spec.ports.iter_mut().find(|port| !port.udp)
+            && port.public.is_some()
+        {
+            (port.public, port.at, port.scope) = (None, None, None);
+        }
+        if main == site.host {
+            continue;
+        }
+        let mut routes = answering(public);
+        for name in routes.iter_mut().flat_map(|route| &mut route.names) {
+            if name.host == main {
+                name.host.clone_from(&site.host);
+                name.path = match name.path.as_str() {
+                    "/" => site.path.clone(),
+                    below => format!("{}{below}", site.path.trim_end_matches('/')),
+                };
+            } else if let Some((label, _)) = name.host.split_once('.') {
+                name.host = format!("{label}.{}", site.host);
+            }
+        }
+        spec.public = (!routes.is_empty()).then(|| Box::new(PublicSpec::of_routes(routes)));
+    }
+}
+
+/// `wanted` if a service has it, or else the host of `web`, or else the one with the fewest labels.
+pub(super) fn main_host(services: &BTreeMap<String, ServiceSpec>, wanted: &str) -> Option<String> {
+    let mut ranked = Vec::new();
+    for (service, spec) in services {
+        let is_site = name_in_file(service) == SITE_SERVICE;
+        let routes = spec.public.iter().flat_map(|public| answering(public));
+        for PublicName { host, path } in routes.flat_map(|route| route.names) {
+            ranked.push(((host != wanted, path != "/", !is_site, host.split('.').count()), host));
+        }
+    }
+    ranked.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, host)| host)
+}
+
+/// `web` for `shop/web` and for `shop/shop-web`: the services of a stack begin with its name.
+pub(super) fn name_in_file(service: &str) -> String {
+    let project = ProjectName::of(service);
+    let short = project.short_name(service);
+    short.strip_prefix(&format!("{project}-")).unwrap_or(&short).into()
+}
+
+pub(super) fn answering(public: &PublicSpec) -> Vec<PublicRoute> {
+    public.all_routes().iter().filter(|route| route.redirect.is_none()).cloned().collect()
+}

@@ -1,0 +1,138 @@
+//! Fits the modules to one environment of an app: production, staging or a preview.
+
+use super::{ENTRY, Modules, project, stack_name_in, stacks_of};
+use crate::{
+    compose::{Stack, is_dockerfile, read_options::Naming},
+    folder::context::Context,
+    terminal::message::Failure,
+};
+use disco_model::projects::{project::ProjectName, site::SITE_SERVICE};
+use serde_json::{Value, json};
+use std::{env, fs};
+
+/// `cluster.deploy` tells the app its address in these.
+pub const HOST_VARIABLE: &str = "DISCO_HOST";
+pub const URL_VARIABLE: &str = "DISCO_URL";
+/// And it passes its option `public`, and `CommandOverrides::build_args`, in these.
+pub const SITE_VARIABLE: &str = "DISCO_DEPLOY_PUBLIC";
+pub const BUILD_ARGS_VARIABLE: &str = "DISCO_DEPLOY_BUILD_ARGS";
+
+impl Modules {
+    /// Tells the cluster what it needs to keep environments apart.
+    pub(super) fn add_environment(&mut self, context: &Context) {
+        self.scope.shared.extend(context.call.flags.shared.iter().cloned());
+        self.scope.knows_address =
+            [HOST_VARIABLE, URL_VARIABLE].iter().any(|name| self.shell_variables.contains(*name));
+        let Ok(script) = fs::read_to_string(context.folder.join(ENTRY)) else { return };
+        self.scope.production = production(context, &script).map(|project| project.to_string());
+        if let Some(project) = &context.call.project
+            && self.scope.production.is_some()
+            && adds_to_stack(&script)
+        {
+            self.warnings.push(format!(
+                "`{project}` gets only the Compose file, and nothing that {ENTRY} adds, such as \
+                 public names, passwords or secrets; what it needs too belongs into `x-disco`"
+            ));
+        }
+    }
+}
+
+/// The folder's own project, if the command runs its files under a name like `NAME-staging`.
+fn production(context: &Context, script: &str) -> Option<ProjectName> {
+    let meant = project(context).ok()?;
+    meant.stems().next()?;
+    let own = ProjectName::parse(&project::exported(script).ok()?.unwrap_or_default())?;
+    let mut names = vec![own.name().to_owned()];
+    if let Some(replacement) = &context.call.replacement
+        && context.call.project.is_some()
+    {
+        let (file, reading) =
+            stacks_of(script).into_iter().find(|(file, _)| *file == replacement.file)?;
+        names.extend(match &reading.name {
+            Naming::Given(name) => Some(name.clone()),
+            _ => stack_name_in(context, &file, &reading).ok().flatten(),
+        });
+    }
+    meant.stems().any(|stem| names.iter().any(|name| name == stem)).then_some(own)
+}
+
+fn adds_to_stack(script: &str) -> bool {
+    let code: String = script.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+    let mut calls = code.split(".stack(").skip(1);
+    calls.any(|rest| rest.split(')').next().is_some_and(|arguments| arguments.contains(',')))
+}
+
+pub(super) fn build_args() -> Vec<String> {
+    env::var(BUILD_ARGS_VARIABLE).unwrap_or_default().split_whitespace().map(String::from).collect()
+}
+
+/// The override that gives a stack the `public` of `cluster.deploy`. If the file has public names
+/// itself, the cluster replaces them.
+pub(super) fn site_override(stack: &Stack) -> Result<Option<(String, Value)>, Failure> {
+    let Ok(name) = env::var(SITE_VARIABLE) else { return Ok(None) };
+    let has_names = stack.services.iter().any(|(_, options)| options.contains_key("public"));
+    if has_names || is_dockerfile(&stack.file) {
+        return Ok(None);
+    }
+    let service = site_of(&stack.document["services"]).ok_or_else(|| {
+        Failure::negative(format!(
+            "{} does not say which service is the site: give that one `x-disco: {{ public: \
+             \"${{{HOST_VARIABLE}}}\" }}`",
+            stack.file
+        ))
+    })?;
+    Ok(Some((service.to_owned(), json!({ "x-disco": { "public": name } }))))
+}
+
+/// Nobody can be asked, and a wrong guess would publish something like Adminer. So it is the only
+/// service, `web`, or the only one that is built and has a port; or a proxy in front of that one.
+fn site_of(services: &Value) -> Option<&str> {
+    let services = services.as_object()?;
+    let matching = |fits: &dyn Fn(&Value) -> bool| -> Vec<&str> {
+        services.iter().filter(|(_, fields)| fits(fields)).map(|(name, _)| name.as_str()).collect()
+    };
+    let has_port = |fields: &Value| fields.get("ports").or(fields.get("expose")).is_some();
+    let built = matching(&|fields| fields.get("build").is_some() && has_port(fields));
+    let app = match (&matching(&|_| true)[..], &built[..]) {
+        _ if services.contains_key(SITE_SERVICE) => SITE_SERVICE,
+        ([only], _) | (_, [only]) => only,
+        _ => return None,
+    };
+    let fronts = matching(&|fields| {
+        let needs = &fields["depends_on"];
+        let is_listed = needs.as_array().is_some_and(|all| all.contains(&app.into()));
+        fields.get("ports").is_some() && (is_listed || needs.get(app).is_some())
+    });
+    match fronts[..] {
+        [] => Some(app),
+        [front] if services[app].get("ports").is_none() => Some(front),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_site_is_chosen_only_where_the_file_is_clear() {
+        let open = json!({ "ports": [80] });
+        let front = json!({ "ports": [80], "depends_on": ["web"] });
+        for (services, expected) in [
+            (json!({ "app": {} }), Some("app")),
+            (json!({ "web": {}, "adminer": open }), Some("web")),
+            (json!({ "app": { "build": ".", "expose": [80] }, "db": open }), Some("app")),
+            (json!({ "web": {}, "nginx": front }), Some("nginx")),
+            (json!({ "web": open, "flower": front }), None),
+            (json!({ "app": {}, "adminer": open }), None),
+        ] {
+            assert_eq!(site_of(&services), expected, "{services}");
+        }
+    }
+
+    #[test]
+    fn options_of_a_stack_are_noticed_outside_of_comments() {
+        assert!(adds_to_stack("cluster.stack(\n  shop,\n  { web: {} });"));
+        assert!(!adds_to_stack("// cluster.stack(shop, {})\ncluster.stack(shop); f(a, b);"));
+    }
+}
