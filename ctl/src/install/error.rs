@@ -17,6 +17,8 @@ pub enum SshError {
     UnknownKey { machine: String, shown: String },
     #[error("the host key of {machine} is unknown: {} contains only keys that disco does not support or cannot read ({kinds})", path.display())]
     OnlyOtherKinds { machine: String, path: PathBuf, kinds: String },
+    #[error("{machine} presents the host key {shown}, which known_hosts lists as revoked")]
+    RevokedKey { machine: String, shown: String },
     #[error("`{text}` is not a host key")]
     BadKey { text: String },
     #[error("cannot read {}", path.display())]

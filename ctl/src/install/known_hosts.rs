@@ -1,7 +1,5 @@
 //! Reads files in the format of known_hosts, which sshd(8) describes ("SSH_KNOWN_HOSTS FILE
-//! FORMAT"): plain and hashed names, patterns, `!` exceptions and `@revoked`. Certificate
-//! authorities (`@cert-authority`) are skipped, because `disco` does not ask machines for
-//! certificates.
+//! FORMAT"): plain and hashed names, patterns, `!` exceptions, `@revoked` and `@cert-authority`.
 
 use ring::hmac;
 use russh::keys::{PublicKey, ssh_key::known_hosts::HostPatterns};
@@ -14,6 +12,7 @@ pub const BYTES_MAX: u64 = 4 * 1024 * 1024;
 pub struct KnownHost {
     pub keys: Vec<PublicKey>,
     pub revoked: Vec<PublicKey>,
+    pub authorities: Vec<PublicKey>,
     /// The key type of each listed key that `disco` does not support or cannot read.
     pub other_kinds: Vec<String>,
 }
@@ -38,6 +37,7 @@ pub fn look_up(text: &str, host: &str, port: u16) -> KnownHost {
         match (marker, key_of(kind, key)) {
             (None, Some(key)) => known.keys.push(key),
             (Some("@revoked"), Some(key)) => known.revoked.push(key),
+            (Some("@cert-authority"), Some(key)) => known.authorities.push(key),
             (None, None) => known.other_kinds.push(kind.chars().take(40).collect()),
             _ => {}
         }

@@ -1,28 +1,31 @@
 //! Logs in with the user's keys, in the same order as `ssh`. It first tries the SSH agent's keys
 //! that match the configured key files, then the agent's other keys, and then the key files
-//! themselves.
+//! themselves. A key with a certificate is offered with it, and then alone.
 //!
 //! An agent can sign with any kind of key. With a key file, `disco` must compute the signature
 //! itself. It can do that only for ed25519 and ECDSA keys, and only if they have no passphrase.
 
 use super::error::SshError;
-use super::target::SshTarget;
+use super::target::{Keys, SshTarget};
 use super::thread::on_tokio;
 use super::trust::fingerprint;
+use russh::Signer;
 use russh::client::{Handle, Handler};
 use russh::keys::agent::AgentIdentity;
 use russh::keys::agent::client::AgentClient;
 use russh::keys::{
-    Algorithm, Error, HashAlg, PrivateKey, PrivateKeyWithHashAlg, PublicKey, load_secret_key,
+    Algorithm, Certificate, Error, HashAlg, PrivateKey, PrivateKeyWithHashAlg, PublicKey,
+    load_openssh_certificate, load_secret_key,
 };
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// The maximum number of agent keys to try. Most servers allow six attempts in all (sshd_config(5),
-/// MaxAuthTries).
-const AGENT_KEYS_MAX: usize = 5;
+/// How many keys of the agent come before the files. Most servers allow six attempts in all
+/// (sshd_config(5), MaxAuthTries).
+const AGENT_KEYS_FIRST: usize = 5;
 /// How long [`check_pair`] waits for the agent's list of keys.
 const AGENT_MAX: Duration = Duration::from_secs(15);
 
@@ -39,65 +42,141 @@ pub async fn log_in(
         Some(file) => vec![file],
         None => keys.usual.iter().filter(|path| path.exists()).collect(),
     };
-    let mut tried: Vec<(String, PublicKey)> = Vec::new();
-    if let Some(socket) = &keys.agent {
-        let named: Vec<PublicKey> = files.iter().filter_map(|path| public_half(path)).collect();
-        let only_named = keys.file.is_some() || keys.only_files;
-        for (key, comment) in agent_keys(socket, &named, only_named).await {
-            if with_agent(handle, target, socket, &key).await {
+    let (credentials, unusable) = credentials(keys, &files).await;
+    let beside = files.iter().map(|path| with_suffix(path, "-cert.pub"));
+    let paths = keys.certificates.iter().cloned().chain(beside);
+    let certificates = Vec::from_iter(paths.filter_map(|path| load_openssh_certificate(path).ok()));
+    let mut tried = Vec::new();
+    for credential in credentials {
+        let key = credential.public_key();
+        let fitting = certificates.iter().filter(|it| it.public_key() == key.key_data());
+        let offers = match &credential {
+            Credential::Agent(_, AgentIdentity::Certificate { certificate, .. }) => {
+                vec![Some(certificate)]
+            }
+            _ => fitting.map(Some).chain([None]).collect(),
+        };
+        for certificate in offers {
+            if credential.offer(handle, &target.user, certificate.cloned()).await {
                 return Ok(());
             }
-            tried
-                .push((format!("the agent's key {} ({})", fingerprint(&key), comment.trim()), key));
-            check_is_open(handle, machine, &tried)?;
-        }
-    }
-    let mut unusable = Vec::new();
-    for path in files {
-        if public_half(path)
-            .is_some_and(|own| tried.iter().any(|(_, key)| key.key_data() == own.key_data()))
-        {
-            continue;
-        }
-        let key = match load(path) {
-            Ok(key) => key,
-            Err(why) => {
-                unusable.push(format!("{} ({why})", path.display()));
-                continue;
+            let kind = if certificate.is_some() { "a certificate for " } else { "" };
+            tried.push(format!("{kind}{}", credential.shown()));
+            // russh reports a connection that the machine has closed like a refused key.
+            if handle.is_closed() {
+                let machine = machine.to_owned();
+                return Err(SshError::Closed { machine, tried: tried.join(", ") });
             }
-        };
-        let public = key.public_key().clone();
-        let shown = handle
-            .authenticate_publickey(&target.user, PrivateKeyWithHashAlg::new(Arc::new(key), None))
-            .await;
-        if shown.is_ok_and(|answer| answer.success()) {
-            return Ok(());
         }
-        tried.push((format!("{} ({})", path.display(), fingerprint(&public)), public));
-        check_is_open(handle, machine, &tried)?;
     }
     let machine = machine.to_owned();
     Err(match tried.is_empty() {
         true => SshError::NoKey { machine, unusable },
-        false => SshError::Refused { machine, tried: listed(&tried), unusable },
+        false => SshError::Refused { machine, tried: tried.join(", "), unusable },
     })
 }
 
-/// russh reports a connection that the machine has closed like a refused key.
-fn check_is_open(
-    handle: &Handle<impl Handler>,
-    machine: &str,
-    tried: &[(String, PublicKey)],
-) -> Result<(), SshError> {
-    if handle.is_closed() {
-        Err(SshError::Closed { machine: machine.to_owned(), tried: listed(tried) })
-    } else {
-        Ok(())
+/// A key that can sign a login.
+#[expect(clippy::large_enum_variant, reason = "a login has only a few")]
+enum Credential {
+    /// With the agent's socket.
+    Agent(PathBuf, AgentIdentity),
+    File(PathBuf, Arc<PrivateKey>),
+}
+
+impl Credential {
+    fn public_key(&self) -> PublicKey {
+        match self {
+            Credential::Agent(_, identity) => identity.public_key().into_owned(),
+            Credential::File(_, key) => key.public_key().clone(),
+        }
+    }
+
+    fn shown(&self) -> String {
+        let key = fingerprint(&self.public_key());
+        match self {
+            Credential::Agent(_, it) => format!("the agent's key {key} ({})", it.comment().trim()),
+            Credential::File(path, _) => format!("{} ({key})", path.display()),
+        }
+    }
+
+    /// Returns `false` if the machine refuses the key, or the agent does not sign with it.
+    async fn offer(
+        &self,
+        handle: &mut Handle<impl Handler>,
+        user: &str,
+        certificate: Option<Certificate>,
+    ) -> bool {
+        let answer = match (self, certificate) {
+            (Credential::File(_, key), Some(certificate)) => {
+                handle.authenticate_openssh_cert(user, key.clone(), certificate).await.ok()
+            }
+            (Credential::File(_, key), None) => {
+                let key = PrivateKeyWithHashAlg::new(key.clone(), None);
+                handle.authenticate_publickey(user, key).await.ok()
+            }
+            (Credential::Agent(socket, identity), certificate) => {
+                let Ok(agent) = AgentClient::connect_uds(socket).await else { return false };
+                let signer = &mut AgentSigner { agent, identity };
+                let key = self.public_key();
+                // Servers refuse RSA signatures that use SHA-1 (RFC 8332).
+                let hash = key.algorithm().is_rsa().then_some(HashAlg::Sha512);
+                let answer = match certificate {
+                    Some(it) => handle.authenticate_certificate_with(user, it, hash, signer).await,
+                    None => handle.authenticate_publickey_with(user, key, hash, signer).await,
+                };
+                answer.ok()
+            }
+        };
+        answer.is_some_and(|answer| answer.success())
     }
 }
 
-fn listed(tried: &[(String, PublicKey)]) -> String {
-    tried.iter().map(|(shown, _)| shown.as_str()).collect::<Vec<_>>().join(", ")
+/// Signs with one identity of the agent, which may know a key but not the certificate for it.
+struct AgentSigner<'a> {
+    agent: AgentClient<tokio::net::UnixStream>,
+    identity: &'a AgentIdentity,
+}
+
+impl Signer for AgentSigner<'_> {
+    type Error = russh::AgentAuthError;
+
+    async fn auth_sign(
+        &mut self,
+        _offered: &AgentIdentity,
+        hash: Option<HashAlg>,
+        data: Vec<u8>,
+    ) -> Result<Vec<u8>, Self::Error> {
+        self.agent.auth_sign(self.identity, hash, data).await
+    }
+}
+
+/// Returns the keys in the order in which to try them, and the files that cannot be used.
+async fn credentials(keys: &Keys, files: &[&PathBuf]) -> (Vec<Credential>, Vec<String>) {
+    let halves = Vec::from_iter(files.iter().map(|path| public_half(path)));
+    let mut all = Vec::new();
+    if let Some(socket) = &keys.agent {
+        let named = Vec::from_iter(halves.iter().flatten().cloned());
+        let found = agent_keys(socket, &named, keys.file.is_some() || keys.only_files).await;
+        all.extend(found.into_iter().map(|identity| Credential::Agent(socket.clone(), identity)));
+    }
+    let last = all.split_off(all.len().min(AGENT_KEYS_FIRST));
+    let mut unusable = Vec::new();
+    for (path, half) in files.iter().zip(halves) {
+        let is_it = |known: &Credential| match (known, &half) {
+            (Credential::Agent(_, AgentIdentity::Certificate { .. }), _) | (_, None) => false,
+            (_, Some(half)) => known.public_key().key_data() == half.key_data(),
+        };
+        if all.iter().any(is_it) {
+            continue;
+        }
+        match load(path) {
+            Ok(key) => all.push(Credential::File(path.to_path_buf(), Arc::new(key))),
+            Err(why) => unusable.push(format!("{} ({why})", path.display())),
+        }
+    }
+    all.extend(last);
+    (all, unusable)
 }
 
 /// Why a login with a key pair would fail.
@@ -126,7 +205,7 @@ pub async fn check_pair(
         None => Vec::new(),
     };
     let own = match of_agent.into_iter().next() {
-        Some((key, _)) => key,
+        Some(identity) => identity.public_key().into_owned(),
         None => load(private).map_err(UnusableKey::CannotSign)?.public_key().clone(),
     };
     match PublicKey::from_openssh(public.trim()) {
@@ -150,56 +229,38 @@ pub fn load(path: &Path) -> Result<PrivateKey, String> {
     }
 }
 
-/// Finds the public key for a private key file. Tries the `.pub` file beside it first, then the
-/// private key file itself, which stores the public key unencrypted.
-fn public_half(path: &Path) -> Option<PublicKey> {
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".pub");
-    let public = std::fs::read_to_string(beside)
-        .ok()
-        .and_then(|text| PublicKey::from_openssh(text.trim()).ok());
-    public.or_else(|| {
-        let text = std::fs::read_to_string(path).ok()?;
-        let own = PrivateKey::from_openssh(&text).map(|key| key.public_key().clone());
-        own.or_else(|_| PublicKey::from_openssh(text.trim())).ok()
-    })
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
 }
 
-/// Returns the agent's keys. Those that match a key in `named` come first. An agent that does not
-/// answer counts as an agent without keys.
-async fn agent_keys(
-    socket: &Path,
-    named: &[PublicKey],
-    only_named: bool,
-) -> Vec<(PublicKey, String)> {
+/// Finds the public key for a private key file. Tries the `.pub` file beside it first, then the
+/// file itself: OpenSSH's format stores the public key unencrypted, and `ssh-keygen` reads PEM.
+fn public_half(path: &Path) -> Option<PublicKey> {
+    let parse = |text: &str| PublicKey::from_openssh(text.trim()).ok();
+    let beside = std::fs::read_to_string(with_suffix(path, ".pub")).unwrap_or_default();
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    if let Some(key) = parse(&beside).or_else(|| parse(&text)) {
+        return Some(key);
+    }
+    if let Ok(key) = PrivateKey::from_openssh(&text) {
+        return Some(key.public_key().clone());
+    }
+    let derived = Command::new("ssh-keygen").args(["-y", "-P", "", "-f"]).arg(path).output();
+    parse(&String::from_utf8_lossy(&derived.ok()?.stdout))
+}
+
+/// Returns the agent's keys and certificates. Those that match a key in `named` come first. An
+/// agent that does not answer counts as an agent without keys.
+async fn agent_keys(socket: &Path, named: &[PublicKey], only_named: bool) -> Vec<AgentIdentity> {
     let Ok(mut agent) = AgentClient::connect_uds(socket).await else { return Vec::new() };
-    let keys =
-        agent.request_identities().await.unwrap_or_default().into_iter().filter_map(|identity| {
-            match identity {
-                AgentIdentity::PublicKey { key, comment } => Some((key, comment)),
-                AgentIdentity::Certificate { .. } => None,
-            }
-        });
-    let is_named = |key: &PublicKey| named.iter().any(|own| own.key_data() == key.key_data());
-    let (mut first, others): (Vec<_>, Vec<_>) = keys.partition(|(key, _)| is_named(key));
+    let all = agent.request_identities().await.unwrap_or_default();
+    let is_named =
+        |it: &AgentIdentity| named.iter().any(|own| own.key_data() == it.public_key().key_data());
+    let (mut first, others): (Vec<_>, Vec<_>) = all.into_iter().partition(is_named);
     if !only_named {
         first.extend(others);
     }
-    first.truncate(AGENT_KEYS_MAX);
     first
-}
-
-/// Returns `false` if the machine refuses the key, or the agent does not sign with it.
-async fn with_agent(
-    handle: &mut Handle<impl Handler>,
-    target: &SshTarget,
-    socket: &Path,
-    key: &PublicKey,
-) -> bool {
-    let Ok(mut agent) = AgentClient::connect_uds(socket).await else { return false };
-    // Servers refuse RSA signatures that use SHA-1 (RFC 8332).
-    let hash = matches!(key.algorithm(), Algorithm::Rsa { .. }).then_some(HashAlg::Sha512);
-    let answer =
-        handle.authenticate_publickey_with(&target.user, key.clone(), hash, &mut agent).await;
-    answer.is_ok_and(|answer| answer.success())
 }

@@ -7,9 +7,10 @@ use super::shell;
 use super::target::SshTarget;
 use super::thread::on_tokio;
 use super::trust::{ExpectedHostKeys, fingerprint};
+use crate::terminal::out::now_ms;
 use futures_lite::future::or;
 use russh::client::{self, Handle};
-use russh::keys::PublicKeyOrCertificate;
+use russh::keys::{PublicKey, PublicKeyOrCertificate};
 use russh::{ChannelMsg, Preferred};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -40,11 +41,12 @@ pub struct Output {
     pub stderr: String,
 }
 
-/// Accepts a server only if it presents an expected key. The fingerprint of a rejected key is saved
-/// for the error message.
+/// Accepts a server only if it presents an expected key. A rejected key is saved for the error
+/// message.
 struct HostKeyCheck {
     expected: ExpectedHostKeys,
-    refused: Arc<Mutex<Option<String>>>,
+    host: String,
+    refused: Arc<Mutex<Option<PublicKey>>>,
 }
 
 impl client::Handler for HostKeyCheck {
@@ -54,12 +56,14 @@ impl client::Handler for HostKeyCheck {
         &mut self,
         shown: &PublicKeyOrCertificate,
     ) -> Result<bool, russh::Error> {
-        let (passes, shown) = match shown {
-            PublicKeyOrCertificate::PublicKey { key, .. } => {
-                (self.expected.accepts(key), fingerprint(key))
-            }
-            PublicKeyOrCertificate::Certificate(_) => (false, "a certificate".into()),
+        let (shown, is_certified) = match shown {
+            PublicKeyOrCertificate::PublicKey { key, .. } => (key.clone(), false),
+            PublicKeyOrCertificate::Certificate(certificate) => (
+                certificate.public_key().clone().into(),
+                self.expected.vouches_for(certificate, &self.host, now_ms() / 1000),
+            ),
         };
+        let passes = is_certified || self.expected.accepts(&shown);
         if !passes {
             *self.refused.lock().expect("no thread panics with this lock") = Some(shown);
         }
@@ -186,11 +190,19 @@ async fn connect(target: SshTarget) -> Result<Session, SshError> {
         keepalive_max: 3,
         inactivity_timeout: Some(Duration::from_secs(300)),
         nodelay: true,
-        preferred: Preferred { key: expected.algorithms().into(), ..Preferred::DEFAULT },
+        preferred: Preferred {
+            key: expected.algorithms().into(),
+            host_key_certificates: expected.certified_algorithms().into(),
+            ..Preferred::DEFAULT
+        },
         ..client::Config::default()
     };
     let refused = Arc::new(Mutex::new(None));
-    let check = HostKeyCheck { expected: expected.clone(), refused: refused.clone() };
+    let check = HostKeyCheck {
+        expected: expected.clone(),
+        host: target.host.clone(),
+        refused: refused.clone(),
+    };
     let config = Arc::new(config);
     let mut proxy = None;
     let handshake = async {
@@ -210,12 +222,15 @@ async fn connect(target: SshTarget) -> Result<Session, SshError> {
         };
         connected.map_err(|source| {
             match refused.lock().expect("no thread panics with this lock").take() {
-                Some(shown) if expected.is_empty() => {
-                    SshError::UnknownKey { machine: machine.clone(), shown }
+                Some(key) if expected.is_revoked(&key) => {
+                    SshError::RevokedKey { machine: machine.clone(), shown: fingerprint(&key) }
                 }
-                Some(shown) => SshError::WrongKey {
+                Some(key) if expected.is_empty() => {
+                    SshError::UnknownKey { machine: machine.clone(), shown: fingerprint(&key) }
+                }
+                Some(key) => SshError::WrongKey {
                     machine: machine.clone(),
-                    shown,
+                    shown: fingerprint(&key),
                     expected: expected.shown(),
                 },
                 None => SshError::Protocol { machine: machine.clone(), source },

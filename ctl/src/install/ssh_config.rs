@@ -17,6 +17,7 @@ pub struct HostConfig {
     port: u16,
     user: String,
     identity_files: Vec<PathBuf>,
+    certificate_files: Vec<PathBuf>,
     /// `IdentitiesOnly`: a key of the SSH agent is tried only if it matches a file in
     /// `identity_files`.
     only_identity_files: bool,
@@ -83,6 +84,7 @@ impl HostConfig {
             agent: self.agent,
             usual: self.identity_files,
             only_files: self.only_identity_files,
+            certificates: self.certificate_files,
         };
         SshTarget {
             host: self.host,
@@ -130,6 +132,7 @@ fn parse(text: &str, address: &str, own_files: &[String]) -> Result<HostConfig, 
             }
             "user" => config.user = value.to_owned(),
             "identityfile" if value != "none" => config.identity_files.push(in_home(value)),
+            "certificatefile" => config.certificate_files.push(in_home(value)),
             "identitiesonly" => config.only_identity_files = value == "yes",
             "identityagent" => config.agent = agent(value),
             "userknownhostsfile" | "globalknownhostsfile" => {
@@ -147,7 +150,7 @@ fn parse(text: &str, address: &str, own_files: &[String]) -> Result<HostConfig, 
         ("%p", config.port.to_string()),
         ("%d", in_home("~/").display().to_string()),
     ];
-    for file in &mut config.identity_files {
+    for file in config.identity_files.iter_mut().chain(&mut config.certificate_files) {
         *file = tokens
             .iter()
             .fold(file.display().to_string(), |path, (token, value)| path.replace(token, value))

@@ -28,6 +28,8 @@ pub struct Keys {
     pub usual: Vec<PathBuf>,
     /// If true, an agent's key is tried only if it matches a file in `usual`.
     pub only_files: bool,
+    /// Certificates for these keys, apart from the `KEY-cert.pub` beside each file.
+    pub certificates: Vec<PathBuf>,
 }
 
 impl Keys {
@@ -38,7 +40,7 @@ impl Keys {
             file,
             agent: Keys::agent_of_environment(),
             usual: Keys::usual_files(),
-            only_files: false,
+            ..Keys::default()
         }
     }
 

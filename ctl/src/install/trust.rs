@@ -5,7 +5,7 @@ use super::error::SshError;
 use super::known_hosts::{self, BYTES_MAX};
 use crate::folder::files::read_whole;
 use russh::keys::ssh_key::Fingerprint;
-use russh::keys::{Algorithm, EcdsaCurve, HashAlg, PublicKey};
+use russh::keys::{Algorithm, Certificate, EcdsaCurve, HashAlg, PublicKey};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
@@ -25,6 +25,7 @@ pub struct ExpectedHostKeys {
     keys: Vec<PublicKey>,
     fingerprints: Vec<Fingerprint>,
     revoked: Vec<PublicKey>,
+    authorities: Vec<PublicKey>,
 }
 
 impl HostKeySource {
@@ -69,6 +70,7 @@ impl HostKeySource {
                     }
                     expected.keys.extend(known.keys);
                     expected.revoked.extend(known.revoked);
+                    expected.authorities.extend(known.authorities);
                 }
                 // Report unsupported key types only after reading all files, because a later file
                 // may list a key that can be checked.
@@ -104,7 +106,27 @@ impl ExpectedHostKeys {
             .fingerprints
             .iter()
             .any(|f| f.algorithm() == HashAlg::Sha256 && *f == key.fingerprint(HashAlg::Sha256));
-        (named || self.keys.iter().any(same)) && !self.revoked.iter().any(same)
+        (named || self.keys.iter().any(same)) && !self.is_revoked(key)
+    }
+
+    pub fn is_revoked(&self, key: &PublicKey) -> bool {
+        self.revoked.iter().any(|revoked| revoked.key_data() == key.key_data())
+    }
+
+    /// Whether a known authority has certified the key for this host (PROTOCOL.certkeys).
+    pub fn vouches_for(&self, certificate: &Certificate, host: &str, now_s: u64) -> bool {
+        let trusted = self.authorities.iter().filter(|key| !self.is_revoked(key));
+        let trusted = Vec::from_iter(trusted.map(|key| key.fingerprint(HashAlg::Sha256)));
+        certificate.cert_type().is_host()
+            && certificate.critical_options().is_empty()
+            && certificate.valid_principals().iter().any(|name| name.eq_ignore_ascii_case(host))
+            && !self.is_revoked(&certificate.public_key().clone().into())
+            && certificate.validate_at(now_s, &trusted).is_ok()
+    }
+
+    /// The key types for which to ask for a certificate.
+    pub fn certified_algorithms(&self) -> Vec<Algorithm> {
+        if self.authorities.is_empty() { Vec::new() } else { self.algorithms() }
     }
 
     pub fn is_empty(&self) -> bool {
