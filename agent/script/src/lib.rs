@@ -34,7 +34,7 @@ pub use host::{
     Declarations, Exports, HostOps, Limits, ProviderModule, ProviderScript, ProviderScriptError,
     ScriptHost, ScriptOptions,
 };
-pub use modules::{CALLERS_ENV, ModuleError, is_built_in, read_file, resolve};
+pub use modules::{CALLERS_ENV, LOCAL_RUN, ModuleError, is_built_in, read_file, resolve};
 pub use spec::{
     SpecError,
     build::{BuildSpec, BuildValue},

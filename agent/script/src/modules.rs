@@ -18,6 +18,9 @@ use disco_model::base::limits::SCRIPT_SOURCE_BYTES_MAX;
 /// The module that exports the environment variables of the `disco apply` process:
 /// `import { TAG } from "disco/env"`. `disco` generates this module and sends it with the others.
 pub const CALLERS_ENV: &str = "disco/env";
+/// An empty module that `disco --local` adds. The script was written for another cluster, so what
+/// it says about that cluster is ignored.
+pub const LOCAL_RUN: &str = ".local-run";
 
 /// Why a module cannot be imported.
 #[derive(Debug, thiserror::Error)]

@@ -68,6 +68,8 @@ pub(super) struct BindingState {
     rehearsal: bool,
     confined: bool,
     pub home: Option<ProjectContext>,
+    /// See [`crate::LOCAL_RUN`].
+    pub is_local_run: bool,
     started: Instant,
 }
 
@@ -102,6 +104,7 @@ impl BindingState {
             rehearsal,
             confined,
             home,
+            is_local_run: false,
             started: Instant::now(),
         }
     }
@@ -235,6 +238,12 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
     let bridge = bridge(context);
     let project = bridge.home.as_ref().map_or("", |home| home.project.as_str());
     native.set(js_string!("project"), JsString::from(project), true, context)?;
+    if let Some(home) = &bridge.home
+        && bridge.is_local_run
+    {
+        let cluster = JsString::from(home.cluster.as_str());
+        native.set(js_string!("local_cluster"), cluster, true, context)?;
+    }
     Ok(native)
 }
 

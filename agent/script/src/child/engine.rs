@@ -124,6 +124,9 @@ impl Engine {
     /// The exported `project` is not a string, or does not name the project to which cluster.js was
     /// applied.
     pub(crate) fn check_project(&mut self) -> Result<(), ScriptException> {
+        if self.bridge.is_local_run {
+            return Ok(());
+        }
         let (Some(home), Some(exports)) = (self.bridge.home.clone(), &self.exports) else {
             return Ok(());
         };

@@ -148,7 +148,7 @@ impl Executor {
             .stack_size(THREAD_STACK_BYTES)
             .spawn(move || read_frames(&reading, &to_main))?;
         let line = HostChannel::new(socket);
-        let bridge = Rc::new(BindingState::new(
+        let mut bridge = BindingState::new(
             Rc::new(Jobs::default()),
             line,
             sender,
@@ -156,7 +156,9 @@ impl Executor {
             commands_max,
             rehearsal,
             confined,
-        ));
+        );
+        bridge.is_local_run = modules.has(crate::LOCAL_RUN);
+        let bridge = Rc::new(bridge);
         let engine = Engine::new(Rc::clone(&bridge), modules)
             .map_err(|e| io::Error::other(e.to_string()))?;
         syscall::limit_growth(memory_bytes)?;

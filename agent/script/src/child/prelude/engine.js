@@ -31,6 +31,8 @@
     declared: () => {
       join_old_stacks();
       prefer_own_stacks();
+      // `disco --local` leaves repositories, builders, disks, mirrors and backups to the cluster that the script was written for.
+      if (native.local_cluster) Object.assign(recorded, { deploys: new Map(), volumes: new Map(), builds: undefined, backups: undefined });
       return JSON.stringify({
         services: Object.fromEntries([...recorded.services].map(([name, { spec }]) => [name, spec])),
         keys: Object.fromEntries(recorded.keys),

@@ -24,6 +24,8 @@
     const o = known("`new Cluster`", given, clusterFields);
     const has = (field) => o[field] !== undefined;
     const options = { name: text("`name` of the cluster", o.name) };
+    // With `disco --local`, the options are those of another cluster.
+    if (native.local_cluster) return Object.freeze({ name: native.local_cluster });
     if (native.project !== "") {
       const others = Object.keys(o).find((field) => field !== "name");
       if (others !== undefined) throw new Error(`\`${others}\` is a cluster option: only the first project can set it, not project \`${native.project}\``);

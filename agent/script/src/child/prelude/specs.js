@@ -39,6 +39,13 @@
     const each = (list, name_of) => (Array.isArray(list) ? list.map((name) => (typeof name === "string" ? name_of(name) : name)) : list);
     const entries = (object, entry_of) => Object.fromEntries(Object.entries(object).map(entry_of));
     change.links = link_map(change.links);
+    // `disco init --host` takes a site's port 80 away here. A local run keeps the others, which an override file may have published.
+    if (native.local_cluster && change.public && Array.isArray(change.ports) && Array.isArray(base.ports)) {
+      const published = base.ports.filter((port) => port.public !== 80);
+      const inside = (port) => port?.port ?? port;
+      const named = change.ports.map((port) => published.find((own) => inside(own) === inside(port)) ?? inside(port));
+      change.ports = [...new Set([...named, ...published])];
+    }
     if (Array.isArray(change.networks)) change.networks = Object.fromEntries(change.networks.map((network) => [network, base.networks?.[network] ?? []]));
     if (typeof change.network === "string") change.network = change.network.replace(/^service:(.*)/, (_, owner) => `service:${full(owner)}`);
     if (is_object(change.links)) change.links = entries(change.links, ([name, service]) => [name, full(service)]);
