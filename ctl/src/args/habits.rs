@@ -11,6 +11,10 @@ const HINTS: &[(&str, &str)] = &[
     ),
     ("up --dry-run", "`disco plan` checks the files, and shows what would change"),
     ("run --name", "the cluster names the task, and `disco run -d` prints that name"),
+    (
+        "setup,server,machine",
+        "`disco init --host USER@HOST` names your server, and `disco up` installs Disco there",
+    ),
     ("pause", "`disco stop` stops services"),
     ("unpause", "`disco start` starts stopped services"),
     ("stats", "`disco top` shows what tasks use"),

@@ -10,9 +10,9 @@ use std::fmt::Write as _;
 const PURPOSE: &str = "runs the services of a Compose file or a cluster.js, on one machine or many";
 const EXIT: &str = "Exit status: 0 done, 1 negative answer, 2 error.";
 const FIRST_STEPS: &str = "In a folder with a Compose file, `disco up` runs it on this machine.
-To run it on a server instead (docs/start/tutorial.md):
-  disco init --provider hosts compose.yaml   # then list your server in hosts.js
-  disco up                                   # installs a node over SSH, and starts the services";
+To run it on a server, with HTTPS (docs/start/server.md):
+  disco init --host admin@203.0.113.10 --public shop.example.org
+  disco up    # installs Disco there over SSH; `disco --local up` still means this machine";
 
 /// Each group's title, and the first words of its commands. The last group also gets the commands
 /// that none names.

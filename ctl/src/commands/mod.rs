@@ -3,6 +3,7 @@
 pub mod cluster;
 mod compat;
 pub mod completion_names;
+mod destination;
 pub mod files;
 pub mod machines;
 pub mod network;
@@ -31,6 +32,8 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
     projects::everyday::search::find_project(&mut global, &mut command, out)?;
     projects::everyday::complete_flags(&mut global, &command);
     projects::everyday::search::check_user(&global, &command)?;
+    destination::choose(&global, &command)?;
+    destination::announce(&global, &command, out);
     let session = || ClusterSession::open(&global, out, spawner);
     if let Some(done) = projects::everyday::before_first_up(&global, out, &command)? {
         return Ok(done);
@@ -56,13 +59,14 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
             projects::everyday::all_logs::run(session()?, spawner, &services, wanted).await
         }
         Command::Completions(shell) => out.data(completions::script(shell)).map(|()| Exit::Done),
+        Command::InitHost(args) => projects::init_host::run(&global, out, args).await,
         Command::InitImage(args) => machines::node_image::run(&global, out, &args).await,
         Command::Init { compose: Some(files), provider, eject, .. } => {
             projects::add::init(&global, out, &provider, &files, eject)
         }
         Command::Init { provider, .. } => projects::add::init_plain(&global, out, &provider),
         Command::Add { files, eject } => projects::add::run(&global, out, &files, eject),
-        Command::Bootstrap { yes, .. } if Context::new(&global)?.node.is_some() => {
+        Command::Bootstrap { yes, .. } if global.local || Context::new(&global)?.node.is_some() => {
             projects::everyday::up::run(
                 &global,
                 out,

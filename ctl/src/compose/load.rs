@@ -8,6 +8,7 @@ use super::files::Files;
 use super::merge;
 use super::notes::Warnings;
 use super::read_options::ReadOptions;
+use super::stored::{INTERPOLATED, Ledger};
 use super::variables::Variables;
 use super::yaml::{Entry, File, Map, Node, Value, parse};
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ use std::rc::Rc;
 pub const DEFAULTS: [&str; 5] =
     ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml", DOCKERFILE];
 /// Compose merges the first of these into the file that it has found.
-const OVERRIDES: [&str; 4] = [
+pub const OVERRIDES: [&str; 4] = [
     "compose.override.yml",
     "compose.override.yaml",
     "docker-compose.override.yml",
@@ -33,6 +34,7 @@ const DEPTH_MAX: usize = 16;
 pub struct Loader<'a> {
     pub files: &'a Files<'a>,
     pub reading: &'a ReadOptions,
+    pub ledger: Rc<Ledger>,
 }
 
 /// The services of each file that `extends` has named.
@@ -42,6 +44,10 @@ type Bases = BTreeMap<PathBuf, Rc<Map>>;
 /// that contains the file.
 pub fn is_default(path: &Path) -> bool {
     path.file_name().is_some_and(|name| DEFAULTS.iter().any(|default| name == *default))
+}
+
+pub fn is_override(path: impl AsRef<Path>) -> bool {
+    OVERRIDES.iter().any(|name| path.as_ref().ends_with(name))
 }
 
 /// The path without `.` and `..`.
@@ -139,8 +145,18 @@ impl Loader<'_> {
                     named.map(|name| plain_path(&self.files.project.join(name))).collect();
                 // The service reads these files too, and reports their faults.
                 let given = self.with_env(&Variables::default(), &named, folder);
-                let given = given.unwrap_or_default();
-                text = dockerfile::as_compose(self.files, (path, &text), self.reading, &given)?;
+                let mut given = given.unwrap_or_default();
+                let default = [folder.join(".env")];
+                for file in if named.is_empty() { &default[..] } else { &named } {
+                    given = given.or(self.ledger.placeholders_of(&self.files.name_of(file)));
+                }
+                text = dockerfile::as_compose(
+                    self.files,
+                    (path, &text),
+                    self.reading,
+                    &given,
+                    &self.ledger,
+                )?;
             }
             documents.extend(parse(&text, &file, self.files.budget)?);
         }
@@ -169,11 +185,12 @@ impl Loader<'_> {
         paths: &[PathBuf],
         folder: &Path,
     ) -> Result<Variables, String> {
-        let known = |name: &str| variables.get(name).map(str::to_owned);
+        let known = |name: &str, earlier: Option<&str>| variables.nested(name, earlier);
         let mut env = EnvFiles::new(&known, self.files.budget);
         let default = [folder.join(".env")];
         for path in if paths.is_empty() { &default } else { paths } {
             let text = match self.files.text(path) {
+                Err(e) if e.kind() == ErrorKind::NotFound && self.stands_in_for(path) => continue,
                 // A folder `.env` is usually Python's.
                 Err(e)
                     if paths.is_empty()
@@ -188,6 +205,13 @@ impl Loader<'_> {
             env.read(&text, false).map_err(|why| format!("{}:{why}", self.files.name_of(path)))?;
         }
         Ok(variables.or(env.values))
+    }
+
+    /// Whether the cluster has the variables of a missing file that cluster.js names.
+    fn stands_in_for(&self, path: &Path) -> bool {
+        !self.reading.adjustments.has_typed_env_files
+            && (self.ledger.knows_file(INTERPOLATED)
+                || self.ledger.knows_file(&self.files.name_of(path)))
     }
 
     fn merged(&self, documents: Vec<Node>, variables: &Variables) -> Result<Map, String> {

@@ -24,6 +24,7 @@ pub mod script;
 mod secrets;
 mod service;
 mod side_services;
+pub mod stored;
 mod traefik;
 mod variables;
 mod yaml;
@@ -36,24 +37,27 @@ pub use dockerfile::{
 };
 pub use env_file::read_env_file;
 pub use files::ReadFile;
-pub use load::{DEFAULTS, PROJECT_NAME, plain_path};
+pub use load::{DEFAULTS, OVERRIDES, PROJECT_NAME, is_override, plain_path};
 pub use secrets::secrets_of;
 pub use service::{ServiceImage, WatchRule, full_name};
 
 use budget::{SizeBudget, VALUE_BYTES};
 use disco_model::base::limits::{NAME_BYTES_MAX, SERVICES_MAX};
+use disco_model::projects::variables::VariableUse;
 use files::Files;
 use load::Loader;
 use names::Names;
 use notes::Warnings;
-use read_options::ReadOptions;
+use read_options::{Naming, ReadOptions};
 use secrets::Secrets;
 use serde_json::{Map as Options, Value as Json};
 use service::{Service, StackContext};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
+    rc::Rc,
 };
+use stored::{Findings, Ledger};
 use traefik::Traefik;
 use variables::Variables;
 use yaml::{Entry, Map, Node, Value};
@@ -97,6 +101,9 @@ pub struct Stack {
     /// Maps the name of each secret to its value. The declarations contain only the names of the
     /// secrets.
     pub secrets: BTreeMap<String, Vec<u8>>,
+    /// Where the variables are in these secrets.
+    pub uses: BTreeMap<String, Vec<VariableUse>>,
+    pub variables: Findings,
     /// The private values that builds need, by the names that `{ env: NAME }` has in the
     /// declarations. They stay on this machine.
     pub build_values: BTreeMap<String, String>,
@@ -177,11 +184,35 @@ pub fn read(
     environment: BTreeMap<String, String>,
     read: ReadFile,
 ) -> Result<Stack, String> {
+    let name = match &reading.name {
+        Naming::Given(name) | Naming::Chosen(name) => name,
+        _ => file,
+    };
+    let ledger = Rc::new(Ledger::new(
+        &reading.adjustments.known,
+        name,
+        environment.keys().cloned().collect(),
+    ));
+    // An error about a placeholder is one about its variable.
+    let stack = read_with(project, file, reading, environment, read, &ledger)
+        .map_err(|why| ledger.check_shown(&why).err().unwrap_or(why))?;
+    ledger.check_shown(&serde_json::json!([stack.services, stack.descriptions]).to_string())?;
+    Ok(stack)
+}
+
+fn read_with(
+    project: &Path,
+    file: &str,
+    reading: &ReadOptions,
+    environment: BTreeMap<String, String>,
+    read: ReadFile,
+    ledger: &Rc<Ledger>,
+) -> Result<Stack, String> {
     let notes = Warnings::default();
     let budget = SizeBudget::default();
     let files =
         Files { project, read, budget: &budget, notes: &notes, sources: Default::default() };
-    let loader = Loader { files: &files, reading };
+    let loader = Loader { files: &files, reading, ledger: ledger.clone() };
     let (documents, names, variables) = open(&loader, file, reading, environment)?;
     let variables = variables.with(PROJECT_NAME, &names.variable);
     let mut top = loader.stack(documents, &variables)?;
@@ -202,10 +233,11 @@ pub fn read(
     }
     let (started, inactive) =
         overrides::split_by_profiles(services, &name, &reading.adjustments, &variables, &notes)?;
+    stored::check_fields(ledger, &top, &started)?;
     let document =
         config::document(&top, &name, |service| started.iter().any(|entry| entry.name == service));
     let (started, left_out) = side_services::split(&started, &budget, &notes)?;
-    let secrets = Secrets::new(&name);
+    let secrets = Secrets::new(&name, ledger.clone());
     let traefik =
         Traefik::of(&started, &left_out, reading, &secrets, &|service| full_name(&name, service));
     let [active, left_out] = [&started, &left_out]
@@ -232,6 +264,7 @@ pub fn read(
         .collect();
     let mut build_values: BTreeMap<_, _> =
         declared.iter().flat_map(|service| service.build_values.clone()).collect();
+    build_values.values().try_for_each(|value| ledger.check_shown(value))?;
     let mut images: Vec<_> = declared.iter().map(|service| service.image.clone()).collect();
     for (image, values) in
         inactive.iter().filter_map(|entry| service::image::of_inactive(&shared, entry))
@@ -273,7 +306,6 @@ pub fn read(
     let sources = files.sources.take();
     let outside_files = BTreeSet::new();
     let file = file.to_owned();
-    let secrets = secrets.into_values();
     let warnings = notes.into_texts();
     let private_volumes = private_volumes(&top, &name);
     let mut stack = Stack {
@@ -295,7 +327,9 @@ pub fn read(
         exposed,
         at_port_of_image,
         private_volumes,
-        secrets,
+        secrets: BTreeMap::new(),
+        uses: BTreeMap::new(),
+        variables: Findings::default(),
         build_values,
         mounts,
         warnings,
@@ -304,7 +338,7 @@ pub fn read(
         shell_variables,
         outside_files,
     };
-    stack.drop_unused_secrets();
+    secrets.finish(&mut stack);
     Ok(stack)
 }
 
@@ -324,7 +358,7 @@ pub fn wanted_name(
         notes: &Warnings::default(),
         sources: Default::default(),
     };
-    open(&Loader { files: &files, reading }, file, reading, environment)
+    open(&Loader { files: &files, reading, ledger: Rc::default() }, file, reading, environment)
         .map(|(_, names, _)| names.wanted)
 }
 
@@ -341,7 +375,7 @@ pub fn variable(
 ) -> Result<Option<String>, String> {
     let (budget, notes) = &Default::default();
     let files = Files { project: folder, read, budget, notes, sources: Default::default() };
-    let loader = Loader { files: &files, reading: &ReadOptions::default() };
+    let loader = Loader { files: &files, reading: &ReadOptions::default(), ledger: Rc::default() };
     let variables = loader.with_env(&Variables::of_shell(environment), env_files, folder)?;
     Ok(variables.get(name).map(str::to_owned))
 }
@@ -359,15 +393,24 @@ fn open(
         paths.iter().map(|path| plain_path(&project.join(path))).collect::<Vec<_>>()
     };
     let variables = loader.with_env(
-        &Variables::of_shell(environment),
+        &Variables::of_shell(environment).with_ledger(loader.ledger.clone()),
         &in_project(&reading.env_files),
         path.parent().unwrap_or(project),
     )?;
+    if reading.merge.is_none() {
+        loader.ledger.check_shown(variables.get("COMPOSE_FILE").unwrap_or_default())?;
+    }
     let paths = match &reading.merge {
         Some(more) => [vec![path.clone()], in_project(more)].concat(),
-        None => loader.paths(&path, &variables),
+        None => {
+            let mut paths = loader.paths(&path, &variables);
+            if reading.skips_override {
+                paths.retain(|other| *other == path || !is_override(other));
+            }
+            paths
+        }
     };
-    if reading.merge.is_none() && matches!(reading.name, read_options::Naming::Earlier) {
+    if reading.merge.is_none() && matches!(reading.name, Naming::Earlier) {
         compat::warn_of_other_files(loader, &path, &paths);
     }
     let documents = loader.documents(&paths, paths[0].parent().unwrap_or(project))?;

@@ -53,7 +53,9 @@ impl Context {
             project: global.project.clone(),
             call: ComposeInvocation::default(),
             node: None,
+            is_local_run: false,
         };
+        context.is_local_run = context.runs_locally(global.local);
         context.call =
             ComposeInvocation::new(&context, &global.compose, context.has_own_cluster())?;
         if !context.has_own_cluster() {
@@ -62,8 +64,24 @@ impl Context {
         Ok(context)
     }
 
-    /// Whether the folder describes a cluster, or has access to one.
+    /// Decides on `is_local_run`. `has_flag`: `--local`, which changes nothing for a folder that
+    /// lives on the machine's node anyway.
+    fn runs_locally(&self, has_flag: bool) -> bool {
+        let Ok(machine) = Machine::of_user() else { return has_flag };
+        if self.has_own_cluster() {
+            return has_flag && !machine.folder.canonicalize().is_ok_and(|it| it == self.folder);
+        }
+        match machine.owners().values().find(|owner| owner.is(&self.folder)) {
+            Some(owner) => owner.is_local_run,
+            None => has_flag && !self.is_for_machine(),
+        }
+    }
+
+    /// Whether the command is about a cluster that the folder describes, or has access to.
     pub fn has_own_cluster(&self) -> bool {
+        if self.is_local_run {
+            return false;
+        }
         let own = |name: &str| self.folder.join(name).exists();
         self.socket.is_some()
             || own("client.js")
@@ -110,7 +128,7 @@ impl Context {
             fs::read_to_string(self.folder.join(modules::ENTRY))
                 .map_or(true, |script| is_local(script) && has_project())
         };
-        !self.has_own_cluster() && (self.node.is_some() || fits())
+        !self.has_own_cluster() && (self.is_local_run || self.node.is_some() || fits())
     }
 }
 

@@ -12,6 +12,7 @@
 //! - `stopped`: the ids of the instances that an administrator has stopped on purpose
 //! - `images`: the source of each image that this folder has sent (`cluster/local_images.rs`)
 //! - `pushed`: the digest of the modules that this folder most recently sent to the cluster
+//! - `variables.PROJECT`: digests of the variables that this folder has applied
 //! - `build-args.PROJECT`: the arguments of the last `disco build`
 //! - `seen.PROJECT`: the newest version that this folder knows of (`cluster/version.rs`)
 //! - `machine`: the only file in a folder of the machine's node (`machine.rs`), whose own `.disco/`
@@ -48,7 +49,7 @@ use std::{
     collections::BTreeMap,
     fs::{self, File},
     io,
-    os::unix::fs::{DirBuilderExt as _, MetadataExt as _},
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -80,6 +81,8 @@ pub struct Context {
     /// The folder of the machine's node, if that has this folder's project. Its `.disco/` counts
     /// then.
     pub node: Option<PathBuf>,
+    /// The folder was written for another cluster, and `--local` runs it on the machine's node.
+    pub is_local_run: bool,
 }
 
 /// What Compose's flags mean in the folder.
@@ -154,7 +157,8 @@ impl Context {
     /// The folder that has made the cluster, if that is the machine's.
     pub fn of_cluster(self) -> Context {
         let Some(folder) = self.node.clone() else { return self };
-        Context { folder, node: None, project: None, call: ComposeInvocation::default(), ..self }
+        let call = ComposeInvocation::default();
+        Context { folder, node: None, is_local_run: false, project: None, call, ..self }
     }
 
     /// Those of the last `disco build` of each service.
@@ -179,7 +183,12 @@ impl Context {
     }
 
     pub fn disco(&self) -> PathBuf {
-        self.node.as_ref().unwrap_or(&self.folder).join(".disco")
+        match &self.node {
+            Some(node) => node.join(".disco"),
+            // Until its first `up`, a local run has no cluster. It must never see the server's keys.
+            None if self.is_local_run => self.folder.join(".disco/local"),
+            None => self.folder.join(".disco"),
+        }
     }
 
     /// Makes `.disco/`, which only its owner can read, and which git ignores.
@@ -200,8 +209,7 @@ impl Context {
     /// There is no such file.
     pub fn discod(&self) -> Result<PathBuf, Failure> {
         if cfg!(target_os = "macos") {
-            let hint = "use Linux machines: run `disco init --provider hosts` (or aws, or \
-                        hetzner) in a new folder";
+            let hint = "use a Linux server: `disco init --host USER@HOST`";
             return Err(Failure::negative(
                 "the provider `local` needs Linux: no node runs on macOS",
             )
@@ -278,6 +286,14 @@ impl Context {
         } else {
             self.cluster()
         }
+    }
+
+    /// The cluster, unless it runs on this machine.
+    pub fn remote_cluster(&self) -> Option<ClusterFile> {
+        if self.socket.is_some() {
+            return None;
+        }
+        self.cluster().ok()?.filter(|cluster| cluster.provider != "local")
     }
 
     pub fn write_cluster(&self, cluster: &ClusterFile) -> Result<(), Failure> {
@@ -417,6 +433,11 @@ impl Context {
         };
         loop {
             self.make_disco()?;
+            if self.file(super::machine::MARK).exists() {
+                // A local run has made the folder, and had no keys to hide.
+                fs::set_permissions(self.disco(), fs::Permissions::from_mode(0o700))
+                    .map_err(|e| broken(&e))?;
+            }
             let mut file = match lock_file::lock(&path) {
                 Ok(file) => file,
                 Err(LockError::Held { pid }) => {
@@ -639,7 +660,6 @@ mod tests {
         assert_eq!(context.addresses().unwrap(), ["127.80.0.1:5080", "127.80.0.2:5080"]);
         let read = context.identity().unwrap().expect("all four files exist");
         assert_eq!((read.key_pem.as_str(), read.managers), ("key", managers));
-        use std::os::unix::fs::PermissionsExt as _;
         assert_eq!(
             fs::metadata(context.file("admin.key")).unwrap().permissions().mode() & 0o777,
             0o600

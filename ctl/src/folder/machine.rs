@@ -35,6 +35,9 @@ pub struct Owner {
     pub folder: PathBuf,
     /// That of the Compose file, which `-f` can name from anywhere.
     pub directory: PathBuf,
+    /// See `Context::is_local_run`.
+    #[serde(default)]
+    pub is_local_run: bool,
 }
 
 impl Owner {

@@ -6,6 +6,7 @@
 //! `--take-over` and the cluster's id.
 
 use crate::{
+    cluster::client::CONNECT_HINT,
     folder::{
         context::{ClusterFile, JOURNAL},
         journal::{Journal, JournalEntryKind},
@@ -98,7 +99,10 @@ impl Project {
         );
         let agreed = match decide(&self.consent, id, io::stdin().is_terminal()) {
             Decision::Agreed => ask(self.out, true, &question).await?,
-            Decision::Ask => ask(self.out, false, &question).await?,
+            Decision::Ask => {
+                self.out.say(format!("a takeover is for a lost folder; {CONNECT_HINT}"));
+                ask(self.out, false, &question).await?
+            }
             Decision::Refused => false,
         };
         if !agreed {
@@ -112,7 +116,7 @@ impl Project {
                 _ => found,
             };
             return Err(found.hint(format!(
-                "use the folder that made the cluster; if it is lost, `disco bootstrap --yes \
+                "{CONNECT_HINT}. If the folder that made it is lost, `disco bootstrap --yes \
                  --take-over {id}` takes the cluster over without downtime"
             )));
         }

@@ -2,7 +2,7 @@
 
 pub mod aws;
 mod hosts;
-mod inventory;
+pub mod inventory;
 pub mod local;
 mod ownership;
 mod revive;

@@ -59,6 +59,30 @@ pub fn is_weighty(change: &v1::PlannedChange) -> bool {
     }
 }
 
+/// Whether a secret gets another value, or goes.
+pub fn changes_secret(change: &v1::PlannedChange) -> bool {
+    match change.coded.as_ref().and_then(|coded| PlannedChange::read(&coded.into())) {
+        Some(PlannedChange::SecretsChanged { changed, removed, restarts, .. }) => {
+            !(changed.is_empty() && removed.is_empty() && restarts.is_empty())
+        }
+        _ => false,
+    }
+}
+
+/// The ports that the plan opens to the internet, for people. Those of a cluster's first site
+/// surprise nobody.
+pub fn opened_ports(before: &v1::Status, planned: &v1::PlanReply) -> Vec<String> {
+    let is_expected = |port: &v1::OpenPort| {
+        before.open_ports.as_ref().is_some_and(|open| open.ports.contains(port))
+            || before.services.is_empty() && [80, 443].contains(&port.port)
+    };
+    let ports = planned.open_ports.iter().flat_map(|open| &open.ports);
+    ports
+        .filter(|port| !is_expected(port))
+        .map(|port| format!("port {}{}", port.port, if port.udp { "/udp" } else { "" }))
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -17,7 +17,7 @@ pub struct Script {
 
 impl Script {
     pub fn is_there(context: &Context) -> bool {
-        context.folder.join(FILE).exists()
+        !context.is_local_run && context.folder.join(FILE).exists()
     }
 
     /// # Errors

@@ -3,6 +3,7 @@
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::text::{Paint, harmless};
 use std::io::{self, Write as _};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 #[derive(Clone, Copy)]
 pub struct Out {
@@ -52,7 +53,8 @@ impl Out {
     /// Write errors are ignored.
     pub fn say(&self, words: impl AsRef<str>) {
         super::meter::erase();
-        let _ = writeln!(io::stderr().lock(), "{}", harmless(words.as_ref(), Paint::stderr()));
+        let words = with_flags(words.as_ref());
+        let _ = writeln!(io::stderr().lock(), "{}", harmless(&words, Paint::stderr()));
     }
 
     /// Like `say`, but does not end the line, and passes escape sequences on.
@@ -63,11 +65,27 @@ impl Out {
     /// With `--json`, adds the failure as one line of JSON. Not on stdout: scripts take a document
     /// there for the command's answer.
     pub fn complain(&self, failure: &Failure) {
-        let _ = io::stderr().lock().write_all(failure.render(Paint::stderr()).as_bytes());
+        let _ =
+            io::stderr().lock().write_all(with_flags(&failure.render(Paint::stderr())).as_bytes());
         if self.json {
             self.say(failure.json().to_string());
         }
     }
+}
+
+static IS_LOCAL_RUN: AtomicBool = AtomicBool::new(false);
+
+/// From now on, the commands that messages suggest have `--local`. Without it, they would go to
+/// the folder's server.
+pub fn suggest_local_commands() {
+    IS_LOCAL_RUN.store(true, Ordering::Relaxed);
+}
+
+fn with_flags(message: &str) -> String {
+    if !IS_LOCAL_RUN.load(Ordering::Relaxed) {
+        return message.to_owned();
+    }
+    message.replace("`disco --local ", "`disco ").replace("`disco ", "`disco --local ")
 }
 
 /// Milliseconds since 1970.

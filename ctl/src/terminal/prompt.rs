@@ -23,14 +23,23 @@ pub async fn ask(out: Out, yes: bool, question: &str) -> Result<bool, Failure> {
         out.say(format!("{question} no (there is no terminal to prompt on; --yes answers yes)"));
         return Ok(false);
     }
-    out.say(format!("{question} [yes/no]"));
+    let answer = line(out, &format!("{question} [yes/no]")).await?;
+    Ok(matches!(answer.to_lowercase().as_str(), "yes" | "y"))
+}
+
+/// Asks for a short line of text. Standard input must be a terminal.
+///
+/// # Errors
+/// The terminal cannot be read.
+pub async fn line(out: Out, question: &str) -> Result<String, Failure> {
+    out.say(plain(question));
     let answer = smol::unblock(|| {
         let mut answer = String::new();
         io::Read::take(io::stdin().lock(), ANSWER_BYTES_MAX).read_line(&mut answer).map(|_| answer)
     });
     let answer =
         answer.await.map_err(|e| Failure::error("cannot read the answer").caused_by(&e))?;
-    Ok(matches!(answer.trim().to_lowercase().as_str(), "yes" | "y"))
+    Ok(answer.trim().to_owned())
 }
 
 /// Asks for a line of text without echoing it. Enter ends the line, backspace deletes one

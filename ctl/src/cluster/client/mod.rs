@@ -53,6 +53,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// The hint for a cluster of which no manager is left.
 pub const RESTORE_HINT: &str = "if all servers are lost, `disco restore PLACE` makes a new cluster from the \
     bucket, folder or file with the backups: run it in a copy of this folder without .disco";
+/// For a clone of a project folder.
+pub const CONNECT_HINT: &str = "if a colleague runs the cluster, ask for the line that `disco ca \
+    issue -` prints, save it in FILE, and run `disco connect FILE`";
 
 /// How long to keep retrying a request.
 #[derive(Clone, Copy, Debug)]
@@ -310,9 +313,13 @@ impl Client {
         }
         let shown = context.folder.display();
         let Some(cluster) = context.cluster()? else {
-            let hint = if context.folder.join("client.js").exists() {
-                "`disco bootstrap` creates the one that client.js describes; use `--dir` for \
-                 another folder"
+            let hint = if context.is_local_run {
+                "`disco --local up` runs the folder on this machine"
+            } else if context.folder.join("client.js").exists() {
+                &format!(
+                    "`disco up` or `disco bootstrap` creates the one that client.js describes; \
+                     {CONNECT_HINT}"
+                )
             } else {
                 "`disco up` creates one for a Compose file; otherwise run `disco init`, then \
                  `disco bootstrap`; use `--dir` for another folder"

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     args::{GlobalFlags, table::RestoreArgs},
+    commands::{projects::fetch, session::ClusterSession},
     folder::{
         context::Context,
         modules::{self, Modules},
@@ -29,7 +30,7 @@ use crate::{
     },
 };
 
-use disco_model::base::digest::Digest;
+use disco_model::{base::digest::Digest, projects::project::ProjectName};
 use proto::Spawner;
 use std::collections::BTreeMap;
 
@@ -77,6 +78,17 @@ pub async fn run(
     // More servers may have got a node since the backup was sent.
     project.hand_over_places(&clusters);
     send_images(&mut project, &backup).await?;
+    let context = &project.context;
+    let has_script =
+        backup.state.script_of(&ProjectName::FIRST).is_some_and(|it| it.in_force().is_some());
+    if has_script && !is_for_machine && !args.drill && !Modules::are_there(context) {
+        // `disco project fetch` would also bring back the hosts.js of the lost server.
+        let mut session = ClusterSession::open(global, out, spawner)?;
+        if let Err(failure) = fetch::write_missing(&mut session, &ProjectName::FIRST, context).await
+        {
+            out.say(format!("warning: {}", failure.in_one_line()));
+        }
+    }
     let chosen = project.context.file(CHOSEN);
     let exit = restoring::finish(project, &backup.state).await?;
     // A later restore in this folder is another one.

@@ -25,7 +25,7 @@ use crate::{
 use std::{fs, path::Path};
 
 /// The first line of the function that declares the services, as it appears in the example files.
-const CONFIGURE: &str = "export function configure(cluster) {\n";
+pub(super) const CONFIGURE: &str = "export function configure(cluster) {\n";
 
 /// A Compose file, and the code that adds its services to cluster.js.
 struct Addition {
@@ -112,7 +112,7 @@ pub fn init_plain(global: &GlobalFlags, out: Out, provider: &str) -> Result<Exit
     init(global, out, provider, &given, false)
 }
 
-fn reading(context: &Context, given: &ComposeFiles) -> Result<ReadOptions, Failure> {
+pub(super) fn reading(context: &Context, given: &ComposeFiles) -> Result<ReadOptions, Failure> {
     let paths = |paths: &[String]| {
         paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>()
     };
@@ -194,14 +194,7 @@ impl Addition {
                 out.say(format!("warning: {}", plain(warning)));
             }
         }
-        let mut name: String =
-            stack.name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
-        // Add a prefix if the name begins with a digit, already occurs in cluster.js, or is
-        // reserved by JavaScript or Disco.
-        if name.starts_with(|c: char| c.is_ascii_digit()) || text.contains(&name) || !is_free(&name)
-        {
-            name = format!("stack_{name}");
-        }
+        let name = identifier(&stack.name, text);
         if !eject {
             let import = format!(
                 "import {name} from {} {};",
@@ -221,8 +214,19 @@ impl Addition {
     }
 }
 
+/// The name under which a cluster.js with this text can import the stack.
+pub(super) fn identifier(stack: &str, text: &str) -> String {
+    let name = stack.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+    if name.starts_with(|c: char| c.is_ascii_digit()) || text.contains(&name) || !is_free(&name) {
+        format!("stack_{name}")
+    } else {
+        name
+    }
+}
+
 fn is_free(name: &str) -> bool {
-    const OF_DISCO: &str = "cluster init configure project console run fetch every secret delay";
+    const OF_DISCO: &str =
+        "cluster init configure project console run fetch every secret delay hosts";
     const OF_JAVASCRIPT: &str = "arguments await break case catch class const continue debugger default delete do else \
          enum eval export extends false finally for function if implements import in instanceof \
          interface let new null package private protected public return static super switch this \

@@ -44,7 +44,7 @@ pub async fn run(
     waits: bool,
     overwrites: bool,
 ) -> Result<Exit, Failure> {
-    let modules = Modules::collect(&session.context)?;
+    let modules = session.modules().await?;
     run_with(&mut session, modules, ApplyStyle { waits, overwrites, ..ApplyStyle::default() }, yes)
         .await
         .map(|_| Exit::Done)
@@ -135,6 +135,13 @@ impl Apply {
         yes: bool,
     ) -> Result<Apply, Failure> {
         let project = session.project()?;
+        if session.context.is_local_run {
+            // An earlier release would follow what the script says about the server.
+            let status = session.client.status(true).await.map_err(|e| e.failure(CANNOT))?;
+            selection::must_know(&status, "--local").map_err(|failure| {
+                failure.hint("run `disco --local upgrade`, and then the same with --finish")
+            })?;
+        }
         if !style.is_step {
             modules.warn(session.out);
             warn_of_old_cluster(session, &modules).await;
@@ -244,6 +251,14 @@ impl Apply {
         let is_open =
             |change| (style.asks)(change) && !agreed.as_ref().is_some_and(|it| covers(it, change));
         let mut must_ask = shown.iter().any(is_open) || shown.is_empty() && has_unseen_secrets;
+        if !yes && agreed.is_none() && session.is_remote_at_terminal() {
+            let status = session.client.status(true).await.map_err(|e| e.failure(CANNOT))?;
+            let opened = difference::opened_ports(&status, planned);
+            if !opened.is_empty() {
+                session.out.say(format!("this opens {} to everybody", opened.join(", ")));
+            }
+            must_ask |= !opened.is_empty() || shown.iter().any(difference::changes_secret);
+        }
         let has_changes = !planned.changes.is_empty();
         if let Some(unseen) =
             version::unseen(&mut session.client, &session.context, project, modules, has_changes)

@@ -163,6 +163,7 @@ impl Fetched {
         let mut found = Fetched::default();
         let mounted = FileList::of(&modules);
         modules.remove(LIST);
+        modules.remove(disco_script::LOCAL_RUN);
         let scope = VersionScope::parse(&modules.remove(scope::MODULE).unwrap_or_default());
         let exports = modules.remove(CALLERS_ENV).unwrap_or_default();
         for (name, text) in modules {

@@ -122,12 +122,6 @@ pub fn write(
     let files: Vec<(&str, &str)> =
         own.iter().map(|(name, text)| (*name, text.as_str())).chain(COMMON).collect();
     // If the folder has a .gitignore or the types already, these files stay as they are.
-    let ignored = fs::read_to_string(context.folder.join(GITIGNORE)).ok();
-    if ignored.as_ref().is_some_and(|text| !text.contains(".disco")) {
-        out.say(format!(
-            "add the line `.disco/` to {GITIGNORE}: that folder has the key to the cluster"
-        ));
-    }
     let stays = |name: &str| {
         COMMON.iter().any(|(common, _)| *common == name) && context.folder.join(name).is_file()
     };
@@ -135,6 +129,11 @@ pub fn write(
     let paths: Vec<PathBuf> = files.iter().map(|(name, _)| context.folder.join(name)).collect();
     // Check all files before writing the first one, so that a folder in use stays unchanged.
     if let Some(there) = paths.iter().find(|p| p.symlink_metadata().is_ok()) {
+        if context.node.is_some() {
+            return Err(Failure::negative(format!("{} exists already", there.display()))
+                .because("the folder runs on this machine")
+                .hint("`disco init --host USER@HOST` adds a server, and keeps that run"));
+        }
         let all: Vec<&str> = files
             .iter()
             .map(|(name, _)| *name)

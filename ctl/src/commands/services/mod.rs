@@ -5,5 +5,6 @@ pub mod image;
 pub(super) mod list;
 pub(super) mod logs;
 pub mod run;
+mod run_dependencies;
 pub mod service;
 pub mod update;

@@ -6,17 +6,16 @@
 //! when the connection from `disco` closes, or if no program is started within a minute. With
 //! `--detach`, the program is the task's own command instead.
 
-use super::{exec, service::find};
+use super::{exec, run_dependencies, service::find};
 use crate::{
     args::{GlobalFlags, table::RunArgs},
     cluster::{local_files::LocalFiles, local_images::send_changed, status_watch::StatusWatch},
     commands::{
-        projects::{apply, apply::ApplyStyle, everyday::prepare, plan, selection},
+        projects::{everyday::prepare, plan, selection},
         session::ClusterSession,
     },
     compat::conditions::Patience,
     folder::{context::Context, modules::Modules},
-    render::plan::is_weighty,
     terminal::{
         message::{Exit, Failure},
         meter::ProgressBar,
@@ -46,7 +45,7 @@ pub async fn run(
     mut args: RunArgs,
 ) -> Result<Exit, Failure> {
     let mut global = global.clone();
-    if let Ok(modules) = Modules::collect(&Context::new(&global)?)
+    if let Ok(modules) = Modules::outline(&Context::new(&global)?)
         && let Some(service) = modules.service_of_container(&args.service)
     {
         args.service.clone_from(service);
@@ -70,7 +69,7 @@ pub async fn run(
     }
     let context = Context::new(&global)?;
     if context.is_for_machine()
-        || Modules::collect(&context).is_ok_and(|modules| modules.has_stacks)
+        || Modules::outline(&context).is_ok_and(|modules| modules.has_stacks)
     {
         prepare::cluster(&global, out, spawner, Default::default(), args.yes).await?;
     }
@@ -136,7 +135,7 @@ async fn declared(
     {
         return Ok(None);
     }
-    let mut modules = Modules::collect(&session.context)?;
+    let mut modules = session.modules().await?;
     let needs = modules.needs.get(&name).cloned();
     let edits_file = !args.changes.volumes.is_empty() || !args.changes.publish.is_empty();
     if needs.is_none() && edits_file || !is_own {
@@ -167,19 +166,7 @@ async fn declared(
         // A run that is refused must have started nothing.
         plan::with_dependencies(session, &others, vec![name]).await?;
         others.choose(needs.after, true);
-        apply::run_with(
-            session,
-            others,
-            ApplyStyle {
-                named: Some(needs.required),
-                asks: is_weighty,
-                retries: true,
-                is_step: true,
-                ..ApplyStyle::default()
-            },
-            args.yes,
-        )
-        .await?;
+        run_dependencies::start(session, others, needs.required, args.yes).await?;
     }
     let planned = plan::ask_with_logins(&mut session.client, out, &project, &modules).await?;
     let files = LocalFiles::pack(&session.context, out, &planned, &mut modules).await?;
@@ -200,30 +187,40 @@ async fn declared(
         planned
     };
     plan::check_writers(session, &planned).await?;
+    if session.context.remote_cluster().is_some() && !edits_file {
+        for (service, difference) in run_dependencies::differences(&planned) {
+            out.say(format!("only this run follows the file; {service} differs: {difference}"));
+        }
+    }
     let spec = planned.chosen.get(service).and_then(|bytes| codec::decode(bytes).ok());
     let mut spec = spec.ok_or_else(|| {
         Failure::negative("cannot read the plan")
             .hint("use a `disco` that is as new as the cluster")
     })?;
     let env = exec::variables(&session.context, &args.changes.env)?;
-    let secrets = change(&mut spec, args, &env, modules.secrets);
+    let renamed = change(&mut spec, args, &env, modules.secrets.clone());
+    let compositions = renamed
+        .iter()
+        .filter_map(|(old, new)| Some((new.name.clone(), modules.composition(old)?)))
+        .collect();
     Ok(Some(v1::RunTask {
         service: service.into(),
         spec: codec::encode(&spec),
-        secrets,
+        secrets: renamed.into_values().collect(),
+        compositions,
         has_ports: args.changes.has_ports || !args.changes.publish.is_empty(),
         detached: args.changes.detach,
     }))
 }
 
 /// Applies the flags. The secrets get new names, so that the service's own tasks keep their values.
-/// Returns them.
+/// Returns them by their old names.
 fn change(
     spec: &mut ServiceSpec,
     RunArgs { changes, command, .. }: &RunArgs,
     env: &BTreeMap<String, String>,
     mut values: BTreeMap<String, Vec<u8>>,
-) -> Vec<v1::SecretSet> {
+) -> BTreeMap<String, v1::SecretSet> {
     for (name, value) in env {
         let secrets = spec.env_secrets.get_or_insert_default();
         (_, _) = (spec.env.remove(name), secrets.remove(name));
@@ -265,11 +262,11 @@ fn change(
             .enumerate()
             .find_map(|(number, (own, value))| (own == name).then_some((number, value)))
         {
-            *name = format!("run-{run}-{number}");
-            renamed.insert(name.clone(), value.clone());
+            let old = std::mem::replace(name, format!("run-{run}-{number}"));
+            renamed.insert(old, v1::SecretSet { name: name.clone(), value: value.clone() });
         }
     }
-    renamed.into_iter().map(|(name, value)| v1::SecretSet { name, value }).collect()
+    renamed
 }
 
 async fn until_started(

@@ -2,12 +2,17 @@
 //! The nodes may belong to this folder's cluster, or to a cluster whose folder is lost.
 
 use super::host::{ConnectedHost, admit, cluster_of, install, touch, visit};
-use crate::cluster::client::RESTORE_HINT;
+use crate::cluster::client::{CONNECT_HINT, RESTORE_HINT};
 use crate::folder::context::ClusterFile;
 use crate::project::Project;
 use crate::project::take_over::ForeignCluster;
-use crate::provider::inventory::Inventory;
+use crate::provider::inventory::{Entry, Inventory};
 use crate::terminal::message::Failure;
+use futures_lite::FutureExt as _;
+use std::time::Duration;
+
+/// How long a host may take to show that it has a node.
+const PROBE_MAX: Duration = Duration::from_secs(2);
 
 /// Obtains a new certificate for this folder from a node on one of the hosts. Returns `false` if no
 /// host has a node.
@@ -27,8 +32,7 @@ pub async fn readmit(project: &mut Project) -> Result<bool, Failure> {
         }
         return admit_through(project, &own).await.map(|()| true);
     }
-    let is_unused = project.backup.is_none()
-        && Inventory::read(&project.context)?.hosts.iter().all(|entry| !entry.touched);
+    let is_unused = is_unused(project)?;
     // A refused folder has created nothing, so it must not look like an interrupted creation.
     let offered = offer(project, &foreign).await;
     let Some(cluster) = offered.inspect_err(|_| drop(project.settled.take_if(|_| is_unused)))?
@@ -43,6 +47,30 @@ pub async fn readmit(project: &mut Project) -> Result<bool, Failure> {
     admit_through(project, &foreign).await?;
     project.tell_of_others();
     Ok(true)
+}
+
+fn is_unused(project: &Project) -> Result<bool, Failure> {
+    let hosts = Inventory::read(&project.context)?.hosts;
+    Ok(project.backup.is_none() && hosts.iter().all(|entry| !entry.touched))
+}
+
+/// A colleague's clone often has no login to the server, and needs none. It must stay free for
+/// `disco connect`.
+pub async fn after_failed_login(project: &mut Project, entry: &Entry, failure: Failure) -> Failure {
+    if is_unused(project) != Ok(true) {
+        return failure;
+    }
+    project.settled = None;
+    let answers = async { smol::net::TcpStream::connect(entry.node_address()).await.is_ok() };
+    let late = async {
+        async_io::Timer::after(PROBE_MAX).await;
+        false
+    };
+    if !answers.or(late).await {
+        return failure;
+    }
+    let otherwise = failure.remedy().map(|way| format!(". Otherwise, {way}")).unwrap_or_default();
+    failure.hint(format!("the host seems to have a node already: {CONNECT_HINT}{otherwise}"))
 }
 
 /// Like `readmit`, for a folder that must keep its cluster.

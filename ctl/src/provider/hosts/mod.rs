@@ -208,7 +208,9 @@ fn set_key_pair(project: &mut Project, private: &str) -> Result<(), Failure> {
 async fn start_instance(project: &mut Project) -> Result<Value, Failure> {
     let first = first_of(&Inventory::read(&project.context)?)?;
     if project.client()?.is_none() {
-        connect(project, &first).await?;
+        if let Err(failure) = connect(project, &first).await {
+            return Err(existing_nodes::after_failed_login(project, &first, failure).await);
+        }
         project.progress.line(format!("logged in to host {}", first.address));
     }
     Ok(

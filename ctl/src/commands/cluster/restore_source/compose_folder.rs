@@ -49,9 +49,7 @@ impl ComposeFolder {
                 context.folder.display(),
                 plain(&state.name)
             ))
-            .hint(
-                "`disco init --provider hosts` writes one; then put the new server into hosts.js",
-            ));
+            .hint("`disco init --host USER@HOST` writes one for the new server"));
         }
         let projects: Vec<&ProjectName> =
             state.projects().filter(|project| !project.is_first()).collect();
@@ -129,7 +127,7 @@ impl ComposeFolder {
     pub fn claim(&self) -> Result<(), Failure> {
         let folder = self.context.folder.clone();
         let directory = self.context.call.directory.clone().unwrap_or_else(|| folder.clone());
-        self.machine.claim(self.project.name(), &Owner { folder, directory })
+        self.machine.claim(self.project.name(), &Owner { folder, directory, is_local_run: false })
     }
 
     /// Without its cluster.js, `disco up` would write a new one, and so end the backups.

@@ -13,19 +13,21 @@ use crate::{
 use proto::v1::{self, project_write::Change, write_request::Op};
 use std::time::Duration;
 
+/// `must_ask`: also if no data is lost.
 pub async fn run(
     mut session: ClusterSession,
     typed: &[String],
     with_volumes: bool,
     timeout: Option<Duration>,
     yes: bool,
+    must_ask: bool,
 ) -> Result<Exit, Failure> {
     let project = session.project()?;
     let declared = session.declared();
     let out = session.out;
     if with_volumes {
         // Only the Compose files say which volumes are meant.
-        Modules::collect(&session.context)?;
+        Modules::outline(&session.context)?;
     }
     let status = selection::with_runs(&mut session, typed, false).await.map_err(|failure| {
         let way = "`disco service ls` lists the services; for the volumes of a removed one, use \
@@ -74,6 +76,9 @@ pub async fn run(
             volumes::fate_of_backups(volume)
         )
     }));
+    if must_ask && !names.is_empty() {
+        doubts.insert(0, format!("this stops and removes {}", names.join(", ")));
+    }
     doubts.iter().for_each(|doubt| out.say(doubt));
     if !doubts.is_empty()
         && !ask(out, yes, &format!("Remove from cluster `{}`?", status.cluster)).await?
@@ -143,8 +148,8 @@ pub async fn remove_stopped(
     if !ask(session.out, yes, &format!("Remove {}?", names.join(", "))).await? {
         return Err(Failure::negative("nothing was removed").hint("`disco rm -f` does not ask"));
     }
-    run(session, &names.iter().map(|name| format!("/{name}")).collect::<Vec<_>>(), false, None, yes)
-        .await
+    let names = Vec::from_iter(names.iter().map(|name| format!("/{name}")));
+    run(session, &names, false, None, yes, false).await
 }
 
 /// Whether `docker compose down -v` would remove this volume, too. A `VOLUME` of an image is named

@@ -16,7 +16,7 @@ pub mod pull;
 pub mod search;
 mod start_stop;
 pub mod up;
-mod up_missing;
+pub mod up_missing;
 mod watch;
 
 use crate::{
@@ -44,8 +44,10 @@ pub fn complete_flags(global: &mut GlobalFlags, command: &Command) {
         Context::new(global)
             .is_ok_and(|context| context.is_for_machine() && context.call.directory.is_some())
     };
-    let sets_up =
-        matches!(command, Command::Init { .. } | Command::Add { .. } | Command::Connect { .. });
+    let sets_up = matches!(
+        command,
+        Command::Init { .. } | Command::InitHost(_) | Command::Add { .. } | Command::Connect { .. }
+    );
     if let Some(name) = name
         && !sets_up
         && global.project.is_none()
@@ -121,7 +123,8 @@ pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Resul
     }
     match command {
         EverydayCommand::Down { services, volumes, timeout, yes, .. } => {
-            down::run(session, &services, volumes, timeout, yes).await
+            let must_ask = session.is_remote_at_terminal();
+            down::run(session, &services, volumes, timeout, yes, must_ask).await
         }
         EverydayCommand::ToDocker { args, yes } => {
             Box::pin(super::from_docker::back(session, &args, yes)).await

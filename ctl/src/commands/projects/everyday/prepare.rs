@@ -53,7 +53,11 @@ pub async fn cluster(
         Context::new(&chosen)?;
     }
     // A faulty file must create nothing.
-    Modules::collect(&wanted)?;
+    if wanted.node.is_some() {
+        Modules::outline(&wanted)?;
+    } else {
+        Modules::collect(&wanted)?;
+    }
     local::check_containers()?;
     let machine = Machine::of_user()?;
     let project = modules::project(&wanted)?;
@@ -71,6 +75,10 @@ pub async fn cluster(
             )
             .await?
         {
+            if context.is_local_run {
+                return Err(Failure::negative(format!("nothing was changed: the {taken}"))
+                    .hint("use `disco --local -p NAME …`; on a terminal, you can take it over"));
+            }
             let place = if Modules::are_there(&context) {
                 "`project` in cluster.js"
             } else {
@@ -92,7 +100,8 @@ pub async fn cluster(
     )?;
     let home = machine_folder(global, &machine)?;
     let directory = wanted.call.directory.clone().unwrap_or_else(|| wanted.folder.clone());
-    machine.claim(project.name(), &Owner { folder: wanted.folder, directory })?;
+    let owner = Owner { folder: wanted.folder, directory, is_local_run: wanted.is_local_run };
+    machine.claim(project.name(), &owner)?;
 
     if home.cluster()?.is_none() {
         out.say(format!(
@@ -148,7 +157,8 @@ fn write_script(
     }
     let names_file = !given.first.is_empty() || !global.compose.files.is_empty();
     let of_env_file = if names_file { None } else { files_of_env_file(&context.folder) };
-    if global.compose.choose_files() {
+    // The cluster.js of a local run would hold for the server too.
+    if global.compose.choose_files() || context.is_local_run {
         if of_env_file.is_some() {
             // A folder that cannot be written gets no mark of a run either.
             let own = context.folder.join(OWN);

@@ -157,7 +157,7 @@ fn find_on_machine(global: &mut GlobalFlags, command: &mut Command) {
     };
     let names = names_in(command);
     let has_containers = |flags: &GlobalFlags| {
-        let Ok(modules) = Context::new(flags).and_then(|it| Modules::collect(&it)) else {
+        let Ok(modules) = Context::new(flags).and_then(|it| Modules::outline(&it)) else {
             return false;
         };
         let has = |name: &&str| {
@@ -226,6 +226,7 @@ pub fn check_user(global: &GlobalFlags, command: &Command) -> Result<(), Failure
             | Doctor
             | NodeId(_)
             | Init { .. }
+            | InitHost(_)
             | InitImage(_)
             | Add { .. }
     );

@@ -124,7 +124,7 @@ pub async fn run(
         if !yes && args.pull.is_none() && std::io::stdin().is_terminal() {
             planned.ask_about_tags(&mut session).await?;
         }
-        planned.ask(&mut session, yes).await?;
+        planned.ask(&mut session, args.yes).await?;
         selection::change(&mut session, &ended, Change::ServicesRemove).await?;
         let sent = planned.send(&mut session).await?;
         let index = sent.index.unwrap_or_default();
@@ -204,7 +204,7 @@ async fn modules(
     before: &v1::Status,
 ) -> Result<Modules, Failure> {
     let project = session.project()?;
-    let mut modules = Modules::collect(&session.context)?;
+    let mut modules = session.modules().await?;
     for name in args.scale.iter().map(|(name, _)| name).chain(&args.exit_code_from) {
         modules.stack_service(name)?.ok_or_else(|| modules.no_service(name))?;
     }

@@ -88,7 +88,7 @@ fn read(changes: &[v1::PlannedChange]) -> impl Iterator<Item = PlannedChange> {
 }
 
 /// A new service may share an edited variable or mount with one that exists.
-fn refuse_restarts(changes: &[v1::PlannedChange]) -> Result<(), Failure> {
+pub fn refuse_restarts(changes: &[v1::PlannedChange]) -> Result<(), Failure> {
     let restarted = read(changes).find_map(|change| match change {
         PlannedChange::ServiceChanged { service, options, .. } if !options.is_empty() => {
             Some(service)

@@ -20,8 +20,8 @@ use crate::{
         },
         session::ClusterSession,
     },
-    compose::Stack,
-    folder::modules::Modules,
+    compose::{Stack, is_override},
+    folder::modules::{self, Modules},
     render::plan::is_weighty,
     terminal::{message::Failure, out::now_ms, progress::Progress, text::size},
 };
@@ -91,6 +91,7 @@ impl Move<'_> {
             let what = "both have run the stack since its move, and Docker's volumes would win";
             survey.differences.add("data", what.into());
         }
+        self.compare_override(&mut survey);
         if !self.ask(&mut survey).await? {
             return Ok(Outcome::Declined);
         }
@@ -109,6 +110,21 @@ impl Move<'_> {
         match moved.await {
             Ok(()) => Ok(Outcome::Moved),
             Err(failure) => Err(self.recover(&mut record, failure).await),
+        }
+    }
+
+    /// `disco init --host` may not have seen that Docker runs the stack with its override file.
+    fn compare_override(&self, survey: &mut Survey) {
+        let imports = modules::stacks_of(&self.modules.texts[modules::ENTRY]);
+        let skips = imports.iter().any(|(file, it)| *file == self.stack.file && it.skips_override);
+        let lists = survey.groups.iter().flatten().map(|it| it.label("project.config_files"));
+        if let Some(file) = lists.flat_map(|list| list.split(',')).find(|file| is_override(file))
+            && skips
+            && !self.stack.sources.keys().any(is_override)
+        {
+            let what =
+                format!("Docker runs it with {file}: take `override: \"local\"` out of cluster.js");
+            survey.differences.add("services", what);
         }
     }
 

@@ -1,0 +1,120 @@
+//! Makes plain which cluster a command goes to: a folder's server, or this machine with `--local`.
+
+use crate::{
+    args::{
+        Command, GlobalFlags,
+        table::{
+            CaCommand, EverydayCommand, ImageCommand, InstanceCommand, KvCommand, LinkCommand,
+            NodeCommand, ProjectCommand, SecretCommand, ServiceCommand, TokenCommand,
+            VolumeCommand,
+        },
+    },
+    cluster::version::COMMIT_VARIABLE,
+    folder::{context::Context, modules},
+    terminal::{
+        message::Failure,
+        out::{Out, suggest_local_commands},
+        text::{host_of, plain},
+    },
+};
+use std::io::IsTerminal as _;
+
+/// Follows `--local`.
+///
+/// # Errors
+/// The command has `--local`, and would still concern another cluster.
+pub fn choose(global: &GlobalFlags, command: &Command) -> Result<(), Failure> {
+    use Command::{Connect, Init, InitHost, InitImage, Restore};
+    if !global.local {
+        return Ok(());
+    }
+    let is_local_run = Context::new(global).is_ok_and(|context| context.is_local_run);
+    let way = match command {
+        _ if global.socket.is_some() => "--socket names a node already",
+        Init { .. } | InitHost(_) | InitImage(_) | Connect(_) => {
+            "`disco --local up` needs no setup"
+        }
+        Restore(_) if is_local_run => {
+            "`disco restore --drill` tries a server's backups on this machine"
+        }
+        _ => {
+            if is_local_run {
+                suggest_local_commands();
+            }
+            return Ok(());
+        }
+    };
+    Err(Failure::error("--local does not fit this command").hint(way))
+}
+
+/// Names a remote cluster before the command changes it.
+pub fn announce(global: &GlobalFlags, command: &Command, out: Out) {
+    // The task that deploys a commit runs in its cluster.
+    if !may_change(command) || std::env::var_os(COMMIT_VARIABLE).is_some() {
+        return;
+    }
+    // The command itself reports a wrong folder.
+    let Ok(context) = Context::new(global) else { return };
+    let Some(cluster) = context.remote_cluster() else { return };
+    let mut line = format!("on cluster {}", cluster.name);
+    if let Some(address) = context.addresses().unwrap_or_default().first() {
+        line += &format!(" at {}", host_of(address));
+    }
+    if let Ok(project) = modules::project(&context)
+        && !project.is_first()
+    {
+        line += &format!(", project {project}");
+    }
+    out.say(plain(&line));
+}
+
+/// A command that is not listed counts as a change.
+fn may_change(command: &Command) -> bool {
+    use Command::*;
+    match command {
+        Help(_) | Version | Manual | Completions(_) | Names(_) | Config(_) | Autostart(_) => false,
+        Init { .. } | InitHost(_) | InitImage(_) | Add { .. } | Connect(_) => false,
+        Ls | List { .. } | Status { .. } | Doctor | Plan | History { .. } | NodeId(_) => false,
+        Logs(_) | LogsOfMany(..) | BuildLogs(_) | Events { .. } | Top | Metrics { .. } => false,
+        Ui { .. } | Forward { .. } | Export { .. } | ListFiles { .. } => false,
+        Everyday(EverydayCommand::Ps(_) | EverydayCommand::Port(_))
+        | Ca(CaCommand::Ls { .. })
+        | Image(ImageCommand::Ls { .. })
+        | Instance(InstanceCommand::Ls { .. })
+        | Kv(KvCommand::Get { .. } | KvCommand::Ls { .. } | KvCommand::Watch(_))
+        | Link(LinkCommand::Ls | LinkCommand::Why { .. })
+        | Node(NodeCommand::Ls { .. } | NodeCommand::Df { .. } | NodeCommand::Inspect { .. })
+        | Project(ProjectCommand::Ls { .. } | ProjectCommand::Fetch(_))
+        | Secret(SecretCommand::Ls { .. })
+        | Service(ServiceCommand::Ls { .. } | ServiceCommand::Inspect { .. })
+        | Token(TokenCommand::Ls { .. })
+        | Volume(VolumeCommand::Ls { .. } | VolumeCommand::Inspect { .. })
+        | Volume(VolumeCommand::Copies { .. } | VolumeCommand::Password { saved: false, .. }) => {
+            false
+        }
+        Deploy { request, .. } => request.is_some(),
+        Restore(args) => !args.drill,
+        Copy { to, .. } => to.contains(':'),
+        // In a script, stderr belongs to the program.
+        Exec(_) => std::io::stderr().is_terminal(),
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_commands_that_may_change_something_name_the_cluster() {
+        let changes = |line: &str| {
+            may_change(&crate::args::parse(line.split(' ').map(Into::into)).unwrap().command)
+        };
+        for line in ["up", "down", "run web", "secret set a", "cp a web:/a", "volume rm a"] {
+            assert!(changes(line), "{line}");
+        }
+        for line in ["ps", "plan", "deploy", "secret ls", "cp web:/a a", "restore --drill a"] {
+            assert!(!changes(line), "{line}");
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! `disco init --host`: sets a folder up for one server, so that no file needs an edit before
+//! `disco up`.
+//!
+//! `server` checks the login, `site` finds what serves the public name, and `script` makes the text
+//! of cluster.js. Nothing is written before all of them have succeeded.
+
+mod script;
+mod server;
+mod site;
+
+use super::{add, init};
+use crate::{
+    args::{
+        GlobalFlags,
+        table::{ComposeFiles, HostArgs},
+    },
+    compose::{OVERRIDES, Stack, is_compose, is_dockerfile, read_options::ReadOptions},
+    folder::{
+        call::{default_file, files_of_env_file, inside, no_file},
+        context::Context,
+        files::replace_file,
+        modules::{self, ENTRY, Modules},
+    },
+    terminal::{
+        message::{Exit, Failure},
+        out::Out,
+        text::plain,
+    },
+};
+use server::Server;
+use site::Site;
+use std::{fs, path::Path};
+
+pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit, Failure> {
+    if global.compose.choose_files() {
+        return Err(Failure::error("`disco init` takes no flags of Compose before it")
+            .hint("write -f and --env-file after `init`; `name:` in the file names the stack"));
+    }
+    let mut server = Server::parse(&args.host, args.host_key)?;
+    let site = args.public.as_deref().map(Site::parse).transpose()?;
+    let context = Context::new(global)?;
+    check_is_free(&context)?;
+    let is_adapted = Modules::are_there(&context);
+    let mut text = first_script(&context, args.files)?;
+    if text.is_none() && site.is_some() {
+        return Err(no_file(&context.folder).hint("name the file with -f, or leave out --public"));
+    }
+    let session = server.log_in(&context, out).await?;
+
+    let mut notes = Vec::new();
+    let mut next = "`disco restore PLACE` brings a cluster back from its backups, and `disco \
+                    bootstrap` makes an empty one";
+    if let Some(text) = &mut text {
+        next = "`disco up` installs Disco on the server, and starts the services";
+        let in_docker = server::docker_projects(&session).await;
+        let mut stacks = Vec::new();
+        for (file, before) in modules::stacks_of(text) {
+            let name = script::stack_name(&before)?;
+            let used_override = in_docker.get(name).copied();
+            if used_override.is_some() {
+                next = "Docker on the server has this stack: `disco up --from-docker` takes it \
+                        over, with its data";
+            }
+            let may_have_override = before.merge.is_none() && !is_dockerfile(&file);
+            let skips_override = may_have_override && used_override != Some(true);
+            if may_have_override {
+                notes.extend(override_note(&context.folder.join(&file), skips_override));
+            }
+            let reading = ReadOptions { at_localhost: false, skips_override, ..before.clone() };
+            stacks.push(modules::stack(&context, &file, &reading)?);
+            *text = script::with_reading(text, &before, &reading)?;
+        }
+        if let Some(site) = site {
+            notes.push(publish(out, site, &mut stacks, text).await?);
+        }
+        notes.extend(stacks.iter().flat_map(site::open_port_warnings));
+        if let Some(stack) = stacks.first() {
+            *text = script::as_first_project(text, &stack.name);
+        }
+    }
+    if context.node.is_some() {
+        notes.push(
+            "the run on this machine stays, with its data, as in `disco --local ps`; all other \
+             commands now mean the server, and so does `cluster.backups`"
+                .into(),
+        );
+    }
+    notes.iter().for_each(|note| out.say(plain(note)));
+
+    let (mut files, _) = init::files(global, "hosts")?;
+    files.retain(|(name, _)| *name == "client.js");
+    files.push(("hosts.js", server.hosts_js()));
+    match text {
+        Some(text) if is_adapted => {
+            replace_file(&context.folder.join(ENTRY), text.as_bytes(), 0o644)
+                .map_err(|e| Failure::error(format!("cannot write {ENTRY}")).caused_by(&e))?;
+            out.say(format!("adapted {ENTRY}"));
+        }
+        Some(text) => files.push((ENTRY, text)),
+        // After a restore, the first `disco up` would put an example in the place of the services.
+        None => {}
+    }
+    init::write(global, out, &files, next)
+}
+
+fn check_is_free(context: &Context) -> Result<(), Failure> {
+    let is_there = |name: &&str| context.folder.join(name).symlink_metadata().is_ok();
+    if let Some(name) = ["hosts.js", "client.js"].into_iter().find(is_there) {
+        return Err(Failure::negative(format!("{name} exists already")).hint(
+            "if the folder is set up, hosts.js lists its servers, and `disco connect` lets a clone \
+             in; otherwise move that file away",
+        ));
+    }
+    if context.has_own_cluster() {
+        return Err(Failure::negative("this folder is connected to a cluster already")
+            .hint("to forget that cluster here, remove .disco"));
+    }
+    Ok(())
+}
+
+/// The folder's cluster.js, or a new one for its files. `None`: it has nothing to run.
+fn first_script(context: &Context, mut given: ComposeFiles) -> Result<Option<String>, Failure> {
+    if Modules::are_there(context) {
+        let text = fs::read_to_string(context.folder.join(ENTRY))
+            .map_err(|e| Failure::error(format!("cannot read {ENTRY}")).caused_by(&e))?;
+        let names_other_files = !given.env_files.is_empty()
+            || given.merge.is_some_and(|more| !more.is_empty())
+            || !given.first.is_empty()
+                && !modules::is_imported(&text, &inside(context, &given.first)?);
+        if names_other_files {
+            return Err(script::cannot_adapt("it says already which files are read"));
+        }
+        if modules::stacks_of(&text).is_empty() {
+            return Err(script::cannot_adapt("it imports no Compose file"));
+        }
+        return Ok(Some(text));
+    }
+    if given.first.is_empty() {
+        let Some(first) = default_file(&context.folder) else { return Ok(None) };
+        let found = files_of_env_file(&context.folder).unwrap_or_default();
+        let env_files = if given.env_files.is_empty() { found.env_files } else { given.env_files };
+        given = ComposeFiles { first, env_files, ..found };
+    }
+    let file = inside(context, &given.first)?;
+    if !is_compose(&file) {
+        return Err(Failure::negative(format!("cannot use {}", plain(&file)))
+            .because("its name must end with .yaml or .yml, or be Dockerfile"));
+    }
+    let reading = add::reading(context, &given)?;
+    // Only the name counts here, and the file may be incomplete without its override file.
+    let alone = ReadOptions { skips_override: true, ..reading.clone() };
+    let stack = modules::stack(context, &file, &alone)
+        .or_else(|_| modules::stack(context, &file, &reading))?;
+    Ok(Some(script::new(&stack, &reading)))
+}
+
+fn override_note(compose_file: &Path, is_skipped: bool) -> Option<String> {
+    let found = OVERRIDES.into_iter().find(|name| compose_file.with_file_name(name).exists());
+    Some(match (found, is_skipped) {
+        (Some(name), true) => {
+            format!("{name} is left to `disco --local`: the server runs without it")
+        }
+        (Some(name), false) => {
+            format!("{name} holds for the server too, because Docker uses it there")
+        }
+        (None, true) => return None,
+        (None, false) => "warning: Docker on the server uses an override file; copy it here".into(),
+    })
+}
+
+/// Adds the site to the script. Returns a sentence about it.
+async fn publish(
+    out: Out,
+    site: Site,
+    stacks: &mut [Stack],
+    text: &mut String,
+) -> Result<String, Failure> {
+    let [stack] = stacks else {
+        return Err(Failure::negative("--public needs a cluster.js with one Compose file")
+            .hint("leave it out, and give a service `x-disco: { public: NAME }`"));
+    };
+    let name = site.name.clone();
+    let (service, options) = site.settle(out, stack).await?;
+    *text = script::with_options(text, &service, options)?;
+    Ok(format!("{service} will serve https://{name}, once DNS leads that name to the server"))
+}

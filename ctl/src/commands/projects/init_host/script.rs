@@ -1,0 +1,81 @@
+//! Makes a server's cluster.js out of that of a local run, and keeps what a person has added.
+
+use crate::{
+    commands::projects::add::{CONFIGURE, identifier},
+    compose::{
+        Stack,
+        read_options::{Naming, ReadOptions},
+        script::one_line,
+    },
+    terminal::message::Failure,
+};
+use serde_json::{Value, json};
+
+const OF_SERVER: &str = include_str!("../../../../../scripts/examples/hosts/cluster.js");
+const OF_PROJECT: &str = include_str!("../../../../../scripts/examples/project/cluster.js");
+
+pub fn cannot_adapt(why: &str) -> Failure {
+    Failure::negative("cannot adapt cluster.js to a server")
+        .because(why)
+        .hint("move it away, run this again, and then copy your own lines into the new one")
+}
+
+/// The script that `disco up` would write.
+pub fn new(stack: &Stack, reading: &ReadOptions) -> String {
+    let name = identifier(&stack.name, "");
+    let file = Value::from(format!("./{}", stack.file));
+    format!(
+        "import {name} from {file} {};\n\n{}{CONFIGURE}  cluster.stack({name});\n}}\n",
+        reading.attributes(&stack.name),
+        export(&stack.name)
+    )
+}
+
+fn export(project: &str) -> String {
+    format!("export const project = \"{project}\";\n\n")
+}
+
+pub fn stack_name(reading: &ReadOptions) -> Result<&str, Failure> {
+    match &reading.name {
+        Naming::Given(name) => Ok(name),
+        _ => Err(cannot_adapt("the import of a Compose file has no `name`")),
+    }
+}
+
+/// Replaces the attributes of an import.
+pub fn with_reading(text: &str, old: &ReadOptions, new: &ReadOptions) -> Result<String, Failure> {
+    let name = stack_name(old)?;
+    let written = old.attributes(name);
+    if !text.contains(&written) {
+        return Err(cannot_adapt(&format!("no import ends with `{written}`")));
+    }
+    Ok(text.replace(&written, &new.attributes(name)))
+}
+
+/// Gives options to a service of the script's only stack.
+pub fn with_options(text: &str, service: &str, options: Value) -> Result<String, Failure> {
+    let changed = text.lines().find_map(|line| {
+        let (stack, rest) = line.strip_prefix("  cluster.stack(")?.split_once(");")?;
+        let rest = if rest.starts_with(" // as a site:") { "" } else { rest };
+        let options = one_line(&json!({ service: options }));
+        let call = format!("  cluster.stack({stack}, {options});{rest}");
+        (!stack.contains(',')).then(|| text.replacen(line, &call, 1))
+    });
+    changed.ok_or_else(|| {
+        cannot_adapt("its call of `cluster.stack` was edited")
+            .hint("leave out --public, and give the service the option `public` there")
+    })
+}
+
+/// Only a cluster's first project can set its options. A local run of that is named after the
+/// stack, so a project with another name keeps it, and with it its volumes on this machine.
+pub fn as_first_project(text: &str, stack: &str) -> String {
+    if !text.contains(&export(stack)) || text.contains("new Cluster") {
+        return text.to_owned();
+    }
+    let (head, _) = OF_SERVER.split_once(CONFIGURE).expect("the example has this line");
+    let (imports, init) = head.split_at(head.find("\nexport").expect("the example has init()"));
+    let (comment, _) = OF_PROJECT.split_once("export").expect("the example has exports");
+    let own = text.strip_prefix(comment).unwrap_or(text);
+    imports.to_owned() + &own.replacen(&export(stack), init.trim_start(), 1)
+}

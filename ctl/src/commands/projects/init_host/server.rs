@@ -1,0 +1,140 @@
+//! The server that `--host` names: its login, its host key, and what Docker runs there.
+
+use crate::{
+    compose::{is_override, script::one_line},
+    folder::context::Context,
+    install::{error::SshError, session::Session, ssh_config::HostConfig},
+    provider::inventory::check_login,
+    terminal::{message::Failure, out::Out, prompt::ask, text::plain},
+};
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, io::IsTerminal as _, net::Ipv6Addr, time::Duration};
+
+const SHOW_KEY: &str = "`ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub` on the server's console";
+const LIST_CONTAINERS: &str = "docker ps -a --format '{{.Label \"com.docker.compose.project\"}} \
+                               {{.Label \"com.docker.compose.project.config_files\"}}'";
+const DOCKER_MAX: Duration = Duration::from_secs(15);
+
+#[derive(Debug)]
+pub struct Server {
+    address: String,
+    user: Option<String>,
+    port: Option<u16>,
+    host_key: Option<String>,
+}
+
+impl Server {
+    /// `typed`: `[ssh://][USER@]HOST[:PORT]`.
+    pub fn parse(typed: &str, host_key: Option<String>) -> Result<Server, Failure> {
+        let wrong = || {
+            Failure::error(format!("`{}` does not name a server", plain(typed))).hint(
+                "write it like admin@203.0.113.10, admin@example.org:2222, or a Host of ~/.ssh/config",
+            )
+        };
+        let login = typed.strip_prefix("ssh://").unwrap_or(typed);
+        let (user, place) = login.rsplit_once('@').unzip();
+        let place = place.unwrap_or(login);
+        let is_ipv6 = |text: &str| text.trim_matches(['[', ']']).parse::<Ipv6Addr>().is_ok();
+        let (host, port) = match place.rsplit_once(':') {
+            Some((host, port)) if !is_ipv6(place) => {
+                (host, Some(port.parse().map_err(|_| wrong())?))
+            }
+            _ => (place, None),
+        };
+        let is_word = |text: &str| {
+            text.starts_with(|c| c != '-')
+                && text.chars().all(|c| c.is_ascii_alphanumeric() || "-._@".contains(c))
+        };
+        if !(is_word(host) || is_ipv6(host)) || !user.is_none_or(is_word) || port == Some(0) {
+            return Err(wrong());
+        }
+        let address = host.trim_matches(['[', ']']).to_owned();
+        Ok(Server { address, user: user.map(str::to_owned), port, host_key })
+    }
+
+    /// Keeps an unknown host key if the person trusts it.
+    pub async fn log_in(&mut self, context: &Context, out: Out) -> Result<Session, Failure> {
+        let config = HostConfig::of(&self.address, self.user.as_deref(), self.port)?;
+        // client.js reads the same variable.
+        let key = std::env::var("SSH_KEY").ok().filter(|path| !path.is_empty());
+        let key = key.map(|path| context.private_key(&path)).transpose()?;
+        let target = |host_key| config.clone().target(key.clone(), host_key);
+        let first = target(self.host_key.clone());
+        check_login(&self.address, &first.user)?;
+        let mut connected = Session::connect(first).await;
+        if let Err(error @ SshError::UnknownKey { shown, .. }) = &connected
+            && std::io::stdin().is_terminal()
+        {
+            out.say(format!("{error}\n{SHOW_KEY} must show the same"));
+            if ask(out, false, "Trust this key?").await? {
+                self.host_key = Some(shown.clone());
+                connected = Session::connect(target(self.host_key.clone())).await;
+            }
+        }
+        connected.map_err(|error| {
+            let failure = error.failure(format!("cannot log in to host {}", self.address));
+            match error {
+                SshError::UnknownKey { .. } | SshError::OnlyOtherKinds { .. } => {
+                    failure.hint(format!("add --host-key SHA256:…, as {SHOW_KEY} shows it"))
+                }
+                SshError::Refused { .. } | SshError::NoKey { .. } | SshError::Closed { .. } => {
+                    failure.hint(
+                        "`ssh` must be able to log in with a key; `ssh-add FILE` lets `disco` use \
+                         any kind of key",
+                    )
+                }
+                _ => failure,
+            }
+        })
+    }
+
+    pub fn hosts_js(&self) -> String {
+        let fields = [
+            ("address", json!(self.address)),
+            ("user", json!(self.user)),
+            ("port", json!(self.port)),
+            ("host_key", json!(self.host_key)),
+        ];
+        let host: Value = fields.into_iter().filter(|(_, value)| !value.is_null()).collect();
+        format!(
+            "// The servers. After you have added one, `disco bootstrap` installs a node on it.\n\
+             export const hosts = [\n  {},\n];\n",
+            one_line(&host)
+        )
+    }
+}
+
+/// Docker's Compose projects on the server, and whether each uses an override file. Empty if that
+/// needs a password: `disco up --from-docker` looks again.
+pub async fn docker_projects(session: &Session) -> BTreeMap<String, bool> {
+    let script =
+        format!("command -v docker >/dev/null && ({LIST_CONTAINERS} || sudo -n {LIST_CONTAINERS})");
+    let listed = session.run("ask Docker", &script, Vec::new(), DOCKER_MAX).await;
+    let listed = listed.map(|output| output.stdout).unwrap_or_default();
+    let mut projects = BTreeMap::new();
+    for (project, files) in listed.lines().filter_map(|line| line.split_once(' ')) {
+        *projects.entry(project.to_owned()).or_default() |= files.split(',').any(is_override);
+    }
+    projects
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_is_written_as_for_ssh() {
+        for (typed, wanted) in [
+            ("pi", (None, "pi", None)),
+            ("ssh://admin@example.org:2222", (Some("admin"), "example.org", Some(2222))),
+            ("root@2001:db8::1", (Some("root"), "2001:db8::1", None)),
+            ("[2001:db8::1]:22", (None, "2001:db8::1", Some(22))),
+        ] {
+            let server = Server::parse(typed, None).unwrap();
+            assert_eq!((server.user.as_deref(), &*server.address, server.port), wanted);
+        }
+        for typed in ["", "admin@", "@a", "a:0", "a:b", "-oX", "a b", "https://a", "a,b"] {
+            assert!(Server::parse(typed, None).is_err(), "{typed}");
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! Finds the service and the port behind `--public`. A wrong guess would put something private on
+//! the internet, so in doubt the person is asked.
+
+use crate::{
+    compose::{Stack, full_name},
+    terminal::{message::Failure, out::Out, prompt, text::plain},
+};
+use disco_model::network::public::{PublicName, is_wildcard};
+use serde_json::{Map, Value, json};
+use std::io::IsTerminal as _;
+
+/// The ports of SSH, mail, databases, queues and debuggers.
+const NOT_HTTP: [u16; 15] =
+    [22, 25, 587, 1025, 1433, 1883, 3306, 4222, 5432, 5672, 6379, 9092, 9229, 11211, 27017];
+
+type Options = Map<String, Value>;
+
+pub struct Site {
+    pub name: String,
+    service: Option<String>,
+    port: Option<u16>,
+}
+
+/// A service of the stack.
+struct Candidate<'a> {
+    /// As in the Compose file.
+    name: &'a str,
+    options: &'a Options,
+    /// The ports in the container that may speak HTTP.
+    ports: Vec<u16>,
+}
+
+impl Site {
+    /// `typed`: `[SERVICE[:PORT]=]NAME`.
+    pub fn parse(typed: &str) -> Result<Site, Failure> {
+        let wrong = |why: String| {
+            Failure::error(format!("--public cannot be `{}`", plain(typed)))
+                .because(why)
+                .hint("write it like shop.example.org, or web:8000=shop.example.org")
+        };
+        let (target, name) = typed.split_once('=').unzip();
+        let name = name.unwrap_or(typed);
+        PublicName::parse(name).map_err(|why| wrong(why.to_string()))?;
+        if is_wildcard(name) {
+            return Err(wrong("a name with `*` needs the cluster's option `dns`".into()));
+        }
+        let (service, port) = target.and_then(|target| target.split_once(':')).unzip();
+        let port = port.map(parse_port).transpose()?;
+        Ok(Site { name: name.into(), service: service.or(target).map(str::to_owned), port })
+    }
+
+    /// Returns the service, and its options for `cluster.stack()`. The stack gets them too.
+    pub async fn settle(self, out: Out, stack: &mut Stack) -> Result<(String, Value), Failure> {
+        let all = candidates(stack);
+        let names = Vec::from_iter(all.iter().map(|it| it.name)).join(", ");
+        let service = match (&self.service, obvious(&all)) {
+            (Some(service), _) => service.clone(),
+            (None, Some(site)) => site.name.to_owned(),
+            (None, None) => self.ask(out, "service", &names, "SERVICE").await?,
+        };
+        let site = all.iter().find(|it| it.name == service).ok_or_else(|| {
+            Failure::negative(plain(&format!("{} has no service `{service}`", stack.file)))
+                .hint(format!("it has {names}"))
+        })?;
+        check_web_ports(&all, site)?;
+        let at_80 = entries(site.options).find(|entry| entry["public"] == 80).and_then(tcp_port);
+        let port = match (self.port.or(at_80), &site.ports[..]) {
+            (Some(port), _) | (None, &[port]) => Some(port),
+            // Its image names the port.
+            (None, []) if entries(site.options).next().is_none() => None,
+            (None, ports) => {
+                let ports = Vec::from_iter(ports.iter().map(u16::to_string)).join(", ");
+                Some(parse_port(&self.ask(out, "port", &ports, &format!("{service}:PORT")).await?)?)
+            }
+        };
+        let full = full_name(&stack.name, &service);
+        let mut options = json!({ "public": self.name });
+        if let Some(port) = port
+            && stack.exposed.get(&full) != Some(&port)
+            && let Some(ports) = with_first(site.options, port)
+        {
+            options["ports"] = ports.clone();
+            if let Some((_, own)) = stack.services.iter_mut().find(|(name, _)| *name == full) {
+                own.insert("ports".into(), ports);
+            }
+        }
+        Ok((service, options))
+    }
+
+    /// `target`: what the flag needs before its `=` to avoid this question.
+    async fn ask(
+        &self,
+        out: Out,
+        what: &str,
+        known: &str,
+        target: &str,
+    ) -> Result<String, Failure> {
+        let name = &self.name;
+        let known = if known.is_empty() { String::new() } else { format!(" ({known})") };
+        if std::io::stdin().is_terminal() {
+            return prompt::line(out, &format!("Which {what} serves {name}{known}?")).await;
+        }
+        Err(Failure::negative(format!("cannot tell which {what} serves {name}{known}"))
+            .hint(format!("say it: --public {target}={name}")))
+    }
+}
+
+fn parse_port(text: &str) -> Result<u16, Failure> {
+    let port = text.parse().ok().filter(|port| *port != 0);
+    port.ok_or_else(|| Failure::error(format!("`{}` is not a port", plain(text))))
+}
+
+fn entries(options: &Options) -> impl Iterator<Item = &Value> {
+    options.get("ports").and_then(Value::as_array).into_iter().flatten()
+}
+
+/// The port in the container.
+fn tcp_port(entry: &Value) -> Option<u16> {
+    if entry["protocol"] == "udp" {
+        return None;
+    }
+    entry.get("port").unwrap_or(entry).as_u64()?.try_into().ok()
+}
+
+fn candidates(stack: &Stack) -> Vec<Candidate<'_>> {
+    let mut all = Vec::new();
+    for (name, fields) in stack.document["services"].as_object().into_iter().flatten() {
+        let full = full_name(&stack.name, name);
+        let Some((_, options)) = stack.services.iter().find(|(name, _)| *name == full) else {
+            continue;
+        };
+        let exposed = fields["expose"].as_array().into_iter().flatten().filter_map(|port| {
+            tcp_port(port).or_else(|| port.as_str()?.trim_end_matches("/tcp").parse().ok())
+        });
+        let mut ports = Vec::from_iter(entries(options).filter_map(tcp_port).chain(exposed));
+        ports.retain(|port| !NOT_HTTP.contains(port));
+        ports.sort_unstable();
+        ports.dedup();
+        all.push(Candidate { name, options, ports });
+    }
+    all
+}
+
+/// The site, if the file leaves no doubt. A port alone says little beside a service that is built:
+/// it may be that of a database's console.
+fn obvious<'a>(all: &'a [Candidate<'a>]) -> Option<&'a Candidate<'a>> {
+    let signs: [fn(&Candidate) -> bool; 5] = [
+        |it| entries(it.options).any(|entry| entry["public"] == 80),
+        |it| it.options.contains_key("public"),
+        |it| !it.ports.is_empty(),
+        |it| it.options.contains_key("build"),
+        |_| true,
+    ];
+    let [has_port_80, is_public, _, is_built, _] = signs;
+    let sign = signs.into_iter().find(|sign| all.iter().any(sign))?;
+    let [only] = Vec::from_iter(all.iter().filter(|it| sign(it)))[..] else { return None };
+    let is_sure = has_port_80(only) || is_public(only) || is_built(only);
+    (is_sure || !all.iter().any(is_built)).then_some(only)
+}
+
+/// The ingress needs ports 80 and 443. Only the site itself can leave port 80 to it.
+fn check_web_ports(all: &[Candidate], site: &Candidate) -> Result<(), Failure> {
+    for Candidate { name, options, .. } in all {
+        for port in entries(options).filter_map(|entry| entry["public"].as_u64()) {
+            if port == 443 || port == 80 && *name != site.name {
+                return Err(Failure::negative(format!(
+                    "`{name}` publishes port {port}, which --public needs"
+                ))
+                .hint(
+                    "if it serves the site itself, leave out --public; otherwise remove that port",
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The service's ports with this one first, where clients arrive. `None`: they are so already.
+fn with_first(options: &Options, port: u16) -> Option<Value> {
+    let mut ports = Vec::from_iter(entries(options).filter(|it| it["public"] != 80).cloned());
+    let at = ports.iter().position(|entry| tcp_port(entry) == Some(port));
+    let first = at.map_or(json!(port), |at| ports.remove(at));
+    ports.insert(0, first);
+    ports.iter().ne(entries(options)).then(|| ports.into())
+}
+
+/// A file for a laptop often publishes its database.
+pub fn open_port_warnings(stack: &Stack) -> Vec<String> {
+    let warning = |Candidate { name, options, .. }| {
+        let open = entries(options).filter(|entry| entry["at"].is_null());
+        let open = open.filter_map(|entry| entry["public"].as_u64());
+        let open =
+            Vec::from_iter(open.filter(|it| ![80, 443].contains(it)).map(|it| it.to_string()));
+        let first = open.first()?;
+        Some(format!(
+            "warning: `{name}` publishes port {}, which everybody can reach on a server; \
+             \"127.0.0.1:{first}:…\" in `ports` keeps it closed",
+            open.join(", ")
+        ))
+    };
+    candidates(stack).into_iter().filter_map(warning).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compose::{self, script::one_line};
+    use std::{io::ErrorKind, path::Path};
+
+    fn stack(services: &str) -> Stack {
+        let read = |path: &Path| match path.ends_with("compose.yaml") {
+            true => Ok(format!("services: {{ {services} }}").into_bytes()),
+            false => Err(ErrorKind::NotFound.into()),
+        };
+        compose::read("/shop".as_ref(), "compose.yaml", &Default::default(), [].into(), &read)
+            .unwrap()
+    }
+
+    #[test]
+    fn the_site_is_chosen_only_if_the_file_leaves_no_doubt() {
+        for (services, wanted) in [
+            ("a: { image: x }", Some("a")),
+            ("a: { build: . }, db: { image: x, ports: ['5432:5432'] }", Some("a")),
+            ("a: { build: ., expose: ['8000'] }, worker: { build: . }", Some("a")),
+            ("a: { build: ., expose: [9000] }, b: { image: x, ports: ['80:80'] }", Some("b")),
+            ("a: { build: . }, console: { image: x, ports: ['8080:8080'] }", None),
+            ("a: { build: ., expose: [3000] }, b: { build: ., expose: [8000] }", None),
+            ("a: { image: x }, b: { image: x }", None),
+        ] {
+            let stack = stack(services);
+            assert_eq!(obvious(&candidates(&stack)).map(|it| it.name), wanted, "{services}");
+        }
+    }
+
+    #[test]
+    fn clients_reach_the_port_that_speaks_http() {
+        let added = |typed: &str, fields: &str| {
+            let mut stack = stack(&format!("a: {{ image: x, {fields} }}"));
+            let settled = smol::block_on(Site::parse(typed)?.settle(Out::new(false), &mut stack));
+            settled.map(|(_, options)| one_line(&options["ports"]))
+        };
+        for (typed, fields, wanted) in [
+            ("a.org", "expose: [8000]", "null"),
+            ("a.org", "ports: ['8080:80']", "null"),
+            ("a.org", "ports: ['80:8000']", "[8000]"),
+            ("a.org", "ports: ['222:22', '3000']", "[3000, { port: 22, public: 222 }]"),
+            ("a:81=a.org", "expose: [80, 81]", "[81]"),
+        ] {
+            assert_eq!(added(typed, fields).unwrap(), wanted, "{fields}");
+        }
+        assert!(added("a.org", "ports: ['443:443']").is_err());
+        for typed in ["", "https://a.org", "b=a.org", "a:0=a.org", "*.a.org", "203.0.113.10"] {
+            assert!(added(typed, "expose: [80]").is_err(), "{typed}");
+        }
+    }
+}
