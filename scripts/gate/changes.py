@@ -30,12 +30,12 @@ SUBJECTS = {
     ),
     "machines": Subject(
         "machine provider install sigv4 cloud aws hetzner hosts node_image",
-        "node:providers:: cluster:grows:: cloud machines machine scenes:load scenes:node-image memprof:launches memprof:provider",
+        "node:providers:: cluster:grows:: cloud machines machine scenes:load scenes:node-image memprof:launches memprof:provider two-commands",
     ),
     "projects": Subject(
         "project script deploy build secret folder guestbook",
         "node:script:: cluster:declared:: cluster:projects:: containers:versions:: ship deploy scenes:scripting scenes:sockets "
-        "memprof:script memprof:hooks memprof:deploys sim:everyday",
+        "memprof:script memprof:hooks memprof:deploys sim:everyday two-commands",
     ),
     "services": Subject(
         "service task runner runtime container image health rollout drain namespace",
@@ -63,6 +63,7 @@ SUBJECTS = {
 OTHER_FILES = {
     r"README\.md|scripts/images/(wordpress|mariadb)/": "wordpress",
     r"docs/guides/": "guides",
+    r"docs/start/server\.md": "two-commands",
     r"docs/reference/disco\.d\.ts": "node:script::",
     r".*\.(md|swp)$|docs/|\.github/": "",
     r"Cargo\.(toml|lock)|scripts/tools$|agent/testkit/src/": "full",

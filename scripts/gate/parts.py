@@ -232,6 +232,7 @@ FULL = [
         for way, place in [*product(("up", "folder", "git"), ("s3", "disk")), ("up-without-root", "disk")]
     ),
     # Follows the guides of the manual, and checks the links of all pages.
+    scenes("two-commands", after=["tools:images", "tools:builder", "tools:machines"], needs=[*SHIP, "curl", "pebble"]),
     scenes("guides", "examples docs/guides/", after=["tools:images", "tools:builder", "tools:machines", "tools:clouds"], needs=SHIP),
     # Nodes under Docker and beside it, load, lent machines, log shipping, sockets, and the commands of Compose.
     scenes("scenes:node-image", "node-image", needs=DOCKER),

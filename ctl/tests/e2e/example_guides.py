@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import os
+import platform
+import re
 import shutil
+import sys
+import tarfile
 import textwrap
 from typing import TYPE_CHECKING
 
@@ -14,12 +18,12 @@ from forge import Forge, write_files
 from internet import S3, start_bucket, start_hub
 from pages import type_in
 from scene import outcome
-from world import run
+from world import MACHINE, ROOT, programs, run
 
 if TYPE_CHECKING:
     from example_stage import Stage
 
-IMPORT = 'import shop from "./compose.yaml" with { name: "shop", labels: "traefik" };'
+IMPORT = 'import shop from "./compose.yaml" with { name: "shop", labels: "traefik", override: "local" };'
 SHOP = """services:
   web:
     image: acme/shop:1.0
@@ -75,12 +79,39 @@ def in_second_folder(stage: Stage) -> None:
     write_files(stage.home, {"compose.yaml": "services: { web: { image: 'acme/shop:1.0' } }"})
 
 
+def serve_release(stage: Stage) -> str:
+    """Packs the programs as a release has them. Returns the address of its folder."""
+    folder, name = stage.work / "release", f"disco-0-linux-{platform.machine()}"
+    write_files(folder, {"install.sh": (ROOT / "scripts/install.sh").read_text()})
+    with tarfile.open(folder / f"{name}.tar.gz", "w:gz", compresslevel=0, dereference=True) as archive:
+        for program in ("disco", "discod"):
+            archive.add(programs() / program, f"{name}/{program}")
+    write_files(folder, {"SHA256SUMS": run("sha256sum", f"{name}.tar.gz", cwd=folder)})
+    Forge(stage.stack, stage.work).serve(8099, sys.executable, "-m", "http.server", "--directory", folder, "8099")
+    return f"http://{MACHINE}:8099"
+
+
 def run_workflow(stage: Stage, text: str) -> None:
-    """Runs the last step of the workflow in a checkout."""
-    in_clone(stage)
-    login, script = (stage.work / "ci-login").read_text(), textwrap.dedent(text.rpartition("run: |\n")[2])
-    run("env", f"DISCO_LOGIN={login}", "STRIPE_KEY=sk_ci", "bash", "-ec", script, cwd=stage.home)
-    in_shop(stage)
+    """Runs each step of the workflow after a push, on a runner that has neither `disco` nor `.env`."""
+    runner, checkout = stage.work / "runner", stage.work / "checkout"
+    # The test is root already.
+    write_files(runner, {"local/bin/sudo": '#!/bin/sh\nexec "$@"\n'})
+    (runner / "local/bin/sudo").chmod(0o755)
+    write_files(stage.home, {".gitignore": ".env\n*.tar\n", "compose.yaml": SHOP.replace("environment: {", "environment: { FROM: ci,")})
+    run("sh", "-ec", "git init; git add -A; git -c user.name=Ann -c user.email=ann@example.org commit -m Change", cwd=stage.home)
+    login = (stage.work / "ci-login").read_text().strip()
+    values = {"runner.temp": str(runner), "vars.DISCO_RELEASE": serve_release(stage), "secrets.DISCO_LOGIN": login}
+    steps = re.sub(r"\$\{\{ (\S+) \}\}", lambda name: values[name[1]], textwrap.dedent(text.partition("steps:\n")[2]))
+    for step in re.split(r"^- ", steps, flags=re.MULTILINE)[1:]:
+        if step.startswith("uses: actions/checkout@"):
+            run("git", "clone", stage.home, checkout)
+            continue
+        head, script = step.split("run: ")
+        fields = dict(re.findall(r"([\w-]+): (.+)", head))
+        folder = checkout / fields.pop("working-directory", ".")
+        env = [f"{name}={value}" for name, value in {"PATH": "/usr/local/bin:/usr/bin:/bin", "HOME": runner, **fields}.items()]
+        on_runner = ["unshare", "-m", "sh", "-ec", f'mount --bind {runner}/local /usr/local; exec "$@"', "-"]
+        run(*on_runner, "env", "-i", *env, "bash", "-ec", script.removeprefix("|"), cwd=folder)
 
 
 def on_laptop(stage: Stage) -> None:
@@ -93,8 +124,8 @@ def on_laptop(stage: Stage) -> None:
         os.environ.pop(name, None)
     stage.known.add("nginx:1.27")
     new_folder(stage, "site")
-    for folder in (stage.home, stage.work / "cluster/local"):
-        stage.stack.callback(outcome, lambda folder=folder: run("disco", "--dir", folder, "destroy", "--yes"))
+    for folder in (stage.home, stage.work / "cluster"):
+        stage.stack.callback(outcome, lambda folder=folder: run("disco", "--dir", folder, "--local", "destroy", "--yes"))
 
 
 def on_first_server(stage: Stage) -> None:

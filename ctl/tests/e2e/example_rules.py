@@ -70,7 +70,7 @@ WITH_CURL = 'cluster.service("app", { image: "app", keys: "write", volumes: ["/u
 RULES: dict[str, dict[str, Rule]] = {
     "README.md": {
         "scripts/up": Rule("parsed", "starts a build and the tests; `scripts/test up` runs `scripts/up`"),
-        "--provider hosts": Rule("elsewhere", "tutorial"),
+        "init --host": Rule("elsewhere", "two-commands"),
         "": Rule("elsewhere", "wordpress"),
     },
     "docs/start/from-heroku.md": {
@@ -92,7 +92,7 @@ RULES: dict[str, dict[str, Rule]] = {
     },
     "docs/guides/ci.md": {
         "ca issue": Rule(needs=guides.running_shop),
-        "runs-on": Rule(by=guides.run_workflow, why="only its last step", then="disco exec web env | grep sk_ci"),
+        "runs-on": Rule(by=guides.run_workflow, then="disco exec web env | grep -c -e =sk_live -e FROM=ci | grep 2"),
     },
     "docs/guides/databases.md": {
         "services:": Rule(needs=guides.empty_shop, swap={"pg_isready": "echo", "./manage.py": "echo"}),
@@ -112,7 +112,7 @@ RULES: dict[str, dict[str, Rule]] = {
             sed -i '/function configure/a {TO_BUCKET}' cluster.js; disco apply --yes"""),
     },
     "docs/guides/jobs.md": {"services:": Rule(needs=guides.empty_shop, swap={"./manage.py": "serve"})},
-    "docs/guides/local.md": {"name: site": Rule(needs=guides.on_laptop), "include:": Rule(needs=guides.running_shop)},
+    "docs/guides/local.md": {"name: site": Rule(needs=guides.on_laptop), "8001:8000": Rule(needs=guides.running_shop)},
     "docs/guides/recovery.md": {
         "disco restore": Rule(bucket=True, given=DB + TO_BUCKET, swap={"https://s3.example.com": S3}, then=HAS_ROW, before="""
             disco exec db -- sh -c 'echo kept >/var/lib/postgresql/data/row'; echo ann:key | disco secret set s3
@@ -135,7 +135,7 @@ RULES: dict[str, dict[str, Rule]] = {
     },
     "docs/guides/variables.md": {
         "services:": Rule(needs=guides.empty_shop),
-        "cluster.stack": Rule(head=guides.IMPORT, before="sed -i /STRIPE_KEY/d compose.yaml; rm .env"),
+        "s/info/debug": Rule(before="rm .env .disco/variables.*"),
     },
     "docs/guides/watching.md": {
         "disco top": Rule(needs=guides.running_shop, until={"disco top": "shop-web"}),
@@ -253,6 +253,7 @@ RULES: dict[str, dict[str, Rule]] = {
         "disco eval": Rule(given='cluster.service("hello", { command: ["sleep", "1000"] });'),
     },
     "docs/guides/troubleshooting.md": {"": Rule(given='cluster.service("web", { image: "nginx" });')},
+    "docs/start/server.md": {"": Rule("elsewhere", "two-commands")},
     "docs/start/tutorial.md": {"": Rule("elsewhere", "tutorial")},
     "docs/reference/upgrades.md": {"disco upgrade": Rule(before='(cat "$(command -v discod)"; echo) >discod; chmod +x discod')},
     "docs/reference/volumes.md": {
