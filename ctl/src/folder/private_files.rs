@@ -6,7 +6,7 @@
 use super::{files::read_whole, sources::fits};
 use std::{collections::BTreeSet, fs::Metadata, path::Path};
 
-/// How the names of env files without real values end.
+/// These words mark an env file without real values.
 const SAMPLES: [&str; 6] = ["example", "sample", "template", "dist", "defaults", "test"];
 const LOGIN_BYTES_MAX: u64 = 16 * 1024;
 /// Each `COPY --from` can double the copies of a file.
@@ -18,8 +18,8 @@ pub fn is_private(path: &Path, metadata: &Metadata) -> bool {
         return false;
     }
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    if name == ".env" || name.starts_with(".env.") {
-        return !SAMPLES.iter().any(|ending| name.ends_with(ending));
+    if name.ends_with(".env") || name.starts_with(".env.") {
+        return !name.split(['.', '-', '_']).any(|word| SAMPLES.contains(&word));
     }
     if metadata.len() > LOGIN_BYTES_MAX {
         return false;
@@ -171,13 +171,13 @@ mod tests {
     fn env_files_and_logins_are_found_until_they_are_ignored() {
         let folder = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
-        for name in [".env", ".env.local", ".env.example", "main.py"] {
+        for name in [".env", ".env.latest", ".env.example", "db.env", "sample.env", "main.py"] {
             write(name, "A=1");
         }
         write("line", r#"{"cluster":{},"key":"PRIVATE KEY-----"}"#);
         let sources = Sources::new(folder.path(), "Dockerfile");
         let found = sources.find(is_private).unwrap();
-        assert_eq!(found, [".env", ".env.local", "line"]);
+        assert_eq!(found, [".env", ".env.latest", "db.env", "line"]);
         fs::write(sources.ignore_file(), found.join("\n")).unwrap();
         assert!(sources.find(is_private).unwrap().is_empty());
     }

@@ -55,7 +55,7 @@ pub const RESTORE_HINT: &str = "if all servers are lost, `disco restore PLACE` m
     bucket, folder or file with the backups: run it in a copy of this folder without .disco";
 /// For a clone of a project folder.
 pub const CONNECT_HINT: &str = "if a colleague runs the cluster, ask for the line that `disco ca \
-    issue -` prints, save it in FILE, and run `disco connect FILE`";
+    issue -` prints, save it outside of this folder, and run `disco connect FILE`";
 
 /// How long to keep retrying a request.
 #[derive(Clone, Copy, Debug)]

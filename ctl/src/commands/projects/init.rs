@@ -73,7 +73,7 @@ pub fn files(global: &GlobalFlags, provider: &str) -> Result<Prepared, Failure> 
         return Ok((
             vec![("cluster.js", text)],
             "ask an administrator of the cluster for the line that `disco ca issue -` prints, and \
-             save it in FILE; run `disco connect FILE`, then `disco apply`",
+             save it outside of this folder; run `disco connect FILE`, then `disco apply`",
         ));
     }
     let (own, next) = match provider {
