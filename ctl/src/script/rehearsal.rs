@@ -160,10 +160,14 @@ pub async fn rehearse(
     if stand.questions.into_inner().is_empty() || (played.is_ok() && steps.nodes > 0) {
         return Ok((played?, steps));
     }
-    // The question may have been "Stop here?", or have led to a call of `run`.
     if let (Some(out), Err(failure)) = (out, played) {
-        out.say(format!("warning: this plan lacks what follows a yes: {}", failure.in_one_line()));
+        out.say(format!("warning: this plan may lack later steps: {}", failure.in_one_line()));
     }
+    if steps.nodes > 0 {
+        let (_, options) = init(context, &Stand::new(CONSENTS_MAX, None)).await?;
+        return Ok((options, steps));
+    }
+    // The question may have been "Stop here?", or have led to a call of `run`.
     let stand = Stand::new(0, out);
     Ok((play(context, &stand).await?, stand.asked.into_inner()))
 }

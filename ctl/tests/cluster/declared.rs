@@ -164,6 +164,7 @@ fn a_plan_without_a_cluster_shows_the_future_cluster_and_changes_nothing() {
         "if (!await ask('Go on?')) return; await cluster.scale(3)",
         "if (await ask('Stop?')) return; await cluster.scale(3)",
         "if (await ask('A key?')) await run('touch', ['made']); await cluster.scale(3)",
+        "if (await ask('Go on?')) { await cluster.scale(3); await run('touch', ['made']) }",
         "let nodes = 2; while (await ask('One more?')) nodes++; await cluster.scale(nodes)",
     ] {
         let (code, out, words) = plan(statements);
