@@ -3,6 +3,7 @@
 use super::{previews, public::PublicSection, services};
 use crate::terminal::{
     live::ShrinkableBlock::{self, First, Last},
+    out::with_flags,
     table::Table,
     text::{Paint, age, plain, short, size},
 };
@@ -34,8 +35,10 @@ pub fn blocks(
         if is_there { format!("\n{}", text()) } else { String::new() }
     };
     let problems = || {
-        let lines =
-            status.problems.iter().map(|problem| format!("  {}\n", paint.yellow(&plain(problem))));
+        let lines = status
+            .problems
+            .iter()
+            .map(|problem| format!("  {}\n", paint.yellow(&with_flags(&plain(problem)))));
         format!("{}\n{}", paint.bold("problems"), lines.collect::<String>())
     };
     let events = || {
@@ -46,8 +49,12 @@ pub fn blocks(
     let old = super::old_processes::lines(
         status.nodes.iter().map(|node| (node.name.as_str(), &node.old_processes[..])),
     );
-    let notes: String =
-        status.notes.iter().chain(&old).map(|note| format!("\n{}\n", plain(note))).collect();
+    let notes: String = status
+        .notes
+        .iter()
+        .chain(&old)
+        .map(|note| format!("\n{}\n", with_flags(&plain(note))))
+        .collect();
     vec![
         headline(status, paint),
         block(!status.problems.is_empty(), &problems),

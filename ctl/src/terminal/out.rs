@@ -81,11 +81,19 @@ pub fn suggest_local_commands() {
     IS_LOCAL_RUN.store(true, Ordering::Relaxed);
 }
 
-fn with_flags(message: &str) -> String {
+/// Adds `--local` to the commands in a message, if they need it.
+pub fn with_flags(message: &str) -> String {
     if !IS_LOCAL_RUN.load(Ordering::Relaxed) {
         return message.to_owned();
     }
-    message.replace("`disco --local ", "`disco ").replace("`disco ", "`disco --local ")
+    let mut parts = message.split("`disco ");
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for rest in parts {
+        let stays = ["--local", "init", "connect", "restore"].iter().any(|it| rest.starts_with(it));
+        text += if stays { "`disco " } else { "`disco --local " };
+        text += rest;
+    }
+    text
 }
 
 /// Milliseconds since 1970.

@@ -2,6 +2,7 @@
 //! bootstrap.
 
 use crate::args::GlobalFlags;
+use crate::cluster::client::CONNECT_HINT;
 use crate::folder::context::Context;
 use crate::folder::modules::Modules;
 use crate::project::Project;
@@ -74,11 +75,18 @@ pub(in crate::commands) async fn show(mut project: Project) -> Result<Exit, Fail
     Ok(Exit::Done)
 }
 
+/// A folder that has no cluster and lacks only its variables may be a colleague's clone.
+pub(in crate::commands) fn modules(context: &Context) -> Result<Modules, Failure> {
+    Modules::collect(context).map_err(|failure| {
+        let may_be_clone = context.cluster() == Ok(None) && Modules::outline(context).is_ok();
+        if may_be_clone { failure.hint(CONNECT_HINT) } else { failure }
+    })
+}
+
 /// Reads all scripts and calls `init()` in client.js before anything is created, so that a faulty
 /// script changes nothing.
 async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> {
-    let modules =
-        if loads && Modules::are_there(context) { Some(Modules::collect(context)?) } else { None };
+    let modules = if loads && Modules::are_there(context) { Some(modules(context)?) } else { None };
     if let Some(modules) = &modules {
         modules.warn(ops.project().await.out);
     }

@@ -164,6 +164,9 @@ impl Apply {
                 difference::summary(&shown)
             };
             agreed = Some(shown);
+            if context.remote_cluster().is_some() {
+                say_opened_ports(client, out, &planned).await?;
+            }
             ask(out, false, &format!("Build on a node, and apply {what}?")).await
         };
         let client = &mut session.client;
@@ -252,12 +255,8 @@ impl Apply {
             |change| (style.asks)(change) && !agreed.as_ref().is_some_and(|it| covers(it, change));
         let mut must_ask = shown.iter().any(is_open) || shown.is_empty() && has_unseen_secrets;
         if !yes && agreed.is_none() && session.is_remote_at_terminal() {
-            let status = session.client.status(true).await.map_err(|e| e.failure(CANNOT))?;
-            let opened = difference::opened_ports(&status, planned);
-            if !opened.is_empty() {
-                session.out.say(format!("this opens {} to everybody", opened.join(", ")));
-            }
-            must_ask |= !opened.is_empty() || shown.iter().any(difference::changes_secret);
+            must_ask |= say_opened_ports(&mut session.client, session.out, planned).await?;
+            must_ask |= shown.iter().any(difference::changes_secret);
         }
         let has_changes = !planned.changes.is_empty();
         if let Some(unseen) =
@@ -399,6 +398,20 @@ impl Apply {
         }
         Wait { retries: style.retries, ..wait }
     }
+}
+
+/// Returns whether the plan opens any.
+async fn say_opened_ports(
+    client: &mut Client,
+    out: Out,
+    planned: &v1::PlanReply,
+) -> Result<bool, Failure> {
+    let status = client.status(true).await.map_err(|e| e.failure(CANNOT))?;
+    let opened = difference::opened_ports(&status, planned);
+    if !opened.is_empty() {
+        out.say(format!("this opens {} to everybody", opened.join(", ")));
+    }
+    Ok(!opened.is_empty())
 }
 
 /// An earlier release skips these parts of a Compose file.

@@ -54,9 +54,13 @@ pub async fn start(
         modules.choose(missing, false);
         modules.scope.ignores_order = false;
         let mut apply = Apply::plan(session, modules, style, yes).await?;
-        refuse_restarts(apply.changes()).map_err(|failure| {
-            failure.hint("`disco up` deploys the folder; `disco run --no-deps` starts nothing else")
-        })?;
+        refuse_restarts(apply.changes()).and(refuse_side_effects(apply.changes())).map_err(
+            |failure| {
+                failure.hint(
+                    "`disco up` deploys the folder; `disco run --no-deps` starts nothing else",
+                )
+            },
+        )?;
         apply.ask(session, yes).await?;
         let sent = apply.send(session).await?;
         addition = Some((apply, sent));
@@ -69,6 +73,34 @@ pub async fn start(
     let wait = rollout::Wait { unchanged: required, ..Default::default() };
     let progress = Progress::new(session.out);
     rollout::until_settled(&mut session.client, &wait, |words| progress.line(words)).await.map(drop)
+}
+
+/// A version also carries the folder's options for the cluster, and `--yes` would let a renamed
+/// service take the place of the old one.
+fn refuse_side_effects(changes: &[v1::PlannedChange]) -> Result<(), Failure> {
+    use PlannedChange::*;
+    for coded in changes.iter().filter_map(|change| change.coded.as_ref()) {
+        if let Some(
+            change @ (ServiceRemoved { .. }
+            | VolumeShared { .. }
+            | VolumeResized { restarts: true, .. }
+            | ClusterChanged { .. }
+            | CopiesChanged { .. }
+            | KeyChanged { .. }),
+        ) = PlannedChange::read(&coded.into())
+        {
+            return Err(Failure::negative(
+                "nothing was applied: more than new services would change",
+            )
+            .because(format!(
+                "{} {}  {}",
+                change.sign(),
+                change.subject(),
+                change.detail()
+            )));
+        }
+    }
+    Ok(())
 }
 
 async fn say_differences(

@@ -207,7 +207,7 @@ pub async fn start(
     }
     if Modules::are_there(&context) {
         // A faulty file must create nothing.
-        Modules::collect(&context)?;
+        bootstrap::modules(&context)?;
     }
     let is_unused = context.pushed()?.is_none() || context.cluster()?.is_none();
     let mut project = Project::open(context, out, spawner, site_of)?;

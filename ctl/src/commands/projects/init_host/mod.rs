@@ -113,7 +113,7 @@ fn check_is_free(context: &Context) -> Result<(), Failure> {
     }
     if context.has_own_cluster() {
         return Err(Failure::negative("this folder is connected to a cluster already")
-            .hint("to forget that cluster here, remove .disco"));
+            .hint("for another server, use a copy of this folder without .disco"));
     }
     Ok(())
 }

@@ -13,6 +13,10 @@ use std::io::IsTerminal as _;
 const NOT_HTTP: [u16; 15] =
     [22, 25, 587, 1025, 1433, 1883, 3306, 4222, 5432, 5672, 6379, 9092, 9229, 11211, 27017];
 
+/// The images of programs that are never the site.
+const BACKENDS: [&str; 8] =
+    ["postgres", "mysql", "mariadb", "mongo", "redis", "valkey", "memcached", "rabbitmq"];
+
 type Options = Map<String, Value>;
 
 pub struct Site {
@@ -141,8 +145,8 @@ fn candidates(stack: &Stack) -> Vec<Candidate<'_>> {
     all
 }
 
-/// The site, if the file leaves no doubt. A port alone says little beside a service that is built:
-/// it may be that of a database's console.
+/// The site, if the file leaves no doubt. A port alone says little beside another program: it may
+/// be that of a database's console.
 fn obvious<'a>(all: &'a [Candidate<'a>]) -> Option<&'a Candidate<'a>> {
     let signs: [fn(&Candidate) -> bool; 5] = [
         |it| entries(it.options).any(|entry| entry["public"] == 80),
@@ -155,7 +159,13 @@ fn obvious<'a>(all: &'a [Candidate<'a>]) -> Option<&'a Candidate<'a>> {
     let sign = signs.into_iter().find(|sign| all.iter().any(sign))?;
     let [only] = Vec::from_iter(all.iter().filter(|it| sign(it)))[..] else { return None };
     let is_sure = has_port_80(only) || is_public(only) || is_built(only);
-    (is_sure || !all.iter().any(is_built)).then_some(only)
+    let is_no_rival = |other: &Candidate| {
+        let image = other.options.get("image");
+        let name = image.and_then(Value::as_str).unwrap_or_default();
+        image == only.options.get("image")
+            || name.split(['/', ':']).any(|part| BACKENDS.contains(&part))
+    };
+    (is_sure || all.iter().all(is_no_rival)).then_some(only)
 }
 
 /// The ingress needs ports 80 and 443. Only the site itself can leave port 80 to it.
@@ -226,6 +236,8 @@ mod tests {
             ("a: { build: . }, console: { image: x, ports: ['8080:8080'] }", None),
             ("a: { build: ., expose: [3000] }, b: { build: ., expose: [8000] }", None),
             ("a: { image: x }, b: { image: x }", None),
+            ("a: { image: x }, console: { image: y, ports: ['8080:8080'] }", None),
+            ("a: { image: x, ports: ['8080:80'] }, db: { image: 'mariadb:11' }", Some("a")),
         ] {
             let stack = stack(services);
             assert_eq!(obvious(&candidates(&stack)).map(|it| it.name), wanted, "{services}");
