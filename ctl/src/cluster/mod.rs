@@ -22,5 +22,6 @@ pub mod node_count;
 pub mod rollout;
 pub mod status_watch;
 pub mod taken_over;
+pub mod variables;
 pub mod version;
 pub mod watcher;

@@ -43,6 +43,7 @@ pub async fn send(
             commit_author,
             commit_subject,
             sender: Vec::new(),
+            variables: Some(modules.manifest()),
         };
         return Ok(client.change(project, Change::Apply(apply)).await?.index);
     }

@@ -16,9 +16,9 @@ use std::{cell::RefCell, collections::BTreeMap};
 pub fn read_env_file(text: &str) -> Result<BTreeMap<String, String>, String> {
     let budget = SizeBudget::default();
     let named = RefCell::new(Vec::new());
-    let note = |name: &str| {
+    let note = |name: &str, earlier: Option<&str>| {
         named.borrow_mut().push(name.to_owned());
-        None
+        earlier.map(str::to_owned)
     };
     let set = EnvFiles::new(&note, &budget)
         .read(text.trim_start_matches('\u{feff}'), false)
@@ -33,17 +33,19 @@ pub fn read_env_file(text: &str) -> Result<BTreeMap<String, String>, String> {
     Ok(values)
 }
 
+/// The value of `$NAME`, given the name and the value that earlier lines have set.
+type Lookup<'a> = &'a dyn Fn(&str, Option<&str>) -> Option<String>;
+
 /// Reads one file, or several in a row.
 pub struct EnvFiles<'a> {
-    /// In `$NAME`, these variables take precedence over those of the files.
-    known: &'a dyn Fn(&str) -> Option<String>,
+    known: Lookup<'a>,
     budget: &'a SizeBudget,
     /// What the files have set so far.
     pub values: BTreeMap<String, String>,
 }
 
 impl<'a> EnvFiles<'a> {
-    pub fn new(known: &'a dyn Fn(&str) -> Option<String>, budget: &'a SizeBudget) -> EnvFiles<'a> {
+    pub fn new(known: Lookup<'a>, budget: &'a SizeBudget) -> EnvFiles<'a> {
         EnvFiles { known, budget, values: BTreeMap::new() }
     }
 
@@ -66,7 +68,7 @@ impl<'a> EnvFiles<'a> {
             let (name, value, after) =
                 if is_raw { raw_statement(rest) } else { self.statement(rest).map_err(broken)? };
             // A name alone passes a known variable on.
-            let value = value.or_else(|| (self.known)(name)).filter(|_| !name.is_empty());
+            let value = value.or_else(|| (self.known)(name, None)).filter(|_| !name.is_empty());
             self.budget
                 .spend(VALUE_BYTES + value.as_ref().map_or(0, String::len))
                 .map_err(broken)?;
@@ -110,7 +112,7 @@ impl<'a> EnvFiles<'a> {
                 (line.split(" #").next().unwrap_or_default().trim_end().to_owned(), after)
             }
         };
-        let earlier = |name: &str| (self.known)(name).or_else(|| self.values.get(name).cloned());
+        let earlier = |name: &str| (self.known)(name, self.values.get(name).map(String::as_str));
         Ok((name, Some(expand(&value, &earlier, self.budget, &mut Vec::new())?.text), after))
     }
 }
@@ -205,7 +207,9 @@ mod tests {
             ("A=postgres://u:p@h/d?x=1", "A=postgres://u:p@h/d?x=1"),
             ("A=1\r\nB=2\r\n", "A=1 B=2"),
         ];
-        let known = |name: &str| (name == "HOME_OF").then(|| "/home".to_owned());
+        let known = |name: &str, earlier: Option<&str>| {
+            (name == "HOME_OF").then_some("/home").or(earlier).map(str::to_owned)
+        };
         for (text, expected) in table {
             let set = EnvFiles::new(&known, &SizeBudget::default()).read(text, false).expect(text);
             assert_eq!(
@@ -233,7 +237,7 @@ mod tests {
             ("A=${B:?set it}", "1: the variable B is required: set it"),
         ] {
             assert_eq!(
-                EnvFiles::new(&|_| None, &SizeBudget::default()).read(text, false),
+                EnvFiles::new(&|_, _| None, &SizeBudget::default()).read(text, false),
                 Err(expected.to_owned()),
                 "{text}"
             );

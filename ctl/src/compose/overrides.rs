@@ -39,6 +39,7 @@ pub fn split_by_profiles<'a>(
                 .map(|profile| profile.trim().to_owned()),
         );
     }
+    variables.ledger.check_shown(&active.concat())?;
     for service in services
         .0
         .iter()

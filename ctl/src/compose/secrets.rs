@@ -5,33 +5,68 @@
 //! `disco apply` sets these values as secrets of the project. The declaration has only the names of
 //! the secrets, so the values are neither in the modules nor in a plan.
 
-use super::{Stack, yaml::Text};
-use disco_model::base::limits::NAME_BYTES_MAX;
+use super::{
+    Stack,
+    stored::{Ledger, Obstacle, Place},
+    yaml::Text,
+};
+use disco_model::{base::limits::NAME_BYTES_MAX, projects::variables::VariableUse};
 use disco_pki::sha256;
 use serde_json::{Value, json};
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
+    rc::Rc,
 };
 
 #[derive(Debug)]
 pub struct Secrets {
     stack: String,
     values: RefCell<BTreeMap<String, Vec<u8>>>,
+    ledger: Rc<Ledger>,
+    uses: RefCell<BTreeMap<String, Vec<VariableUse>>>,
+    /// The name and value of each variable in a secret, and that secret.
+    places: RefCell<Vec<((String, String), Place)>>,
 }
 
 impl Secrets {
-    pub fn new(stack: &str) -> Secrets {
-        Secrets { stack: stack.to_owned(), values: RefCell::default() }
+    pub fn new(stack: &str, ledger: Rc<Ledger>) -> Secrets {
+        Secrets {
+            stack: stack.to_owned(),
+            values: RefCell::default(),
+            ledger,
+            uses: RefCell::default(),
+            places: RefCell::default(),
+        }
     }
 
-    pub fn into_values(self) -> BTreeMap<String, Vec<u8>> {
-        self.values.into_inner()
+    /// Gives the stack the secrets that its services use, and what is known about their variables.
+    pub fn finish(self, stack: &mut Stack) {
+        stack.secrets = self.values.into_inner();
+        stack.uses = self.uses.into_inner();
+        stack.drop_unused_secrets();
+        let mut places = BTreeMap::new();
+        for (variable, place) in self.places.into_inner() {
+            match &place {
+                Place::Secret(name) if stack.secrets.contains_key(name) => {
+                    _ = places.insert(variable, place)
+                }
+                Place::PartOf(name) if stack.secrets.contains_key(name) => {
+                    _ = places.entry(variable).or_insert(place)
+                }
+                _ => {}
+            }
+        }
+        stack.variables = self.ledger.finish(&places);
     }
 
-    /// The text for which a secret in a declaration stands.
+    /// The text for which a secret in a declaration stands, for a place that shows it.
     pub fn text_of(&self, value: &Value) -> Option<String> {
-        String::from_utf8(self.values.borrow().get(value["secret"].as_str()?)?.clone()).ok()
+        let secret = value["secret"].as_str()?;
+        for used in self.uses.borrow().get(secret).into_iter().flatten() {
+            self.ledger.note(&used.name, Obstacle::NoSecret);
+        }
+        String::from_utf8(self.values.borrow().get(secret)?.clone()).ok()
     }
 
     /// The name of a secret in this option whose value has more than `bytes` bytes.
@@ -49,10 +84,78 @@ impl Secrets {
     /// Converts the text to a value for the declaration. A private text becomes a secret. `owner`
     /// is the service that uses the text, and `name` is the variable or file that receives it.
     pub fn value(&self, text: &Text, owner: &str, name: &str) -> Value {
+        if text.is_private() { self.private(text, owner, name) } else { json!(text.text) }
+    }
+
+    /// Like `value`, for `environment`, where a secret also keeps the place of an unset variable.
+    pub fn environment(&self, text: &Text, owner: &str, name: &str) -> Value {
+        match text.gaps().collect::<Vec<_>>()[..] {
+            [(variable, _)] if self.ledger.fills_unset() && text.text.is_empty() => {
+                self.keep_text(variable, owner, text)
+            }
+            [_, ..] if self.ledger.fills_unset() => self.private(text, owner, name),
+            _ => self.value(text, owner, name),
+        }
+    }
+
+    /// The whole value of a variable.
+    pub fn variable(&self, name: &str, owner: &str, value: &str) -> Value {
+        if value.is_empty() {
+            self.ledger.note(name, Obstacle::Unset);
+        }
+        self.value(&Text::of_variable(name, value), owner, name)
+    }
+
+    fn private(&self, text: &Text, owner: &str, name: &str) -> Value {
         match text.variable() {
-            _ if !text.is_private() => json!(text.text),
-            Some(variable) => self.keep(variable, owner, &text.text),
-            None => self.keep(&format!("{owner}-{name}"), owner, &text.text),
+            Some(variable) => self.keep_text(variable, owner, text),
+            None => self.keep_text(&format!("{owner}-{name}"), owner, text),
+        }
+    }
+
+    /// Like `keep`, for a text with variables.
+    pub fn keep_text(&self, name: &str, owner: &str, text: &Text) -> Value {
+        let secret = self.store(name, owner, text.text.as_bytes());
+        self.note_uses(&secret, self.ledger.uses(text));
+        let place = if text.variable().is_some() { Place::Secret } else { Place::PartOf };
+        self.note_places(text, &place(secret.clone()));
+        json!({ "secret": secret })
+    }
+
+    /// Like `keep`, for a line with which a shell runs these words.
+    pub fn keep_script(&self, name: &str, owner: &str, words: &[Text]) -> Value {
+        let quoted = |text: &str| text.replace('\'', r"'\''");
+        let mut script = "exec".to_owned();
+        let mut uses = Vec::new();
+        for word in words {
+            script += " '";
+            let mut end = 0;
+            for used in self.ledger.uses(word) {
+                script += &quoted(&word.text[end..used.bytes.start]);
+                let start = script.len();
+                end = used.bytes.end;
+                script += &quoted(&word.text[used.bytes.clone()]);
+                uses.push(VariableUse { bytes: start..script.len(), is_quoted: true, ..used });
+            }
+            script += &quoted(&word.text[end..]);
+            script += "'";
+        }
+        let secret = self.store(name, owner, script.as_bytes());
+        self.note_uses(&secret, uses);
+        words.iter().for_each(|word| self.note_places(word, &Place::PartOf(secret.clone())));
+        json!({ "secret": secret })
+    }
+
+    fn note_uses(&self, secret: &str, uses: Vec<VariableUse>) {
+        if !uses.is_empty() {
+            self.uses.borrow_mut().insert(secret.into(), uses);
+        }
+    }
+
+    fn note_places(&self, text: &Text, place: &Place) {
+        for part in &text.private {
+            let variable = (part.variable.clone(), text.text[part.bytes.clone()].to_owned());
+            self.places.borrow_mut().push((variable, place.clone()));
         }
     }
 
@@ -64,6 +167,10 @@ impl Secrets {
         if value.is_empty() {
             return json!("");
         }
+        json!({ "secret": self.store(name, owner, value) })
+    }
+
+    fn store(&self, name: &str, owner: &str, value: &[u8]) -> String {
         let mut values = self.values.borrow_mut();
         let mut full = secret_name(&format!("{}-{name}", self.stack));
         let is_taken = |full: &str| values.get(full).is_some_and(|known| known != value);
@@ -77,7 +184,7 @@ impl Secrets {
             count += 1;
         }
         values.insert(full.clone(), value.to_owned());
-        json!({ "secret": full })
+        full
     }
 }
 
@@ -104,14 +211,24 @@ impl Stack {
             .into_iter()
             .map(|(name, value)| (new(&name), value))
             .collect();
+        self.uses = std::mem::take(&mut self.uses)
+            .into_iter()
+            .map(|(name, uses)| (new(&name), uses))
+            .collect();
+        for entry in &mut self.variables.entries {
+            if let Place::Secret(name) | Place::PartOf(name) = &mut entry.place {
+                *name = new(name);
+            }
+        }
         self.each_secret(&mut |name| *name = new(name));
     }
 
     /// A value that a later file or field has replaced need not reach the cluster.
-    pub(super) fn drop_unused_secrets(&mut self) {
+    fn drop_unused_secrets(&mut self) {
         let mut used = BTreeSet::new();
         self.each_secret(&mut |name| _ = used.insert(name.clone()));
         self.secrets.retain(|name, _| used.contains(name));
+        self.uses.retain(|name, _| used.contains(name));
         self.mark_generated_secrets();
     }
 

@@ -7,7 +7,8 @@
 
 use super::budget::{SizeBudget, VALUE_BYTES};
 use super::notes::Warnings;
-use super::yaml::{FilePosition, Map, Node, Text, TextStyle, Value};
+use super::stored::{INTERPOLATED, Ledger};
+use super::yaml::{FilePosition, Map, Node, Text, TextStyle, Unset, Value};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -21,6 +22,7 @@ pub struct Variables {
     /// A variable that `disco` itself sets, whatever the shell says.
     fixed: Option<Rc<Fixed>>,
     shell: Rc<Shell>,
+    pub ledger: Rc<Ledger>,
     sets: Vec<Rc<BTreeMap<String, String>>>,
 }
 
@@ -46,7 +48,22 @@ impl Variables {
         }
     }
 
+    pub fn with_ledger(self, ledger: Rc<Ledger>) -> Variables {
+        Variables { ledger, ..self }
+    }
+
+    /// The folder's value, or a placeholder for the cluster's.
     pub fn get(&self, name: &str) -> Option<&str> {
+        self.ledger.value(INTERPOLATED, name, self.own(name))
+    }
+
+    /// Like `get`, inside a file with variables. `earlier`: what its lines have set so far.
+    pub fn nested(&self, name: &str, earlier: Option<&str>) -> Option<String> {
+        let own = self.own(name);
+        self.ledger.nested(name, own.or(earlier), own.is_none())
+    }
+
+    fn own(&self, name: &str) -> Option<&str> {
         if let Some(fixed) = self.fixed.as_ref().filter(|fixed| fixed.name == name) {
             fixed.is_used.set(true);
             return Some(&fixed.value);
@@ -130,8 +147,18 @@ impl Variables {
         notes: &Warnings,
     ) -> Result<Text, String> {
         let mut unset = Vec::new();
-        let text = expand(text, &|name| self.get(name).map(str::to_owned), budget, &mut unset)
-            .map_err(|why| place.error(why))?;
+        let mut filled =
+            expand(text, &|name| self.get(name).map(str::to_owned), budget, &mut unset);
+        if filled.is_err() && self.ledger.is_outline() {
+            // Most fields take a number.
+            filled = expand(
+                text,
+                &|name| Some(self.get(name).unwrap_or("1").into()),
+                budget,
+                &mut unset,
+            );
+        }
+        let text = filled.map_err(|why| place.error(why))?;
         for name in unset {
             notes.warn_once(
                 &name,
@@ -203,8 +230,14 @@ impl Expansion<'_> {
 
     fn plain(&mut self, name: &str, into: &mut Text) -> Result<(), String> {
         match self.value(name)? {
+            Some(value) if value.is_empty() => {
+                into.unset.push(Unset { variable: name.into(), gap: None })
+            }
             Some(value) => into.push(&value, Some(name)),
-            None => self.unset.push(name.to_owned()),
+            None => {
+                self.unset.push(name.to_owned());
+                into.unset.push(Unset { variable: name.into(), gap: Some(into.text.len()) });
+            }
         }
         Ok(())
     }
@@ -231,6 +264,9 @@ impl Expansion<'_> {
         let argument = &rest[operator.len()..];
         let value =
             self.value(name)?.filter(|value| !(operator.starts_with(':') && value.is_empty()));
+        if value.as_ref().is_none_or(String::is_empty) {
+            into.unset.push(Unset { variable: name.into(), gap: None });
+        }
         match (operator.trim_start_matches(':'), value) {
             ("-" | "?", Some(value)) => into.push(&value, Some(name)),
             ("-", None) | ("+", Some(_)) => self.pieces(argument, into, depth + 1)?,

@@ -71,7 +71,16 @@ pub struct Text {
     /// The parts of the text that came from variables. These parts are treated as private (secret),
     /// because the Compose file itself does not contain them.
     pub private: Vec<Part>,
+    pub unset: Vec<Unset>,
     pub form: TextStyle,
+}
+
+/// A variable that a text names, and that is missing or empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unset {
+    pub variable: String,
+    /// Where its value would be, if it is missing and has no default.
+    pub gap: Option<usize>,
 }
 
 /// How a text is written. Only without quotes can it be a number or a boolean.
@@ -93,6 +102,18 @@ pub struct Part {
 impl Text {
     pub fn new(text: impl Into<String>) -> Text {
         Text { text: text.into(), ..Text::default() }
+    }
+
+    /// The whole value of a variable.
+    pub fn of_variable(name: &str, value: &str) -> Text {
+        let mut text = Text::default();
+        text.push(value, Some(name));
+        text
+    }
+
+    /// See `Unset::gap`.
+    pub fn gaps(&self) -> impl Iterator<Item = (&String, usize)> {
+        self.unset.iter().filter_map(|unset| Some((&unset.variable, unset.gap?)))
     }
 
     /// Whether any part of the text came from a variable.
@@ -130,13 +151,24 @@ impl Text {
         part.bytes.contains(&at).then_some(&part.variable)
     }
 
+    /// Whether this offset splits a private part.
+    pub fn is_inside_value(&self, at: usize) -> bool {
+        let next = self.private.get(self.private.partition_point(|part| part.bytes.end <= at));
+        next.is_some_and(|part| part.bytes.start < at)
+    }
+
     /// The rest of the text, starting at byte offset `at`.
     pub fn after(&self, at: usize) -> Text {
         let moved = |part: &Part| Part {
             variable: part.variable.clone(),
             bytes: part.bytes.start.saturating_sub(at)..part.bytes.end - at,
         };
+        let gap = |(name, gap): (&String, usize)| Unset {
+            variable: name.clone(),
+            gap: gap.checked_sub(at),
+        };
         Text {
+            unset: self.gaps().map(gap).collect(),
             private: self.private.iter().filter(|part| part.bytes.end > at).map(moved).collect(),
             ..Text::new(&self.text[at..])
         }
@@ -196,6 +228,11 @@ impl Node {
                 Value::Null => 0,
                 Value::Text(text) => {
                     text.text.len()
+                        + text
+                            .unset
+                            .iter()
+                            .map(|unset| VALUE_BYTES + unset.variable.len())
+                            .sum::<usize>()
                         + text
                             .private
                             .iter()

@@ -8,7 +8,7 @@
 use crate::{
     cluster::{
         client::CallError, local_files::LocalFiles, local_images::send_changed, rollout,
-        taken_over, version,
+        taken_over, variables, version,
     },
     folder::{modules, modules::Modules},
     project::{Project as Folder, bucket, disks, ports},
@@ -37,6 +37,9 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     else {
         return Ok(());
     };
+    let context = folder.context.clone();
+    let complete = variables::modules(folder.cluster_client()?, &context, &project).await;
+    let modules = complete.as_ref().unwrap_or(modules);
     let runs_modules = rollout::script_of(&status, &project).version != 0;
     let pushed = folder.context.pushed()?;
     // After a takeover or a restore, the cluster runs services that this folder did not send. The
@@ -51,6 +54,9 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
         return Ok(());
     }
     if is_new {
+        if let Err(failure) = &complete {
+            return Err(failure.clone());
+        }
         // The leader's word is not enough, because a compromised leader may claim that the cluster
         // has no modules.
         let is_first = pushed.is_none() && !folder.has_taken_over() && !has_modules(&status);
@@ -168,6 +174,7 @@ async fn push(
     let sent = version::send(folder.cluster_client()?, project, &modules, &planned).await;
     let index = sent.map_err(|e| e.failure("the cluster does not accept cluster.js"))?;
     folder.context.write_pushed(&modules.digest())?;
+    variables::remember(&context, project, &modules)?;
     version::note_seen(folder.cluster_client()?, &context, out, project, None).await;
     Ok(Some(index))
 }

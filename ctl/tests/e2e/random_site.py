@@ -62,6 +62,7 @@ class Site:
         self.form = form
         self.lan = Lan(stack, work / "1", 1)
         self.machines = self.lan.servers
+        self.folder = self.lan.project  # where the next command runs
         self.passphrase = work / "passphrase"
         self.passphrase.write_text(PASSPHRASE)
         self.is_on = True
@@ -89,13 +90,28 @@ class Site:
         for name, text in self.files(stack).items():
             (self.lan.project / name).write_text(text)
 
+    @contextmanager
+    def in_checkout(self) -> Iterator[None]:
+        """Commands run in a colleague's folder, which gets all files but .env."""
+        checkout = self.lan.folder / "checkout"
+        if not checkout.exists():
+            checkout.mkdir()
+            run(programs() / "disco", "connect", "-", cwd=checkout, stdin=self.lan.disco("ca", "issue", "-").encode())
+        for name in ("cluster.js", "compose.yaml"):
+            (checkout / name).write_text((self.folder / name).read_text())
+        self.folder = checkout
+        try:
+            yield
+        finally:
+            self.folder = self.lan.project
+
     def shell(self) -> list[str]:
         """What stands before each command."""
         return ["env", f"HOME={self.lan.folder}"]
 
     def spawn(self, words: list[str], errors: int = subprocess.STDOUT) -> subprocess.Popen[str]:
         # A program in the background inherits that SIGINT is ignored.
-        command = [*self.shell(), "env", "--default-signal", "-C", str(self.lan.project), str(programs() / "disco"), *words]
+        command = [*self.shell(), "env", "--default-signal", "-C", str(self.folder), str(programs() / "disco"), *words]
         env = {"PATH": os.environ["PATH"], "NO_COLOR": "1"}
         with open(self.passphrase if words[0] in ("backup", "restore") else os.devnull) as typed:
             return subprocess.Popen(command, env=env, stdin=typed, stdout=subprocess.PIPE, stderr=errors, text=True, start_new_session=True)

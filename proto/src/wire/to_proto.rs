@@ -95,6 +95,9 @@ pub fn read_reply(index: u64, view: QueryResult) -> v1::ReadReply {
         QueryResult::ServiceSpec(spec) => Wire::ServiceSpec(
             spec.map(|spec| disco_model::base::codec::encode(&spec)).unwrap_or_default(),
         ),
+        QueryResult::Variables(stored) => Wire::Variables(
+            stored.map(|stored| disco_model::base::codec::encode(&stored)).unwrap_or_default(),
+        ),
         QueryResult::History(versions) => Wire::History(projects::history(versions)),
         QueryResult::Deploy(view) => {
             Wire::Deploy(view.map(|view| super::deploys::view(*view)).unwrap_or_default())

@@ -30,6 +30,9 @@ coded! {
         },
         /// Variables whose values come from the shell of `disco`.
         ShellRead = "shell_read" { variables: Vec<String> },
+        /// Variables that keep their values in the cluster. The folder lacks `missing`, and
+        /// `disco secret set` overrides its values of `by_hand`.
+        VariablesKept = "variables_kept" { missing: Vec<String>, by_hand: Vec<String> },
         /// A file outside of the project folder.
         FileRead = "file_read" { path: String },
         FilesHeld = "files_held" { path: String, files: String },
@@ -83,6 +86,7 @@ impl PlannedChange {
             UserChanges { .. }
             | Drift { .. }
             | ShellRead { .. }
+            | VariablesKept { .. }
             | FolderShared { .. }
             | FileRead { .. }
             | HighestPrice { .. } => '!',
@@ -102,6 +106,7 @@ impl PlannedChange {
             }
             SecretsChanged { stack, .. } => format!("secrets of {stack}"),
             ShellRead { .. } => "from the shell".into(),
+            VariablesKept { .. } => "kept as stored in the cluster".into(),
             HighestPrice { .. } => "highest price".into(),
             FileRead { .. } => "from outside of the folder".into(),
             FolderShared { path, .. } => format!("folder {path}"),
@@ -177,7 +182,7 @@ impl PlannedChange {
                     ("new:", added),
                     ("another value:", changed),
                     ("this undoes `disco secret set` of", by_hand),
-                    ("kept only while a service or the stack's data needs them:", removed),
+                    ("no longer used:", removed),
                     ("restarts", restarts),
                 ];
                 let lists = lists.iter().filter(|(_, names)| !names.is_empty());
@@ -187,6 +192,11 @@ impl PlannedChange {
                     .join("; ")
             }
             ShellRead { variables } => variables.join(", "),
+            VariablesKept { missing, by_hand } => {
+                let by_hand =
+                    by_hand.iter().map(|name| format!("{name} (from `disco secret set`)"));
+                missing.iter().cloned().chain(by_hand).collect::<Vec<_>>().join(", ")
+            }
             HighestPrice { nodes, price } => {
                 format!(
                     "{nodes} machines, {}",

@@ -29,6 +29,9 @@ pub enum UpdateOrigin {
     /// The cluster itself, after a failure.
     #[n(2)]
     WentBack,
+    /// A person has set these secrets of the first project, which `cluster.deploy` passes on (kind 10).
+    #[n(3)]
+    DeploySecrets(#[n(0)] Vec<String>),
 }
 
 /// A version that has failed, so that the cluster has returned to an earlier one.

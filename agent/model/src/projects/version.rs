@@ -5,9 +5,9 @@
 //! Storing a version changes no service and no secret. All of it takes effect with one later log
 //! entry, the declaration of its script.
 
-use super::{permissions::Permissions, secret::SecretValue};
+use super::{permissions::Permissions, secret::SecretValue, variables::Composition};
 use crate::{base::digest::Digest, cluster::admin::PublicKey};
-use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode, bytes::ByteVec};
 
 /// A secret that comes from a Compose file.
@@ -17,6 +17,9 @@ pub struct StackSecret<Value> {
     pub stack: String,
     #[n(1)]
     pub value: Value,
+    /// Kind 10.
+    #[n(2)]
+    pub composition: Option<Composition>,
 }
 
 /// The encrypted secrets of a version, by their names.
@@ -31,6 +34,8 @@ pub struct VersionDraft {
     pub images: BTreeMap<String, Digest>,
     /// See `ModuleSet::sources`.
     pub sources: Option<SecretValue>,
+    /// See `ModuleSet::variables`.
+    pub variables: Option<String>,
     pub commit: Option<String>,
     pub commit_author: Option<String>,
     pub commit_subject: Option<String>,
@@ -60,12 +65,22 @@ pub struct ProjectVersion {
     /// Kind 9.
     #[n(7)]
     pub sources: Option<ByteVec>,
+    /// Kind 10.
+    #[n(8)]
+    pub variables: Option<String>,
+}
+
+impl ProjectVersion {
+    pub(crate) fn has_variables(&self) -> bool {
+        let mut secrets = self.secrets.iter().flat_map(BTreeMap::values);
+        self.variables.is_some() || secrets.any(|secret| secret.composition.is_some())
+    }
 }
 
 /// What a plan is made for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanSubject {
-    Draft(VersionDraft),
+    Draft(Box<VersionDraft>),
     /// The stored version with this number. `None`: the one that was in force before the present
     /// one.
     Rollback(Option<u32>),
@@ -73,7 +88,7 @@ pub enum PlanSubject {
 
 impl From<BTreeMap<String, String>> for PlanSubject {
     fn from(files: BTreeMap<String, String>) -> PlanSubject {
-        PlanSubject::Draft(VersionDraft { files, ..VersionDraft::default() })
+        PlanSubject::Draft(Box::new(VersionDraft { files, ..VersionDraft::default() }))
     }
 }
 

@@ -105,7 +105,8 @@ pub const SPECS: &[Spec] = &[
         ],
         summary: "set a secret, like a password, for the services that name it",
         about: "Asks for the value on a terminal. Otherwise reads it from standard input, and drops the trailing newline.
-cluster.js uses it as `env: { PASSWORD: secret(\"NAME\") }`. Services that use it are restarted, one task at a time,
+cluster.js uses it as `env: { PASSWORD: secret(\"NAME\") }`, and a Compose file as `${NAME}`. It overrides .env until
+you edit its line there. Services that use it are restarted, one task at a time,
 and the command waits for that. If one fails, the previous value comes back. No command shows the value.
 The login for an image registry is a secret, too: `disco secret set registry/ghcr.io`, with USER:PASSWORD as the value.",
         parse: secret_set,

@@ -71,7 +71,7 @@ pub async fn run(
     if Context::new(&home)?.cluster()?.is_some()
         && is_needed().await.map_err(|failure| failure.hint(way))?
     {
-        let external = modules::Modules::collect(&Context::new(global)?)
+        let external = modules::Modules::outline(&Context::new(global)?)
             .map(|modules| modules.scope.volumes)
             .unwrap_or_default();
         remove(ClusterSession::open(&home, out, spawner)?, projects, &external, yes).await?;

@@ -43,7 +43,7 @@ pub async fn before_or_after(
 
 async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let project = session.project()?;
-    let mut modules = Modules::collect(&session.context)?;
+    let mut modules = session.modules().await?;
     modules.warn(session.out);
     let mut reply = ask_for_all(&mut session.client, &project, &modules).await?;
     if !reply.local_files.is_empty() {
@@ -295,7 +295,16 @@ fn reads(modules: &Modules) -> Vec<v1::PlannedChange> {
         .outside_files
         .iter()
         .map(|path| PlannedChange::FileRead { path: path.display().to_string() });
-    shell.into_iter().chain(files).map(|read| proto::wire::to_proto::planned(&read)).collect()
+    let missing = Vec::from_iter(modules.variables.kept.iter().cloned());
+    let by_hand = Vec::from_iter(modules.variables.overridden.iter().cloned());
+    let kept = (missing.len() + by_hand.len() > 0)
+        .then_some(PlannedChange::VariablesKept { missing, by_hand });
+    shell
+        .into_iter()
+        .chain(kept)
+        .chain(files)
+        .map(|read| proto::wire::to_proto::planned(&read))
+        .collect()
 }
 
 pub fn say_reads(out: Out, modules: &Modules) {

@@ -1,12 +1,10 @@
 //! `disco secret set | rollback | ls | rm`: values like passwords, which the cluster gives only to
 //! the services that name them.
 
+use super::secret_delivery;
 use crate::{
     args::table::SecretCommand,
-    cluster::{
-        client::{CallError, mismatched},
-        rollout,
-    },
+    cluster::client::{CallError, mismatched},
     commands::session::ClusterSession,
     compose::read_env_file,
     render::json,
@@ -21,10 +19,7 @@ use crate::{
 };
 use disco_model::{base::limits::SECRET_BYTES_MAX, projects::secret::REGISTRY};
 use disco_os::syscall::{Resource, set_soft_limit};
-use proto::{
-    states::Roll,
-    v1::{self, project_read::Query, project_write::Change, read_reply, write_reply},
-};
+use proto::v1::{self, project_read::Query, project_write::Change, read_reply, write_reply};
 use std::{
     fs,
     io::{self, IsTerminal as _, Read as _, stdin},
@@ -94,59 +89,16 @@ async fn change(
     let (what, done) = if names.len() == 1 { ("secret", "is set") } else { ("secrets", "are set") };
     let cannot = |error: CallError| error.failure(format!("cannot set {what} `{listed}`"));
     let before = session.client.status(false).await.map_err(cannot)?;
+    let earlier = read(&mut session, false).await?;
     let reply = session.client.change(&project, change).await.map_err(cannot)?;
-    if wait && before.services.iter().any(|service| project.owns(&service.name)) {
-        let secrets = read(&mut session, false).await?;
-        let users = secrets
-            .iter()
-            .filter(|secret| names.contains(&secret.name))
-            .flat_map(|secret| &secret.used_by);
-        let users: Vec<String> = users.map(|name| project.full_name(name)).collect();
-        let status = session
-            .client
-            .status(false)
-            .await
-            .map_err(|e| e.failure("cannot read the cluster's progress"))?;
-        let lacks_something = |service: &v1::Service| {
-            service
-                .condition()
-                .cause()
-                .is_some_and(|cause| cause.reason.is_obstacle() && !cause.message.is_empty())
-        };
-        let is_awaited = |now: &&v1::Service| {
-            if !users.contains(&now.name) {
-                return false;
-            }
-            let old = before.services.iter().find(|old| old.name == now.name);
-            // A service that lacks another secret too is no fault of this one.
-            old.is_some_and(|old| {
-                (old.version != now.version || now.roll() != Roll::Done)
-                    && !(lacks_something(old) && lacks_something(now))
-            })
-        };
-        let mut awaited: Vec<String> =
-            status.services.iter().filter(is_awaited).map(|service| service.name.clone()).collect();
-        awaited.extend(rollout::scope::restarted_with(&status, &awaited));
-        let progress = Progress::new(session.out);
-        let hint = format!(
-            "if the previous value is not back yet, `disco secret rollback {}` brings it back",
-            names.join(" ")
-        );
-        let status =
-            rollout::until_rolled(&mut session.client, &awaited, |words| progress.line(words))
-                .await
-                .map_err(|e| e.hint(&hint))?;
-        // It may have gone back before the wait began.
-        if let Some(service) = status
-            .services
-            .iter()
-            .find(|service| awaited.contains(&service.name) && !service.roll_problem.is_empty())
-        {
-            return Err(Failure::negative(format!("service `{}` went back", service.name))
-                .because(&service.roll_problem)
-                .hint(hint));
+    let mut secrets = read(&mut session, false).await?;
+    // A rollback may end an override, whose users are replaced too.
+    for old in earlier {
+        if let Some(now) = secrets.iter_mut().find(|now| now.name == old.name) {
+            now.used_by.extend(old.used_by);
         }
     }
+    secret_delivery::follow(&mut session, &before, &secrets, names, wait).await?;
     session.changed(&reply, format!("{what} {listed} {done}"))
 }
 

@@ -57,7 +57,7 @@ pub async fn with_runs(
         .call
         .flags
         .spares_orphans
-        .then(|| Modules::collect(&session.context))
+        .then(|| Modules::outline(&session.context))
         .transpose()?;
     let is_in_files = |name: &str| {
         files

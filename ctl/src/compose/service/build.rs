@@ -1,6 +1,7 @@
 //! How the image of a service is built.
 
 use super::{Service, full_name};
+use crate::compose::stored::Obstacle;
 use crate::compose::{
     load::plain_path,
     yaml::{Entry, FilePosition, Node, Text, Value},
@@ -215,8 +216,8 @@ fn private(service: &mut Service, name: &str, text: &Text) -> Json {
 
 /// Like [`private`], for the value of a variable. `None`: it is not set.
 fn variable(service: &mut Service, name: &str) -> Option<Json> {
-    let mut text = Text::new("");
-    text.push(service.shared.variables.get(name)?, Some(name));
+    service.shared.variables.ledger.note(name, Obstacle::NoSecret);
+    let text = Text::of_variable(name, service.shared.variables.get(name)?);
     Some(private(service, name, &text))
 }
 

@@ -86,8 +86,9 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
                 let name = value.string()?;
                 let text = service
                     .variable(&name)?
+                    .or(service.shared.variables.ledger.is_outline().then_some(""))
                     .ok_or_else(|| value.place.error(format!("the variable {name} is not set")))?;
-                secrets.keep(&name, service.name, text)
+                secrets.variable(&name, service.name, text)
             }
             "content" => secrets.value(value.text()?, service.name, &source),
             "external" if section == "secrets" && value.external()?.0 => {

@@ -88,10 +88,8 @@ fn without_secrets(service: &mut Service, command: Vec<Text>) -> Json {
     if !command.iter().any(Text::is_private) {
         return command.into_iter().map(|word| word.text).collect();
     }
-    let quoted = command.iter().map(|word| format!("'{}'", word.text.replace('\'', r"'\''")));
-    let script = format!("exec {}", quoted.collect::<Vec<_>>().join(" "));
-    let secret =
-        service.shared.secrets.keep(&format!("{}-{VARIABLE}", service.name), service.name, &script);
+    let name = format!("{}-{VARIABLE}", service.name);
+    let secret = service.shared.secrets.keep_script(&name, service.name, &command);
     let environment = service.options.entry("env").or_insert_with(|| Json::Object(Options::new()));
     environment[VARIABLE] = secret;
     json!(["/bin/sh", "-c", format!("eval \"${VARIABLE}\"")])

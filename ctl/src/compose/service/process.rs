@@ -3,7 +3,9 @@
 use super::{Service, StackContext};
 use crate::compose::load::plain_path;
 use crate::compose::yaml::{Entry, Node, Text, TextStyle, Value};
-use crate::compose::{budget::VALUE_BYTES, env_file::EnvFiles, fields::Pair, scalar};
+use crate::compose::{
+    budget::VALUE_BYTES, env_file::EnvFiles, fields::Pair, scalar, stored::Obstacle,
+};
 use serde_json::{Map as Options, Value as Json, json};
 use std::{collections::BTreeMap, io::ErrorKind};
 
@@ -19,16 +21,19 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         let secrets = service.shared.secrets;
         let name = &pair.name;
         let value = match pair.value {
-            Some(text) => Some(secrets.value(&text, service.name, name)),
+            Some(text) => Some(secrets.environment(&text, service.name, name)),
             // An entry without a value takes its value from the variables that `disco` knows. If
             // there is no variable of that name, the container does not get one, not even the
             // image's.
-            None => service.variable(name)?.map(|value| secrets.keep(name, service.name, value)),
+            None => {
+                service.variable(name)?.map(|value| secrets.variable(name, service.name, value))
+            }
         };
         match value {
             Some(value) => environment.insert(pair.name, value),
             None => {
                 unset.push(name.clone());
+                service.shared.variables.ledger.note(name, Obstacle::Unset);
                 environment.remove(name)
             }
         };
@@ -116,6 +121,9 @@ fn read_command(service: &mut Service) -> Result<(), String> {
         && words.iter().any(Text::is_private)
     {
         let mut arguments = words.split_off(1);
+        for part in &words[0].private {
+            service.shared.variables.ledger.note(&part.variable, Obstacle::NoSecret);
+        }
         if !std::mem::take(&mut words[0].private).is_empty() {
             service.shared.notes.warn(
                 place,
@@ -142,7 +150,7 @@ fn words_of(service: &Service, words: &[Text], option: &str) -> Vec<Json> {
         // word needs a secret of its own.
         match word.variable() {
             Some(variable) if variables.get(variable) != Some(&word.text) => {
-                secrets.keep(&name, service.name, &word.text)
+                secrets.keep_text(&name, service.name, word)
             }
             _ => secrets.value(word, service.name, &format!("{option}-{at}")),
         }
@@ -190,8 +198,9 @@ fn read_files(
         .iter()
         .filter_map(|pair| Some((pair.name.as_str(), pair.value.as_ref()?.text.as_str())))
         .collect();
-    let known =
-        |name: &str| variables.get(name).or_else(|| own.get(name).copied()).map(str::to_owned);
+    let known = |name: &str, earlier: Option<&str>| {
+        variables.nested(name, own.get(name).copied().or(earlier))
+    };
     let mut env_files = EnvFiles::new(&known, files.budget);
     let items = match &node.value {
         Value::List(items) => items.as_slice(),
@@ -214,16 +223,22 @@ fn read_files(
             }
         }
         let path = path.ok_or_else(|| item.place.error("an `env_file` needs a `path`"))?;
-        let text = match files
-            .text(&plain_path(&item.place.file.folder.join(service.at_home(&path, &item.place)?)))
-        {
-            Err(e) if e.kind() == ErrorKind::NotFound && !required => continue,
-            text => text.map_err(|e| item.place.error(format!("cannot read {path}: {e}")))?,
+        let whole = plain_path(&item.place.file.folder.join(service.at_home(&path, &item.place)?));
+        // Outside of the project folder, the whole path differs between checkouts.
+        let file =
+            if whole.starts_with(files.project) { files.name_of(&whole) } else { path.clone() };
+        let may_lack = !required || variables.ledger.knows_file(&file);
+        let lines = match files.text(&whole) {
+            Err(e) if e.kind() == ErrorKind::NotFound && may_lack => None,
+            Err(e) => return Err(item.place.error(format!("cannot read {path}: {e}"))),
+            Ok(text) => Some(
+                env_files
+                    .read(&text, raw)
+                    .map_err(|why| item.place.error(format!("{path}:{why}")))?,
+            ),
         };
-        for (name, value) in
-            env_files.read(&text, raw).map_err(|why| item.place.error(format!("{path}:{why}")))?
-        {
-            let secret = secrets.keep(&name, service.name, &value);
+        for (name, value) in variables.ledger.file(&file, lines) {
+            let secret = secrets.variable(&name, service.name, &value);
             environment.insert(name, secret);
         }
     }

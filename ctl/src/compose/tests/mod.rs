@@ -16,6 +16,7 @@
 mod hostile;
 mod options;
 mod stacks;
+mod stored;
 
 use super::{Stack, read, read_options::ReadOptions, script::one_line};
 use serde_json::{Map, Value, json};

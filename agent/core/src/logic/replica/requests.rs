@@ -6,7 +6,7 @@ use super::{
     batches::{batch_of, dry_run},
     cluster::{join::admission, own_seat::OwnSeat},
     outbox::Outbox,
-    projects::secret_encryption::{seal_all, seal_secret, seal_secrets, seal_version},
+    projects::secret_encryption::{seal_run, seal_secret, seal_secrets, seal_version},
     proposals::{NOT_YET, ProposeError},
 };
 use crate::logic::{
@@ -216,6 +216,9 @@ impl Replica {
             Request::Read { stale, query: Query::History(project) } if project == *own => {
                 self.handle_read(ticket, stale, Query::History(project))
             }
+            Request::Read { stale, query: Query::Variables(project) } if project == *own => {
+                self.handle_read(ticket, stale, Query::Variables(project))
+            }
             Request::Read { stale, query: Query::Deploy(project) } if project == *own => {
                 self.handle_read(ticket, stale, Query::Deploy(project))
             }
@@ -412,11 +415,11 @@ impl Replica {
                     Err(why) => return self.outbox.refuse(ticket, "invalid", why),
                 }
             }
-            WriteOp::Run { project, mut run, secrets } => {
+            WriteOp::Run { project, mut run, secrets, compositions } => {
                 let Some(keyring) = &self.config.keyring else {
                     return self.outbox.reply(ticket, Answer::Busy);
                 };
-                match seal_all(keyring, &project, secrets) {
+                match seal_run(keyring, &self.state, &project, secrets, &compositions) {
                     Ok(sealed) => run.secrets = sealed,
                     Err(why) => return self.outbox.refuse(ticket, "invalid", why),
                 }

@@ -292,7 +292,11 @@ fn project_changes() -> [(&'static str, ProjectChange); 33] {
             secrets: Some(
                 [(
                     "blog-KEY".into(),
-                    StackSecret { stack: "blog".into(), value: vec![1, 2].into() },
+                    StackSecret {
+                        stack: "blog".into(),
+                        value: vec![1, 2].into(),
+                        composition: None,
+                    },
                 )]
                 .into(),
             ),

@@ -120,7 +120,8 @@ pub fn apply(
     declaration: &Declaration,
 ) -> String {
     let draft = draft(world);
-    let planned = plan(world, principal, project, PlanSubject::Draft(draft.clone()), declaration);
+    let planned =
+        plan(world, principal, project, PlanSubject::Draft(Box::new(draft.clone())), declaration);
     let answer = world
         .ask(principal.clone(), WriteOp::Apply { project: project.clone(), draft: draft.into() });
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");

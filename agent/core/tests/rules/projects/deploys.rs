@@ -18,7 +18,7 @@ use disco_model::{
     services::service::ServiceSpec,
 };
 
-fn following(branch: &str) -> Declaration {
+pub fn following(branch: &str) -> Declaration {
     let source = DeploySource {
         project: "blog".into(),
         branch: branch.into(),

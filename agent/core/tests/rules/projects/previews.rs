@@ -343,3 +343,20 @@ fn the_newest_branches_get_the_places_of_idle_previews_whose_data_waits_for_them
     push(&mut world, &[]);
     assert_eq!((projects(&world), volumes(&world)), (vec![], vec![]));
 }
+
+#[test]
+fn no_more_previews_are_parked_than_may_run() {
+    let world = &mut World::new();
+    declare(world, &following(|options| options.max = 1));
+    let mut all = Vec::new();
+    for branch in ["a", "b", "c"] {
+        all.push((branch, "a"));
+        push(world, &all);
+        deploy(world, &format!("blog-{branch}"), &web(with_volume()));
+    }
+    assert_eq!(states(world), ["b parked", "c running"]);
+    all[1] = ("b", "b");
+    push(world, &all);
+    assert_eq!(states(world), ["b deploying", "c parked"]);
+    assert_eq!(volumes(world), ["blog-b/data", "blog-c/data", "blog-a/data"]);
+}

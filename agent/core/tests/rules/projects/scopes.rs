@@ -79,7 +79,11 @@ fn secret(cluster: &Cluster, name: &str) -> Option<Vec<u8>> {
 fn password(value: u8) -> ProjectVersion {
     ProjectVersion {
         secrets: Some(
-            [("s-pw".into(), StackSecret { stack: "s".into(), value: vec![value].into() })].into(),
+            [(
+                "s-pw".into(),
+                StackSecret { stack: "s".into(), value: vec![value].into(), composition: None },
+            )]
+            .into(),
         ),
         ..ProjectVersion::default()
     }

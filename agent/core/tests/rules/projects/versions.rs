@@ -35,7 +35,10 @@ fn draft(script: &str, secrets: &[(&str, &str)]) -> VersionDraft {
     let secrets = secrets
         .iter()
         .map(|(name, text)| {
-            (name.to_string(), StackSecret { stack: "shop".into(), value: value(text) })
+            (
+                name.to_string(),
+                StackSecret { stack: "shop".into(), value: value(text), composition: None },
+            )
         })
         .collect();
     VersionDraft {
@@ -267,7 +270,8 @@ fn only_a_difference_makes_a_version_and_a_rollback_has_its_images() {
 fn a_rollback_leaves_a_secret_that_was_set_by_hand() {
     let mut world = World::new();
     apply(&mut world, draft("a", &[("shop-KEY", "1")]), web("a"));
-    let planned = plan(&mut world, PlanSubject::Draft(draft("a", &[("shop-KEY", "2")])), web("a"));
+    let planned =
+        plan(&mut world, PlanSubject::Draft(Box::new(draft("a", &[("shop-KEY", "2")]))), web("a"));
     assert_eq!(lines(&planned), ["~ secrets of shop  another value: shop-KEY; restarts shop-web"]);
     apply(&mut world, draft("a", &[("shop-KEY", "2")]), web("a"));
     assert_eq!(running(&world), ["a 2"]);
@@ -287,7 +291,8 @@ fn a_rollback_leaves_a_secret_that_was_set_by_hand() {
     return_to(&mut world, 1);
     configure(&mut world, web("a"));
     assert_eq!(running(&world), ["a by hand"]);
-    let planned = plan(&mut world, PlanSubject::Draft(draft("a", &[("shop-KEY", "1")])), web("a"));
+    let planned =
+        plan(&mut world, PlanSubject::Draft(Box::new(draft("a", &[("shop-KEY", "1")]))), web("a"));
     assert!(
         lines(&planned)[0].contains("this undoes `disco secret set` of shop-KEY"),
         "{planned:?}"
@@ -354,8 +359,11 @@ fn a_plan_names_what_crosses_a_border() {
     let links = Some([("db".into(), "dbb".into()), ("mail".into(), "other/mail".into())].into());
     let service =
         ServiceSpec { container: Some(container.into()), ports, links, ..web("a").remove(0).1 };
-    let planned =
-        plan(&mut World::new(), PlanSubject::Draft(draft("a", &[])), vec![("web".into(), service)]);
+    let planned = plan(
+        &mut World::new(),
+        PlanSubject::Draft(Box::new(draft("a", &[]))),
+        vec![("web".into(), service)],
+    );
     let notes = "it is privileged; it writes to the node's /etc; it opens port 80, ports \
                  5000-5002/udp; it links to another project's other/mail; it reads the secret \
                  `shop-KEY`; it waits";
@@ -385,7 +393,8 @@ fn a_plan_refuses_what_the_state_refuses_with_the_same_words() {
                 value: value(&large),
             },
         );
-        let error = plan(&mut world, PlanSubject::Draft(draft.clone()), services.clone()).error;
+        let error =
+            plan(&mut world, PlanSubject::Draft(Box::new(draft.clone())), services.clone()).error;
         assert!(error.contains(words), "{error}");
         apply(&mut world, draft, services);
         let state = world.replica.state();
@@ -483,7 +492,7 @@ fn a_plan_for_one_service_keeps_the_secrets_of_the_others() {
     apply(&mut world, draft("a", &[("shop-KEY", "1")]), [web("a"), db.clone()].concat());
     let mut partial = draft("a", &[]);
     partial.files.insert(disco_model::projects::scope::MODULE.into(), "only db".into());
-    assert_eq!(plan(&mut world, PlanSubject::Draft(partial), db).changes, []);
+    assert_eq!(plan(&mut world, PlanSubject::Draft(Box::new(partial)), db).changes, []);
 }
 
 #[test]

@@ -40,7 +40,9 @@ impl World {
                 value: value.clone(),
             });
         }
-        let secrets = [(SECRET.to_owned(), StackSecret { stack: "lab".into(), value })].into();
+        let secrets =
+            [(SECRET.to_owned(), StackSecret { stack: "lab".into(), value, composition: None })]
+                .into();
         self.workload.admin.todo.push_back(WriteOp::Apply {
             project: ProjectName::FIRST,
             draft: Box::new(VersionDraft { files, secrets, ..VersionDraft::default() }),

@@ -22,7 +22,7 @@ pub async fn run(
 ) -> Result<Exit, Failure> {
     let mut global = global.clone();
     global.compose.adjustments.named.clone_from(&args.services);
-    let first = Modules::collect(&Context::new(&global)?)?;
+    let first = Modules::outline(&Context::new(&global)?)?;
     let names =
         args.services.iter().map(|name| first.service(name)).collect::<Result<Vec<_>, _>>()?;
     let is_built = |name: &String| first.needs.get(name).is_none_or(|needs| needs.builds);
@@ -57,7 +57,7 @@ pub async fn run(
 
     let mut session = ClusterSession::open(&global, out, spawner)?;
     let project = session.project()?;
-    let mut modules = Modules::collect(&session.context)?;
+    let mut modules = session.modules().await?;
     if !names.is_empty() {
         modules.choose(names, false);
     }

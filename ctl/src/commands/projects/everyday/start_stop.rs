@@ -100,7 +100,7 @@ async fn with_other_files(session: &mut ClusterSession, typed: &[String]) -> Opt
     let status = selection::status(session, typed, false).await.ok()?;
     let project = session.project().ok()?;
     status.images.iter().find(|image| is_image_name(&image.name) && session.is_about_folder())?;
-    let mut modules = Modules::collect(&session.context).ok()?;
+    let mut modules = session.modules().await.ok()?;
     modules.scope.keeps_images = true;
     let planned = plan::ask(&mut session.client, &project, &modules)
         .await

@@ -104,7 +104,7 @@ async fn follow(
     let mut session = open()?;
     let service = [rule.service.clone()];
     if rule.rebuilds {
-        let mut modules = Modules::collect(&session.context)?;
+        let mut modules = session.modules().await?;
         modules.scope = first.scope.clone();
         modules.scope.keeps_images = true;
         if !rule.service.is_empty() {

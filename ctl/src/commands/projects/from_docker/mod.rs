@@ -38,7 +38,7 @@ use take_over::{Move, Outcome};
 
 /// The first step of `disco up`. Returns whether it has started all that the command is about.
 pub async fn before_up(session: &mut ClusterSession, args: &UpArgs) -> Result<bool, Failure> {
-    let modules = &Modules::collect(&session.context)?;
+    let modules = &session.modules().await?;
     if !modules.has_stacks && !args.from_docker {
         return Ok(false);
     }

@@ -132,23 +132,20 @@ pub(in crate::logic::plan) fn secrets(
     struct Line {
         added: Vec<String>,
         changed: Vec<String>,
-        by_hand: Vec<String>,
+        by_hand: BTreeSet<String>,
         removed: Vec<String>,
         restarts: BTreeSet<String>,
     }
     let mut lines: BTreeMap<&String, Line> = BTreeMap::new();
-    let is_other = |name: &str| {
-        changes
-            .set
-            .get(name)
-            .filter(|new| state.secret(project, name).is_none_or(|old| old.sealed != **new.value))
-    };
+    let is_other =
+        |name: &str| changes.set.get(name).filter(|new| state.changes_secret(project, name, new));
     for (name, secret) in changes.set.keys().filter_map(|name| Some((name, is_other(name)?))) {
         let line = lines.entry(&secret.stack).or_default();
         match state.secret(project, name) {
             None => line.added.push(name.clone()),
             Some(known) => {
                 line.changed.push(name.clone());
+                line.by_hand.extend(state.ended_overrides(project, known, secret));
                 line.by_hand
                     .extend((known.set_by == Some(SecretOrigin::Hand)).then(|| name.clone()));
             }
@@ -185,7 +182,7 @@ pub(in crate::logic::plan) fn secrets(
             stack: stack.clone(),
             added,
             changed,
-            by_hand,
+            by_hand: by_hand.into_iter().collect(),
             removed,
             restarts: restarts.into_iter().collect(),
         }

@@ -42,7 +42,7 @@ pub(crate) fn interruptions(
                 .set
                 .get(secret)
                 .zip(state.secret(project, secret))
-                .is_some_and(|(new, old)| old.sealed != **new.value)
+                .is_some_and(|(new, _)| state.changes_secret(project, secret, new))
         };
         let running = || {
             state.tasks_of(name).filter(|task| task.wanted && task.seen.state == TaskState::Running)

@@ -5,3 +5,4 @@ pub(super) mod generated_secrets;
 pub(super) mod scripting;
 pub(super) mod secret_encryption;
 pub(super) mod secrets;
+mod variables;

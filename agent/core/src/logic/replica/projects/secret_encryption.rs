@@ -1,5 +1,6 @@
 //! Seals secrets for the log, and opens them again, with the cluster's key.
 
+use super::variables::Composer;
 use crate::logic::{
     kinds,
     replica::Config,
@@ -16,6 +17,7 @@ use disco_model::{
     projects::{
         project::ProjectName,
         secret::{PROVIDER, REGISTRY, SecretName, SecretValue, is_secret_name},
+        variables::Composition,
         version::{ProjectVersion, SealedSecrets, StackSecret, VersionDraft, VersionFiles},
     },
     services::service::is_name,
@@ -66,6 +68,29 @@ pub(in crate::logic::replica) fn seal_all(
     values.into_iter().map(one).collect()
 }
 
+/// The secrets of `disco run`, with the values that their variables have now.
+pub(in crate::logic::replica) fn seal_run(
+    keyring: &Keyring,
+    state: &State,
+    project: &ProjectName,
+    mut values: BTreeMap<String, SecretValue>,
+    compositions: &BTreeMap<String, Composition>,
+) -> Result<BTreeMap<String, ByteVec>, String> {
+    let cipher = &SecretCipher::new(&keyring.secrets_key);
+    let composer = Composer { cipher, state, project };
+    let mut sealed = BTreeMap::new();
+    for (name, composition) in compositions {
+        let Some(value) = values.remove(name) else { continue };
+        let (value, composition) = composer.complete(name, &value, composition)?;
+        let value = composer
+            .overridden(&value, &composition)
+            .ok_or("with its variables, a secret is too long")?;
+        sealed.insert(name.clone(), composer.seal(name, &value).into());
+    }
+    sealed.extend(seal_all(keyring, project, values)?);
+    Ok(sealed)
+}
+
 /// The version for the log.
 ///
 /// # Errors
@@ -78,15 +103,25 @@ pub(in crate::logic::replica) fn seal_version(
 ) -> Result<ProjectVersion, String> {
     let sealer = SecretCipher::new(&keyring.secrets_key);
     let mut secrets = SealedSecrets::new();
-    for (name, StackSecret { stack, value }) in draft.secrets {
+    let composer = Composer { cipher: &sealer, state, project };
+    for (name, StackSecret { stack, value, composition }) in draft.secrets {
         let refuse = |why: String| format!("secret `{}`: {why}", bounded(&name, NAME_BYTES_MAX));
         // A version must not replace the login for a registry.
         if !is_secret_name(&name) || name.contains('/') || !is_name(&stack) {
             return Err(refuse("no secret of a stack has such a name".into()));
         }
-        let sealed =
-            seal(&sealer, &SecretName::new(project.clone(), &name), &value).map_err(refuse)?;
-        secrets.insert(name, StackSecret { stack, value: sealed.into() });
+        let (sealed, composition) = match composition {
+            Some(composition) if state.allows(kinds::VARIABLES) => {
+                let (value, composition) =
+                    composer.complete(&name, &value, &composition).map_err(refuse)?;
+                (composer.seal(&name, &value), Some(composition))
+            }
+            _ => {
+                let key = SecretName::new(project.clone(), &name);
+                (seal(&sealer, &key, &value).map_err(refuse)?, None)
+            }
+        };
+        secrets.insert(name, StackSecret { stack, value: sealed.into(), composition });
     }
     let sender = draft.sender.and_then(|key| Some(state.admins.as_ref()?.find(&key)?.name.clone()));
     let [author, subject] = [sender.or(draft.commit_author), draft.commit_subject].map(|text| {
@@ -110,6 +145,7 @@ pub(in crate::logic::replica) fn seal_version(
         author,
         subject,
         sources,
+        variables: if state.allows(kinds::VARIABLES) { draft.variables } else { None },
     })
 }
 
@@ -156,9 +192,17 @@ fn seal(sealer: &SecretCipher, key: &SecretName, value: &SecretValue) -> Result<
 pub(super) fn open_secret(
     key: &SecretName,
     record: &SecretRecord,
+    state: &State,
     config: &Config,
 ) -> Option<SecretValue> {
-    if key.is_reserved() { None } else { open(key, record, config) }
+    if key.is_reserved() {
+        return None;
+    }
+    let value = open(key, record, config)?;
+    let Some(composition) = &record.composition else { return Some(value) };
+    let cipher = &SecretCipher::new(&config.keyring.as_ref()?.secrets_key);
+    let composer = Composer { cipher, state, project: &key.project };
+    composer.overridden(value.as_bytes(), composition).map(SecretValue::new)
 }
 
 /// Like [`open_secret`], for the secret that the state has under this name.
@@ -167,7 +211,7 @@ pub(in crate::logic::replica) fn open_named(
     state: &State,
     config: &Config,
 ) -> Option<SecretValue> {
-    open_secret(key, state.secrets.as_ref()?.get(key)?, config)
+    open_secret(key, state.secrets.as_ref()?.get(key)?, state, config)
 }
 
 /// Decrypts the provider's script and token. Only a leader calls this, for a call of that script.

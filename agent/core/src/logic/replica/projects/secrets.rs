@@ -23,7 +23,7 @@ impl Replica {
         let needed = self.state.secrets_for(&tasks, &next_images);
         let mut secrets = needed
             .filter_map(|(key, record)| {
-                Some((key.clone(), open_secret(key, record, &self.config)?))
+                Some((key.clone(), open_secret(key, record, &self.state, &self.config)?))
             })
             .collect();
         add_briefings(&mut tasks, &mut secrets, &self.state, &self.config);
@@ -75,7 +75,8 @@ impl Replica {
     ) {
         let found =
             self.state.secrets.as_ref().and_then(|secrets| secret::login(secrets, project, host));
-        let login = found.and_then(|(key, record)| open_secret(key, record, &self.config));
+        let login =
+            found.and_then(|(key, record)| open_secret(key, record, &self.state, &self.config));
         self.outbox.reply(ticket, Answer::RegistryLogin(login));
     }
 }

@@ -132,8 +132,11 @@ impl State {
     /// A text that identifies the current value of a secret. A certificate that was read from the
     /// secret stores this text in place of an authority's URL. `None`: the secret is not set.
     pub fn source_of(&self, secret: &SecretName) -> Option<String> {
-        let sealed = &self.secrets.as_ref()?.get(secret)?.sealed;
-        Some(format!("secret {:016x}", codec::fingerprint(sealed)))
+        let record = self.secrets.as_ref()?.get(secret)?;
+        let (composed, is_overridden) =
+            self.composed_fingerprint(&secret.project, record.composition.as_deref());
+        let fingerprint = if is_overridden { composed } else { codec::fingerprint(&record.sealed) };
+        Some(format!("secret {fingerprint:016x}"))
     }
 
     /// Returns a message for the user that says why a name has no certificate, or why its

@@ -44,7 +44,9 @@ impl State {
                     changes.kept.extend((known.sealed != **secret.value).then(|| name.clone()))
                 }
                 Some(known)
-                    if known.sealed == **secret.value && known.stack() == Some(&secret.stack) => {}
+                    if known.sealed == **secret.value
+                        && known.stack() == Some(&secret.stack)
+                        && known.composition.as_deref() == secret.composition.as_ref() => {}
                 _ => drop(changes.set.insert(name.clone(), secret.clone())),
             }
         }
@@ -74,16 +76,19 @@ impl State {
     /// not replaced twice.
     pub(super) fn set_stack_secrets(&mut self, project: &ProjectName, changes: SecretChanges) {
         let mut changed = BTreeSet::new();
-        for (name, StackSecret { stack, value }) in changes.set {
+        for (name, secret) in changes.set {
+            if self.changes_secret(project, &name, &secret) {
+                changed.insert(name.clone());
+            }
+            let StackSecret { stack, value, composition } = secret;
             let record = SecretRecord {
                 sealed: value.into(),
                 changed_ms: self.stamp_ms,
                 set_by: Some(SecretOrigin::Stack(stack)),
-                previous: None,
+                composition: composition.map(Box::new),
+                ..SecretRecord::default()
             };
-            if self.store_secret(SecretName::new(project.clone(), &name), record) {
-                changed.insert(name);
-            }
+            self.store_secret(SecretName::new(project.clone(), &name), record);
         }
         self.replace_users_of_secrets(project, &changed);
         let mut volumes = self
@@ -109,6 +114,7 @@ impl State {
 
     /// Removes the secrets that their stack no longer sets, once no service can start with them.
     pub(in crate::logic::state) fn drop_left_secrets(&mut self) {
+        self.drop_secrets_without_data();
         let has_stacks = |project: &&ProjectName| {
             self.script_of(project).is_some_and(|script| script.stack_volumes.is_some())
         };

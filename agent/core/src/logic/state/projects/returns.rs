@@ -113,7 +113,9 @@ impl State {
             let has_other_spec = is_named && declaration.services.get(name) != Some(service.spec());
             if has_other_spec
                 || is_named && service.replicas_by_hand.is_some()
-                || service.spec().secrets().any(|secret| secrets.set.contains_key(secret))
+                || service.spec().secrets().any(|name| {
+                    secrets.set.get(name).is_some_and(|new| self.changes_secret(project, name, new))
+                })
             {
                 let is_unproved = has_other_spec && service.roll != Rollout::Done;
                 let prior = PriorService {

@@ -5,13 +5,14 @@ use crate::logic::{
     state::{State, apply::CommandOutcome, events::bounded, services::declarations::VersionCause},
 };
 use disco_model::{
-    base::limits::NAME_BYTES_MAX,
+    base::{codec::fingerprint, limits::NAME_BYTES_MAX},
     projects::{
         project::ProjectName,
         rollback::UpdateOrigin,
-        script::Declaration,
+        script::{Declaration, ScriptRecord},
         secret,
         secret::{SecretName, is_secret_name},
+        variables::{Composition, VariableUse},
     },
     services::{
         service::ServiceSpec,
@@ -22,7 +23,7 @@ use disco_model::{
 use minicbor::{Decode, Encode, bytes::ByteVec};
 use std::collections::{BTreeMap, BTreeSet};
 
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct SecretRecord {
     #[cbor(n(0), with = "minicbor::bytes")]
     pub sealed: Vec<u8>,
@@ -34,6 +35,15 @@ pub struct SecretRecord {
     /// What a person has replaced with this value (kind 9). It has no `previous` itself.
     #[n(3)]
     pub previous: Option<Box<SecretRecord>>,
+    /// Where the variables of its stack are in it (kind 10).
+    #[n(4)]
+    pub composition: Option<Box<Composition>>,
+    /// When a person has last set it, if it overrides the variable of its name (kind 10).
+    #[n(5)]
+    pub variable_ms: Option<u64>,
+    /// Set when its project is removed: the volumes and host paths of its services (kind 10).
+    #[n(6)]
+    pub kept_for: Option<BTreeSet<String>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -52,6 +62,10 @@ pub enum SecretOrigin {
 }
 
 impl SecretRecord {
+    pub(crate) fn uses(&self) -> impl Iterator<Item = &VariableUse> {
+        self.composition.iter().flat_map(|composition| &composition.uses)
+    }
+
     pub(crate) fn stack(&self) -> Option<&String> {
         if let Some(SecretOrigin::Stack(stack)) = &self.set_by { Some(stack) } else { None }
     }
@@ -76,33 +90,51 @@ impl State {
             return refused;
         }
         let mut changed = BTreeSet::new();
+        let mut overriding = BTreeSet::new();
+        let composed = self.composed_fingerprints();
+        // It must grow even if the cluster's time is set back.
+        let times = self.secrets.iter().flatten().filter_map(|(_, record)| record.variable_ms);
+        let variable_ms = self.stamp_ms.max(times.max().unwrap_or(0) + 1);
         let set_by = self.allows(kinds::VERSIONS).then_some(SecretOrigin::Hand);
         for (name, sealed) in values {
             let key = SecretName::new(project.clone(), &name);
             let is_usual =
                 is_secret_name(&name) && !key.is_reserved() && self.allows(kinds::FAILED_UPDATES);
             // Two wrong values in a row must not push out the one that has worked.
-            let is_unproved = self.services_of(project).any(|service| {
-                service.roll != Rollout::Done && new_secrets(service).contains(&name)
+            let is_unproved = self.services.values().any(|service| {
+                service.roll != Rollout::Done && new_secrets(service, project).contains(&name)
             });
             let known = if is_usual { self.secret(project, &name).cloned() } else { None };
             let previous = known.map(|mut known| match known.previous.take() {
                 Some(previous) if is_unproved => previous,
                 _ => Box::new(known),
             });
-            if self.store_secret(
-                key,
-                SecretRecord {
-                    sealed,
-                    changed_ms: self.stamp_ms,
-                    set_by: set_by.clone(),
-                    previous,
-                },
-            ) {
+            let mut record = SecretRecord {
+                sealed,
+                changed_ms: self.stamp_ms,
+                set_by: set_by.clone(),
+                previous,
+                ..SecretRecord::default()
+            };
+            if self.would_override(&key) {
+                overriding.insert(name.clone());
+                // The way back leads to the value that the variable has now.
+                record.previous = record.previous.take().or_else(|| Some(Box::new(record.clone())));
+                if let Some(secrets) = &mut self.secrets
+                    && let Some(known) = secrets.get_mut(&key)
+                {
+                    known.previous.clone_from(&record.previous);
+                }
+            }
+            if is_usual && self.allows(kinds::VARIABLES) {
+                record.variable_ms = Some(variable_ms);
+            }
+
+            if self.store_secret(key, record) {
                 changed.insert(name);
             }
         }
-        self.replace_users_by_hand(project, &changed);
+        self.replace_all_users(project, changed, &overriding, composed);
         CommandOutcome::Done
     }
 
@@ -177,7 +209,7 @@ impl State {
                 sealed: sealed.into(),
                 changed_ms: self.stamp_ms,
                 set_by: Some(SecretOrigin::Generated),
-                previous: None,
+                ..SecretRecord::default()
             };
             self.store_secret(SecretName::new(project.clone(), &name), record);
         }
@@ -217,8 +249,9 @@ impl State {
                 format!("the secret `{name}` has no value that `disco secret set` has replaced"),
             );
         }
+        let composed = self.composed_fingerprints();
         let changed = self.swap_secrets(project, names);
-        self.replace_users_by_hand(project, &changed);
+        self.replace_all_users(project, changed, &BTreeSet::new(), composed);
         CommandOutcome::Done
     }
 
@@ -228,11 +261,19 @@ impl State {
         project: &ProjectName,
         names: &[String],
     ) -> bool {
+        let composed = self.composed_fingerprints();
         let changed = self.swap_secrets(project, names);
-        self.replace_users_of_secrets(project, &changed);
+        let mut all = self.composed_changes(composed);
+        all.entry(project.clone()).or_default().extend(changed.iter().cloned());
+        for (project, names) in &all {
+            self.replace_users_of_secrets(project, names);
+        }
         // Another user that fails must not swap them again.
-        let own = self.services.values_mut().filter(|service| project.owns(&service.name));
-        own.filter(|service| new_secrets(service).iter().any(|name| changed.contains(name)))
+        self.services
+            .values_mut()
+            .filter(|service| {
+                new_secrets(service, project).iter().any(|name| changed.contains(name))
+            })
             .for_each(|service| service.origin = None);
         !changed.is_empty()
     }
@@ -260,10 +301,39 @@ impl State {
         changed
     }
 
-    /// Like `replace_users_of_secrets`, and notes what to take back if one of them fails.
-    fn replace_users_by_hand(&mut self, project: &ProjectName, names: &BTreeSet<String>) {
+    /// A person has `changed` secrets of `owner`, or made them `overriding`. `composed`: the
+    /// fingerprints from before that.
+    fn replace_all_users(
+        &mut self,
+        owner: &ProjectName,
+        changed: BTreeSet<String>,
+        overriding: &BTreeSet<String>,
+        composed: BTreeMap<SecretName, u64>,
+    ) {
+        let causes = &changed | overriding;
+        let mut all = self.composed_changes(composed);
+        all.entry(owner.clone()).or_default().extend(changed);
+        for (project, names) in &all {
+            self.replace_users_by_hand(project, names, owner, &causes);
+        }
+    }
+
+    /// Like `replace_users_of_secrets`, and notes what to take back if one of them fails: the
+    /// secrets `causes` of `owner`.
+    fn replace_users_by_hand(
+        &mut self,
+        project: &ProjectName,
+        names: &BTreeSet<String>,
+        owner: &ProjectName,
+        causes: &BTreeSet<String>,
+    ) {
+        let is_preview = self.preview_mark(project).is_some();
         let unproved = |service: &ServiceRecord| {
-            if service.roll == Rollout::Done { Vec::new() } else { new_secrets(service).to_vec() }
+            if service.roll == Rollout::Done {
+                Vec::new()
+            } else {
+                new_secrets(service, owner).to_vec()
+            }
         };
         let before: Vec<_> = self
             .services_of(project)
@@ -286,8 +356,16 @@ impl State {
                 };
                 if !matches!(service.origin, Some(UpdateOrigin::Apply { .. })) {
                     service.went_back = None;
-                    let all: BTreeSet<String> = names.iter().cloned().chain(unproved).collect();
-                    service.origin = Some(UpdateOrigin::Secrets(all.into_iter().collect()));
+                    let all: BTreeSet<String> = causes.iter().cloned().chain(unproved).collect();
+                    let all = all.into_iter().collect();
+                    service.origin = if project == owner {
+                        Some(UpdateOrigin::Secrets(all))
+                    } else if is_preview {
+                        // A broken branch must not bring back a key that has leaked.
+                        None
+                    } else {
+                        Some(UpdateOrigin::DeploySecrets(all))
+                    };
                 }
             }
         }
@@ -314,6 +392,8 @@ impl State {
         let secrets = self.secrets.get_or_insert_default();
         if let Some(known) = secrets.get_mut(&key).filter(|known| known.sealed == record.sealed) {
             known.set_by = record.set_by;
+            known.composition = record.composition;
+            known.variable_ms = record.variable_ms;
             return false;
         }
         secrets.insert(key, record);
@@ -367,6 +447,19 @@ impl State {
 
     pub(super) fn secret_remove(&mut self, project: &ProjectName, name: &str) -> CommandOutcome {
         let key = SecretName::new(project.clone(), name);
+        // A service whose version has the same value does not need the override.
+        let differs = |used: &VariableUse, record: &SecretRecord| {
+            used.fingerprint != fingerprint(&record.sealed)
+        };
+        if let Some(users) = self.users_of_variables(project, differs).remove(name) {
+            let why = format!(
+                "{} would get an earlier value in place of the secret `{name}`: take the \
+                 variable out of the Compose file first, \
+                 or deploy a new value for it",
+                Vec::from_iter(users).join(", ")
+            );
+            return CommandOutcome::refused("taken", why);
+        }
         let users = self.users_of_secrets(project).remove(name).unwrap_or_default();
         if !users.is_empty() {
             let why = format!(
@@ -380,11 +473,80 @@ impl State {
         CommandOutcome::Existed(removed.is_some())
     }
 
-    pub(super) fn drop_secrets_of(&mut self, project: &ProjectName) {
-        if let Some(secrets) = &mut self.secrets {
-            secrets.retain(|key, _| key.project != *project);
+    /// For each secret of the project, the services of any project that get it through a variable.
+    pub(crate) fn users_of_variables(
+        &self,
+        project: &ProjectName,
+        counts: impl Fn(&VariableUse, &SecretRecord) -> bool,
+    ) -> BTreeMap<String, BTreeSet<String>> {
+        let mut users: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        let mut direct = BTreeMap::new();
+        for (key, used) in self.variable_uses() {
+            let Some((source, record)) = self.override_of(&key.project, used) else { continue };
+            if source.project != *project || !counts(used, record) {
+                continue;
+            }
+            let direct =
+                direct.entry(&key.project).or_insert_with(|| self.users_of_secrets(&key.project));
+            for service in direct.get(key.name.as_str()).into_iter().flatten() {
+                let service = project.short_name(&key.project.full_name(service)).into_owned();
+                users.entry(source.name.clone()).or_default().insert(service);
+            }
         }
+        users
+    }
+
+    /// For a project that is being removed, while it still has its services. Nobody has seen its
+    /// generated passwords, and its data opens only with them, so they stay.
+    pub(super) fn drop_secrets_of(&mut self, project: &ProjectName, script: &ScriptRecord) {
+        let keeps = self.allows(kinds::VARIABLES);
+        let data: BTreeSet<String> = self
+            .services_of(project)
+            .flat_map(|service| service.spec().data())
+            .map(str::to_owned)
+            .collect();
+        let Some(secrets) = &mut self.secrets else { return };
+        secrets.retain(|key, record| {
+            if key.project != *project {
+                return true;
+            }
+            record.kept_for.get_or_insert_default().extend(data.iter().cloned());
+            let is_declared =
+                script.generated_secrets.as_ref().is_some_and(|all| all.contains_key(&key.name));
+            keeps && (is_declared || record.set_by == Some(SecretOrigin::Generated))
+        });
         self.secrets.take_if(|secrets| secrets.is_empty());
+        self.drop_secrets_without_data();
+    }
+
+    /// The volumes, also in the trash or in backups, for which the secret of a removed project stays.
+    pub(crate) fn data_keeping<'a>(
+        &'a self,
+        project: &ProjectName,
+        secret: &SecretRecord,
+    ) -> BTreeSet<&'a str> {
+        let Some(used) = &secret.kept_for else { return BTreeSet::new() };
+        let present = self.volumes().map(|(name, _)| name);
+        let trashed =
+            self.trashed_volumes().filter(|old| !old.is_over).map(|old| old.name.as_str());
+        let copied = self.repositories().map(|(_, copies)| copies.volume_name());
+        present
+            .chain(trashed)
+            .chain(copied)
+            .filter(|name| project.owns(name) || used.contains(*name))
+            .collect()
+    }
+
+    pub(super) fn drop_secrets_without_data(&mut self) {
+        let left = self.secrets.iter().flatten().filter(|(key, record)| {
+            record.kept_for.is_some()
+                && self.script_of(&key.project).is_none()
+                && self.data_keeping(&key.project, record).is_empty()
+        });
+        for key in left.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            self.secrets.get_or_insert_default().remove(&key);
+            self.secrets.take_if(|secrets| secrets.is_empty());
+        }
     }
 
     /// For each secret of the project, the services that use it, either in their newest version or
@@ -465,7 +627,11 @@ impl State {
     }
 }
 
-/// The secrets that have begun the service's newest update.
-fn new_secrets(service: &ServiceRecord) -> &[String] {
-    if let Some(UpdateOrigin::Secrets(names)) = &service.origin { names } else { &[] }
+/// The secrets of `owner` that have begun the service's newest update.
+fn new_secrets<'a>(service: &'a ServiceRecord, owner: &ProjectName) -> &'a [String] {
+    match &service.origin {
+        Some(UpdateOrigin::Secrets(names)) if owner.owns(&service.name) => names,
+        Some(UpdateOrigin::DeploySecrets(names)) if owner.is_first() => names,
+        _ => &[],
+    }
 }

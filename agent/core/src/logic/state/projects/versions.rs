@@ -67,6 +67,7 @@ impl State {
             author,
             subject,
             sources,
+            variables,
         } = version;
         let is_by_hand = commit.is_none();
         let set = ModuleSet {
@@ -77,6 +78,7 @@ impl State {
             images,
             permissions,
             commit,
+            variables,
             ..ModuleSet::default()
         };
         let set = ModuleSet { kind: self.kind_of_new_versions(), author, subject, sources, ..set };
@@ -137,6 +139,7 @@ impl State {
             );
         }
         let bytes: usize = files.iter().map(|(path, source)| path.len() + source.len()).sum();
+        let bytes = bytes + version.variables.as_ref().map_or(0, String::len);
         if bytes > most.source_bytes {
             return refused(
                 "limit",
@@ -380,6 +383,7 @@ fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
             (known.commit, known.author, known.subject) = (set.commit, set.author, set.subject);
         }
         known.sources = set.sources.or(known.sources.take());
+        known.variables = set.variables.or(known.variables.take());
         (known.kind, known.untouched) = (set.kind, None);
         return false;
     }

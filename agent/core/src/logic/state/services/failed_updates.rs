@@ -96,7 +96,12 @@ impl State {
             && changed.is_empty()
             && service.rollback_target().is_some_and(|version| service.may_start(version));
         self.keep_new_image(name, changed);
-        match self.services.get(name).and_then(|service| service.origin.clone()) {
+        let origin = self.services.get(name).and_then(|service| service.origin.clone());
+        let owner = match origin {
+            Some(UpdateOrigin::DeploySecrets(_)) => ProjectName::FIRST,
+            _ => project.clone(),
+        };
+        match origin {
             Some(UpdateOrigin::Apply { is_new: true, .. }) if self.is_optional(name) => {}
             Some(UpdateOrigin::Apply { number, is_new }) => {
                 let failure = bounded(
@@ -139,8 +144,8 @@ impl State {
                     return self.undo_version(&project, target, permissions, (name, why, task));
                 }
             }
-            Some(UpdateOrigin::Secrets(names))
-                if takes_change_back && is_same && self.undo_secrets(&project, &names) =>
+            Some(UpdateOrigin::Secrets(names) | UpdateOrigin::DeploySecrets(names))
+                if takes_change_back && is_same && self.undo_secrets(&owner, &names) =>
             {
                 return self.note_return(
                     name,

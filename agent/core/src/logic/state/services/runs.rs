@@ -84,7 +84,7 @@ impl State {
                     sealed: sealed.into(),
                     changed_ms: self.stamp_ms,
                     set_by,
-                    previous: None,
+                    ..SecretRecord::default()
                 };
                 self.store_secret(SecretName::new(project.clone(), &name), record);
             }

@@ -1,0 +1,74 @@
+//! Where the variables of a Compose file are inside its secrets.
+//!
+//! With that, the leader can keep a value that a folder lacks, and `disco secret set NAME` reaches
+//! `${NAME}` inside a longer text. No value leaves the cluster for either.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    string::String,
+    vec::Vec,
+};
+use core::ops::Range;
+use minicbor::{Decode, Encode};
+
+/// How a secret is made of text and variables.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Composition {
+    /// In the order of the text. They do not overlap.
+    #[n(0)]
+    pub uses: Vec<VariableUse>,
+    /// The leader's fingerprint of the text around them.
+    #[n(1)]
+    pub frame: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct VariableUse {
+    #[n(0)]
+    pub name: String,
+    #[n(1)]
+    pub bytes: Range<usize>,
+    /// It stands between the single quotes of a shell.
+    #[n(2)]
+    pub is_quoted: bool,
+    /// A folder's value has replaced what `disco secret set` had set up to this time.
+    #[n(3)]
+    pub replaced_ms: u64,
+    /// The secret of the first project from which `cluster.deploy` has the value. The leader sets it.
+    #[n(4)]
+    pub deploy_secret: Option<String>,
+    /// The leader's fingerprint of the value, encrypted as `deploy_secret`, or else as the secret
+    /// `name`. So the state can compare it with that secret, without a key.
+    #[n(5)]
+    pub fingerprint: u64,
+    /// Only in a request: the folder lacks the value, and `bytes` has a placeholder.
+    #[n(6)]
+    pub kept: Option<KeptValue>,
+}
+
+/// Where the cluster has the value of a variable.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct KeptValue {
+    /// `None`: in no secret of a stack.
+    #[n(0)]
+    pub secret: Option<String>,
+    /// That secret has nothing else.
+    #[n(1)]
+    pub is_whole: bool,
+}
+
+/// What `disco` needs to know before it reads a project's Compose files.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct StoredVariables {
+    /// `ModuleSet::variables` of the version in force.
+    #[n(0)]
+    pub manifest: Option<String>,
+    #[n(1)]
+    pub has_version: bool,
+    /// When `disco secret set` has set each name.
+    #[n(2)]
+    pub by_hand: BTreeMap<String, u64>,
+    /// The project's secrets that have variables in them.
+    #[n(3)]
+    pub composed: BTreeSet<String>,
+}

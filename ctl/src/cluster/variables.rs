@@ -1,0 +1,139 @@
+//! Reads a folder together with what the cluster knows of its variables (`compose::stored`).
+
+use super::{
+    client::{CallError, Client, mismatched},
+    version,
+};
+use crate::{
+    compose::stored::{Known, Manifest, Memory},
+    folder::{context::Context, modules::Modules},
+    terminal::message::Failure,
+};
+use disco_model::{
+    base::codec,
+    projects::{plan_line::PlannedChange, project::ProjectName, variables::StoredVariables},
+};
+use proto::v1::{self, project_read::Query, read_reply};
+
+/// `Known::folder` of all commits, so that each may take out what an earlier one had.
+const GIT: &str = "git";
+
+/// `None`: the cluster runs an earlier release.
+pub async fn stored(
+    client: &mut Client,
+    project: &ProjectName,
+) -> Result<Option<StoredVariables>, CallError> {
+    match client.look_up(false, project, Query::Variables(v1::Done {})).await {
+        Ok(read_reply::Result::Variables(bytes)) if bytes.is_empty() => Ok(None),
+        Ok(read_reply::Result::Variables(bytes)) => {
+            codec::decode(&bytes).map(Some).map_err(|_| mismatched())
+        }
+        Ok(_) => Err(mismatched()),
+        Err(CallError::Refused { coded, .. }) if coded.code == "too_old" => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// The modules to plan or apply.
+///
+/// # Errors
+/// As [`Modules::collect`], or the folder lacks a variable that the cluster cannot keep.
+pub async fn modules(
+    client: &mut Client,
+    context: &Context,
+    project: &ProjectName,
+) -> Result<Modules, Failure> {
+    let stored = match stored(client, project).await {
+        Ok(stored) => stored,
+        Err(error) => {
+            Modules::outline(context)?;
+            return Err(error.failure("cannot plan").into_no());
+        }
+    };
+    let is_new = stored.as_ref().is_some_and(|stored| !stored.has_version);
+    let cluster = stored.unwrap_or_default();
+    let manifest =
+        Manifest::of(&cluster).unwrap_or(Manifest { fills_unset: is_new, ..Manifest::default() });
+    // A damaged file makes this a folder that never had a variable.
+    let memory = memory_file(context, project).map_or_else(Memory::default, |file| {
+        let salt = hex::encode(disco_pki::random_bytes::<16>());
+        context.json(&file).ok().flatten().unwrap_or(Memory { salt, ..Memory::default() })
+    });
+    // So does the loss of the whole `.env`, as by `git clean`.
+    let has_env = context.call.directory.as_ref().unwrap_or(&context.folder).join(".env").exists();
+    let folder = if is_commit() {
+        GIT.to_owned()
+    } else {
+        memory.digest(&format!("{} {has_env}", context.folder.display()))
+    };
+    let known = Known { cluster, manifest, memory, folder, is_outline: false };
+    let modules = Modules::collect_with(context, &known)?;
+    if !is_new && !is_commit() && !modules.variables.unknown.is_empty() {
+        check_without_manifest(client, context, project, &modules, has_env).await?;
+    }
+    Ok(modules)
+}
+
+/// Call it when the modules have been sent.
+pub fn remember(
+    context: &Context,
+    project: &ProjectName,
+    modules: &Modules,
+) -> Result<(), Failure> {
+    match memory_file(context, project) {
+        Some(file) if !modules.variables.digests.is_empty() && !modules.known.folder.is_empty() => {
+            context.write_secret_json(&file, &modules.known.next_memory(&modules.variables))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn is_commit() -> bool {
+    std::env::var_os(version::COMMIT_VARIABLE).is_some()
+}
+
+/// `None`: the command has no folder that lasts.
+fn memory_file(context: &Context, project: &ProjectName) -> Option<String> {
+    (context.socket.is_none() && !is_commit()).then(|| format!("variables.{}", project.name()))
+}
+
+/// Releases up to 88f832cc have not noted which variables a version had. A lost one then shows only
+/// in a secret that the plan removes.
+async fn check_without_manifest(
+    client: &mut Client,
+    context: &Context,
+    project: &ProjectName,
+    modules: &Modules,
+    has_env: bool,
+) -> Result<(), Failure> {
+    if context.pushed()?.is_some()
+        && version::unseen(client, context, project, modules, true).await.is_none()
+    {
+        return Ok(());
+    }
+    let planned = client.plan(modules.request(project)).await;
+    let planned = planned.map_err(|e| e.failure("cannot plan").into_no())?;
+    for coded in planned.changes.iter().filter_map(|change| change.coded.as_ref()) {
+        let Some(PlannedChange::SecretsChanged { stack, removed, .. }) =
+            PlannedChange::read(&coded.into())
+        else {
+            continue;
+        };
+        let unknown = modules.variables.unknown.iter().map(String::as_str);
+        let lacking: Vec<&str> = unknown
+            .filter(|name| !has_env || removed.contains(&format!("{stack}-{name}")))
+            .collect();
+        if !removed.is_empty()
+            && !lacking.is_empty()
+            && modules.stacks.iter().any(|own| own.name == stack)
+        {
+            return Err(Failure::negative(format!("this folder lacks {}", lacking.join(", ")))
+                .because(format!("the project would lose the secrets {}", removed.join(", ")))
+                .hint(
+                    "set each variable, or clear it with `NAME=`; an upgraded cluster keeps them \
+                     after one apply from a folder that has them",
+                ));
+        }
+    }
+    Ok(())
+}

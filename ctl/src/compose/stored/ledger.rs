@@ -1,0 +1,303 @@
+//! Decides whether the folder's value of a variable counts or the cluster's, while a stack is read.
+//!
+//! The cluster's value is a *placeholder* here: a number between two noncharacters of Unicode. It
+//! passes through defaults, merges and the splitting of commands like any text. In a secret, the leader
+//! replaces it. Anywhere else it is an error.
+
+use super::{Entry, Findings, Known, Obstacle, Place};
+use crate::compose::{PROJECT_NAME, yaml::Text};
+use disco_model::projects::variables::{KeptValue, VariableUse};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+/// `Entry::file` of the variables for `${NAME}`.
+pub const INTERPOLATED: &str = "";
+const OPEN: char = '\u{fdd0}';
+const CLOSE: char = '\u{fdd1}';
+
+#[derive(Debug, Default)]
+pub struct Ledger {
+    known: Known,
+    stack: String,
+    of_shell: BTreeSet<String>,
+    /// What each placeholder stands for, by its number.
+    placeholders: Vec<(String, KeptValue)>,
+    /// What the cluster has, with its placeholder, by name and file.
+    stored: BTreeMap<String, BTreeMap<String, (Entry, String)>>,
+    /// The values that were used, by name and file.
+    read: RefCell<BTreeMap<String, BTreeMap<String, (Entry, String)>>>,
+    /// The variables that no placeholder can stand for, like one that makes several words.
+    altered: RefCell<BTreeSet<String>>,
+    found: RefCell<Findings>,
+}
+
+pub fn has_placeholder(text: &str) -> bool {
+    text.contains(OPEN)
+}
+
+impl Ledger {
+    /// `stack`: see `Entry::stack`.
+    pub fn new(known: &Known, stack: &str, of_shell: BTreeSet<String>) -> Ledger {
+        let mut ledger =
+            Ledger { known: known.clone(), stack: stack.into(), of_shell, ..Ledger::default() };
+        let by_hand = known.cluster.by_hand.keys().filter(|name| ledger.set_ms(name).is_some());
+        let by_hand: Vec<_> = by_hand
+            .map(|name| Entry { stack: stack.into(), name: name.clone(), ..Entry::default() })
+            .collect();
+        let entries = known.manifest.entries.iter().filter(|entry| entry.stack == stack);
+        // Equal values share a secret, so they must have equal placeholders.
+        let mut numbers = BTreeMap::new();
+        for entry in by_hand.iter().chain(entries) {
+            let number = *numbers.entry((&entry.name, entry.secret())).or_insert_with(|| {
+                let is_whole = matches!(entry.place, Place::Secret(_));
+                let kept = KeptValue { secret: entry.secret().cloned(), is_whole };
+                ledger.placeholders.push((entry.name.clone(), kept));
+                ledger.placeholders.len() - 1
+            });
+            let is_empty = entry.place == Place::Empty && ledger.set_ms(&entry.name).is_none();
+            let text = if is_empty { String::new() } else { format!("{OPEN}{number}{CLOSE}") };
+            let files = ledger.stored.entry(entry.name.clone()).or_default();
+            files.insert(entry.file.clone(), (entry.clone(), text));
+        }
+        ledger
+    }
+
+    pub fn is_outline(&self) -> bool {
+        self.known.is_outline
+    }
+
+    pub fn fills_unset(&self) -> bool {
+        self.known.manifest.fills_unset
+    }
+
+    /// The value that counts. `own`: that of the folder or the shell.
+    pub fn value<'a>(&'a self, file: &str, name: &str, own: Option<&'a str>) -> Option<&'a str> {
+        if name == PROJECT_NAME && file == INTERPOLATED {
+            return own;
+        }
+        let Some(own) = own else { return self.keep(file, name, true) };
+        let mut value = own;
+        // Where the folder has a value, the cluster lays its own over it.
+        if self.is_overridden(file, name, own) && own.is_empty() {
+            value = self.stored(INTERPOLATED, name).map_or(own, |(_, placeholder)| placeholder);
+        }
+        let entry = Entry {
+            stack: self.stack.clone(),
+            file: file.into(),
+            name: name.into(),
+            giver: self.known.folder.clone(),
+            place: if own.is_empty() { Place::Empty } else { Place::Nowhere },
+        };
+        self.record(entry, value);
+        Some(value)
+    }
+
+    /// Like `value`, for a `$NAME` inside a file with variables. `is_inner`: that file has set it.
+    pub fn nested(&self, name: &str, own: Option<&str>, is_inner: bool) -> Option<String> {
+        let Some(own) = own else {
+            // An unknown name may be a part of a password, so it is noted nowhere.
+            self.stored(INTERPOLATED, name)?;
+            return self.keep(INTERPOLATED, name, true).map(str::to_owned);
+        };
+        if !is_inner {
+            self.value(INTERPOLATED, name, Some(own));
+        }
+        if self.is_overridden(INTERPOLATED, name, own) {
+            return self.stored(INTERPOLATED, name).map(|(_, placeholder)| placeholder.clone());
+        }
+        self.note(name, Obstacle::Nested);
+        Some(own.into())
+    }
+
+    /// The variables of an `env_file`. `own`: what the file has, if it exists.
+    pub fn file(&self, file: &str, own: Option<Vec<(String, String)>>) -> Vec<(String, String)> {
+        let exists = own.is_some();
+        if !exists {
+            self.note_unknown(file);
+        }
+        let mut values = own.unwrap_or_default();
+        let names: BTreeSet<String> = values.iter().map(|(name, _)| name.clone()).collect();
+        for (name, value) in &mut values {
+            *value = self.value(file, name, Some(value)).unwrap_or_default().to_owned();
+        }
+        for (name, files) in &self.stored {
+            if files.contains_key(file)
+                && !names.contains(name)
+                && let Some(kept) = self.keep(file, name, exists)
+            {
+                values.push((name.clone(), kept.into()));
+            }
+        }
+        values
+    }
+
+    /// What other folders have had in an `env_file`.
+    pub fn placeholders_of(&self, file: &str) -> BTreeMap<String, String> {
+        let entries = self.stored.values().filter_map(|files| files.get(file));
+        entries
+            .filter(|(entry, _)| entry.giver != self.known.folder)
+            .map(|(entry, text)| (entry.name.clone(), text.clone()))
+            .collect()
+    }
+
+    /// Whether the cluster stands in for this file, if it is missing.
+    pub fn knows_file(&self, file: &str) -> bool {
+        let mut entries = self.stored.values().filter_map(|files| files.get(file));
+        self.is_outline()
+            || entries.any(|(entry, _)| !entry.giver.is_empty() && entry.giver != self.known.folder)
+    }
+
+    pub fn note(&self, name: &str, obstacle: Obstacle) {
+        self.found.borrow_mut().unreached.insert((name.into(), obstacle));
+    }
+
+    /// # Errors
+    /// The text, which is no secret, has a placeholder.
+    pub fn check_shown(&self, text: &str) -> Result<(), String> {
+        let Some((_, (name, _))) = self.placeholders_in(text).next() else { return Ok(()) };
+        Err(format!(
+            "the variable {name} is not set here, and the project's value cannot be kept in a \
+             field that is no secret: set {name} in the shell or in .env; `{name}=` clears it"
+        ))
+    }
+
+    /// Where the variables are in the text of a secret.
+    pub fn uses(&self, text: &Text) -> Vec<VariableUse> {
+        let used = |name: &String, bytes, kept| VariableUse {
+            name: name.clone(),
+            bytes,
+            kept,
+            ..VariableUse::default()
+        };
+        let placeholders = self.placeholders_in(&text.text);
+        let mut uses: Vec<_> = placeholders
+            .map(|(bytes, (name, kept))| used(name, bytes, Some(kept.clone())))
+            .collect();
+        let read = self.read.borrow();
+        for part in &text.private {
+            let Some(files) = read.get(&part.variable) else { continue };
+            let value = &text.text[part.bytes.clone()];
+            if let Some((_, (inner, _))) = self.placeholders_in(value).next() {
+                if *inner != part.variable {
+                    self.note(&part.variable, Obstacle::NoSecret);
+                }
+            } else if files.values().any(|(_, whole)| whole == value) {
+                uses.push(used(&part.variable, part.bytes.clone(), None));
+            } else {
+                self.altered.borrow_mut().insert(part.variable.clone());
+                self.note(&part.variable, Obstacle::NoSecret);
+            }
+        }
+        if self.fills_unset() {
+            let gaps = text.gaps().filter(|(_, at)| !text.is_inside_value(*at));
+            uses.extend(gaps.map(|(name, at)| used(name, at..at, None)));
+        }
+        uses.sort_by_key(|used| (used.bytes.start, used.bytes.end));
+        uses
+    }
+
+    /// `places`: where the stack's secrets have each variable, by its name and value.
+    pub fn finish(&self, places: &BTreeMap<(String, String), Place>) -> Findings {
+        let mut found = self.found.take();
+        for (mut entry, value) in self.read.take().into_values().flat_map(BTreeMap::into_values) {
+            let is_altered =
+                entry.file == INTERPOLATED && self.altered.borrow().contains(&entry.name);
+            if entry.place != Place::Empty {
+                let place =
+                    if is_altered { None } else { places.get(&(entry.name.clone(), value)) };
+                entry.place = place.cloned().unwrap_or_default();
+            }
+            found.entries.push(entry);
+        }
+        found
+    }
+
+    /// The cluster's value of a variable that the folder lacks, unless the folder has taken it out.
+    fn keep(&self, file: &str, name: &str, file_exists: bool) -> Option<&str> {
+        let Some((entry, text)) = self.stored(file, name) else {
+            self.note_unknown(name);
+            return None;
+        };
+        let has_lost_line =
+            file != INTERPOLATED && file_exists && self.known.memory.digests.contains_key(name);
+        if self.set_ms(name).is_none() && (entry.giver == self.known.folder || has_lost_line) {
+            self.found.borrow_mut().dropped.push(entry.clone());
+            return None;
+        }
+        if !text.is_empty() {
+            self.found.borrow_mut().kept.insert(name.into());
+        }
+        self.record(entry.clone(), text);
+        Some(text)
+    }
+
+    /// See `Findings::unknown`.
+    pub fn note_unknown(&self, name: &str) {
+        let entries = &self.known.manifest.entries;
+        if !name.starts_with("COMPOSE_") && entries.iter().all(|entry| entry.stack != self.stack) {
+            self.found.borrow_mut().unknown.insert(name.into());
+        }
+    }
+
+    fn record(&self, entry: Entry, value: &str) {
+        let mut read = self.read.borrow_mut();
+        let files = read.entry(entry.name.clone()).or_default();
+        // Each included file has a `.env` of its own.
+        if let Some((other, earlier)) = files.insert(entry.file.clone(), (entry, value.into()))
+            && earlier != value
+            && other.file == INTERPOLATED
+        {
+            self.altered.borrow_mut().insert(other.name);
+        }
+    }
+
+    /// Whether a value from `disco secret set` counts in place of `own`. It does until `own` is edited.
+    fn is_overridden(&self, file: &str, name: &str, own: &str) -> bool {
+        let memory = &self.known.memory;
+        let is_of_shell = file == INTERPOLATED && self.of_shell.contains(name);
+        let key = if is_of_shell { format!("${name}") } else { name.to_owned() };
+        let digest = memory.digest(own);
+        let is_edited = match memory.digests.get(&key) {
+            Some(earlier) => !earlier.contains(&digest),
+            None => {
+                own.is_empty()
+                    && self.stored(file, name).is_some_and(|(entry, _)| entry.secret().is_some())
+            }
+        };
+        let mut found = self.found.borrow_mut();
+        found.digests.insert((key, digest));
+        let Some(set_ms) = self.set_ms(name) else { return false };
+        if is_edited || memory.replaced.get(name) >= Some(&set_ms) {
+            found.replaced.insert(name.into(), set_ms);
+            return false;
+        }
+        found.overridden.insert(name.into());
+        true
+    }
+
+    /// When `disco secret set` has set the variable, unless a folder has replaced that value.
+    fn set_ms(&self, name: &str) -> Option<u64> {
+        let set_ms = self.known.cluster.by_hand.get(name)?;
+        (self.known.manifest.replaced.get(name) < Some(set_ms)).then_some(*set_ms)
+    }
+
+    fn stored(&self, file: &str, name: &str) -> Option<&(Entry, String)> {
+        self.stored.get(name)?.get(file)
+    }
+
+    fn placeholders_in(
+        &self,
+        text: &str,
+    ) -> impl Iterator<Item = (Range<usize>, &(String, KeptValue))> {
+        text.match_indices(OPEN).filter_map(|(start, open)| {
+            let rest = &text[start + open.len()..];
+            let after = rest.trim_start_matches(|c: char| c.is_ascii_digit());
+            let number: usize = rest[..rest.len() - after.len()].parse().ok()?;
+            let end = text.len() - after.strip_prefix(CLOSE)?.len();
+            Some((start..end, self.placeholders.get(number)?))
+        })
+    }
+}

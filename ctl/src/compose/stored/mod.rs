@@ -1,0 +1,196 @@
+//! What is known of a project's variables beside the folder's own files.
+//!
+//! The cluster has their values, and gives none away. Each version has a [`Manifest`] that says which
+//! there are. The folder has a [`Memory`], by which it tells an edited value from an outdated one.
+
+mod fields;
+mod ledger;
+
+pub(super) use fields::check_fields;
+pub(super) use ledger::{INTERPOLATED, Ledger, has_placeholder};
+
+use disco_model::projects::variables::StoredVariables;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The default knows nothing, so that files are read as Compose reads them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Known {
+    pub cluster: StoredVariables,
+    pub manifest: Manifest,
+    pub memory: Memory,
+    /// This folder, as `Entry::giver` names it.
+    pub folder: String,
+    /// Only the names of services and volumes are wanted, so no missing value is an error.
+    pub is_outline: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Manifest {
+    pub entries: Vec<Entry>,
+    /// See `VariableUse::replaced_ms`.
+    pub replaced: BTreeMap<String, u64>,
+    /// The variables that `disco secret set` does not reach everywhere.
+    pub unreached: BTreeMap<String, Obstacle>,
+    /// An unset variable in `environment` makes a secret, which `disco secret set` can fill. In a
+    /// project of an earlier release, that would restart services.
+    pub fills_unset: bool,
+}
+
+/// A variable that has a value.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Entry {
+    /// The stack's name, or its file if cluster.js gives it no name.
+    pub stack: String,
+    /// The `env_file` that has it. Empty for `${NAME}`.
+    pub file: String,
+    pub name: String,
+    /// The folder that has applied the value last.
+    pub giver: String,
+    pub place: Place,
+}
+
+/// Where the cluster has the value.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Place {
+    #[default]
+    Nowhere,
+    Empty,
+    Secret(String),
+    PartOf(String),
+}
+
+/// The later ones weigh more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Obstacle {
+    /// It had no value, so no secret has a place for it.
+    Unset,
+    /// A file with variables builds another value from it.
+    Nested,
+    /// It is used in a field that takes no secret.
+    NoSecret,
+}
+
+/// What this folder has applied.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Memory {
+    pub salt: String,
+    /// Of the values of each variable. The name of one from the shell begins with `$`.
+    pub digests: BTreeMap<String, BTreeSet<String>>,
+    /// See `Manifest::replaced`. An edit still counts if its first apply has failed.
+    pub replaced: BTreeMap<String, u64>,
+}
+
+/// What the reading of stacks has found out about their variables.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Findings {
+    pub entries: Vec<Entry>,
+    /// The entries of the old manifest that this folder has taken out.
+    pub dropped: Vec<Entry>,
+    pub unreached: BTreeSet<(String, Obstacle)>,
+    pub digests: BTreeSet<(String, String)>,
+    /// The folder's edited value replaces that of `disco secret set`.
+    pub replaced: BTreeMap<String, u64>,
+    /// The value of `disco secret set` replaces the folder's.
+    pub overridden: BTreeSet<String>,
+    /// The folder lacks these, and the cluster has them.
+    pub kept: BTreeSet<String>,
+    /// The variables and files that the folder lacks, in stacks of which the manifest says nothing.
+    pub unknown: BTreeSet<String>,
+}
+
+impl Manifest {
+    pub fn of(stored: &StoredVariables) -> Option<Manifest> {
+        serde_json::from_str(stored.manifest.as_ref()?).ok()
+    }
+}
+
+impl Entry {
+    fn key(&self) -> (&str, &str, &str) {
+        (&self.stack, &self.file, &self.name)
+    }
+
+    fn secret(&self) -> Option<&String> {
+        match &self.place {
+            Place::Secret(name) | Place::PartOf(name) => Some(name),
+            Place::Nowhere | Place::Empty => None,
+        }
+    }
+}
+
+impl Memory {
+    pub fn digest(&self, text: &str) -> String {
+        hex::encode(&disco_pki::sha256(format!("{} {text}", self.salt).as_bytes())[..6])
+    }
+}
+
+impl Findings {
+    pub fn add(&mut self, other: Findings) {
+        self.entries.extend(other.entries);
+        self.dropped.extend(other.dropped);
+        self.unreached.extend(other.unreached);
+        self.digests.extend(other.digests);
+        self.replaced.extend(other.replaced);
+        self.overridden.extend(other.overridden);
+        self.kept.extend(other.kept);
+        self.unknown.extend(other.unknown);
+    }
+}
+
+impl Known {
+    /// See `VariableUse::replaced_ms`.
+    pub fn replaced_ms(&self, found: &Findings, name: &str) -> u64 {
+        found.replaced.get(name).or(self.manifest.replaced.get(name)).copied().unwrap_or(0)
+    }
+
+    /// The manifest of a new version. `is_sent`: whether the version has this secret. One that names
+    /// services is not `is_whole`, and must leave what is known about the others.
+    pub fn next_manifest(
+        &self,
+        found: &Findings,
+        is_whole: bool,
+        is_sent: impl Fn(&String) -> bool,
+    ) -> Manifest {
+        let old = &self.manifest;
+        // A service of another profile, or a stack's data, may still have the secret.
+        let stays = |entry: &&Entry| {
+            let is_stored =
+                |secret: &String| self.cluster.composed.contains(secret) && !is_sent(secret);
+            !is_whole || !found.dropped.contains(entry) && entry.secret().is_some_and(is_stored)
+        };
+        let mut entries: BTreeMap<_, _> =
+            old.entries.iter().filter(stays).map(|entry| (entry.key(), entry)).collect();
+        let mut replaced = old.replaced.clone();
+        for entry in &found.entries {
+            let takes_effect =
+                entry.secret().is_some_and(&is_sent) || is_whole && entry.place == Place::Empty;
+            if takes_effect || !entries.contains_key(&entry.key()) {
+                entries.insert(entry.key(), entry);
+                replaced
+                    .extend(found.replaced.get(&entry.name).map(|ms| (entry.name.clone(), *ms)));
+            }
+        }
+        let mut unreached = old.unreached.clone();
+        unreached.retain(|_, why| !is_whole || *why == Obstacle::Nested && !found.kept.is_empty());
+        unreached.extend(found.unreached.iter().cloned());
+        let entries = entries.into_values().cloned().collect();
+        Manifest { entries, replaced, unreached, fills_unset: old.fills_unset }
+    }
+
+    pub fn next_memory(&self, found: &Findings) -> Memory {
+        let mut memory = self.memory.clone();
+        for (name, _) in &found.digests {
+            memory.digests.remove(name);
+        }
+        for (name, digest) in found.digests.iter().cloned() {
+            memory.digests.entry(name).or_default().insert(digest);
+        }
+        memory.replaced.extend(found.replaced.clone());
+        memory
+    }
+}
