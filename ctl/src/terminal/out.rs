@@ -3,6 +3,7 @@
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::text::{Paint, harmless};
 use std::io::{self, Write as _};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 #[derive(Clone, Copy)]
 pub struct Out {
@@ -52,7 +53,8 @@ impl Out {
     /// Write errors are ignored.
     pub fn say(&self, words: impl AsRef<str>) {
         super::meter::erase();
-        let _ = writeln!(io::stderr().lock(), "{}", harmless(words.as_ref(), Paint::stderr()));
+        let words = with_flags(words.as_ref());
+        let _ = writeln!(io::stderr().lock(), "{}", harmless(&words, Paint::stderr()));
     }
 
     /// Like `say`, but does not end the line, and passes escape sequences on.
@@ -63,11 +65,35 @@ impl Out {
     /// With `--json`, adds the failure as one line of JSON. Not on stdout: scripts take a document
     /// there for the command's answer.
     pub fn complain(&self, failure: &Failure) {
-        let _ = io::stderr().lock().write_all(failure.render(Paint::stderr()).as_bytes());
+        let _ =
+            io::stderr().lock().write_all(with_flags(&failure.render(Paint::stderr())).as_bytes());
         if self.json {
             self.say(failure.json().to_string());
         }
     }
+}
+
+static IS_LOCAL_RUN: AtomicBool = AtomicBool::new(false);
+
+/// From now on, the commands that messages suggest have `--local`. Without it, they would go to
+/// the folder's server.
+pub fn suggest_local_commands() {
+    IS_LOCAL_RUN.store(true, Ordering::Relaxed);
+}
+
+/// Adds `--local` to the commands in a message, if they need it.
+pub fn with_flags(message: &str) -> String {
+    if !IS_LOCAL_RUN.load(Ordering::Relaxed) {
+        return message.to_owned();
+    }
+    let mut parts = message.split("`disco ");
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for rest in parts {
+        let stays = ["--local", "init", "connect", "restore"].iter().any(|it| rest.starts_with(it));
+        text += if stays { "`disco " } else { "`disco --local " };
+        text += rest;
+    }
+    text
 }
 
 /// Milliseconds since 1970.

@@ -53,6 +53,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// The hint for a cluster of which no manager is left.
 pub const RESTORE_HINT: &str = "if all servers are lost, `disco restore PLACE` makes a new cluster from the \
     bucket, folder or file with the backups: run it in a copy of this folder without .disco";
+/// For a clone of a project folder.
+pub const CONNECT_HINT: &str = "if a colleague runs the cluster, ask for the line that `disco ca \
+    issue -` prints, save it outside of this folder, and run `disco connect FILE`";
 
 /// How long to keep retrying a request.
 #[derive(Clone, Copy, Debug)]
@@ -92,6 +95,8 @@ pub enum CallError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionHint {
     Start,
+    /// Like `Start`, where a security group admits only some addresses.
+    SecurityGroup,
     /// Like `Start`, in a folder that knows no manager yet.
     Seeds,
     /// A node can be reached, but the node rejects our certificate, or we reject the node's
@@ -121,6 +126,13 @@ impl ConnectionHint {
                 "`disco bootstrap` starts stopped instances again; if managers are off for good, \
                  `disco recover` continues without them; if all are lost, `disco restore` makes a \
                  new cluster from the backups"
+            }
+            ConnectionHint::SecurityGroup => {
+                "if your public address has changed, the security group keeps you out: `disco \
+                 bootstrap` in the folder that made the cluster admits its new address, or those of \
+                 `allow` in client.js. It also starts stopped instances again; if managers are off \
+                 for good, `disco recover` continues without them; if all are lost, `disco restore` \
+                 makes a new cluster from the backups"
             }
             ConnectionHint::Seeds => {
                 "start a node; if the name in .disco/seeds does not lead to it from here, write \
@@ -285,7 +297,8 @@ pub struct Client {
     outside: bool,
     /// Where to look if no known manager answers.
     seeds: Vec<String>,
-    knows_only_seeds: bool,
+    /// What to advise if no node can be reached.
+    hint: ConnectionHint,
 }
 
 impl Client {
@@ -300,9 +313,13 @@ impl Client {
         }
         let shown = context.folder.display();
         let Some(cluster) = context.cluster()? else {
-            let hint = if context.folder.join("client.js").exists() {
-                "`disco bootstrap` creates the one that client.js describes; use `--dir` for \
-                 another folder"
+            let hint = if context.is_local_run {
+                "`disco --local up` runs the folder on this machine"
+            } else if context.folder.join("client.js").exists() {
+                &format!(
+                    "`disco up` or `disco bootstrap` creates the one that client.js describes; \
+                     {CONNECT_HINT}"
+                )
             } else {
                 "`disco up` creates one for a Compose file; otherwise run `disco init`, then \
                  `disco bootstrap`; use `--dir` for another folder"
@@ -331,11 +348,15 @@ impl Client {
                 .hint("`disco up` or `disco bootstrap` restarts them here, with their data"));
         }
         let seeds = context.seeds()?;
-        let client = Client {
-            knows_only_seeds: addresses.is_empty() && !seeds.is_empty(),
-            seeds,
-            ..Client::with_certificate(&identity, &addresses, spawner)?
+        let hint = if addresses.is_empty() && !seeds.is_empty() {
+            ConnectionHint::Seeds
+        } else if cluster.provider == "aws" {
+            ConnectionHint::SecurityGroup
+        } else {
+            ConnectionHint::Start
         };
+        let client =
+            Client { hint, seeds, ..Client::with_certificate(&identity, &addresses, spawner)? };
         Ok(if cluster.is_elsewhere() { client.called_from_outside() } else { client })
     }
 
@@ -379,7 +400,7 @@ impl Client {
             sequence: 0,
             outside: false,
             seeds: Vec::new(),
-            knows_only_seeds: false,
+            hint: ConnectionHint::Start,
         }
     }
 
@@ -406,7 +427,7 @@ impl Client {
     /// The error for a request that no node has answered. `tried`: each address, and why it did not
     /// answer.
     pub fn unanswered(&self, tried: Vec<(String, String)>, remedy: ConnectionHint) -> CallError {
-        let remedy = if self.knows_only_seeds { remedy.max(ConnectionHint::Seeds) } else { remedy };
+        let remedy = remedy.max(self.hint);
         let remedy =
             if matches!(self.key, Key::Socket) { ConnectionHint::OtherSocket } else { remedy };
         CallError::Unanswered { tried, remedy }

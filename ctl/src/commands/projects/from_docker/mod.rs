@@ -39,7 +39,7 @@ use take_over::{Move, Outcome};
 
 /// The first step of `disco up`. Returns whether it has started all that the command is about.
 pub async fn before_up(session: &mut ClusterSession, args: &UpArgs) -> Result<bool, Failure> {
-    let modules = &Modules::collect(&session.context)?;
+    let modules = &session.modules().await?;
     if modules.stacks.is_empty() && args.from_docker {
         return Err(Failure::negative("this folder has no Compose file to take over")
             .hint("`disco add compose.yaml` adds one to cluster.js"));

@@ -24,8 +24,8 @@ use crate::{
         },
         session::ClusterSession,
     },
-    compose::Stack,
-    folder::modules::Modules,
+    compose::{Stack, is_override},
+    folder::modules::{self, Modules},
     render::plan::is_weighty,
     terminal::{message::Failure, out::now_ms, progress::Progress, text::size},
 };
@@ -104,6 +104,7 @@ impl Move<'_> {
             let what = "the firewall's rules in DOCKER-USER may not cover Disco's ports";
             survey.differences.add("networks", what.into());
         }
+        self.compare_override(&mut survey);
         if !self.ask(&mut survey, is_docker_newer).await? {
             return Ok(Outcome::Declined);
         }
@@ -140,6 +141,21 @@ impl Move<'_> {
         rollout::until_settled(&mut self.session.client, &wait, tell).await.map_err(after_start)?;
         let words = format!("{} runs here already; `disco up` applies changes", self.stack.name);
         self.session.changed(&v1::WriteReply::default(), words).map(|_| Outcome::Moved)
+    }
+
+    /// `disco init --host` may not have seen that Docker runs the stack with its override file.
+    fn compare_override(&self, survey: &mut Survey) {
+        let imports = modules::stacks_of(&self.modules.texts[modules::ENTRY]);
+        let skips = imports.iter().any(|(file, it)| *file == self.stack.file && it.skips_override);
+        let lists = survey.groups.iter().flatten().map(|it| it.label("project.config_files"));
+        if let Some(file) = lists.flat_map(|list| list.split(',')).find(|file| is_override(file))
+            && skips
+            && !self.stack.sources.keys().any(is_override)
+        {
+            let what =
+                format!("Docker runs it with {file}: take `override: \"local\"` out of cluster.js");
+            survey.differences.add("services", what);
+        }
     }
 
     fn docker_project(
