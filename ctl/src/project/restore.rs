@@ -202,7 +202,7 @@ impl Project {
                     .owns(service)
                     .then(|| PackedFiles::of(&self.context.folder, mount.written_path()))?
                     .ok()??;
-                let digests = here.digests.clone();
+                let digests = here.digests;
                 if here.matches(mount) { Some(digests) } else { None }
             })
         });
