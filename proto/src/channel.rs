@@ -4,6 +4,7 @@
 //! tonic's generated clients send their calls through a [`Channel`]. If there is no open
 //! connection, the first call starts a connection attempt, and later calls wait for it. If the
 //! attempt fails, all waiting calls fail. An error names the address and the cause.
+//! A call with bulk data gets a further connection (`transfer`).
 
 use std::{
     future::Future,
@@ -20,7 +21,8 @@ use std::{
 };
 
 use futures_lite::{AsyncRead, AsyncWrite, future::or};
-use futures_rustls::TlsConnector;
+use futures_rustls::{TlsConnector, client::TlsStream};
+use http_body_util::BodyExt;
 use hyper::client::conn::http2::SendRequest;
 use rustls::{ClientConfig, pki_types::ServerName};
 use smol::{Async, channel::Sender, lock::Mutex};
@@ -31,8 +33,9 @@ use crate::{
     dial::dial,
     explain::{ConnectionFailure, TransportError, explain},
     io::{HyperIo, SmolTimer, Spawner, with_timeout},
-    is_streaming,
+    is_streaming, is_transfer,
     tls::{SERVER_NAME, Session, session_of},
+    transfer,
     v1::{disco_client::DiscoClient, join_client::JoinClient, peer_client::PeerClient},
 };
 use disco_os::socket_path::SocketPath;
@@ -251,6 +254,15 @@ impl ChannelState {
         &self,
         mut request: http::Request<Body>,
     ) -> Result<http::Response<ResponseBody>, Status> {
+        if is_transfer(request.uri().path())
+            && let Some(stream) = Box::pin(self.connect_for_transfer()).await?
+        {
+            let address = Arc::clone(&self.address);
+            let lost = move |error| connection_lost(&address, explain(&error));
+            let silence_max = self.limits.ping_interval + self.limits.ping_timeout;
+            let call = Box::pin(transfer::call(&self.spawner, stream, request, silence_max, lost));
+            return Ok(call.await?.map(|body| self.response_body(body)));
+        }
         // The authority is the node's TLS name: tonic's clients leave it empty, but HTTP/2 requires
         // one (RFC 9113, 8.3.1).
         let path = request
@@ -273,12 +285,14 @@ impl ChannelState {
             let mut error = match connection.sender.try_send_request(request).await {
                 Ok(response) => {
                     let address = Arc::clone(&self.address);
-                    return Ok(response.map(|body| ResponseBody {
-                        body,
-                        address,
-                        ended: connection.ended,
-                        deadline: None,
-                    }));
+                    let ended = connection.ended;
+                    let failed = move |error| {
+                        let cause = ended.cause.get().cloned().unwrap_or_else(|| explain(&error));
+                        call_failed(&address, &ended, cause)
+                    };
+                    return Ok(
+                        response.map(|body| self.response_body(Body::new(body.map_err(failed))))
+                    );
                 }
                 Err(error) => error,
             };
@@ -302,6 +316,31 @@ impl ChannelState {
         }
     }
 
+    fn response_body(&self, body: Body) -> ResponseBody {
+        ResponseBody { body, address: Arc::clone(&self.address), deadline: None }
+    }
+
+    /// `None`: the call must use HTTP/2. A socket file has no delay to make up for, and 88f832cc and
+    /// earlier releases know no transfers.
+    async fn connect_for_transfer(
+        &self,
+    ) -> Result<Option<Box<TlsStream<Async<TcpStream>>>>, Status> {
+        let (Target::Tcp(tls) | Target::Callback(tls, ..)) = &self.target else { return Ok(None) };
+        let mut tls = ClientConfig::clone(tls);
+        tls.alpn_protocols.insert(0, transfer::PROTOCOL.to_vec());
+        let connected =
+            with_timeout(self.limits.connect_timeout, self.connect_tls(tls.into())).await;
+        let stream = connected
+            .unwrap_or_else(|| Err(self.no_answer()))
+            .map_err(|why| self.unreachable(why))?;
+        let is_agreed = stream.get_ref().1.alpn_protocol() == Some(transfer::PROTOCOL);
+        Ok(is_agreed.then(|| Box::new(stream)))
+    }
+
+    fn no_answer(&self) -> ConnectionFailure {
+        format!("no answer within {} s", self.limits.connect_timeout.as_secs_f32()).into()
+    }
+
     /// The open connection, or a new one.
     async fn open_connection(&self) -> Result<Connection, Status> {
         let failures_before = self.failures.load(Ordering::Acquire);
@@ -319,9 +358,7 @@ impl ChannelState {
             return Err(self.unreachable(cause.clone()));
         }
         let connected = with_timeout(self.limits.connect_timeout, self.connect()).await;
-        match connected.unwrap_or_else(|| {
-            Err(format!("no answer within {} s", self.limits.connect_timeout.as_secs_f32()).into())
-        }) {
+        match connected.unwrap_or_else(|| Err(self.no_answer())) {
             Ok(connection) => {
                 state.connection = Some(connection.clone());
                 Ok(connection)
@@ -358,31 +395,38 @@ impl ChannelState {
     }
 
     async fn connect(&self) -> Result<Connection, ConnectionFailure> {
-        let (tls, socket): (_, Async<TcpStream>) = match &self.target {
-            Target::Tcp(tls) => (tls, dial(&self.address).await?),
-            Target::Callback(tls, callbacks, requests) => {
-                let mut id = CallbackId::default();
-                tls.crypto_provider()
-                    .secure_random
-                    .fill(&mut id)
-                    .map_err(|_| "cannot get random numbers from the kernel".to_owned())?;
-                (tls, callbacks.request(requests, id).await?)
+        match &self.target {
+            Target::Tcp(tls) | Target::Callback(tls, ..) => {
+                let stream = self.connect_tls(Arc::clone(tls)).await?;
+                let session = session_of(stream.get_ref().1);
+                self.start_http2(stream, Some(session)).await
             }
             Target::Unix(path) => {
                 let path = SocketPath::of(path).map_err(|error| explain(&error))?;
                 let socket = Async::<UnixStream>::connect(path.as_path())
                     .await
                     .map_err(|error| explain(&error))?;
-                return self.start_http2(socket, None).await;
+                self.start_http2(socket, None).await
             }
+        }
+    }
+
+    async fn connect_tls(
+        &self,
+        tls: Arc<ClientConfig>,
+    ) -> Result<TlsStream<Async<TcpStream>>, ConnectionFailure> {
+        let socket = if let Target::Callback(_, callbacks, requests) = &self.target {
+            let mut id = CallbackId::default();
+            tls.crypto_provider()
+                .secure_random
+                .fill(&mut id)
+                .map_err(|_| "cannot get random numbers from the kernel".to_owned())?;
+            callbacks.request(requests, id).await?
+        } else {
+            dial(&self.address).await?
         };
         let name = ServerName::try_from(SERVER_NAME).expect("node.disco is a DNS name");
-        let stream = TlsConnector::from(Arc::clone(tls))
-            .connect(name, socket)
-            .await
-            .map_err(|error| explain(&error))?;
-        let session = session_of(stream.get_ref().1);
-        self.start_http2(stream, Some(session)).await
+        TlsConnector::from(tls).connect(name, socket).await.map_err(|error| explain(&error))
     }
 
     async fn start_http2<IO>(
@@ -434,11 +478,16 @@ impl Connection {
 /// Builds the error for a failed call. The message says whether the connection was lost or only
 /// this call failed.
 fn call_failed(address: &str, end: &ConnectionEnd, cause: ConnectionFailure) -> Status {
-    let error = TransportError { is_unsent: false, cause };
-    match end.cause.get() {
-        Some(_) => error.into_status(format_args!("lost the connection to {address}")),
-        None => error.into_status(format_args!("the call to {address} failed")),
+    if end.cause.get().is_some() {
+        return connection_lost(address, cause);
     }
+    TransportError { is_unsent: false, cause }
+        .into_status(format_args!("the call to {address} failed"))
+}
+
+fn connection_lost(address: &str, cause: ConnectionFailure) -> Status {
+    TransportError { is_unsent: false, cause }
+        .into_status(format_args!("lost the connection to {address}"))
 }
 
 struct Deadline {
@@ -507,9 +556,8 @@ impl http_body::Body for RequestBody {
 
 /// The body of a reply. Its errors name the address.
 pub struct ResponseBody {
-    body: hyper::body::Incoming,
+    body: Body,
     address: Arc<str>,
-    ended: Arc<ConnectionEnd>,
     deadline: Option<Deadline>,
 }
 
@@ -523,12 +571,7 @@ impl http_body::Body for ResponseBody {
     ) -> Poll<Option<Result<http_body::Frame<bytes::Bytes>, Status>>> {
         let this = &mut *self;
         match Pin::new(&mut this.body).poll_frame(cx) {
-            Poll::Ready(Some(Err(error))) => {
-                let cause = this.ended.cause.get().cloned().unwrap_or_else(|| explain(&error));
-                Poll::Ready(Some(Err(call_failed(&this.address, &this.ended, cause))))
-            }
-            Poll::Ready(Some(Ok(frame))) => Poll::Ready(Some(Ok(frame))),
-            Poll::Ready(None) => Poll::Ready(None),
+            Poll::Ready(frame) => Poll::Ready(frame),
             Poll::Pending => {
                 let Some(deadline) = this.deadline.as_mut() else { return Poll::Pending };
                 ready!(Pin::new(&mut deadline.timer).poll(cx));

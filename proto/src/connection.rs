@@ -1,5 +1,5 @@
-//! One HTTP/2 connection of the server: passes requests from hyper to the service, passes the
-//! replies back, and counts the open requests.
+//! One connection of the server, for HTTP/2 or for a transfer: passes requests to the service,
+//! passes the replies back, and counts the open requests.
 //!
 //! A request is open until the last byte of its reply is sent or the caller is gone, so a
 //! connection with an open stream is never idle.
@@ -23,7 +23,7 @@ use crate::{
     io::{HyperIo, SmolTimer, Spawner, with_timeout},
     is_between_nodes, is_streaming,
     limits::{Caller, CheckFreeMemory, FreeMemory, ServerLimits},
-    needs_no_certificate, takes_long,
+    needs_no_certificate, takes_long, transfer,
 };
 
 /// Limits on the memory that HTTP/2 may use for one connection.
@@ -75,14 +75,7 @@ pub(crate) async fn serve_connection<IO, S>(
             streams_max: limits.streams_per_connection_max,
         },
     };
-    let answerer = Answerer {
-        service,
-        caller,
-        place: Arc::clone(&place),
-        request_timeout: limits.request_timeout,
-        script_timeout: limits.script_timeout,
-        free_memory: limits.free_memory,
-    };
+    let answerer = Answerer::new(service, caller, &place, &limits);
     let mut connection = pin!(
         hyper::server::conn::http2::Builder::new(spawner)
             .timer(SmolTimer)
@@ -116,6 +109,41 @@ pub(crate) async fn serve_connection<IO, S>(
     }
 }
 
+/// Serves the one request of a transfer.
+pub(crate) async fn serve_transfer<S>(
+    io: impl AsyncRead + AsyncWrite + Unpin,
+    service: S,
+    caller: Caller,
+    place: Arc<ConnectionSlot>,
+    limits: ServerLimits,
+) where
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + Clone,
+    S::Future: Unpin,
+{
+    let address = caller.address.clone();
+    let served = async {
+        // The request stays open until the client has read the whole reply from the kernel.
+        let mut open = None;
+        let Err(error) = if is_anonymous(&caller) {
+            transfer::refuse(io, Refusal::NoCertificate.status()).await
+        } else {
+            let answerer = Answerer::new(service, caller, &place, &limits);
+            let open = &mut open;
+            let answer = move |request| {
+                *open = Some(answerer.place.request());
+                let answering = answerer.answer(request);
+                async {
+                    let Ok(reply) = answering.await;
+                    reply.map(Body::new)
+                }
+            };
+            Box::pin(transfer::serve(io, limits.ping_interval + limits.ping_timeout, answer)).await
+        };
+        log::debug!("{address}: {}", crate::explain::explain(&error));
+    };
+    or(served, or(place.evicted(), place.idle_too_long())).await;
+}
+
 /// Whether the caller has no certificate and is not a local user (on `control.sock`).
 fn is_anonymous(caller: &Caller) -> bool {
     caller.certificate.is_none() && caller.uid.is_none()
@@ -140,6 +168,23 @@ where
     type Future = Answering<S::Future>;
 
     fn call(&self, request: http::Request<hyper::body::Incoming>) -> Self::Future {
+        self.answer(request.map(|body| Body::new(body.map_err(|_| transfer::cancelled()))))
+    }
+}
+
+impl<S: Service<http::Request<Body>> + Clone> Answerer<S> {
+    fn new(service: S, caller: Caller, place: &Arc<ConnectionSlot>, limits: &ServerLimits) -> Self {
+        Answerer {
+            service,
+            caller,
+            place: Arc::clone(place),
+            request_timeout: limits.request_timeout,
+            script_timeout: limits.script_timeout,
+            free_memory: limits.free_memory.clone(),
+        }
+    }
+
+    fn answer(&self, mut request: http::Request<Body>) -> Answering<S::Future> {
         let open = self.place.request();
         if let Some(refusal) = self.refusal(request.uri().path()) {
             return Answering { reply: Reply::Refused(refusal), timer: None, open: Some(open) };
@@ -151,9 +196,6 @@ where
             }
             false => Some(async_io::Timer::after(self.request_timeout)),
         };
-        let mut request = request.map(|body| {
-            Body::new(body.map_err(|_| Status::cancelled("the caller closed the connection")))
-        });
         request.extensions_mut().insert(self.caller.clone());
         request.extensions_mut().insert(self.place.caller_status());
         Answering {
@@ -162,9 +204,7 @@ where
             open: Some(open),
         }
     }
-}
 
-impl<S> Answerer<S> {
     /// Returns the reason to refuse this request, or `None` to accept it. The server checks this
     /// before it reads the body, because the body is what takes memory.
     /// Requests between nodes are accepted even if no memory is left.

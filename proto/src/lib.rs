@@ -30,6 +30,7 @@ mod server;
 mod source;
 pub mod states;
 mod tls;
+mod transfer;
 pub mod wire;
 
 pub use admission::CallerStatusHandle;
@@ -79,6 +80,12 @@ fn needs_no_certificate(path: &str) -> bool {
 /// Whether the method at this path streams. Streaming calls have no overall deadline.
 fn is_streaming(path: &str) -> bool {
     STREAMING.contains(&path)
+}
+
+/// Whether the method at this path may carry bulk data, and so gets a connection of its own.
+fn is_transfer(path: &str) -> bool {
+    let method = path.rsplit('/').next().unwrap_or_default();
+    is_streaming(path) && !["Raft", "Watch", "Callbacks", "CopyImage"].contains(&method)
 }
 
 /// Whether the method at this path may take minutes: it runs a script on the leader, forwards a

@@ -26,7 +26,7 @@ use tower_service::Service;
 
 use crate::{
     admission::{Admission, ConnectionSlot},
-    connection::serve_connection,
+    connection::{serve_connection, serve_transfer},
     eviction::ConnectionGroup,
     explain::explain,
     handshake::{ConnectionPurpose, finish_handshake, purpose_of, until_evicted},
@@ -34,6 +34,7 @@ use crate::{
     limits::{Caller, ServerLimits},
     source::SourceNetwork,
     tls::session_of,
+    transfer,
 };
 use disco_os::socket_path::SocketPath;
 
@@ -271,6 +272,9 @@ async fn serve_tls<S>(
     let caller = Caller { certificate, address, uid: None, session };
     if !place.begin_serving((limits.identify_caller.0)(&caller)) {
         return log::debug!("{}: closed: too many callers", caller.address);
+    }
+    if connection.alpn_protocol() == Some(transfer::PROTOCOL) {
+        return Box::pin(serve_transfer(stream, service, caller, Arc::new(place), limits)).await;
     }
     Box::pin(serve_connection(spawner, stream, service, caller, Arc::new(place), limits)).await;
 }

@@ -1,4 +1,4 @@
-//! The TLS settings: version 1.3 and HTTP/2 only, no resumption. Both sides present a certificate,
+//! The TLS settings: version 1.3 only, no resumption. Both sides present a certificate,
 //! except for a joining node, which has none yet.
 //!
 //! Resumption would keep tickets and session caches in memory, and would let a revoked node return
@@ -52,7 +52,7 @@ pub fn server_config(
         .expect("ring's provider has TLS 1.3 suites")
         .with_client_cert_verifier(clients)
         .with_cert_resolver(cert);
-    config.alpn_protocols = vec![b"h2".to_vec()];
+    config.alpn_protocols = vec![crate::transfer::PROTOCOL.to_vec(), b"h2".to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Arc::new(config)

@@ -8,6 +8,10 @@ use std::{
     io::{Read, Write},
     net::TcpStream,
     pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
     time::Duration,
 };
 
@@ -17,7 +21,7 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use proto::{
     Channel,
-    v1::{ForwardRequest, KvGet, RaftBatch, ReadRequest, read_request::Query},
+    v1::{ForwardRequest, KvGet, RaftBatch, ReadRequest, TunnelPiece, read_request::Query},
 };
 use stage::{Stage, limits};
 use tonic::{Code, Status, body::Body};
@@ -425,5 +429,77 @@ fn a_unix_socket_tells_the_server_which_user_calls() {
         std::fs::remove_file(&path).expect("exists");
         assert!(stage::text(&reply).starts_with("hello, uid "), "{}", stage::text(&reply));
         assert_eq!(mode & 0o777, 0o600);
+    });
+}
+
+fn piece(number: u32) -> TunnelPiece {
+    TunnelPiece { port: number, data: vec![number as u8; 100_000], ..Default::default() }
+}
+
+#[test]
+fn a_transfer_arrives_whole_also_at_an_earlier_release_and_needs_a_certificate() {
+    stage::run(async |mut stage: Stage| {
+        for is_earlier_release in [false, true] {
+            stage.is_earlier_release = is_earlier_release;
+            let address = stage.listen(limits());
+            let pieces = || stream::iter(0..20).map(piece);
+            let mut client = stage.channel(address).admin_client();
+            let echo = client.tunnel(pieces()).await.expect("stream").into_inner();
+            let echoed: Vec<_> = echo.try_collect().await.expect("no error");
+            assert!(echoed == pieces().collect::<Vec<_>>().await);
+            let error = client.exec(stream::pending()).await.expect_err("the service refuses");
+            assert_eq!((error.code(), error.message()), (Code::Unimplemented, "not in this test"));
+            let refused = stage.stranger(address).admin_client().tunnel(stream::pending()).await;
+            assert_eq!(refused.expect_err("no certificate").code(), Code::Unauthenticated);
+        }
+    });
+}
+
+#[test]
+fn an_unread_transfer_waits_without_a_time_limit_and_holds_up_no_other_call() {
+    stage::run(async |stage: Stage| {
+        let short = Duration::from_secs(1);
+        let address = stage.listen(proto::ServerLimits {
+            ping_interval: short,
+            ping_timeout: short,
+            first_request_timeout: 2 * short,
+            ..limits()
+        });
+        let mut client = stage.channel(address).admin_client();
+        let taken = Arc::new(AtomicU32::new(0));
+        let counter = taken.clone();
+        let endless = stream::repeat_with(move || piece(counter.fetch_add(1, Ordering::Relaxed)));
+        let mut stalled = client.tunnel(endless).await.expect("stream").into_inner();
+        let mut finished =
+            client.tunnel(stream::iter(0..3).map(piece)).await.expect("stream").into_inner();
+        let mut before = 0;
+        while before != taken.load(Ordering::Relaxed) {
+            before = taken.load(Ordering::Relaxed);
+            smol::Timer::after(3 * short).await;
+        }
+        assert!(before > 10, "only {before} pieces were on their way at once");
+        client.read(question("hello")).await.expect("answered");
+        for (echo, count) in [(&mut stalled, before + 10), (&mut finished, 3)] {
+            for number in 0..count {
+                assert!(echo.message().await.expect("alive") == Some(piece(number)));
+            }
+        }
+        assert!(finished.message().await.expect("a clean end").is_none());
+    });
+}
+
+#[test]
+fn a_quiet_transfer_lasts_until_its_peer_is_silent() {
+    stage::run(async |stage: Stage| {
+        let relay = stage::Relay::to(stage.listen(limits()));
+        let channel =
+            stage.channel_with(relay.address, |limits| limits.ping_timeout = Duration::ZERO);
+        let mut echo =
+            channel.admin_client().tunnel(stream::pending()).await.expect("stream").into_inner();
+        assert!(proto::with_timeout(Duration::from_secs(5), echo.message()).await.is_none());
+        relay.freeze();
+        let error = echo.message().await.expect_err("the peer is silent");
+        assert_eq!(error.message(), format!("lost the connection to {}: timed out", relay.address));
+        assert_eq!(error.code(), Code::Unavailable);
     });
 }

@@ -66,6 +66,8 @@ pub struct Stage {
     pub spawner: Spawner,
     cluster_ca: Authority,
     other_ca: Authority,
+    /// New servers speak only HTTP/2.
+    pub is_earlier_release: bool,
     servers: Mutex<Vec<smol::Task<std::io::Result<()>>>>,
 }
 
@@ -76,6 +78,7 @@ pub fn run(test: impl AsyncFnOnce(Stage)) {
         spawner: Spawner(Arc::clone(&executor)),
         cluster_ca: Authority::new(),
         other_ca: Authority::new(),
+        is_earlier_release: false,
         servers: Mutex::default(),
     };
     smol::block_on(executor.run(futures_lite::future::or(test(stage), async {
@@ -104,7 +107,10 @@ impl Stage {
         .allow_unauthenticated()
         .build()
         .expect("has roots");
-        let tls = proto::server_config(Arc::new(SingleCertAndKey::from(certified)), clients);
+        let mut tls = proto::server_config(Arc::new(SingleCertAndKey::from(certified)), clients);
+        if self.is_earlier_release {
+            Arc::make_mut(&mut tls).alpn_protocols = vec![b"h2".to_vec()];
+        }
         let listener = Listener::tcp(address, tls).expect("free");
         let address = listener.address().expect("is TCP");
         self.serve(listener, limits);
@@ -333,9 +339,9 @@ impl v1::disco_server::Disco for Echo {
 
     async fn tunnel(
         &self,
-        _: Request<tonic::Streaming<v1::TunnelPiece>>,
+        request: Request<tonic::Streaming<v1::TunnelPiece>>,
     ) -> Result<Response<Pieces>, Status> {
-        Err(Status::unimplemented("not in this test"))
+        Ok(Response::new(Box::pin(request.into_inner())))
     }
 
     type PushImageStream = Pin<Box<dyn Stream<Item = Result<v1::PushProgress, Status>> + Send>>;

@@ -170,6 +170,10 @@ impl Forward {
                 }
             }
         };
-        zip(send, receive).await.1
+        zip(send, receive).await.1?;
+        // Dropping the reply would cancel the call, with the data that is still on its way.
+        to.close();
+        while let Ok(Some(_)) = from.message().await {}
+        Ok(())
     }
 }

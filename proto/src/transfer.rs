@@ -1,0 +1,328 @@
+//! A call with bulk data, on a TLS connection of its own (docs/decisions/0035).
+//!
+//! An HTTP/2 window is memory that the receiver must be ready to fill, and a small one allows only
+//! that much in each round trip. Here TCP alone controls the flow: what the receiver cannot take yet
+//! stays in the kernel.
+//!
+//! Each direction has a head, gRPC's bytes, and an end, in frames of a kind, a length and content.
+//! A ping would wait behind unread data, so both sides send heartbeats unasked. A side that reads
+//! notices a lost peer by their absence, and one that does not read by the failure of its own.
+
+use std::{
+    convert::Infallible,
+    io::{self, ErrorKind},
+    pin::pin,
+    time::Duration,
+};
+
+use async_io::Timer;
+use bytes::{Bytes, BytesMut};
+use futures_lite::{
+    AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, StreamExt,
+    future::{or, pending, yield_now},
+    io::split,
+    stream,
+};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use smol::channel::{Receiver, Sender, bounded};
+use tonic::{Status, body::Body};
+
+use crate::io::Spawner;
+
+/// The name of this protocol in the TLS handshake (ALPN).
+pub(crate) const PROTOCOL: &[u8] = b"disco-transfer/1";
+
+const HEARTBEAT: u8 = 0;
+/// Lines of `name:value`.
+const HEAD: u8 = 1;
+const DATA: u8 = 2;
+/// The trailers, in the form of a head.
+const END: u8 = 3;
+/// The header with a request's path.
+const PATH: &str = "path";
+
+const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
+const HEAD_BYTES_MAX: usize = 16 * 1024;
+/// A message with 64 KiB of data is passed on in one piece.
+const PIECE_BYTES: usize = 65 * 1024;
+/// How much content shares a TLS record with the kind and length of its frame.
+const FIRST_BYTES: usize = 16 * 1024 - 5;
+
+type Received = Result<Frame<Bytes>, Status>;
+
+/// The client's side. `lost` makes the error for a broken connection. Dropping the reply cancels the
+/// call.
+pub(crate) async fn call(
+    spawner: &Spawner,
+    io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: http::Request<Body>,
+    silence_max: Duration,
+    lost: impl Fn(io::Error) -> Status + Send + Sync + 'static,
+) -> Result<http::Response<Body>, Status> {
+    let (mut parts, body) = request.into_parts();
+    let path = HeaderValue::from_str(parts.uri.path()).expect("a path has no control characters");
+    parts.headers.insert(PATH, path);
+    let (head_sender, head) = bounded(1);
+    let (sender, frames) = bounded(1);
+    let connection = spawner.0.spawn(async move {
+        let (from, to) = split(io);
+        let send = async {
+            match Writer::new(to).send(async { (parts.headers, body) }).await {
+                Ok(status) => Err(status),
+                // The reply, or a TLS alert, may still be there to read.
+                Err(_) => pending().await,
+            }
+        };
+        let receive = async {
+            let mut reader = Reader::new(from, silence_max);
+            let _ = head_sender.try_send(reader.head().await.map_err(&lost)?);
+            reader.body(&sender).await.map_err(&lost)
+        };
+        if let Err(status) = or(send, receive).await {
+            head_sender.close();
+            let _ = sender.send(Err(status)).await;
+        }
+    });
+    let Ok(headers) = head.recv().await else {
+        let error = frames.recv().await.ok().and_then(Result::err);
+        return Err(error.unwrap_or_else(cancelled));
+    };
+    let mut response = http::Response::new(body_of(frames, Some(connection)));
+    *response.headers_mut() = headers;
+    Ok(response)
+}
+
+/// The server's side. It goes on until the client closes the connection, because closing it here
+/// could discard the part of the reply that is still in the kernel.
+pub(crate) async fn serve<F: Future<Output = http::Response<Body>>>(
+    io: impl AsyncRead + AsyncWrite + Unpin,
+    silence_max: Duration,
+    answer: impl FnOnce(http::Request<Body>) -> F,
+) -> io::Result<Infallible> {
+    let (from, to) = split(io);
+    let mut reader = Reader::new(from, silence_max);
+    let mut headers = reader.head().await?;
+    let path = headers.remove(PATH).ok_or_else(malformed)?;
+    let (sender, frames) = bounded(1);
+    let request = http::Request::post(path.as_bytes()).body(body_of(frames, None));
+    let mut request = request.map_err(|_| malformed())?;
+    *request.headers_mut() = headers;
+    let reply = async {
+        let (parts, body) = answer(request).await.into_parts();
+        (parts.headers, body)
+    };
+    let send = async { Err(io::Error::other(Writer::new(to).send(reply).await?)) };
+    let receive = async {
+        reader.body(&sender).await?;
+        // Only heartbeats may follow.
+        reader.next().await?;
+        Err(malformed())
+    };
+    or(send, receive).await
+}
+
+/// Answers without looking at the request, and discards what the client sends.
+pub(crate) async fn refuse(
+    mut io: impl AsyncRead + AsyncWrite + Unpin,
+    status: Status,
+) -> io::Result<Infallible> {
+    let mut writer = Writer::new(&mut io);
+    writer.frame(HEAD, &encode(status.into_http::<()>().headers())).await?;
+    writer.frame(END, &[]).await?;
+    loop {
+        io.read_exact(&mut [0; 512]).await?;
+        yield_now().await;
+    }
+}
+
+/// The body ends after its trailers or an error. It keeps the task of its `connection` running.
+fn body_of(frames: Receiver<Received>, connection: Option<smol::Task<()>>) -> Body {
+    Body::new(StreamBody::new(
+        stream::unfold(Some((frames, connection)), |open| async {
+            let open = open?;
+            let frame = open.0.recv().await.unwrap_or_else(|_| Err(cancelled()));
+            let goes_on = frame.as_ref().is_ok_and(Frame::is_data);
+            Some((frame, goes_on.then_some(open)))
+        })
+        .fuse(),
+    ))
+}
+
+struct Writer<W> {
+    to: W,
+    heartbeat: Timer,
+    buffer: Vec<u8>,
+}
+
+impl<W: AsyncWrite + Unpin> Writer<W> {
+    fn new(to: W) -> Writer<W> {
+        Writer { to, heartbeat: Timer::after(HEARTBEAT_EVERY), buffer: Vec::new() }
+    }
+
+    /// Sends a request or a reply, and then heartbeats. Returns only if the connection fails, or
+    /// with the error of the body.
+    async fn send(
+        mut self,
+        message: impl Future<Output = (HeaderMap, Body)>,
+    ) -> io::Result<Status> {
+        let (headers, mut body) = self.wait_for(message).await?;
+        self.frame(HEAD, &encode(&headers)).await?;
+        let trailers = loop {
+            match self.wait_for(body.frame()).await? {
+                None => break HeaderMap::new(),
+                Some(Err(status)) => return Ok(status),
+                Some(Ok(frame)) => match frame.into_data() {
+                    Ok(data) => self.frame(DATA, &data).await?,
+                    Err(other) => break other.into_trailers().unwrap_or_default(),
+                },
+            }
+            // On a fast line nothing above has to wait, and Raft runs on the same thread.
+            yield_now().await;
+        };
+        drop(body);
+        self.frame(END, &encode(&trailers)).await?;
+        self.wait_for(pending()).await
+    }
+
+    /// Sends heartbeats until `future` is done.
+    async fn wait_for<T>(&mut self, future: impl Future<Output = T>) -> io::Result<T> {
+        let mut future = pin!(future);
+        loop {
+            match until_tick(&mut self.heartbeat, &mut future).await {
+                Some(output) => return Ok(output),
+                None => self.frame(HEARTBEAT, &[]).await?,
+            }
+        }
+    }
+
+    async fn frame(&mut self, kind: u8, content: &[u8]) -> io::Result<()> {
+        let length = u32::try_from(content.len()).map_err(io::Error::other)?;
+        let (first, rest) = content.split_at(content.len().min(FIRST_BYTES));
+        self.buffer.clear();
+        self.buffer.push(kind);
+        self.buffer.extend_from_slice(&length.to_be_bytes());
+        self.buffer.extend_from_slice(first);
+        self.to.write_all(&self.buffer).await?;
+        self.to.write_all(rest).await?;
+        self.to.flush().await
+    }
+}
+
+struct Reader<R> {
+    from: R,
+    tick: Timer,
+    silence_max: Duration,
+}
+
+impl<R: AsyncRead + Unpin> Reader<R> {
+    fn new(from: R, silence_max: Duration) -> Reader<R> {
+        Reader { from, tick: Timer::after(HEARTBEAT_EVERY), silence_max }
+    }
+
+    async fn head(&mut self) -> io::Result<HeaderMap> {
+        match self.next().await? {
+            (HEAD, length) => self.headers(length).await,
+            _ => Err(malformed()),
+        }
+    }
+
+    /// Passes the body on, or discards it if nobody wants it any more.
+    async fn body(&mut self, to: &Sender<Received>) -> io::Result<()> {
+        let mut buffer = BytesMut::new();
+        loop {
+            let mut left = match self.next().await? {
+                (DATA, length) => length,
+                (END, length) => {
+                    let trailers = self.headers(length).await?;
+                    let _ = to.send(Ok(Frame::trailers(trailers))).await;
+                    return Ok(());
+                }
+                _ => return Err(malformed()),
+            };
+            while left > 0 {
+                buffer.resize(left.min(PIECE_BYTES), 0);
+                self.fill(&mut buffer).await?;
+                left -= buffer.len();
+                let _ = to.send(Ok(Frame::data(buffer.split().freeze()))).await;
+            }
+        }
+    }
+
+    /// The kind and length of the next frame that is no heartbeat.
+    async fn next(&mut self) -> io::Result<(u8, usize)> {
+        loop {
+            // Once the receiver has taken the last piece, its buffer is used again.
+            yield_now().await;
+            let mut prefix = [0; 5];
+            self.fill(&mut prefix).await?;
+            let [kind, length @ ..] = prefix;
+            if kind != HEARTBEAT {
+                return Ok((kind, u32::from_be_bytes(length) as usize));
+            }
+        }
+    }
+
+    async fn headers(&mut self, length: usize) -> io::Result<HeaderMap> {
+        if length > HEAD_BYTES_MAX {
+            return Err(malformed());
+        }
+        let mut text = vec![0; length];
+        self.fill(&mut text).await?;
+        decode(&text).ok_or_else(malformed)
+    }
+
+    /// Counts ticks and not the time, so that a pause of this process is not blamed on the peer.
+    async fn fill(&mut self, mut buffer: &mut [u8]) -> io::Result<()> {
+        let mut silence = Duration::ZERO;
+        while !buffer.is_empty() {
+            match until_tick(&mut self.tick, self.from.read(buffer)).await.transpose()? {
+                Some(0) => return Err(ErrorKind::UnexpectedEof.into()),
+                Some(count) => {
+                    buffer = &mut buffer[count..];
+                    silence = Duration::ZERO;
+                }
+                None if silence > self.silence_max => return Err(ErrorKind::TimedOut.into()),
+                None => silence += HEARTBEAT_EVERY,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// `None`: the timer has fired first. A new timer for each piece would cost system calls.
+async fn until_tick<T>(timer: &mut Timer, future: impl Future<Output = T>) -> Option<T> {
+    let tick = async {
+        (&mut *timer).await;
+        timer.set_after(HEARTBEAT_EVERY);
+        None
+    };
+    or(async { Some(future.await) }, tick).await
+}
+
+fn encode(headers: &HeaderMap) -> Vec<u8> {
+    let mut text = Vec::new();
+    for (name, value) in headers {
+        text.extend([name.as_str().as_bytes(), b":", value.as_bytes(), b"\n"].concat());
+    }
+    text
+}
+
+fn decode(text: &[u8]) -> Option<HeaderMap> {
+    let mut headers = HeaderMap::new();
+    for line in text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
+        let colon = line.iter().position(|byte| *byte == b':')?;
+        let name = HeaderName::from_bytes(&line[..colon]).ok()?;
+        headers.try_append(name, HeaderValue::from_bytes(&line[colon + 1..]).ok()?).ok()?;
+    }
+    Some(headers)
+}
+
+fn malformed() -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, "a frame of the transfer is malformed")
+}
+
+pub(crate) fn cancelled() -> Status {
+    Status::cancelled("the caller closed the connection")
+}
