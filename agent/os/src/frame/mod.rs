@@ -24,8 +24,13 @@ pub async fn send<T: Encode<()>>(
 /// # Errors
 /// The message is 4 GiB or larger.
 pub fn framed(message: &impl Encode<()>) -> io::Result<Vec<u8>> {
-    let bytes = codec::encode(message);
-    Ok([&head(bytes.len())?[..], &bytes].concat())
+    // One buffer, because musl maps and unmaps pages for each large one.
+    let mut bytes = Vec::with_capacity(64);
+    bytes.extend([0, 0, 0, 0, codec::VERSION]);
+    minicbor::encode(message, &mut bytes).expect("writing to a Vec cannot fail");
+    let head = head(bytes.len() - 4)?;
+    bytes[..4].copy_from_slice(&head);
+    Ok(bytes)
 }
 
 /// The bytes that precede a message of this length.

@@ -55,13 +55,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Bytes of output in one message.
-const PIECE: usize = 16 * 1024;
+/// Bytes of output in one message: all that a pipe holds.
+const PIECE: usize = 64 * 1024;
 /// After the program's end, at most this much more than a pipe holds is forwarded, because its
 /// descendants may write for ever. A terminal holds less than this.
 const LATE_BYTES_MAX: usize = 1024 * 1024;
 /// How many output messages may be queued.
-const AHEAD: usize = 4;
+const AHEAD: usize = 1;
 /// How long to wait in total for the output of a program's descendants after the program has ended.
 /// Docker waits as long.
 const LAST_OUTPUT: Duration = Duration::from_secs(2);

@@ -27,7 +27,7 @@ use std::{
 use tonic::Code;
 
 /// Bytes of input in one message.
-const PIECE: usize = 16 * 1024;
+const PIECE: usize = 64 * 1024;
 /// How many input messages may be queued.
 const AHEAD: usize = 4;
 /// The interval at which to check the size of the terminal.
