@@ -8,7 +8,7 @@ use super::{
     authorizer::denied,
     tasks::{exec, logs::Replies},
 };
-use crate::drivers::images::RegistryLogin;
+use crate::drivers::images::{Blob, RegistryLogin};
 use async_channel::Sender;
 use async_io::Timer;
 use disco_model::{
@@ -77,15 +77,15 @@ impl Build {
         }
     }
 
-    /// Waits for the build's turn, and returns the archive of the image `name`. If the build fails,
-    /// the archive ends with an error.
+    /// Waits for the build's turn, and returns the archive, without the `known` layers. If the build
+    /// fails, the archive ends with an error.
     ///
     /// # Errors
     /// The build cannot begin.
     pub(super) async fn start(
         api: &Arc<Api>,
         order: BuildOrder,
-        name: &str,
+        known: &[Blob],
         sources: Streaming<v1::ImagePiece>,
         progress: Sender<Result<v1::PushProgress, Status>>,
     ) -> Result<Replies<Vec<u8>>, Status> {
@@ -96,12 +96,7 @@ impl Build {
         let (task, status) = build.until_started().await?;
         let node = status.nodes.iter().find(|node| node.id == task.node).ok_or_else(gone)?;
         build.log(format!("building on {} ({})\n", node.name, order.architecture).into()).await;
-        let earlier = status
-            .images
-            .iter()
-            .find(|image| image.name == name)
-            .and_then(|image| image.digest.parse().ok());
-        let given = api.images.files_for_build(logins(api, &order.project).await?, earlier).await;
+        let given = api.images.files_for_build(logins(api, &order.project).await?, known).await;
         let given: Vec<Vec<u8>> = given.chunks(PIECE).map(<[u8]>::to_vec).collect();
         // The program notices if the sources are not complete.
         let data = stream::iter(given)

@@ -11,7 +11,7 @@ use super::{
     build::{Build, write},
     tasks::logs::Replies,
 };
-use crate::drivers::images::{ImageName, NewImage};
+use crate::drivers::images::{Blob, ImageName, NewImage};
 use async_channel::Sender;
 use async_io::Timer;
 use disco_model::{
@@ -32,6 +32,7 @@ use proto::{
 };
 use smol::Async;
 use std::{
+    cmp::Reverse,
     io,
     os::unix::net::UnixStream,
     sync::{
@@ -50,6 +51,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// How often to report the managers' progress to the user.
 const TELL_EVERY: Duration = Duration::from_millis(500);
 const AHEAD: usize = 4;
+/// How many earlier images are searched for layers that need not be sent.
+const RELATED_MAX: usize = 16;
 
 type Told = Result<v1::PushProgress, Status>;
 
@@ -59,6 +62,8 @@ struct Push {
     name: String,
     /// See `ImagePiece::joins`.
     joins: Option<Vec<Digest>>,
+    /// The caller may read every image of the cluster.
+    is_admin: bool,
     progress_sender: Sender<Told>,
 }
 
@@ -102,7 +107,9 @@ pub(super) async fn push(
         .transpose();
     let joins = joins.map_err(|error: DigestError| refuse("invalid", error.to_string()))?;
     let (progress_sender, progress_receiver) = async_channel::bounded(AHEAD);
-    let push = Push { api: api.clone(), name: full_name(&first.name), joins, progress_sender };
+    let is_admin = principal == Principal::Admin;
+    let push =
+        Push { api: api.clone(), name: full_name(&first.name), joins, is_admin, progress_sender };
     let work = api.peers.spawner().0.spawn(async move {
         match push.run(order, pieces).await {
             Ok(done) => push.tell(Progress::Done(done)).await,
@@ -129,12 +136,14 @@ impl Push {
         order: Option<BuildOrder>,
         pieces: Streaming<v1::ImagePiece>,
     ) -> Result<v1::ImagePushed, Status> {
+        let related = self.related_images().await;
+        let known = self.api.images.layers_of(related.clone()).await;
         let archive: Replies<Vec<u8>> = match order {
             Some(order) => {
                 Box::pin(Build::start(
                     &self.api,
                     order,
-                    &self.name,
+                    &known,
                     pieces,
                     self.progress_sender.clone(),
                 ))
@@ -144,8 +153,11 @@ impl Push {
                 Ok(next(&mut pieces).await?.map(|piece| (piece.data, pieces)))
             })),
         };
-        self.tell(Progress::Ready(v1::Done {})).await;
-        let image = self.receive(archive).await?;
+        let info = |Blob { digest, bytes }| v1::FileInfo { digest: digest.bytes().to_vec(), bytes };
+        let known_layers = known.into_iter().map(info).collect();
+        self.tell(Progress::Ready(v1::PushReady { known_layers })).await;
+        let readable = if self.is_admin { None } else { Some(related) };
+        let image = self.receive(archive, readable).await?;
         let (managers, missing) = self.copy_to_managers(&image).await?;
         let digest = image.digest.to_string();
         let bytes = image.bytes;
@@ -159,8 +171,22 @@ impl Push {
         Ok(v1::ImagePushed { name: self.name.clone(), digest, bytes, managers, missing, index })
     }
 
-    /// Feeds the archive to the child process that reads it.
-    async fn receive(&self, mut archive: Replies<Vec<u8>>) -> Result<NewImage, Status> {
+    /// The last image of this name, and the newest others of its project. Without a leader there are
+    /// none, and the whole image is sent.
+    async fn related_images(&self) -> Vec<Digest> {
+        let status = self.api.leaders_status(Principal::Admin).await;
+        let mut images = status.map(|status| status.images).unwrap_or_default();
+        images.retain(|image| owner(&image.name) == owner(&self.name));
+        images.sort_by_key(|image| (image.name != self.name, Reverse(image.pushed_ms)));
+        images.iter().take(RELATED_MAX).filter_map(|image| image.digest.parse().ok()).collect()
+    }
+
+    /// Feeds the archive to the child process that reads it. `readable`: see `FetchWork::Import`.
+    async fn receive(
+        &self,
+        mut archive: Replies<Vec<u8>>,
+        readable: Option<Vec<Digest>>,
+    ) -> Result<NewImage, Status> {
         // A build takes long to send its first piece, and must not hold up other pushes meanwhile.
         let mut piece = archive.next().await.transpose()?;
         let failed =
@@ -182,7 +208,7 @@ impl Push {
         let taken = async {
             self.api
                 .images
-                .take(child_end.into(), self.name.clone(), self.joins.clone())
+                .take(child_end.into(), self.name.clone(), self.joins.clone(), readable)
                 .await
                 .map_err(|error| {
                     refuse(

@@ -7,21 +7,25 @@
 use super::{
     blobs::BlobStore,
     error::{ImageStoreError, cannot},
-    manifest::{Blob, IndexEntry, Manifest, bundle, parse},
+    manifest::{Blob, IndexEntry, Manifest, bundle, is_bundle, parse},
     name::ImageName,
-    record::ImageRecord,
+    record::{Document, ImageRecord},
 };
 use disco_model::base::{
     digest::Digest,
-    limits::{IMAGE_ARCHIVE_FILES_MAX, IMAGE_MANIFEST_BYTES_MAX},
+    limits::{IMAGE_ARCHIVE_FILES_MAX, IMAGE_MANIFEST_BYTES_MAX, LAYER_BYTES_MAX},
 };
-use disco_os::archive::tar::{Entry, Kind, Tar};
+use disco_os::{
+    archive::tar::{Entry, Kind, Tar},
+    digest::HashingReader,
+};
 use disco_runner::archives::inflate::inflate;
 use serde::Deserialize;
 use serde_json::json;
 use std::{
-    collections::BTreeMap,
-    io::{BufRead, Read},
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io::{self, BufRead, BufReader, Read},
 };
 
 /// Maximum length of a chain of links.
@@ -34,10 +38,12 @@ struct Contents {
     /// The target of each link. If a layer occurs several times, archives often store the
     /// repetitions as links to the first file.
     links: BTreeMap<String, String>,
+    /// The files that the sender has sent, or may read in the store. `None`: it may read all.
+    permitted: Option<Vec<Blob>>,
 }
 
 /// Returns the digest of the image. If the archive contains several images, `wanted` is the name of
-/// the image to read. `joins`: see `Work::Import`.
+/// the image to read. `joins` and `readable`: see `FetchWork::Import`.
 ///
 /// # Errors
 /// The archive has no such image, or it cannot be read or stored.
@@ -46,10 +52,16 @@ pub(super) fn read(
     store: &BlobStore,
     wanted: Option<&str>,
     joins: Option<&[Digest]>,
+    readable: Option<&[Digest]>,
 ) -> Result<Digest, ImageStoreError> {
     let broken = |error| cannot("read the archive")(error);
     let mut tar = Tar::new(inflate(from).map_err(broken)?);
+    let earlier: Vec<_> =
+        readable.into_iter().flatten().filter_map(|it| store.record(it)).collect();
     let mut contents = Contents::default();
+    if readable.is_some() {
+        contents.permitted = Some(earlier.iter().flat_map(ImageRecord::files).copied().collect());
+    }
     while let Some(entry) = tar.next_entry().map_err(broken)? {
         contents.add(&entry, &mut tar, store)?;
     }
@@ -65,12 +77,29 @@ pub(super) fn read(
             );
         }
     };
+    if let Some(readable) = readable {
+        if let Some(other) = joins.into_iter().flatten().find(|other| !readable.contains(other)) {
+            return Err(format!("the project has no image {other} to join; apply it again").into());
+        }
+        contents.check_possession(store, digest, &earlier)?;
+    }
     let digest = joins.map_or(Ok(digest), |others| join(store, digest, others))?;
     let record = store.learn(&digest)?;
     match record.files().find(|layer| !store.has(layer)) {
-        Some(layer) => Err(format!("the archive lacks the layer {}", layer.digest).into()),
+        Some(layer) => Err(lacks(&layer.digest)),
         None => Ok(digest),
     }
+}
+
+fn lacks(layer: &Digest) -> ImageStoreError {
+    format!("the archive lacks the layer {layer}").into()
+}
+
+fn unpacked_digest(store: &BlobStore, layer: &Blob) -> io::Result<Digest> {
+    let packed = BufReader::new(File::open(store.path(&layer.digest))?);
+    let mut unpacked = HashingReader::new(inflate(packed)?.take(LAYER_BYTES_MAX));
+    io::copy(&mut unpacked, &mut io::sink())?;
+    Ok(unpacked.finish())
 }
 
 fn join(store: &BlobStore, image: Digest, others: &[Digest]) -> Result<Digest, ImageStoreError> {
@@ -103,7 +132,17 @@ impl Contents {
             Kind::File => {
                 store.check_space(entry.size)?;
                 let blob = store.take(content).map_err(cannot(format!("store {name}")))?;
+                self.permit(blob);
                 self.files.insert(name, blob);
+            }
+            Kind::Symlink if target.starts_with("sha256:") => {
+                let digest = target.parse::<Digest>().map_err(|error| error.to_string())?;
+                match store.path(&digest).metadata() {
+                    Ok(about) if self.permits(&digest) => {
+                        self.files.insert(name, Blob { digest, bytes: about.len() });
+                    }
+                    _ => return Err(lacks(&digest)),
+                }
             }
             Kind::HardLink => drop(self.links.insert(name, plain(&target))),
             Kind::Symlink => {
@@ -112,6 +151,79 @@ impl Contents {
                 self.links.insert(name, target);
             }
             Kind::Folder | Kind::Fifo | Kind::Device => {}
+        }
+        Ok(())
+    }
+
+    fn permit(&mut self, blob: Blob) {
+        if let Some(permitted) = &mut self.permitted {
+            permitted.push(blob);
+        }
+    }
+
+    fn permits(&self, digest: &Digest) -> bool {
+        self.permitted.as_ref().is_none_or(|all| all.iter().any(|blob| blob.digest == *digest))
+    }
+
+    /// Refuses an image that names a file of which the sender knows only the digest. The answer is
+    /// the same whether or not the store has that file.
+    fn check_possession(
+        &self,
+        store: &BlobStore,
+        image: Digest,
+        earlier: &[ImageRecord],
+    ) -> Result<(), ImageStoreError> {
+        let mut open = vec![image];
+        let mut seen = BTreeSet::new();
+        while let Some(digest) = open.pop() {
+            let mut read = |document| {
+                let (Document::Manifest(digest) | Document::Config(digest)) = document;
+                if !self.permits(&digest) {
+                    return Err(format!("the document {digest} is missing").into());
+                }
+                store.document(document)
+            };
+            if !seen.insert(digest) {
+                continue;
+            }
+            let json = read(Document::Manifest(digest))?;
+            if is_bundle(&json)
+                && let Manifest::Index(parts) = parse(&json)?
+            {
+                open.extend(parts.iter().map(|part| part.blob.digest));
+            } else {
+                self.check_layers(
+                    store,
+                    &ImageRecord::read_one(digest, true, &mut read)?,
+                    earlier,
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A runner finds a layer by the digest of its unpacked form, and would not look at the file if
+    /// it had that layer from another image.
+    fn check_layers(
+        &self,
+        store: &BlobStore,
+        record: &ImageRecord,
+        earlier: &[ImageRecord],
+    ) -> Result<(), ImageStoreError> {
+        for (layer, claimed) in record.layers.iter().zip(&record.config.layers) {
+            if !self.permits(&layer.digest) {
+                return Err(lacks(&layer.digest));
+            }
+            let mut checked = earlier.iter().flat_map(|it| it.layers.iter().zip(&it.config.layers));
+            if layer.digest == *claimed || checked.any(|pair| pair == (layer, claimed)) {
+                continue;
+            }
+            let found = unpacked_digest(store, layer).map_err(cannot("read a layer"))?;
+            if found != *claimed {
+                return Err(
+                    format!("a layer's content has the digest {found}, and not {claimed}").into()
+                );
+            }
         }
         Ok(())
     }
@@ -134,7 +246,7 @@ impl Contents {
     /// Reads an image in the format that `docker save` wrote before Docker 25. This format has no
     /// OCI manifest, so this function creates one.
     fn old_image(
-        &self,
+        &mut self,
         store: &BlobStore,
         list: &[u8],
         wanted: Option<&str>,
@@ -169,6 +281,9 @@ impl Contents {
                 platform: None,
                 names: image.repo_tags.unwrap_or_default(),
             });
+        }
+        for choice in &choices {
+            self.permit(choice.blob);
         }
         Ok(choose(choices, wanted)?)
     }
@@ -230,6 +345,54 @@ mod tests {
         let index = json!({ "manifests": [first, { "digest": image, "size": 1 }] });
         let Ok(Manifest::Index(choices)) = parse(index.to_string().as_bytes()) else { panic!() };
         assert_eq!(choose(choices, None).unwrap().to_string(), image);
+    }
+
+    /// An archive whose one layer claims to unpack to `secret`. Without `content` it is left out.
+    fn archive(content: Option<&str>, is_oci: bool) -> Vec<u8> {
+        let folder = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
+        let digest = |text: &str| disco_os::digest::digest_of(text.as_bytes()).to_string();
+        let named = |text: &str| json!({ "digest": digest(text), "size": text.len() });
+        let config = json!({ "rootfs": { "diff_ids": [digest("secret")] } }).to_string();
+        write("config", &config);
+        match content {
+            Some(content) => write("layer", content),
+            None if is_oci => {}
+            None => {
+                std::os::unix::fs::symlink(digest("secret"), folder.path().join("layer")).unwrap()
+            }
+        }
+        if is_oci {
+            let layer = named(content.unwrap_or("secret"));
+            let manifest = json!({ "config": named(&config), "layers": [layer] }).to_string();
+            write("manifest", &manifest);
+            write("index.json", &json!({ "manifests": [named(&manifest)] }).to_string());
+        } else {
+            write("manifest.json", r#"[{"Config":"config","Layers":["layer"]}]"#);
+        }
+        let mut tar = std::process::Command::new("tar");
+        tar.args(["-cf", "-", "."]).current_dir(folder.path()).output().unwrap().stdout
+    }
+
+    #[test]
+    fn only_a_sender_who_may_read_a_layer_can_leave_it_out() {
+        for is_oci in [false, true] {
+            let folder = tempfile::tempdir().unwrap();
+            let store = BlobStore::open(folder.path()).unwrap();
+            let push = |content, joins: Option<&[Digest]>, readable: Option<&[Digest]>| {
+                read(&archive(content, is_oci)[..], &store, None, joins, readable)
+                    .map_err(String::from)
+            };
+            let unknown = push(None, None, Some(&[])).unwrap_err();
+            let image = push(Some("secret"), None, Some(&[])).unwrap();
+            assert_eq!(push(None, None, Some(&[image])), Ok(image));
+            assert_eq!(push(None, None, None), Ok(image));
+            assert_eq!(push(None, None, Some(&[])), Err(unknown));
+            assert!(push(Some("other"), None, Some(&[])).unwrap_err().contains("has the digest"));
+            assert!(
+                push(Some("secret"), Some(&[image]), Some(&[])).unwrap_err().contains("to join")
+            );
+        }
     }
 
     #[test]

@@ -160,7 +160,7 @@ impl BlobStore {
         let mut from = HashingReader::new(from);
         let mut file =
             OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
-        let copied = io::copy(&mut from, &mut file);
+        let copied = io::copy(&mut io::BufReader::with_capacity(64 * 1024, &mut from), &mut file);
         let blob = Blob { digest: from.finish(), bytes: *copied.as_ref().unwrap_or(&0) };
         let stored = copied.and_then(|_| fs::rename(&path, self.path(&blob.digest)));
         if stored.is_err() {

@@ -160,10 +160,14 @@ impl Job {
                         .map(FetchReport::Platforms)
                 })
             }
-            FetchWork::Import { name, joins } => {
-                archive::read(io::stdin().lock(), &self.store, name.as_deref(), joins.as_deref())
-                    .map(FetchReport::Resolved)
-            }
+            FetchWork::Import { name, joins, readable } => archive::read(
+                io::stdin().lock(),
+                &self.store,
+                name.as_deref(),
+                joins.as_deref(),
+                readable.as_deref(),
+            )
+            .map(FetchReport::Resolved),
             FetchWork::Read { digest } => self.store.learn(&digest).map(|_| FetchReport::Done),
             FetchWork::Unpack { runner, layers, blobs, missing } => self
                 .unpack(Path::new(&runner), &layers, &blobs, &missing)

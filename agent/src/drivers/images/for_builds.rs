@@ -1,18 +1,18 @@
 //! Tells a build how this node reaches registries, and which layers it has, in the files that
 //! `disco-build` reads.
 
-use super::{Images, RegistryLogin, http::authority_files};
+use super::{Blob, Images, RegistryLogin, http::authority_files};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use disco_model::{base::digest::Digest, projects::builds::given_file};
+use disco_model::projects::builds::given_file;
 use disco_os::helpers;
 use serde_json::{Map, json};
 
 impl Images {
-    /// `logins`: by the registry's host. `earlier`: the image that the build replaces.
+    /// `logins`: by the registry's host. `known`: the layers that the build need not send.
     pub(crate) async fn files_for_build(
         &self,
         logins: Vec<(String, RegistryLogin)>,
-        earlier: Option<Digest>,
+        known: &[Blob],
     ) -> Vec<u8> {
         let auth = |RegistryLogin { user, password }| json!({ "auth": STANDARD.encode(format!("{user}:{password}")) });
         let auths: Map<_, _> =
@@ -20,12 +20,8 @@ impl Images {
         let paths = authority_files(self.setting.authorities.as_deref());
         let authorities =
             helpers::unblock(move || paths.iter().find_map(|path| std::fs::read(path).ok())).await;
-        let known = if let Some(earlier) = earlier { self.files(earlier).await } else { None };
-        let known: String = known
-            .iter()
-            .flatten()
-            .map(|file| format!("{} {}\n", file.digest.hex(), file.bytes))
-            .collect();
+        let known: String =
+            known.iter().map(|file| format!("{} {}\n", file.digest.hex(), file.bytes)).collect();
         [
             given_file("auth.json", json!({ "auths": auths }).to_string().as_bytes()),
             given_file("authorities", &authorities.unwrap_or_default()),

@@ -457,7 +457,7 @@ impl Images {
         archive: OwnedFd,
         name: Option<String>,
     ) -> Result<Digest, ImageStoreError> {
-        self.import_with(archive, FetchWork::Import { name, joins: None }).await
+        self.import_with(archive, FetchWork::Import { name, joins: None, readable: None }).await
     }
 
     async fn import_with(

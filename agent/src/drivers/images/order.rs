@@ -96,6 +96,9 @@ pub enum FetchWork {
         /// Makes a bundle of the image, which may be for any processor, and of these stored ones.
         #[n(1)]
         joins: Option<Vec<Digest>>,
+        /// The stored images whose files the new one may use without sending them. `None`: all.
+        #[n(2)]
+        readable: Option<Vec<Digest>>,
     },
     /// Parse the documents that describe an image, and store the image's record. The documents must
     /// already be in the store. The answer is `Done`.

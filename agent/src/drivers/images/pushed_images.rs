@@ -39,17 +39,19 @@ pub struct NewImage {
 
 impl Images {
     /// Imports an image from an archive, like `import`. Concurrent calls run one after the other.
-    /// `joins`: see `FetchWork::Import`.
+    /// `joins` and `readable`: see `FetchWork::Import`.
     pub async fn take(
         &self,
         archive: OwnedFd,
         name: String,
         joins: Option<Vec<Digest>>,
+        readable: Option<Vec<Digest>>,
     ) -> Result<NewImage, ImageStoreError> {
         let _turn = self.importing.lock().await;
         let _arriving = self.arriving();
-        let digest =
-            self.import_with(archive, FetchWork::Import { name: Some(name), joins }).await?;
+        let digest = self
+            .import_with(archive, FetchWork::Import { name: Some(name), joins, readable })
+            .await?;
         let transfer = self.transfer(digest);
         let record = self.complete(digest).await.ok_or("some of its files are missing")?;
         let store = self.store.clone();
@@ -62,6 +64,22 @@ impl Images {
             architectures: record.manifests.into_keys().collect(),
             _transfer: transfer,
         })
+    }
+
+    /// The layers of these images that this node has.
+    pub(crate) async fn layers_of(&self, images: Vec<Digest>) -> Vec<Blob> {
+        let store = self.store.clone();
+        disco_os::helpers::unblock(move || {
+            let records = images.iter().filter_map(|image| store.record(image));
+            let mut layers = Vec::new();
+            for layer in records.flat_map(|record| [record.layers, record.other_layers]).flatten() {
+                if !layers.contains(&layer) && store.has(&layer) {
+                    layers.push(layer);
+                }
+            }
+            layers
+        })
+        .await
     }
 
     /// Returns all files of an image, or `None` if this node lacks any of them. The documents that

@@ -1,4 +1,6 @@
-//! Sends an image archive to the cluster.
+//! Sends an image archive to the cluster, without the layers that it has.
+
+mod known_layers;
 
 use super::client::{Client, mismatched};
 use crate::{
@@ -7,6 +9,7 @@ use crate::{
 };
 use async_channel::Sender;
 use disco_model::{services::image::owner, volumes::local_files::is_image_name};
+use flate2::{Compression, write::GzEncoder};
 use futures_lite::FutureExt as _;
 use proto::{
     v1::{self, push_progress::Progress},
@@ -14,14 +17,14 @@ use proto::{
 };
 use std::{
     fs::File,
-    io::{self, IsTerminal as _, Read as _, stdin},
+    io::{self, BufReader, BufWriter, IsTerminal as _, Read, Write, stdin},
     os::fd::{AsFd as _, OwnedFd},
     path::Path,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 /// Bytes of the archive in one message.
@@ -30,11 +33,14 @@ const PIECE: usize = 64 * 1024;
 const AHEAD: usize = 4;
 /// How often to update the progress display.
 const SHOW_EVERY: Duration = Duration::from_millis(200);
+/// While layers are left out, the node gets an empty piece this often, or it would give up.
+const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
 
 /// A file or a pipe with an image.
 pub struct Archive {
     from: File,
-    /// The first bytes. [`Archive::of`] reads them to find out whether the archive is empty.
+    /// The first bytes. [`Archive::of`] reads them to find out whether the archive is empty,
+    /// and which format it has.
     begin: Vec<u8>,
     /// The length of the archive. `None`: it comes from a pipe.
     bytes: Option<u64>,
@@ -116,9 +122,8 @@ impl Archive {
     pub async fn of(mut from: File) -> io::Result<Option<Archive>> {
         let metadata = from.metadata()?;
         let begin = smol::unblock(move || {
-            let mut begin = vec![0; PIECE];
-            let read = from.read(&mut begin)?;
-            begin.truncate(read);
+            let mut begin = Vec::new();
+            (&mut from).take(512).read_to_end(&mut begin)?;
             io::Result::Ok((from, begin))
         });
         let (from, begin) = begin.await?;
@@ -157,6 +162,7 @@ impl Archive {
         let meter = ProgressBar::default().unless(out.json);
         let done = Arc::new(AtomicU64::new(0));
         let total = self.bytes;
+        let compresses = !client.is_local();
         let (failed, failure) = async_channel::bounded(1);
         let mut is_sent = false;
         let mut archive = Some((self, pieces, failed));
@@ -185,12 +191,22 @@ impl Archive {
                     );
                 }
                 Some(Ok(Some(v1::PushProgress { progress: Some(progress) }))) => match progress {
-                    Progress::Ready(_) => {
+                    Progress::Ready(ready) => {
                         if let Some((archive, pieces, failed)) = archive.take() {
                             let done = done.clone();
                             // This thread cannot be ended while it waits for input. It ends with
                             // the process.
-                            std::thread::spawn(move || archive.read(pieces, &done, &failed));
+                            std::thread::spawn(move || {
+                                let sent =
+                                    archive.upload(&pieces, &done, &ready.known_layers, compresses);
+                                // If the node has ended the call, its reply says why. Otherwise
+                                // `pieces` must stay open, or the archive would seem complete.
+                                if let Err(error) = sent
+                                    && !pieces.is_closed()
+                                {
+                                    let _ = failed.send_blocking((error, pieces));
+                                }
+                            });
                         }
                     }
                     Progress::Copied(percent) => {
@@ -224,26 +240,66 @@ impl Archive {
         }
     }
 
-    fn read(
-        mut self,
-        pieces: Sender<Vec<u8>>,
+    fn upload(
+        self,
+        pieces: &Sender<Vec<u8>>,
         done: &AtomicU64,
-        failed: &Sender<(io::Error, Sender<Vec<u8>>)>,
-    ) {
-        let mut piece = self.begin;
-        while !piece.is_empty() {
-            let bytes = piece.len() as u64;
-            if pieces.send_blocking(piece).is_err() {
-                return;
+        known: &[v1::FileInfo],
+        compresses: bool,
+    ) -> io::Result<()> {
+        // Anything else is compressed already, or is no archive, which the node will say.
+        let is_tar = self.begin.get(257..262) == Some(b"ustar");
+        let source = Source { from: self.from, done, pieces, kept_alive: Instant::now() };
+        let mut from = BufReader::with_capacity(PIECE, self.begin.as_slice().chain(source));
+        let mut copy = |to: &mut dyn Write| {
+            if is_tar && !known.is_empty() {
+                known_layers::leave_out(&mut from, to, known)
+            } else {
+                io::copy(&mut from, to).map(drop)
             }
-            done.fetch_add(bytes, Ordering::Relaxed);
-            piece = Vec::with_capacity(PIECE);
-            match (&mut self.from).take(PIECE as u64).read_to_end(&mut piece) {
-                Ok(_) => {}
-                // Send `pieces` together with the error instead of dropping it. Dropping this
-                // sender would end the request, and the archive would then seem complete.
-                Err(error) => return drop(failed.send_blocking((error, pieces))),
-            }
+        };
+        let mut to = BufWriter::with_capacity(PIECE, Pieces(pieces));
+        if is_tar && compresses {
+            let mut packer = GzEncoder::new(&mut to, Compression::fast());
+            copy(&mut packer)?;
+            packer.finish()?;
+        } else {
+            copy(&mut to)?;
         }
+        to.flush()
+    }
+}
+
+/// Reads an archive, and lets the person and the node know that it goes on.
+struct Source<'a> {
+    from: File,
+    done: &'a AtomicU64,
+    pieces: &'a Sender<Vec<u8>>,
+    kept_alive: Instant,
+}
+
+impl Read for Source<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let bytes = self.from.read(into)?;
+        self.done.fetch_add(bytes as u64, Ordering::Relaxed);
+        if self.kept_alive.elapsed() > KEEPALIVE_EVERY {
+            let _ = self.pieces.try_send(Vec::new());
+            self.kept_alive = Instant::now();
+        }
+        Ok(bytes)
+    }
+}
+
+struct Pieces<'a>(&'a Sender<Vec<u8>>);
+
+impl Write for Pieces<'_> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let piece = &data[..data.len().min(PIECE)];
+        self.0.send_blocking(piece.to_vec()).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(piece.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }

@@ -36,6 +36,7 @@ use proto::{
 use std::{
     collections::BTreeSet,
     future::Future,
+    net::SocketAddr,
     path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
@@ -468,6 +469,14 @@ impl Client {
     pub fn addresses(&self) -> Vec<String> {
         let count = self.endpoints.len();
         (0..count).map(|turn| self.endpoints[(self.good + turn) % count].address.clone()).collect()
+    }
+
+    /// Whether the node that has answered last is on this machine.
+    pub fn is_local(&self) -> bool {
+        let is_loopback = |known: &Endpoint| {
+            known.address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
+        };
+        matches!(self.key, Key::Socket) || self.endpoints.get(self.good).is_some_and(is_loopback)
     }
 
     /// Makes the next request begin with another address.

@@ -1,0 +1,133 @@
+//! Replaces the layers that a node has by links to their digests, while an archive passes through.
+//!
+//! An OCI layout names each file by its digest. Before version 25, Docker does not, so a file that
+//! has the size of a known layer waits in a temporary file until its digest is known.
+
+use crate::{
+    cluster::client::random,
+    folder::tar::{self, Header},
+};
+use disco_model::base::digest::Digest;
+use disco_os::{
+    archive::tar::{Entry, Kind, Tar},
+    digest::HashingReader,
+};
+use proto::v1::FileInfo;
+use std::{
+    env,
+    fs::{self, File},
+    io::{self, BufReader, Read, Seek as _, Write},
+    os::unix::fs::OpenOptionsExt as _,
+};
+
+const BUFFER_BYTES: usize = 64 * 1024;
+
+pub(super) fn leave_out(from: impl Read, mut to: impl Write, known: &[FileInfo]) -> io::Result<()> {
+    let mut archive = Tar::new(from);
+    while let Some(entry) = archive.next_entry()? {
+        match entry.kind {
+            Kind::File => pass_file(&entry, &mut archive, &mut to, known)?,
+            Kind::Symlink => write_link(&entry, &entry.link, &mut to)?,
+            Kind::HardLink => {
+                // Its target is relative to the top of the archive.
+                let depth = entry.path.iter().filter(|byte| **byte == b'/').count();
+                write_link(&entry, &[&b"../".repeat(depth)[..], &entry.link].concat(), &mut to)?;
+            }
+            Kind::Folder | Kind::Fifo | Kind::Device => {}
+        }
+    }
+    // The program that writes the archive must get rid of its padding.
+    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    to.write_all(&tar::END)
+}
+
+fn pass_file(
+    entry: &Entry,
+    mut content: impl Read,
+    to: &mut impl Write,
+    known: &[FileInfo],
+) -> io::Result<()> {
+    let same_size = known.iter().filter(|layer| layer.bytes == entry.size);
+    let candidates: Vec<Digest> = same_size.filter_map(|it| Digest::read(&it.digest)).collect();
+    let mut digest = digest_in_name(entry);
+    let mut kept = None;
+    if digest.is_none()
+        && !candidates.is_empty()
+        && let Some(mut file) = temporary_file(entry.size)
+    {
+        let mut hashed = HashingReader::new(&mut content);
+        io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, &mut hashed), &mut file)?;
+        file.rewind()?;
+        digest = Some(hashed.finish());
+        kept = Some(file);
+    }
+    if let Some(digest) = digest
+        && candidates.contains(&digest)
+    {
+        return write_link(entry, digest.to_string().as_bytes(), to);
+    }
+    header(entry, tar::Kind::File { bytes: entry.size }).write(to)?;
+    match kept {
+        Some(mut file) => io::copy(&mut file, to)?,
+        None => io::copy(&mut content, to)?,
+    };
+    to.write_all(tar::padding(entry.size))
+}
+
+fn digest_in_name(entry: &Entry) -> Option<Digest> {
+    let (_, hex) = str::from_utf8(&entry.path).ok()?.split_once("blobs/sha256/")?;
+    format!("sha256:{hex}").parse().ok()
+}
+
+/// A file without a name. `None`: there is no room for it, so the layer is simply sent.
+fn temporary_file(bytes: u64) -> Option<File> {
+    let folder = env::temp_dir();
+    if disco_os::syscall::free_bytes(&folder).ok()? / 2 < bytes {
+        return None;
+    }
+    let path = folder.join(format!("disco-layer-{:016x}", random()));
+    let file =
+        File::options().read(true).write(true).create_new(true).mode(0o600).open(&path).ok()?;
+    fs::remove_file(path).ok()?;
+    Some(file)
+}
+
+fn write_link(entry: &Entry, target: &[u8], to: &mut impl Write) -> io::Result<()> {
+    header(entry, tar::Kind::Link { target }).write(to)
+}
+
+fn header<'a>(entry: &'a Entry, kind: tar::Kind<'a>) -> Header<'a> {
+    Header { name: &entry.path, kind, mode: 0o644, owner: (0, 0), modified: 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use disco_os::digest::digest_of;
+
+    #[test]
+    fn known_layers_become_links_and_others_of_their_size_are_sent() {
+        let old = digest_of(b"old");
+        let by_digest = |text: &[u8]| format!("blobs/sha256/{}", digest_of(text).hex());
+        let files = [
+            ("a/layer.tar".to_owned(), "old"),
+            ("b/layer.tar".to_owned(), "new"),
+            (by_digest(b"old"), "old"),
+            (by_digest(b"new"), "new"),
+        ];
+        let mut whole = Vec::new();
+        for (name, text) in files {
+            let entry = Entry { path: name.into(), size: 3, ..Entry::default() };
+            pass_file(&entry, text.as_bytes(), &mut whole, &[]).unwrap();
+        }
+        let known = [FileInfo { digest: old.bytes().to_vec(), bytes: 3 }];
+        let mut sent = Vec::new();
+        leave_out(&whole[..], &mut sent, &known).unwrap();
+        let mut archive = Tar::new(&sent[..]);
+        for (link, content) in [(old.to_string().as_str(), ""), ("", "new")].repeat(2) {
+            assert_eq!(archive.next_entry().unwrap().unwrap().link, link.as_bytes());
+            assert_eq!(io::read_to_string(&mut archive).unwrap(), content);
+        }
+        assert!(leave_out(&whole[..514], io::sink(), &known).is_err(), "the archive is cut off");
+    }
+}
