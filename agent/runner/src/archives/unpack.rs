@@ -94,6 +94,8 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
         Err(error) => (LayerAnswer::Refused(error.to_string()), None),
     };
     let sent = send(&mut daemon, &answer);
+    // The sync may last while further layers are unpacked.
+    syscall::give_back_memory();
     // Sync only after the answer is sent: containers can use the layer before it is durable.
     if let Some(unsynced) = unsynced
         && let Err(error) = unsynced.sync()
@@ -153,6 +155,7 @@ impl Layer {
             }
         };
         drop(sender);
+        syscall::give_back_memory();
         let unpacked = self.follow(&unfinished, messages, child).and_then(|()| {
             let unsynced = UnsyncedMarker::note(&self.folder, &self.digest)?;
             fs::rename(&unfinished.path, layers::path(&self.folder, &self.digest))?;

@@ -75,6 +75,11 @@ impl ScriptHost {
         Ok((name, declared))
     }
 
+    /// Whether the script may export `leader` or `follower`.
+    pub fn has_role_hooks(&self) -> bool {
+        self.exports.as_ref().is_none_or(|exports| exports.has("leader") || exports.has("follower"))
+    }
+
     /// Calls `leader(cluster, node)` or another hook. Does nothing if the script does not export
     /// it.
     pub async fn hook(

@@ -362,6 +362,10 @@ impl Runner {
                 }
                 report.warnings = declared.warnings.clone();
                 report.registrations = declared.to_be_called();
+                // Its memory would add to that of the look-ups, downloads and starts that follow.
+                if is_plan(call) || report.registrations.is_empty() && !host.has_role_hooks() {
+                    host.stop();
+                }
                 report.builds = declared.builds;
                 let mut declaration = declared.declaration;
                 let scope = call.modules.scope();

@@ -112,6 +112,8 @@ impl Daemon {
         let last = self.socket.lock().unwrap_or_else(PoisonError::into_inner).1;
         if last.elapsed() >= REPORT_EVERY {
             self.report_percent();
+            // A download needs little of the code that has prepared it.
+            syscall::give_back_memory();
         }
     }
 }
@@ -253,6 +255,7 @@ impl Job {
         self.store.check_space(total)?;
         self.daemon.total.store(total, Ordering::Relaxed);
         self.daemon.done.store(0, Ordering::Relaxed);
+        syscall::give_back_memory();
         let (report, reports) = mpsc::channel();
         let count = missing.len();
         let queue = Arc::new(Mutex::new(missing.into_iter()));
