@@ -26,6 +26,7 @@ use super::{
     projects::{
         project::ProjectName,
         script::{ScriptCall, ScriptReport},
+        secret::SecretValue,
     },
     query::{
         Answer, LaunchRequest, LogFacts, ManagerAddress, ManagerContact, NodeReport, Principal,
@@ -510,6 +511,8 @@ pub enum Effect {
     Ingress(IngressTable),
     /// The pushed images that this node must have. The driver gets missing ones from other nodes.
     Images(Vec<Image>),
+    /// Fetch these images, with these logins. There is no answer: a task tries again by itself.
+    Prefetch(Vec<(Image, Option<SecretValue>)>),
     /// Call this URL; answered by `HeartbeatSent`.
     Heartbeat(String),
     /// Post this notice; answered by `Notified { id }`.

@@ -240,6 +240,7 @@ impl DataDir {
             ingress,
             lease: None,
             tables: None,
+            upcoming_images: None,
         }))
     }
 
@@ -261,6 +262,7 @@ impl DataDir {
             ingress,
             lease: _,
             tables: _,
+            upcoming_images: _,
         } = orders;
         let ingress =
             (!ingress.routes.is_empty()).then(|| sealer.seal(INGRESS, &codec::encode(&ingress)));

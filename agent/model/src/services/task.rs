@@ -372,6 +372,10 @@ pub struct NodeOrders {
     /// Never stored. `None`: not from a leader, or from one of an earlier release.
     #[n(13)]
     pub tables: Option<TableEditions>,
+    /// The images of services that wait for their turn, each with the login for its registry. Never
+    /// stored.
+    #[n(14)]
+    pub upcoming_images: Option<Vec<(Image, Option<SecretValue>)>>,
 }
 
 /// The edition of `links` and `ingress` in a leader's orders. These tables grow with the cluster,

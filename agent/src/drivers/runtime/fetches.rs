@@ -50,6 +50,8 @@ pub(crate) struct Fetches {
     report: EventCallback,
     used: Mutex<Used>,
     begun: Mutex<Begun>,
+    /// Held during each prefetch, so that tasks never wait for a place behind them.
+    prefetching: smol::lock::Mutex<()>,
 }
 
 impl Fetches {
@@ -71,6 +73,7 @@ impl Fetches {
             report,
             used: Default::default(),
             begun: Default::default(),
+            prefetching: Default::default(),
         })
     }
 
@@ -136,9 +139,10 @@ impl Fetches {
             self.used().recent.extend(image.digest);
             let fetches = self.clone();
             let fetch = async move {
+                let _turn = fetches.prefetching.lock().await;
                 let login = login.as_ref().and_then(RegistryLogin::of);
-                if let Err(why) = fetches.fetch(&image, login, |_| {}).await {
-                    log::warn!("cannot fetch {} for a mirror: {}", image.name, String::from(why));
+                if let Err(why) = Box::pin(fetches.fetch(&image, login, |_| {})).await {
+                    log::warn!("cannot fetch {} in advance: {}", image.name, String::from(why));
                 }
             };
             self.spawner.0.spawn(fetch).detach();

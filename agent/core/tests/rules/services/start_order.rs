@@ -1,11 +1,16 @@
 //! Tests the option `after`. A service waits for other services before its first start and before
 //! an update, but not when its tasks restart.
 
-use crate::support::cluster::{Cluster, spec};
+use crate::support::{
+    cluster::{Cluster, spec},
+    single_node::World,
+};
 use disco_core::logic::state::CommandOutcome;
 use disco_model::{
+    base::digest::Digest,
     command::Command,
     services::{
+        container::{ContainerSpec, Image},
         health::WaitCondition,
         service::{RestartPolicy, RestartSpec, ServiceSpec},
         service_record::Rollout,
@@ -201,4 +206,21 @@ fn a_service_that_can_never_start_is_refused_with_the_names() {
     );
     let endless = refused("late", after("a", 1, "db", WaitCondition::Done));
     assert!(endless.contains("`after.db` cannot be \"done\": db never ends"), "{endless}");
+}
+
+#[test]
+fn the_image_of_a_waiting_service_is_fetched_once_meanwhile() {
+    let mut world = World::new();
+    world.set("job", job("job"));
+    for (name, copies) in [("web", 1), ("unused", 0)] {
+        let image = Image { name: name.into(), digest: Some(Digest::new([1; 32])) };
+        let container = Some(Box::new(ContainerSpec::new(image)));
+        world.set(
+            name,
+            ServiceSpec { container, ..after(name, copies, "job", WaitCondition::Done) },
+        );
+        world.advance(2_000);
+    }
+    assert_eq!(world.programs(), ["job"]);
+    assert_eq!(world.logins, [("web".to_owned(), None)]);
 }

@@ -270,6 +270,10 @@ impl World {
                     self.authorities = access.authorities.clone()
                 }
                 Effect::Images(images) => self.images = images,
+                Effect::Prefetch(images) => {
+                    self.logins
+                        .extend(images.into_iter().map(|(image, login)| (image.name, login)));
+                }
                 Effect::Certify { id, call } => {
                     let other = self.certificate_call.replace((id, call));
                     assert!(other.is_none(), "only one certificate call may be pending: {other:?}");

@@ -233,7 +233,7 @@ impl World {
             Effect::Measure { id, nodes } => self.measure(host, life, id, nodes),
             Effect::SetDns { .. } => panic!("no simulated cluster sets DNS records"),
             // The simulated nodes have no files, and no visitors.
-            Effect::Images(_) | Effect::Ingress(_) => {}
+            Effect::Images(_) | Effect::Prefetch(_) | Effect::Ingress(_) => {}
             // Simulated tasks have no output.
             Effect::Drains { .. } | Effect::AskForPolls(_) => {}
             Effect::Supply(supply) => self.supplied(host, life, supply),

@@ -11,9 +11,16 @@ use crate::logic::replica::{
 };
 use disco_model::{
     base::ids::{NodeId, RequestTicket},
-    projects::{project::ProjectName, secret, secret::SecretName},
+    projects::{
+        project::ProjectName,
+        secret,
+        secret::{SecretName, SecretValue},
+    },
     query::Answer,
-    services::task::{NodeOrders, TaskNumber},
+    services::{
+        container::Image,
+        task::{NodeOrders, TaskNumber},
+    },
 };
 
 impl Replica {
@@ -32,8 +39,27 @@ impl Replica {
             tasks,
             secrets,
             next_images,
+            upcoming_images: self.upcoming_images(node),
             ..NodeOrders::default()
         }
+    }
+
+    fn upcoming_images(&self, node: NodeId) -> Option<Vec<(Image, Option<SecretValue>)>> {
+        let mut images = Vec::new();
+        for service in self.state.upcoming_services(node) {
+            let Some(container) = &service.spec().container else { continue };
+            if images.iter().all(|(image, _)| *image != container.image) {
+                let project = ProjectName::of(&service.name);
+                let login = self.registry_login(&project, container.image.registry());
+                images.push((container.image.clone(), login));
+            }
+        }
+        (!images.is_empty()).then_some(images)
+    }
+
+    fn registry_login(&self, project: &ProjectName, host: &str) -> Option<SecretValue> {
+        let (key, record) = secret::login(self.state.secrets.as_ref()?, project, host)?;
+        open_secret(key, record, &self.config)
     }
 
     /// Builds the orders for a node (its tasks and everything that they need) from this manager's
@@ -73,9 +99,7 @@ impl Replica {
         project: &ProjectName,
         host: &str,
     ) {
-        let found =
-            self.state.secrets.as_ref().and_then(|secrets| secret::login(secrets, project, host));
-        let login = found.and_then(|(key, record)| open_secret(key, record, &self.config));
+        let login = self.registry_login(project, host);
         self.outbox.reply(ticket, Answer::RegistryLogin(login));
     }
 }

@@ -15,6 +15,7 @@ use disco_model::{
         limits::IMAGE_SOURCES_MAX,
     },
     io::Effect,
+    projects::secret::SecretValue,
     query::{Answer, ImageSources},
     services::container::Image,
 };
@@ -23,6 +24,8 @@ use disco_model::{
 pub(in crate::logic::replica) struct NodeImages {
     /// The list that was last sent to the driver.
     kept: Vec<Image>,
+    /// The images of waiting services that the driver was asked for.
+    upcoming: Vec<Image>,
     /// See `Input::ImagesAwaited`.
     pub(in crate::logic::replica) are_awaited: bool,
 }
@@ -52,6 +55,20 @@ impl NodeImages {
         };
         let nodes = nodes.into_iter().take(IMAGE_SOURCES_MAX).collect();
         ImageSources { nodes, is_complete: is_current, is_pushed }
+    }
+
+    /// Asks once for each of `NodeOrders::upcoming_images`.
+    pub(super) fn prefetch(
+        &mut self,
+        mut images: Vec<(Image, Option<SecretValue>)>,
+        outbox: &mut Outbox,
+    ) {
+        let all = images.iter().map(|(image, _)| image.clone()).collect();
+        let asked = std::mem::replace(&mut self.upcoming, all);
+        images.retain(|(image, _)| !asked.contains(image));
+        if !images.is_empty() {
+            outbox.push(Effect::Prefetch(images));
+        }
     }
 
     /// Sends the image driver the list of images that this node must keep, if the list changed. On

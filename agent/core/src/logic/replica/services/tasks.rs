@@ -349,7 +349,8 @@ impl NodeTasks {
     }
 
     /// Stores the orders if they have changed, and carries them out.
-    fn follow(&mut self, orders: NodeOrders, outbox: &mut Outbox) {
+    fn follow(&mut self, mut orders: NodeOrders, outbox: &mut Outbox) {
+        self.images.prefetch(orders.upcoming_images.take().unwrap_or_default(), outbox);
         let digest = digest(&orders);
         if self.assigned != Some(digest) && !(self.assigned.is_none() && orders.tasks.is_empty()) {
             self.assigned = Some(digest);

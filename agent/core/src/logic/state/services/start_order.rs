@@ -3,6 +3,8 @@
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
+    base::ids::NodeId,
+    machines::node_image::is_volunteer,
     projects::project::ProjectName,
     services::{
         docker::ContainerPresence,
@@ -21,6 +23,33 @@ impl State {
         service.migration.is_some()
             || self.waits_for_copies_or_others(service)
             || self.awaited_migration(service).is_some()
+    }
+
+    /// The waiting services whose images this node should fetch meanwhile.
+    pub(crate) fn upcoming_services(&self, node: NodeId) -> impl Iterator<Item = &ServiceRecord> {
+        self.services.values().filter(move |service| {
+            service.roll == Rollout::InProgress
+                && service.halt.is_none()
+                && self.is_held_back(service)
+                && self.is_expected_on(service, node)
+        })
+    }
+
+    /// Whether a service is bound to this node, or already there. A mere guess would give its image
+    /// and its registry's login to a node that never runs it.
+    fn is_expected_on(&self, service: &ServiceRecord, node: NodeId) -> bool {
+        let spec = service.spec();
+        let desired = self.desired(service) as usize;
+        let eligible =
+            || self.nodes.values().filter(|it| self.takes_tasks(it) && self.is_eligible(it, spec));
+        if desired == 0 || !eligible().any(|it| it.id == node && !is_volunteer(it)) {
+            return false;
+        }
+        if let Some(volume) = spec.data().find_map(|name| self.volume(name)) {
+            return volume.node == node;
+        }
+        self.tasks_of(&service.name).any(|task| task.wanted && task.node == node)
+            || eligible().count() <= desired
     }
 
     /// A service that runs the image of this one, like the `web` of a worker, and whose migration
