@@ -16,6 +16,7 @@ use super::{
     record::{Document, ImageRecord, config_of, platforms_of},
     registry::Registry,
     retries::RetryBudget,
+    unpacking::{GROWTH, hand_over},
 };
 use disco_model::{
     base::{
@@ -24,7 +25,7 @@ use disco_model::{
     },
     services::runner::{LayerAnswer, Request},
 };
-use disco_os::{digest::digest_of, frame::blocking, socket_path::SocketPath, syscall};
+use disco_os::{digest::digest_of, frame::blocking, syscall};
 use std::{
     fs::File,
     io::{self, Read, Write as _},
@@ -393,12 +394,11 @@ impl Job {
                 bytes: blob.bytes,
                 below: layers[..index].to_vec(),
             };
-            match self.hand_over(runner, &request, &blob.digest) {
+            match hand_over(&self.store, runner, &request, &blob.digest) {
                 Ok(Some(LayerAnswer::Unpacked)) => self.daemon.add(blob.bytes),
                 Ok(Some(LayerAnswer::Full { why })) => {
-                    // The task's next attempt finds the room. Few layers grow to more than four
-                    // times their size.
-                    let _ = self.store.check_space(4 * blob.bytes);
+                    // The task's next attempt finds the room.
+                    let _ = self.store.check_space(GROWTH * blob.bytes);
                     return Err(format!("cannot unpack the layer {}: {why}", blob.digest).into());
                 }
                 Ok(Some(LayerAnswer::Refused(why))) => {
@@ -417,24 +417,6 @@ impl Job {
             }
         }
         Ok(())
-    }
-
-    fn hand_over(
-        &self,
-        runner: &Path,
-        request: &Request,
-        blob: &Digest,
-    ) -> io::Result<Option<LayerAnswer>> {
-        let mut layer = File::open(self.store.path(blob))?;
-        let mut stream = UnixStream::connect(SocketPath::of(runner)?.as_path())?;
-        blocking::send(&mut stream, request)?;
-        let sent = io::copy(&mut layer, &mut stream);
-        // If the runner refuses the layer, it sends the reason and closes the connection, which
-        // makes `copy` fail. So prefer the runner's answer to the error from `copy`.
-        match blocking::receive(&mut stream) {
-            Ok(None) | Err(_) if sent.is_err() => Err(sent.expect_err("this was just checked")),
-            answer => answer,
-        }
     }
 }
 

@@ -28,6 +28,7 @@ mod record;
 mod registry;
 mod retries;
 mod server;
+mod unpacking;
 
 pub use error::ImageStoreError;
 pub(crate) use error::cannot;
@@ -63,7 +64,7 @@ use disco_model::{
     },
 };
 use disco_os::{frame, helpers, socket_path::SocketPath};
-use futures_lite::FutureExt;
+use futures_lite::{FutureExt, future::zip};
 use smol::{
     Async,
     lock::{Mutex as AsyncMutex, Semaphore},
@@ -222,6 +223,14 @@ impl Images {
             FetchReport::LoginRefused(why) => Err(ResolveError::LoginRefused(why)),
             _ => Err(ResolveError::Other(format!("cannot find out which image `{name}` is"))),
         }
+        let names: Vec<String> = queries.iter().map(|query| query.name.clone()).collect();
+        let failed = |why: String| vec![Err(ResolveError::Other(why)); names.len()];
+        let answers = match self.child(RESOLVE_PATIENCE, FetchWork::LookUp(queries), |_| {}).await {
+            Ok(FetchReport::LookedUp(answers)) if answers.len() == names.len() => answers,
+            Ok(_) => failed("cannot find out which image it is".into()),
+            Err(error) => failed(error.into()),
+        };
+        names.into_iter().zip(answers).collect()
     }
 
     /// Returns at least an image's `volumes` and `port`. `is_pushed`: no registry has the image,
@@ -272,6 +281,17 @@ impl Images {
         login: Option<RegistryLogin>,
         progress: impl Fn(u8),
     ) -> Result<ImageConfig, ImageStoreError> {
+        self.fetch_for(None, image, login, progress).await
+    }
+
+    /// Like `fetch`. The runner with this socket meanwhile unpacks the layers that have arrived.
+    pub(crate) async fn fetch_for(
+        &self,
+        runner: Option<&Path>,
+        image: &Image,
+        login: Option<RegistryLogin>,
+        progress: impl Fn(u8),
+    ) -> Result<ImageConfig, ImageStoreError> {
         let digest = image
             .digest
             .ok_or_else(|| format!("the digest of the image `{}` is unknown", image.name))?;
@@ -301,7 +321,20 @@ impl Images {
                     .ok_or_else(|| "some of its files are missing after the download".into())
             }
         };
-        self.share(digest, &progress, fetch).await
+        let fetch_and_unpack = async |transfer: &Transfer| {
+            let (goes_on, download) = async_channel::bounded(1);
+            let fetched = async {
+                let _goes_on = goes_on;
+                Box::pin(fetch(transfer)).await
+            };
+            let unpacked = async {
+                if let Some(runner) = runner {
+                    unpacking::during(download, &self.store, digest, runner).await;
+                }
+            };
+            zip(fetched, unpacked).await.0
+        };
+        self.share(digest, &progress, fetch_and_unpack).await
     }
 
     /// Passes the layers of a fetched image to the runner, except for layers that the runner

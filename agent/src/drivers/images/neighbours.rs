@@ -229,9 +229,11 @@ impl Images {
         let store = self.store.clone();
         let missing = helpers::unblock(move || {
             let known = store.record(&digest).ok_or("its record is missing")?;
-            let missing: BTreeSet<(Digest, u64)> = known
+            // In the order in which they are unpacked.
+            let mut seen = BTreeSet::new();
+            let missing: Vec<(Digest, u64)> = known
                 .files()
-                .filter(|layer| !store.has(layer))
+                .filter(|layer| !store.has(layer) && seen.insert(layer.digest))
                 .map(|layer| (layer.digest, layer.bytes))
                 .collect();
             store.check_space(missing.iter().map(|(_, bytes)| bytes).sum())?;

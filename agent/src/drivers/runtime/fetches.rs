@@ -168,12 +168,17 @@ impl Fetches {
                 .await
                 .map_err(|error| error.to_string())?;
         }
-        // The download takes most of the time, so it counts as the first 80 percent.
-        self.images.fetch(image, login, |percent| progress(percent / 5 * 4)).await?;
         let digest = image.digest.ok_or("the digest of its image is unknown")?;
         let runner = connect(&self.place, self.node.node).await;
         let _runner = runner.map_err(cannot("reach the process that runs tasks"))?;
-        self.images.unpack(digest, &self.place.socket(), |percent| progress(80 + percent / 5)).await
+        let socket = self.place.socket();
+        // The download takes most of the time, so it counts as the first 80 percent.
+        self.images
+            .fetch_for(Some(&socket), image, login, |percent| progress(percent / 5 * 4))
+            .await?;
+        // The runner may have been replaced meanwhile.
+        let _runner = connect(&self.place, self.node.node).await;
+        self.images.unpack(digest, &socket, |percent| progress(80 + percent / 5)).await
     }
 
     /// The configuration of the image, if the call starts a container.

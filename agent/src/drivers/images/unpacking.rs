@@ -1,0 +1,93 @@
+//! Gives layers to the runner, also while the rest of their image still arrives.
+
+use super::{blobs::BlobStore, record::ImageRecord};
+use async_channel::Receiver;
+use disco_model::{
+    base::digest::Digest,
+    services::runner::{LayerAnswer, Request},
+};
+use disco_os::{frame::blocking, helpers, socket_path::SocketPath};
+use proto::with_timeout;
+use std::{fs::File, io, os::unix::net::UnixStream, path::Path, time::Duration};
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Few layers grow to more than this many times their size.
+pub(super) const GROWTH: u64 = 4;
+
+/// Unpacks each layer that has arrived, from whatever source, until `download` closes. It takes one
+/// at a time and from the lowest up, because a folder may get its owner from a layer below.
+///
+/// What is left, or has failed, is the job of `Images::unpack`, which also reports errors.
+pub(super) async fn during(
+    download: Receiver<()>,
+    store: &BlobStore,
+    image: Digest,
+    runner: &Path,
+) {
+    let mut unpacked = 0;
+    while !download.is_closed() {
+        let store = store.clone();
+        let runner = runner.to_owned();
+        let step = move || match store.record(&image) {
+            Some(record) => try_unpack(&store, &record, unpacked, &runner),
+            None => Ok(false),
+        };
+        match helpers::unblock(step).await {
+            Ok(true) => unpacked += 1,
+            Ok(false) => _ = with_timeout(LOOK_EVERY, download.recv()).await,
+            Err(_) => return,
+        }
+    }
+}
+
+/// Returns whether the runner has the layer with this index now.
+fn try_unpack(
+    store: &BlobStore,
+    record: &ImageRecord,
+    index: usize,
+    runner: &Path,
+) -> io::Result<bool> {
+    // A blob is in the store only once its digest is checked.
+    let Some(blob) = record.layers.get(index).filter(|blob| store.has(blob)) else {
+        return Ok(false);
+    };
+    let digest = record.config.layers[index];
+    let mut stream = send(runner, &Request::Layers { wanted: vec![digest], keep: None })?;
+    if blocking::receive::<Vec<Digest>>(&mut stream)?.is_some_and(|missing| missing.is_empty()) {
+        return Ok(true);
+    }
+    // The download counts on the room that it has found at its start.
+    let to_come: u64 = record.files().filter(|it| !store.has(it)).map(|it| it.bytes).sum();
+    if store.room().map_err(io::Error::other)? < to_come + GROWTH * blob.bytes {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    let below = record.config.layers[..index].to_vec();
+    let request = Request::Layer { digest, bytes: blob.bytes, below };
+    match hand_over(store, runner, &request, &blob.digest)? {
+        Some(LayerAnswer::Unpacked) => Ok(true),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+pub(super) fn hand_over(
+    store: &BlobStore,
+    runner: &Path,
+    request: &Request,
+    blob: &Digest,
+) -> io::Result<Option<LayerAnswer>> {
+    let mut layer = File::open(store.path(blob))?;
+    let mut stream = send(runner, request)?;
+    let sent = io::copy(&mut layer, &mut stream);
+    // If the runner refuses the layer, it sends the reason and closes the connection, which
+    // makes `copy` fail. So prefer the runner's answer to the error from `copy`.
+    match (blocking::receive(&mut stream), sent) {
+        (Ok(None) | Err(_), Err(error)) => Err(error),
+        (answer, _) => answer,
+    }
+}
+
+fn send(runner: &Path, request: &Request) -> io::Result<UnixStream> {
+    let mut stream = UnixStream::connect(SocketPath::of(runner)?.as_path())?;
+    blocking::send(&mut stream, request)?;
+    Ok(stream)
+}
