@@ -485,6 +485,8 @@ pub const NODE_LAYERS_MAX: usize = 8192;
 pub const IMAGES_FETCHED_MAX: usize = 2;
 /// Maximum number of layers of one image that are fetched at the same time.
 pub const LAYERS_FETCHED_MAX: usize = 3;
+/// Maximum number of tags that a plan looks up at the same time.
+pub const TAGS_LOOKED_UP_MAX: usize = 8;
 /// Maximum number of images that users have pushed to the cluster, and maximum length of an image's
 /// name, including the registry's host and the tag.
 pub const IMAGES_PUSHED_MAX: usize = 2048;

@@ -9,7 +9,7 @@
 //! its plan showed.
 
 use crate::drivers::{
-    images::{Images, RegistryLogin, ResolveError},
+    images::{Images, RegistryLogin, ResolveError, TagQuery},
     inbox::ReplicaHandle,
 };
 use disco_model::{
@@ -31,6 +31,8 @@ use std::{collections::BTreeMap, mem};
 
 /// What `Image::registry` returns for a name without a registry.
 const HUB: &str = "docker.io";
+
+type Answers = BTreeMap<String, Result<Digest, ResolveError>>;
 
 /// Queries registries, using a project's registry logins.
 pub(super) struct Registries<'a> {
@@ -75,6 +77,47 @@ impl Registries<'_> {
 
     async fn resolve(&self, image: &Image) -> Result<Digest, ResolveError> {
         self.images.look_up(&image.name, self.login(image).await).await
+    }
+
+    /// The digest of an image, unless it takes a registry or an upload to know it.
+    fn settled(&self, name: &str, known: &KnownImages) -> Option<Digest> {
+        let before = known.by_name.get(name).copied();
+        let staying = if known.stay { before } else { None };
+        let kept = match self.scope.pull_policy(name) {
+            _ if owner(name).is_some() || name == BUILDER => None,
+            Some(PullPolicy::Always) => None,
+            Some(PullPolicy::Missing | PullPolicy::Never) => known.last(name),
+            None if self.scope.keeps_images => before.or(known.last(name)),
+            None => None,
+        };
+        let named = known.pinned.get(name).or(known.pushed.get(&full_name(name)));
+        staying.or(named.copied()).or(kept)
+    }
+
+    /// Asks at once for all of these images that need a registry.
+    async fn look_up(&self, images: impl Iterator<Item = &Image>, known: &KnownImages) -> Answers {
+        let mut queries: Vec<TagQuery> = Vec::new();
+        for image in images {
+            let name = &image.name;
+            let may_pull = owner(name).is_none()
+                && name != BUILDER
+                && !known.missing.contains(&full_name(name))
+                && self.scope.pull_policy(name) != Some(PullPolicy::Never);
+            let is_asked = queries.iter().any(|query| query.name == *name);
+            if may_pull && !is_asked && self.settled(name, known).is_none() {
+                let login = self.login(image).await;
+                let wants_documents = !known.by_name.contains_key(name);
+                queries.push(TagQuery { name: name.clone(), login, wants_documents });
+            }
+        }
+        self.images.look_up_all(queries).await
+    }
+
+    async fn answer(&self, answers: &Answers, image: &Image) -> Result<Digest, ResolveError> {
+        match answers.get(&image.name) {
+            Some(answer) => answer.clone(),
+            None => self.resolve(image).await,
+        }
     }
 
     /// If the replica does not return a login, the caller tries without one: most images need none.
@@ -151,6 +194,8 @@ pub(super) async fn resolve<'a>(
     services: impl Iterator<Item = (&'a String, &'a mut ServiceSpec)>,
 ) -> Result<Findings, String> {
     let mut services: Vec<_> = services.collect();
+    let containers = services.iter().filter_map(|(_, spec)| spec.container.as_ref());
+    let answers = registries.look_up(containers.map(|it| &it.image), known).await;
     let mut warnings = Vec::new();
     let mut moved = Vec::new();
     let mut found: BTreeMap<String, Digest> = BTreeMap::new();
@@ -177,22 +222,9 @@ pub(super) async fn resolve<'a>(
         let before = known.by_name.get(&name).copied();
         let pushed = || known.pushed.get(&full_name(&name)).copied();
         let is_sent = owner(&name).is_some() || name == BUILDER;
-        let fixed = found
-            .get(&name)
-            .copied()
-            .or(if known.stay { before } else { None })
-            .or(known.pinned.get(&name).copied())
-            .or_else(pushed);
         let policy = registries.scope.pull_policy(&name);
         let before = if policy == Some(PullPolicy::Always) { None } else { before };
-        let kept = match policy {
-            _ if is_sent => None,
-            Some(PullPolicy::Always) => None,
-            Some(PullPolicy::Missing | PullPolicy::Never) => known.last(&name),
-            None if registries.scope.keeps_images => before.or(known.last(&name)),
-            None => None,
-        };
-        let now = match fixed.or(kept) {
+        let now = match found.get(&name).copied().or(registries.settled(&name, known)) {
             Some(digest) => digest,
             None if is_sent && registries.is_plan => continue,
             None if is_sent => {
@@ -214,7 +246,7 @@ pub(super) async fn resolve<'a>(
                      {name}`, or use `disco up --pull missing`"
                 ));
             }
-            None => match (registries.resolve(image).await, before) {
+            None => match (registries.answer(&answers, image).await, before) {
                 (Ok(digest), Some(before)) if digest == before => digest,
                 (Ok(digest), _) => {
                     let checked = registries

@@ -12,7 +12,7 @@ use super::{
     http::HttpError,
     manifest::Blob,
     name::ImageName,
-    order::{FetchOrder, FetchReport, FetchWork, RegistryLogin},
+    order::{FetchOrder, FetchReport, FetchWork, RegistryLogin, ResolveError, TagQuery},
     record::{Document, ImageRecord, config_of, platforms_of},
     registry::Registry,
     retries::RetryBudget,
@@ -21,13 +21,13 @@ use super::{
 use disco_model::{
     base::{
         digest::Digest,
-        limits::{IMAGE_MANIFEST_BYTES_MAX, LAYERS_FETCHED_MAX},
+        limits::{IMAGE_MANIFEST_BYTES_MAX, LAYERS_FETCHED_MAX, TAGS_LOOKED_UP_MAX},
     },
     services::runner::{LayerAnswer, Request},
 };
 use disco_os::{digest::digest_of, frame::blocking, syscall};
 use std::{
-    fs::File,
+    cell::Cell,
     io::{self, Read, Write as _},
     os::unix::net::UnixStream,
     path::Path,
@@ -145,7 +145,7 @@ impl Job {
 
     fn run(self, work: FetchWork) -> Result<FetchReport, ImageStoreError> {
         match work {
-            FetchWork::Resolve { name, login } => self.resolve(name.parse()?, login),
+            FetchWork::LookUp(queries) => Ok(FetchReport::LookedUp(self.look_up_all(&queries))),
             FetchWork::Fetch { name, digest, login } => {
                 self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
                     job.fetch(registry, digest).map(|()| FetchReport::Done)
@@ -195,19 +195,19 @@ impl Job {
 
     /// Does the work with each mirror of the image's registry, and then with the registry, until it
     /// succeeds.
-    fn ask_sources(
+    fn ask_sources<T>(
         &self,
         name: ImageName,
         login: Option<RegistryLogin>,
-        work: impl Fn(&Job, Registry) -> Result<FetchReport, ImageStoreError>,
-    ) -> Result<FetchReport, ImageStoreError> {
+        work: impl Fn(&Job, Registry) -> Result<T, ImageStoreError>,
+    ) -> Result<T, ImageStoreError> {
         let authorities = self.authorities.as_deref().map(Path::new);
         let hasty = Job { patience: self.patience.min(MIRROR_PATIENCE), ..self.clone() };
         let mut failures = String::new();
         let mirrors = if name.is_on_hub() { &self.mirrors[..] } else { &[] };
         for url in mirrors {
             match work(&hasty, Registry::mirror(url, &name, authorities)).map_err(String::from) {
-                Ok(FetchReport::LoginRefused(why)) | Err(why) => {
+                Err(why) => {
                     // Standard error is the daemon's log.
                     let _ =
                         writeln!(io::stderr(), "the mirror {url} does not deliver {name}: {why}");
@@ -222,23 +222,60 @@ impl Job {
         })
     }
 
-    fn resolve(
-        &self,
-        name: ImageName,
-        login: Option<RegistryLogin>,
-    ) -> Result<FetchReport, ImageStoreError> {
+    /// Once a registry has failed, the names that are still to come get one attempt each. So a broken
+    /// registry costs one wait.
+    fn look_up_all(&self, queries: &[TagQuery]) -> Vec<Result<Digest, ResolveError>> {
+        let hasty = Job { patience: Duration::ZERO, ..self.clone() };
+        let failed = Mutex::new(Vec::new());
+        let failed = || failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let look_up = |query: &TagQuery| {
+            let name: ImageName = query.name.parse().map_err(ResolveError::Other)?;
+            let registry = name.registry.clone();
+            let job = if failed().contains(&registry) { &hasty } else { self };
+            job.look_up(name, query).inspect_err(|_| failed().push(registry))
+        };
+        let mut answers = vec![None; queries.len()];
+        let queue = Mutex::new(queries.iter().zip(&mut answers));
+        let work = || {
+            let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+            while let Some((query, answer)) = next() {
+                *answer = Some(look_up(query));
+            }
+        };
+        thread::scope(|scope| {
+            for _ in 1..queries.len().min(TAGS_LOOKED_UP_MAX) {
+                // With fewer threads it only takes longer.
+                let _ = thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, work);
+            }
+            work();
+        });
+        answers.into_iter().flatten().collect()
+    }
+
+    fn look_up(&self, name: ImageName, query: &TagQuery) -> Result<Digest, ResolveError> {
         if let Some(digest) = name.digest {
-            return Ok(FetchReport::Resolved(digest));
+            return Ok(digest);
         }
         let reference = name.reference();
-        self.ask_sources(name, login, |job, registry| {
-            job.retry(|| {
+        let is_login_refused = Cell::new(false);
+        let found = self.ask_sources(name, query.login.clone(), |job, registry| {
+            let digest = job.retry(|| {
                 let by_content = || registry.manifest(&reference).map(|json| digest_of(&json));
-                match registry.resolve().and_then(|digest| digest.map_or_else(by_content, Ok)) {
-                    Err(HttpError::LoginRefused(why)) => Ok(FetchReport::LoginRefused(why)),
-                    found => found.map(FetchReport::Resolved),
-                }
-            })
+                let found =
+                    registry.resolve().and_then(|digest| digest.map_or_else(by_content, Ok));
+                is_login_refused.set(matches!(found, Err(HttpError::LoginRefused(_))));
+                found
+            })?;
+            if query.wants_documents {
+                // Whoever needs them tries again, and reports the error.
+                let hasty = Job { patience: Duration::ZERO, ..job.clone() };
+                let _ = config_of(digest, |document| hasty.document(&registry, document));
+            }
+            Ok(digest)
+        });
+        found.map_err(|error| match is_login_refused.get() {
+            true => ResolveError::LoginRefused(error.into()),
+            false => ResolveError::Other(error.into()),
         })
     }
 

@@ -38,6 +38,7 @@ pub use name::ImageName;
 pub(crate) use name::mirror;
 pub(crate) use neighbours::Neighbours;
 pub use order::RegistryLogin;
+pub(crate) use order::{ResolveError, TagQuery};
 pub use pushed_images::NewImage;
 
 pub(crate) use self::http::INSTALLED_ROOTS;
@@ -120,13 +121,6 @@ pub struct ImageSettings {
     pub patience: Option<Duration>,
     /// The URLs of registries to ask before Docker Hub.
     pub mirrors: Vec<String>,
-}
-
-/// Why a name has no digest. Each has a message for the user.
-pub(crate) enum ResolveError {
-    /// The registry has answered, and does not accept the stored login.
-    LoginRefused(String),
-    Other(String),
 }
 
 /// The images of this node.
@@ -214,14 +208,17 @@ impl Images {
         if let Some(digest) = name.parse::<ImageName>().map_err(ResolveError::Other)?.digest {
             return Ok(digest);
         }
-        match self
-            .child(RESOLVE_PATIENCE, FetchWork::Resolve { name: name.to_owned(), login }, |_| {})
-            .await
-            .map_err(|error| ResolveError::Other(error.into()))?
-        {
-            FetchReport::Resolved(digest) => Ok(digest),
-            FetchReport::LoginRefused(why) => Err(ResolveError::LoginRefused(why)),
-            _ => Err(ResolveError::Other(format!("cannot find out which image `{name}` is"))),
+        let query = TagQuery { name: name.to_owned(), login, wants_documents: false };
+        self.look_up_all(vec![query]).await.remove(name).expect("each query gets an answer")
+    }
+
+    /// Looks the names up side by side, in one process.
+    pub(crate) async fn look_up_all(
+        &self,
+        queries: Vec<TagQuery>,
+    ) -> BTreeMap<String, Result<Digest, ResolveError>> {
+        if queries.is_empty() {
+            return BTreeMap::new();
         }
         let names: Vec<String> = queries.iter().map(|query| query.name.clone()).collect();
         let failed = |why: String| vec![Err(ResolveError::Other(why)); names.len()];

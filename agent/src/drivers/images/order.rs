@@ -30,6 +30,27 @@ impl fmt::Debug for RegistryLogin {
     }
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TagQuery {
+    #[n(0)]
+    pub name: String,
+    #[n(1)]
+    pub login: Option<RegistryLogin>,
+    /// Also store the image's documents, because questions about them will follow.
+    #[n(2)]
+    pub wants_documents: bool,
+}
+
+/// Why a name has no digest. Each has a message for the user.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ResolveError {
+    /// The registry has answered, and does not accept the stored login.
+    #[n(0)]
+    LoginRefused(#[n(0)] String),
+    #[n(1)]
+    Other(#[n(0)] String),
+}
+
 /// What the child must do.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FetchOrder {
@@ -53,14 +74,9 @@ pub struct FetchOrder {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum FetchWork {
-    /// Ask a registry which digest a name stands for. The answer is `Resolved` or `LoginRefused`.
+    /// Ask registries which digests names stand for. The answer is `LookedUp`.
     #[n(0)]
-    Resolve {
-        #[n(0)]
-        name: String,
-        #[n(1)]
-        login: Option<RegistryLogin>,
-    },
+    LookUp(#[n(0)] Vec<TagQuery>),
     /// Fetch an image. The answer is `Done`.
     #[n(1)]
     Fetch {
@@ -148,9 +164,9 @@ pub enum FetchReport {
     /// Like `linux/amd64`. Empty: the image does not say.
     #[n(5)]
     Platforms(#[n(0)] Vec<String>),
-    /// With a message for the user.
+    /// In the order of the queries.
     #[n(6)]
-    LoginRefused(#[n(0)] String),
+    LookedUp(#[n(0)] Vec<Result<Digest, ResolveError>>),
     /// See `Room::want`. The work goes on.
     #[n(7)]
     LacksRoom(#[n(0)] u64),
