@@ -367,6 +367,8 @@ impl From<RefusalReason> for Answer {
 pub struct ApplyPlan {
     pub changes: Vec<PlannedChange>,
     pub users: Vec<UserChange>,
+    /// The version in force, if an apply would do nothing but load it again.
+    pub same_as_version: Option<u64>,
     /// Why the script has failed, or why the cluster would refuse what it declares.
     pub error: String,
     pub warnings: Vec<String>,

@@ -53,6 +53,23 @@ pub async fn send(
     Ok(client.change(project, Change::ModulesPut(v1::ModulesPut { files })).await?.index)
 }
 
+/// The log index of the version in force, if [`send`] would only repeat it. `script`: the project's
+/// status. A plan does not see the Compose files, in which a comment may have changed.
+pub async fn repeated(
+    client: &mut Client,
+    project: &ProjectName,
+    modules: &Modules,
+    planned: &v1::PlanReply,
+    script: &v1::Project,
+) -> Option<u64> {
+    if planned.same_as_version != Some(script.version) {
+        return None;
+    }
+    let stored = client.look_up(false, project, Query::VersionFiles(script.number?)).await;
+    let Ok(read_reply::Result::VersionFiles(stored)) = stored else { return None };
+    (stored.sources == modules.sources.packed().unwrap_or_default()).then_some(script.version)
+}
+
 /// The newest version that a folder has applied, fetched, or replaced by a rollback. The time tells
 /// versions apart whose project was removed and has begun to count again.
 #[derive(Serialize, Deserialize)]

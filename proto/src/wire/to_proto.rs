@@ -641,6 +641,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
         changes,
         users: _,
         written_folders,
+        same_as_version,
         error,
         warnings,
         registry_without_login,
@@ -665,6 +666,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     let disks = Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows });
     v1::PlanReply {
         knows_compose: true,
+        same_as_version,
         moved_tags: moved_tags.into_iter().collect(),
         written_folders: written_folders.iter().map(codec::encode).collect(),
         knows_scopes: chosen.is_some(),

@@ -61,6 +61,8 @@ pub struct ApplyStyle {
     pub retries: bool,
     pub waits: bool,
     pub overwrites: bool,
+    /// The script is loaded again even if nothing has changed.
+    pub reloads: bool,
     /// It is a step of another command: it prints no document, and stores no version that changes
     /// nothing.
     pub is_step: bool,
@@ -74,6 +76,7 @@ impl Default for ApplyStyle {
             retries: false,
             waits: true,
             overwrites: false,
+            reloads: true,
             is_step: false,
         }
     }
@@ -235,7 +238,8 @@ impl Apply {
             ));
         }
         let question = if shown.is_empty() {
-            session.out.say("nothing to change; loading the script again");
+            let reload = if style.reloads { "; loading the script again" } else { "" };
+            session.out.say(format!("nothing to change{reload}"));
             if has_unseen_secrets { "Set these secrets?" } else { "Apply this folder?" }.to_owned()
         } else {
             session.out.say(difference::lines(shown, Paint::stderr()).trim_end());
@@ -274,9 +278,16 @@ impl Apply {
             provider::permit_disks(&session.context, session.out, disks);
         }
         std::mem::take(files).send(&mut session.client, session.out, project).await?;
-        let index = version::send(&mut session.client, project, modules, planned)
-            .await
-            .map_err(not_stored)?;
+        let client = &mut session.client;
+        let mut repeated = None;
+        if !self.style.reloads {
+            let script = rollout::script_of(&before, project);
+            repeated = version::repeated(client, project, modules, planned, &script).await;
+        }
+        let index = match repeated {
+            Some(index) => index,
+            None => version::send(client, project, modules, planned).await.map_err(not_stored)?,
+        };
         session.note_pushed(modules);
         version::note_seen(&mut session.client, &session.context, session.out, project, None).await;
         Ok(Sent { index: Some(index), before, follows_attempt })

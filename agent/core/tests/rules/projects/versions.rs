@@ -512,3 +512,24 @@ fn a_batch_gives_nobody_a_further_permission_and_a_refused_one_changes_nothing()
     world.advance(5_000);
     assert_eq!(world.started, 1);
 }
+
+#[test]
+fn a_plan_says_whether_an_apply_would_only_repeat_the_last_one() {
+    let version = |script, key| draft(script, &[("shop-KEY", key)]);
+    let repeats = |world: &mut World, draft: VersionDraft| {
+        plan(world, PlanSubject::Draft(draft), web("one")).same_as_version.is_some()
+    };
+    let mut world = World::new();
+    assert!(!repeats(&mut world, version("1", "a")));
+    apply(&mut world, version("1", "a"), web("one"));
+    assert!(repeats(&mut world, version("1", "a")));
+    assert!(!repeats(&mut world, version("another hook", "a")));
+    assert!(!repeats(&mut world, version("1", "b")));
+
+    let change = ProjectChange::ServicesStop(vec!["shop-web".into()]);
+    write(&mut world, WriteOp::Command(Command::Project { project: ProjectName::FIRST, change }));
+    world.advance(2_000);
+    assert!(!repeats(&mut world, version("1", "a")), "an apply starts the service");
+    apply(&mut world, version("1", "a"), web("one"));
+    assert!(repeats(&mut world, version("1", "a")));
+}

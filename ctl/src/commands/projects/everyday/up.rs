@@ -119,7 +119,7 @@ pub async fn run(
         let mut chosen = selection::names(&before);
         chosen.retain(|name| modules.concerns(&project.short_name(name)));
         let yes = args.yes || is_empty;
-        let style = ApplyStyle { waits, ..manner };
+        let style = ApplyStyle { waits, reloads: !ended.is_empty(), ..manner };
         let mut planned = apply::Apply::plan(&mut session, modules, style, yes).await?;
         if !yes && args.pull.is_none() && std::io::stdin().is_terminal() {
             planned.ask_about_tags(&mut session).await?;

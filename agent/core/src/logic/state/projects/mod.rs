@@ -8,6 +8,7 @@ pub(super) mod kv;
 pub(super) mod permissions;
 pub(super) mod previews;
 pub(super) mod records;
+mod repetition;
 pub(super) mod returns;
 pub(super) mod scopes;
 pub(super) mod script;

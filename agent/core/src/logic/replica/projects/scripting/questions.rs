@@ -285,12 +285,19 @@ impl Replica {
             shared = plan::shared_with_orphans(state, project, &declared, &report.left_out);
         }
         let concerned = declared.services.iter().filter(|(name, _)| !declared.leaves(name));
+        let changes =
+            [plan::changes(state, project, &declared, set, question.is_return), shared].concat();
+        let same_as_version = if changes.is_empty() && !question.is_return {
+            state.same_as_version(project, set, &declared)
+        } else {
+            None
+        };
         ApplyPlan {
             written_folders: concerned
                 .flat_map(|(name, spec)| WrittenFolder::all_of(name, spec))
                 .collect(),
-            changes: [plan::changes(state, project, &declared, set, question.is_return), shared]
-                .concat(),
+            changes,
+            same_as_version,
             users: self
                 .with_plan_input(|input| plan::user_changes(input, project, &declared))
                 .unwrap_or_default(),

@@ -1,0 +1,64 @@
+//! Finds out whether an apply would only repeat the last one.
+//!
+//! An empty plan does not show that: an apply also starts stopped services, and undoes changes by
+//! hand. So this applies the version to a copy of the state, and compares.
+
+use crate::logic::state::{State, apply::CommandOutcome};
+use disco_model::{
+    projects::{
+        project::ProjectName,
+        rollback::UpdateOrigin,
+        script::{Declaration, ModuleSet},
+        version::ProjectVersion,
+    },
+    services::service_record::Rollout,
+};
+
+impl State {
+    /// See `ApplyPlan::same_as_version`. `set` has declared `declared` in a plan.
+    pub(crate) fn same_as_version(
+        &self,
+        project: &ProjectName,
+        set: &ModuleSet,
+        declared: &Declaration,
+    ) -> Option<u64> {
+        let script = self.script_of(project)?;
+        let current = script.current()?;
+        let index = script.version;
+        if current.files != set.files
+            || self.services_of(project).any(|service| service.roll != Rollout::Done)
+        {
+            return None;
+        }
+        let version = ProjectVersion {
+            files: set.files.clone(),
+            secrets: set.secrets.clone(),
+            images: Some(declared.images().map(|(name, digest)| (name.clone(), digest)).collect()),
+            permissions: set.permissions,
+            ..ProjectVersion::default()
+        };
+        let mut after = Box::new(self.clone());
+        // The version keeps its index for the comparison, but must count as not yet applied.
+        after.script_mut(project)?.applied = u64::MAX;
+        if after.version_put(project, index, version) != CommandOutcome::Done
+            || after.declare(project, index, index, declared.clone()) != CommandOutcome::Done
+        {
+            return None;
+        }
+
+        // These only record that there was another apply.
+        after.events.clone_from(&self.events);
+        after.next_event = self.next_event;
+        for service in self.services_of(project) {
+            if matches!(service.origin, Some(UpdateOrigin::Apply { .. })) {
+                after.services.get_mut(&service.name)?.origin.clone_from(&service.origin);
+            }
+        }
+        let repeated =
+            after.script_mut(project)?.sets.iter_mut().find(|set| set.version == index)?;
+        if let (Some(effect), Some(before)) = (&mut repeated.effect, &current.effect) {
+            effect.is_applied_again = before.is_applied_again;
+        }
+        (*after == *self).then_some(index)
+    }
+}
