@@ -62,7 +62,7 @@ pub async fn until_ready(
     let mut moved = Instant::now();
     let mut ready_since: Option<Instant> = None;
     let mut problems: Vec<String> = Vec::new();
-    let mut watch = StatusWatch::default();
+    let mut watch = StatusWatch::impatient();
     loop {
         let status = watch.next(client).await.map_err(NotReady::Call)?;
         client.learn(status);

@@ -28,9 +28,12 @@ const SILENT_MAX_COPYING: Duration = Duration::from_millis(750);
 /// The time limit for opening a stream. A node refuses a new stream if it already serves its
 /// maximum number of streams. In that case, `disco` polls the status at about this interval.
 const OPEN_MAX: Duration = Duration::from_secs(1);
+/// A small server may be too busy to answer while its services start or stop.
+const UNANSWERED_MAX: Duration = Duration::from_secs(45);
 
 #[derive(Default)]
 pub struct StatusWatch {
+    gives_up_at_once: bool,
     last: Option<v1::Status>,
     stream: Option<Streaming<v1::ReadReply>>,
     /// When the last status arrived from a node.
@@ -38,6 +41,11 @@ pub struct StatusWatch {
 }
 
 impl StatusWatch {
+    /// For a caller that does something about a cluster that does not answer.
+    pub fn impatient() -> StatusWatch {
+        StatusWatch { gives_up_at_once: true, ..StatusWatch::default() }
+    }
+
     /// Returns the first status at once. After that, it returns the next status, or the same one
     /// again after [`QUIET`].
     pub async fn next(&mut self, client: &mut Client) -> Result<&v1::Status, CallError> {
@@ -49,7 +57,7 @@ impl StatusWatch {
             (Sent::News(status), _) => *status,
             (Sent::Nothing, Some(last)) => last,
             (_, last) => {
-                let status = client.status(false).await?;
+                let status = self.read(client).await?;
                 // If the read shows a change that the stream has not sent, open a new stream. This
                 // is harmless if the old stream was merely slower than the read.
                 if last.is_some_and(|last| {
@@ -62,6 +70,18 @@ impl StatusWatch {
             }
         };
         Ok(self.last.insert(status))
+    }
+
+    async fn read(&mut self, client: &mut Client) -> Result<v1::Status, CallError> {
+        let began = Instant::now();
+        loop {
+            let answer = client.status(false).await;
+            let is_patient = !self.gives_up_at_once && began.elapsed() < UNANSWERED_MAX;
+            if !(is_patient && answer.as_ref().is_err_and(CallError::is_unanswered)) {
+                return answer;
+            }
+            async_io::Timer::after(QUIET).await;
+        }
     }
 
     async fn sent(&mut self, client: &mut Client) -> Sent {
@@ -168,6 +188,16 @@ mod tests {
             assert_eq!(terms(watch, client).await, [1, 2]);
             *node.status.lock().unwrap() = Some(at(3));
             assert_eq!(terms(watch, client).await, [3, 4, 4]);
+        });
+    }
+
+    #[test]
+    fn a_read_without_an_answer_ends_no_wait() {
+        play(vec![], async |watch, client, node| {
+            client.set_time_limits(crate::cluster::client::TimeLimits::both(Duration::ZERO));
+            *node.busy_reads.lock().unwrap() = 3;
+            assert!(StatusWatch::impatient().next(client).await.unwrap_err().is_unanswered());
+            assert_eq!(terms(watch, client).await, [1]);
         });
     }
 

@@ -28,6 +28,8 @@ pub struct FalseNode {
     scripted: Arc<Mutex<VecDeque<Result<&'static str, Status>>>>,
     /// The answer to reads.
     pub status: Arc<Mutex<Option<v1::Status>>>,
+    /// How many further reads get no answer.
+    pub busy_reads: Arc<Mutex<u32>>,
     /// If set, the answer to reads instead of `status`.
     pub admins: Arc<Mutex<Option<v1::Admins>>>,
     /// For each watch stream, the statuses that it sends, in order. After a `None`, the stream
@@ -67,6 +69,10 @@ impl Disco for FalseNode {
         answer.map(|index| Response::new(v1::WriteReply { index, result: None }))
     }
     async fn read(&self, _: Request<v1::ReadRequest>) -> Result<Response<v1::ReadReply>, Status> {
+        if let left @ 1.. = &mut *self.busy_reads.lock().unwrap() {
+            *left -= 1;
+            return Err(Status::unavailable("busy"));
+        }
         if let Some(admins) = self.admins.lock().unwrap().clone() {
             return Ok(Response::new(v1::ReadReply {
                 index: 1,

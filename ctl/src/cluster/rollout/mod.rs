@@ -8,7 +8,7 @@ use self::report::{Reported, RolloutProgress, TOLD_MAX, show_bar};
 use crate::{
     cluster::{
         client::{CallError, Client},
-        status_watch::{QUIET, StatusWatch},
+        status_watch::StatusWatch,
     },
     terminal::{
         message::{Exit, Failure},
@@ -36,8 +36,6 @@ use std::time::{Duration, Instant};
 /// busy with other hooks of cluster.js. If the leader changes, the new leader loads the modules
 /// from the beginning.
 const LOADED_MAX: Duration = Duration::from_secs(90);
-/// A small server may be too busy to answer while its services start.
-const UNANSWERED_MAX: Duration = Duration::from_secs(45);
 /// How many lines of a crashed task are shown, and how long the nodes may take to send them.
 const LAST_LINES: u32 = 10;
 const LAST_LINES_WITHIN: Duration = Duration::from_secs(15);
@@ -249,17 +247,8 @@ async fn follow(
     let mut watch = StatusWatch::default();
     let mut reported = Reported::default();
     let meter = ProgressBar::default();
-    let mut answered = Instant::now();
     loop {
-        let status = match watch.next(client).await {
-            Ok(status) => status,
-            Err(error) if error.is_unanswered() && answered.elapsed() < UNANSWERED_MAX => {
-                async_io::Timer::after(QUIET).await;
-                continue;
-            }
-            Err(error) => return Err(unanswered(error)),
-        };
-        answered = Instant::now();
+        let status = watch.next(client).await.map_err(unanswered)?;
         let seen = match wait.version.and_then(|version| failed_version(status, version)) {
             Some(v1::FailedVersion { number, service, why, task, .. }) => RolloutProgress {
                 failure: Some(
