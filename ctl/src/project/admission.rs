@@ -136,7 +136,7 @@ async fn renew_if_refused(project: &mut Project) -> Result<bool, Failure> {
     let client = project.cluster_client()?;
     client.set_time_limits(TimeLimits {
         answered: Duration::from_secs(2),
-        unreached: Duration::from_millis(300),
+        unreached: Duration::ZERO,
     });
     let answer = client.status(true).await;
     project.forget_client();

@@ -131,6 +131,19 @@ impl ProviderBackend for Local {
     }
 }
 
+/// Whether this folder has a local cluster of which no process runs, so that no call can succeed.
+pub fn is_down(context: &Context) -> bool {
+    let Ok(Some(cluster)) = context.own_cluster() else { return false };
+    let Some(id) = cluster.cluster_id() else { return false };
+    if cluster.provider != "local" {
+        return false;
+    }
+    let seen = Local.machines(context, id, &cluster).ok().and_then(|all| all.describe().ok());
+    seen.is_some_and(|seen| {
+        !seen.is_empty() && seen.iter().all(|it| it.state != InstanceState::Running)
+    })
+}
+
 /// Fails if a local node of this user could not run containers.
 pub fn check_containers() -> Result<(), Failure> {
     #[cfg(target_os = "linux")]

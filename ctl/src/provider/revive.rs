@@ -37,7 +37,10 @@ pub async fn run(
     if seen.iter().all(|i| i.state == InstanceState::Running) || project.client()?.is_none() {
         return Ok(());
     }
-    if project.status(ASK).await?.is_some() {
+    // If no instance runs, one attempt is enough. A node that was added by hand might answer it.
+    let runs_any = seen.iter().any(|i| i.state == InstanceState::Running);
+    let ask = if runs_any { ASK } else { TimeLimits { unreached: Duration::ZERO, ..ASK } };
+    if project.status(ask).await?.is_some() {
         return Ok(());
     }
     let stopped = project.context.wanted_stopped()?;

@@ -215,6 +215,9 @@ async fn needs_bootstrap(context: &Context, spawner: &Spawner) -> Result<bool, F
         return Ok(false);
     }
     let Some(cluster) = context.own_cluster()? else { return Ok(context.cluster()?.is_none()) };
+    if local::is_down(context) {
+        return Ok(true);
+    }
     let Ok(mut client) = Client::open(context, spawner) else { return Ok(true) };
     client.set_time_limits(TimeLimits {
         answered: Duration::from_secs(15),
