@@ -203,7 +203,7 @@ impl Cluster {
         self.write_file(name, &format!("{INIT_JS}{functions}"))
     }
 
-    fn write_file(&self, name: &str, text: &str) -> Result<(), ClusterError> {
+    pub(crate) fn write_file(&self, name: &str, text: &str) -> Result<(), ClusterError> {
         let path = self.dir().join(name);
         fs::write(&path, text).map_err(|source| file_error("write", &path, source))
     }

@@ -14,6 +14,7 @@ pub mod ec2;
 pub mod load;
 mod node;
 pub mod puts;
+mod registry;
 pub mod sampler;
 pub mod scenarios;
 pub mod starts;

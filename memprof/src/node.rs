@@ -55,10 +55,27 @@ impl Node {
             self.searched = Some(Instant::now());
         }
         found.extend(self.detached.iter().copied().filter(|pid| is_part(*pid)));
+        found.extend(image_workers([&[self.root], &self.detached[..]].concat()));
         found.sort_unstable();
         found.dedup();
         found
     }
+}
+
+/// The descendants that fetch or unpack images. Most of them end before a search would find them.
+fn image_workers(mut parents: Vec<u32>) -> Vec<u32> {
+    let children = Children::new();
+    let mut found = Vec::new();
+    while let Some(parent) = parents.pop() {
+        for pid in children.of(parent) {
+            let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            if matches!(command.split(|byte| *byte == 0).nth(1), Some(b"__fetch" | b"__unpack")) {
+                found.push(pid);
+                parents.push(pid);
+            }
+        }
+    }
+    found
 }
 
 /// Other processes that run the same program as `root`. Each node has its own copy of the program,

@@ -40,7 +40,7 @@ SUBJECTS = {
     "services": Subject(
         "service task runner runtime container image health rollout drain namespace",
         "node:process_runtime:: cluster:live_services:: root rootless containers docker updates wordpress machine "
-        "memprof:tasks memprof:containers memprof:nine",
+        "memprof:tasks memprof:containers memprof:everyday memprof:nine",
     ),
     "compose": Subject(
         "compose everyday docker neighbours taken transfer",

@@ -286,6 +286,7 @@ FULL = [
         apart=True,
         expand=scenarios(without=["executor"]),
     ),
+    Job("memprof:everyday", [*MEMPROF, "everyday"], ["build", "static"], WORLD, apart=True),
     Job(
         "memprof:containers",
         [*MEMPROF, "containers"],

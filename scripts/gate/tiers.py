@@ -24,6 +24,7 @@ GATE = [
     "memprof:script",
     "memprof:containers",
     "memprof:deploys",
+    "memprof:everyday",
     # Earlier releases.
     "containers:stored::",
     "upgrade",

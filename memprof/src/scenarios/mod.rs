@@ -6,6 +6,7 @@
 mod capped;
 mod copies;
 mod deploys;
+mod everyday;
 mod executor;
 mod hooks;
 mod idle;
@@ -248,9 +249,9 @@ fn while_scaling(
     Ok(seen)
 }
 
-/// The number of scenarios that run by default. The last two are left out, because not every
+/// The number of scenarios that run by default. The last three are left out, because not every
 /// machine can run them.
-pub const DEFAULT_COUNT: usize = ALL.len() - 2;
+pub const DEFAULT_COUNT: usize = ALL.len() - 3;
 
 /// All scenarios. The longest ones come first, which helps if several run at a time.
 pub const ALL: &[Scenario] = &[
@@ -270,9 +271,10 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "launches", run: launches::run },
     Scenario { name: "visitors", run: visitors::run },
     Scenario { name: "executor", run: executor::run },
-    // `DEFAULT_COUNT` excludes the last two. Containers need root and an image, and the last
+    // `DEFAULT_COUNT` excludes the last three. Containers need root and an image, and the last
     // scenario needs its own control groups.
     Scenario { name: "containers", run: tasks::run_containers },
+    Scenario { name: "everyday", run: everyday::run },
     Scenario { name: "capped", run: capped::run },
 ];
 
@@ -304,6 +306,8 @@ pub const PHASES: &[&str] = &[
     copies::AFTER,
     hooks::PHASE,
     deploys::PHASE,
+    everyday::PULL,
+    everyday::UP,
     joins::PHASE,
     requests::PHASE,
     capped::PHASE,
