@@ -28,6 +28,7 @@ mod record;
 mod registry;
 mod retries;
 mod server;
+mod unpacking;
 
 pub use error::ImageStoreError;
 pub(crate) use error::cannot;
@@ -37,6 +38,7 @@ pub use name::ImageName;
 pub(crate) use name::mirror;
 pub(crate) use neighbours::Neighbours;
 pub use order::RegistryLogin;
+pub(crate) use order::{ResolveError, TagQuery};
 pub use pushed_images::NewImage;
 
 use self::{
@@ -61,7 +63,7 @@ use disco_model::{
     },
 };
 use disco_os::{frame, helpers, socket_path::SocketPath};
-use futures_lite::FutureExt;
+use futures_lite::{FutureExt, future::zip};
 use smol::{
     Async,
     lock::{Mutex as AsyncMutex, Semaphore},
@@ -117,13 +119,6 @@ pub struct ImageSettings {
     pub patience: Option<Duration>,
     /// The URLs of registries to ask before Docker Hub.
     pub mirrors: Vec<String>,
-}
-
-/// Why a name has no digest. Each has a message for the user.
-pub(crate) enum ResolveError {
-    /// The registry has answered, and does not accept the stored login.
-    LoginRefused(String),
-    Other(String),
 }
 
 /// The images of this node.
@@ -211,15 +206,26 @@ impl Images {
         if let Some(digest) = name.parse::<ImageName>().map_err(ResolveError::Other)?.digest {
             return Ok(digest);
         }
-        match self
-            .child(RESOLVE_PATIENCE, FetchWork::Resolve { name: name.to_owned(), login }, |_| {})
-            .await
-            .map_err(|error| ResolveError::Other(error.into()))?
-        {
-            FetchReport::Resolved(digest) => Ok(digest),
-            FetchReport::LoginRefused(why) => Err(ResolveError::LoginRefused(why)),
-            _ => Err(ResolveError::Other(format!("cannot find out which image `{name}` is"))),
+        let query = TagQuery { name: name.to_owned(), login, wants_documents: false };
+        self.look_up_all(vec![query]).await.remove(name).expect("each query gets an answer")
+    }
+
+    /// Looks the names up side by side, in one process.
+    pub(crate) async fn look_up_all(
+        &self,
+        queries: Vec<TagQuery>,
+    ) -> BTreeMap<String, Result<Digest, ResolveError>> {
+        if queries.is_empty() {
+            return BTreeMap::new();
         }
+        let names: Vec<String> = queries.iter().map(|query| query.name.clone()).collect();
+        let failed = |why: String| vec![Err(ResolveError::Other(why)); names.len()];
+        let answers = match self.child(RESOLVE_PATIENCE, FetchWork::LookUp(queries), |_| {}).await {
+            Ok(FetchReport::LookedUp(answers)) if answers.len() == names.len() => answers,
+            Ok(_) => failed("cannot find out which image it is".into()),
+            Err(error) => failed(error.into()),
+        };
+        names.into_iter().zip(answers).collect()
     }
 
     /// Returns at least an image's `volumes` and `port`. `is_pushed`: no registry has the image,
@@ -270,6 +276,17 @@ impl Images {
         login: Option<RegistryLogin>,
         progress: impl Fn(u8),
     ) -> Result<ImageConfig, ImageStoreError> {
+        self.fetch_for(None, image, login, progress).await
+    }
+
+    /// Like `fetch`. The runner with this socket meanwhile unpacks the layers that have arrived.
+    pub(crate) async fn fetch_for(
+        &self,
+        runner: Option<&Path>,
+        image: &Image,
+        login: Option<RegistryLogin>,
+        progress: impl Fn(u8),
+    ) -> Result<ImageConfig, ImageStoreError> {
         let digest = image
             .digest
             .ok_or_else(|| format!("the digest of the image `{}` is unknown", image.name))?;
@@ -299,7 +316,20 @@ impl Images {
                     .ok_or_else(|| "some of its files are missing after the download".into())
             }
         };
-        self.share(digest, &progress, fetch).await
+        let fetch_and_unpack = async |transfer: &Transfer| {
+            let (goes_on, download) = async_channel::bounded(1);
+            let fetched = async {
+                let _goes_on = goes_on;
+                Box::pin(fetch(transfer)).await
+            };
+            let unpacked = async {
+                if let Some(runner) = runner {
+                    unpacking::during(download, &self.store, digest, runner).await;
+                }
+            };
+            zip(fetched, unpacked).await.0
+        };
+        self.share(digest, &progress, fetch_and_unpack).await
     }
 
     /// Passes the layers of a fetched image to the runner, except for layers that the runner
@@ -455,7 +485,7 @@ impl Images {
         archive: OwnedFd,
         name: Option<String>,
     ) -> Result<Digest, ImageStoreError> {
-        self.import_with(archive, FetchWork::Import { name, joins: None }).await
+        self.import_with(archive, FetchWork::Import { name, joins: None, readable: None }).await
     }
 
     async fn import_with(

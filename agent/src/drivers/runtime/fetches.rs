@@ -50,6 +50,8 @@ pub(crate) struct Fetches {
     report: EventCallback,
     used: Mutex<Used>,
     begun: Mutex<Begun>,
+    /// Held during each prefetch, so that tasks never wait for a place behind them.
+    prefetching: smol::lock::Mutex<()>,
 }
 
 impl Fetches {
@@ -71,6 +73,7 @@ impl Fetches {
             report,
             used: Default::default(),
             begun: Default::default(),
+            prefetching: Default::default(),
         })
     }
 
@@ -136,9 +139,10 @@ impl Fetches {
             self.used().recent.extend(image.digest);
             let fetches = self.clone();
             let fetch = async move {
+                let _turn = fetches.prefetching.lock().await;
                 let login = login.as_ref().and_then(RegistryLogin::of);
-                if let Err(why) = fetches.fetch(&image, login, |_| {}).await {
-                    log::warn!("cannot fetch {} for a mirror: {}", image.name, String::from(why));
+                if let Err(why) = Box::pin(fetches.fetch(&image, login, |_| {})).await {
+                    log::warn!("cannot fetch {} in advance: {}", image.name, String::from(why));
                 }
             };
             self.spawner.0.spawn(fetch).detach();
@@ -164,12 +168,17 @@ impl Fetches {
                 .await
                 .map_err(|error| error.to_string())?;
         }
-        // The download takes most of the time, so it counts as the first 80 percent.
-        self.images.fetch(image, login, |percent| progress(percent / 5 * 4)).await?;
         let digest = image.digest.ok_or("the digest of its image is unknown")?;
         let runner = connect(&self.place, self.node.node).await;
         let _runner = runner.map_err(cannot("reach the process that runs tasks"))?;
-        self.images.unpack(digest, &self.place.socket(), |percent| progress(80 + percent / 5)).await
+        let socket = self.place.socket();
+        // The download takes most of the time, so it counts as the first 80 percent.
+        self.images
+            .fetch_for(Some(&socket), image, login, |percent| progress(percent / 5 * 4))
+            .await?;
+        // The runner may have been replaced meanwhile.
+        let _runner = connect(&self.place, self.node.node).await;
+        self.images.unpack(digest, &socket, |percent| progress(80 + percent / 5)).await
     }
 
     /// The configuration of the image, if the call starts a container.

@@ -142,7 +142,8 @@ async fn say_unused(
         .collect();
     // After `disco down`, the name is right.
     if others.iter().all(|other| other != name) {
-        let near = nearest(name, others.into_iter()).map(|near| format!("; did you mean `{near}`?"));
+        let near =
+            nearest(name, others.into_iter()).map(|near| format!("; did you mean `{near}`?"));
         out.say(format!("note: no service uses `{name}` yet{}", near.unwrap_or_default()));
     }
     Ok(())

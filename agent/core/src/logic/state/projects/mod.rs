@@ -10,6 +10,7 @@ pub(super) mod permissions;
 mod preview_status;
 pub(super) mod previews;
 pub(super) mod records;
+mod repetition;
 pub(super) mod returns;
 pub(super) mod scopes;
 pub(super) mod script;
