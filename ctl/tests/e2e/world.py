@@ -26,13 +26,17 @@ class Failed(Exception):
     """A command has failed, or something expected has not happened."""
 
 
+class TimedOut(Failed):
+    """A command has not ended, which is no refusal."""
+
+
 def run(*command: str | Path, cwd: Path | None = None, stdin: bytes = b"", limit: float = COMMAND_SECONDS, errors: bool = False) -> str:
     """Returns what the command prints, or raises Failed with it. `errors`: also its standard error. It gets ${OUT} with `cwd`."""
     env = {**os.environ, "NO_COLOR": "1", **({"OUT": f"{cwd}.out"} if cwd else {})}
     try:
         done = subprocess.run(command, cwd=cwd, env=env, input=stdin, capture_output=True, timeout=limit, check=False)
     except subprocess.TimeoutExpired:
-        raise Failed(f"no end after {limit} s") from None
+        raise TimedOut(f"no end after {limit} s") from None
     text = (done.stdout + done.stderr if errors or done.returncode else done.stdout).decode(errors="replace")
     if done.returncode:
         raise Failed(text.strip())

@@ -235,11 +235,13 @@ fn a_detached_run_that_cannot_start_stays_until_it_is_stopped() {
     };
     change(&mut cluster, &FIRST, ProjectChange::Run(run.into()));
     let name = detached_name("web", cluster.index);
-    cluster.settle();
+    cluster.plan();
     assert_eq!(cluster.service(&name).spec().stop_timeout_ms, spec("web", 1).stop_timeout_ms);
     let task = cluster.newest(&name).number;
     cluster.report_change(task, |seen| (seen.state, seen.pid) = (TaskState::Failed, 0));
     assert!(!cluster.plan().contains(&Command::ServiceRemove(name.clone())));
+    let condition = cluster.state.condition(cluster.service(&name));
+    assert!(condition.trouble().is_some(), "{condition:?}");
     change(&mut cluster, &FIRST, ProjectChange::ServicesStop(vec![name]));
     assert!(cluster.state.services.is_empty());
 }

@@ -13,7 +13,7 @@ use disco_model::{
         halt::ManualStop,
         health::WaitCondition,
         migration::{migrated_by, migration_name},
-        service::{RestartPolicy, single_of},
+        service::{RestartPolicy, is_detached, single_of},
         service_record::{Rollout, ServiceRecord},
         task::{TaskRecord, TaskState},
     },
@@ -183,8 +183,9 @@ impl<'a> Assessor<'a> {
             return None;
         }
         match &service.roll {
-            // The plan decides when an update has failed, because that may take it back.
-            Rollout::InProgress => None,
+            // The plan decides when an update has failed, because that may take it back. A run
+            // is no update.
+            Rollout::InProgress if !is_detached(&service.name) => None,
             Rollout::Stopped(why) => {
                 let runs = |task: &TaskRecord| {
                     task.seen.state == TaskState::Running && task.seen.restarts < TRIES
@@ -195,7 +196,7 @@ impl<'a> Assessor<'a> {
                     why.clone(),
                 ))
             }
-            Rollout::Done => {
+            Rollout::InProgress | Rollout::Done => {
                 let task =
                     self.current(service).find(|task| task.seen.state == TaskState::Failed)?;
                 let why = task.trouble().unwrap_or("it ended");
