@@ -158,8 +158,10 @@ pub fn spec_of_kind_9() -> ServiceSpec {
 pub fn spec_of_kind_10() -> ServiceSpec {
     let mut spec = ServiceSpec { declares_sigterm: Some(true), ..spec_of_kind_9() };
     let container = spec.container.as_mut().expect("it has an image");
-    container.mounts[0].subpath = Some("logs".into());
-    container.mounts[0].tmpfs = Some("size=1m".into());
+    for mount in &mut container.mounts {
+        mount.subpath = Some("logs".into());
+        mount.tmpfs = Some("size=1m".into());
+    }
     container.surroundings.get_or_insert_default().unset_env = Some(vec!["DEBUG".into()]);
     container.surroundings.get_or_insert_default().other_writers = Some(true);
     spec
