@@ -20,7 +20,6 @@ mod script;
 mod self_test;
 mod server;
 mod startup;
-mod transfer;
 mod upgrade;
 
 use crate::drivers;
@@ -64,7 +63,9 @@ pub fn main(build: BuildFeatures) -> ExitCode {
         Some(argument) if argument == "__neighbours" => {
             drivers::docker::neighbours::main(arguments)
         }
-        Some(argument) if argument == "__transfer" => transfer::main(arguments),
+        Some(argument) if argument == "__transfer" => {
+            drivers::api::clients::transfer::main(arguments)
+        }
         Some(argument) if argument == "__door" => relay::main(arguments.next()),
         _ => run::main(build),
     }

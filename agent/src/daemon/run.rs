@@ -39,7 +39,7 @@ use super::{
     upgrade::{Program, with_own_program},
 };
 use crate::drivers::{
-    api::{Api, KeySockets, first_apply},
+    api::{Api, KeySockets, clients::first_apply},
     docker::DockerWatch,
     images,
     images::Images,

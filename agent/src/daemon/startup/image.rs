@@ -2,7 +2,7 @@
 //! and a join token for its workers (`token`). `disco init --image` writes these files. Machines
 //! that boot from the same image share the CA, so they trust each other at once.
 //!
-//! An image with a project (`drivers/api/first_apply.rs`) needs no command at all: its token is for
+//! An image with a project (`api/clients/first_apply.rs`) needs no command at all: its token is for
 //! managers, and a second one is for volunteers.
 
 use crate::daemon::config::Config;

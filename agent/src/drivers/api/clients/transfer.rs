@@ -10,7 +10,7 @@
 //! | `fill`, `replace` | writes the files of the volume `NAME` | the node |
 //! | `read` | reads them | the volume's number |
 
-use crate::drivers::api::first_apply::push;
+use super::first_apply::push;
 use futures_lite::{StreamExt, stream};
 use proto::{
     Channel, ChannelLimits, Spawner,
@@ -30,7 +30,7 @@ use tonic::Status;
 const PIECE_BYTES: usize = 64 * 1024;
 const AHEAD: usize = 4;
 
-pub(super) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
+pub(crate) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<String> = arguments.map(|it| it.to_string_lossy().into_owned()).collect();
     let Ok([socket, work, name, argument, script]) = <[String; 5]>::try_from(arguments) else {
         eprintln!("error: `discod __transfer` is an internal command of `disco up --from-docker`");
