@@ -35,6 +35,8 @@ pub struct TakenOver {
     /// Where the move was begun.
     pub project_folder: String,
     pub at_ms: u64,
+    /// When the last copy was made, by the cluster's clock.
+    pub filled_ms: u64,
     /// Where the node has each bind mount, by its [`portable`] source.
     pub folders: BTreeMap<String, String>,
     /// By the names in the project.
@@ -192,9 +194,8 @@ pub async fn release_images(
 ) -> Result<(), Failure> {
     for before in read_all(client, project).await.map_err(|e| e.failure("cannot pull"))? {
         let mut record = before.clone();
-        for (name, service) in &mut record.services {
-            let found = pulled.get(&project.full_name(name));
-            service.stands_for.take_if(|tag| found.is_some_and(|found| found.name == *tag));
+        for service in record.services.values_mut() {
+            service.stands_for.take_if(|tag| pulled.values().any(|found| found.name == *tag));
         }
         if record != before {
             record.write(client, project, before.phase).await?;
@@ -257,6 +258,13 @@ impl TakenOver {
             if let Some(service) = self.services.get(name) {
                 let keeps_image = tag.map_or(is_move, |_| service.stands_for.as_deref() == tag);
                 service.lay_over(options, written_ports(&before, name), keeps_image);
+            } else if tag.is_some()
+                && let Some(other) =
+                    self.services.values().find(|it| it.stands_for.as_deref() == tag)
+            {
+                // It may be a renamed service, with the same data.
+                let renamed = TakenService { image: other.image.clone(), ..Default::default() };
+                renamed.lay_over(options, &[], true);
             }
         }
         // With `-f`, the module has another name than the file.
@@ -275,7 +283,7 @@ impl TakenOver {
                 continue;
             };
             let Some(there) = self.folder_for(source) else { continue };
-            if self.is_local && guard::has_keys(&there.join(guard::OWN)) {
+            if self.is_local && there.join(guard::OWN).is_dir() {
                 let target = rest.split(':').next().unwrap_or(rest);
                 hidden.push(json!(format!("{target}/{}", guard::OWN)));
             }

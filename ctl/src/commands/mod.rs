@@ -77,6 +77,9 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Backup(file) => cluster::backup_file::run(session()?, file.as_deref()).await,
         Command::Restore(args) => cluster::restore::run(&global, out, spawner, &args).await,
         Command::Destroy { yes } => {
+            if let Ok(mut session) = session() {
+                projects::from_docker::warn_of_older_data(&mut session).await;
+            }
             match &projects::destroy_projects::of(&Context::new(&global)?)[..] {
                 [] => cluster::destroy::run(&global, out, spawner, yes).await,
                 projects => {

@@ -7,7 +7,7 @@ pub(super) mod destroy_projects;
 pub mod eval;
 pub(super) mod everyday;
 pub(super) mod fetch;
-mod from_docker;
+pub mod from_docker;
 pub mod history;
 pub mod init;
 pub mod kv;

@@ -74,6 +74,9 @@ pub async fn run(
             volumes::fate_of_backups(volume)
         )
     }));
+    if !going.is_empty() {
+        crate::commands::projects::from_docker::warn_of_older_data(&mut session).await;
+    }
     doubts.iter().for_each(|doubt| out.say(doubt));
     if !doubts.is_empty()
         && !ask(out, yes, &format!("Remove from cluster `{}`?", status.cluster)).await?

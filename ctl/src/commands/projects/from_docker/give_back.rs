@@ -4,13 +4,12 @@
 
 use super::{
     docker,
-    inventory::{Container, Inventory, Origin, text},
-    steps::{self, check_room, confirm, shown_volume},
+    inventory::{Container, Inventory, Origin, is_plain, text},
+    steps::{self, Move, check_room, confirm, shown_volume},
     survey::{Differences, anchor, check_may_stop, in_start_order},
-    take_over::Move,
 };
 use crate::{
-    cluster::taken_over::{CopiedVolume, Phase, TakenOver, list, tag_of},
+    cluster::taken_over::{Phase, TakenOver, list, mounts, tag_of},
     commands::{projects::selection, volumes::volume::look},
     compose::{Stack, full_name},
     terminal::message::Failure,
@@ -20,6 +19,8 @@ use disco_model::{
 };
 use proto::v1;
 use std::collections::BTreeSet;
+
+const CREATE: &str = "`docker compose create` there makes one, and starts nothing";
 
 /// A volume of the cluster, the one of Docker that gets its files, and where that one is saved.
 struct Return<'a> {
@@ -164,16 +165,37 @@ fn compare<'a>(
     let run = fingerprint(format!("{}{starts}", record.at_ms).as_bytes()) as u32;
     let mut differences = Differences::default();
     let mut returns = Vec::new();
-    for CopiedVolume { name, service, target, .. } in &record.volumes {
-        let full = project.full_name(name);
-        let from = status.volumes.iter().find(|volume| volume.name == full);
-        let from = from.or(status.volumes.iter().find(|it| it.former_names.contains(&full)));
-        let to = container_of(service).and_then(|it| found.mounts(it).get(&**target).copied());
-        if let (Some(from), Some(Origin::Volume(to))) = (from, to) {
-            let saved = format!("{}-before-{run:08x}", shown_volume(to));
-            returns.push(Return { from, to, saved });
-        } else {
-            differences.add("data", format!("volume {name} is gone, here or in Docker"));
+    let partner =
+        |service: &str, target: &str| match found.mounts(container_of(service)?).get(target) {
+            Some(&Origin::Volume(to)) if found.volume(to).is_some_and(is_plain) => Some(to),
+            _ => None,
+        };
+    let pair =
+        |from, to| Return { from, to, saved: format!("{}-before-{run:08x}", shown_volume(to)) };
+    for copied in &record.volumes {
+        let name = &copied.name;
+        let Some(from) = steps::volume(status, &project.full_name(name)) else {
+            differences
+                .add("data", format!("volume {name} is gone, so Docker keeps its old files"));
+            continue;
+        };
+        if from.made_ms > record.filled_ms {
+            differences.add("overwrite", format!("volume {name} was made anew since the move"));
+        }
+        match partner(&copied.service, &copied.target) {
+            Some(to) => returns.push(pair(from, to)),
+            None => differences.add("data", format!("Docker no longer mounts a volume for {name}")),
+        }
+    }
+    for (service, options) in &stack.services {
+        for (name, target, _) in mounts(options) {
+            if let Some(from) = steps::volume(status, &project.full_name(name))
+                && let Some(to) = partner(service, target)
+                && from.made_ms > record.filled_ms
+                && returns.iter().all(|known| known.from.name != from.name && known.to != to)
+            {
+                returns.push(pair(from, to));
+            }
         }
     }
     for other in found.containers.iter().filter(|it| it.label("project") != record.docker_project) {
@@ -196,25 +218,31 @@ fn compare<'a>(
         let is_used = status.services.iter().any(|it| volume.used_by.contains(&it.name))
             || stack.own_volumes().any(|own| own == name);
         if is_used && !is_in_docker {
-            differences.add("data", format!("volume {name} is new, so Docker would not get it"));
+            differences.add("data", format!("volume {name} is new: {CREATE}"));
         }
     }
     for service in &status.services {
         let name = project.short_name(&service.name);
-        let image = record.services.get(&*name).and_then(|known| known.image.as_ref());
+        let mut images = record.services.values().flat_map(|known| &known.image);
         if container_of(&name).is_none() {
-            differences.add("services", format!("Docker has no container for {name}"));
-        } else if image != Some(&service.image_name)
+            differences.add("services", format!("Docker has no container for {name}: {CREATE}"));
+        } else if images.all(|image| *image != service.image_name)
             && status.volumes.iter().any(|volume| volume.used_by.contains(&service.name))
         {
-            let what = format!("{name} has another image now, whose data Docker's may not read");
+            let what =
+                format!("{name} may have another image now, whose data Docker's may not read");
             differences.add("images", what);
         }
     }
     // After `disco down`, only the file tells which image has run last.
     for (name, known) in &record.services {
         let is_removed = status.services.iter().all(|it| it.name != project.full_name(name));
-        if is_removed && known.image.is_some() && tag_of(stack, name) != known.stands_for.as_deref()
+        let counts = stack.services.iter().any(|(own, _)| own == name)
+            || record.volumes.iter().any(|copied| copied.service == *name);
+        if is_removed
+            && counts
+            && known.image.is_some()
+            && tag_of(stack, name) != known.stands_for.as_deref()
         {
             differences.add("images", format!("{name} may have run a newer image than Docker's"));
         }

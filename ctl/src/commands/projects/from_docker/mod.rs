@@ -34,8 +34,9 @@ use crate::{
 use disco_model::volumes::neighbours::{NeighbourQuery, NeighbourReport};
 use host::Host;
 use proto::v1;
-use std::{fs::File, io::IsTerminal as _};
-use take_over::{Move, Outcome};
+use std::{fs::File, io::IsTerminal as _, time::Duration};
+use steps::Move;
+use take_over::Outcome;
 
 /// The first step of `disco up`. Returns whether it has started all that the command is about.
 pub async fn before_up(session: &mut ClusterSession, args: &UpArgs) -> Result<bool, Failure> {
@@ -201,6 +202,23 @@ pub async fn back(
     }
     let words = format!("{} is back in Docker; Disco keeps its own volumes", names.join(", "));
     session.changed(&v1::WriteReply::default(), words)
+}
+
+/// For the commands that delete volumes. They must work without the cluster, too.
+pub async fn warn_of_older_data(session: &mut ClusterSession) {
+    if !session.declared().has_stacks {
+        return;
+    }
+    let read = proto::with_timeout(Duration::from_secs(3), records(session)).await;
+    for record in read.and_then(Result::ok).unwrap_or_default() {
+        if record.has_data() {
+            session.out.say(format!(
+                "warning: Docker has `{}` stopped, with the volumes of the day of its move; to go \
+                 back with the newest data, first run `disco down --to-docker`",
+                record.stack
+            ));
+        }
+    }
 }
 
 /// Whoever edits such a file in a checkout expects it to arrive.

@@ -1,7 +1,10 @@
 //! What follows a failed move. Docker runs the stack again, if it is certain that no task has touched
 //! the data.
 
-use super::{steps, survey::anchor, take_over::Move};
+use super::{
+    steps::{self, Move},
+    survey::anchor,
+};
 use crate::{
     cluster::{
         rollout::script_of,
@@ -70,7 +73,11 @@ impl Move<'_> {
         modules.choose([anchor(&record.stack)], true);
         let planned = v1::PlanReply { knows_versions: true, ..Default::default() };
         let sent = version::send(&mut self.session.client, &project, &modules, &planned).await;
-        sent.map(drop).map_err(|e| e.failure("cannot take the version back"))
+        sent.map_err(|e| e.failure("cannot take the version back"))?;
+        let session = &mut *self.session;
+        version::note_seen(&mut session.client, &session.context, session.out, &project, None)
+            .await;
+        Ok(())
     }
 
     async fn may_have_run(

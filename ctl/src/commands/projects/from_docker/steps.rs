@@ -10,6 +10,7 @@ use crate::{
     terminal::{
         message::Failure,
         out::Out,
+        progress::Progress,
         prompt::ask,
         text::{plain, size},
     },
@@ -17,6 +18,22 @@ use crate::{
 use disco_model::services::service::{is_detached, single_of};
 use proto::v1::{self, project_write::Change};
 use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _};
+
+pub struct Move<'a> {
+    pub session: &'a mut ClusterSession,
+    pub host: Host,
+    pub modules: &'a Modules,
+    pub stack: &'a Stack,
+    pub args: &'a DockerArgs,
+    pub yes: bool,
+    pub progress: Progress,
+}
+
+/// The volume that has this full name, or had it before a rename.
+pub fn volume<'a>(status: &'a v1::Status, name: &String) -> Option<&'a v1::Volume> {
+    let named = status.volumes.iter().find(|volume| volume.name == *name);
+    named.or(status.volumes.iter().find(|volume| volume.former_names.contains(name)))
+}
 
 pub async fn status(session: &mut ClusterSession) -> Result<v1::Status, Failure> {
     session.client.status(false).await.map_err(|e| e.failure("cannot look at the cluster"))

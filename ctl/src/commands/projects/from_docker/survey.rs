@@ -150,6 +150,7 @@ impl<'a> Survey<'a> {
         for container in containers {
             self.add_mounts(name, options, container, image, &mut service);
             self.compare_variables(name, options, container, image);
+            self.compare_process(name, options, container, image);
         }
         let replicas = options.get("replicas").and_then(Value::as_u64).unwrap_or(1);
         let running = containers.iter().filter(|it| it.former.runs).count();
@@ -355,6 +356,53 @@ impl<'a> Survey<'a> {
             let what =
                 format!("{name} would get other values than {}: {differing}", container.name());
             self.differences.add("variables", what);
+        }
+    }
+
+    /// Docker may have read a further Compose file.
+    fn compare_process(
+        &mut self,
+        name: &str,
+        options: &Options,
+        container: &Container,
+        image: &Value,
+    ) {
+        let (present, usual) = (&container.json["Config"], &image["Config"]);
+        let mut differing = Vec::new();
+        let usual_command =
+            if options.contains_key("entrypoint") { None } else { usual.get("Cmd") };
+        // As one line, because a secret moves words from the entrypoint to the command.
+        let line = |entrypoint: Option<&Value>, command: Option<&Value>| {
+            let words = list(entrypoint).iter().chain(list(command));
+            let words = words.filter_map(|word| self.content(word)).filter(|word| !word.is_empty());
+            Vec::from_iter(words.map(<[u8]>::to_vec))
+        };
+        let wanted = line(
+            options.get("entrypoint").or(usual.get("Entrypoint")),
+            options.get("command").or(usual_command),
+        );
+        if wanted != line(present.get("Entrypoint"), present.get("Cmd")) {
+            differing.push("command");
+        }
+        if text(options.get("user").unwrap_or(&usual["User"])) != text(&present["User"]) {
+            differing.push("user");
+        }
+        for mount in list(container.json.get("Mounts")).iter().filter(|it| it["RW"] == false) {
+            if mounts(options)
+                .any(|(_, target, is_written)| is_written && mount["Destination"] == target)
+            {
+                differing.push("right to write");
+            }
+        }
+        differing.dedup();
+        if !differing.is_empty() && !image.is_null() {
+            let what = format!(
+                "{name} would have another {} than {}; name all of Compose's files with -f: {}",
+                differing.join(" and "),
+                container.name(),
+                container.label("project.config_files")
+            );
+            self.differences.add("services", what);
         }
     }
 

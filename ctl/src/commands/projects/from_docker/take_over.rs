@@ -5,29 +5,23 @@
 
 use super::{
     docker,
-    host::Host,
     inventory::{Inventory, Origin, label},
     recovery::after_start,
-    steps::{self, check_room, confirm, remove_services, services_of, shown_volume},
+    steps::{self, Move, check_room, confirm, remove_services, services_of, shown_volume},
     survey::{Survey, anchor, file_of},
 };
 use crate::{
-    args::table::DockerArgs,
     cluster::{
         rollout::{self, Wait},
         taken_over::{Phase, TakenOver},
     },
-    commands::{
-        projects::{
-            apply::{self, Apply, ApplyStyle},
-            plan, selection,
-        },
-        session::ClusterSession,
+    commands::projects::{
+        apply::{self, Apply, ApplyStyle},
+        plan, selection,
     },
-    compose::Stack,
     folder::modules::Modules,
     render::plan::is_weighty,
-    terminal::{message::Failure, out::now_ms, progress::Progress, text::size},
+    terminal::{message::Failure, out::now_ms, text::size},
 };
 use disco_model::{base::codec, projects::project::ProjectName, services::service::ServiceSpec};
 use proto::v1;
@@ -35,16 +29,6 @@ use std::{collections::BTreeSet, path::Path};
 
 /// A plan takes such an image for one that is sent later.
 const IMAGE_TO_COME: &str = "./from-docker.tar";
-
-pub struct Move<'a> {
-    pub session: &'a mut ClusterSession,
-    pub host: Host,
-    pub modules: &'a Modules,
-    pub stack: &'a Stack,
-    pub args: &'a DockerArgs,
-    pub yes: bool,
-    pub progress: Progress,
-}
 
 pub enum Outcome {
     Moved,
@@ -61,8 +45,12 @@ impl Move<'_> {
         let stopped = stopped.map_or(&[][..], |record| &record.containers);
         let mut found = docker::inventory(&self.host, stopped).await?;
         let is_moved = earlier.as_ref().is_some_and(TakenOver::has_data);
+        let project = self.session.project()?;
+        let present = steps::status(self.session).await?;
+        let exists = |name: &str| steps::volume(&present, &project.full_name(name)).is_some();
         if let Some(mut record) = earlier.clone()
             && is_moved
+            && record.volumes.iter().all(|copied| exists(&copied.name))
             && !steps::has_run_since(&record, &found)
         {
             // A plain `up` may have finished it, with images that must not go back.
@@ -109,7 +97,6 @@ impl Move<'_> {
         }
         self.prepare(&survey).await?;
         let Survey { mut record, groups, .. } = survey;
-        let project = self.session.project()?;
         record.write(&mut self.session.client, &project, Phase::Between).await?;
         let copied = async {
             remove_services(self.session, self.modules, self.stack).await?;
@@ -123,6 +110,7 @@ impl Move<'_> {
             Ok(status) => status,
             Err(failure) => return Err(self.resume(&mut record, failure).await),
         };
+        record.filled_ms = before.volumes.iter().map(|volume| volume.made_ms).max().unwrap_or(0);
         let Err(failure) = self.start(&mut record).await else { return Ok(Outcome::Moved) };
         if record.has_data() && self.withdraw(&mut record, &before).await != Ok(true) {
             return Err(after_start(failure));
@@ -250,7 +238,11 @@ impl Move<'_> {
             lines.insert((format!("volume {}", copied.name), fate));
         }
         for container in groups.iter().flatten() {
-            let fate = "stops, and no longer restarts; files outside of its mounts stay in it";
+            let fate = if container.former.runs {
+                "stops, and no longer restarts; files outside of its mounts stay in it"
+            } else {
+                "does not run now, but its service STARTS, as with any `up`"
+            };
             lines.insert((format!("container {}", container.name()), fate.into()));
         }
         for name in &own {
