@@ -79,6 +79,9 @@ pub async fn run(
     if must_ask && !names.is_empty() {
         doubts.insert(0, format!("this stops and removes {}", names.join(", ")));
     }
+    if !going.is_empty() {
+        crate::commands::projects::from_docker::warn_of_older_data(&mut session).await;
+    }
     doubts.iter().for_each(|doubt| out.say(doubt));
     if !doubts.is_empty()
         && !ask(out, yes, &format!("Remove from cluster `{}`?", status.cluster)).await?
