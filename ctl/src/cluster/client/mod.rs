@@ -520,6 +520,19 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        // Otherwise this large future is part of each caller's, and a debug build runs out of stack.
+        Box::pin(self.try_each_node(attempt_max, again, attempt)).await
+    }
+
+    async fn try_each_node<T, F>(
+        &mut self,
+        attempt_max: Duration,
+        again: fn(&Status) -> bool,
+        attempt: impl Fn(DiscoClient<Channel>) -> F,
+    ) -> Result<T, CallError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
         let mut started = Instant::now();
         let mut pause = PAUSE_FIRST;
         let mut has_asked_seeds = false;
