@@ -5,7 +5,7 @@ use super::{
     version,
 };
 use crate::{
-    compose::stored::{Known, Manifest, Memory},
+    compose::stored::{Known, Manifest, Memory, Place},
     folder::{context::Context, modules::Modules},
     terminal::message::Failure,
 };
@@ -52,8 +52,11 @@ pub async fn modules(
     };
     let is_new = stored.as_ref().is_some_and(|stored| !stored.has_version);
     let cluster = stored.unwrap_or_default();
-    let manifest =
-        Manifest::of(&cluster).unwrap_or(Manifest { fills_unset: is_new, ..Manifest::default() });
+    let manifest = Manifest::of(&cluster).unwrap_or(Manifest {
+        fills_unset: is_new,
+        is_complete: is_new,
+        ..Manifest::default()
+    });
     // A damaged file makes this a folder that never had a variable.
     let memory = memory_file(context, project).map_or_else(Memory::default, |file| {
         let salt = hex::encode(disco_pki::random_bytes::<16>());
@@ -61,10 +64,13 @@ pub async fn modules(
     });
     // So does the loss of the whole `.env`, as by `git clean`.
     let has_env = context.call.directory.as_ref().unwrap_or(&context.folder).join(".env").exists();
+    // And on a server, so does a forgotten `--env-file`.
+    let typed =
+        if context.remote_cluster().is_some() { &context.call.flags.env_files[..] } else { &[] };
     let folder = if is_commit() {
         GIT.to_owned()
     } else {
-        memory.digest(&format!("{} {has_env}", context.folder.display()))
+        memory.digest(&format!("{} {has_env} {typed:?}", context.folder.display()))
     };
     let known = Known { cluster, manifest, memory, folder, is_outline: false };
     let modules = Modules::collect_with(context, &known)?;
@@ -98,7 +104,7 @@ fn memory_file(context: &Context, project: &ProjectName) -> Option<String> {
 }
 
 /// Releases up to 88f832cc have not noted which variables a version had. A lost one then shows only
-/// in a secret that the plan removes.
+/// in a secret that the plan removes or changes.
 async fn check_without_manifest(
     client: &mut Client,
     context: &Context,
@@ -106,7 +112,9 @@ async fn check_without_manifest(
     modules: &Modules,
     has_env: bool,
 ) -> Result<(), Failure> {
-    if context.pushed()?.is_some()
+    let gaps = &modules.variables.gaps;
+    if (has_env || gaps.is_empty())
+        && context.pushed()?.is_some()
         && version::unseen(client, context, project, modules, true).await.is_none()
     {
         return Ok(());
@@ -114,21 +122,30 @@ async fn check_without_manifest(
     let planned = client.plan(modules.request(project)).await;
     let planned = planned.map_err(|e| e.failure("cannot plan").into_no())?;
     for coded in planned.changes.iter().filter_map(|change| change.coded.as_ref()) {
-        let Some(PlannedChange::SecretsChanged { stack, removed, .. }) =
+        let Some(PlannedChange::SecretsChanged { stack, removed, changed, .. }) =
             PlannedChange::read(&coded.into())
         else {
             continue;
         };
-        let unknown = modules.variables.unknown.iter().map(String::as_str);
-        let lacking: Vec<&str> = unknown
-            .filter(|name| !has_env || removed.contains(&format!("{stack}-{name}")))
-            .collect();
-        if !removed.is_empty()
+        // A secret that is one whole variable has no gap.
+        let entries = &modules.variables.entries;
+        let changed = changed
+            .into_iter()
+            .filter(|name| entries.iter().all(|entry| entry.place != Place::Secret(name.clone())));
+        let lost: Vec<String> = removed.iter().cloned().chain(changed).collect();
+        let is_lacking = |name: &&str| {
+            gaps.contains(*name)
+                || !has_env && !removed.is_empty()
+                || removed.contains(&format!("{stack}-{name}"))
+        };
+        let lacking: Vec<&str> =
+            modules.variables.unknown.iter().map(String::as_str).filter(is_lacking).collect();
+        if !lost.is_empty()
             && !lacking.is_empty()
             && modules.stacks.iter().any(|own| own.name == stack)
         {
             return Err(Failure::negative(format!("this folder lacks {}", lacking.join(", ")))
-                .because(format!("the project would lose the secrets {}", removed.join(", ")))
+                .because(format!("the project would lose the secrets {}", lost.join(", ")))
                 .hint(
                     "set each variable, or clear it with `NAME=`; an upgraded cluster keeps them \
                      after one apply from a folder that has them",

@@ -158,7 +158,12 @@ impl Variables {
                 &mut unset,
             );
         }
-        let text = filled.map_err(|why| place.error(why))?;
+        let mut text = filled.map_err(|why| place.error(why))?;
+        // A cleared variable gets no new secret, for which the plan would ask again.
+        for unset in text.unset.iter_mut().filter(|unset| self.ledger.was_replaced(&unset.variable))
+        {
+            unset.gap = None;
+        }
         for name in unset {
             notes.warn_once(
                 &name,

@@ -186,6 +186,8 @@ async fn send_local(project: &mut Project) -> Result<(), Failure> {
         return Ok(());
     }
     let own = modules::project(&project.context)?;
-    let mut modules = Modules::collect(&project.context)?;
+    let context = project.context.clone();
+    let mut modules =
+        crate::cluster::variables::modules(project.cluster_client()?, &context, &own).await?;
     load::send_local(project, &own, &mut modules).await.map(drop)
 }

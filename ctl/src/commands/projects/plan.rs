@@ -311,6 +311,11 @@ pub fn say_reads(out: Out, modules: &Modules) {
     reads(modules)
         .iter()
         .for_each(|read| out.say(format!("{}: {}", read.subject, plain(&read.detail))));
+    if let Some(name) = modules.variables.kept.first() {
+        out.say(format!(
+            "  stored values also replace defaults; to clear one, set it like `{name}=`"
+        ));
+    }
 }
 
 /// Whether the plan adds this service.

@@ -11,7 +11,6 @@ use crate::{
     terminal::{
         message::{Exit, Failure},
         out::now_ms,
-        progress::Progress,
         prompt::hidden,
         table::Table,
         text::age,
@@ -87,8 +86,13 @@ async fn change(
     let project = session.project()?;
     let listed = names.join(", ");
     let (what, done) = if names.len() == 1 { ("secret", "is set") } else { ("secrets", "are set") };
+    let is_rollback = matches!(change, Change::SecretsRollback(_));
+    let back = if is_rollback { " back" } else { "" };
     let cannot = |error: CallError| error.failure(format!("cannot set {what} `{listed}`"));
     let before = session.client.status(false).await.map_err(cannot)?;
+    if !is_rollback {
+        secret_delivery::check_unambiguous(&mut session.client, &project, names).await?;
+    }
     let earlier = read(&mut session, false).await?;
     let reply = session.client.change(&project, change).await.map_err(cannot)?;
     let mut secrets = read(&mut session, false).await?;
@@ -99,7 +103,7 @@ async fn change(
         }
     }
     secret_delivery::follow(&mut session, &before, &secrets, names, wait).await?;
-    session.changed(&reply, format!("{what} {listed} {done}"))
+    session.changed(&reply, format!("{what} {listed} {done}{back}"))
 }
 
 /// Reads a value from standard input, up to two bytes more than the size limit. One extra byte

@@ -10,7 +10,7 @@ use crate::{
         rollout, variables,
     },
     commands::session::ClusterSession,
-    compose::stored::{Manifest, Obstacle},
+    compose::stored::{Manifest, Obstacle, Place},
     terminal::{message::Failure, out::Out, progress::Progress},
 };
 use disco_model::{
@@ -26,7 +26,7 @@ use proto::{
     states::Roll,
     v1::{self, deploy_change::Step, project_read::Query, read_reply},
 };
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// `names` have just been set. `secrets`: all that the project has now.
 ///
@@ -40,9 +40,22 @@ pub async fn follow(
     wait: bool,
 ) -> Result<(), Failure> {
     let project = &session.project()?;
+    let declared = session.declared().variables;
     let (client, out) = (&mut session.client, session.out);
     let set = || secrets.iter().filter(|secret| names.contains(&secret.name));
-    let unreached = unreached(client, project, before, secrets, names).await?;
+    let mut unreached = unreached(client, project, before, secrets, names).await?;
+    // If an earlier release has applied the project, only the folder tells which variables it has.
+    if let Some(stored) = variables::stored(client, project).await.map_err(cannot)?
+        && stored.has_version
+        && Manifest::of(&stored).is_none_or(|manifest| !manifest.is_complete)
+    {
+        let is_variable = |name: &&String| {
+            declared.unknown.contains(*name)
+                || declared.entries.iter().any(|entry| entry.name == **name)
+        };
+        unreached
+            .extend(names.iter().filter(is_variable).map(|name| (name.clone(), Obstacle::Unset)));
+    }
     for secret in set().filter(|secret| secret.used_by.is_empty()) {
         if !secret.name.starts_with(REGISTRY)
             && unreached.iter().all(|(name, _)| *name != secret.name)
@@ -71,6 +84,30 @@ pub async fn follow(
         }
         _ => Ok(()),
     }
+}
+
+/// # Errors
+/// The files of one stack have several values under one of these names, like two passwords.
+pub async fn check_unambiguous(
+    client: &mut Client,
+    project: &ProjectName,
+    names: &[String],
+) -> Result<(), Failure> {
+    let entries = manifest(client, project).await?.unwrap_or_default().entries;
+    let mut seen = BTreeMap::new();
+    for entry in entries.iter().filter(|entry| names.contains(&entry.name)) {
+        if let Place::Secret(secret) = &entry.place
+            && let Some(other) = seen.insert((&entry.stack, &entry.name), secret)
+            && other != secret
+        {
+            return Err(Failure::negative(format!(
+                "{} has several values in this project",
+                entry.name
+            ))
+            .hint(format!("edit its file, or set one of the secrets {other} and {secret}")));
+        }
+    }
+    Ok(())
 }
 
 fn cannot(error: CallError) -> Failure {
@@ -142,7 +179,8 @@ async fn say_unused(
         .collect();
     // After `disco down`, the name is right.
     if others.iter().all(|other| other != name) {
-        let near = nearest(name, others.into_iter()).map(|near| format!("; did you mean `{near}`?"));
+        let near =
+            nearest(name, others.into_iter()).map(|near| format!("; did you mean `{near}`?"));
         out.say(format!("note: no service uses `{name}` yet{}", near.unwrap_or_default()));
     }
     Ok(())

@@ -33,6 +33,7 @@ fn check<'a>(ledger: &Ledger, node: &'a Node, path: &mut Vec<&'a str>) -> Result
             }
         }
         Value::Text(text) if takes_secrets(path) => {
+            text.gaps().for_each(|(name, _)| ledger.note_gap(name));
             let has_gaps = ledger.fills_unset() && path.starts_with(&["services", "environment"]);
             for unset in text.unset.iter().filter(|unset| !has_gaps || unset.gap.is_none()) {
                 ledger.note(&unset.variable, Obstacle::Unset);

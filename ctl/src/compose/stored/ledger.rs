@@ -48,9 +48,13 @@ impl Ledger {
             .map(|name| Entry { stack: stack.into(), name: name.clone(), ..Entry::default() })
             .collect();
         let entries = known.manifest.entries.iter().filter(|entry| entry.stack == stack);
+        // What was read from `.env` as an `env_file` is there for `${NAME}` too.
+        let of_env = entries.clone().filter(|entry| entry.file == ".env");
+        let of_env: Vec<_> =
+            of_env.map(|entry| Entry { file: INTERPOLATED.into(), ..entry.clone() }).collect();
         // Equal values share a secret, so they must have equal placeholders.
         let mut numbers = BTreeMap::new();
-        for entry in by_hand.iter().chain(entries) {
+        for entry in by_hand.iter().chain(&of_env).chain(entries) {
             let number = *numbers.entry((&entry.name, entry.secret())).or_insert_with(|| {
                 let is_whole = matches!(entry.place, Place::Secret(_));
                 let kept = KeptValue { secret: entry.secret().cloned(), is_whole };
@@ -71,6 +75,11 @@ impl Ledger {
 
     pub fn fills_unset(&self) -> bool {
         self.known.manifest.fills_unset
+    }
+
+    /// Whether a folder has ended an override of this variable.
+    pub fn was_replaced(&self, name: &str) -> bool {
+        self.known.manifest.replaced.contains_key(name)
     }
 
     /// The value that counts. `own`: that of the folder or the shell.
@@ -234,10 +243,16 @@ impl Ledger {
         Some(text)
     }
 
+    pub fn note_gap(&self, name: &str) {
+        self.found.borrow_mut().gaps.insert(name.into());
+    }
+
     /// See `Findings::unknown`.
     pub fn note_unknown(&self, name: &str) {
-        let entries = &self.known.manifest.entries;
-        if !name.starts_with("COMPOSE_") && entries.iter().all(|entry| entry.stack != self.stack) {
+        let manifest = &self.known.manifest;
+        let may_be_renamed = !manifest.entries.is_empty()
+            && manifest.entries.iter().all(|entry| entry.stack != self.stack);
+        if !name.starts_with("COMPOSE_") && (!manifest.is_complete || may_be_renamed) {
             self.found.borrow_mut().unknown.insert(name.into());
         }
     }

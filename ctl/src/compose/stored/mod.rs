@@ -36,6 +36,8 @@ pub struct Manifest {
     /// An unset variable in `environment` makes a secret, which `disco secret set` can fill. In a
     /// project of an earlier release, that would restart services.
     pub fills_unset: bool,
+    /// False while services may have variables from an earlier release, which has noted none.
+    pub is_complete: bool,
 }
 
 /// A variable that has a value.
@@ -102,6 +104,8 @@ pub struct Findings {
     pub kept: BTreeSet<String>,
     /// The variables and files that the folder lacks, in stacks of which the manifest says nothing.
     pub unknown: BTreeSet<String>,
+    /// The variables that leave a gap in a field that takes secrets.
+    pub gaps: BTreeSet<String>,
 }
 
 impl Manifest {
@@ -139,6 +143,7 @@ impl Findings {
         self.overridden.extend(other.overridden);
         self.kept.extend(other.kept);
         self.unknown.extend(other.unknown);
+        self.gaps.extend(other.gaps);
     }
 }
 
@@ -178,8 +183,17 @@ impl Known {
         let mut unreached = old.unreached.clone();
         unreached.retain(|_, why| !is_whole || *why == Obstacle::Nested && !found.kept.is_empty());
         unreached.extend(found.unreached.iter().cloned());
-        let entries = entries.into_values().cloned().collect();
-        Manifest { entries, replaced, unreached, fills_unset: old.fills_unset }
+        // A branch that uses such a variable again must be refused, and not get an empty value.
+        let unused = old.entries.iter().filter(|entry| {
+            entry.place != Place::Empty
+                && !found.dropped.contains(entry)
+                && !entries.contains_key(&entry.key())
+        });
+        let unused: Vec<_> =
+            unused.map(|entry| Entry { place: Place::Nowhere, ..entry.clone() }).collect();
+        let entries = entries.into_values().cloned().chain(unused).collect();
+        let is_complete = old.is_complete || is_whole;
+        Manifest { entries, replaced, unreached, fills_unset: old.fills_unset, is_complete }
     }
 
     pub fn next_memory(&self, found: &Findings) -> Memory {

@@ -109,3 +109,14 @@ fn only_an_edit_replaces_a_value_by_hand() {
         assert_eq!(found.kept.len() + found.overridden.len(), usize::from(!replaces), "{env}");
     }
 }
+
+#[test]
+fn a_variable_stays_known_while_the_file_changes() {
+    let (_, _, mut ci) = applied("env_file: .env", "K=live");
+    let kept =
+        |known: &Known| stack("environment: [K]", None, known).expect("it is valid").variables.kept;
+    assert!(kept(&ci).contains("K"));
+    ci.cluster.composed.clear();
+    ci.manifest = ci.next_manifest(&Default::default(), true, |_| false);
+    assert!(kept(&ci).contains("K"));
+}

@@ -314,6 +314,11 @@ fn project_changes() -> [(&'static str, ProjectChange); 33] {
             sources: Some(vec![1, 2].into()),
             ..ProjectVersion::default()
         })),
+        Apply(Box::new(ProjectVersion {
+            files: texts("cluster.js"),
+            variables: Some("{}".into()),
+            ..ProjectVersion::default()
+        })),
         SecretsSet([("db".into(), vec![1, 3].into())].into()),
         SecretsGenerated([("db".into(), vec![1, 4].into())].into()),
         SecretsRollback(vec!["db".into()]),

@@ -9,6 +9,7 @@ use disco_model::{
     command::{Command, ProjectChange},
     projects::{
         project::ProjectName,
+        rollback::UpdateOrigin,
         script::Declaration,
         secret::{BACKUP_KEY, SecretValue},
         variables::{Composition, KeptValue, VariableUse},
@@ -143,6 +144,11 @@ fn a_secret_of_a_deploy_reaches_each_version_that_had_its_value() {
     run_scripts(world, &web(site()));
     assert_eq!(url(world), "new@a");
     set(world, ProjectName::FIRST, "key", "newer");
+    let again = version(world, blog(), "newer", "a", key());
+    written(world.ask(deployer(&blog(), ""), again)).expect("the version is stored");
+    run_scripts(world, &web(site()));
+    let way_back = UpdateOrigin::DeploySecrets(vec!["key".into()]);
+    assert_eq!(world.replica.state().services["blog/web"].origin, Some(way_back));
     assert_eq!(url(world), "newer@a");
     let claimed = VariableUse { deploy_secret: Some("key".into()), ..key() };
     assert_eq!(up(world, "other", "a", claimed), "other@a");
@@ -160,11 +166,14 @@ fn a_generated_secret_stays_as_long_as_the_data_of_its_removed_project() {
     for _ in 0..2 {
         assert_eq!(apply(world, &Principal::Admin, &blog(), &declaration), "");
         set(world, blog(), "other", "1");
-        values.push(url(world));
+        world.advance(5_000);
+        let mut secrets = world.replica.state().secrets.iter().flatten();
+        let (_, record) = secrets.find(|(key, _)| key.name == "s-URL").expect("it is generated");
+        values.push(record.sealed.clone());
         change(world, ProjectChange::Remove).expect("the project exists");
         assert_eq!(url(world), "");
     }
-    assert!(values[0].len() == 32 && values[0] == values[1], "{values:?}");
+    assert_eq!(values[0], values[1]);
     let number = world.replica.state().volume("blog/data").expect("the volume stays").number;
     let to_trash = VolumeChange::Remove { name: "blog/data".into(), used: false };
     for step in [to_trash, VolumeChange::Delete { number, early: true }] {

@@ -8,7 +8,6 @@ use crate::{
         rollout::{self, Wait, scope},
     },
     commands::{projects::plan, session::ClusterSession},
-    folder::modules::Modules,
     terminal::{
         message::{Exit, Failure},
         progress::Progress,

@@ -40,6 +40,14 @@ impl State {
         for (name, secret) in set.secrets.iter().flatten().chain(of_untouched) {
             changes.stacks.insert(secret.stack.clone());
             match self.secret(project, name) {
+                // The version of an earlier release does not say where an override belongs.
+                Some(known)
+                    if is_return
+                        && secret.composition.is_none()
+                        && self.composed_fingerprint(project, known.composition.as_deref()).1 =>
+                {
+                    changes.kept.push(name.clone())
+                }
                 Some(known) if is_return && known.stack().is_none() => {
                     changes.kept.extend((known.sealed != **secret.value).then(|| name.clone()))
                 }

@@ -378,6 +378,15 @@ impl State {
                 });
                 continue;
             }
+            // A deploy that a new secret has begun must leave the way back from that secret.
+            let tries_secret = service.roll == Rollout::InProgress
+                && matches!(
+                    service.origin,
+                    Some(UpdateOrigin::Secrets(_) | UpdateOrigin::DeploySecrets(_))
+                );
+            if spares_others && !is_changed && tries_secret {
+                continue;
+            }
             // A version whose update was not complete is nothing to go back to.
             let unfinished = before.and_then(|before| before.unfinished.clone());
             service.origin = number.and_then(|number| {
