@@ -86,6 +86,8 @@ pub fn with_flags(message: &str) -> String {
     if !IS_LOCAL_RUN.load(Ordering::Relaxed) {
         return message.to_owned();
     }
+    let message = message.replace("| disco image ", "| disco --local image ");
+    let message = message.replace("| disco secret ", "| disco --local secret ");
     let mut parts = message.split("`disco ");
     let mut text = parts.next().unwrap_or_default().to_owned();
     for rest in parts {

@@ -124,10 +124,13 @@ pub fn differences(planned: &v1::PlanReply) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for coded in planned.changes.iter().filter_map(|change| change.coded.as_ref()) {
         match PlannedChange::read(&coded.into()) {
-            Some(PlannedChange::ServiceChanged { service, options, changes, .. })
-                if !options.is_empty() =>
-            {
-                found.push((service, plain(&changes.join(", "))));
+            Some(PlannedChange::ServiceChanged { service, options, changes, .. }) => {
+                // The plan of a run leaves out what the service waits for.
+                let real = options.iter().zip(changes).filter(|(option, _)| *option != "after");
+                let texts = Vec::from_iter(real.map(|(_, text)| text));
+                if !texts.is_empty() {
+                    found.push((service, plain(&texts.join(", "))));
+                }
             }
             Some(PlannedChange::SecretsChanged { restarts, .. }) => {
                 found.extend(restarts.into_iter().map(|it| (it, "the value of a secret".into())));
