@@ -75,7 +75,7 @@ pub struct FetchOrder {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum FetchWork {
     /// Ask registries which digests names stand for. The answer is `LookedUp`.
-    #[n(0)]
+    #[n(7)]
     LookUp(#[n(0)] Vec<TagQuery>),
     /// Fetch an image. The answer is `Done`.
     #[n(1)]
@@ -165,7 +165,7 @@ pub enum FetchReport {
     #[n(5)]
     Platforms(#[n(0)] Vec<String>),
     /// In the order of the queries.
-    #[n(6)]
+    #[n(8)]
     LookedUp(#[n(0)] Vec<Result<Digest, ResolveError>>),
     /// See `Room::want`. The work goes on.
     #[n(7)]
