@@ -60,17 +60,18 @@ def tar(files: dict[str, tuple[int, int, bytes]], links: dict[str, str]) -> byte
     return out.getvalue()
 
 
-def image(name: str, settings: dict[str, object]) -> bytes:
-    """The image `box` with other settings, in the format of `docker save`."""
+def image(name: str, settings: dict[str, object], *further: bytes) -> bytes:
+    """The image `box` with other settings and `further` layers, in the format of `docker save`."""
     files = {path: (mode, owner, text.encode()) for path, (mode, owner, text) in FILES.items()}
     files["bin/busybox"] = (0o755, 0, Path(shutil.which("busybox") or "busybox").read_bytes())
     layer = tar(files, {f"bin/{applet}": "busybox" for applet in run("busybox", "--list").split() if applet != "busybox"})
+    layers = {"layer.tar": layer} | {f"layer{number}.tar": data for number, data in enumerate(further)}
     config = {
         "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()],
         "os": "linux",
         "config": {"Cmd": ["serve"], **settings},
-        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]},
+        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(data).hexdigest()}" for data in layers.values()]},
     }
-    manifest = [{"Config": "config.json", "RepoTags": [f"{name}:latest"], "Layers": ["layer.tar"]}]
-    parts = {"manifest.json": json.dumps(manifest).encode(), "config.json": json.dumps(config).encode(), "layer.tar": layer}
+    manifest = [{"Config": "config.json", "RepoTags": [f"{name}:latest"], "Layers": list(layers)}]
+    parts = {"manifest.json": json.dumps(manifest).encode(), "config.json": json.dumps(config).encode(), **layers}
     return tar({path: (0o644, 0, data) for path, data in parts.items()}, {})

@@ -19,7 +19,7 @@ def publish(settings):
 
 
 def publish_archive(tag, saved):
-    """`saved`: an image of one layer, as `docker save` writes it."""
+    """`saved`: an image, as `docker save` writes it."""
 
     def stored(data, kind):
         digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
@@ -28,20 +28,24 @@ def publish_archive(tag, saved):
 
     with tarfile.open(fileobj=io.BytesIO(saved)) as archive:
         files = {os.path.normpath(entry.name): entry for entry in archive}
-        config, layer = (archive.extractfile(files[name]).read() for name in ("config.json", "layer.tar"))
-    parts = {"config": stored(config, "config.v1+json"), "layers": [stored(layer, "layer.v1.tar")]}
+        names = json.load(archive.extractfile(files["manifest.json"]))[0]["Layers"]
+        config, *layers = (archive.extractfile(files[name]).read() for name in ("config.json", *names))
+    parts = {"config": stored(config, "config.v1+json"), "layers": [stored(layer, "layer.v1.tar") for layer in layers]}
     FILES[tag] = json.dumps({"schemaVersion": 2, "mediaType": OCI + "manifest.v1+json", **parts}).encode()
     stored(FILES[tag], "")
 
 
 class SlowRegistry(BaseHTTPRequestHandler):
     pause = 0.3
+    # Gets the path of each request before it is answered.
+    before = staticmethod(lambda _: None)
     # Docker tries TLS first, and goes on without it only after an answer in HTTP.
     default_request_version = "HTTP/1.0"
 
     def do_HEAD(self):
+        type(self).before(self.path)
         data = FILES.get(self.path.split("/")[-1], b"{}")
-        self.send_response(200)
+        self.send_response(404 if "/manifests/" in self.path and data == b"{}" else 200)
         self.send_header("Content-Type", OCI + "manifest.v1+json")
         self.send_header("Content-Length", str(len(data)))
         self.send_header("Docker-Content-Digest", f"sha256:{hashlib.sha256(data).hexdigest()}")
