@@ -74,7 +74,7 @@ impl Artifacts {
 
 /// Reads a file on a helper thread, a little ahead of the receiver, until the file ends or the
 /// receiver is dropped.
-pub(crate) fn chunks(mut file: File) -> Receiver<io::Result<Bytes>> {
+pub(crate) fn chunks(mut file: impl Read + Send + 'static) -> Receiver<io::Result<Bytes>> {
     let (sender, chunks) = async_channel::bounded(1);
     drop(helpers::unblock(move || {
         loop {

@@ -1,11 +1,11 @@
 //! Serves this node's images to other nodes.
 
-use super::{Images, manifest::Blob};
+use super::{Images, blobs::BlobStore, manifest::Blob};
 use disco_model::base::digest::Digest;
-use disco_os::{helpers, plain_file};
+use disco_os::{digest::HashingReader, helpers, plain_file};
 use std::{
     fs::File,
-    io::{Seek, SeekFrom},
+    io::{self, Read, Seek, SeekFrom},
 };
 
 impl Images {
@@ -17,12 +17,45 @@ impl Images {
 
     /// Opens a file of an image and seeks to `offset`. Returns `None` if this node does not have
     /// the file.
-    pub(crate) async fn open_file(&self, file: Digest, offset: u64) -> Option<File> {
-        let path = self.store.path(&file);
-        let open = move || {
-            let mut file = plain_file::open(&path)?;
-            file.seek(SeekFrom::Start(offset)).map(|_| file)
+    pub(crate) async fn open_file(
+        &self,
+        file: Digest,
+        offset: u64,
+    ) -> Option<Box<dyn Read + Send>> {
+        let store = self.store.clone();
+        let open = move || -> io::Result<Box<dyn Read + Send>> {
+            let mut opened = plain_file::open(&store.path(&file))?;
+            if offset == 0 {
+                return Ok(Box::new(Checked {
+                    from: Some(HashingReader::new(opened)),
+                    digest: file,
+                    store,
+                }));
+            }
+            opened.seek(SeekFrom::Start(offset))?;
+            Ok(Box::new(opened))
         };
         helpers::unblock(open).await.ok()
+    }
+}
+
+/// Deletes a file that turns out to be damaged. Otherwise each push would leave it out as known.
+struct Checked {
+    from: Option<HashingReader<File>>,
+    digest: Digest,
+    store: BlobStore,
+}
+
+impl Read for Checked {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let Some(from) = &mut self.from else { return Ok(0) };
+        let read = from.read(buffer)?;
+        let ended = self.from.take_if(|_| read == 0 && !buffer.is_empty());
+        if ended.is_some_and(|from| from.finish() != self.digest)
+            && self.store.delete_damaged(&self.digest)?
+        {
+            log::warn!("deleted the damaged image file {}", self.digest);
+        }
+        Ok(read)
     }
 }
