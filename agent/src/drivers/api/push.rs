@@ -136,7 +136,7 @@ impl Push {
         order: Option<BuildOrder>,
         pieces: Streaming<v1::ImagePiece>,
     ) -> Result<v1::ImagePushed, Status> {
-        let related = self.related_images().await;
+        let related = self.related_images().await?;
         let known = self.api.images.layers_of(related.clone()).await;
         let archive: Replies<Vec<u8>> = match order {
             Some(order) => {
@@ -171,14 +171,12 @@ impl Push {
         Ok(v1::ImagePushed { name: self.name.clone(), digest, bytes, managers, missing, index })
     }
 
-    /// The last image of this name, and the newest others of its project. Without a leader there are
-    /// none, and the whole image is sent.
-    async fn related_images(&self) -> Vec<Digest> {
-        let status = self.api.leaders_status(Principal::Admin).await;
-        let mut images = status.map(|status| status.images).unwrap_or_default();
+    /// The last image of this name, and the newest others of its project.
+    async fn related_images(&self) -> Result<Vec<Digest>, Status> {
+        let mut images = self.api.leaders_status(Principal::Admin).await?.images;
         images.retain(|image| owner(&image.name) == owner(&self.name));
         images.sort_by_key(|image| (image.name != self.name, Reverse(image.pushed_ms)));
-        images.iter().take(RELATED_MAX).filter_map(|image| image.digest.parse().ok()).collect()
+        Ok(images.iter().take(RELATED_MAX).filter_map(|image| image.digest.parse().ok()).collect())
     }
 
     /// Feeds the archive to the child process that reads it. `readable`: see `FetchWork::Import`.
