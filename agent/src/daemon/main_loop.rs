@@ -292,7 +292,7 @@ impl MainLoop {
             Effect::Drains { node, orders } => self.drains.set(&node, orders),
             Effect::AskForPolls(tasks) => self.polls = Some(polls::ask_for(&self.api, tasks)),
             Effect::Images(images) => self.runtime.images.have(images),
-            Effect::Prefetch(images) => self.runtime.fetches.prefetch(images),
+            Effect::Prefetch(images) => self.runtime.fetches.set_upcoming(images),
             Effect::Heartbeat(url) => {
                 let replica = self.handle.clone();
                 let sent = async move {

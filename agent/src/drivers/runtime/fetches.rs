@@ -52,6 +52,8 @@ pub(crate) struct Fetches {
     begun: Mutex<Begun>,
     /// Held during each prefetch, so that tasks never wait for a place behind them.
     prefetching: smol::lock::Mutex<()>,
+    /// The images whose prefetch has not ended.
+    queued: Mutex<BTreeMap<Digest, Purpose>>,
 }
 
 impl Fetches {
@@ -74,6 +76,7 @@ impl Fetches {
             used: Default::default(),
             begun: Default::default(),
             prefetching: Default::default(),
+            queued: Default::default(),
         })
     }
 
@@ -133,17 +136,37 @@ impl Fetches {
         self.begun().insert((number, version.is_some()), fetch);
     }
 
-    /// Fetches images that no task needs yet. Each call keeps them for one more clean-up.
+    /// Fetches images for the standby of a service. Each call keeps them for one more clean-up.
     pub(crate) fn prefetch(self: &Arc<Fetches>, images: Vec<(Image, Option<SecretValue>)>) {
+        self.enqueue(images, Purpose::Standby);
+    }
+
+    /// Replaces the list of images of waiting services. A download that has begun goes on: mostly its
+    /// image has left the list because a task needs it now.
+    pub(crate) fn set_upcoming(self: &Arc<Fetches>, images: Vec<(Image, Option<SecretValue>)>) {
+        for purpose in self.queued().values_mut().filter(|it| **it == Purpose::WaitingService) {
+            *purpose = Purpose::Gone;
+        }
+        self.enqueue(images, Purpose::WaitingService);
+    }
+
+    fn enqueue(self: &Arc<Fetches>, images: Vec<(Image, Option<SecretValue>)>, purpose: Purpose) {
         for (image, login) in images {
-            self.used().recent.extend(image.digest);
+            let Some(digest) = image.digest else { continue };
+            self.used().recent.insert(digest);
+            if self.queued().insert(digest, purpose).is_some() {
+                continue;
+            }
             let fetches = self.clone();
             let fetch = async move {
                 let _turn = fetches.prefetching.lock().await;
+                let is_wanted = fetches.queued().get(&digest) != Some(&Purpose::Gone);
                 let login = login.as_ref().and_then(RegistryLogin::of);
-                if let Err(why) = Box::pin(fetches.fetch(&image, login, |_| {})).await {
+                if is_wanted && let Err(why) = Box::pin(fetches.fetch(&image, login, |_| {})).await
+                {
                     log::warn!("cannot fetch {} in advance: {}", image.name, String::from(why));
                 }
+                fetches.queued().remove(&digest);
             };
             self.spawner.0.spawn(fetch).detach();
         }
@@ -272,6 +295,10 @@ impl Fetches {
         self.place.service.is_some() || has_some(self.place.tasks.join(layers::FOLDER))
     }
 
+    fn queued(&self) -> MutexGuard<'_, BTreeMap<Digest, Purpose>> {
+        self.queued.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn begun(&self) -> MutexGuard<'_, Begun> {
         self.begun.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -284,6 +311,14 @@ impl Fetches {
 /// The latest fetches of each task. The flag is `false` for the task's own image, and `true` for
 /// the image of its service's next version. Dropping a fetch cancels it.
 type Begun = BTreeMap<(TaskNumber, bool), smol::Task<()>>;
+
+/// Why an image is fetched before a task needs it.
+#[derive(Clone, Copy, PartialEq)]
+enum Purpose {
+    Standby,
+    WaitingService,
+    Gone,
+}
 
 /// The images that tasks need.
 #[derive(Default)]

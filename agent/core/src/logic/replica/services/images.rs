@@ -57,16 +57,15 @@ impl NodeImages {
         ImageSources { nodes, is_complete: is_current, is_pushed }
     }
 
-    /// Asks once for each of `NodeOrders::upcoming_images`.
+    /// Sends the driver `NodeOrders::upcoming_images`, if they have changed.
     pub(super) fn prefetch(
         &mut self,
-        mut images: Vec<(Image, Option<SecretValue>)>,
+        images: Vec<(Image, Option<SecretValue>)>,
         outbox: &mut Outbox,
     ) {
-        let all = images.iter().map(|(image, _)| image.clone()).collect();
-        let asked = std::mem::replace(&mut self.upcoming, all);
-        images.retain(|(image, _)| !asked.contains(image));
-        if !images.is_empty() {
+        let all = images.iter().map(|(image, _)| image);
+        if !all.clone().eq(&self.upcoming) {
+            self.upcoming = all.cloned().collect();
             outbox.push(Effect::Prefetch(images));
         }
     }
