@@ -55,6 +55,8 @@ pub async fn send(
 
 /// The log index of the version in force, if [`send`] would only repeat it. `script`: the project's
 /// status. A plan does not see the Compose files, in which a comment may have changed.
+///
+/// A `stop` or `scale` since the plan stays, as if it had come just after this apply.
 pub async fn repeated(
     client: &mut Client,
     project: &ProjectName,

@@ -5,6 +5,7 @@
 
 use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
+    base::codec,
     projects::{
         project::ProjectName,
         rollback::UpdateOrigin,
@@ -13,6 +14,9 @@ use disco_model::{
     },
     services::service_record::Rollout,
 };
+
+/// The copy of a larger state would cost too much memory. Then each apply is stored.
+const COPIED_BYTES_MAX: usize = 1 << 20;
 
 impl State {
     /// See `ApplyPlan::same_as_version`. `set` has declared `declared` in a plan.
@@ -27,6 +31,7 @@ impl State {
         let index = script.version;
         if current.files != set.files
             || self.services_of(project).any(|service| service.roll != Rollout::Done)
+            || codec::encoded_len(self) > COPIED_BYTES_MAX
         {
             return None;
         }
