@@ -146,34 +146,37 @@ impl Forward {
             // The local program has aborted the connection.
             to.close();
         };
+        let lost =
+            |status| Failure::negative("lost the connection to the task").because_of(&status);
+        // Returns whether the task may still read.
         let receive = async {
             loop {
                 match from.message().await {
                     Ok(Some(piece)) if piece.data.is_empty() => {
                         let _ = socket.get_ref().shutdown(Shutdown::Write);
-                        return Ok(());
+                        return Ok(true);
                     }
                     // The local program may close the connection before it has read everything.
                     Ok(Some(piece)) if socket.write_all(&piece.data).await.is_err() => {
-                        return Ok(());
+                        return Ok(false);
                     }
                     Ok(Some(_)) => {}
                     Ok(None) => {
                         let _ = socket.get_ref().shutdown(Shutdown::Both);
-                        return Ok(());
+                        return Ok(false);
                     }
                     Err(status) => {
                         let _ = socket.get_ref().shutdown(Shutdown::Read);
-                        return Err(Failure::negative("lost the connection to the task")
-                            .because_of(&status));
+                        return Err(lost(status));
                     }
                 }
             }
         };
-        zip(send, receive).await.1?;
-        // Dropping the reply would cancel the call, with the data that is still on its way.
-        to.close();
-        while let Ok(Some(_)) = from.message().await {}
+        if zip(send, receive).await.1? {
+            // Dropping the reply would cancel the call, with the data that is still on its way.
+            to.close();
+            while from.message().await.map_err(lost)?.is_some() {}
+        }
         Ok(())
     }
 }
