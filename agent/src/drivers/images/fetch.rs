@@ -222,8 +222,8 @@ impl Job {
         })
     }
 
-    /// Once a registry has failed, the names that are still to come get one attempt each. So a broken
-    /// registry costs one wait.
+    /// Once a registry was waited for in vain, the names that are still to come get one attempt each.
+    /// So a broken registry costs one wait.
     fn look_up_all(&self, queries: &[TagQuery]) -> Vec<Result<Digest, ResolveError>> {
         let hasty = Job { patience: Duration::ZERO, ..self.clone() };
         let failed = Mutex::new(Vec::new());
@@ -232,7 +232,12 @@ impl Job {
             let name: ImageName = query.name.parse().map_err(ResolveError::Other)?;
             let registry = name.registry.clone();
             let job = if failed().contains(&registry) { &hasty } else { self };
-            job.look_up(name, query).inspect_err(|_| failed().push(registry))
+            let begun = Instant::now();
+            let answer = job.look_up(name, query);
+            if answer.is_err() && begun.elapsed() >= self.patience / 4 {
+                failed().push(registry);
+            }
+            answer
         };
         let mut answers = vec![None; queries.len()];
         let queue = Mutex::new(queries.iter().zip(&mut answers));
@@ -344,6 +349,9 @@ impl Job {
         if digest_of(&json) != digest {
             return Err(other_bytes(&digest));
         }
+        // Two tags of one image would write the same temporary file.
+        static ADDING: Mutex<()> = Mutex::new(());
+        let _turn = ADDING.lock();
         self.store.add(&json).map_err(ImageStoreError::Disk)?;
         Ok(json)
     }
