@@ -439,7 +439,7 @@ impl Job {
                 bytes: blob.bytes,
                 below: layers[..index].to_vec(),
             };
-            match hand_over(&self.store, runner, &request, &blob.digest) {
+            match hand_over(&self.store, runner, &request, &blob.digest, || true) {
                 Ok(Some(LayerAnswer::Unpacked)) => self.daemon.add(blob.bytes),
                 Ok(Some(LayerAnswer::Full { why })) => {
                     // The task's next attempt finds the room.

@@ -8,8 +8,17 @@ use disco_model::{
 };
 use disco_os::{frame::blocking, helpers, socket_path::SocketPath};
 use proto::with_timeout;
-use std::{fs::File, io, os::unix::net::UnixStream, path::Path, time::Duration};
+use std::{
+    fs::File,
+    io::{self, Read},
+    os::unix::net::UnixStream,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
+/// A cancelled fetch hands over at most this much more.
+const STEP_BYTES: u64 = 1 << 20;
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Few layers grow to more than this many times their size.
 pub(super) const GROWTH: u64 = 4;
@@ -25,11 +34,15 @@ pub(super) async fn during(
     runner: &Path,
 ) {
     let mut unpacked = 0;
+    let alive = Arc::new(());
     while !download.is_closed() {
         let store = store.clone();
         let runner = runner.to_owned();
+        let alive = Arc::downgrade(&alive);
         let step = move || match store.record(&image) {
-            Some(record) => try_unpack(&store, &record, unpacked, &runner),
+            Some(record) => {
+                try_unpack(&store, &record, unpacked, &runner, || alive.strong_count() > 0)
+            }
             None => Ok(false),
         };
         match helpers::unblock(step).await {
@@ -46,6 +59,7 @@ fn try_unpack(
     record: &ImageRecord,
     index: usize,
     runner: &Path,
+    is_wanted: impl Fn() -> bool,
 ) -> io::Result<bool> {
     // A blob is in the store only once its digest is checked.
     let Some(blob) = record.layers.get(index).filter(|blob| store.has(blob)) else {
@@ -63,7 +77,7 @@ fn try_unpack(
     }
     let below = record.config.layers[..index].to_vec();
     let request = Request::Layer { digest, bytes: blob.bytes, below };
-    match hand_over(store, runner, &request, &blob.digest)? {
+    match hand_over(store, runner, &request, &blob.digest, is_wanted)? {
         Some(LayerAnswer::Unpacked) => Ok(true),
         _ => Err(io::ErrorKind::InvalidData.into()),
     }
@@ -74,10 +88,17 @@ pub(super) fn hand_over(
     runner: &Path,
     request: &Request,
     blob: &Digest,
+    is_wanted: impl Fn() -> bool,
 ) -> io::Result<Option<LayerAnswer>> {
     let mut layer = File::open(store.path(blob))?;
     let mut stream = send(runner, request)?;
-    let sent = io::copy(&mut layer, &mut stream);
+    let sent = loop {
+        match io::copy(&mut layer.by_ref().take(STEP_BYTES), &mut stream) {
+            Ok(STEP_BYTES) if is_wanted() => {}
+            Ok(STEP_BYTES) => return Err(io::ErrorKind::ConnectionAborted.into()),
+            last => break last,
+        }
+    };
     // If the runner refuses the layer, it sends the reason and closes the connection, which
     // makes `copy` fail. So prefer the runner's answer to the error from `copy`.
     match (blocking::receive(&mut stream), sent) {
