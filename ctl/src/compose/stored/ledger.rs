@@ -18,6 +18,8 @@ pub const INTERPOLATED: &str = "";
 const OPEN: char = '\u{fdd0}';
 const CLOSE: char = '\u{fdd1}';
 
+type ByNameAndFile = BTreeMap<String, BTreeMap<String, (Entry, String)>>;
+
 #[derive(Debug, Default)]
 pub struct Ledger {
     known: Known,
@@ -25,10 +27,10 @@ pub struct Ledger {
     of_shell: BTreeSet<String>,
     /// What each placeholder stands for, by its number.
     placeholders: Vec<(String, KeptValue)>,
-    /// What the cluster has, with its placeholder, by name and file.
-    stored: BTreeMap<String, BTreeMap<String, (Entry, String)>>,
-    /// The values that were used, by name and file.
-    read: RefCell<BTreeMap<String, BTreeMap<String, (Entry, String)>>>,
+    /// What the cluster has, with its placeholder.
+    stored: ByNameAndFile,
+    /// The values that were used.
+    read: RefCell<ByNameAndFile>,
     /// The variables that no placeholder can stand for, like one that makes several words.
     altered: RefCell<BTreeSet<String>>,
     found: RefCell<Findings>,

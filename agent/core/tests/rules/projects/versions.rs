@@ -546,7 +546,7 @@ fn a_batch_gives_nobody_a_further_permission_and_a_refused_one_changes_nothing()
 fn a_plan_says_whether_an_apply_would_only_repeat_the_last_one() {
     let version = |script, key| draft(script, &[("shop-KEY", key)]);
     let repeats = |world: &mut World, draft: VersionDraft| {
-        plan(world, PlanSubject::Draft(draft), web("one")).same_as_version.is_some()
+        plan(world, PlanSubject::Draft(Box::new(draft)), web("one")).same_as_version.is_some()
     };
     let mut world = World::new();
     assert!(!repeats(&mut world, version("1", "a")));
