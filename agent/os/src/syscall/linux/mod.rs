@@ -95,6 +95,10 @@ impl ProcessHandle {
         let handle = match process::pidfd_open(pid_of(pid)?, PidfdFlags::empty()) {
             Ok(fd) => ProcessHandle(fd),
             Err(Errno::SRCH) => return Ok(None),
+            // The number may be that of a thread by now, for which the kernel has other errors.
+            Err(Errno::NOENT | Errno::INVAL) if process_started(pid) != Some(started) => {
+                return Ok(None);
+            }
             Err(error) => return Err(error.into()),
         };
         // Check the start time after opening the handle. If the pid was reused before we opened it,
