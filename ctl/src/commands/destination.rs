@@ -10,6 +10,10 @@ use crate::{
         },
     },
     cluster::version::COMMIT_VARIABLE,
+    compose::{
+        PROJECT_NAME,
+        read_options::{Naming, ReadOptions, stack_name},
+    },
     folder::{context::Context, modules},
     terminal::{
         message::Failure,
@@ -45,6 +49,42 @@ pub fn choose(global: &GlobalFlags, command: &Command) -> Result<(), Failure> {
         }
     };
     Err(Failure::error("--local does not fit this command").hint(way))
+}
+
+/// # Errors
+/// The person has named another project, but the command would hit the folder's own.
+pub fn check_environment(global: &GlobalFlags, command: &Command) -> Result<(), Failure> {
+    let with_cluster =
+        || Context::new(global).ok().filter(|it| it.has_own_cluster() && !it.is_local_run);
+    if matches!(command, Command::Destroy { .. })
+        && let Some(context) = with_cluster()
+        && (context.project.is_some() || context.call.project.is_some())
+        && let Ok(project) = modules::project(&context)
+        && !project.is_first()
+    {
+        return Err(Failure::negative(format!(
+            "nothing was destroyed: here that ends the whole cluster, not only `{project}`"
+        ))
+        .hint(format!("`disco project rm {project}` removes that project")));
+    }
+    let Ok(name) = std::env::var(PROJECT_NAME).map(|name| stack_name(&name)) else { return Ok(()) };
+    if global.project.is_some() || global.compose.choose_files() || !may_change(command) {
+        return Ok(());
+    }
+    let is_stem = |(_, reading): &(String, ReadOptions)| match &reading.name {
+        Naming::Given(own) => name.starts_with(&format!("{own}-")),
+        _ => false,
+    };
+    if let Some(context) = with_cluster()
+        && let Ok(script) = std::fs::read_to_string(context.folder.join(modules::ENTRY))
+        && modules::stacks_of(&script).iter().any(is_stem)
+    {
+        return Err(Failure::negative(format!(
+            "nothing was changed: {PROJECT_NAME} is `{name}`, but this would act on production"
+        ))
+        .hint(format!("use `disco -p {name} …`, or unset the variable")));
+    }
+    Ok(())
 }
 
 /// Names a remote cluster before the command changes it.

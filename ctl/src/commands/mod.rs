@@ -33,6 +33,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
     projects::everyday::complete_flags(&mut global, &command);
     projects::everyday::search::check_user(&global, &command)?;
     destination::choose(&global, &command)?;
+    destination::check_environment(&global, &command)?;
     destination::announce(&global, &command, out);
     let session = || ClusterSession::open(&global, out, spawner);
     if let Some(done) = projects::everyday::before_first_up(&global, out, &command)? {

@@ -127,7 +127,10 @@ RULES: dict[str, dict[str, Rule]] = {
             then="[ $(disco node ls | grep -c :5080) = 2 ]",
         ),
     },
-    "docs/guides/staging.md": {"services:": Rule(needs=guides.empty_shop), "project rm": Rule(then="disco exec web true")},
+    "docs/guides/staging.md": {
+        "services:": Rule(needs=guides.empty_shop),
+        "project rm": Rule(then="disco -p shop-staging destroy --yes || true; disco exec web true"),
+    },
     "docs/guides/team.md": {
         "ca issue": Rule(needs=guides.running_shop),
         "disco connect": Rule(needs=guides.in_clone),
