@@ -145,8 +145,8 @@ mod tests {
                   "roll_problem": null, "unplaced": [], "scaled_by_hand": false, "stopped": false, "public": [], "schedule": null, "next_run_ms": null, "runs": [], "tasks": tasks },
             ],
             "projects": [
-                { "name": "/", "version": 7, "applied": 6, "error": "cluster.js:3: no luck", "keys": 2 },
-                { "name": "blog", "version": 9, "applied": 9, "error": null, "keys": 0 },
+                { "name": "/", "version": 7, "applied": 6, "error": "cluster.js:3: no luck", "keys": 2, "preview": null },
+                { "name": "blog", "version": 9, "applied": 9, "error": null, "keys": 0, "preview": null },
             ],
             "volumes": [],
             "certificates": [{ "name": "example.org", "state": "valid", "until_ms": 9000, "problem": null }],

@@ -106,7 +106,7 @@ def a_dockerfile_is_released_by_tags_and_by_ci(s: Ship) -> None:
     new, old, early = release("new", "v1.10"), release("old", "v1.9"), release("early", "v2.0-rc1")
     reaches(s, "deployed", new)
     same("the app", runs(), ["new", new, "tulip"])
-    same("what it was told", inside(s, s.project, "echo $BUILT $DISCO_URL"), ["tulip,,ann:open-sesame", f"https://{s.project}.{DOMAIN}"])
+    same("what it was told", inside(s, s.project, "echo $BUILT $DEPLOY_URL"), ["tulip,,ann:open-sesame", f"https://{s.project}.{DOMAIN}"])
     says(str(s.service(f"{s.project}-web")["public"]), f"{s.project}.{DOMAIN}")
     repo.git("push", "origin", f"{early}:refs/heads/feature/{s.project}")
 
@@ -122,7 +122,7 @@ def a_dockerfile_is_released_by_tags_and_by_ci(s: Ship) -> None:
 
 def a_compose_file_learns_its_address_and_the_newest_branch_is_previewed(s: Ship) -> None:
     repo = s.repo()
-    app = {"image": BASE, "expose": [8080], "environment": {"URL": "${DISCO_URL}"}}
+    app = {"image": BASE, "expose": [8080], "environment": {"URL": "${DEPLOY_URL}"}}
     first = repo.push({"compose.yaml": json.dumps({"services": {"app": app}})})
     repo.git("push", "origin", "HEAD:refs/heads/feature/ancient")
     # Git counts in seconds.
@@ -137,7 +137,7 @@ def a_compose_file_learns_its_address_and_the_newest_branch_is_previewed(s: Ship
     becomes("the preview", lambda: f"preview of {s.project}, running" in s.disco("project", "ls"))
     for project, host in ((s.project, f"{s.project}.{DOMAIN}"), (preview, f"feature-today-web.{DOMAIN}")):
         says(s.cluster.disco(s.cluster.home, "exec", "-T", "--project", project, "app", "env"), f"URL=https://{host}")
-        says(s.cluster.disco(s.cluster.home, "service", "inspect", f"{project}/app"), host)
+        says(s.cluster.disco(s.cluster.home, "service", "inspect", "--json", f"{project}/app"), host)
 
 
 def with_submodule(repo: Repo, inner: Repo, url: str, files: dict[str, str]) -> str:

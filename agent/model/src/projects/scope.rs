@@ -58,7 +58,7 @@ pub struct VersionScope {
     pub production: Option<String>,
     /// `--share`: the claims that the project may have in common with its other environments.
     pub shared: BTreeSet<String>,
-    /// The files use `DISCO_URL` or `DISCO_HOST`, so the site of a preview must have that name.
+    /// The files use `DEPLOY_URL` or `DEPLOY_DOMAIN`, so the site of a preview must have that name.
     pub knows_address: bool,
     /// What Docker's API says about a service beyond its declaration: a line of JSON with `name`,
     /// `labels`, `expose` and `env`.

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use std::{env, fs};
 
 /// `cluster.deploy` tells the app its address in these.
-pub const HOST_VARIABLE: &str = "DISCO_HOST";
-pub const URL_VARIABLE: &str = "DISCO_URL";
+pub const HOST_VARIABLE: &str = "DEPLOY_DOMAIN";
+pub const URL_VARIABLE: &str = "DEPLOY_URL";
 /// And it passes its option `public`, and `CommandOverrides::build_args`, in these.
 pub const SITE_VARIABLE: &str = "DISCO_DEPLOY_PUBLIC";
 pub const BUILD_ARGS_VARIABLE: &str = "DISCO_DEPLOY_BUILD_ARGS";
@@ -105,9 +105,19 @@ fn site_of(services: &Value) -> Option<&str> {
     });
     match fronts[..] {
         [] => Some(app),
-        [front] if services[app].get("ports").is_none() => Some(front),
+        [front] if services[app].get("ports").is_none() && serves_http(&services[front]) => {
+            Some(front)
+        }
         _ => None,
     }
+}
+
+/// Whether the service offers its port 80 to everybody, as a proxy does.
+fn serves_http(service: &Value) -> bool {
+    service["ports"].as_array().into_iter().flatten().any(|port| match port {
+        Value::String(text) => text.split_once(':').is_some_and(|(_, inner)| inner == "80"),
+        _ => port["target"] == 80 && port.get("host_ip").is_none(),
+    })
 }
 
 #[cfg(test)]
@@ -117,13 +127,15 @@ mod tests {
     #[test]
     fn the_site_is_chosen_only_where_the_file_is_clear() {
         let open = json!({ "ports": [80] });
-        let front = json!({ "ports": [80], "depends_on": ["web"] });
+        let front = json!({ "ports": ["80:80"], "depends_on": ["web"] });
+        let tool = json!({ "ports": ["127.0.0.1:81:80", "55:55"], "depends_on": ["web"] });
         for (services, expected) in [
             (json!({ "app": {} }), Some("app")),
             (json!({ "web": {}, "adminer": open }), Some("web")),
             (json!({ "app": { "build": ".", "expose": [80] }, "db": open }), Some("app")),
             (json!({ "web": {}, "nginx": front }), Some("nginx")),
             (json!({ "web": open, "flower": front }), None),
+            (json!({ "web": {}, "flower": tool }), None),
             (json!({ "app": {}, "adminer": open }), None),
         ] {
             assert_eq!(site_of(&services), expected, "{services}");

@@ -157,6 +157,9 @@ pub fn spec_of_kind_9() -> ServiceSpec {
 
 pub fn spec_of_kind_10() -> ServiceSpec {
     let mut spec = ServiceSpec { declares_sigterm: Some(true), ..spec_of_kind_9() };
+    let source = spec.deploy.as_mut().expect("it deploys");
+    source.build_args = Some(vec!["NPM_TOKEN".into()]);
+    source.share = Some(vec!["/srv/media".into()]);
     let container = spec.container.as_mut().expect("it has an image");
     container.mounts[0].subpath = Some("logs".into());
     container.mounts[0].tmpfs = Some("size=1m".into());

@@ -155,7 +155,12 @@ fn script_for(
         let service = &mut changes[DOCKERFILE_SERVICE];
         *service = json!({});
         for (name, value) in own_variables(source, commit) {
-            if !value.is_empty() && env::var_os(format!("{APPLY_PREFIX}{name}")).is_none() {
+            // In a container, only the node sets such variables.
+            let is_reserved = name.starts_with("DISCO_");
+            if !value.is_empty()
+                && !is_reserved
+                && env::var_os(format!("{APPLY_PREFIX}{name}")).is_none()
+            {
                 service["env"][name] = value.into();
             }
         }

@@ -266,9 +266,9 @@ impl State {
             .map(|one| self.deploy_of(&one.project).map(|(_, source)| repository(source)));
         // The first project has no name, but its stacks have.
         let is_named = |stem| production.project.is_first() || production.project.name() == stem;
-        staging.project.stems().any(|stem| {
-            is_named(stem)
-                && (ours.is_some() && ours == theirs || staging.is_like(production, stem))
+        staging.project.stems().filter(|stem| is_named(*stem)).any(|stem| match (&ours, &theirs) {
+            (Some(ours), Some(theirs)) => ours == theirs,
+            _ => staging.is_like(production, stem),
         })
     }
 }

@@ -64,10 +64,9 @@ impl State {
         self.deploy_of(project)?.0.deploy.as_deref()
     }
 
-    /// The services that only visits keep awake. A worker may do that for a database.
+    /// Other services say nothing about visits: a worker may keep a database awake.
     fn sites<'a>(&'a self, project: &'a ProjectName) -> impl Iterator<Item = &'a ServiceRecord> {
-        self.services_of(project)
-            .filter(|service| service.spec().public.is_some() && service.spec().sleep_ms.is_some())
+        self.services_of(project).filter(|service| service.spec().public.is_some())
     }
 
     fn is_visited(&self, project: &ProjectName) -> bool {

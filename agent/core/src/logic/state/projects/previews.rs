@@ -167,7 +167,7 @@ impl State {
                 return Some(Step::SetService(project.clone(), spec.into()));
             }
         }
-        self.deploys().find_map(|(service, source)| {
+        let placed = self.deploys().find_map(|(service, source)| {
             let waiting = self.without_preview(service, source, now_ms);
             let newest = *waiting.first()?;
             if self.check_max(source).is_err() {
@@ -182,6 +182,12 @@ impl State {
                     PreviewMark { of: source.project(), branch: branch.clone(), is_parked: None };
                 Some(Step::Add(project, mark))
             })
+        });
+        placed.or_else(|| {
+            let mut all = self.deploys();
+            all.find_map(|(service, source)| self.parked_too_many(service, source))
+                .cloned()
+                .map(Step::Remove)
         })
     }
 
@@ -201,6 +207,19 @@ impl State {
             newness_of(branch) < newness_of(waiting) && !self.is_preview_in_use(project)
         });
         idle.min_by_key(|(branch, _)| newness_of(branch)).map(|(_, project)| project.clone())
+    }
+
+    /// Their volumes are on production's disks, so `max` bounds them too.
+    fn parked_too_many(
+        &self,
+        service: &ServiceRecord,
+        source: &DeploySource,
+    ) -> Option<&ProjectName> {
+        let branches = service.deploy.as_ref()?.branches.as_ref()?;
+        let is_own = |mark: &PreviewMark| mark.is_parked.is_some() && mark.of == source.project();
+        let mut parked = Vec::from_iter(self.previews().filter(|(_, mark)| is_own(mark)));
+        parked.sort_by_key(|(_, mark)| Reverse(branches.get(&mark.branch).map(newness)));
+        parked.get(source.previews.as_ref()?.max as usize).map(|(project, _)| *project)
     }
 
     fn park_preview(&mut self, project: &ProjectName) {
