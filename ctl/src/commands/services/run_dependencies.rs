@@ -125,8 +125,9 @@ pub fn differences(planned: &v1::PlanReply) -> Vec<(String, String)> {
     for coded in planned.changes.iter().filter_map(|change| change.coded.as_ref()) {
         match PlannedChange::read(&coded.into()) {
             Some(PlannedChange::ServiceChanged { service, options, changes, .. }) => {
-                // The plan of a run leaves out what the service waits for.
-                let real = options.iter().zip(changes).filter(|(option, _)| *option != "after");
+                // The plan of a run leaves out what the service waits for, and a stop is no edit.
+                let is_edit = |option: &str| !option.starts_with("after.") && option != "stopped";
+                let real = options.iter().zip(changes).filter(|(option, _)| is_edit(option));
                 let texts = Vec::from_iter(real.map(|(_, text)| text));
                 if !texts.is_empty() {
                     found.push((service, plain(&texts.join(", "))));
