@@ -258,6 +258,12 @@ impl Apply {
             must_ask |= say_opened_ports(&mut session.client, session.out, planned).await?;
             must_ask |= shown.iter().any(difference::changes_secret);
         }
+        for name in &modules.variables.emptied {
+            session.out.say(format!(
+                "warning: the empty line `{name}=` clears the stored value; without it, that stays"
+            ));
+            must_ask = true;
+        }
         let has_changes = !planned.changes.is_empty();
         if let Some(unseen) =
             version::unseen(&mut session.client, &session.context, project, modules, has_changes)

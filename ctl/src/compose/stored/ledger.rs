@@ -275,15 +275,18 @@ impl Ledger {
         let is_of_shell = file == INTERPOLATED && self.of_shell.contains(name);
         let key = if is_of_shell { format!("${name}") } else { name.to_owned() };
         let digest = memory.digest(own);
+        let clears = own.is_empty()
+            && self.stored(file, name).is_some_and(|(entry, _)| entry.secret().is_some());
         let is_edited = match memory.digests.get(&key) {
             Some(earlier) => !earlier.contains(&digest),
-            None => {
-                own.is_empty()
-                    && self.stored(file, name).is_some_and(|(entry, _)| entry.secret().is_some())
-            }
+            // An empty line in a new checkout is usually that of a copied sample.
+            None => clears && is_of_shell,
         };
         let mut found = self.found.borrow_mut();
         found.digests.insert((key, digest));
+        if clears && !is_edited && !is_of_shell && self.set_ms(name).is_none() {
+            found.emptied.insert(name.into());
+        }
         let Some(set_ms) = self.set_ms(name) else { return false };
         if is_edited || memory.replaced.get(name) >= Some(&set_ms) {
             found.replaced.insert(name.into(), set_ms);

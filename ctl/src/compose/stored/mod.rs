@@ -102,6 +102,8 @@ pub struct Findings {
     pub overridden: BTreeSet<String>,
     /// The folder lacks these, and the cluster has them.
     pub kept: BTreeSet<String>,
+    /// An empty line, which nobody has edited here, clears the stored values of these.
+    pub emptied: BTreeSet<String>,
     /// The variables and files that the folder lacks, in stacks of which the manifest says nothing.
     pub unknown: BTreeSet<String>,
     /// The variables that leave a gap in a field that takes secrets.
@@ -142,6 +144,7 @@ impl Findings {
         self.replaced.extend(other.replaced);
         self.overridden.extend(other.overridden);
         self.kept.extend(other.kept);
+        self.emptied.extend(other.emptied);
         self.unknown.extend(other.unknown);
         self.gaps.extend(other.gaps);
     }

@@ -85,6 +85,7 @@ fn only_a_folder_that_had_a_value_takes_it_away_by_leaving_it_out() {
         let secrets = |env, known| stack(fields, Some(env), known).expect(fields).secrets.len();
         assert_eq!([secrets("", &ci), secrets("K=", &ci), secrets("", &ann)], [1, 0, 0]);
         let cleared = stack(fields, Some("K="), &ci).expect(fields);
+        assert!(cleared.variables.emptied.contains("K"));
         let of_other_service = ci.next_manifest(&cleared.variables, false, |_| false);
         assert_eq!(of_other_service.entries, ci.manifest.entries);
     }
@@ -102,7 +103,8 @@ fn only_an_edit_replaces_a_value_by_hand() {
         ("", &ann, false),
         ("K=edited", &ann, true),
         ("K=test", &ci, false),
-        ("K=", &ci, true),
+        ("K=", &ci, false),
+        ("K=", &ann, true),
     ] {
         let found = stack(fields, Some(env), known).expect(env).variables;
         assert_eq!(found.replaced.contains_key("K"), replaces, "{env}");

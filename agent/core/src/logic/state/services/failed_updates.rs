@@ -101,6 +101,8 @@ impl State {
             Some(UpdateOrigin::DeploySecrets(_)) => ProjectName::FIRST,
             _ => project.clone(),
         };
+        // A project from git goes back after any failure, as it does from a commit.
+        let takes_secret_back = takes_change_back || owner != project;
         match origin {
             Some(UpdateOrigin::Apply { is_new: true, .. }) if self.is_optional(name) => {}
             Some(UpdateOrigin::Apply { number, is_new }) => {
@@ -145,7 +147,7 @@ impl State {
                 }
             }
             Some(UpdateOrigin::Secrets(names) | UpdateOrigin::DeploySecrets(names))
-                if takes_change_back && is_same && self.undo_secrets(&owner, &names) =>
+                if takes_secret_back && is_same && self.undo_secrets(&owner, &names) =>
             {
                 return self.note_return(
                     name,
