@@ -287,7 +287,7 @@ pub struct TaskOrder {
     #[n(38)]
     #[cbor(default)]
     pub awaits_poll: bool,
-    /// See `TaskRecord::stop_timeout_ms`.
+    /// The `--timeout` of the command that stops the task. It replaces the declared one.
     #[n(41)]
     pub stop_timeout_ms: Option<u64>,
     /// A start must fail if the same service has one of its bind mounts outside of the cluster.

@@ -44,9 +44,9 @@ pub(in crate::commands) async fn check(
                 .min_by_key(IpAddr::is_ipv6)
         })
         .await;
-        // A cloud's private addresses are out of this machine's reach, which the node's own port
-        // shows.
         let Some(ip) = found.filter(|ip| !ip.is_loopback()) else { continue };
+        // This machine may be unable to reach a private address, as in a cloud. So check the ports
+        // of such an address only if the node's own port answers there.
         let own =
             node.address.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default();
         if !is_private_caller(ip) || answers(ip, own).await {

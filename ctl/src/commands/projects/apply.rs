@@ -57,7 +57,7 @@ pub struct ApplyStyle {
     pub named: Option<Vec<String>>,
     /// Which changes need a question.
     pub asks: fn(&v1::PlannedChange) -> bool,
-    /// See [`Wait::retries`].
+    /// Whether failed services that this apply leaves unchanged get one more attempt.
     pub retries: bool,
     pub waits: bool,
     pub overwrites: bool,

@@ -393,8 +393,8 @@ fn upload_targets(state: &State) -> Vec<UploadTarget> {
     targets
 }
 
-/// Each node has a disk of its own at this path. These are the nodes that back up volumes there, or
-/// else one that may.
+/// The nodes that back up volumes to `folder`, or any one node if none does. The same path is a
+/// different disk on each node.
 fn nodes_with_folder(state: &State, folder: &str) -> BTreeSet<NodeId> {
     let is_fit = |id: &NodeId| {
         state.is_present(*id) && state.nodes.get(id).is_some_and(|node| !is_volunteer(node))
