@@ -263,7 +263,7 @@ fn in_project(change: ProjectChange) -> Command {
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
-fn project_changes() -> [(&'static str, ProjectChange); 33] {
+fn project_changes() -> [(&'static str, ProjectChange); 34] {
     use ProjectChange::*;
     let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
     let declaration = Declaration {
