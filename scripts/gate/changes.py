@@ -30,7 +30,8 @@ SUBJECTS = {
     ),
     "machines": Subject(
         "machine provider install sigv4 cloud aws hetzner hosts node_image",
-        "node:providers:: cluster:grows:: cloud machines machine scenes:load scenes:node-image memprof:launches memprof:provider two-commands",
+        "node:providers:: cluster:grows:: cloud machines machine scenes:load scenes:node-image two-commands "
+        "memprof:launches memprof:provider",
     ),
     "projects": Subject(
         "project script deploy build secret folder guestbook",

@@ -5,7 +5,8 @@
 //! databases are named after both, so such a stack keeps both.
 
 use super::{
-    load::{Loader, PROJECT_NAME, name_in},
+    load::{Loader, name_in},
+    stored::PROJECT_NAME,
     variables::Variables,
 };
 use std::{

@@ -26,8 +26,6 @@ pub const OVERRIDES: [&str; 4] = [
     "docker-compose.override.yml",
     "docker-compose.override.yaml",
 ];
-/// The variable that names a stack. Compose also sets it, and files use it to build names.
-pub const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 /// The maximum length of a chain of `include` or `extends`.
 const DEPTH_MAX: usize = 16;
 

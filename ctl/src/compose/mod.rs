@@ -37,9 +37,10 @@ pub use dockerfile::{
 };
 pub use env_file::read_env_file;
 pub use files::ReadFile;
-pub use load::{DEFAULTS, OVERRIDES, PROJECT_NAME, is_override, plain_path};
+pub use load::{DEFAULTS, OVERRIDES, is_override, plain_path};
 pub use secrets::secrets_of;
 pub use service::{ServiceImage, WatchRule, full_name};
+pub use stored::PROJECT_NAME;
 
 use budget::{SizeBudget, VALUE_BYTES};
 use disco_model::base::limits::{NAME_BYTES_MAX, SERVICES_MAX};

@@ -2,9 +2,10 @@
 
 use super::{
     compat,
-    load::{Loader, PROJECT_NAME, is_default, name_in},
+    load::{Loader, is_default, name_in},
     notes::Warnings,
     read_options::{Naming, stack_name},
+    stored::PROJECT_NAME,
     variables::Variables,
     yaml::Node,
 };

@@ -5,7 +5,7 @@
 //! replaces it. Anywhere else it is an error.
 
 use super::{Entry, Findings, Known, Obstacle, Place};
-use crate::compose::{PROJECT_NAME, yaml::Text};
+use crate::compose::yaml::Text;
 use disco_model::projects::variables::{KeptValue, VariableUse};
 use std::{
     cell::RefCell,
@@ -15,6 +15,8 @@ use std::{
 
 /// `Entry::file` of the variables for `${NAME}`.
 pub const INTERPOLATED: &str = "";
+/// The variable that names a stack. Compose also sets it, and files use it to build names.
+pub const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 const OPEN: char = '\u{fdd0}';
 const CLOSE: char = '\u{fdd1}';
 

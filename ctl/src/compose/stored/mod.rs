@@ -7,6 +7,7 @@ mod fields;
 mod ledger;
 
 pub(super) use fields::check_fields;
+pub use ledger::PROJECT_NAME;
 pub(super) use ledger::{INTERPOLATED, Ledger, has_placeholder};
 
 use disco_model::projects::variables::StoredVariables;
