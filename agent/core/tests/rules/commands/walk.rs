@@ -316,6 +316,11 @@ impl Walker {
                     .values_mut()
                     .for_each(|spec| spec.command.push(format!("{}", number % 3)));
                 for (name, spec) in &mut declaration.services {
+                    // Two services cannot have the same public name or port.
+                    if name != "s0" {
+                        spec.public = None;
+                        spec.ports.clear();
+                    }
                     spec.after = spec
                         .after
                         .take()
