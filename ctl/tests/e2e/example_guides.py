@@ -118,7 +118,7 @@ def on_laptop(stage: Stage) -> None:
     """The guide starts the machine's node itself, so its images come from a stand-in for Docker Hub."""
     forge = Forge(stage.stack, stage.work)
     for name in ("library/nginx:1.27", "acme/shop:1.0"):
-        forge.publish(name, image("box", {}))
+        forge.publish(name, image("box", {"Cmd": ["sh", "-c", "httpd -p 8000 -h /www; exec serve"]}))
     run("mount", "--bind", start_hub(forge), "/etc/ssl/certs/ca-certificates.crt")
     for name in ("SSL_CERT_FILE", "SSL_CERT_DIR", "XDG_DATA_HOME", "DISCO_UPLOAD"):
         os.environ.pop(name, None)

@@ -60,7 +60,7 @@ TO_BUCKET = f'cluster.backups({{ to: "s3://my-bucket", endpoint: "{S3}" }});'
 HAS_ROW = "disco exec db -- grep kept /var/lib/postgresql/data/row"
 COMPOSE = {"compose.yaml": "services:\n  web: { image: nginx, ports: [80] }\n  db: { image: postgres, healthcheck: { test: 'true' } }\n"}
 WEB = {"compose.yaml": f"services: {{ web: {{ image: '{BASE}' }} }}"}
-BLOG = f"""services: {{ web: {{ image: '{BASE}', environment: ['MAIL_KEY=${{MAIL_KEY}}'], volumes: ['data:/seed'] }} }}
+BLOG = f"""services: {{ web: {{ image: '{BASE}', environment: ['MAIL_KEY=${{MAIL_KEY}}', LOG_LEVEL], volumes: ['data:/seed'] }} }}
 volumes: {{ data: }}"""
 DOCKERFILE = f"FROM {BASE} AS worker\nRUN touch /built\n"
 # The image has no curl, so it gets this machine's.
@@ -107,6 +107,7 @@ RULES: dict[str, dict[str, Rule]] = {
     },
     "docs/guides/git.md": {
         "cluster.deploy": Rule(repository={"compose.yaml": BLOG}, then="disco exec blog/blog-web -- true"),
+        "--rollback": Rule(before="sed -i /LOG_LEVEL/s/info/debug/ cluster.js; disco apply --yes; disco deploy --retry --project blog"),
         "key-2": Rule(then="disco exec blog/blog-web env | grep key-2"),
         "volume backup": Rule(bucket=True, before=f"""echo ann:key | disco secret set s3
             sed -i '/function configure/a {TO_BUCKET}' cluster.js; disco apply --yes"""),

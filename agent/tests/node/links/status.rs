@@ -127,7 +127,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         rotation: None,
         wrong_clocks: vec![],
         volumes: vec![],
-        given_up_volumes: vec![],
+        trashed_volumes: vec![],
         left_copies: vec![],
         volume_sizes: Default::default(),
         disks: Default::default(),
