@@ -231,7 +231,7 @@ fn one_command_creates_three_managers_and_another_removes_everything() {
     ok(&project, "destroy --yes");
     assert_eq!((files(&project), processes_in(&project.dir())), (before, vec![]));
     assert!(said(&run(&project, "destroy --yes")).contains("nothing to destroy"));
-    assert!(no(&project, "status", 1).contains("hint: `disco bootstrap` creates the one"));
+    assert!(no(&project, "status", 1).contains("`disco up` or `disco bootstrap` creates the one"));
 }
 
 #[test]
