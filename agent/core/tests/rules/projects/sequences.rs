@@ -231,13 +231,18 @@ fn a_new_optional_service_that_fails_takes_nothing_back_and_spoils_no_later_vers
 
 #[test]
 fn a_rollback_skips_a_failed_version_that_was_applied_again_after_its_undo() {
-    let mut site = Site::new(1);
-    site.apply(&[("db", &database("a"))]);
-    site.apply(&[("db", &database("broken"))]);
-    assert!(site.cluster.service("db").changed_data.is_some());
-    site.apply(&[("db", &database("broken"))]);
-    site.apply(&[("db", &database("c"))]);
-    assert_eq!(roll_back(&mut site), "a");
+    for was_down in [false, true] {
+        let mut site = Site::new(1);
+        site.apply(&[("db", &database("a"))]);
+        if was_down {
+            site.change(ServicesRemove(names("db")));
+        }
+        site.apply(&[("db", &database("broken"))]);
+        assert!(site.cluster.service("db").changed_data.is_some());
+        site.apply(&[("db", &database("broken"))]);
+        site.apply(&[("db", &database("c"))]);
+        assert_eq!(roll_back(&mut site), "a");
+    }
 }
 
 #[test]

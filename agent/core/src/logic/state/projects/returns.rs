@@ -160,7 +160,10 @@ impl State {
             && matches!(self.services[name].origin, Some(UpdateOrigin::Apply { number, .. }) if Some(number) == oldest.number);
         // The version has declared a spec that was there already, like an image that an undo has left.
         let service = &self.services[name];
-        let is_adopted = service.last_completed.is_some()
+        // After `disco down`, only the undone version remembers that the spec was an update.
+        let was_undone = !is_added
+            && script.sets.iter().any(|set| set.failure.is_some() && spec_in(set) == Some(spec));
+        let is_adopted = (service.last_completed.is_some() || was_undone)
             && oldest.effect.as_ref().is_some_and(|effect| !effect.changed.contains_key(name))
             && self.service_fingerprint(project, service.spec(), &SecretChanges::default()) == spec;
         let failure = match &oldest.failure {

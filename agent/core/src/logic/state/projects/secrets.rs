@@ -529,7 +529,10 @@ impl State {
         let present = self.volumes().map(|(name, _)| name);
         let trashed =
             self.trashed_volumes().filter(|old| !old.is_over).map(|old| old.name.as_str());
-        let copied = self.repositories().filter(|(_, copies)| !copies.is_over).map(|(_, copies)| copies.volume_name());
+        let copied = self
+            .repositories()
+            .filter(|(_, copies)| !copies.is_over)
+            .map(|(_, copies)| copies.volume_name());
         present
             .chain(trashed)
             .chain(copied)
