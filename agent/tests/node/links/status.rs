@@ -128,6 +128,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         wrong_clocks: vec![],
         volumes: vec![],
         trashed_volumes: vec![],
+        kinds_allowed: 0,
         left_copies: vec![],
         volume_sizes: Default::default(),
         disks: Default::default(),

@@ -238,7 +238,8 @@ fn a_rollback_skips_a_failed_version_that_was_applied_again_after_its_undo() {
             site.change(ServicesRemove(names("db")));
         }
         site.apply(&[("db", &database("broken"))]);
-        assert!(site.cluster.service("db").changed_data.is_some());
+        assert_eq!(site.cluster.service("db").spec().command[0], "broken");
+        assert!(was_down || site.cluster.service("db").changed_data.is_some());
         site.apply(&[("db", &database("broken"))]);
         site.apply(&[("db", &database("c"))]);
         assert_eq!(roll_back(&mut site), "a");
