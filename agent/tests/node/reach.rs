@@ -221,10 +221,11 @@ fn a_manager_that_can_no_longer_be_called_gives_its_seat_to_another_node() {
     });
 
     relay.delay(3_600_000);
-    let status = second.until("n4 has the seat", |status| {
+    second.until("n4 has the seat", |status| {
         votes(status, "n4") && status.voters.len() == 3 && !votes(status, "n3")
     });
-    assert_eq!(named(&status, "n3").state, "unreachable");
+    // A new leader must first find that out for itself.
+    second.until("n3 is unreachable", |status| named(status, "n3").state == "unreachable");
     // n3 still sends reports to the leader. From the leader's answer, n3 learns that it has lost
     // its seat, and deletes the cluster's keys.
     let keyring = third.data().join("keyring");
