@@ -16,6 +16,9 @@ use std::{
     path::Path,
 };
 
+/// The kernel's limit for a value, and for the list of names (xattr(7)).
+const XATTR_BYTES_MAX: usize = 64 * 1024;
+
 /// Fills the empty folder `to`. Nothing may write to either folder meanwhile.
 pub(super) fn folder(from: &Path, to: &Path) -> io::Result<()> {
     // Where each file with several names was copied to.
@@ -77,12 +80,12 @@ fn content(from: &File, mut to: &File) -> io::Result<()> {
 fn attributes(from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {
     // chown(2) clears setuid and capabilities, so it comes first.
     lchown(to, Some(metadata.uid()), Some(metadata.gid()))?;
-    let names = match read_sized(|buffer| llistxattr(from, buffer)) {
+    let names = match read_xattr(|buffer| llistxattr(from, buffer)) {
         Err(Errno::NOTSUP) => Vec::new(),
         names => names?,
     };
     for name in names.split(|byte| *byte == 0).filter(|name| is_data(name)) {
-        let value = read_sized(|buffer| lgetxattr(from, name, buffer))?;
+        let value = read_xattr(|buffer| lgetxattr(from, name, buffer))?;
         match lsetxattr(to, name, &value, XattrFlags::empty()) {
             // A security module may insist on its own label.
             Err(_) if name.starts_with(b"security.") && name != b"security.capability" => {}
@@ -106,9 +109,8 @@ fn is_data(name: &[u8]) -> bool {
         && !starts("trusted.SGI_")
 }
 
-/// For the calls of xattr(7), which answer an empty buffer with the size that they need.
-fn read_sized(read: impl Fn(&mut [u8]) -> Result<usize, Errno>) -> Result<Vec<u8>, Errno> {
-    let mut bytes = vec![0; read(&mut [])?];
+fn read_xattr(read: impl Fn(&mut [u8]) -> Result<usize, Errno>) -> Result<Vec<u8>, Errno> {
+    let mut bytes = vec![0; XATTR_BYTES_MAX];
     let length = read(&mut bytes)?;
     bytes.truncate(length);
     Ok(bytes)
