@@ -382,6 +382,7 @@ type Changes<T> = T extends Secret | unknown[] ? T : T extends object ? { [Name 
 declare module "disco/env";
 declare module "*.yaml" { const stack: Stack; export default stack }
 declare module "*.yml" { const stack: Stack; export default stack }
+declare module "*Dockerfile" { const stack: Stack; export default stack }
 
 type EventName =
   | "leader" | "follower" // this node became the leader, or is no longer the leader
@@ -597,6 +598,7 @@ interface ServiceSpec {
   /**
    * "data:/var/lib/data": a volume, which is a folder with data on one node. A service with a volume stays on that node and has at most one
    * task. An update stops the old task first.
+   * "data:/logs:subpath=web/logs" mounts only that folder or file of the volume, which must exist.
    * "./site:/site:ro", "./app.conf:/etc/app.conf": a folder or file beside cluster.js, which `disco apply` uploads. Without `:ro`, it
    * becomes a volume, which gets your later edits too. Nodes on your own machine mount the path itself.
    * "/mnt/photos:/photos": a bind mount. Its options, as in `:ro,nocreate`: `nocreate` (a missing folder is an error), `copy` (an
