@@ -11,13 +11,13 @@ import tarfile
 import textwrap
 from typing import TYPE_CHECKING
 
-from box import image
-from example_lan import Lan
+from box import image, tar
 from example_providers import new_folder
 from forge import Forge, write_files
 from internet import S3, start_bucket, start_hub
-from pages import type_in
+from pages import swapped, type_in
 from scene import outcome
+from sites import TOOLS
 from world import MACHINE, ROOT, programs, run
 
 if TYPE_CHECKING:
@@ -45,6 +45,18 @@ def empty_shop(stage: Stage) -> None:
     script = f"{IMPORT}\n{stage.cluster.head}export function configure(cluster) {{ cluster.stack(shop); }}\n"
     write_files(stage.home, {"cluster.js": script})
     stage.provide("image: acme/shop:1.0 image: acme/shop:1.1")
+
+
+def shop_with_postgres(stage: Stage) -> None:
+    """Both versions are Debian's PostgreSQL. They differ in the paths of their data, as the official images do."""
+    empty_shop(stage)
+    with tarfile.open(TOOLS / "images/postgres.tar") as archive:
+        files = {member.name: file.read() for member in archive if (file := archive.extractfile(member))}
+    moved = {"PGDATA=/var/lib/postgresql/data": "PGDATA=/var/lib/postgresql/18/docker", "/var/lib/postgresql/data": "/var/lib/postgresql"}
+    for name, paths in (("postgres:17.2", {}), ("postgres:18.1", moved)):
+        parts = files | {"config.json": swapped(files["config.json"].decode(), paths).encode()}
+        stage.disco("image", "push", name, stdin=tar({path: (0o644, 0, data) for path, data in parts.items()}, {}))
+        stage.known.add(name)
 
 
 def running_shop(stage: Stage) -> None:
@@ -128,11 +140,46 @@ def on_laptop(stage: Stage) -> None:
         stage.stack.callback(outcome, lambda folder=folder: run("disco", "--dir", folder, "--local", "destroy", "--yes"))
 
 
+def boot_servers(stage: Stage, folder: str, *numbers: int) -> None:
+    """Moves to a new folder, as a person who has logged in to these servers."""
+    key = new_folder(stage, folder)
+    with key.with_name("known_hosts").open("a") as known:
+        for address in (f"10.0.0.{number}" for number in numbers):
+            (stage.lan.folder / address / "runner").mkdir(parents=True)  # a disk that can hold containers
+            known.write(f"{address} {stage.lan.boot(address, '--authorized-key', key).read_text()}")
+
+
 def on_first_server(stage: Stage) -> None:
     """Boots three servers, and makes a cluster of the first."""
-    key, lan = new_folder(stage, "shop"), Lan(stage.stack, stage.work)
-    known = [f"10.0.0.{n} {lan.boot(f'10.0.0.{n}', '--authorized-key', key).read_text()}" for n in (11, 12, 13)]
-    key.with_name("known_hosts").write_text("".join(known))
+    boot_servers(stage, "shop", 11, 12, 13)
     stage.disco("init", "--provider", "hosts")
     write_files(stage.home, {"hosts.js": 'export const hosts = [{ address: "10.0.0.11", user: "admin" }];'})
     stage.disco("bootstrap", "--yes")
+
+
+def shop_on_server(stage: Stage) -> None:
+    """Sets the folder up for 10.0.0.11, from a machine that is called `ann@laptop`. The shop has one order."""
+    write_files(stage.home, {"compose.yaml": f"name: shop\n{SHOP}", ".env": "STRIPE_KEY=sk_live\n"})
+    stage.disco("init", "--host", "admin@10.0.0.11")
+    # The server reaches no registry and no certificate authority.
+    (stage.home / "shop.tar").write_bytes(image("box", {"Env": ["LISTEN=8000"]}))
+    script = stage.home / "cluster.js"
+    script.write_text(swapped(script.read_text(), {"stack(shop)": 'stack(shop, { web: { image: "./shop.tar", public: true } })'}))
+    run("unshare", "-u", "sh", "-ec", "hostname laptop; USER=ann disco up -d", cwd=stage.home)
+    stage.disco("exec", "web", "sh", "-c", "echo order 1 >/data/orders.txt")
+
+
+def on_only_server(stage: Stage) -> None:
+    """Replaces the page's cluster with a single server. A bigger one stands ready."""
+    stage.disco("destroy", "--yes")
+    boot_servers(stage, "small", 20)
+    shop_on_server(stage)
+
+
+def after_theft(stage: Stage) -> None:
+    """The thief has the folder `stolen`. Its owner has a clone, and a new SSH key that has replaced the old one on the server."""
+    boot_servers(stage, "stolen", 11)
+    shop_on_server(stage)
+    run("sh", "-ec", """ssh-keygen -qt ed25519 -N '' -f new; ssh admin@10.0.0.11 'cat >.ssh/authorized_keys' <new.pub
+        mv new id_ed25519; mv new.pub id_ed25519.pub""", cwd=stage.work / "person/.ssh")
+    in_clone(stage)

@@ -58,6 +58,7 @@ DB = 'cluster.service("db", { image: "postgres", volumes: ["data:/var/lib/postgr
 NOTES = 'cluster.service("notes", { image: "notes", volumes: ["notes:/seed"] });'
 TO_BUCKET = f'cluster.backups({{ to: "s3://my-bucket", endpoint: "{S3}" }});'
 HAS_ROW = "disco exec db -- grep kept /var/lib/postgresql/data/row"
+HAS_ORDERS = "disco exec db psql -U postgres -Atc 'select count(*) from orders' | grep -x 50000"
 COMPOSE = {"compose.yaml": "services:\n  web: { image: nginx, ports: [80] }\n  db: { image: postgres, healthcheck: { test: 'true' } }\n"}
 WEB = {"compose.yaml": f"services: {{ web: {{ image: '{BASE}' }} }}"}
 BLOG = f"""services: {{ web: {{ image: '{BASE}', environment: ['MAIL_KEY=${{MAIL_KEY}}', LOG_LEVEL], volumes: ['data:/seed'] }} }}
@@ -95,9 +96,15 @@ RULES: dict[str, dict[str, Rule]] = {
         "runs-on": Rule(by=guides.run_workflow, then="disco exec web env | grep -c -e =sk_live -e FROM=ci | grep 2"),
     },
     "docs/guides/databases.md": {
-        "services:": Rule(needs=guides.empty_shop, swap={"pg_isready": "echo", "./manage.py": "echo"}),
+        "services:": Rule(needs=guides.shop_with_postgres, swap={"./manage.py": "echo"}),
         "~before": Rule(then="disco logs shop-web~before | grep migrate"),
-        "psql": Rule(swap={"psql": "echo", "./manage.py": "echo", "pg_dump": "echo"}, then="grep -x -e '-U postgres' shop.sql"),
+        "manage.py shell": Rule(
+            before="disco exec db psql -U postgres -c 'create table orders as select generate_series(1, 50000)'",
+            swap={"./manage.py": "echo"},
+            until={"psql": "postgres=#"},
+        ),
+        "ON_ERROR_STOP": Rule(before="disco down -v --yes", then=HAS_ORDERS),
+        "volume rm": Rule(then=f"{HAS_ORDERS}; disco exec db ls /var/lib/postgresql/18; disco exec web true"),
         "forward": Rule(until={"forward": "127.0.0.1:6000"}),
     },
     "docs/guides/domains.md": {
@@ -118,9 +125,14 @@ RULES: dict[str, dict[str, Rule]] = {
         "disco restore": Rule(bucket=True, given=DB + TO_BUCKET, swap={"https://s3.example.com": S3}, then=HAS_ROW, before="""
             disco exec db -- sh -c 'echo kept >/var/lib/postgresql/data/row'; echo ann:key | disco secret set s3
             echo correct horse battery staple | disco backup; disco volume backup data; disco destroy --yes"""),
+        "ca revoke": Rule(needs=guides.after_theft, then="""disco up -d; disco exec web grep order /data/orders.txt
+            disco exec web env | grep sk_live; disco --dir ../stolen ps 2>&1 | grep revoked"""),
     },
     "docs/guides/rollback.md": {"services:": Rule(needs=guides.empty_shop, swap={"/up": "/cgi-bin/name"})},
     "docs/guides/servers.md": {
+        "the old server": Rule(needs=guides.on_only_server),
+        "--to n2": Rule(then="curl -fsS 10.0.0.11/cgi-bin/name; curl -fsS 10.0.0.20/cgi-bin/name"),
+        "/10.0.0.11/d": Rule(then="disco up -d; disco exec web grep order /data/orders.txt; curl -fsS 10.0.0.20/cgi-bin/name"),
         "export const hosts": Rule(needs=guides.on_first_server),
         "node ls": Rule(then="[ $(disco node ls | grep -c 'manager  *ready') = 3 ]"),
         "drain": Rule(

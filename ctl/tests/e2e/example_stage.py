@@ -13,6 +13,7 @@ from functools import cached_property
 from pathlib import Path
 
 from box import image
+from example_lan import Lan
 from example_rules import BUILDERS, NODES, Rule
 from forge import Forge, Repo, write_files
 from internet import Call, start_api, start_bucket
@@ -66,6 +67,10 @@ class Stage:
     @cached_property
     def cluster(self) -> Sites:
         return (Yard if self.page in BUILDERS else Sites)(self.stack, self.work, NODES.get(self.page, 1))
+
+    @cached_property
+    def lan(self) -> Lan:
+        return Lan(self.stack, self.work)
 
     @cached_property
     def home(self) -> Path:
