@@ -464,7 +464,8 @@ fn a_node_that_leaves_stays_until_its_heir_has_the_pushed_images() {
     assert_eq!(first.stop().code(), Some(0), "{}", first.log());
     second.until("n2 has the vote", |status| managers(status) == ["n2"]);
     let key = first.node_certificate();
-    let query = v1::ImageQuery { digest: digest.bytes().to_vec(), only_here: true };
+    let query =
+        v1::ImageQuery { digest: digest.bytes().to_vec(), only_here: true, origin: String::new() };
     let reply = block_on(async |spawner| {
         second.channel(spawner, Some(&key)).peer_client().image_documents(query).await
     });

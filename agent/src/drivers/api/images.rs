@@ -6,7 +6,7 @@
 use super::{Api, artifact::ArtifactStream, tasks::logs::Replies};
 use crate::drivers::{
     artifacts,
-    images::{Blob, Neighbours},
+    images::{ANY_ORIGIN, Blob, Neighbours},
 };
 use async_channel::Receiver;
 use bytes::Bytes;
@@ -42,13 +42,13 @@ pub(super) async fn documents(
     let image = digest(&asked.digest)?;
     let neighbours = neighbours(api);
     let sources = neighbours.sources(image).await;
-    let mut pushed = sources.is_pushed;
-    let documents: Vec<(Digest, u64)> = match api.images.documents(image).await {
+    let mut pushed = sources.is_pushed && !api.images.withholds(image, &asked.origin).await;
+    let documents: Vec<(Digest, u64)> = match api.images.documents(image, &asked.origin).await {
         Some(documents) => {
             documents.into_iter().map(|Blob { digest, bytes }| (digest, bytes)).collect()
         }
         None if may_ask_others(api, &asked) => {
-            let (_, found) = neighbours.ask(image, &sources.nodes, true).await;
+            let (_, found) = neighbours.ask(image, &asked.origin, &sources.nodes, true).await;
             pushed |= found.is_pushed;
             found.documents
         }
@@ -105,7 +105,7 @@ async fn relay(
 ) -> Result<Receiver<io::Result<Bytes>>, Status> {
     let neighbours = neighbours(api);
     let sources = neighbours.sources(image).await;
-    let (source, _) = neighbours.ask(image, &sources.nodes, true).await;
+    let (source, _) = neighbours.ask(image, ANY_ORIGIN, &sources.nodes, true).await;
     let source = source.ok_or_else(|| refuse("not_found", "no node has that file"))?;
     let mut pieces = source.file(file, offset).await?;
     let (sender, chunks) = async_channel::bounded(1);

@@ -137,6 +137,8 @@ impl Push {
         pieces: Streaming<v1::ImagePiece>,
     ) -> Result<v1::ImagePushed, Status> {
         let related = self.related_images().await?;
+        // The sender leaves their layers out, and they may lose their names before it is done.
+        let _pin = self.api.images.pin(&related);
         let known = self.api.images.layers_of(related.clone()).await;
         let archive: Replies<Vec<u8>> = match order {
             Some(order) => {

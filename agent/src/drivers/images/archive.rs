@@ -9,11 +9,15 @@ use super::{
     error::{ImageStoreError, cannot},
     manifest::{Blob, IndexEntry, Manifest, bundle, is_bundle, parse},
     name::ImageName,
+    proofs::{ANY_ORIGIN, Proof},
     record::{Document, ImageRecord},
 };
-use disco_model::base::{
-    digest::Digest,
-    limits::{IMAGE_ARCHIVE_FILES_MAX, IMAGE_MANIFEST_BYTES_MAX, LAYER_BYTES_MAX},
+use disco_model::{
+    base::{
+        digest::Digest,
+        limits::{IMAGE_ARCHIVE_FILES_MAX, IMAGE_MANIFEST_BYTES_MAX, LAYER_BYTES_MAX},
+    },
+    services::image::owner,
 };
 use disco_os::{
     archive::tar::{Entry, Kind, Tar},
@@ -81,25 +85,32 @@ pub(super) fn read(
         if let Some(other) = joins.into_iter().flatten().find(|other| !readable.contains(other)) {
             return Err(format!("the project has no image {other} to join; apply it again").into());
         }
-        contents.check_possession(store, digest, &earlier)?;
+        contents.check_possession(store, digest)?;
     }
     let digest = joins.map_or(Ok(digest), |others| join(store, digest, others))?;
     let record = store.learn(&digest)?;
-    match record.files().find(|layer| !store.has(layer)) {
-        Some(layer) => Err(lacks(&layer.digest)),
-        None => Ok(digest),
+    if let Some(layer) = record.files().find(|layer| !store.has(layer)) {
+        return Err(lacks(&layer.digest));
     }
+    store.credit_image(&digest, ANY_ORIGIN).map_err(ImageStoreError::Disk)?;
+    if wanted.and_then(owner).is_none() {
+        store.add_proof(&digest, Proof::Shared).map_err(ImageStoreError::Disk)?;
+    }
+    Ok(digest)
 }
 
 fn lacks(layer: &Digest) -> ImageStoreError {
     format!("the archive lacks the layer {layer}").into()
 }
 
-fn unpacked_digest(store: &BlobStore, layer: &Blob) -> io::Result<Digest> {
+/// Also stores the answer as a proof.
+pub(super) fn unpacked_digest(store: &BlobStore, layer: &Blob) -> io::Result<Digest> {
     let packed = BufReader::new(File::open(store.path(&layer.digest))?);
     let mut unpacked = HashingReader::new(inflate(packed)?.take(LAYER_BYTES_MAX));
     io::copy(&mut unpacked, &mut io::sink())?;
-    Ok(unpacked.finish())
+    let found = unpacked.finish();
+    store.add_proof(&layer.digest, Proof::UnpacksTo(found))?;
+    Ok(found)
 }
 
 fn join(store: &BlobStore, image: Digest, others: &[Digest]) -> Result<Digest, ImageStoreError> {
@@ -167,12 +178,7 @@ impl Contents {
 
     /// Refuses an image that names a file of which the sender knows only the digest. The answer is
     /// the same whether or not the store has that file.
-    fn check_possession(
-        &self,
-        store: &BlobStore,
-        image: Digest,
-        earlier: &[ImageRecord],
-    ) -> Result<(), ImageStoreError> {
+    fn check_possession(&self, store: &BlobStore, image: Digest) -> Result<(), ImageStoreError> {
         let mut open = vec![image];
         let mut seen = BTreeSet::new();
         while let Some(digest) = open.pop() {
@@ -192,11 +198,7 @@ impl Contents {
             {
                 open.extend(parts.iter().map(|part| part.blob.digest));
             } else {
-                self.check_layers(
-                    store,
-                    &ImageRecord::read_one(digest, true, &mut read)?,
-                    earlier,
-                )?;
+                self.check_layers(store, &ImageRecord::read_one(digest, true, &mut read)?)?;
             }
         }
         Ok(())
@@ -204,18 +206,12 @@ impl Contents {
 
     /// A runner finds a layer by the digest of its unpacked form, and would not look at the file if
     /// it had that layer from another image.
-    fn check_layers(
-        &self,
-        store: &BlobStore,
-        record: &ImageRecord,
-        earlier: &[ImageRecord],
-    ) -> Result<(), ImageStoreError> {
+    fn check_layers(&self, store: &BlobStore, record: &ImageRecord) -> Result<(), ImageStoreError> {
         for (layer, claimed) in record.layers.iter().zip(&record.config.layers) {
             if !self.permits(&layer.digest) {
                 return Err(lacks(&layer.digest));
             }
-            let mut checked = earlier.iter().flat_map(|it| it.layers.iter().zip(&it.config.layers));
-            if layer.digest == *claimed || checked.any(|pair| pair == (layer, claimed)) {
+            if store.is_known_to_unpack(&layer.digest, *claimed) {
                 continue;
             }
             let found = unpacked_digest(store, layer).map_err(cannot("read a layer"))?;

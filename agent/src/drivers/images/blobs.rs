@@ -48,6 +48,7 @@ const RECORD_BYTES_MAX: u64 =
 pub(super) struct BlobStore {
     blobs: PathBuf,
     records: PathBuf,
+    pub(super) proofs: PathBuf,
     /// See `Room::want`.
     asks_for_room: Option<Arc<dyn Fn(u64) + Send + Sync>>,
 }
@@ -61,9 +62,10 @@ impl BlobStore {
         let store = BlobStore {
             blobs: folder.join("blobs"),
             records: folder.join("records"),
+            proofs: folder.join("proofs"),
             asks_for_room: None,
         };
-        [&store.blobs, &store.records]
+        [&store.blobs, &store.records, &store.proofs]
             .into_iter()
             .try_for_each(|folder| DirBuilder::new().recursive(true).mode(0o700).create(folder))?;
         Ok(store)
@@ -176,7 +178,6 @@ impl BlobStore {
     /// As open(2) and read(2).
     pub(super) fn begin(&self, blob: Blob) -> io::Result<Option<PartialBlob>> {
         let path = self.path(&blob.digest).with_extension(PART);
-        let end = self.path(&blob.digest);
         let mut file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -192,14 +193,8 @@ impl BlobStore {
             let _ = fs::remove_file(&path);
             return Ok(None);
         }
-        let mut part = PartialBlob {
-            path,
-            end,
-            blob,
-            at: 0,
-            hash: Context::new(&SHA256),
-            file: file.try_clone()?,
-        };
+        let mut part =
+            PartialBlob { file: Some((file.try_clone()?, path)), ..PartialBlob::unstored(blob) };
         if file.metadata()?.len() > blob.bytes {
             part.restart()?;
         }
@@ -220,7 +215,10 @@ impl BlobStore {
     /// # Errors
     /// The file cannot be written.
     pub(crate) fn write_record(&self, digest: &Digest, record: &ImageRecord) -> io::Result<()> {
-        replace_unsynced(&self.records.join(digest.hex()), &codec::encode(record), 0o600)
+        // An image from an earlier release has no proofs, and must stay usable.
+        let needs_proofs = self.record(digest).is_none_or(|stored| stored.needs_proofs);
+        let record = ImageRecord { needs_proofs, ..record.clone() };
+        replace_unsynced(&self.records.join(digest.hex()), &codec::encode(&record), 0o600)
     }
 
     /// Waits until all files of the image are on the disk.
@@ -233,7 +231,7 @@ impl BlobStore {
             .map(|blob| self.path(&blob.digest))
             .chain([self.records.join(digest.hex())]);
         files
-            .chain([self.blobs.clone(), self.records.clone()])
+            .chain([self.blobs.clone(), self.records.clone(), self.proofs.clone()])
             .try_for_each(|path| File::open(path)?.sync_all())
     }
 
@@ -317,7 +315,7 @@ impl BlobStore {
                 None => fs::remove_file(entry.path())?,
             }
         }
-        for entry in fs::read_dir(&self.blobs)? {
+        for entry in fs::read_dir(&self.blobs)?.chain(fs::read_dir(&self.proofs)?) {
             let entry = entry?;
             // Ignore the extension: an incomplete blob is named `HEX.part`.
             let name = entry
@@ -335,15 +333,18 @@ impl BlobStore {
 
 /// A blob that is not complete yet. Only one process at a time can have it open.
 pub(super) struct PartialBlob {
-    path: PathBuf,
-    end: PathBuf,
     blob: Blob,
-    file: File,
+    file: Option<(File, PathBuf)>,
     at: u64,
     hash: Context,
 }
 
 impl PartialBlob {
+    /// Only checks the bytes, for a blob that the store has already.
+    pub(super) fn unstored(blob: Blob) -> PartialBlob {
+        PartialBlob { blob, file: None, at: 0, hash: Context::new(&SHA256) }
+    }
+
     /// How many bytes are stored already.
     pub(super) fn at(&self) -> u64 {
         self.at
@@ -359,8 +360,10 @@ impl PartialBlob {
     /// # Errors
     /// As ftruncate(2).
     pub(super) fn restart(&mut self) -> io::Result<()> {
-        self.file.set_len(0)?;
-        io::Seek::rewind(&mut self.file)?;
+        if let Some((file, _)) = &mut self.file {
+            file.set_len(0)?;
+            io::Seek::rewind(file)?;
+        }
         (self.at, self.hash) = (0, Context::new(&SHA256));
         Ok(())
     }
@@ -376,7 +379,9 @@ impl PartialBlob {
                 "there are more bytes than the manifest says",
             ));
         }
-        self.file.write_all(bytes)?;
+        if let Some((file, _)) = &mut self.file {
+            file.write_all(bytes)?;
+        }
         self.hash.update(bytes);
         self.at += bytes.len() as u64;
         Ok(())
@@ -393,7 +398,9 @@ impl PartialBlob {
             self.restart()?;
             return Ok(false);
         }
-        fs::rename(&self.path, &self.end)?;
+        if let Some((_, path)) = &self.file {
+            fs::rename(path, path.with_extension(""))?;
+        }
         Ok(true)
     }
 }

@@ -4,7 +4,7 @@
 //! The bucket's listing is the only record of what is stored. So a new leader sends nothing twice,
 //! and a lost object is sent again.
 
-use super::{Images, blobs::BlobStore, manifest::Blob};
+use super::{ANY_ORIGIN, Images, blobs::BlobStore, manifest::Blob};
 use crate::drivers::copies::place::PlaceFiles;
 use disco_model::{
     base::{codec, digest::Digest},
@@ -83,7 +83,7 @@ impl Images {
     ) -> Result<(Digest, Vec<Blob>), String> {
         let digest = image.digest.ok_or("its digest is unknown")?;
         if may_wait {
-            self.fetch(image, None, |_| {}).await?;
+            self.fetch_as(ANY_ORIGIN, None, image, None, |_| {}).await?;
         }
         Ok((digest, self.files(digest).await.ok_or("the leader lacks it")?))
     }

@@ -13,17 +13,18 @@ use super::{
     manifest::Blob,
     name::ImageName,
     order::{FetchOrder, FetchReport, FetchWork, RegistryLogin, ResolveError, TagQuery},
+    proofs::{Proof, registry_of},
     record::{Document, ImageRecord, config_of, platforms_of},
     registry::Registry,
     retries::RetryBudget,
-    unpacking::{GROWTH, hand_over},
+    unpacking::{GROWTH, provide},
 };
 use disco_model::{
     base::{
         digest::Digest,
         limits::{IMAGE_MANIFEST_BYTES_MAX, LAYERS_FETCHED_MAX, TAGS_LOOKED_UP_MAX},
     },
-    services::runner::{LayerAnswer, Request},
+    services::runner::LayerAnswer,
 };
 use disco_os::{digest::digest_of, frame::blocking, syscall};
 use std::{
@@ -286,16 +287,20 @@ impl Job {
 
     fn fetch(&self, registry: Registry, digest: Digest) -> Result<(), ImageStoreError> {
         let registry = Arc::new(registry);
-        let record = ImageRecord::read(digest, |document| self.document(&registry, document))?;
+        let record =
+            ImageRecord::read(digest, |document| self.proven_document(&registry, document))?;
         self.store.write_record(&digest, &record).map_err(ImageStoreError::Disk)?;
         let mut missing: Vec<Blob> = Vec::new();
         for blob in record.files() {
-            if !self.store.has(blob) && !missing.contains(blob) {
+            let is_proven = self.store.has_proof(&blob.digest, Proof::FileAt(&registry.origin));
+            let is_here = is_proven && self.store.has(blob);
+            if !is_here && !missing.contains(blob) {
                 missing.push(*blob);
             }
         }
         let total = missing.iter().map(|blob| blob.bytes).sum();
-        self.store.check_space(total)?;
+        let new = missing.iter().filter(|blob| !self.store.has(blob));
+        self.store.check_space(new.map(|blob| blob.bytes).sum())?;
         self.daemon.total.store(total, Ordering::Relaxed);
         self.daemon.done.store(0, Ordering::Relaxed);
         syscall::give_back_memory();
@@ -323,16 +328,29 @@ impl Job {
                 .map_err(cannot("start a thread"))?;
         }
         drop(report);
-        reports.into_iter().collect()
+        reports.into_iter().collect::<Result<(), _>>()?;
+        self.store.credit_image(&digest, &registry.origin).map_err(ImageStoreError::Disk)
     }
 
+    /// For a question about an image, any stored copy will do.
     fn document(
         &self,
         registry: &Registry,
         document: Document,
     ) -> Result<Vec<u8>, ImageStoreError> {
+        self.store.document(document).or_else(|_| self.proven_document(registry, document))
+    }
+
+    fn proven_document(
+        &self,
+        registry: &Registry,
+        document: Document,
+    ) -> Result<Vec<u8>, ImageStoreError> {
         let (Document::Manifest(digest) | Document::Config(digest)) = document;
-        if let Some(json) = self.store.read(&digest, IMAGE_MANIFEST_BYTES_MAX) {
+        let stored = || self.store.read(&digest, IMAGE_MANIFEST_BYTES_MAX);
+        if self.store.has_proof(&digest, Proof::FileAt(&registry.origin))
+            && let Some(json) = stored()
+        {
             return Ok(json);
         }
         let json = self.retry(|| match document {
@@ -352,21 +370,38 @@ impl Job {
         // Two tags of one image would write the same temporary file.
         static ADDING: Mutex<()> = Mutex::new(());
         let _turn = ADDING.lock();
-        self.store.add(&json).map_err(ImageStoreError::Disk)?;
+        if stored().is_none() {
+            self.store.add(&json).map_err(ImageStoreError::Disk)?;
+        }
+        self.store.credit_file(&digest, &registry.origin).map_err(ImageStoreError::Disk)?;
         Ok(json)
     }
 
+    /// A registry that has once sent a blob is believed about which of its repositories have it.
+    fn is_known_to_have(&self, registry: &Registry, blob: Digest) -> bool {
+        let is_at = |place| self.store.has_proof(&blob, Proof::FileAt(place));
+        is_at(&registry.origin) || (is_at(registry_of(&registry.origin)) && registry.claims(blob))
+    }
+
     fn layer(&self, registry: &Registry, blob: Blob) -> Result<(), ImageStoreError> {
-        let Some(mut part) = self.store.begin(blob).map_err(ImageStoreError::Disk)? else {
-            self.daemon.add(blob.bytes);
-            return Ok(());
+        let mut part = match self.store.begin(blob).map_err(ImageStoreError::Disk)? {
+            Some(part) => part,
+            None if self.is_known_to_have(registry, blob.digest) => {
+                self.daemon.add(blob.bytes);
+                return Ok(());
+            }
+            None => PartialBlob::unstored(blob),
         };
         self.daemon.add(part.at());
         let mut patience = RetryBudget::new(self.patience);
         let mut is_second_try = false;
         loop {
             match self.copy(registry, blob.digest, &mut part)? {
-                None if part.finish().map_err(ImageStoreError::Disk)? => return Ok(()),
+                None if part.finish().map_err(ImageStoreError::Disk)? => {
+                    // `part` still holds its lock, so whoever waits for the blob finds the proof.
+                    let credited = self.store.credit_file(&blob.digest, &registry.origin);
+                    return credited.map_err(ImageStoreError::Disk);
+                }
                 // The digest is wrong. Bytes that an earlier process stored may be damaged, for
                 // example by a power cut, so download the whole blob once more.
                 None if !is_second_try => is_second_try = true,
@@ -434,12 +469,7 @@ impl Job {
         for (index, (layer, blob)) in
             layers.iter().zip(blobs).enumerate().filter(|(_, (layer, _))| missing.contains(layer))
         {
-            let request = Request::Layer {
-                digest: *layer,
-                bytes: blob.bytes,
-                below: layers[..index].to_vec(),
-            };
-            match hand_over(&self.store, runner, &request, &blob.digest, || true) {
+            match provide(&self.store, runner, blob, *layer, &layers[..index]) {
                 Ok(Some(LayerAnswer::Unpacked)) => self.daemon.add(blob.bytes),
                 Ok(Some(LayerAnswer::Full { why })) => {
                     // The task's next attempt finds the room.

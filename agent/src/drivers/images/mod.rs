@@ -21,6 +21,7 @@ mod name;
 mod neighbours;
 pub mod order;
 mod processors;
+mod proofs;
 #[cfg(test)]
 mod properties;
 mod pushed_images;
@@ -39,12 +40,14 @@ pub(crate) use name::mirror;
 pub(crate) use neighbours::Neighbours;
 pub use order::RegistryLogin;
 pub(crate) use order::{ResolveError, TagQuery};
+pub(crate) use proofs::ANY_ORIGIN;
 pub use pushed_images::NewImage;
 
 use self::{
     blobs::BlobStore,
     child::FetchChild,
     order::{FetchOrder, FetchReport, FetchWork},
+    proofs::origin_of,
     pushed_images::PushedImages,
     record::ImageRecord,
 };
@@ -127,6 +130,8 @@ pub struct Images {
     store: BlobStore,
     /// Transfers in progress, by image.
     transfers: Mutex<BTreeMap<Digest, Weak<Transfer>>>,
+    /// See `Images::pin`.
+    pins: Mutex<Vec<Weak<[Digest]>>>,
     places: Semaphore,
     /// The other nodes, from which this node can copy images. `None` if there are no other nodes.
     neighbours: Option<Neighbours>,
@@ -174,6 +179,7 @@ impl Images {
             setting,
             store,
             transfers: Default::default(),
+            pins: Default::default(),
             places,
             neighbours,
             pushed: Default::default(),
@@ -287,21 +293,33 @@ impl Images {
         login: Option<RegistryLogin>,
         progress: impl Fn(u8),
     ) -> Result<ImageConfig, ImageStoreError> {
+        self.fetch_as(&origin_of(&image.name), runner, image, login, progress).await
+    }
+
+    /// Takes a stored image, here or on another node, only if `origin` is known to have it.
+    async fn fetch_as(
+        &self,
+        origin: &str,
+        runner: Option<&Path>,
+        image: &Image,
+        login: Option<RegistryLogin>,
+        progress: impl Fn(u8),
+    ) -> Result<ImageConfig, ImageStoreError> {
         let digest = image
             .digest
             .ok_or_else(|| format!("the digest of the image `{}` is unknown", image.name))?;
-        if let Some(config) = self.config(digest).await {
-            return Ok(config);
+        if let Some(record) = self.usable(digest, origin).await {
+            return Ok(record.config);
         }
         let work = FetchWork::Fetch { name: image.name.clone(), digest, login };
-        let fetch = async |transfer: &Transfer| match self.config(digest).await {
-            Some(config) => Ok(config),
+        let fetch = async |transfer: &Transfer| match self.usable(digest, origin).await {
+            Some(record) => Ok(record.config),
             None => {
                 let progress = |percent| {
                     transfer.percent.store(percent, Ordering::Relaxed);
                     progress(percent);
                 };
-                if !self.copy_from_any(image, digest, &progress).await? {
+                if !self.copy_from_any(image, digest, origin, &progress).await? {
                     if owner(&image.name).is_some() {
                         return Err(format!(
                             "no reachable node has {}; `disco apply` sends it again",
@@ -348,7 +366,12 @@ impl Images {
         }
         let missing = async || {
             let request = Request::Layers { wanted: record.config.layers.clone(), keep: None };
-            ask(runner, request).await.map_err(cannot("reach the process that runs tasks"))
+            let mut missing =
+                ask(runner, request).await.map_err(cannot("reach the process that runs tasks"))?;
+            let store = self.store.clone();
+            let record = record.clone();
+            missing.extend(helpers::unblock(move || store.unproven_layers(&record)).await);
+            Ok::<_, ImageStoreError>(missing)
         };
         if missing().await?.is_empty() {
             return Ok(());
@@ -377,8 +400,13 @@ impl Images {
     }
 
     async fn complete(&self, digest: Digest) -> Option<ImageRecord> {
+        self.usable(digest, ANY_ORIGIN).await
+    }
+
+    async fn usable(&self, digest: Digest, origin: &str) -> Option<ImageRecord> {
         let store = self.store.clone();
-        helpers::unblock(move || store.complete(&digest)).await
+        let origin = origin.to_owned();
+        helpers::unblock(move || store.usable(&digest, &origin)).await
     }
 
     /// Deletes unused files. Keeps those of the `used` and `earlier` images, of pushed images, and
@@ -404,7 +432,7 @@ impl Images {
             if kind == CleanUp::Routine { now - NEW_FOR } else { arriving_since - FILE_TIMES_LAG };
         used.extend(self.in_transfer());
         let store = self.store.clone();
-        let kept = [used.clone(), earlier, self.pushed.digests()].concat();
+        let kept = [used.clone(), earlier, self.pushed.digests(), self.pinned()].concat();
         let is_unpacked = move |digest: &Digest| kind == CleanUp::Routine || used.contains(digest);
         let layers =
             helpers::unblock(move || store.keep_only(&kept, new_since, is_unpacked)).await?;
@@ -417,6 +445,20 @@ impl Images {
             .map(drop),
             _ => Ok(()),
         }
+    }
+
+    /// No clean-up deletes the files of these images while the result exists.
+    pub fn pin(&self, images: &[Digest]) -> Arc<[Digest]> {
+        let pin = Arc::from(images);
+        let mut pins = self.pins.lock().unwrap_or_else(PoisonError::into_inner);
+        pins.retain(|pin| pin.strong_count() > 0);
+        pins.push(Arc::downgrade(&pin));
+        pin
+    }
+
+    fn pinned(&self) -> Vec<Digest> {
+        let pins = self.pins.lock().unwrap_or_else(PoisonError::into_inner);
+        pins.iter().filter_map(Weak::upgrade).collect::<Vec<_>>().concat()
     }
 
     /// Whether something has just found no room.

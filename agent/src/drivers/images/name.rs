@@ -32,6 +32,11 @@ impl ImageName {
         if self.registry == HUB { "registry-1.docker.io" } else { &self.registry }
     }
 
+    /// The registry and the repository.
+    pub(super) fn origin(&self) -> String {
+        format!("{}/{}", self.registry, self.repository)
+    }
+
     pub(super) fn is_on_hub(&self) -> bool {
         self.registry == HUB
     }

@@ -5,8 +5,8 @@
 //! documents to find out which layers the image has.
 
 use super::{
-    Images, blobs::PartialBlob, error::ImageStoreError, manifest::Blob, order::FetchWork,
-    record::PARTS_MAX,
+    ANY_ORIGIN, Images, blobs::PartialBlob, error::ImageStoreError, manifest::Blob,
+    order::FetchWork, record::PARTS_MAX,
 };
 use crate::drivers::{
     inbox::ReplicaHandle,
@@ -64,12 +64,13 @@ impl Neighbours {
     pub(crate) async fn ask(
         &self,
         image: Digest,
+        origin: &str,
         nodes: &[(NodeId, String)],
         only_here: bool,
     ) -> (Option<ImageSource>, ImageDocuments) {
         let (sender, answers) = async_channel::bounded(nodes.len().max(1));
         let ask = |(node, address): &(NodeId, String)| {
-            let source = self.peers.image_source(*node, address, image, only_here);
+            let source = self.peers.image_source(*node, address, image, origin, only_here);
             let sender = sender.clone();
             self.peers.spawner().0.spawn(async move {
                 if let Ok(documents) = source.documents().await {
@@ -111,6 +112,7 @@ impl Images {
         &self,
         image: &Image,
         digest: Digest,
+        origin: &str,
         progress: &impl Fn(u8),
     ) -> Result<bool, ImageStoreError> {
         let Some(neighbours) = &self.neighbours else { return Ok(false) };
@@ -121,7 +123,7 @@ impl Images {
             let mut sources = neighbours.sources(digest).await;
             sources.nodes.retain(|(node, _)| !failed.contains(node));
             let (source, documents) =
-                neighbours.ask(digest, &sources.nodes, sources.is_complete).await;
+                neighbours.ask(digest, origin, &sources.nodes, sources.is_complete).await;
             if let Some(source) = source {
                 match self
                     .copy_files(&source, &documents.documents, digest, progress)
@@ -140,7 +142,8 @@ impl Images {
                     }
                 }
             }
-            if !sources.is_pushed && !documents.is_pushed {
+            let is_pushed = sources.is_pushed && !self.withholds(digest, origin).await;
+            if !is_pushed && !documents.is_pushed {
                 return Ok(false);
             }
             if since.elapsed() > PATIENCE {
@@ -170,7 +173,7 @@ impl Images {
         progress: impl Fn(u8),
     ) -> Result<(), ImageStoreError> {
         let neighbours = self.neighbours.as_ref().ok_or("this node knows no other nodes")?;
-        let source = neighbours.peers.image_source(from.0, from.1, digest, true);
+        let source = neighbours.peers.image_source(from.0, from.1, digest, ANY_ORIGIN, true);
         let copy = async |_: &_| match self.config(digest).await {
             Some(_) => Ok(()),
             None => {
@@ -189,10 +192,10 @@ impl Images {
         from: (NodeId, String),
     ) -> Result<(), ImageStoreError> {
         let neighbours = self.neighbours.as_ref().ok_or("this node knows no other nodes")?;
-        let mut answer = neighbours.ask(digest, &[from], true).await;
+        let mut answer = neighbours.ask(digest, ANY_ORIGIN, &[from], true).await;
         if answer.0.is_none() {
             let sources = neighbours.sources(digest).await;
-            answer = neighbours.ask(digest, &sources.nodes, sources.is_complete).await;
+            answer = neighbours.ask(digest, ANY_ORIGIN, &sources.nodes, sources.is_complete).await;
         }
         let (Some(source), reply) = answer else { return Err("no node has the image".into()) };
         self.copy_documents(&source, &reply.documents, digest).await
@@ -250,7 +253,12 @@ impl Images {
             self.copy_file(source, Blob { digest, bytes }, &tell).await?;
             before.fetch_add(bytes, Ordering::Relaxed);
         }
-        Ok(())
+        // The other node has offered the image for this origin, so it has the proof.
+        let store = self.store.clone();
+        let origin = source.origin.clone();
+        helpers::unblock(move || store.credit_image(&digest, &origin))
+            .await
+            .map_err(ImageStoreError::Disk)
     }
 
     /// Copies one file. Reports progress by calling `tell` with the number of bytes that this node

@@ -99,7 +99,7 @@ pub enum FetchWork {
         /// The same layers, in the (usually compressed) form in which the registry stores them.
         #[n(2)]
         blobs: Vec<Blob>,
-        /// The entries of `layers` that the runner does not have yet.
+        /// The entries of `layers` that the runner does not have yet, or has from another blob.
         #[n(3)]
         missing: Vec<Digest>,
     },

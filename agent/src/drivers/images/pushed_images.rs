@@ -2,13 +2,18 @@
 //! image, so that no image is lost if one node fails.
 
 use super::{
-    Images, Transfer,
+    ANY_ORIGIN, Images, Transfer,
     error::{ImageStoreError, cannot},
     manifest::Blob,
     order::FetchWork,
+    proofs::Proof,
 };
 use async_io::Timer;
-use disco_model::{base::digest::Digest, io::Input, services::container::Image};
+use disco_model::{
+    base::digest::Digest,
+    io::Input,
+    services::{container::Image, image::owner},
+};
 use std::{
     collections::BTreeSet,
     os::fd::OwnedFd,
@@ -101,10 +106,18 @@ impl Images {
     }
 
     async fn get(self: Arc<Images>, mut images: Vec<Image>) {
+        // The images that are here must not wait for one that no node gives.
+        for image in &images {
+            let _ = self.mark_shared(image).await;
+        }
         loop {
             let mut missing = Vec::new();
             for image in images {
-                if let Err(why) = self.fetch(&image, None, |_| {}).await.map_err(String::from) {
+                let fetched = async {
+                    self.fetch_as(ANY_ORIGIN, None, &image, None, |_| {}).await?;
+                    self.mark_shared(&image).await
+                };
+                if let Err(why) = fetched.await.map_err(String::from) {
                     log::warn!("this manager lacks the image {image}: {why}");
                     missing.push(image);
                 }
@@ -115,6 +128,21 @@ impl Images {
             images = missing;
             Timer::after(TRY_AGAIN).await;
         }
+    }
+
+    /// Opens this node's copy of a pushed image to all projects, unless it belongs to one.
+    async fn mark_shared(&self, image: &Image) -> Result<(), ImageStoreError> {
+        let (Some(digest), None) = (image.digest, owner(&image.name)) else { return Ok(()) };
+        let store = self.store.clone();
+        disco_os::helpers::unblock(move || {
+            if !store.has_proof(&digest, Proof::Shared)
+                && store.has_proof(&digest, Proof::ImageAt(ANY_ORIGIN))
+            {
+                store.add_proof(&digest, Proof::Shared).map_err(ImageStoreError::Disk)?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Call it before this node departs. Reports `Input::ImagesAwaited` at once, and then keeps the
@@ -150,7 +178,9 @@ impl Images {
         while let Some(digest) = left.last().copied() {
             if self.complete(digest).await.is_some() {
                 let sources = neighbours.sources(digest).await;
-                if let (None, answers) = neighbours.ask(digest, &sources.nodes, true).await {
+                if let (None, answers) =
+                    neighbours.ask(digest, ANY_ORIGIN, &sources.nodes, true).await
+                {
                     return (answers.is_pushed || sources.nodes.is_empty())
                         .then_some(answers.is_pushed);
                 }

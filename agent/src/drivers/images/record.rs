@@ -38,6 +38,10 @@ pub(super) struct ImageRecord {
     #[n(4)]
     #[cbor(default)]
     pub manifests: BTreeMap<String, Blob>,
+    /// `false`: an earlier release has stored the image, and did not record where it came from.
+    #[n(5)]
+    #[cbor(default)]
+    pub needs_proofs: bool,
 }
 
 /// A document that describes an image.
@@ -119,6 +123,7 @@ impl ImageRecord {
                         documents,
                         other_layers: Vec::new(),
                         manifests,
+                        needs_proofs: true,
                     }
                     .without_repetitions());
                 }

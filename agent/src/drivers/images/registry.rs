@@ -43,6 +43,8 @@ const ERROR_BYTES_MAX: u64 = 16 * 1024;
 
 /// A client for one image's repository in a registry.
 pub(super) struct Registry {
+    /// The repository that the user has named, also if this is a mirror of it.
+    pub origin: String,
     http: Http,
     name: ImageName,
     login: Option<RegistryLogin>,
@@ -75,7 +77,14 @@ impl Registry {
         let http = Http::new(host, authorities);
         let scheme = if is_loopback(host) && !http.is_encrypted(host)? { "http" } else { "https" };
         let base = format!("{scheme}://{host}/v2/{}", name.repository);
-        Ok(Registry { http, name, login, base, authorizations: Mutex::default() })
+        Ok(Registry {
+            origin: name.origin(),
+            http,
+            name,
+            login,
+            base,
+            authorizations: Mutex::default(),
+        })
     }
 
     /// A mirror of the image's registry. `url` has passed `name::mirror`. It never gets the
@@ -85,6 +94,7 @@ impl Registry {
         let http = Http::new(host, authorities);
         let base = format!("{url}/v2/{}", name.repository);
         Registry {
+            origin: name.origin(),
             http,
             name: ImageName { registry: host.to_owned(), ..name.clone() },
             login: None,
@@ -148,6 +158,11 @@ impl Registry {
             _ => 0,
         };
         Ok((response.into_body().into_reader(), left_out))
+    }
+
+    /// Whether the repository says that it has the blob.
+    pub(super) fn claims(&self, blob: Digest) -> bool {
+        self.ask(&Method::HEAD, &format!("blobs/{blob}"), "*/*", 0).is_ok()
     }
 
     fn send(

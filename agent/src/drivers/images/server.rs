@@ -10,9 +10,15 @@ use std::{
 
 impl Images {
     /// Returns the index, the manifest and the configuration of an image, or `None` if this node
-    /// lacks any file of the image.
-    pub async fn documents(&self, digest: Digest) -> Option<Vec<Blob>> {
-        self.complete(digest).await.map(|known| known.documents)
+    /// lacks any file of the image, or does not know that `origin` has it.
+    pub async fn documents(&self, digest: Digest, origin: &str) -> Option<Vec<Blob>> {
+        self.usable(digest, origin).await.map(|known| known.documents)
+    }
+
+    /// Whether this node has the image, but not for `origin`. Then that registry must send it, even
+    /// if a project has pushed the same image.
+    pub(crate) async fn withholds(&self, digest: Digest, origin: &str) -> bool {
+        self.complete(digest).await.is_some() && self.usable(digest, origin).await.is_none()
     }
 
     /// Opens a file of an image and seeks to `offset`. Returns `None` if this node does not have

@@ -1,6 +1,8 @@
 //! Gives layers to the runner, also while the rest of their image still arrives.
 
-use super::{blobs::BlobStore, record::ImageRecord};
+use super::{
+    archive::unpacked_digest, blobs::BlobStore, manifest::Blob, proofs::Proof, record::ImageRecord,
+};
 use async_channel::Receiver;
 use disco_model::{
     base::digest::Digest,
@@ -66,32 +68,66 @@ fn try_unpack(
         return Ok(false);
     };
     let digest = record.config.layers[index];
-    let mut stream = send(runner, &Request::Layers { wanted: vec![digest], keep: None })?;
-    if blocking::receive::<Vec<Digest>>(&mut stream)?.is_some_and(|missing| missing.is_empty()) {
-        return Ok(true);
+    let _turn = store.lock_layer(&digest)?;
+    if has_layer(runner, digest)? {
+        return Ok(store.is_known_to_unpack(&blob.digest, digest));
     }
     // The download counts on the room that it has found at its start.
     let to_come: u64 = record.files().filter(|it| !store.has(it)).map(|it| it.bytes).sum();
     if store.room().map_err(io::Error::other)? < to_come + GROWTH * blob.bytes {
         return Err(io::ErrorKind::StorageFull.into());
     }
-    let below = record.config.layers[..index].to_vec();
-    let request = Request::Layer { digest, bytes: blob.bytes, below };
-    match hand_over(store, runner, &request, &blob.digest, is_wanted)? {
+    match hand_over(store, runner, blob, digest, &record.config.layers[..index], is_wanted)? {
         Some(LayerAnswer::Unpacked) => Ok(true),
         _ => Err(io::ErrorKind::InvalidData.into()),
     }
 }
 
-pub(super) fn hand_over(
+/// Sees to it that the runner has the layer `digest`, and that `blob` unpacks to it. A runner that
+/// has the layer from another image would not look at the blob.
+pub(super) fn provide(
     store: &BlobStore,
     runner: &Path,
-    request: &Request,
-    blob: &Digest,
+    blob: &Blob,
+    digest: Digest,
+    below: &[Digest],
+) -> io::Result<Option<LayerAnswer>> {
+    let turn = store.lock_layer(&digest)?;
+    if !has_layer(runner, digest)? {
+        return hand_over(store, runner, blob, digest, below, || true);
+    }
+    drop(turn);
+    if store.is_known_to_unpack(&blob.digest, digest) {
+        return Ok(Some(LayerAnswer::Unpacked));
+    }
+    Ok(Some(match unpacked_digest(store, blob) {
+        Ok(found) if found == digest => LayerAnswer::Unpacked,
+        Ok(found) => {
+            LayerAnswer::Refused(format!("its content has the digest {found}, and not {digest}"))
+        }
+        Err(error) => LayerAnswer::Refused(error.to_string()),
+    }))
+}
+
+fn has_layer(runner: &Path, digest: Digest) -> io::Result<bool> {
+    let mut stream = send(runner, &Request::Layers { wanted: vec![digest], keep: None })?;
+    let missing = blocking::receive::<Vec<Digest>>(&mut stream)?;
+    Ok(missing.ok_or(io::ErrorKind::UnexpectedEof)?.is_empty())
+}
+
+/// The caller holds the layer's lock, and has seen that the runner lacks it. So the runner checks
+/// the content.
+fn hand_over(
+    store: &BlobStore,
+    runner: &Path,
+    blob: &Blob,
+    digest: Digest,
+    below: &[Digest],
     is_wanted: impl Fn() -> bool,
 ) -> io::Result<Option<LayerAnswer>> {
-    let mut layer = File::open(store.path(blob))?;
-    let mut stream = send(runner, request)?;
+    let mut layer = File::open(store.path(&blob.digest))?;
+    let request = Request::Layer { digest, bytes: blob.bytes, below: below.to_vec() };
+    let mut stream = send(runner, &request)?;
     let sent = loop {
         match io::copy(&mut layer.by_ref().take(STEP_BYTES), &mut stream) {
             Ok(STEP_BYTES) if is_wanted() => {}
@@ -103,6 +139,10 @@ pub(super) fn hand_over(
     // makes `copy` fail. So prefer the runner's answer to the error from `copy`.
     match (blocking::receive(&mut stream), sent) {
         (Ok(None) | Err(_), Err(error)) => Err(error),
+        (Ok(Some(LayerAnswer::Unpacked)), _) => {
+            store.add_proof(&blob.digest, Proof::UnpacksTo(digest))?;
+            Ok(Some(LayerAnswer::Unpacked))
+        }
         (answer, _) => answer,
     }
 }

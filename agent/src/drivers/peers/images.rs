@@ -15,6 +15,8 @@ use tonic::Status;
 pub struct ImageSource {
     pub node: NodeId,
     image: Digest,
+    /// See `ImageQuery::origin`.
+    pub(crate) origin: String,
     /// If set, the node must not ask other nodes for the image.
     only_here: bool,
     channel: Channel,
@@ -37,11 +39,13 @@ impl Peers {
         node: NodeId,
         address: &str,
         image: Digest,
+        origin: &str,
         only_here: bool,
     ) -> ImageSource {
         ImageSource {
             node,
             image,
+            origin: origin.to_owned(),
             only_here,
             channel: self.channel(address, ExpectedServer::Node(node)),
         }
@@ -100,6 +104,10 @@ impl ImageSource {
     }
 
     fn query(&self) -> v1::ImageQuery {
-        v1::ImageQuery { digest: self.image.bytes().to_vec(), only_here: self.only_here }
+        v1::ImageQuery {
+            digest: self.image.bytes().to_vec(),
+            only_here: self.only_here,
+            origin: self.origin.clone(),
+        }
     }
 }

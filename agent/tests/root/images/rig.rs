@@ -149,7 +149,7 @@ impl Rig {
     /// Sets the modification time of all image files to two hours ago.
     pub fn age_images(&self) {
         let then = SystemTime::now() - Duration::from_secs(7_200);
-        for folder in ["blobs", "records"] {
+        for folder in ["blobs", "records", "proofs"] {
             for entry in fs::read_dir(self.path().join("images").join(folder))
                 .expect("the folder exists")
                 .flatten()

@@ -3,6 +3,7 @@
 
 use crate::images::{
     archive::{Archive, Entry, PLAIN, gzip},
+    proxy::{Answer, Proxy},
     registry::{Registry, config, digest},
     rig::{Rig, block_on, image},
 };
@@ -125,6 +126,11 @@ fn a_damaged_layer_is_fetched_again_and_what_no_image_needs_is_deleted() {
         .expect("the disk works");
     assert_eq!(unpacked(), [(true, true); 3], "new files must not be deleted");
     rig.age_images();
+    let pin = rig.images.pin(&digests);
+    block_on(rig.images.keep(Vec::new(), Vec::new(), CleanUp::ForRoom, None))
+        .expect("the disk works");
+    assert_eq!(unpacked(), [(true, true); 3], "a push counts on the layers that it was offered");
+    drop(pin);
     // Create this file to simulate another process that is still writing the record.
     let unfinished =
         rig.path().join("images/records").join(digests[0].hex()).with_extension("unfinished");
@@ -137,10 +143,102 @@ fn a_damaged_layer_is_fetched_again_and_what_no_image_needs_is_deleted() {
     assert!(block_on(rig.images.config(digests[1])).is_some());
     block_on(rig.images.keep(Vec::new(), Vec::new(), CleanUp::Routine, Some(&rig.runner())))
         .expect("the disk works");
-    let left = ["blobs", "records"].map(|folder| {
+    let left = ["blobs", "records", "proofs"].map(|folder| {
         fs::read_dir(rig.path().join("images").join(folder)).expect("the folder exists").count()
     });
-    assert_eq!((left, rig.layers().len()), ([0, 0], 0));
+    assert_eq!((left, rig.layers().len()), ([0, 0, 0], 0));
+}
+
+fn pull(rig: &Rig, host: &str, repository: &str, digest: Digest) -> Result<(), String> {
+    block_on(async {
+        rig.images.fetch(&image(format!("{host}/{repository}"), digest), None, |_| {}).await?;
+        Ok(rig.images.unpack(digest, &rig.runner(), |_| {}).await?)
+    })
+}
+
+#[test]
+fn a_repository_gets_no_stored_layer_of_which_it_knows_only_the_digest() {
+    let registry = Registry::open();
+    let secret = [Archive::default().file("secret", "secret").end()];
+    let private = registry.push("private", "1", &secret, json!({}));
+    let named = |blob: &[u8]| json!({ "digest": digest(blob).to_string(), "size": blob.len() });
+    let settings = config(&secret, json!({ "Cmd": ["cat"] })).to_string().into_bytes();
+    let manifest = |layer: &[u8]| {
+        json!({ "config": named(&settings), "layers": [named(layer)] }).to_string().into_bytes()
+    };
+    let empty = gzip(&Archive::default().end());
+    let files = [manifest(&gzip(&secret[0])), manifest(&empty), settings, empty];
+    let cases = [
+        (private, "no such image"),
+        (digest(&files[0]), "404"),
+        (digest(&files[1]), "has the digest"),
+    ];
+    let [same, lying] = [false, true].map(|claims_all| {
+        let files = files.clone();
+        Proxy::start(&registry.address, |_| {
+            move |asked| {
+                let is_asked = |file: &&Vec<u8>| asked.path().ends_with(&digest(file).hex());
+                match files.iter().find(is_asked) {
+                    Some(file) => Answer::Say("200 OK".into(), file.clone()),
+                    None if claims_all && asked.0.starts_with("head ") => {
+                        Answer::Say("200 OK".into(), Vec::new())
+                    }
+                    None => Answer::Pass,
+                }
+            }
+        })
+    });
+    let rig = Rig::new();
+    assert_eq!(pull(&rig, &same.address, "private", private), Ok(()));
+    // A second try finds what the first one has stored.
+    for host in [&lying.address, &lying.address, &same.address] {
+        for (digest, words) in cases {
+            let why = pull(&rig, host, "other", digest).expect_err(words);
+            assert!(why.contains(words), "{why}");
+        }
+    }
+    let is_offered = |repository: &str| {
+        block_on(rig.images.documents(private, &format!("{}/{repository}", same.address))).is_some()
+    };
+    assert!(is_offered("private") && !is_offered("other"), "other nodes get the same answer");
+    drop(registry);
+    assert_eq!(pull(&rig, &same.address, "private", private), Ok(()));
+}
+
+#[test]
+fn each_registry_sends_a_shared_base_once() {
+    let registry = Registry::open();
+    let base = [Archive::default().file("base", "base").end()];
+    let images = [("one", "1"), ("one", "2"), ("two", "3")]
+        .map(|(name, tag)| (name, registry.push(name, tag, &base, json!({ "Cmd": [tag] }))));
+    let rig = Rig::new();
+    for proxy in &[(); 2].map(|()| Proxy::start(&registry.address, |_| |_| Answer::Pass)) {
+        for (name, digest) in images {
+            assert_eq!(pull(&rig, &proxy.address, name, digest), Ok(()));
+        }
+        let asked = proxy.asked(&digest(&gzip(&base[0])).hex());
+        let methods: Vec<_> = asked.iter().filter_map(|head| head.split(' ').next()).collect();
+        assert_eq!(methods, ["get", "head"]);
+    }
+}
+
+#[test]
+fn an_image_from_an_earlier_release_needs_no_registry() {
+    let registry = Registry::open();
+    let host = registry.address.clone();
+    let pushed = registry.push("app", "1", &[Archive::default().file("a", "a").end()], json!({}));
+    let rig = Rig::new();
+    assert_eq!(pull(&rig, &host, "app", pushed), Ok(()));
+    drop(registry);
+    // Those releases stored no proofs, and a record was a CBOR array of five fields.
+    let path = rig.path().join("images/records").join(pushed.hex());
+    let mut record = fs::read(&path).expect("the image has a record");
+    assert_eq!((record[1], record.pop()), (0x86, Some(0xf5)));
+    record[1] = 0x85;
+    fs::write(path, record).expect("the disk works");
+    let proofs = rig.path().join("images/proofs");
+    fs::remove_dir_all(&proofs).and_then(|()| fs::create_dir(&proofs)).expect("the disk works");
+    assert_eq!(pull(&rig, &host, "app", pushed), Ok(()));
 }
 
 #[test]

@@ -49,6 +49,16 @@ fn kept(cluster: &Cluster) -> Vec<Digest> {
 }
 
 #[test]
+fn managers_know_an_image_by_the_name_that_all_projects_may_use() {
+    let mut cluster = Cluster::new(1);
+    for name in ["./app", "app:1", "shop/./app"] {
+        assert_eq!(push(&mut cluster, name, OLD), CommandOutcome::Done);
+    }
+    let shared = Image { name: "app:1".into(), digest: Some(OLD) };
+    assert_eq!(cluster.state.images_of_managers(), [shared]);
+}
+
+#[test]
 fn a_name_has_a_tag_and_no_part_that_docker_adds() {
     let digest = format!("app@{OLD}");
     for (name, full) in [

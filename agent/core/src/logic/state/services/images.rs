@@ -19,7 +19,7 @@ use disco_model::{
     },
     services::{
         container::{ContainerSpec, Image, ImageVolumes},
-        image::{PushedImage, full_name},
+        image::{PushedImage, full_name, owner},
         service::{ServiceSpec, single_of},
     },
     volumes::local_files::FileList,
@@ -187,12 +187,14 @@ impl State {
             .images_of_versions()
             .map(|(name, digest)| Image { name: name.clone(), digest: Some(*digest) })
             .filter(is_pushed);
-        let all: BTreeMap<Option<Digest>, Image> = earlier
-            .chain(used)
-            .chain(self.files_of_modules())
-            .chain(pushed)
-            .map(|image| (image.digest, image))
-            .collect();
+        let mut all: BTreeMap<Option<Digest>, Image> = BTreeMap::new();
+        // Of two names, one that all projects may use wins: it tells a node to share the image.
+        let is_shared = |image: &Image| owner(&image.name).is_none();
+        for image in earlier.chain(used).chain(self.files_of_modules()).chain(pushed) {
+            if is_shared(&image) || !all.get(&image.digest).is_some_and(is_shared) {
+                all.insert(image.digest, image);
+            }
+        }
         all.into_values().filter(|image| image.digest.is_some()).collect()
     }
 

@@ -1,0 +1,107 @@
+//! Remembers who has shown that it has a file, and not only its digest.
+//!
+//! All projects share the store and the runner's layers, and each may name a registry of its own. So
+//! a stored file saves a download only for a repository that is known to have it.
+//!
+//! A proof is an empty file, `proofs/HEX.HASH`, so processes add them without a lock. It is deleted
+//! with the blob `HEX`.
+
+use super::{blobs::BlobStore, name::ImageName, record::ImageRecord};
+use disco_model::{base::digest::Digest, services::image::owner};
+use disco_os::digest::digest_of;
+use std::{fs::File, io, path::PathBuf};
+
+/// In place of a repository: the cluster itself names the image, so it may have come from anywhere.
+pub(crate) const ANY_ORIGIN: &str = "";
+
+/// The repository of an image name, like `ghcr.io/acme/app`, or `ANY_ORIGIN` if it has none.
+pub(super) fn origin_of(name: &str) -> String {
+    match name.parse::<ImageName>() {
+        Ok(parsed) if owner(name).is_none() => parsed.origin(),
+        _ => ANY_ORIGIN.into(),
+    }
+}
+
+pub(super) fn registry_of(origin: &str) -> &str {
+    origin.split_once('/').map_or(origin, |(registry, _)| registry)
+}
+
+/// What is known about a blob.
+#[derive(Clone, Copy)]
+pub(super) enum Proof<'a> {
+    /// This repository or registry has it.
+    FileAt(&'a str),
+    /// It describes an image, of which this repository has all files.
+    ImageAt(&'a str),
+    /// It describes an image that an administrator has pushed for all projects.
+    Shared,
+    UnpacksTo(Digest),
+}
+
+impl BlobStore {
+    pub(super) fn has_proof(&self, blob: &Digest, proof: Proof) -> bool {
+        self.proof_path(blob, proof).exists()
+    }
+
+    pub(super) fn add_proof(&self, blob: &Digest, proof: Proof) -> io::Result<()> {
+        File::create(self.proof_path(blob, proof)).map(drop)
+    }
+
+    pub(super) fn credit_file(&self, blob: &Digest, origin: &str) -> io::Result<()> {
+        self.add_proof(blob, Proof::FileAt(registry_of(origin)))?;
+        self.add_proof(blob, Proof::FileAt(origin))
+    }
+
+    /// Records that `origin` has all files of the image.
+    pub(super) fn credit_image(&self, image: &Digest, origin: &str) -> io::Result<()> {
+        self.add_proof(image, Proof::ImageAt(ANY_ORIGIN))?;
+        if origin == ANY_ORIGIN {
+            return Ok(());
+        }
+        let record = self.record(image).ok_or(io::ErrorKind::NotFound)?;
+        record.files().try_for_each(|file| self.credit_file(&file.digest, origin))?;
+        self.add_proof(image, Proof::ImageAt(origin))
+    }
+
+    /// Like `complete`, but also `None` if a name in `origin` may not use the image.
+    pub(super) fn usable(&self, image: &Digest, origin: &str) -> Option<ImageRecord> {
+        self.complete(image).filter(|record| {
+            !record.needs_proofs
+                || self.has_proof(image, Proof::ImageAt(origin))
+                || self.has_proof(image, Proof::Shared)
+        })
+    }
+
+    pub(super) fn is_known_to_unpack(&self, blob: &Digest, to: Digest) -> bool {
+        *blob == to || self.has_proof(blob, Proof::UnpacksTo(to))
+    }
+
+    /// The layers that the image's blobs only claim to unpack to.
+    pub(super) fn unproven_layers(&self, record: &ImageRecord) -> Vec<Digest> {
+        if !record.needs_proofs {
+            return Vec::new();
+        }
+        let pairs = record.layers.iter().zip(record.config.layers.iter().copied());
+        pairs
+            .filter(|(blob, layer)| !self.is_known_to_unpack(&blob.digest, *layer))
+            .map(|(_, layer)| layer)
+            .collect()
+    }
+
+    /// Waits until nobody else gives this layer to the runner. Dropping the file ends the turn.
+    pub(super) fn lock_layer(&self, layer: &Digest) -> io::Result<File> {
+        let file = File::create(self.proofs.join(layer.hex()).with_extension("lock"))?;
+        file.lock()?;
+        Ok(file)
+    }
+
+    fn proof_path(&self, blob: &Digest, proof: Proof) -> PathBuf {
+        let text = match proof {
+            Proof::FileAt(place) => format!("file {place}"),
+            Proof::ImageAt(origin) => format!("image {origin}"),
+            Proof::Shared => "shared".into(),
+            Proof::UnpacksTo(layer) => format!("layer {layer}"),
+        };
+        self.proofs.join(blob.hex()).with_extension(digest_of(text.as_bytes()).hex())
+    }
+}
