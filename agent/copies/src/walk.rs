@@ -3,7 +3,7 @@
 //!
 //! The services that use the folders may be hostile, and they can be running during the pass. So
 //! all files are opened relative to their folder, and symbolic links are never followed. Otherwise
-//! a service could use a link to get any file of this machine into the copy of its volume.
+//! a service could use a link to get any file of this machine into the backup of its volume.
 
 use crate::{
     Error,
@@ -46,7 +46,7 @@ pub(crate) struct Walk<'r, 'p> {
     /// after the first write, further writes do not update them until the page has been flushed to
     /// disk.
     pub since: Time,
-    /// Whether this is the first pass, for which the earlier one is the previous copy.
+    /// Whether this is the first pass, for which the earlier one is the previous backup.
     pub is_first: bool,
     /// `None` if the services are running.
     pub pause: Option<&'r mut Pause<'p>>,
@@ -55,7 +55,7 @@ pub(crate) struct Walk<'r, 'p> {
     pub path: Vec<u8>,
 }
 
-/// A folder to copy: its name in the snapshot, its path, and the open folder.
+/// A folder to back up: its name in the snapshot, its path, and the open folder.
 pub(crate) struct SourceFolder<'a> {
     pub name: &'a str,
     pub path: &'a Path,
@@ -91,8 +91,8 @@ impl Walk<'_, '_> {
         );
         entry.attributes = attributes(folder).map_err(|error| self.failed(error))?;
         self.new.add(&entry)?;
-        // An unchanged folder has the same names as before. But the previous copy may have skipped
-        // other names than this one does.
+        // An unchanged folder has the same names as before. But the previous backup may have
+        // skipped other names than this one does.
         if !self.is_first && old.is_some_and(|old| self.is_unchanged(&old.about, &entry.about)) {
             while let Some(mut old) = self.old.next(depth + 1)? {
                 self.visit(folder, depth + 1, std::mem::take(&mut old.name), Some(old))?;
@@ -190,8 +190,8 @@ impl Walk<'_, '_> {
     ) -> Result<Vec<FilePiece>, Error> {
         let Walk { repository, packs, chunker, held, top, path, .. } = self;
         let failed = |source| top.failed(path, source);
-        // After a restore, every file is new to the previous copy. Only a file that was changed in
-        // place looks like a database.
+        // After a restore, every file is new to the previous backup. Only a file that was changed
+        // in place looks like a database.
         let is_changed = self.is_first
             && self.since > Time::default()
             && old.as_ref().is_some_and(|old| old.about.inode == entry.about.inode);
@@ -200,7 +200,7 @@ impl Walk<'_, '_> {
             .map_err(failed)?;
         // The first pass cuts the whole file again. If chunks kept their places for ever, they
         // would be split into ever shorter ones.
-        let old = old.filter(|_| !self.is_first).unwrap_or_default();
+        let old = if self.is_first { Vec::new() } else { old.unwrap_or_default() };
         let Some(pause) = &mut self.pause else {
             let pieces = chunker
                 .fingerprints

@@ -27,7 +27,10 @@ pub fn typed(text: &str) -> Option<Json> {
 
 /// The text that Compose makes of a boolean or number.
 pub fn printed(value: &Json) -> String {
-    let Some(number) = value.as_f64().filter(|_| value.is_f64()) else { return value.to_string() };
+    let number = match value.as_f64() {
+        Some(number) if value.is_f64() => number,
+        _ => return value.to_string(),
+    };
     let scientific = format!("{number:e}");
     match scientific
         .split_once('e')

@@ -72,8 +72,10 @@ impl Logins {
                 .iter()
                 .any(|(one, line)| *one == proof && hashed().any(|own| own == line))
         };
-        let login =
-            shown.and_then(login_in).filter(|_| hashed().next().is_some() && !is_verified());
+        let login = match shown.and_then(login_in) {
+            Some(login) if hashed().next().is_some() && !is_verified() => Some(login),
+            _ => None,
+        };
         let _turn = if login.is_some() { Some(self.turn.lock().await) } else { None };
         self.wrong.borrow_mut().retain(|_, (_, since)| since.elapsed() < PERIOD);
         if self.wrong.borrow().get(&source).is_some_and(|(count, _)| *count >= WRONG_MAX) {

@@ -43,8 +43,8 @@ impl Replica {
 
     /// What a node that does not lead knows about itself.
     pub(in crate::logic::replica) fn own_problems(&self) -> impl Iterator<Item = Problem> {
-        let own = self.contact.conditions.list().iter().filter(|_| self.leading.is_none());
-        own.filter_map(|one| one.clone().problem(self.config.name.clone()))
+        let own = if self.leading.is_none() { self.contact.conditions.list() } else { &[] };
+        own.iter().filter_map(|one| one.clone().problem(self.config.name.clone()))
     }
 
     /// Such a node must not take a seat, because it cannot store a vote.
