@@ -22,7 +22,7 @@ pub struct CheckSample {
     pub first: u16,
     /// How many values, up to 65536. After 65535 comes 0.
     pub count: u32,
-    /// Further files, with their lengths: those that a copy has just stored.
+    /// Further files, with their lengths: those that a backup has just stored.
     pub written: Vec<(String, u64)>,
 }
 
@@ -36,8 +36,8 @@ impl CheckSample {
             (0..=u8::MAX).filter(|high| (0..=u8::MAX).any(|low| self.has([*high, low]))),
         );
         let mut files = packs_in(place, &folders)?;
-        // A copy reads neither earlier snapshots nor superseded index files, so nothing else would
-        // notice their damage.
+        // A backup reads neither earlier snapshots nor superseded index files, so nothing else
+        // would notice their damage.
         for folder in ["index", "snapshots"] {
             files.extend(place.list(folder).map_err(place_error("list", folder))?);
         }

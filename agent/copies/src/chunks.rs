@@ -42,9 +42,9 @@ impl Chunker {
         }
     }
 
-    /// Chooses the average chunk length for a file. `old` is the file's content in the last copy.
-    /// `is_changed` says whether the content has changed since that copy. `chunks` is the number of
-    /// chunks in the repository.
+    /// Chooses the average chunk length for a file. `old` is the file's content in the last backup.
+    /// `is_changed` says whether the content has changed since that backup. `chunks` is the number
+    /// of chunks in the repository.
     pub(crate) fn average(
         file: &File,
         old: Option<&[FilePiece]>,
@@ -70,8 +70,8 @@ impl Chunker {
         })
     }
 
-    /// Estimates which average chunk length was used for this file in the last copy. Returns `None`
-    /// if the file is too short for an estimate.
+    /// Estimates which average chunk length was used for this file in the last backup. Returns
+    /// `None` if the file is too short for an estimate.
     fn old_average(old: &[FilePiece]) -> Option<usize> {
         let chunks = old.iter().filter(|piece| matches!(piece, FilePiece::Chunk { .. }));
         let data: u64 = chunks.clone().map(FilePiece::length).sum();
@@ -383,7 +383,7 @@ mod tests {
         file.write_all_at(b"SQLite format 3\0", 0).expect("room");
         let average = |gib: u64, old: Option<(u64, u64)>, is_changed, chunks| {
             file.set_len(gib << 30).expect("a sparse file");
-            // `old` describes the file in the last copy: its length in GiB, and the number of its
+            // `old` describes the file in the last backup: its length in GiB, and the number of its
             // chunks.
             let old = old.map(|(gib, chunks)| content(gib << 30, chunks));
             Chunker::average(&file, old.as_deref(), is_changed, chunks).expect("it can be read")
@@ -393,7 +393,7 @@ mod tests {
         assert_eq!(average(300, None, true, 0), LARGE);
         assert_eq!(average(1, None, true, SMALL_CHUNKS_MAX), MEDIUM);
         assert_eq!(average(1, None, true, 2 * SMALL_CHUNKS_MAX), LARGE);
-        // Later copies and passes keep the chunk length, unless the file has become much longer.
+        // Later backups and passes keep the chunk length, unless the file has become much longer.
         assert_eq!(average(8, Some((6, 90_000)), true, 300_000), SMALL);
         assert_eq!(average(20, Some((6, 90_000)), true, 0), MEDIUM);
         file.write_all_at(&[7; 40], 0).expect("room");

@@ -1,4 +1,4 @@
-//! Makes a copy. Most of the data is read while the services run, and the rest is held while they
+//! Makes a backup. Most of the data is read while the services run, and the rest is held while they
 //! are paused.
 
 use crate::{
@@ -33,7 +33,7 @@ const PASSES_MAX: u32 = 3;
 const QUICK_FLUSH: Duration = Duration::from_millis(50);
 const FLUSHES_MAX: u32 = 5;
 
-/// Copies folders into one new snapshot. Each item of `folders` has a name and a path.
+/// Backs up folders into one new snapshot. Each item of `folders` has a name and a path.
 /// [`restore`](crate::restore) later selects a folder by that name.
 ///
 /// Copies most of the data while the services run. Then calls `pause(true)`, holds whatever has
@@ -58,7 +58,7 @@ pub fn copy(
 
     let mut repository = Repository::open(place, secret)?;
     repository.load_index(false)?;
-    // The copy stores nothing again that the index lists.
+    // The backup stores nothing again that the index lists.
     repository.check_packs()?;
     let parent = parent::find(&mut repository, options.parent.as_deref(), &paths)?;
     let origins = tops.iter().map(parent::origin).collect::<Result<Vec<_>, _>>()?;
@@ -146,7 +146,7 @@ struct Copy<'a> {
     chunker: Chunker,
     options: &'a CopyOptions,
     tops: Vec<SourceFolder<'a>>,
-    /// What the last pass has found, or else the previous copy.
+    /// What the last pass has found, or else the previous backup.
     draft: Draft<'a>,
     /// When the last pass began.
     since: Time,

@@ -108,7 +108,7 @@ fn node(entry: &DraftEntry) -> Node {
         kind,
         mode: go_mode(kind, mode),
         mtime: Time(mtime),
-        // The real access time is not stored, because reading the file for a copy changes that
+        // The real access time is not stored, because reading the file for a backup changes that
         // time.
         atime: Time(mtime),
         ctime: Time(ctime),

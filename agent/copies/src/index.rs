@@ -88,7 +88,7 @@ impl Index {
     }
 
     /// Records a new chunk or tree, so that it is not stored twice. Its location is not kept in
-    /// memory, because the process that makes a copy never reads the blobs that it has written.
+    /// memory, because the process that makes a backup never reads the blobs that it has written.
     /// Only the index file records the location.
     pub(crate) fn add(&mut self, id: &Id) {
         self.fresh.insert(half(id));

@@ -1,14 +1,14 @@
 //! Copies the data of volumes into a restic-format repository, and restores the data from there.
 //!
-//! A copy must be readable without Disco, because Disco itself may be broken when the copy is
+//! A backup must be readable without Disco, because Disco itself may be broken when the backup is
 //! needed. So the repository has the format of
 //! [restic](https://restic.readthedocs.io/en/stable/100_references.html) (version 2), and `restic`
 //! can list, check and restore it with the password [`RepositorySecret::password`]. Disco does not
 //! run restic itself, because restic needs ten times as much memory as this crate and cannot pause
 //! services.
 //!
-//! A repository holds the copies of one volume, or of several volumes that are copied together. The
-//! caller must ensure that only one process writes to a repository at a time. A process that is
+//! A repository holds the backups of one volume, or of several volumes that are backed up together.
+//! The caller must ensure that only one process writes to a repository at a time. A process that is
 //! killed leaves a valid repository. At worst, the repository contains data that no snapshot uses.
 //!
 //! All calls block. Disco runs them in a separate, short-lived process, because their memory grows
@@ -65,12 +65,12 @@ pub use restore::{
 /// The maximum number of bytes that [`RepositoryStorage::get`] returns.
 pub const GET_BYTES_MAX: u64 = 32 << 20;
 
-/// The secret of a repository: 32 random bytes. It gives read and write access to all copies in the
-/// repository.
+/// The secret of a repository: 32 random bytes. It gives read and write access to all backups in
+/// the repository.
 #[derive(Clone)]
 pub struct RepositorySecret(pub [u8; 32]);
 
-/// How to make a copy.
+/// How to make a backup.
 #[derive(Clone, Debug)]
 pub struct CopyOptions {
     /// A folder on a local disk for data that is waiting to be uploaded. The files in it have no
@@ -83,20 +83,20 @@ pub struct CopyOptions {
     pub host: String,
     /// Tags of the snapshot. `restic snapshots --tag` filters snapshots by tag.
     pub tags: Vec<String>,
-    /// Patterns for files and folders that are not copied. The wildcards `*` and `?` never match a
-    /// `/`. A pattern that contains `/` is a path from the top of the volume. A pattern without `/`
-    /// matches a name in any folder.
+    /// Patterns for files and folders that are not backed up. The wildcards `*` and `?` never match
+    /// a `/`. A pattern that contains `/` is a path from the top of the volume. A pattern without
+    /// `/` matches a name in any folder.
     pub skip: Vec<String>,
-    /// How long the services may be paused. If reading the changed files takes longer, the copy
+    /// How long the services may be paused. If reading the changed files takes longer, the backup
     /// fails. If the value is zero, the files are read once, without a pause.
     pub pause_max: Duration,
     /// The id of the previous snapshot in this repository, or its first digits. If that snapshot is
-    /// gone, the repository is damaged. With `None`, the copy looks for a parent, which takes more
-    /// requests.
+    /// gone, the repository is damaged. With `None`, the backup looks for a parent, which takes
+    /// more requests.
     pub parent: Option<String>,
 }
 
-/// A finished copy.
+/// A finished backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopySummary {
     /// The id of the snapshot, 64 hexadecimal digits.
@@ -105,9 +105,9 @@ pub struct CopySummary {
     pub files: u64,
     /// Their total size. A file with several hard links counts once for each link.
     pub bytes: u64,
-    /// Bytes that this copy added to the repository.
+    /// Bytes that this backup added to the repository.
     pub new_bytes: u64,
-    /// Number of sockets and devices, which are not copied.
+    /// Number of sockets and devices, which are not backed up.
     pub skipped: u64,
     /// How long the services were paused.
     pub paused: Duration,
@@ -136,7 +136,7 @@ pub struct CheckSummary {
     pub bytes: u64,
 }
 
-/// A copy in the repository.
+/// A backup in the repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     /// 64 hexadecimal digits.

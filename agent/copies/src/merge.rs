@@ -1,5 +1,5 @@
-//! Merges small index files, so that the number of files that a copy or a restore reads does not
-//! grow with the number of copies.
+//! Merges small index files, so that the number of files that a backup or a restore reads does not
+//! grow with the number of backups.
 //!
 //! A node may add files to a repository, but never delete one. So the small files stay until the
 //! next pruning, and the merged file names them in `supersedes`. Readers begin with the longest

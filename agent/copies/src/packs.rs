@@ -29,7 +29,7 @@ use zstd::{bulk::Compressor, zstd_safe::compress_bound};
 /// A pack is finished when it reaches this size, or has `INDEX_BLOBS` blobs.
 const PACK_BYTES: u64 = 16 << 20;
 /// A new index file is written once this many blobs (or `INDEX_PACKS` packs) have been uploaded
-/// since the last one. After a crash, the next copy reuses all data that is listed in an index
+/// since the last one. After a crash, the next backup reuses all data that is listed in an index
 /// file.
 const INDEX_BLOBS: usize = 16_384;
 const INDEX_PACKS: usize = 32;

@@ -1,5 +1,5 @@
-//! Finds the previous copy, and turns its trees into a draft, so that the first pass reads only the
-//! files that have changed since.
+//! Finds the previous backup, and turns its trees into a draft, so that the first pass reads only
+//! the files that have changed since.
 
 use crate::{
     Error,

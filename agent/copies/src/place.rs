@@ -53,8 +53,8 @@ pub trait RepositoryStorage {
     /// The place failed, or cannot be reached.
     fn delete(&mut self, name: &str) -> io::Result<()>;
 
-    /// For a progress bar: there is this much more work. A copy does not know its size beforehand,
-    /// and does not call this.
+    /// For a progress bar: there is this much more work. A backup does not know its size
+    /// beforehand, and does not call this.
     fn will_process(&mut self, _bytes: u64) {}
 
     /// This much more work is done. Like the other methods, it is not called while services are

@@ -1,11 +1,11 @@
-//! Makes the temporary files of a copy. They have no names, so nothing remains of them after a
+//! Makes the temporary files of a backup. They have no names, so nothing remains of them after a
 //! crash.
 
 use crate::{CopyOptions, Error};
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::{fs::File, io, path::Path};
 
-/// With less room than this, the files are kept in memory: a volume on a full disk needs its copy
+/// With less room than this, the files are kept in memory: a volume on a full disk needs its backup
 /// more than ever.
 const BYTES_MIN: u64 = 32 << 20;
 

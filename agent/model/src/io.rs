@@ -404,8 +404,8 @@ pub enum Effect {
         address: String,
         to: String,
     },
-    /// Tell a node to delete the data of a removed volume, or a repository with copies; answered by
-    /// `VolumeDeleted`.
+    /// Tell a node to delete the data of a removed volume, or a repository with backups; answered
+    /// by `VolumeDeleted`.
     DeleteVolume {
         node: NodeId,
         address: String,
@@ -415,10 +415,10 @@ pub enum Effect {
         /// See `Repository::path`.
         folder: Option<String>,
     },
-    /// Copy a volume into its repository, or restore the volume from there; answered by
+    /// Back up a volume into its repository, or restore the volume from there; answered by
     /// `VolumeCopied`.
     CopyVolume(Box<CopyOrder>),
-    /// Delete old copies from a repository; answered by `Pruned`.
+    /// Delete old backups from a repository; answered by `Pruned`.
     Prune(Box<PruneOrder>),
     /// Move a repository; answered by `Transferred`. It takes turns with `Prune`, and what stops
     /// one stops the other.

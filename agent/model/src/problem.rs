@@ -15,7 +15,7 @@ coded! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum Problem {
         NoLeader = "no_leader" { why: String },
-        /// `copied_volume` is on the node, and has a copy elsewhere. `kept_because`: why its
+        /// `copied_volume` is on the node, and has a backup elsewhere. `kept_because`: why its
         /// machine is not replaced.
         NodeLost = "node_lost" { node: String, why: String, copied_volume: Option<String>, copy_age_ms: Option<u64>, kept_because: Option<String> },
         NodeUnreachable = "node_unreachable" { node: String, leader: String, address: String },
@@ -76,7 +76,7 @@ coded! {
         /// `version` and `in_force` are numbers of `disco history`. `is_whole`: no service has
         /// stayed on its new image.
         VersionFailed = "version_failed" { project: String, version: u32, in_force: u32, why: String, is_whole: bool },
-        /// `snapshots`: the copy from before the update for each of `volumes`, if all have one.
+        /// `snapshots`: the backup from before the update for each of `volumes`, if all have one.
         /// `version`: the one to return to.
         RollbackWaits = "rollback_waits" { service: String, volumes: Vec<String>, snapshots: Vec<String>, version: Option<u32> },
         UpdateWaits = "update_waits" { service: String, version: u64, why: String },
@@ -97,11 +97,11 @@ coded! {
         DiskNotAttached = "disk_not_attached" { volume: String, name: String, node: String, took_ms: u64, why: Option<String> },
         DiskNotDetached = "disk_not_detached" { volume: String, node: String, took_ms: u64, why: Option<String>, is_off: bool },
         DiskStray = "disk_stray" { disk: String },
-        /// Without `age_ms`, the volume has no copy.
+        /// Without `age_ms`, the volume has no backup.
         CopyOverdue = "copy_overdue" { volume: String, age_ms: Option<u64>, why: Option<String> },
-        /// `snapshot` is the last copy that has the data.
+        /// `snapshot` is the last backup that has the data.
         VolumeShrunk = "volume_shrunk" { volume: String, bytes: u64, had_bytes: u64, snapshot: String },
-        /// `on_loss` has replaced the volume with a copy. `newer`: the given-up volume with the
+        /// `on_loss` has replaced the volume with a backup. `newer`: the given-up volume with the
         /// later writes, while its node is a member.
         VolumeWritesDropped = "volume_writes_dropped" { volume: String, copy_age_ms: u64, newer: Option<String> },
         /// A volume with `mirrors` is whole on one node only.
@@ -681,7 +681,7 @@ impl fmt::Display for Problem {
                 let restores: Vec<String> = volumes
                     .iter()
                     .zip(snapshots)
-                    .map(|(volume, copy)| restore_command(volume, copy))
+                    .map(|(volume, snapshot)| restore_command(volume, snapshot))
                     .collect();
                 if restores.is_empty() {
                     f.write_str("There is no backup from before the update. ")?;

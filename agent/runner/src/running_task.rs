@@ -34,7 +34,7 @@ pub(super) struct RunningTask {
     volumes: Vec<u64>,
     /// The daemon has paused the task.
     is_paused: bool,
-    /// The task is paused because one of its volumes is being copied.
+    /// The task is paused because one of its volumes is being backed up.
     is_copied: bool,
     /// Whether `disco exec` or `disco run` has asked to run a program in the task's environment.
     pub used: bool,
@@ -143,7 +143,7 @@ impl RunningTask {
     }
 
     /// Pauses (`on`) or resumes the task at the daemon's request. While one of the task's volumes
-    /// is being copied, the task stays paused until the copy no longer needs the pause.
+    /// is being backed up, the task stays paused until the backup no longer needs the pause.
     pub(crate) async fn pause(&mut self, number: TaskNumber, on: bool) {
         self.is_paused = on;
         if !self.is_copied {
@@ -179,7 +179,7 @@ impl RunningTask {
     }
 }
 
-/// Pauses (`on`) or resumes the tasks that use this volume, so that the volume can be copied.
+/// Pauses (`on`) or resumes the tasks that use this volume, so that the volume can be backed up.
 /// Returns whether all of them were paused. On resuming, the result is false if a task started
 /// after the pause began, because that task was never paused.
 pub(super) async fn hold(

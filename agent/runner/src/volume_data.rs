@@ -1,4 +1,4 @@
-//! Measures, deletes, copies or imports the data of a volume, without starting a container.
+//! Measures, deletes, backs up or imports the data of a volume, without starting a container.
 
 use super::{
     container::{map_of_bind_mount, volumes::folders},
@@ -26,7 +26,7 @@ use std::{
     thread,
 };
 
-/// The copy of a folder of the node has its lock and its spool where a volume of this name would.
+/// The backup of a folder of the node has its lock and its spool where a volume of this name would.
 /// The number keeps them apart.
 const NODE_FOLDER: &str = "node-folder";
 
@@ -45,8 +45,8 @@ pub(super) async fn serve(
 ) -> io::Result<()> {
     let folder = runner.join(VOLUMES);
     let provided = helpers::unblock(move || device::provide(&folder, device.as_deref())).await;
-    // A folder of the node can only be copied and filled from a copy. A deletion removes only what
-    // the runner has kept about it. For other work, `path_of` refuses its name.
+    // A folder of the node can only be backed up and filled from a backup. A deletion removes only
+    // what the runner has kept about it. For other work, `path_of` refuses its name.
     let of_node = Some(name).filter(|name| {
         name.starts_with('/') && matches!(work, VolumeWork::Copy | VolumeWork::Delete)
     });
@@ -87,7 +87,7 @@ pub(super) async fn serve(
             let status =
                 process::copy(runner, stream, path.into_os_string(), of_node, number, messages)
                     .await?;
-            // `status` is set only if the copy process failed. The daemon needs no error reply,
+            // `status` is set only if the backup process failed. The daemon needs no error reply,
             // because it notices that the connection ends early.
             if let Some(status) = status {
                 log::warn!("the process that backs up volumes has failed ({status:?})");

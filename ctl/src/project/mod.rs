@@ -158,7 +158,7 @@ pub trait ProviderBackend: Sync {
         false
     }
 
-    /// The nodes whose copies of volumes `scale` may delete.
+    /// The nodes whose backups of volumes `scale` may delete.
     fn endangered<'a>(
         &self,
         _context: &Context,

@@ -1,4 +1,4 @@
-//! Asks before a lower number of nodes deletes copies of volumes.
+//! Asks before a lower number of nodes deletes backups of volumes.
 
 use crate::{
     render::volumes::{self, backups_on},
@@ -7,7 +7,7 @@ use crate::{
 use proto::{states::NodeState, v1};
 use std::io::{IsTerminal as _, stdin};
 
-/// The nodes with copies among which the leader may have to choose. It ends lost and drained
+/// The nodes with backups among which the leader may have to choose. It ends lost and drained
 /// machines first, and then those without any data.
 pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
     let stays = |machine: &&v1::Instance| machine.desired != "terminated" && !machine.is_over();
@@ -55,7 +55,7 @@ fn trashed_on<'a>(status: &'a v1::Status, node: &'a v1::Node) -> impl Iterator<I
 }
 
 /// # Errors
-/// One of the `leaving` nodes has copies, and the user does not give them up.
+/// One of the `leaving` nodes has backups, and the user does not give them up.
 pub async fn confirm(
     out: Out,
     yes: bool,
@@ -65,15 +65,16 @@ pub async fn confirm(
     let lost = leaving.iter().flat_map(|node| {
         backups_on(status, &node.id)
             .chain(trashed_on(status, node))
-            .map(|copies| format!("{copies} on {}", node.name))
+            .map(|backups| format!("{backups} on {}", node.name))
     });
     let lost: Vec<String> = lost.collect();
-    let is_leaving = |copies: &v1::VolumeCopies| leaving.iter().any(|node| node.id == copies.node);
+    let is_leaving =
+        |backups: &v1::VolumeCopies| leaving.iter().any(|node| node.id == backups.node);
     let ends_last = status.volumes.iter().chain(&status.left_copies).any(|volume| {
-        let mut made = volume.copies.iter().filter(|copies| copies.at_ms > 0).peekable();
+        let mut made = volume.copies.iter().filter(|backups| backups.at_ms > 0).peekable();
         made.peek().is_some() && made.all(is_leaving)
     });
-    // A script cannot answer. It needs `--yes` only if a volume would be left without any copy.
+    // A script cannot answer. It needs `--yes` only if a volume would be left without any backup.
     if !lost.is_empty() && !ends_last && !stdin().is_terminal() {
         out.say(format!("warning: fewer nodes may delete {}", lost.join(", ")));
         return Ok(());

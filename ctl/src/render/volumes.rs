@@ -38,8 +38,8 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
         let is_there =
             status.nodes.iter().any(|node| node.id == volume.node && !node.is(NodeState::Lost));
         let shown = if is_there { latest(volume) } else { newest(volume) };
-        shown.map_or("-".into(), |copies| {
-            format!("{} ago on {}", age(now_ms, copies.at_ms), keeper_of(copies, status))
+        shown.map_or("-".into(), |backups| {
+            format!("{} ago on {}", age(now_ms, backups.at_ms), keeper_of(backups, status))
         })
     };
     for volume in &status.volumes {
@@ -75,13 +75,13 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
                 .unwrap_or_else(|| match latest(volume) {
                     _ if volume.left_out => "not backed up, except by `disco volume backup`".into(),
                     None => "its data has no backup yet".into(),
-                    Some(copies) if copies.of_other_data => {
+                    Some(backups) if backups.of_other_data => {
                         "its data was replaced after this backup".into()
                     }
-                    Some(copies) if copies.unverified_ms > 0 => {
+                    Some(backups) if backups.unverified_ms > 0 => {
                         "this backup is not verified".into()
                     }
-                    Some(copies) if is_on_own_disk(volume, copies) => {
+                    Some(backups) if is_on_own_disk(volume, backups) => {
                         "this backup does not survive the volume's disk".into()
                     }
                     Some(_) => standby(volume, status)
@@ -90,7 +90,7 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
                 }),
         };
         let proved =
-            volume.copies.iter().map(|copies| copies.proved_ms).max().filter(|at_ms| *at_ms > 0);
+            volume.copies.iter().map(|backups| backups.proved_ms).max().filter(|at_ms| *at_ms > 0);
         let proved = proved.map_or("-".to_owned(), |at_ms| format!("{} ago", age(now_ms, at_ms)));
         table.row(&[
             &volume.name,
@@ -188,7 +188,7 @@ impl ListedBackup<'_> {
     pub fn describe(&self) -> String {
         let time = local_time::written(self.at_ms, local_time::zone(self.at_ms));
         match self.snapshot {
-            // A restored cluster knows only the copies from before its backup.
+            // A restored cluster knows only the backups that its cluster backup lists.
             disco_model::volumes::copies::LATEST => format!("a backup of {time} or later"),
             id => format!("the backup {} of {time}", short(id)),
         }
@@ -243,15 +243,15 @@ pub fn fate_of_backups(volume: &v1::Volume) -> String {
     }
 }
 
-/// The copies that would be lost with a node, like `ALL copies of volume data`.
+/// The backups that would be lost with a node, like `ALL backups of volume data`.
 pub fn backups_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = String> {
     status.volumes.iter().chain(&status.left_copies).filter_map(move |volume| {
         let places = || {
             volume
                 .copies
                 .iter()
-                .filter(|copies| copies.at_ms > 0)
-                .map(|copies| copies.node.as_str())
+                .filter(|backups| backups.at_ms > 0)
+                .map(|backups| backups.node.as_str())
         };
         let which = if places().all(|place| place == node) { "ALL" } else { "some" };
         places()
@@ -260,7 +260,7 @@ pub fn backups_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<It
     })
 }
 
-/// Returns all of the volume's copies that the cluster lists, oldest first.
+/// Returns all of the volume's backups that the cluster lists, oldest first.
 pub fn copies(volume: &v1::Volume) -> Vec<ListedBackup<'_>> {
     let mut all = Vec::new();
     for place in volume.copies.iter().filter(|place| place.at_ms > 0) {
@@ -301,23 +301,23 @@ pub fn copies_table(volume: &v1::Volume, status: &v1::Status, now_ms: u64, paint
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
 }
 
-/// Returns where the copies are stored: `n3`, `n3:/mnt/usb/disco`, or `S3` for a bucket.
-pub fn keeper_of(copies: &v1::VolumeCopies, status: &v1::Status) -> String {
-    let node = name_of(&copies.node, &status.nodes);
+/// Returns where the backups are stored: `n3`, `n3:/mnt/usb/disco`, or `S3` for a bucket.
+pub fn keeper_of(backups: &v1::VolumeCopies, status: &v1::Status) -> String {
+    let node = name_of(&backups.node, &status.nodes);
     // The path ends with the cluster's id and the repository's number.
-    match copies.folder.rsplitn(3, '/').nth(2) {
-        Some(folder) if copies.node.is_empty() => folder.into(),
+    match backups.folder.rsplitn(3, '/').nth(2) {
+        Some(folder) if backups.node.is_empty() => folder.into(),
         Some(folder) => format!("{node}:{folder}"),
-        None if copies.node.is_empty() => "S3".into(),
+        None if backups.node.is_empty() => "S3".into(),
         None => node.into(),
     }
 }
 
-pub fn is_on_own_disk(volume: &v1::Volume, copies: &v1::VolumeCopies) -> bool {
-    !copies.node.is_empty() && copies.node == volume.node && copies.folder.is_empty()
+pub fn is_on_own_disk(volume: &v1::Volume, backups: &v1::VolumeCopies) -> bool {
+    !backups.node.is_empty() && backups.node == volume.node && backups.folder.is_empty()
 }
 
-/// Why the last move of the volume, or of its copies, has failed.
+/// Why the last move of the volume, or of its backups, has failed.
 pub fn why_not_moved<'a>(status: &'a v1::Status, name: &str) -> &'a str {
     let ends = status
         .events
@@ -342,35 +342,37 @@ pub fn moves(volume: &v1::Volume, status: &v1::Status) -> String {
 
 /// Where the newest backup is, also if that is the volume's own node.
 fn latest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
-    let made = volume.copies.iter().filter(|copies| copies.at_ms > 0);
-    made.max_by_key(|copies| (!copies.of_other_data, copies.at_ms))
+    let made = volume.copies.iter().filter(|backups| backups.at_ms > 0);
+    made.max_by_key(|backups| (!backups.of_other_data, backups.at_ms))
 }
 
 /// Where the newest backup is that survives the volume's node.
 pub fn newest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
-    // Ignore copies on the volume's own node, because they would be lost together with the volume.
+    // Ignore backups on the volume's own node, because they would be lost together with the volume.
     volume
         .copies
         .iter()
-        .filter(|copies| copies.at_ms > 0 && (copies.node.is_empty() || copies.node != volume.node))
-        .max_by_key(|copies| (!copies.of_other_data, copies.at_ms))
+        .filter(|backups| {
+            backups.at_ms > 0 && (backups.node.is_empty() || backups.node != volume.node)
+        })
+        .max_by_key(|backups| (!backups.of_other_data, backups.at_ms))
 }
 
-/// Whether the volume has copies, but all of them on its own disk.
+/// Whether the volume has backups, but all of them on its own disk.
 pub fn has_only_own_disk(volume: &v1::Volume) -> bool {
     let is_beside = |one: &v1::VolumeCopies| one.node == volume.node && one.folder.is_empty();
     !volume.copies.is_empty() && volume.copies.iter().all(is_beside)
 }
 
-/// Why the last attempt to copy the volume failed.
+/// Why the last attempt to back up the volume failed.
 pub fn problem(volume: &v1::Volume) -> Option<&str> {
     // The problem of a repository that a later one has followed is that of a restore.
-    let newest_ms = latest(volume).map_or(0, |copies| copies.at_ms);
+    let newest_ms = latest(volume).map_or(0, |backups| backups.at_ms);
     let last = volume
         .copies
         .iter()
-        .filter(|copies| !copies.damaged || copies.at_ms == 0 || copies.at_ms >= newest_ms)
-        .max_by_key(|copies| copies.changed_ms)?;
+        .filter(|backups| !backups.damaged || backups.at_ms == 0 || backups.at_ms >= newest_ms)
+        .max_by_key(|backups| backups.changed_ms)?;
     Some(last.problem.as_str()).filter(|why| !why.is_empty())
 }
 
@@ -423,15 +425,15 @@ pub fn details(
         "used by",
         if volume.used_by.is_empty() { "-".into() } else { volume.used_by.join(" ") },
     ));
-    if let Some(copies) = latest(volume) {
-        let age = age(now_ms, copies.at_ms);
-        let node = keeper_of(copies, status);
+    if let Some(backups) = latest(volume) {
+        let age = age(now_ms, backups.at_ms);
+        let node = keeper_of(backups, status);
         lines.push((
             "newest backup",
-            format!("{age} ago on {node}, {}; snapshot {}", size(copies.bytes), copies.snapshot),
+            format!("{age} ago on {node}, {}; snapshot {}", size(backups.bytes), backups.snapshot),
         ));
     }
-    let grows = if latest(volume).is_some_and(|copies| copies.cloned) {
+    let grows = if latest(volume).is_some_and(|backups| backups.cloned) {
         "with clones"
     } else {
         "without clones, so it grows with the data"
@@ -467,7 +469,7 @@ pub fn on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a
     status.volumes.iter().filter(move |volume| volume.node == node && volume.disk.is_none())
 }
 
-/// Returns this node's volumes that restored copies have replaced. Their data stays until an
+/// Returns this node's volumes that restored backups have replaced. Their data stays until an
 /// administrator deletes it.
 pub fn aside_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a v1::Volume> {
     status.given_up_volumes.iter().filter(move |volume| {
@@ -501,7 +503,7 @@ mod tests {
             number: 3,
             ..Default::default()
         };
-        let copies = v1::VolumeCopies {
+        let backups = v1::VolumeCopies {
             node: format!("{:016x}", 1),
             at_ms: 31_000,
             proved_ms: 1_000,
@@ -510,10 +512,10 @@ mod tests {
         let failed = v1::VolumeCopies {
             problem: "the disk is full".into(),
             node: format!("{:016x}", 2),
-            ..copies.clone()
+            ..backups.clone()
         };
-        let [lost, full] = [(2, copies), (1, failed)].map(|(node, copies)| v1::Volume {
-            copies: vec![copies],
+        let [lost, full] = [(2, backups), (1, failed)].map(|(node, backups)| v1::Volume {
+            copies: vec![backups],
             ..volume("data", node, &["db"])
         });
         status.volumes = vec![

@@ -1,4 +1,4 @@
-//! Measures the nodes' memory while they make a copy (backup) of a volume, verify the copy and
+//! Measures the nodes' memory while they make a backup of a volume, verify the backup and
 //! restore it. Measures the memory again afterwards.
 //!
 //! The volume is on the leader's node. That is the worst case, because all data passes through the
@@ -32,9 +32,9 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     cluster.disco(&["volume", "import", "data", "./data", "--node", &leader.id])?;
     at_rest(&cluster)?;
     let (copied, seen) = watch::during(&cluster.dir(), || {
-        // Make two copies, because the first and the second use memory in different ways. The node
-        // verifies the first copy by reading it back. For the second copy, it loads the index of
-        // the first.
+        // Make two backups, because the first and the second use memory in different ways. The node
+        // verifies the first backup by reading it back. For the second backup, it loads the index
+        // of the first.
         cluster.disco(&["volume", "backup", "data"])?;
         cluster.disco(&["volume", "backup", "data"])?;
         cluster.disco(&["volume", "restore", "data", "--as", "restored"])

@@ -353,19 +353,19 @@ fn with_disk(volume: v1::Volume, disk: &DiskRecord) -> v1::Volume {
     }
 }
 
-fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::VolumeCopies {
-    let node = copies.node().map(|node| node.to_string()).unwrap_or_default();
-    let bucket = copies
+fn copies((repository, backups): (u64, Repository), cluster: ClusterId) -> v1::VolumeCopies {
+    let node = backups.node().map(|node| node.to_string()).unwrap_or_default();
+    let bucket = backups
         .folder(cluster, repository)
         .map(|folder| format!("s3:{}/{}", folder.endpoint, folder.path))
         .unwrap_or_default();
-    let folder = copies.path_on_node(cluster, repository).unwrap_or_default();
-    let unverified_ms = copies.unverified_ms.map_or(0, |(first_ms, _)| first_ms);
-    let moving = copies.moves_to.is_some();
-    let earlier = copies
+    let folder = backups.path_on_node(cluster, repository).unwrap_or_default();
+    let unverified_ms = backups.unverified_ms.map_or(0, |(first_ms, _)| first_ms);
+    let moving = backups.moves_to.is_some();
+    let earlier = backups
         .earlier
         .iter()
-        .map(|copy| v1::EarlierCopy { at_ms: copy.at_ms, snapshot: copy.snapshot() })
+        .map(|backup| v1::EarlierCopy { at_ms: backup.at_ms, snapshot: backup.snapshot() })
         .collect();
     let Repository {
         newest,
@@ -377,10 +377,10 @@ fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::Vo
         held,
         former,
         ..
-    } = copies;
-    let facts = newest.as_ref().and_then(|copy| copy.facts);
+    } = backups;
+    let facts = newest.as_ref().and_then(|backup| backup.facts);
     let (snapshot, at_ms, bytes) =
-        newest.map(|copy| (copy.snapshot, copy.at_ms, copy.bytes)).unwrap_or_default();
+        newest.map(|backup| (backup.snapshot, backup.at_ms, backup.bytes)).unwrap_or_default();
     let proved_ms = proved_ms.unwrap_or_default();
     let damaged = damaged_ms.is_some();
     v1::VolumeCopies {

@@ -55,7 +55,7 @@ pub struct StoredFile {
 pub enum StoredKind {
     /// A plain file.
     File,
-    /// A further name of the file that was visited with this path.
+    /// A hard link to the file that was visited with this path.
     SameAs(Vec<u8>),
     /// A folder.
     Folder,

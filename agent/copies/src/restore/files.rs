@@ -138,7 +138,7 @@ fn special(folder: BorrowedFd<'_>, Entry { name, node, .. }: &Entry) -> io::Resu
     finish(open(folder, &name.0, OFlags::RDONLY | OFlags::NONBLOCK)?.as_fd(), node)
 }
 
-/// Gives the file `first` a further name. Returns false if there is no such file. All folders on
+/// Makes a hard link to the file `first`. Returns false if there is no such file. All folders on
 /// the way to `first` are finished or open, so none of them is a symbolic link.
 fn link(
     top: BorrowedFd<'_>,

@@ -36,7 +36,7 @@ pub(super) struct Entry {
     /// Its `content` is in `chunks`.
     pub node: Node,
     pub chunks: Vec<Chunk>,
-    /// If this is a further name of a file: the path of the first one.
+    /// If this is a hard link: the path at which the file was first seen.
     pub first: Option<Base64>,
     /// It is on the disk, with its content and attributes. A folder has the right names in it.
     pub is_there: bool,

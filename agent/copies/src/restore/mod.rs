@@ -7,7 +7,7 @@
 //! crash at any point.
 //!
 //! Files are opened relative to their folder, and symbolic links are never followed. So nothing
-//! outside of the folder can change, even if the copy contains malicious names or links.
+//! outside of the folder can change, even if the backup contains malicious names or links.
 
 mod attributes;
 pub(crate) mod browse;

@@ -104,7 +104,7 @@ impl Plan<'_, '_, '_> {
                 self.unchanged(entry)
             }
             NodeKind::Dir => self.folder(entry),
-            // Restic copies sockets and devices; a volume needs neither.
+            // Restic backs up sockets and devices; a volume needs neither.
             NodeKind::Other => Ok(()),
             _ => self.push(entry),
         }

@@ -27,7 +27,7 @@ pub(crate) const DESCRIPTIONS: u32 = 7;
 pub(crate) const NEW_WORDING: u32 = 7;
 /// The cluster gets certificates for public names.
 pub(crate) const CERTIFICATES: u32 = 7;
-/// The state records volumes and their copies.
+/// The state records volumes and their backups.
 pub const VOLUMES: u32 = 7;
 /// Each service has a Unix user of its own.
 pub(crate) const SERVICE_USERS: u32 = 7;
@@ -43,7 +43,7 @@ pub(crate) const LEADER_HOOK_PER_APPLY: u32 = 7;
 pub(crate) const LOCAL_VOLUMES: u32 = 8;
 /// The state records which volumes have content (`VolumeRecord::is_filled`).
 pub(crate) const FILLED_VOLUMES: u32 = 8;
-/// Nodes report damaged copies of volumes.
+/// Nodes report damaged backups of volumes.
 pub(crate) const DAMAGED_COPIES: u32 = 8;
 /// A task hands its data and its host name over to its successor, and services that depend on it
 /// restart.
@@ -70,10 +70,10 @@ pub(crate) const SHARES: u32 = 8;
 /// A secret holds the provider's script. A launch may make a second machine: the record follows the
 /// one that has joined, and the token of an ended launch is void.
 pub(crate) const SCRIPT_PROVIDER: u32 = 8;
-/// Copies belong to a volume's name and stay for `keep`. A restore goes back from a damaged copy to
-/// an older one. Folders of nodes can be copied.
+/// Backups belong to a volume's name and stay for `keep`. A restore goes back from a damaged backup
+/// to an older one. Folders of nodes can be backed up.
 pub const HISTORY: u32 = 8;
-/// A volume is copied before a new image starts on it.
+/// A volume is backed up before a new image starts on it.
 pub(crate) const UPDATE_COPIES: u32 = 8;
 /// A volume with `on_loss` has a standby.
 pub(crate) const STANDBYS: u32 = 8;
@@ -88,13 +88,14 @@ pub(crate) const DOCKER: u32 = 8;
 /// Nodes build images, and the state has the architectures of nodes and of pushed images.
 pub(crate) const BUILDS: u32 = 8;
 
-/// Copies are deleted one by one, by age and for room. So are old versions for room.
+/// Backups are deleted one by one, by age and for room. So are old versions for room.
 pub(crate) const PRUNING: u32 = 9;
 /// Events and refusals say "backup", "replica" and "trash".
 pub(crate) const USUAL_WORDS: u32 = 9;
 /// Older events are kept for each service.
 pub(crate) const OLDER_EVENTS: u32 = 9;
-/// A volume's own node may keep its copies. Repositories can move, and a move fetches images first.
+/// A volume's own node may keep its backups. Repositories can move, and a move fetches images
+/// first.
 pub(crate) const LOCAL_COPIES: u32 = 9;
 /// The state records the writes that `on_loss` has dropped.
 pub(crate) const DROPPED_WRITES: u32 = 9;
@@ -136,7 +137,7 @@ pub(crate) const POSTPONED_MIRRORS: u32 = 10;
 /// The mirrors of earlier kinds are compared once, because a power cut may have left zeros in them.
 pub(crate) const COMPARED_MIRRORS: u32 = 10;
 /// The cluster's place of backups is the default of its projects, and folders get the cluster
-/// backup too. A copy in a bucket is read back less often, and counts even if that fails.
+/// backup too. A volume backup in a bucket is read back less often, and counts even if that fails.
 pub(crate) const PLACES: u32 = 10;
 /// A service that comes from Docker waits for no backup.
 pub(crate) const FROM_DOCKER: u32 = 10;

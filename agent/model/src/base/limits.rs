@@ -339,7 +339,7 @@ pub const REQUEST_PATH_CHARS_MAX: usize = 200;
 /// Maximum number of client addresses for which a node counts failed logins.
 pub const WRONG_LOGINS_KEPT: usize = 1024;
 
-// # Volumes and copies
+// # Volumes and backups
 
 /// Maximum number of mounts of one container (volumes and folders of the node), and how many of
 /// them may be volumes.
@@ -351,49 +351,50 @@ pub const VOLUMES_MAX: usize = 2048;
 /// its own use. The maximum exists because a file on ext4 must be smaller than 16 TiB.
 pub(crate) const VOLUME_BYTES_MIN: u64 = 16 << 20;
 pub(crate) const VOLUME_BYTES_MAX: u64 = 15 << 40;
-/// Maximum number of repositories in the cluster. A repository is a folder with the copies of one
+/// Maximum number of repositories in the cluster. A repository is a folder with the backups of one
 /// volume.
 pub const REPOSITORIES_MAX: usize = 2 * VOLUMES_MAX;
-/// Maximum number of repositories with copies of the same volume. One is usual; each damage and
+/// Maximum number of repositories with backups of the same volume. One is usual; each damage and
 /// each change of place adds one. Beyond the limit, the repository with the shortest history is
 /// deleted before its time, and an event says so.
 pub const REPOSITORIES_PER_VOLUME_MAX: usize = 12;
-/// A first copy of more than this waits for a person, and no update waits for it. It takes long,
+/// A first backup of more than this waits for a person, and no update waits for it. It takes long,
 /// and its traffic may cost money.
 pub const COPY_UNASKED_BYTES_MAX: u64 = 10 << 30;
-/// All stored data of a repository is read back within this time, a share after each copy.
+/// All stored data of a repository is read back within this time, a share after each backup.
 pub const COPIES_READ_WITHIN_MS: u64 = 7 * 24 * 3_600_000;
 /// The same for a bucket, whose downloads may cost money: half of it in the longest month.
 pub const BUCKET_READ_WITHIN_MS: u64 = 62 * 24 * 3_600_000;
-/// A copy is deleted at this age. `keep` in cluster.js overrides this duration, and must lie
+/// A backup is deleted at this age. `keep` in cluster.js overrides this duration, and must lie
 /// between the two limits below.
 pub const COPIES_KEPT_MS: u64 = 60 * 24 * 3_600_000;
 pub(crate) const COPIES_KEPT_MS_MIN: u64 = 24 * 3_600_000;
 pub(crate) const COPIES_KEPT_MS_MAX: u64 = 366 * 24 * 3_600_000;
-/// How many earlier copies (those before the newest) the state lists, per repository and in total.
+/// How many earlier backups (those before the newest) the state lists, per repository and in total.
 /// Each takes 20 bytes.
 pub const EARLIER_COPIES_PER_REPOSITORY_MAX: usize = 64;
 pub const EARLIER_COPIES_MAX: usize = 4096;
 /// The shortest `on_loss.restore`. The lease of a task must outlast the election of a leader.
 pub const RESTORE_AFTER_MS_MIN: u64 = 20_000;
-/// How long the copying process may pause the services of a volume. A copy that needs longer fails.
+/// How long the backup process may pause the services of a volume. A backup that needs longer
+/// fails.
 pub(crate) const COPY_PAUSE_MS: u64 = 10_000;
 /// The longest `backup.pause`, and the shortest `backup.every`.
 pub const COPY_PAUSE_MS_MAX: u64 = 300_000;
 pub(crate) const COPY_EVERY_MS_MIN: u64 = 60_000;
-/// Copies come more often than this only while their pauses are short. It is also the shortest
+/// Backups come more often than this only while their pauses are short. It is also the shortest
 /// `backup.every` of kind 7.
 pub const COPY_OFTEN_MS: u64 = 900_000;
-/// The default and minimum values for `rate` in cluster.js, which limits the bytes that a copy
+/// The default and minimum values for `rate` in cluster.js, which limits the bytes that a backup
 /// transfers per second.
 pub const COPY_RATE: u64 = 20 << 20;
 pub(crate) const COPY_RATE_MIN: u64 = 64 << 10;
 /// Maximum length of a node's time zone rule.
 pub const ZONE_BYTES_MAX: usize = 64;
-/// Maximum amount of data that a copy may spool on the local disk before uploading it.
+/// Maximum amount of data that a backup may spool on the local disk before uploading it.
 pub const COPY_SPOOL_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-/// How long the leader waits for one copy or restore that makes progress. At the default rate, that
-/// is enough for 25 TB.
+/// How long the leader waits for one backup or restore that makes progress. At the default rate,
+/// that is enough for 25 TB.
 pub const COPY_MS_MAX: u64 = 30 * 24 * 3_600_000;
 /// How long the data of a removed volume is kept, so that a user can restore it.
 pub const VOLUME_KEPT_MS: u64 = 7 * 24 * 3_600_000;
@@ -462,7 +463,7 @@ pub const LAYER_ENTRIES_MAX: u64 = 4_000_000;
 pub const LAYER_DEPTH_MAX: usize = 256;
 /// Maximum size of the names and attributes of one file in an archive.
 pub const ARCHIVE_HEADER_BYTES_MAX: usize = 256 * 1024;
-/// From this use on, a node deletes unused images, old versions and old copies from the disk with
+/// From this use on, a node deletes unused images, old versions and old backups from the disk with
 /// its data dir.
 pub const DISK_SHORT_PERCENT: u8 = 88;
 /// From this use of its bytes or inodes on, a disk is a problem, until it is below

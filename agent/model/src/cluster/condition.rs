@@ -103,7 +103,7 @@ pub enum DiskCleanupStep {
     /// Forgets the oldest version that has images of its own.
     #[n(1)]
     Version,
-    /// Deletes the oldest copies of a volume that the node keeps.
+    /// Deletes the oldest backups of a volume that the node keeps.
     #[n(2)]
     Copies,
 }

@@ -322,7 +322,7 @@ pub enum VolumeWork {
     /// to mark the end.
     #[n(2)]
     Fill,
-    /// Copy the volume, or restore it from a copy. The daemon then sends a
+    /// Back up the volume, or restore it from a backup. The daemon then sends a
     /// `copies::message::ChildOrder`, and receives `FromChild` messages as answers.
     #[n(3)]
     Copy,

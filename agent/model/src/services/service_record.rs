@@ -142,7 +142,7 @@ impl ServiceRecord {
         self.roll == Rollout::Done || self.completed_spec() == Some(self.spec())
     }
 
-    /// The copies of its volumes that were asked for when it last got a new image.
+    /// The backups of its volumes that were asked for when it last got a new image.
     pub fn copies(&self) -> UpdateCopies<'_> {
         UpdateCopies(self.update_copies.as_deref().unwrap_or_default())
     }

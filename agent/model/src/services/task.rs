@@ -257,8 +257,8 @@ pub struct TaskOrder {
     #[n(30)]
     #[cbor(default)]
     pub filled: Vec<u64>,
-    /// The numbers of the volumes whose last copy had data. The value says whether it was more than
-    /// programs clear away by themselves.
+    /// The numbers of the volumes whose last backup had data. The value says whether it was more
+    /// than programs clear away by themselves.
     #[n(31)]
     #[cbor(default)]
     pub had_data: BTreeMap<u64, bool>,

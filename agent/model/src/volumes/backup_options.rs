@@ -1,5 +1,5 @@
-//! The options in cluster.js for a project's volumes and their copies. By default, each volume is
-//! copied to another node every night.
+//! The options in cluster.js for a project's volumes and their backups. By default, each volume is
+//! backed up to another node every night.
 
 use super::{disk::DISK_GIB_MAX, mirror::MIRROR_LEASE_MS};
 use crate::{
@@ -35,16 +35,16 @@ const VERIFY_DAYS_MAX: u64 = 3650;
 /// The options of `cluster.backups()` and `cluster.volume()`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct BackupOptions {
-    /// How each volume is copied, by the volume's name.
+    /// How each volume is backed up, by the volume's name.
     #[n(0)]
     pub volumes: BTreeMap<String, VolumeBackupOptions>,
-    /// Where the copies go; `None`: to `folder`, or else to another node.
+    /// Where the backups go; `None`: to `folder`, or else to another node.
     #[n(1)]
     pub bucket: Option<Bucket>,
-    /// The maximum transfer rate of one copy, in bytes per second; `None`: `limits::COPY_RATE`.
+    /// The maximum transfer rate of one backup, in bytes per second; `None`: `limits::COPY_RATE`.
     #[n(2)]
     pub rate: Option<u64>,
-    /// The minimum time for which copies are kept; `None`: `limits::COPIES_KEPT_MS`.
+    /// The minimum time for which backups are kept; `None`: `limits::COPIES_KEPT_MS`.
     #[n(7)]
     pub keep_ms: Option<u64>,
     /// The size limit of each volume in bytes, by the volume's name.
@@ -55,7 +55,7 @@ pub struct BackupOptions {
     #[n(12)]
     #[cbor(default)]
     pub disks: BTreeMap<String, u32>,
-    /// The copies go into this folder of each volume's own node (kind 9).
+    /// The backups go into this folder of each volume's own node (kind 9).
     #[n(13)]
     pub folder: Option<String>,
     /// The time within which a whole repository is read back (kind 10, as is the next field).
@@ -118,22 +118,22 @@ impl UploadState {
     }
 }
 
-/// How one volume is copied.
+/// How one volume is backed up.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct VolumeBackupOptions {
-    /// The time between two copies. `None`: the volume is copied only when a user asks.
+    /// The time between two backups. `None`: the volume is backed up only when a user asks.
     #[n(0)]
     pub every_ms: Option<u64>,
-    /// A command that runs in the volume's service before each copy; empty: none.
+    /// A command that runs in the volume's service before each backup; empty: none.
     #[n(1)]
     pub before: Vec<String>,
-    /// How long a copy may pause the services; 0: the services are not paused.
+    /// How long a backup may pause the services; 0: the services are not paused.
     #[n(2)]
     pub pause_ms: u64,
-    /// Patterns of files that copies leave out.
+    /// Patterns of files that backups leave out.
     #[n(3)]
     pub skip: Vec<String>,
-    /// If the volume's node is silent for this long, the volume is restored from its newest copy.
+    /// If the volume's node is silent for this long, the volume is restored from its newest backup.
     /// `None`: only a user can start a restore.
     #[n(8)]
     pub restore_after_ms: Option<u64>,
@@ -152,7 +152,7 @@ pub static NIGHTLY: VolumeBackupOptions = VolumeBackupOptions {
     mirrors: None,
 };
 
-/// The default for a folder of a node. It may be a whole disk, or be copied by other means.
+/// The default for a folder of a node. It may be a whole disk, or be backed up by other means.
 static ON_REQUEST: VolumeBackupOptions = VolumeBackupOptions {
     every_ms: None,
     before: Vec::new(),
@@ -386,7 +386,7 @@ impl fmt::Display for VolumeBackupOptions {
     }
 }
 
-/// What is wrong with the options of volumes and their copies.
+/// What is wrong with the options of volumes and their backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupsError {
     TooManyVolumes(usize),

@@ -1,4 +1,4 @@
-//! Copies of volumes. On a node or in a bucket, the copies of one volume are stored in a folder
+//! Backups of volumes. On a node or in a bucket, the backups of one volume are stored in a folder
 //! that is a `restic` repository.
 
 use super::backup_options::{BackupPlace, Bucket, VolumeBackupOptions};
@@ -23,24 +23,24 @@ pub struct Repository {
     pub volume: u64,
     #[n(1)]
     pub keeper: RepositoryLocation,
-    /// The full name that the volume had at its first copy. The password is derived from it, so it
-    /// is the same for all its repositories. See [`Repository::volume_name`].
+    /// The full name that the volume had at its first backup. The password is derived from it, so
+    /// it is the same for all its repositories. See [`Repository::volume_name`].
     #[n(10)]
     pub name: String,
-    /// How many copies of the volume have failed since the last good one.
+    /// How many backups of the volume have failed since the last good one.
     #[n(11)]
     pub failures: u32,
-    /// True if the last copy failed because the keeper has too little free space.
+    /// True if the last backup failed because the keeper has too little free space.
     #[n(12)]
     pub is_full: bool,
-    /// The volumes of linked services are copied as a group, one after the other. This holds the
+    /// The volumes of linked services are backed up as a group, one after the other. This holds the
     /// number of the group's first volume, and this volume's position in the group.
     #[n(13)]
     pub turn: (u64, u32),
-    /// The newest copy; `None`: the first one is not ready yet.
+    /// The newest backup; `None`: the first one is not ready yet.
     #[n(2)]
     pub newest: Option<CopyRecord>,
-    /// A user or the plan has asked for a copy, and that copy is not ready yet.
+    /// A user or the plan has asked for a backup, and that backup is not ready yet.
     #[n(3)]
     pub is_due: bool,
     /// Why the last operation on this repository failed; empty if it did not fail.
@@ -49,14 +49,14 @@ pub struct Repository {
     /// When an operation on this repository was last requested, completed or failed.
     #[n(5)]
     pub changed_ms: u64,
-    /// True if the pending copy was requested by the plan rather than by a user. If such a copy is
-    /// the first in this repository, it is made only if it stays within size limits.
+    /// True if the pending backup was requested by the plan rather than by a user. If such a backup
+    /// is the first in this repository, it is made only if it stays within size limits.
     #[n(7)]
     pub is_planned: bool,
-    /// The time of the newest copy that was read back to verify it.
+    /// The time of the newest backup that was read back to verify it.
     #[n(8)]
     pub proved_ms: Option<u64>,
-    /// When the first copy was asked for.
+    /// When the first backup was asked for.
     #[n(9)]
     pub made_ms: u64,
     /// The repository is no longer needed, and its node will delete it.
@@ -67,13 +67,13 @@ pub struct Repository {
     /// and never deletes its files.
     #[n(14)]
     pub origin: Option<ClusterId>,
-    /// The copies before the newest one, oldest first. If there are too many, not all of them are
+    /// The backups before the newest one, oldest first. If there are too many, not all of them are
     /// listed.
     #[n(18)]
     #[cbor(default)]
     pub earlier: Vec<EarlierCopy>,
     /// When a file of the repository was first found missing or changed (kind 8). Such a repository
-    /// gets no more copies, because they would refer to the damaged data instead of storing it
+    /// gets no more backups, because they would refer to the damaged data instead of storing it
     /// again.
     #[n(19)]
     pub damaged_ms: Option<u64>,
@@ -81,22 +81,22 @@ pub struct Repository {
     /// as are the next fields).
     #[n(20)]
     pub owner: Option<String>,
-    /// Set if the volume has got other data since the newest copy: the number of the volume that
-    /// was copied.
+    /// Set if the volume has got other data since the newest backup: the number of the volume that
+    /// was backed up.
     #[n(21)]
     pub former: Option<u64>,
-    /// The last copy before the volume lost most of its data. It stays, with all older ones, until
-    /// the data is back or a person accepts.
+    /// The last backup before the volume lost most of its data. It stays, with all older ones,
+    /// until the data is back or a person accepts.
     #[n(22)]
     pub held: Option<CopyRecord>,
     /// The shares of the packs have been read back without a gap, up to the share of this time.
     #[n(23)]
     pub read_until_ms: Option<u64>,
-    /// `Some(true)`: a volume with copies of its own was renamed to this name. This repository gets
-    /// none of its copies, and does not follow it to its next name.
+    /// `Some(true)`: a volume with backups of its own was renamed to this name. This repository
+    /// gets none of its backups, and does not follow it to its next name.
     #[n(24)]
     pub is_displaced: Option<bool>,
-    /// Set while the repository has data that no copy needs any more (kind 9, as is the next
+    /// Set while the repository has data that no backup needs any more (kind 9, as is the next
     /// field).
     #[n(25)]
     pub pruning: Option<PruneState>,
@@ -107,8 +107,8 @@ pub struct Repository {
     /// one has neither a name nor a volume until it takes this one's place.
     #[n(27)]
     pub moves_to: Option<u64>,
-    /// The times of the first and the last copy that could not be read back. Later copies may share
-    /// their data, so none from the first on is verified (kind 10, as are the next fields).
+    /// The times of the first and the last backup that could not be read back. Later backups may
+    /// share their data, so none from the first on is verified (kind 10, as are the next fields).
     #[n(28)]
     pub unverified_ms: Option<(u64, u64)>,
     /// Where `disco restore` has found it, relative to its place.
@@ -124,12 +124,13 @@ pub struct PruneState {
     /// Counts the requests, so that the answer to one does not settle a later one.
     #[n(0)]
     pub round: u64,
-    /// The newest copy that was taken off the list. The older ones that are not listed go with it.
+    /// The newest backup that was taken off the list. The older ones that are not listed go with
+    /// it.
     #[n(1)]
     pub up_to: Option<EarlierCopy>,
 }
 
-/// An order to delete copies from a repository, and the data that only they need.
+/// An order to delete backups from a repository, and the data that only they need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PruneOrder {
     pub repository: u64,
@@ -217,17 +218,17 @@ impl Repository {
         }
     }
 
-    /// The full name to which these copies belong.
+    /// The full name to which these backups belong.
     pub fn volume_name(&self) -> &str {
         self.owner.as_ref().unwrap_or(&self.name)
     }
 
-    /// The newest copy, unless the volume has got other data since.
+    /// The newest backup, unless the volume has got other data since.
     pub fn current(&self) -> Option<&CopyRecord> {
         if self.former.is_none() { self.newest.as_ref() } else { None }
     }
 
-    /// The listed copies, the oldest first.
+    /// The listed backups, the oldest first.
     pub fn listed(&self) -> impl Iterator<Item = EarlierCopy> {
         self.earlier.iter().copied().chain(self.newest.as_ref().and_then(EarlierCopy::of))
     }
@@ -290,8 +291,8 @@ impl Repository {
         Some(Bucket { path, ..(**bucket).clone() })
     }
 
-    /// Returns the snapshot id of the copy that was made at `at_ms`, or by default of the newest
-    /// copy. The id may be shortened.
+    /// Returns the snapshot id of the backup that was made at `at_ms`, or by default of the newest
+    /// backup. The id may be shortened.
     pub fn snapshot(&self, at_ms: Option<u64>) -> Option<String> {
         let newest =
             self.newest.as_ref().filter(|backup| at_ms.is_none_or(|at_ms| backup.at_ms == at_ms));
@@ -303,13 +304,13 @@ impl Repository {
         earlier.or_else(|| newest.map(|backup| backup.snapshot.clone()))
     }
 
-    /// The time of the newest copy.
+    /// The time of the newest backup.
     pub fn at_ms(&self) -> Option<u64> {
         self.newest.as_ref().map(|backup| backup.at_ms)
     }
 }
 
-/// The newest copy of a volume with `on_loss`, unpacked on the node that would take over.
+/// The newest backup of a volume with `on_loss`, unpacked on the node that would take over.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct StandbyCopy {
     /// The number of the volume that it would become.
@@ -391,7 +392,7 @@ pub struct MovePart {
     /// The number of a repository on the new node. It exists only for this move.
     #[n(3)]
     pub repository: u64,
-    /// The newest copy in the repository.
+    /// The newest backup in the repository.
     #[n(4)]
     pub snapshot: String,
 }
@@ -414,7 +415,7 @@ pub struct BucketAccess {
     pub key: SecretValue,
 }
 
-/// The copy that fills a new volume.
+/// The backup that fills a new volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CopySource {
     /// The repository's number.
@@ -435,7 +436,7 @@ pub struct CopySource {
     #[n(8)]
     #[cbor(default)]
     pub is_filled: bool,
-    /// Set while an older copy may take the place of a damaged one: the repository with which the
+    /// Set while an older backup may take the place of a damaged one: the repository with which the
     /// restore began (kind 8).
     #[n(9)]
     pub began_with: Option<u64>,
@@ -453,18 +454,18 @@ pub struct CopyOrder {
     pub volume: u64,
     /// The id and address of the node that holds the volume.
     pub holder: (NodeId, String),
-    /// The time stamp for the new copy, in milliseconds since 1970.
+    /// The time stamp for the new backup, in milliseconds since 1970.
     pub at_ms: u64,
-    /// Fill the volume from this snapshot. `None`: copy the volume into the repository.
+    /// Fill the volume from this snapshot. `None`: back up the volume into the repository.
     pub fill_from: Option<String>,
-    /// True if this copy was requested by the plan rather than by a user.
+    /// True if this backup was requested by the plan rather than by a user.
     pub is_planned: bool,
-    /// Verify the finished copy by reading it back.
+    /// Verify the finished backup by reading it back.
     pub is_to_prove: bool,
     /// Also read back the packs whose ids begin with these 16 bits: the first value, and how many
     /// follow each other. The range wraps.
     pub share: Option<(u16, u32)>,
-    /// The repository's newest snapshot, on which the copy builds.
+    /// The repository's newest snapshot, on which the backup builds.
     pub parent: Option<String>,
     /// With `fill_from`: leave the volume unfinished, so that a later order can bring it to another
     /// snapshot.
@@ -473,9 +474,9 @@ pub struct CopyOrder {
     pub reports_damage: bool,
     /// If the snapshot is damaged, fill the volume with the files that are readable.
     pub may_lack_files: bool,
-    /// A stored copy counts even if it cannot be read back: see [`CopyFacts::is_unverified`].
+    /// A stored backup counts even if it cannot be read back: see [`CopyFacts::is_unverified`].
     pub may_stay_unverified: bool,
-    /// The volume has no copy yet in any repository.
+    /// The volume has no backup yet in any repository.
     pub is_first: bool,
     /// The volume's size limit in bytes.
     pub size: Option<u64>,

@@ -1,5 +1,5 @@
-//! How far a copy, a restore or a step of a move has come. It is only shown: the leader keeps it in
-//! memory, and decides nothing by it.
+//! How far a backup, a restore or a step of a move has come. It is only shown: the leader keeps it
+//! in memory, and decides nothing by it.
 
 use minicbor::{Decode, Encode};
 
@@ -8,7 +8,7 @@ use minicbor::{Decode, Encode};
 pub enum CopyStage {
     #[n(0)]
     Copying,
-    /// The new copy is read back.
+    /// The new backup is read back.
     #[n(1)]
     Checking,
     #[n(2)]

@@ -1,30 +1,31 @@
-//! What the state knows about one copy of a volume. `copies.rs` has the repositories.
+//! What the state knows about one backup of a volume. `copies.rs` has the repositories.
 
 use alloc::{format, string::String};
 use minicbor::{Decode, Encode};
 
-/// One copy of a volume.
+/// One backup of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CopyRecord {
     /// The id of the snapshot, as `restic` shows it.
     #[n(0)]
     pub snapshot: String,
-    /// The point in time that the copy captures, in milliseconds since 1970.
+    /// The point in time that the backup captures, in milliseconds since 1970.
     #[n(1)]
     pub at_ms: u64,
     /// The size of all files.
     #[n(2)]
     pub bytes: u64,
-    /// True if the whole copy was read back from the other node, and the data matched its digests.
+    /// True if the whole backup was read back from the other node, and the data matched its
+    /// digests.
     #[n(3)]
     pub is_proved: bool,
-    /// `None`: a node or a leader of an earlier release has made the copy (kind 8).
+    /// `None`: a node or a leader of an earlier release has made the backup (kind 8).
     #[n(4)]
     pub facts: Option<CopyFacts>,
 }
 
 impl CopyRecord {
-    /// Whether this copy lacks most of what `earlier` had. Small volumes vary too much, so they
+    /// Whether this backup lacks most of what `earlier` had. Small volumes vary too much, so they
     /// count only when they become empty.
     pub fn has_lost_most_of(&self, earlier: &CopyRecord) -> bool {
         let lacks_bytes = if earlier.bytes >= 64 << 10 {
@@ -39,7 +40,7 @@ impl CopyRecord {
     }
 }
 
-/// What a node has noticed while it made a copy.
+/// What a node has noticed while it made a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct CopyFacts {
     /// The number of files, not counting folders.
@@ -51,19 +52,19 @@ pub struct CopyFacts {
     /// The volume's file system can clone files, so the pause does not grow with their size.
     #[n(2)]
     pub is_cloned: bool,
-    /// The node has read back `CopyOrder::share`, and all that this copy has stored.
+    /// The node has read back `CopyOrder::share`, and all that this backup has stored.
     #[n(3)]
     pub is_share_read: bool,
     /// The leader sets this: the time for which it had ordered that share. See
     /// `Repository::read_until_ms`.
     #[n(4)]
     pub read_until_ms: Option<u64>,
-    /// Set if the copy is stored, but its bucket did not give it back (kind 10).
+    /// Set if the backup is stored, but its bucket did not give it back (kind 10).
     #[n(5)]
     pub is_unverified: Option<bool>,
 }
 
-/// A compact record of a copy. It must be small, because the state lists many copies.
+/// A compact record of a backup. It must be small, because the state lists many backups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct EarlierCopy {
     /// See [`CopyRecord::at_ms`].
@@ -89,7 +90,7 @@ impl EarlierCopy {
     }
 }
 
-/// The command that restores this copy. A folder of a node comes back as a volume.
+/// The command that restores this backup. A folder of a node comes back as a volume.
 pub fn restore_command(volume: &str, snapshot: &str) -> String {
     let other = if volume.starts_with('/') { " --as NAME" } else { "" };
     format!("`disco volume restore {volume} --snapshot {snapshot:.8}{other}`")

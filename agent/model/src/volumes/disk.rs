@@ -65,7 +65,7 @@ pub enum DiskStep {
     /// The node finds the device, and makes or checks the file system.
     #[n(2)]
     Open,
-    /// The only step in which tasks and copies may use the disk.
+    /// The only step in which tasks and backups may use the disk.
     #[n(3)]
     Ready,
     /// The tasks end, and the node confirms that nothing has the disk mounted. If the node does not

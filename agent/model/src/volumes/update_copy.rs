@@ -1,4 +1,4 @@
-//! The copies that are made before a new image starts on a volume. The new program may change the
+//! The backups that are made before a new image starts on a volume. The new program may change the
 //! data so that the old one cannot read it, and going back to the old image does not undo that.
 
 use super::copy_record::{EarlierCopy, restore_command};
@@ -6,7 +6,7 @@ use crate::base::units::utc;
 use alloc::{format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// The copy of one volume for the update of one service.
+/// The backup of one volume for the update of one service.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct UpdateCopy {
     /// Its full name.
@@ -14,20 +14,20 @@ pub struct UpdateCopy {
     pub volume: String,
     #[n(1)]
     pub step: UpdateCopyStep,
-    /// The plan has promised the copy, so the update stops if it fails.
+    /// The plan has promised the backup, so the update stops if it fails.
     #[n(2)]
     pub is_promised: bool,
     #[n(3)]
     pub copy: Option<EarlierCopy>,
-    /// The copy before an earlier update that has failed, or that this one takes back. That update
-    /// may have changed the data already.
+    /// The backup before an earlier update that has failed, or that this one takes back. That
+    /// update may have changed the data already.
     #[n(4)]
     pub earlier: Option<EarlierCopy>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum UpdateCopyStep {
-    /// The update waits for a copy of this time or later.
+    /// The update waits for a backup of this time or later.
     #[n(0)]
     Asked(#[n(0)] u64),
     #[n(1)]
@@ -48,10 +48,10 @@ impl UpdateCopy {
     }
 
     fn sentences(&self) -> impl Iterator<Item = String> {
-        let way_back = |(copy, update): (Option<EarlierCopy>, &str)| {
+        let way_back = |(backup, update): (Option<EarlierCopy>, &str)| {
             let volume = &self.volume;
-            let at = utc(copy?.at_ms);
-            let command = restore_command(&self.volume, &copy?.snapshot());
+            let at = utc(backup?.at_ms);
+            let command = restore_command(&self.volume, &backup?.snapshot());
             Some(format!(
                 "volume {volume} was backed up before {update}, at {at}, and {command} brings \
                  that data back"
@@ -65,22 +65,22 @@ impl UpdateCopy {
     }
 }
 
-/// The copies for the newest update of a service.
+/// The backups for the newest update of a service.
 #[derive(Clone, Copy)]
 pub struct UpdateCopies<'a>(pub &'a [UpdateCopy]);
 
 impl UpdateCopies<'_> {
-    /// Says so while the newest version waits for a copy.
+    /// Says so while the newest version waits for a backup.
     pub fn awaited(&self) -> Option<String> {
         self.0
             .iter()
-            .find(|copy| copy.is_awaited())
-            .map(|copy| format!("volume {} is being backed up first", copy.volume))
+            .find(|backup| backup.is_awaited())
+            .map(|backup| format!("volume {} is being backed up first", backup.volume))
     }
 
     /// Why the update must stop.
     pub fn broken_promise(&self) -> Option<String> {
-        self.0.iter().filter(|copy| copy.is_promised).find_map(UpdateCopy::failure)
+        self.0.iter().filter(|backup| backup.is_promised).find_map(UpdateCopy::failure)
     }
 
     /// What a person must know about the data if the update fails. Empty, or it begins with `; `.
@@ -97,9 +97,9 @@ impl UpdateCopies<'_> {
             .collect()
     }
 
-    /// What has become of each copy, for the person who watches the update.
+    /// What has become of each backup, for the person who watches the update.
     pub fn notes(&self) -> Vec<String> {
-        let over = self.0.iter().filter(|copy| !copy.is_awaited());
+        let over = self.0.iter().filter(|backup| !backup.is_awaited());
         over.flat_map(UpdateCopy::sentences).chain(self.awaited()).collect()
     }
 }

@@ -1,8 +1,8 @@
 //! Volumes: folders with data, each on one node.
 //!
 //! To *give up* a volume means to remove it from use, for example with `disco volume rm`. Its data
-//! is kept for a while afterwards. A *copy* is a backup of a volume. The copies of a volume are
-//! stored in a *repository*, on another node or in a bucket (`copies.rs`).
+//! is kept for a while afterwards. Stored and sent names call a backup a *copy*. The backups of a
+//! volume are stored in a *repository*, on another node or in a bucket (`copies.rs`).
 
 use super::{
     copies::{CopyRecord, CopySource, MoveStep, Repository},
@@ -38,7 +38,7 @@ pub struct VolumeRecord {
     /// folder is an error, and not a new volume.
     #[n(3)]
     pub is_filled: Option<bool>,
-    /// If it was restored, or is being restored: the time of the copy (kind 8).
+    /// If it was restored, or is being restored: the time of the backup (kind 8).
     #[n(4)]
     pub restored_ms: Option<u64>,
     /// Set once it was renamed (kind 8). A service that still asks for one of these names waits,
@@ -53,10 +53,10 @@ pub struct VolumeRecord {
     pub writers: Option<Vec<crate::projects::rollback::VolumeWriter>>,
 }
 
-/// The writes that a volume lacks, because a copy has replaced it.
+/// The writes that a volume lacks, because a backup has replaced it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DroppedWrites {
-    /// How old the copy was then.
+    /// How old the backup was then.
     #[n(0)]
     pub copy_age_ms: u64,
     /// The number of the volume that has them.
@@ -102,11 +102,11 @@ pub struct TrashedVolume {
     /// If the volume's data is still arriving: the number that identifies this import.
     #[n(4)]
     pub import: Option<u64>,
-    /// If the volume is being restored: the copy from which its data comes.
+    /// If the volume is being restored: the backup from which its data comes.
     #[n(5)]
     pub copy: Option<CopySource>,
-    /// This volume was replaced by a volume that was restored from a copy. Its data may be newer
-    /// than the copy, so the data is never deleted automatically.
+    /// This volume was replaced by a volume that was restored from a backup. Its data may be newer
+    /// than the backup, so the data is never deleted automatically.
     #[n(6)]
     #[cbor(default)]
     pub stays: bool,
@@ -163,20 +163,20 @@ pub struct VolumeView {
     pub record: VolumeRecord,
     /// The services whose newest version uses it.
     pub used_by: Vec<String>,
-    /// The repositories that hold its copies, each with its number.
+    /// The repositories that hold its backups, each with its number.
     pub copies: Vec<(u64, Repository)>,
     /// If the volume is being moved: the destination node and the current step.
     pub moves: Option<(NodeId, MoveStep)>,
-    /// It is copied only when a person asks.
+    /// It is backed up only when a person asks.
     pub is_left_out: bool,
-    /// How long its copies would outlive it. 0: they go with its data, as before kind 8.
+    /// How long its backups would outlive it. 0: they go with its data, as before kind 8.
     pub kept_ms: u64,
-    /// The node that would take over, and whether it has unpacked the newest copy.
+    /// The node that would take over, and whether it has unpacked the newest backup.
     pub standby: Option<(NodeId, bool)>,
     pub mirror: Option<MirrorView>,
 }
 
-/// In the status: the copies that a removed volume has left.
+/// In the status: the backups that a removed volume has left.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OrphanedCopies {
     pub name: String,
@@ -238,21 +238,21 @@ pub enum VolumeChange {
     /// The node has deleted the given-up volume or the repository with this number.
     #[n(4)]
     Forget(#[n(0)] u64),
-    /// Requests a new copy of the volume now.
+    /// Requests a new backup of the volume now.
     #[n(5)]
     Copy {
         /// Its full name.
         #[n(0)]
         name: String,
-        /// The node that gets the copy; `None`: the cluster chooses.
+        /// The node that gets the backup; `None`: the cluster chooses.
         #[n(1)]
         node: Option<NodeId>,
-        /// True if the leader's plan requested the copy, false if a user did. See
+        /// True if the leader's plan requested the backup, false if a user did. See
         /// [`Repository::is_planned`].
         #[n(2)]
         is_planned: bool,
     },
-    /// The repository with this number has a new copy.
+    /// The repository with this number has a new backup.
     #[n(6)]
     Copied {
         #[n(0)]
@@ -260,7 +260,7 @@ pub enum VolumeChange {
         #[n(1)]
         copy: CopyRecord,
     },
-    /// Prepares a new volume on `node`. The volume gets its data from a copy in `repository`.
+    /// Prepares a new volume on `node`. The volume gets its data from a backup in `repository`.
     #[n(7)]
     FromCopy {
         /// The new volume's full name. If the original volume has this name, the new volume
@@ -274,11 +274,11 @@ pub enum VolumeChange {
         /// A random number that lets the requesting client find the new volume.
         #[n(3)]
         import: u64,
-        /// Selects the copy by its time. `None` selects the newest copy.
+        /// Selects the backup by its time. `None` selects the newest backup.
         #[n(8)]
         at_ms: Option<u64>,
     },
-    /// The new volume with this number has received all data from the copy.
+    /// The new volume with this number has received all data from the backup.
     #[n(8)]
     Filled(#[n(0)] u64),
     /// Copying has failed, either into this repository, or from this repository into the new volume
@@ -287,7 +287,7 @@ pub enum VolumeChange {
     CopyFailed {
         #[n(0)]
         repository: u64,
-        /// `None`: the copy into the repository has failed.
+        /// `None`: the backup into the repository has failed.
         #[n(1)]
         volume: Option<u64>,
         /// A message for the user.
@@ -332,8 +332,8 @@ pub enum VolumeChange {
         #[n(2)]
         is_final: bool,
     },
-    /// Records the time zone of a node with volumes, so that the volumes can be copied at night in
-    /// the node's local time.
+    /// Records the time zone of a node with volumes, so that the volumes can be backed up at night
+    /// in the node's local time.
     #[n(13)]
     Zone {
         #[n(0)]
@@ -343,7 +343,7 @@ pub enum VolumeChange {
         rule: String,
     },
     /// Carries out the `on_loss` option after a volume's node was lost: prepares a new volume on
-    /// another node, to be filled from a copy. If a service uses the volume together with other
+    /// another node, to be filled from a backup. If a service uses the volume together with other
     /// volumes, those volumes are replaced too.
     #[n(18)]
     Lost {
@@ -382,7 +382,7 @@ pub enum VolumeChange {
     Damaged {
         #[n(0)]
         repository: u64,
-        /// The new volume that was being filled. `None`: a copy was being made.
+        /// The new volume that was being filled. `None`: a backup was being made.
         #[n(1)]
         volume: Option<u64>,
         /// A message for the user.
@@ -392,7 +392,7 @@ pub enum VolumeChange {
         #[n(3)]
         is_filled: bool,
     },
-    /// Gives a volume and its copies another name in the same project. Both names are full names.
+    /// Gives a volume and its backups another name in the same project. Both names are full names.
     #[n(22)]
     Rename {
         #[n(0)]
@@ -439,7 +439,7 @@ pub enum VolumeChange {
     /// them up, because no monotonic clock survives a reboot, and a wall clock may be wrong.
     #[n(27)]
     Waited(#[n(0)] u64),
-    /// Moves a repository with all its copies to `node`.
+    /// Moves a repository with all its backups to `node`.
     #[n(45)]
     MoveCopies {
         #[n(0)]
@@ -482,7 +482,7 @@ pub enum VolumeChange {
         #[n(1)]
         node: NodeId,
     },
-    /// A person keeps the password of this volume's copies outside of the cluster.
+    /// A person keeps the password of this volume's backups outside of the cluster.
     #[n(55)]
     PasswordSaved(#[n(0)] String),
 }
@@ -493,8 +493,8 @@ impl VolumeChange {
         use self::VolumeChange::*;
         match self {
             PasswordSaved(_) => 10,
-            Copied { copy, .. }
-                if copy.facts.is_some_and(|facts| facts.is_unverified.is_some()) =>
+            Copied { copy: backup, .. }
+                if backup.facts.is_some_and(|facts| facts.is_unverified.is_some()) =>
             {
                 10
             }
@@ -502,7 +502,7 @@ impl VolumeChange {
             Mirror { change, .. } => change.kind(),
             MoveMirror { .. } | Promote { .. } => 9,
             Damaged { .. } | Rename { .. } | Accept(_) | Standby { .. } | Unpacked { .. } => 8,
-            Copied { copy, .. } if copy.facts.is_some() => 8,
+            Copied { copy: backup, .. } if backup.facts.is_some() => 8,
             Remove { .. }
             | Restore { .. }
             | Import { .. }

@@ -39,13 +39,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// This process lowers its priority so that copies do not slow down services. The change is small,
-/// because at a very low priority a copy would never finish on a node whose processors are always
+/// This process lowers its priority so that backups do not slow down services. The change is small,
+/// because at a very low priority a backup would never finish on a node whose processors are always
 /// busy.
 const NICE: i32 = 5;
 
 /// `arguments` are the path of the volume, the path of a control group for this process to enter
-/// (or an empty one), and those of a `NodeFolder` if one is to be copied. Then only the lock and
+/// (or an empty one), and those of a `NodeFolder` if one is to be backed up. Then only the lock and
 /// the spool are beside the first path.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
@@ -203,8 +203,8 @@ fn carry_out(
 }
 
 /// Checks the volume's size if the repository has no snapshot yet. Fails if the volume needs more
-/// than half of the keeper's free space. Also fails if this is the first copy of a large volume and
-/// the user has not requested it.
+/// than half of the keeper's free space. Also fails if this is the first backup of a large volume
+/// and the user has not requested it.
 fn check_size(
     order: &ChildOrder,
     path: &Path,

@@ -1,4 +1,4 @@
-//! The messages between the process that copies a volume and the node that keeps the files of its
+//! The messages between the process that backs up a volume and the node that keeps the files of its
 //! repository.
 
 use disco_model::{
@@ -17,7 +17,7 @@ pub const PIECE_BYTES: usize = 128 * 1024;
 pub const NAMES_MAX: usize = 1024;
 pub const PROGRESS_EVERY: Duration = Duration::from_millis(500);
 
-/// The first message to the copying process.
+/// The first message to the backup process.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ChildOrder {
     /// The volume's full name.
@@ -30,23 +30,24 @@ pub struct ChildOrder {
     /// clock may be wrong.
     #[n(2)]
     pub at_ms: u64,
-    /// Fill the volume from this snapshot. `None`: copy the volume.
+    /// Fill the volume from this snapshot. `None`: back up the volume.
     #[n(3)]
     pub fill_from: Option<String>,
-    /// The copy is scheduled, not requested by a user. If it is the first copy in its repository,
-    /// it may use at most half of the free disk space on the node that stores the repository.
+    /// The backup is scheduled, not requested by a user. If it is the first backup in its
+    /// repository, it may use at most half of the free disk space on the node that stores the
+    /// repository.
     #[n(4)]
     pub is_planned: bool,
-    /// Verify the finished copy by reading it back.
+    /// Verify the finished backup by reading it back.
     #[n(5)]
     pub is_to_prove: bool,
-    /// The volume has no copy yet in any repository.
+    /// The volume has no backup yet in any repository.
     #[n(6)]
     pub is_first: bool,
     /// This work is a step in moving the volume to another node.
     #[n(7)]
     pub is_move: bool,
-    /// How long the copy may pause the volume's services, as in `VolumeBackupOptions::pause_ms`.
+    /// How long the backup may pause the volume's services, as in `VolumeBackupOptions::pause_ms`.
     #[n(8)]
     pub pause_ms: u64,
     #[n(9)]
@@ -121,7 +122,7 @@ impl ChildOrder {
     }
 }
 
-/// A message from the copying process.
+/// A message from the backup process.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum FromChild {
     #[n(0)]

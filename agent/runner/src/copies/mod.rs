@@ -1,4 +1,4 @@
-//! Reads and writes the data of a volume for its backups ("copies").
+//! Reads and writes the data of a volume for its backups.
 //!
 //! The process `discod __copy` is a child of the runner, because only the runner may read the data
 //! of all services. The process accesses repository files by sending requests to the daemon over a

@@ -1,4 +1,4 @@
-//! Opens a folder of the node for a copy. The copy gets what a container that mounts the folder
+//! Opens a folder of the node for a backup. The backup gets what a container that mounts the folder
 //! would see: none of Disco's own folders.
 
 use crate::error::{RunnerError, cannot};
@@ -18,7 +18,7 @@ impl NodeFolder {
     }
 
     /// Makes it the current folder of this process, so that a link on its path cannot be changed
-    /// after the check. Returns the path to copy, and the patterns to skip.
+    /// after the check. Returns the path to back up, and the patterns to skip.
     pub(super) fn enter(&self) -> Result<(PathBuf, Vec<String>), RunnerError> {
         let shown = self.path.display();
         let real = env::set_current_dir(&self.path).and_then(|()| env::current_dir());

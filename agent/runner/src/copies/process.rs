@@ -1,7 +1,7 @@
-//! Starts the child process that backs up (copies) a volume, and pauses the services that use the
+//! Starts the child process that backs up a volume, and pauses the services that use the
 //! volume when the child asks for that.
 //!
-//! The runner does not rely on the copying process: if that process exits or takes too long, the
+//! The runner does not rely on the backup process: if that process exits or takes too long, the
 //! runner resumes the services. If the runner itself ends meanwhile, the next runner finds a note
 //! on the disk and resumes them.
 
@@ -40,14 +40,14 @@ const NO: u8 = b'n';
 
 /// The child's memory limit: a quarter of the machine's memory, and at least 256 MiB. The child
 /// itself needs far less, unless a volume has many terabytes. The limit also covers the child's
-/// page cache, so that a large copy leaves most of the services' cached files in memory.
+/// page cache, so that a large backup leaves most of the services' cached files in memory.
 pub(crate) fn memory_bytes_max() -> u64 {
     (machine::memory() / 4).max(256 << 20)
 }
 
-/// Lets a child process serve the connection `files`. The child either copies the volume, or
-/// restores it from a copy. Returns the child's exit status if it failed, and `None` on success.
-/// `runner`: the runner's folder. `of_node`: a folder of the node to copy instead.
+/// Lets a child process serve the connection `files`. The child either backs up the volume, or
+/// restores it from a backup. Returns the child's exit status if it failed, and `None` on success.
+/// `runner`: the runner's folder. `of_node`: a folder of the node to back up instead.
 ///
 /// # Errors
 /// The process cannot be started.
@@ -113,8 +113,8 @@ async fn make_group(messages: &Sender<Message>) -> Option<(Arc<groups::Cgroups>,
     .await
 }
 
-/// Moves the child into its control group. A failure is only logged, because a copy without limits
-/// is better than no copy.
+/// Moves the child into its control group. A failure is only logged, because a backup without
+/// limits is better than no backup.
 pub(crate) fn enter_group(leaf: &Path) {
     if let Err(error) = groups::enter(leaf, std::process::id()) {
         log::warn!("cannot enter the control group for copies: {error}");
@@ -170,7 +170,7 @@ async fn hold(messages: &Sender<Message>, volume: u64, on: bool) -> bool {
     held.recv().await.unwrap_or(false)
 }
 
-/// Resumes the tasks that an earlier runner paused for a copy. `runner`: the runner's folder.
+/// Resumes the tasks that an earlier runner paused for a backup. `runner`: the runner's folder.
 ///
 /// # Errors
 /// The folder cannot be read.

@@ -1,5 +1,5 @@
 //! Makes and recognizes XFS. Volumes get it where the node can, because it clones files, which
-//! keeps the pause for a copy short.
+//! keeps the pause for a backup short.
 
 use super::tool::{self, INPUT};
 use std::{fs::File, io, os::unix::fs::FileExt};

@@ -1,6 +1,6 @@
-//! Makes and restores backup copies of volumes. The leader connects two sides: a process on the
+//! Makes and restores backups of volumes. The leader connects two sides: a process on the
 //! volume's node, which reads or fills the volume, and the node or bucket that stores the volume's
-//! repository of copies.
+//! repository of backups.
 //!
 //! All data passes through the leader, so the two nodes never connect to each other. A node
 //! therefore does not need to trust anyone but the managers, as with all other work on volumes.
@@ -55,7 +55,7 @@ pub type VolumeReplies = Replies<v1::VolumeOutput>;
 pub(super) type RequestStream = Receiver<v1::VolumeInput>;
 
 /// Values of `VolumeAsk.work`: `COPY` for the node with the volume, and `KEEP` for the node that
-/// keeps the copies. `PRUNE` is like `KEEP`, but lets files be deleted. `FETCH` is for the node
+/// keeps the backups. `PRUNE` is like `KEEP`, but lets files be deleted. `FETCH` is for the node
 /// to which a volume moves.
 pub(super) const COPY: &str = "copy";
 pub(super) const KEEP: &str = "keep";
@@ -247,7 +247,7 @@ fn keep(
     Box::pin(answered.map(|piece| Ok(output(piece))))
 }
 
-/// Starts the process that copies or fills a volume, and forwards the messages to and from that
+/// Starts the process that backs up or fills a volume, and forwards the messages to and from that
 /// process.
 async fn copy(
     api: &Api,
@@ -476,10 +476,10 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
     // During a long copy, the node may have deleted the images as unused.
     fetch(api, order).await?;
     Ok(match (outcome, order.fill_from.is_some()) {
-        // The copy's timestamp must not be earlier than the order's. Otherwise a compromised node
-        // could report an old timestamp and make the leader order new copies endlessly.
-        (CopyOutcome::Copied(copy), false) => {
-            CopyOutcome::Copied(CopyRecord { at_ms: copy.at_ms.max(order.at_ms), ..copy })
+        // The backup's timestamp must not be earlier than the order's. Otherwise a compromised node
+        // could report an old timestamp and make the leader order new backups endlessly.
+        (CopyOutcome::Copied(backup), false) => {
+            CopyOutcome::Copied(CopyRecord { at_ms: backup.at_ms.max(order.at_ms), ..backup })
         }
         (CopyOutcome::Copied(_), true) | (CopyOutcome::Filled, false) => {
             CopyOutcome::Failed("the node's answer does not match the request".into())

@@ -90,7 +90,7 @@ pub struct Api {
     throttle: Throttle,
     artifacts: Artifacts,
     programs: ProgramStore,
-    /// The folder in which this node keeps backup copies of volumes.
+    /// The folder in which this node keeps backups of volumes.
     copies: PathBuf,
     /// Limits how many programs are sent at once.
     fetches: Arc<smol::lock::Semaphore>,
@@ -109,7 +109,7 @@ pub struct Drivers {
     pub ingress: Ingress,
     pub docker: Option<Arc<DockerWatch>>,
     pub programs: ProgramStore,
-    /// The folder of the copies that this node keeps.
+    /// The folder of the backups that this node keeps.
     pub copies: PathBuf,
 }
 

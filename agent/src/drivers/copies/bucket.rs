@@ -1,6 +1,6 @@
 //! Stores the files of a backup repository in an S3 bucket.
 //!
-//! Only the leader talks to S3. The process that copies a volume has no access to S3, for two
+//! Only the leader talks to S3. The process that backs up a volume has no access to S3, for two
 //! reasons: it runs as root, and a hijacked worker with the bucket's key could delete the backups
 //! of all volumes. The leader keeps each file on its own disk until S3 has stored it, so that a
 //! failed upload can be repeated.

@@ -186,8 +186,8 @@ impl RepositoryStore for NodeFiles {
         Ok(Some(folder))
     }
 
-    /// How much the copy needs is not known. The next attempt stores all again, so it asks for more
-    /// than this one has got.
+    /// How much the backup needs is not known. The next attempt stores all again, so it asks for
+    /// more than this one has got.
     fn lacks_room(&self, length: u64) {
         self.room.want(self.spared().unwrap_or(0) + self.written + length);
     }

@@ -1,4 +1,4 @@
-//! Stores the files of the repositories that hold backups ("copies") of volumes.
+//! Stores the files of the repositories that hold backups of volumes.
 
 pub(crate) mod browsing;
 pub mod bucket;

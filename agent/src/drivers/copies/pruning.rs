@@ -1,8 +1,8 @@
-//! The hidden command `discod __prune`, which deletes old copies from a repository. Standard input
+//! The hidden command `discod __prune`, which deletes old backups from a repository. Standard input
 //! is a socket over which it reaches the repository's files.
 //!
 //! The leader runs it, without privileges. The node of a volume may only add files, so that a
-//! hijacked one cannot delete its copies.
+//! hijacked one cannot delete its backups.
 
 use disco_copies::{Error, ExpiredSnapshots, RepositorySecret};
 use disco_model::{

@@ -66,7 +66,7 @@ pub enum VolumeCommand {
         to: Option<String>,
         yes: bool,
     },
-    /// `to`, `new_name`, `at` and `snapshot` apply only when the volume is restored from a copy.
+    /// `to`, `new_name`, `at` and `snapshot` apply only when the volume is restored from a backup.
     Restore {
         name: String,
         to: Option<String>,

@@ -204,13 +204,13 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         return Err(Failure::negative(what).because(because).hint(hint));
     }
     if is_away
-        && let Some((volume, copies)) =
+        && let Some((volume, backups)) =
             volumes::on(&status, &node.id).find_map(|v| Some((v, volumes::newest(v)?)))
     {
         let because = format!(
             "volume {} can be restored from its backup on {}",
             volume.name,
-            volumes::keeper_of(copies, &status)
+            volumes::keeper_of(backups, &status)
         );
         let hint = format!(
             "`disco volume restore {0}` does this, and `disco volume rm {0}` puts the volume into \
@@ -230,7 +230,7 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
     };
     let needs_node = |volume: &&v1::Volume| {
         is_lost(&volume.node)
-            && volumes::newest(volume).is_some_and(|copies| copies.node == node.id)
+            && volumes::newest(volume).is_some_and(|backups| backups.node == node.id)
     };
     if let Some(volume) = status.volumes.iter().find(needs_node) {
         let because =
@@ -318,17 +318,17 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         .map(|volume| v1::VolumeRemove { name: volume.name.clone(), used: true })
         .map(write_request::Op::VolumeRemove)
         .collect();
-    // The copies of removed volumes would keep the node in the cluster.
+    // The backups of removed volumes would keep the node in the cluster.
     let left = status
         .left_copies
         .iter()
         .chain(volumes::on(&status, &node.id).filter(|volume| volume.kept_ms > 0));
     let left = left
         .flat_map(|volume| &volume.copies)
-        .filter(|copies| copies.node == node.id && copies.at_ms > 0);
+        .filter(|backups| backups.node == node.id && backups.at_ms > 0);
     for number in volumes::aside_on(&status, &node.id)
         .map(|old| old.number)
-        .chain(left.map(|copies| copies.repository))
+        .chain(left.map(|backups| backups.repository))
     {
         writes.push(write_request::Op::VolumeDelete(v1::VolumeDelete { number }));
     }

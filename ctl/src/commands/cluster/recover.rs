@@ -89,8 +89,8 @@ pub async fn run(
     session.out.say(format!("lost managers, which will be removed: {}", names.join(", ")));
     if let Ok(status) = clients[place].status(true).await {
         for node in &lost {
-            backups_on(&status, &node.id).for_each(|copies| {
-                session.out.say(format!("warning: {copies} are forgotten with {}", node.name))
+            backups_on(&status, &node.id).for_each(|backups| {
+                session.out.say(format!("warning: {backups} are forgotten with {}", node.name))
             });
         }
     }

@@ -1,5 +1,5 @@
 //! `disco restore PLACE`: creates a new cluster, as `disco bootstrap` does, and fills it from a
-//! backup and the newest copies of the volumes.
+//! backup and the newest backups of the volumes.
 //!
 //! Each step can be repeated, so running the same command again continues an interrupted restore.
 

@@ -112,7 +112,7 @@ async fn set(
         question.extend(
             nodes
                 .flat_map(|node| backups_on(&status, &node.id))
-                .map(|copies| format!(" This deletes {copies}.")),
+                .map(|backups| format!(" This deletes {backups}.")),
         );
     }
     if desired == InstanceDesired::Terminated && !ask(session.out, yes, &question).await? {

@@ -48,13 +48,13 @@ pub(in crate::commands) async fn run(
         "Replace {} one by one? Services with volumes stop while their data moves.",
         names.join(", ")
     );
-    let copies: Vec<String> =
+    let backups: Vec<String> =
         old.iter().flat_map(|(_, node)| backups_on(&status, &node.id)).collect();
-    if !copies.is_empty() {
+    if !backups.is_empty() {
         question += &format!(
             " Backups move too. If that fails, this deletes {}; each volume then gets a new backup \
              on another node, if there is one.",
-            copies.join(", ")
+            backups.join(", ")
         );
     }
     let trashed = status
@@ -141,7 +141,7 @@ fn check_can_end(status: &v1::Status, old: &v1::Node, drained: &str) -> Result<(
         );
     }
     let is_here = |volume: &&v1::Volume| {
-        volume.copies.iter().any(|copies| copies.node == old.id && copies.at_ms > 0)
+        volume.copies.iter().any(|backups| backups.node == old.id && backups.at_ms > 0)
     };
     if let Some(left) = status.left_copies.iter().find(is_here) {
         return refuse(
@@ -204,7 +204,7 @@ async fn replace(
     }
     let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
     let has_backups = |volume: &&v1::Volume| {
-        volume.copies.iter().any(|copies| copies.node == old.id && copies.at_ms > 0)
+        volume.copies.iter().any(|backups| backups.node == old.id && backups.at_ms > 0)
             || volumes::has_only_own_disk(volume)
     };
     for volume in status.volumes.iter().filter(has_backups) {

@@ -59,8 +59,8 @@ async fn ask(mut session: ClusterSession, nodes: u32, yes: bool) -> Result<Exit,
     session.remember(&status).await;
     for gone in before.nodes.iter().filter(|old| status.nodes.iter().all(|node| node.id != old.id))
     {
-        backups_on(&before, &gone.id).for_each(|copies| {
-            session.out.say(format!("warning: {copies} are gone with {}", gone.name))
+        backups_on(&before, &gone.id).for_each(|backups| {
+            session.out.say(format!("warning: {backups} are gone with {}", gone.name))
         });
     }
     if let Some(note) = more_than_wanted(&status) {

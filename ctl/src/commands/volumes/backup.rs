@@ -1,4 +1,4 @@
-//! `disco volume backup` and `disco volume restore`: copies of volumes on other nodes.
+//! `disco volume backup` and `disco volume restore`: backups of volumes on other nodes.
 //!
 //! The cluster does the work, and continues even if this process ends. This process only waits for
 //! the result.
@@ -26,7 +26,7 @@ use proto::v1::{self, write_request::Op};
 /// How long a finished backup waits for the cluster backup, which may have large images.
 const CLUSTER_BACKUP_MAX: std::time::Duration = std::time::Duration::from_secs(180);
 
-/// Copies the volume to another node, or to the project's bucket. `accept`: it may have lost most
+/// Backs up the volume to another node, or to the project's bucket. `accept`: it may have lost most
 /// of its data.
 pub async fn run(
     mut session: ClusterSession,
@@ -91,7 +91,7 @@ pub async fn make(
     let before: Vec<&str> = named(&full)
         .iter()
         .flat_map(|volume| &volume.copies)
-        .map(|copies| copies.snapshot.as_str())
+        .map(|backups| backups.snapshot.as_str())
         .collect();
     let pause = named(&full)
         .and_then(volumes::pause)
@@ -121,8 +121,8 @@ pub async fn make(
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
         let volume = status.volumes.iter().find(|volume| volume.name == full);
-        let copies = volume.map(|volume| volume.copies.as_slice()).unwrap_or_default();
-        let due = copies.iter().find(|copies| copies.due);
+        let repositories = volume.map(|volume| volume.copies.as_slice()).unwrap_or_default();
+        let due = repositories.iter().find(|backups| backups.due);
         if let Some(due) = due {
             waits_for = Some(due.repository);
             if let Some(away) =
@@ -155,9 +155,9 @@ pub async fn make(
         // The backup may have finished before this process saw it in progress. In that case
         // `waits_for` is `None`, so use the most recently changed repository. After damage, the
         // backup has gone into a new repository, which has a higher number.
-        let done = copies
+        let done = repositories
             .iter()
-            .filter(|copies| waits_for.is_none_or(|number| copies.repository >= number))
+            .filter(|backups| waits_for.is_none_or(|number| backups.repository >= number))
             .max_by_key(|c| c.changed_ms);
         let done = done.ok_or_else(|| {
             Failure::negative(what.as_str()).because("the volume was removed meanwhile")
@@ -304,7 +304,7 @@ pub async fn restore(
     let what = format!("cannot restore volume `{}` from a backup", volume.name);
     let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
     let (backup, is_chosen) = choose(volume, status, (target.at_ms, target.snapshot), &what)?;
-    let copies = backup.place;
+    let backups = backup.place;
     let name = match target.name {
         Some(name) => session.project()?.full_name(name),
         None if volume.name.starts_with('/') => {
@@ -332,7 +332,7 @@ pub async fn restore(
                 .into_iter()
                 .chain(shared)
                 .map(|volume| &volume.node)
-                .chain([&copies.node])
+                .chain([&backups.node])
                 .chain(ready);
             node_named(status, nodes.find(|id| is_alive(id)).unwrap_or(&volume.node))?
         }
@@ -374,7 +374,7 @@ pub async fn restore(
     let request = v1::VolumeFromCopy {
         name: name.clone(),
         node: node.id.clone(),
-        repository: copies.repository,
+        repository: backups.repository,
         import,
         at_ms,
     };
@@ -388,12 +388,12 @@ pub async fn restore(
         "{} gets the backup of {} from {}",
         node.name,
         volume.name,
-        keeper_of(copies, status)
+        keeper_of(backups, status)
     ));
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default();
-    let repository = copies.repository;
-    let newest_number = copies.repository.max(volume.number);
+    let repository = backups.repository;
+    let newest_number = backups.repository.max(volume.number);
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
         let arriving = status.given_up_volumes.iter().find(|volume| volume.import == Some(import));
@@ -410,9 +410,9 @@ pub async fn restore(
             .chain(&status.left_copies)
             .find(|now| now.name == volume.name)
             .unwrap_or(volume);
-        let source = now.copies.iter().find(|copies| copies.repository == repository);
-        let why = source.map(|copies| copies.problem.as_str()).filter(|why| !why.is_empty());
-        let is_damaged = source.is_some_and(|copies| copies.damaged);
+        let source = now.copies.iter().find(|backups| backups.repository == repository);
+        let why = source.map(|backups| backups.problem.as_str()).filter(|why| !why.is_empty());
+        let is_damaged = source.is_some_and(|backups| backups.damaged);
         // Volume numbers only increase, so the restored volume has a higher number than the volume
         // that it replaces.
         if let Some(new) = status
@@ -461,9 +461,9 @@ pub async fn restore(
         let failed = now
             .copies
             .iter()
-            .filter(|copies| !copies.problem.is_empty())
-            .max_by_key(|copies| copies.changed_ms);
-        let why = why.or(failed.map(|copies| copies.problem.as_str()));
+            .filter(|backups| !backups.problem.is_empty())
+            .max_by_key(|backups| backups.changed_ms);
+        let why = why.or(failed.map(|backups| backups.problem.as_str()));
         let failure =
             Failure::negative(what).because(why.unwrap_or("the new volume was removed meanwhile"));
         let salvage = if name == volume.name {

@@ -193,7 +193,7 @@ async fn move_volumes(
             (
                 node.id != volume.moves_to,
                 !mirrors::is_on(volume, &node.id),
-                volume.copies.iter().any(|copies| copies.node == node.id),
+                volume.copies.iter().any(|backups| backups.node == node.id),
             )
         });
         let moved = try_each(session.out, &nodes, async |node| {
@@ -252,19 +252,19 @@ pub(in crate::commands) async fn move_backups(
 ) -> Result<(), Failure> {
     loop {
         let status = status_of(session).await?;
-        let Some((volume, copies)) =
-            repositories(&status).find(|(_, copies)| copies.node == from.id && copies.at_ms > 0)
+        let Some((volume, backups)) =
+            repositories(&status).find(|(_, backups)| backups.node == from.id && backups.at_ms > 0)
         else {
             return Ok(());
         };
         let mut nodes = targets(&status, from);
         // A folder's next backups are made on the volume's node, and all others apart from it.
         nodes.sort_by_cached_key(|node| {
-            let kept = repositories(&status).filter(|(_, copies)| copies.node == node.id).count();
-            ((node.id == volume.node) == copies.folder.is_empty(), kept)
+            let kept = repositories(&status).filter(|(_, backups)| backups.node == node.id).count();
+            ((node.id == volume.node) == backups.folder.is_empty(), kept)
         });
         try_each(session.out, &nodes, async |node| {
-            move_repository(session, &volume.name, copies.repository, node).await
+            move_repository(session, &volume.name, backups.repository, node).await
         })
         .await?;
     }
@@ -272,7 +272,7 @@ pub(in crate::commands) async fn move_backups(
 
 fn repositories(status: &v1::Status) -> impl Iterator<Item = (&v1::Volume, &v1::VolumeCopies)> {
     let volumes = status.volumes.iter().chain(&status.left_copies);
-    volumes.flat_map(|volume| volume.copies.iter().map(move |copies| (volume, copies)))
+    volumes.flat_map(|volume| volume.copies.iter().map(move |backups| (volume, backups)))
 }
 
 async fn move_repository(
@@ -288,9 +288,9 @@ async fn move_repository(
     let meter = ProgressBar::default().unless(session.out.json);
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
-        match repositories(status).find(|(_, copies)| copies.repository == repository) {
+        match repositories(status).find(|(_, backups)| backups.repository == repository) {
             None => return Ok(format!("the backups of volume {volume} have moved")),
-            Some((_, copies)) if copies.moving => {
+            Some((_, backups)) if backups.moving => {
                 meter.show(&format!("moving the backups of {volume}"), None)
             }
             Some(_) => {

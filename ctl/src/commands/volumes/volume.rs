@@ -149,10 +149,11 @@ async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
         .map_err(|e| e.failure(format!("cannot list the backups of volume `{name}`")))?;
     let volume = with_backups(&status, &session.project()?, name)?;
     if session.out.json {
-        let one = |copy: screen::ListedBackup| {
-            let [node, bucket, folder] = [&copy.place.node, &copy.place.bucket, &copy.place.folder]
-                .map(|text| Some(text).filter(|text| !text.is_empty()));
-            serde_json::json!({ "at_ms": copy.at_ms, "node": node, "bucket": bucket, "folder": folder, "snapshot": copy.snapshot, "damaged": copy.place.damaged, "unverified": copy.is_unverified() })
+        let one = |backup: screen::ListedBackup| {
+            let [node, bucket, folder] =
+                [&backup.place.node, &backup.place.bucket, &backup.place.folder]
+                    .map(|text| Some(text).filter(|text| !text.is_empty()));
+            serde_json::json!({ "at_ms": backup.at_ms, "node": node, "bucket": bucket, "folder": folder, "snapshot": backup.snapshot, "damaged": backup.place.damaged, "unverified": backup.is_unverified() })
         };
         session.out.document(&screen::copies(volume).into_iter().map(one).collect())?;
     } else {
@@ -161,7 +162,7 @@ async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
     Ok(Exit::Done)
 }
 
-/// Shows the password for each repository that holds copies of the volume.
+/// Shows the password for each repository that holds backups of the volume.
 async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Result<Exit, Failure> {
     let what = format!("cannot show the password of the backups of volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
@@ -170,10 +171,10 @@ async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Resul
         return Err(Failure::negative(what).because("it has no backups"));
     }
     let mut found = Vec::new();
-    for copies in &volume.copies {
+    for backups in &volume.copies {
         let ask = v1::VolumeAsk {
             name: volume.name.clone(),
-            number: copies.repository,
+            number: backups.repository,
             work: "password".into(),
             ..Default::default()
         };
@@ -185,7 +186,7 @@ async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Resul
             .map_err(|error| error.failure(what.as_str()))?;
         match replies.message().await {
             Ok(Some(v1::VolumeOutput { output: Some(Output::Piece(password)) })) => {
-                found.push((copies, String::from_utf8_lossy(&password).into_owned()));
+                found.push((backups, String::from_utf8_lossy(&password).into_owned()));
             }
             Ok(_) => return Err(Failure::negative(what)),
             Err(status) => return Err(Failure::negative(what).because_of(&status)),
@@ -201,24 +202,25 @@ async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Resul
             .map_err(|e| e.failure("cannot note that the password is saved"))?;
     }
     if session.out.json {
-        let one = |(copies, password): &(&v1::VolumeCopies, String)| {
-            let [node, bucket, folder] = [&copies.node, &copies.bucket, &copies.folder]
+        let one = |(backups, password): &(&v1::VolumeCopies, String)| {
+            let [node, bucket, folder] = [&backups.node, &backups.bucket, &backups.folder]
                 .map(|text| Some(text).filter(|text| !text.is_empty()));
-            serde_json::json!({ "node": node, "bucket": bucket, "folder": folder, "repository": copies.repository, "password": password })
+            serde_json::json!({ "node": node, "bucket": bucket, "folder": folder, "repository": backups.repository, "password": password })
         };
         session.out.document(&found.iter().map(one).collect())?;
     } else {
-        let line = |(copies, password): &(&v1::VolumeCopies, String)| match copies.bucket.as_str() {
-            "" if copies.node.is_empty() => format!("{password}  {}\n", copies.folder),
-            "" if !copies.folder.is_empty() => format!(
+        let line = |(backups, password): &(&v1::VolumeCopies, String)| match backups.bucket.as_str()
+        {
+            "" if backups.node.is_empty() => format!("{password}  {}\n", backups.folder),
+            "" if !backups.folder.is_empty() => format!(
                 "{password}  {} on {}\n",
-                copies.folder,
-                name_of(&copies.node, &status.nodes)
+                backups.folder,
+                name_of(&backups.node, &status.nodes)
             ),
             "" => format!(
                 "{password}  copies/{} on {}\n",
-                copies.repository,
-                name_of(&copies.node, &status.nodes)
+                backups.repository,
+                name_of(&backups.node, &status.nodes)
             ),
             bucket => format!("{password}  {bucket}\n"),
         };
@@ -286,7 +288,7 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     };
     // The cluster never deletes a bind-mounted folder.
     let stays = volume.name.starts_with('/');
-    // After `disco restore`, a volume has no data until it is filled from a copy. Until then, the
+    // After `disco restore`, a volume has no data until it is filled from a backup. Until then, the
     // volume refers to a node of the old cluster, and the status does not list that node.
     let has_data = volume.disk.is_some() || status.nodes.iter().any(|node| node.id == volume.node);
     let then = match (stays, has_data) {
@@ -342,7 +344,7 @@ async fn delete(
     session.changed(&reply, format!("the data of {name} is deleted"))
 }
 
-/// Brings back a volume that was given up, or else restores a volume from a copy.
+/// Brings back a volume that was given up, or else restores a volume from a backup.
 async fn restore(
     mut session: ClusterSession,
     name: &str,
@@ -351,11 +353,11 @@ async fn restore(
     let what = format!("cannot bring volume `{name}` back");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let project = session.project()?;
-    // The status recommends this command for a volume on a lost node, and means its copy.
+    // The status recommends this command for a volume on a lost node, and means its backup.
     let needs_its_backup = |volume: &v1::Volume| {
         let is_lost =
             !status.nodes.iter().any(|node| node.id == volume.node && backup::is_alive(node));
-        is_lost && screen::newest(volume).is_some_and(|copies| !copies.of_other_data)
+        is_lost && screen::newest(volume).is_some_and(|backups| !backups.of_other_data)
     };
     let trashed = if target.to.is_some() || target.name.is_some() || target.names_backup() {
         None
@@ -482,8 +484,8 @@ async fn rename(
 async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Exit, Failure> {
     let what = format!("cannot delete backups of volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
-    // A new copy shows that what stays is sound. It may fail for lack of the room that this command
-    // is to make.
+    // A new backup shows that what stays is sound. It may fail for lack of the room that this
+    // command is to make.
     let has_older = find(&status.volumes, &session.project()?, name)
         .is_some_and(|volume| volume.copies.len() > 1);
     let failure =
@@ -494,27 +496,30 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let volume = with_backups(&status, &session.project()?, name)?;
     let is_removed = volume.node.is_empty();
-    // A copy on the volume's own disk does not make up for one elsewhere.
-    let is_safe = |copies: &v1::VolumeCopies| {
-        copies.node.is_empty()
-            || ((!screen::is_on_own_disk(volume, copies) || screen::newest(volume).is_none())
-                && status.nodes.iter().any(|node| node.id == copies.node && backup::is_alive(node)))
+    // A backup on the volume's own disk does not make up for one elsewhere.
+    let is_safe = |backups: &v1::VolumeCopies| {
+        backups.node.is_empty()
+            || ((!screen::is_on_own_disk(volume, backups) || screen::newest(volume).is_none())
+                && status
+                    .nodes
+                    .iter()
+                    .any(|node| node.id == backups.node && backup::is_alive(node)))
     };
     let sound = volume
         .copies
         .iter()
-        .filter(|copies| !copies.damaged && !copies.of_other_data && is_safe(copies));
-    // Only what is older than a sound copy goes. If the volume has lost data, that must be the copy
-    // that still has it.
+        .filter(|backups| !backups.damaged && !backups.of_other_data && is_safe(backups));
+    // Only what is older than a sound backup goes. If the volume has lost data, that must be the
+    // backup that still has it.
     let is_held = screen::held(volume).is_some();
-    let sound_ms = sound.map(|copies| if is_held { copies.held_ms } else { copies.at_ms }).max();
+    let sound_ms = sound.map(|backups| if is_held { backups.held_ms } else { backups.at_ms }).max();
     let before_ms = if is_removed { u64::MAX } else { sound_ms.unwrap_or(0) };
     let old: Vec<_> = volume
         .copies
         .iter()
-        .filter(|copies| (1..before_ms).contains(&copies.at_ms) && !copies.due)
+        .filter(|backups| (1..before_ms).contains(&backups.at_ms) && !backups.due)
         .collect();
-    let Some(newest_ms) = old.iter().map(|copies| copies.at_ms).max() else {
+    let Some(newest_ms) = old.iter().map(|backups| backups.at_ms).max() else {
         let hint = "its oldest backups go when their node is short of room, and a shorter `keep` \
                     in `cluster.backups()` ends them at the next backup";
         return Err(Failure::negative(what)
@@ -534,8 +539,8 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     if !ask(session.out, yes, &format!("{doubt}Delete {which}? Nothing brings them back.")).await? {
         return Err(Failure::negative("nothing was deleted"));
     }
-    let deletions = old.iter().map(|copies| {
-        write_request::Op::VolumeDelete(v1::VolumeDelete { number: copies.repository })
+    let deletions = old.iter().map(|backups| {
+        write_request::Op::VolumeDelete(v1::VolumeDelete { number: backups.repository })
     });
     let reply = session.client.write_all(deletions.collect()).await.map_err(|e| e.failure(what))?;
     session.changed(&reply, format!("deleting {which}"))
@@ -656,8 +661,8 @@ pub fn find<'a>(
     volumes.iter().find(|volume| volume.name == full)
 }
 
-/// Finds the copies of a name. Those of a removed volume come without a node. `NAME.NUMBER` means
-/// the copies of `NAME`.
+/// Finds the backups of a name. Those of a removed volume come without a node. `NAME.NUMBER` means
+/// the backups of `NAME`.
 pub fn with_backups<'a>(
     status: &'a v1::Status,
     project: &ProjectName,

@@ -58,7 +58,8 @@ pub fn client(context: &Context, options: &Options) -> Result<Option<sigv4_ec2::
     Ok(Some(aws.map_err(failed("cannot use AWS"))?.client().clone()))
 }
 
-/// Lets the new cluster read the old copies, and gives it a bucket for new ones. A drill gets none.
+/// Lets the new cluster read the old backups, and gives it a bucket for new ones. A drill gets
+/// none.
 pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Failure> {
     let aws = provider(project)?;
     let folders = backup.folders_for_role();

@@ -1,4 +1,4 @@
-//! How long copies stay until an upgrade to kind 8 is finished.
+//! How long backups stay until an upgrade to kind 8 is finished.
 
 use crate::logic::state::State;
 use disco_model::{
@@ -11,29 +11,30 @@ impl State {
     ///
     /// For f15b0fb3.
     pub(in crate::logic) fn end_third_repository(&mut self, volume: u64, newest: u64) {
-        let kept_ms = self.repository(newest).map_or(0, |copies| self.kept_ms(&copies.name));
+        let kept_ms =
+            self.repository(newest).map_or(0, |repository| self.kept_ms(&repository.name));
         let own =
             self.volume_by_number(volume).map(|(_, volume)| RepositoryLocation::Node(volume.node));
-        let worth = |(number, copies): &(u64, &Repository)| {
-            let at_ms = copies.at_ms().unwrap_or_default();
+        let worth = |(number, repository): &(u64, &Repository)| {
+            let at_ms = repository.at_ms().unwrap_or_default();
             let is_recent = self.stamp_ms < at_ms.saturating_add(kept_ms.min(VOLUME_KEPT_MS));
             (
-                Some(&copies.keeper) != own.as_ref(),
+                Some(&repository.keeper) != own.as_ref(),
                 is_recent,
                 if is_recent { u64::MAX - number } else { at_ms },
             )
         };
         let others = || {
             self.repositories_of(volume)
-                .filter(|(number, copies)| *number != newest && copies.newest.is_some())
+                .filter(|(number, repository)| *number != newest && repository.newest.is_some())
         };
         let surplus = if others().count() > 1 {
             others().min_by_key(worth).map(|(number, _)| number)
         } else {
             None
         };
-        if let Some(copies) = surplus.and_then(|number| self.change_repository(number)) {
-            copies.is_over = true;
+        if let Some(repository) = surplus.and_then(|number| self.change_repository(number)) {
+            repository.is_over = true;
         }
     }
 }

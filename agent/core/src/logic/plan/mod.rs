@@ -41,7 +41,7 @@ pub use services::{
     conditions::conditions,
     rollout::{UnplacedReplicas, unplaced},
 };
-pub use volumes::{backup_problems::notes as copies_notes, disks::DISK_SLOW_MS};
+pub use volumes::{backup_problems::notes as backup_notes, disks::DISK_SLOW_MS};
 pub(crate) use volumes::{
     backup_schedule::period_begin, disk_space::next_step as next_room_step,
     mirrors::report as mirrors,
@@ -144,7 +144,7 @@ pub enum PlannedCall {
     Test {
         node: NodeId,
     },
-    /// Deletes a repository of copies, or the data of a volume that was removed or replaced.
+    /// Deletes a repository of backups, or the data of a volume that was removed or replaced.
     DeleteVolume {
         node: NodeId,
         /// The full name of the volume. If it is `None`, `number` identifies a repository instead
@@ -152,14 +152,14 @@ pub enum PlannedCall {
         name: Option<String>,
         number: u64,
     },
-    /// Copies a volume into the repository with this number, or restores a new volume from that
+    /// Backs up a volume into the repository with this number, or restores a new volume from that
     /// repository.
     CopyVolume {
         repository: u64,
         /// The volume's number.
         volume: u64,
     },
-    /// Deletes old copies from the repository with this number.
+    /// Deletes old backups from the repository with this number.
     Prune(u64),
     StopPruning(u64),
     /// Asks a node what it has at these paths.

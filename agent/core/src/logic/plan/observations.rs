@@ -713,7 +713,7 @@ impl LeaderObservations {
                         (rolling.since, rolling.fetched) = (now, rolling.fetched.max(percent));
                     }
                 }
-                // Nor does it include the updates of the other members of a quorum, or the copies
+                // Nor does it include the updates of the other members of a quorum, or the backups
                 // and migrations before its own update and before those that it waits for.
                 let service = &state.services[name];
                 let is_queued = state.waits_for_build(service).is_some();

@@ -88,7 +88,7 @@ pub(super) struct LeaderState {
     pub(super) heartbeat: Heartbeat,
     pub(super) uploads: BackupUploads,
     /// By the number in their `CallKey::CopyVolume`.
-    pub(super) copy_orders: BTreeMap<u64, PendingCopyOrder>,
+    pub(super) backup_orders: BTreeMap<u64, PendingCopyOrder>,
 }
 
 impl LeaderState {
@@ -103,7 +103,7 @@ impl LeaderState {
             verdicts: StateMismatches::default(),
             observed,
             uploads: BackupUploads::default(),
-            copy_orders: BTreeMap::new(),
+            backup_orders: BTreeMap::new(),
             begins_at: None,
             proposed_to: 0,
             plan_soon: true,
@@ -539,7 +539,7 @@ impl Replica {
                     folder: self
                         .state
                         .repository(*number)
-                        .and_then(|copies| copies.path(self.state.cluster)),
+                        .and_then(|backups| backups.path(self.state.cluster)),
                 });
             }
             PlannedCall::CopyVolume { repository, volume } => {
@@ -652,7 +652,7 @@ impl Replica {
         let never_worked = |number| {
             self.state
                 .repository(number)
-                .is_some_and(|copies| copies.is_in_folder() && copies.newest.is_none())
+                .is_some_and(|repository| repository.is_in_folder() && repository.newest.is_none())
         };
         match key {
             CallKey::AddMember(member) if ok => {

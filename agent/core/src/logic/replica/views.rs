@@ -127,7 +127,7 @@ impl Replica {
         status.notes.extend(self.state.deploy_notes());
         status.notes.extend(self.state.sharing_notes());
         status.notes.extend(self.backup_note());
-        status.notes.extend(self.with_plan_input(plan::copies_notes).unwrap_or_default());
+        status.notes.extend(self.with_plan_input(plan::backup_notes).unwrap_or_default());
         self.explain(&mut status.services, unplaced);
         status
     }
@@ -436,7 +436,7 @@ fn volumes(state: &State, input: Option<&plan::PlanInput>) -> Vec<VolumeView> {
         used_by: state.users_of_volume(name).map(str::to_owned).collect(),
         copies: state
             .repositories_of(record.number)
-            .map(|(number, copies)| (number, copies.clone()))
+            .map(|(number, repository)| (number, repository.clone()))
             .collect(),
         moves: state
             .moving()
@@ -454,16 +454,17 @@ fn volumes(state: &State, input: Option<&plan::PlanInput>) -> Vec<VolumeView> {
 
 fn left_copies(state: &State) -> Vec<OrphanedCopies> {
     let mut all = std::collections::BTreeMap::new();
-    for (number, copies) in state.left_repositories() {
-        let name = copies.volume_name();
+    for (number, repository) in state.left_repositories() {
+        let name = repository.volume_name();
         let left = all.entry(name).or_insert_with(|| OrphanedCopies {
             name: name.to_owned(),
             copies: Vec::new(),
             deleted_ms: 0,
         });
-        left.deleted_ms =
-            left.deleted_ms.max(copies.changed_ms.saturating_add(state.kept_ms(&copies.name)));
-        left.copies.push((number, copies.clone()));
+        left.deleted_ms = left
+            .deleted_ms
+            .max(repository.changed_ms.saturating_add(state.kept_ms(&repository.name)));
+        left.copies.push((number, repository.clone()));
     }
     all.into_values().collect()
 }

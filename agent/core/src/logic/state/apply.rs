@@ -524,7 +524,7 @@ impl State {
             (_, NodeState::Joining) => {}
         }
         self.check_losses();
-        self.check_update_copies();
+        self.check_update_backups();
         self.count_awaited_nodes(u32::MAX);
         self.update_service_health();
         CommandOutcome::Done

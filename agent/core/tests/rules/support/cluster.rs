@@ -173,7 +173,7 @@ impl Cluster {
     }
 
     pub fn notes(&self) -> Vec<String> {
-        self.with_plan_input(plan::copies_notes)
+        self.with_plan_input(plan::backup_notes)
     }
 
     pub fn problems(&self) -> Vec<String> {

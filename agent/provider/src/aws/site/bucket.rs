@@ -1,7 +1,7 @@
 //! The bucket of `cluster.backups({ to: "s3" })`, and what the nodes' role may do in it. Nothing
 //! here deletes a bucket.
 //!
-//! Every node has the role, so a hijacked node can delete or replace the copies. That is why the
+//! Every node has the role, so a hijacked node can delete or replace the backups. That is why the
 //! bucket keeps old versions, and why the role may neither delete a version nor change the bucket.
 //! Each bucket has a policy of its own in the role, with the bucket in its name.
 

@@ -121,19 +121,20 @@ pub(super) fn describe(out: Out, backup: &ClusterBackup) {
         state.origin.as_ref().map(|origin| format!("  restored from cluster {}", origin.cluster)),
     );
     for (name, _) in state.volumes() {
-        let Some((copies, copy)) =
-            backup.source_of(name).and_then(|copies| Some((copies, copies.newest.as_ref()?)))
+        let Some((repository, newest)) = backup
+            .source_of(name)
+            .and_then(|repository| Some((repository, repository.newest.as_ref()?)))
         else {
             lines.push(format!("  volume {name}: no backup"));
             continue;
         };
-        let known = if copy.snapshot == LATEST {
+        let known = if newest.snapshot == LATEST {
             "at most".into()
         } else {
-            format!("{},", size(copy.bytes))
+            format!("{},", size(newest.bytes))
         };
-        let doubt = if copies.unverified_ms.is_some() { ", not verified" } else { "" };
-        lines.push(format!("  volume {name}: {known} {} old{doubt}", age(now_ms(), copy.at_ms)));
+        let doubt = if repository.unverified_ms.is_some() { ", not verified" } else { "" };
+        lines.push(format!("  volume {name}: {known} {} old{doubt}", age(now_ms(), newest.at_ms)));
     }
     lines.iter().for_each(|line| out.say(plain(line)));
 }

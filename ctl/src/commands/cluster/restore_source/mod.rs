@@ -120,8 +120,8 @@ impl Source {
             if let Some(place) = self
                 .backup
                 .source_of(name)
-                .filter(|copies| copies.found_at.is_none())
-                .and_then(|copies| copies.place())
+                .filter(|repository| repository.found_at.is_none())
+                .and_then(|repository| repository.place())
             {
                 out.say(plain(&format!(
                     "warning: the backup of volume {name} was not found from here; the \
@@ -147,7 +147,7 @@ impl Source {
             let is_there = |volume: &&str| {
                 self.backup
                     .source_of(volume)
-                    .and_then(|copies| copies.place())
+                    .and_then(|repository| repository.place())
                     .is_some_and(|of| of.has_address_of(&place))
             };
             let volumes: Vec<&str> =

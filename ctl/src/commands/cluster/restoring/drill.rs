@@ -178,10 +178,10 @@ fn volume_rows(status: &v1::Status, of_paths: &BTreeMap<String, String>) -> Vec<
         let is_missing = unfilled(status).any(|other| other.number == volume.number);
         let (result, mut detail) = match newest(volume) {
             None if is_missing => ("missing", "it has no backup".to_owned()),
-            Some(copies) if is_missing => ("missing", copies.problem.clone()),
-            Some(copies) if volume.restored_ms > 0 => {
+            Some(backups) if is_missing => ("missing", backups.problem.clone()),
+            Some(backups) if volume.restored_ms > 0 => {
                 let old = age(now_ms(), volume.restored_ms);
-                ("restored", format!("{}, {old} old", size(copies.bytes)))
+                ("restored", format!("{}, {old} old", size(backups.bytes)))
             }
             _ => ("new", "it is not from a backup".to_owned()),
         };

@@ -22,7 +22,7 @@ pub(super) fn unfilled(status: &v1::Status) -> impl Iterator<Item = &v1::Volume>
     status.volumes.iter().filter(|volume| !status.nodes.iter().any(|node| node.id == volume.node))
 }
 
-/// The volumes whose data is arriving from a copy. Until the data is complete, the status lists
+/// The volumes whose data is arriving from a backup. Until the data is complete, the status lists
 /// them in `given_up_volumes`. The check of `deleted_ms` excludes failed transfers, whose data the
 /// cluster deletes at once.
 fn arriving(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
@@ -32,7 +32,7 @@ fn arriving(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
         .filter(|volume| volume.from_copy && volume.deleted_ms > volume.made_ms)
 }
 
-/// Tells the cluster to fill each volume from its newest copy, and waits until each transfer has
+/// Tells the cluster to fill each volume from its newest backup, and waits until each transfer has
 /// finished or failed. Returns the last status. Fails if the disk of an arriving volume is stuck.
 pub(super) async fn fill(
     client: &mut Client,
@@ -44,7 +44,7 @@ pub(super) async fn fill(
         missing::list(&status).into_iter().find(|item| item.reason == Reason::NodesMissing);
     let without_node = without_node.map(|item| item.services).unwrap_or_default();
     for (volume, node) in places(old, &status) {
-        let Some(copies) = newest(volume) else { continue };
+        let Some(backups) = newest(volume) else { continue };
         // On another node, the data would tie its services to that one.
         if volume.used_by.iter().any(|user| without_node.contains(user)) {
             continue;
@@ -52,7 +52,7 @@ pub(super) async fn fill(
         let request = v1::VolumeFromCopy {
             name: volume.name.clone(),
             node: node.id.clone(),
-            repository: copies.repository,
+            repository: backups.repository,
             import: random(),
             at_ms: None,
         };
@@ -78,10 +78,10 @@ pub(super) async fn fill(
             for volume in status
                 .volumes
                 .iter()
-                .filter(|volume| volume.copies.iter().any(|copies| copies.damaged))
+                .filter(|volume| volume.copies.iter().any(|backups| backups.damaged))
             {
                 if let Some(taken) =
-                    copies(volume).into_iter().find(|copy| copy.at_ms == volume.restored_ms)
+                    copies(volume).into_iter().find(|backup| backup.at_ms == volume.restored_ms)
                 {
                     progress.line(format!(
                         "volume {} has damaged backups: it got the newest sound one, {}",

@@ -156,11 +156,11 @@ impl Cluster {
 
 fn newest_backup(volume: &v1::Volume, status: &v1::Status) -> Value {
     let newest = volumes::newest(volume);
-    let damaged = newest.filter(|copies| copies.damaged).map(|_| "its backups are damaged");
+    let damaged = newest.filter(|backups| backups.damaged).map(|_| "its backups are damaged");
     let problem =
         volumes::problem(volume).or(damaged).map(str::to_owned).or(volumes::doubt(volume));
-    let place = newest.map(|copies| volumes::keeper_of(copies, status));
-    json!({ "at_ms": newest.map(|copies| copies.at_ms), "place": place, "problem": problem, "off": volume.left_out, "mirror": volumes::mirror(volume, status) })
+    let place = newest.map(|backups| volumes::keeper_of(backups, status));
+    json!({ "at_ms": newest.map(|backups| backups.at_ms), "place": place, "problem": problem, "off": volume.left_out, "mirror": volumes::mirror(volume, status) })
 }
 
 struct Ui {

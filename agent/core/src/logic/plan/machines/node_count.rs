@@ -228,7 +228,7 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
             .and_then(|node| input.state.nodes.get(&node))
             .is_some_and(|node| input.is_alive(node))
     };
-    // The copies on a machine are lost with it.
+    // The backups on a machine are lost with it.
     let keepers = || {
         input
             .state

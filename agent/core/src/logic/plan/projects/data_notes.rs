@@ -252,7 +252,7 @@ impl<'a> KeptData<'a> {
         let last = self
             .state
             .volume(volume)
-            .and_then(|volume| self.state.current_copy(volume.number)?.1.facts);
+            .and_then(|volume| self.state.current_backup(volume.number)?.1.facts);
         let pause = last
             .map(|last| format!(" (the last pause was {})", duration(last.paused_ms)))
             .unwrap_or_default();

@@ -1,5 +1,5 @@
-//! What the status says about data without a sound and recent copy. All data is either copied, or
-//! named here.
+//! What the status says about data without a sound and recent backup. All data is either backed up,
+//! or named here.
 
 use super::{backup_schedule::wanted, on_loss, prune, standbys};
 use crate::logic::{
@@ -15,15 +15,15 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
-/// The status has at most this many notes about failed copies.
+/// The status has at most this many notes about failed backups.
 const NOTES_MAX: usize = 8;
-/// How long the status mentions damaged copies after the volume has been copied again.
+/// How long the status mentions damaged backups after the volume has been backed up again.
 const DAMAGE_NOTED_MS: u64 = 7 * 24 * HOUR_MS;
 /// A pause of this length is noticed by the users of a service.
 const LONG_PAUSE_MS: u64 = 2_000;
 
-/// If the volume's next copy is overdue, returns the age of its newest copy, if it has one. A delay
-/// of half a period is tolerated, but the tolerance is at least 1 hour and at most 12 hours.
+/// If the volume's next backup is overdue, returns the age of its newest backup, if it has one. A
+/// delay of half a period is tolerated, but the tolerance is at least 1 hour and at most 12 hours.
 /// A failure in a folder is not: its disk is most likely missing, and needs a person.
 fn overdue(
     input: &PlanInput,
@@ -33,7 +33,7 @@ fn overdue(
 ) -> Option<Option<u64>> {
     let newest = input
         .state
-        .regular_copies(name, volume)
+        .regular_backups(name, volume)
         .filter_map(Repository::current)
         .map(|backup| backup.at_ms)
         .max();
@@ -58,7 +58,8 @@ fn last_failure<'a>(input: &'a PlanInput, volume: &VolumeRecord) -> Option<&'a s
         .filter(|why| !why.is_empty())
 }
 
-/// A note if the volume's newest copy is in a damaged repository, or if damage was found recently.
+/// A note if the volume's newest backup is in a damaged repository, or if damage was found
+/// recently.
 fn damage(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<String> {
     let copied = || {
         input
@@ -91,13 +92,13 @@ fn unverified(state: &State, name: &str, volume: &VolumeRecord) -> Option<String
     ))
 }
 
-/// Whether the cluster has a second node, a folder or a bucket for the volume's copies, even if
-/// that cannot accept copies now.
+/// Whether the cluster has a second node, a folder or a bucket for the volume's backups, even if
+/// that cannot accept backups now.
 fn has_second_disk(input: &PlanInput, name: &str) -> bool {
     input.state.nodes.len() > 1 || input.state.place_for(name).is_some()
 }
 
-/// Adds a problem for each volume whose newest copy is too old or lacks most of the data, and for
+/// Adds a problem for each volume whose newest backup is too old or lacks most of the data, and for
 /// each bucket whose access key is missing.
 pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     let state = input.state;
@@ -115,7 +116,7 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
             None if state
                 .nodes
                 .values()
-                .any(|node| state.takes_tasks(node) && !state.takes_copies(node)) =>
+                .any(|node| state.takes_tasks(node) && !state.takes_backups(node)) =>
             {
                 Some(
                     "no other node is ready, and volunteers and nodes with a `disk` share take no \
@@ -132,8 +133,9 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
     }
     for (_, backups) in state.repositories().filter(|(_, backups)| !backups.is_over) {
         let Some(held) = &backups.held else { continue };
-        let Some((_, backup)) =
-            state.current_copy(backups.volume).filter(|(_, backup)| backup.has_lost_most_of(held))
+        let Some((_, backup)) = state
+            .current_backup(backups.volume)
+            .filter(|(_, backup)| backup.has_lost_most_of(held))
         else {
             continue;
         };
@@ -164,9 +166,9 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
     }
 }
 
-/// Returns the notes about data that is not copied, and about failed copies that are not overdue
-/// yet. The first copy of a large volume does not start until an administrator requests it. Until
-/// then, that copy is listed as failed.
+/// Returns the notes about data that is not backed up, and about failed backups that are not
+/// overdue yet. The first backup of a large volume does not start until an administrator requests
+/// it. Until then, that backup is listed as failed.
 pub fn notes(input: &PlanInput) -> Vec<String> {
     let state = input.state;
     let (copied, alone): (Vec<_>, Vec<_>) =
@@ -233,7 +235,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         "only a bucket survives both the loss of one node and that of all",
     );
     let new = recent().filter(|(name, volume, _)| {
-        state.regular_copies(name, volume).all(|backups| backups.current().is_none())
+        state.regular_backups(name, volume).all(|backups| backups.current().is_none())
             && last_failure(input, volume).is_none()
     });
     let new = new.map(|(name, ..)| *name).collect();
@@ -257,7 +259,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     notes
 }
 
-/// The folders of nodes that tasks write to, unless they are copied or cluster.js says that they
+/// The folders of nodes that tasks write to, unless they are backed up or cluster.js says that they
 /// need not be.
 fn uncopied_folders(state: &State) -> BTreeSet<&str> {
     let mut folders = BTreeSet::new();
@@ -279,11 +281,11 @@ fn uncopied_folders(state: &State) -> BTreeSet<&str> {
     folders
 }
 
-/// Says what the next pause will be, if it is long. `every_ms`: the time between two copies that
+/// Says what the next pause will be, if it is long. `every_ms`: the time between two backups that
 /// this pause allows.
 fn long_pause(state: &State, name: &str, volume: &VolumeRecord, every_ms: u64) -> Option<String> {
     let facts = state
-        .current_copy(volume.number)?
+        .current_backup(volume.number)?
         .1
         .facts
         .filter(|facts| facts.paused_ms >= LONG_PAUSE_MS)?;

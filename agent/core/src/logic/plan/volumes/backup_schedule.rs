@@ -1,4 +1,4 @@
-//! Asks for a copy of each volume every night, or as often as cluster.js says.
+//! Asks for a backup of each volume every night, or as often as cluster.js says.
 
 use crate::logic::{
     kinds,
@@ -17,18 +17,18 @@ use disco_model::{
 };
 
 const MINUTE_MS: i64 = 60_000;
-/// A volume is copied once in each period. Its periods are aligned to 03:00 in the time zone of its
-/// node.
+/// A volume is backed up once in each period. Its periods are aligned to 03:00 in the time zone of
+/// its node.
 const NIGHT_MS: i64 = 180 * MINUTE_MS;
-/// A failed copy is tried again after this time.
+/// A failed backup is tried again after this time.
 const AGAIN_MS: u64 = HOUR_MS;
-/// After this many failures, a failed copy is not retried until the next period. Each attempt can
+/// After this many failures, a failed backup is not retried until the next period. Each attempt can
 /// pause the services, and further attempts would happen during the day.
 const FAILURES_MAX: u32 = 3;
-/// Frequent copies leave at least this many times the last pause between them.
+/// Frequent backups leave at least this many times the last pause between them.
 const PAUSES_APART: u64 = 20;
 
-/// Requests at most one copy per plan, because one request also covers the volumes of linked
+/// Requests at most one backup per plan, because one request also covers the volumes of linked
 /// services.
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     if input.state.allows(kinds::VOLUMES) && !input.state.destroying {
@@ -40,14 +40,14 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     }
 }
 
-/// Returns the command that requests a copy, if the state would accept the command. Normally the
-/// state chooses the node that stores the copy. But only the leader knows which nodes are
+/// Returns the command that requests a backup, if the state would accept the command. Normally the
+/// state chooses the node that stores the backup. But only the leader knows which nodes are
 /// unreachable. If the state would choose an unreachable node, the command names a different node.
 fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Command> {
     let state = input.state;
     let keeper = state.keeper_for(name, volume)?;
     let fits = |node: &&NodeRecord| {
-        node.id != volume.node && state.takes_copies(node) && input.can_take_part(node)
+        node.id != volume.node && state.takes_backups(node) && input.can_take_part(node)
     };
     let node = match keeper {
         RepositoryLocation::Node(usual) => {
@@ -63,8 +63,8 @@ fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Comma
         .then_some(backup)
 }
 
-/// The volumes that should be copied and whose nodes are alive, each with the time between two
-/// copies.
+/// The volumes that should be backed up and whose nodes are alive, each with the time between two
+/// backups.
 pub(in crate::logic::plan) fn wanted<'a>(
     input: &'a PlanInput,
 ) -> impl Iterator<Item = (&'a str, &'a VolumeRecord, u64)> {
@@ -83,7 +83,7 @@ fn allowed_by_pause(input: &PlanInput, volume: &VolumeRecord, every_ms: u64) -> 
     }
     let paused_ms = input
         .state
-        .current_copy(volume.number)
+        .current_backup(volume.number)
         .and_then(|(_, backup)| backup.facts)
         .map_or(0, |facts| facts.paused_ms);
     every_ms.max(paused_ms.saturating_mul(PAUSES_APART).min(COPY_OFTEN_MS).next_multiple_of(60_000))
@@ -92,13 +92,13 @@ fn allowed_by_pause(input: &PlanInput, volume: &VolumeRecord, every_ms: u64) -> 
 fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -> bool {
     let state = input.state;
     let now = input.stamp_ms();
-    // Each volume's period has its own offset, so that the copies do not all start at once.
+    // Each volume's period has its own offset, so that the backups do not all start at once.
     let spread = fingerprint(name.as_bytes()) % (every_ms / 4).clamp(1, HOUR_MS);
     let begin = period_begin(now.saturating_sub(spread), every_ms, &state.zone_of(volume.node));
-    // A volume that was created in this period is first copied in the next period. The exception is
-    // a volume that was restored from a copy, because it already has data that is worth copying.
-    // With `on_loss`, data that has replaced copied data is copied at once, because the copies of
-    // the other data will not be restored.
+    // A volume that was created in this period is first backed up in the next period. The exception
+    // is a volume that was restored from a backup, because it already has data that is worth a
+    // backup. With `on_loss`, data that has replaced data with backups is backed up at once,
+    // because the backups of the other data will not be restored.
     let is_urgent =
         volume.is_filled == Some(true) && state.backup_of(name).restore_after_ms.is_some();
     let is_worth = |backups: &Repository| {
@@ -111,12 +111,12 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
         backups.is_due && backups.node().is_none_or(|node| input.has_alive(node))
     };
     let mut sound =
-        state.regular_copies(name, volume).filter(|backups| backups.damaged_ms.is_none());
+        state.regular_backups(name, volume).filter(|backups| backups.damaged_ms.is_none());
     let is_done = sound.any(|backups| {
         is_coming(backups) || backups.current().is_some_and(|backup| backup.at_ms >= begin)
     });
     let failed = state
-        .regular_copies(name, volume)
+        .regular_backups(name, volume)
         .max_by_key(|backups| (backups.is_due, backups.changed_ms))
         .filter(|last| !last.problem.is_empty() && last.changed_ms >= begin);
     // Damage that a restore has found is no reason to wait.
@@ -133,6 +133,6 @@ pub(crate) fn period_begin(at_ms: u64, every_ms: u64, zone: &ZoneRules) -> u64 {
     let [at, every] = [at_ms, every_ms].map(|ms| ms.clamp(1, 1 << 60).cast_signed());
     let begin = at - (at + ahead(at) - NIGHT_MS).rem_euclid(every);
     // Daylight saving time may have ended since the period began. Use the earlier of the two
-    // possible beginnings, so that a copy that was already made still belongs to this period.
+    // possible beginnings, so that a backup that was already made still belongs to this period.
     begin.min(begin + ahead(at) - ahead(begin)).try_into().unwrap_or(0)
 }

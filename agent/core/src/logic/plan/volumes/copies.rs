@@ -1,5 +1,5 @@
-//! Starts the jobs that copy volumes, fill new volumes from copies, and delete copies that are not
-//! needed any more.
+//! Starts the jobs that back up volumes, fill new volumes from backups, and delete backups that are
+//! not needed any more.
 //!
 //! Reading a volume slows down the services of its node, so jobs take turns. But a job can take
 //! hours, so those that cannot wait that long have lanes of their own.
@@ -10,13 +10,14 @@ use disco_model::base::{ids::NodeId, limits::COPY_OFTEN_MS};
 use std::collections::BTreeSet;
 
 /// A job for one volume. It occupies two nodes: the node of the volume, and the node that stores
-/// the repository with the volume's copies. For a bucket, the leader acts as the repository's node.
+/// the repository with the volume's backups. For a bucket, the leader acts as the repository's
+/// node.
 struct Work {
     repository: u64,
     volume: u64,
     nodes: [NodeId; 2],
-    /// Set only if the job makes a copy. It determines the order in which the volumes of linked
-    /// services are copied, see `Repository::turn`.
+    /// Set only if the job makes a backup. It determines the order in which the volumes of linked
+    /// services are backed up, see `Repository::turn`.
     turn: Option<(u64, u32)>,
     lane: Lane,
 }
@@ -26,7 +27,7 @@ struct Work {
 enum Lane {
     Restore,
     Move,
-    /// Copies that an update waits for, or that are made every few minutes.
+    /// Backups that an update waits for, or that are made every few minutes.
     Soon,
     Standby,
     Usual,
@@ -58,8 +59,9 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     };
     let pruned = prune::decide(input, is_used, decisions);
     all.retain(|work| work.nodes.iter().all(|node| input.has_alive(*node)));
-    // While a volume moves to another node, do not start a copy on either of the two nodes. A copy
-    // would delay the next step of the move, and the services might be down until the move ends.
+    // While a volume moves to another node, do not start a backup on either of the two nodes. A
+    // backup would delay the next step of the move, and the services might be down until the move
+    // ends.
     let reserved = input.state.moving().map(|moving| [moving.from, moving.to]);
     for &Work { repository, volume, nodes, turn, lane } in &all {
         let waits = turn.is_some_and(|(first, place)| {
@@ -103,7 +105,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     }
 }
 
-/// Returns all jobs that are due. Moves and restores come before copies, because users are waiting
+/// Returns all jobs that are due. Moves and restores come before backups, because users are waiting
 /// for them.
 fn all(input: &PlanInput) -> Vec<Work> {
     let state = input.state;
@@ -145,7 +147,7 @@ fn all(input: &PlanInput) -> Vec<Work> {
             .former
             .is_some_and(|former| input.observed.is_under_way(CallKey::CopyVolume(former)))
     });
-    // Otherwise a volume with frequent copies could keep the others waiting for ever.
+    // Otherwise a volume with frequent backups could keep the others waiting for ever.
     copied.sort_by_key(|(_, repository)| repository.changed_ms);
     let awaited = state.awaited_volumes();
     let awaited: Vec<_> = copied

@@ -1,4 +1,4 @@
-//! Makes room on a node that asks for it: first old versions go, and then the oldest copies of
+//! Makes room on a node that asks for it: first old versions go, and then the oldest backups of
 //! volumes.
 //!
 //! Each step deletes little. The next one waits until the node has measured its disk again.
@@ -73,6 +73,6 @@ pub(crate) fn next_step(state: &State, node: NodeId) -> Option<DiskCleanupStep> 
     let version =
         (has_all_images && state.spare_version().is_some()).then_some(DiskCleanupStep::Version);
     version.or_else(|| {
-        state.spare_copies(&RepositoryLocation::Node(node)).map(|_| DiskCleanupStep::Copies)
+        state.spare_backups(&RepositoryLocation::Node(node)).map(|_| DiskCleanupStep::Copies)
     })
 }

@@ -1,5 +1,5 @@
 //! Implements the volume option `on_loss`, which restores the volumes of a lost node from their
-//! copies. Decides when the restore begins, and on which node. See `state/volumes/on_loss.rs`.
+//! backups. Decides when the restore begins, and on which node. See `state/volumes/on_loss.rs`.
 
 use crate::logic::{
     plan::{Decision, PlanInput, services::placement::FreeCapacity},
@@ -70,7 +70,7 @@ fn lacks_majority(input: &PlanInput, name: &str, holder: NodeId) -> Option<Strin
     Some(format!("`on_loss` {harm} volume {name} if {} were lost: {why}", needed.name))
 }
 
-/// A volume of this lost node that can be restored from a copy, and the age of that copy in
+/// A volume of this lost node that can be restored from a backup, and the age of that backup in
 /// milliseconds.
 pub(in crate::logic::plan) fn way_out(input: &PlanInput, node: NodeId) -> Option<(String, u64)> {
     let mut lost = input
@@ -81,7 +81,7 @@ pub(in crate::logic::plan) fn way_out(input: &PlanInput, node: NodeId) -> Option
     lost.find_map(|(name, volume)| {
         let reachable = input
             .state
-            .copies_elsewhere(volume)
+            .backups_elsewhere(volume)
             .filter(|backups| backups.node().is_none_or(|node| input.has_alive(node)));
         let at_ms = reachable.filter_map(|backups| backups.at_ms()).max()?;
         Some((name.to_owned(), input.stamp_ms().saturating_sub(at_ms)))
@@ -113,7 +113,7 @@ fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, 
     }
     let repositories = || loss.parts.iter().filter_map(|(_, number)| state.repository(*number));
     // Look for a failed restore. Ignore errors from before the node was lost, because those come
-    // from failed attempts to make a copy.
+    // from failed attempts to make a backup.
     let lost_since_ms = state.nodes.get(&from).map_or(0, |node| node.since_ms);
     let failed = repositories()
         .filter(|backups| !backups.problem.is_empty() && backups.changed_ms >= lost_since_ms)
@@ -162,7 +162,7 @@ pub(super) fn successors(
                 .is_ok()
         })
     });
-    // After the standby, prefer a node that does not hold the copy, so that the data is on two
+    // After the standby, prefer a node that does not hold the backup, so that the data is on two
     // nodes as soon as it is restored.
     nodes.sort_by_cached_key(|node| {
         let standbys = || {

@@ -1,5 +1,5 @@
-//! Starts the jobs that delete old copies from their repositories. `state/volumes/retention.rs`
-//! says which copies go. The move of a repository also needs it for itself, so it is such a job.
+//! Starts the jobs that delete old backups from their repositories. `state/volumes/retention.rs`
+//! says which backups go. The move of a repository also needs it for itself, so it is such a job.
 
 use crate::logic::plan::{Decision, PlanInput, PlannedCall, observations::CallKey};
 use disco_model::{
@@ -10,7 +10,7 @@ use disco_model::{
 /// A bucket has no lock, so a new leader gives the one before it this long to notice.
 const BUCKETS_AFTER_MS: u64 = 120_000;
 
-/// `is_used`: whether a copy or a restore works with a repository. Returns the repository that is
+/// `is_used`: whether a backup or a restore works with a repository. Returns the repository that is
 /// being pruned. There is only one, because the leader does the work.
 pub(in crate::logic::plan) fn decide(
     input: &PlanInput,
@@ -19,8 +19,8 @@ pub(in crate::logic::plan) fn decide(
 ) -> Option<u64> {
     let observed = input.observed;
     let now = input.now.mono;
-    // A repository gets no copies while it moves, so the move does not wait for a node.
-    for (_, backups, to) in input.state.moving_copies() {
+    // A repository gets no backups while it moves, so the move does not wait for a node.
+    for (_, backups, to) in input.state.moving_backups() {
         let nodes = [Some(backups), input.state.repository(to)].into_iter().flatten();
         if let Some(node) = nodes.filter_map(Repository::node).find(|node| !input.has_alive(*node))
         {
@@ -57,7 +57,7 @@ pub(in crate::logic::plan) fn decide(
     Some(repository)
 }
 
-/// Whether the leader before this one may still be pruning the repository. A new copy could then
+/// Whether the leader before this one may still be pruning the repository. A new backup could then
 /// rely on data that is about to go.
 pub(super) fn may_linger(input: &PlanInput, repository: u64) -> bool {
     let is_unsure = |backups: &Repository| backups.node().is_none() && backups.pruning.is_some();

@@ -55,7 +55,7 @@ fn has_standby(input: &PlanInput, volume: &VolumeRecord) -> bool {
 
 fn choose(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<NodeId> {
     // This spares most plans the look at all services.
-    input.state.copy_for_loss(volume)?;
+    input.state.backup_for_loss(volume)?;
     let nodes = successors(input, &input.state.loss(name).ok()?, volume.node).ok()?;
     match input.state.standby_of(volume.number) {
         // In turn, so that each node is tried.
@@ -67,7 +67,7 @@ fn choose(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<NodeId
     }
 }
 
-/// The repository from which the standby should unpack a copy now.
+/// The repository from which the standby should unpack a backup now.
 pub(super) fn due_from(input: &PlanInput, standby: &StandbyCopy) -> Option<u64> {
     let wait_ms = (AGAIN_MS << standby.failures.saturating_sub(1).min(16)).min(HOUR_MS);
     let rests = !standby.problem.is_empty() && input.waited_ms(standby.changed_ms) < wait_ms;

@@ -1,5 +1,5 @@
 //! Deletes the data of given-up volumes. A given-up volume was removed or replaced, and its data is
-//! kept until a retention time has passed. So are the copies that a removed volume has left.
+//! kept until a retention time has passed. So are the backups that a removed volume has left.
 
 use crate::logic::{
     kinds,

@@ -335,34 +335,36 @@ fn mix(mark: u64, part: u64) -> u64 {
     codec::fingerprint(&(mark ^ part).to_le_bytes())
 }
 
-/// Changes with what a restore could not do without, and with all copies but frequent ones.
+/// Changes with what a restore could not do without, and with all backups but frequent ones.
 fn urgent_mark(state: &State) -> u64 {
-    let copies = state.repositories().filter(|(_, copies)| copies.place().is_some()).flat_map(
-        |(number, copies)| {
-            let every_ms = state.backup_of(copies.volume_name()).every_ms;
-            let is_frequent = copies.is_planned && every_ms.is_some_and(|ms| ms <= COPY_OFTEN_MS);
-            [number, if is_frequent { 0 } else { copies.at_ms().unwrap_or(0) }]
-        },
-    );
+    let times = state
+        .repositories()
+        .filter(|(_, repository)| repository.place().is_some())
+        .flat_map(|(number, repository)| {
+            let every_ms = state.backup_of(repository.volume_name()).every_ms;
+            let is_frequent =
+                repository.is_planned && every_ms.is_some_and(|ms| ms <= COPY_OFTEN_MS);
+            [number, if is_frequent { 0 } else { repository.at_ms().unwrap_or(0) }]
+        });
     let secrets = state.secrets.iter().flatten().map(|(_, secret)| secret.changed_ms);
     let scripts = state.projects().filter_map(|project| Some(state.script_of(project)?.applied));
-    copies.chain(secrets).chain(scripts).fold(images_mark(state), mix)
+    times.chain(secrets).chain(scripts).fold(images_mark(state), mix)
 }
 
-/// Changes every night, with each copy to a place, and with the services and volumes.
+/// Changes every night, with each backup to a place, and with the services and volumes.
 fn routine_mark(state: &State, config: &Config, time: &ClockTracker, now: u64) -> u64 {
     let night = period_begin(
         time.reading(now),
         DAY_MS,
         &ZoneRules::parse(&config.time_zone).unwrap_or(ZoneRules::UTC),
     );
-    let copies = state
+    let times = state
         .repositories()
-        .filter(|(_, copies)| copies.place().is_some())
-        .filter_map(|(_, copies)| copies.at_ms());
+        .filter(|(_, repository)| repository.place().is_some())
+        .filter_map(|(_, repository)| repository.at_ms());
     let volumes = state.volumes().map(|(_, volume)| volume.number);
     let services = state.services.values().map(|service| service.version);
-    copies.chain(volumes).chain(services).fold(night, mix)
+    times.chain(volumes).chain(services).fold(night, mix)
 }
 
 /// A number that changes when an image is pushed or removed.

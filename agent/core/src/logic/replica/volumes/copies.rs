@@ -1,4 +1,4 @@
-//! Runs on the leader: orders nodes to copy, restore and move volumes, and records the results.
+//! Runs on the leader: orders nodes to back up, restore and move volumes, and records the results.
 
 use crate::logic::{
     kinds,
@@ -34,13 +34,13 @@ use disco_model::{
     },
 };
 
-/// A copy that a user asks for is read back if the last copy had at most this size. At the default
-/// rate, that takes 26 seconds.
+/// A backup that a user asks for is read back if the last backup had at most this size. At the
+/// default rate, that takes 26 seconds.
 const ALWAYS_PROVED_BYTES_MAX: u64 = 512 << 20;
-/// Other copies of at most this size are read back whole about once a day, and before an update.
+/// Other backups of at most this size are read back whole about once a day, and before an update.
 const DAILY_PROVED_BYTES_MAX: u64 = 64 << 20;
 const DAILY_MS: u64 = 20 * 3_600_000;
-/// How often a copy is tried while its keeper makes room. That takes up to five minutes.
+/// How often a backup is tried while its keeper makes room. That takes up to five minutes.
 const TRIES_FOR_ROOM: u32 = 14;
 
 /// What the leader remembers of an order until its outcome arrives.
@@ -56,7 +56,7 @@ pub(in crate::logic::replica) struct PendingCopyOrder {
 }
 
 impl Replica {
-    /// Starts the copy, restore or move of this volume. Returns `None` if the state has changed
+    /// Starts the backup, restore or move of this volume. Returns `None` if the state has changed
     /// since the plan was made and there is nothing left to do.
     pub(in crate::logic::replica) fn copy_volume(
         &mut self,
@@ -87,7 +87,7 @@ impl Replica {
                     name: order.name.clone(),
                     progress: None,
                 };
-                self.leading.as_mut()?.copy_orders.insert(volume, ordered);
+                self.leading.as_mut()?.backup_orders.insert(volume, ordered);
                 self.outbox.push(Effect::CopyVolume(Box::new(order)));
             }
             Err(why) => self.handle_copied(repository, volume, None, CopyOutcome::Failed(why)),
@@ -99,12 +99,12 @@ impl Replica {
         &self,
         repository: u64,
     ) -> Option<Result<RepositoryAccess, String>> {
-        let copies = self.state.repository(repository)?;
-        Some(match copies.keeper {
+        let backups = self.state.repository(repository)?;
+        Some(match backups.keeper {
             RepositoryLocation::Node(node) | RepositoryLocation::Folder(node, _) => {
                 Ok(RepositoryAccess::Node(
                     with_address(node, &self.state)?,
-                    copies.path(self.state.cluster),
+                    backups.path(self.state.cluster),
                 ))
             }
             RepositoryLocation::Mounted(_) => {
@@ -115,7 +115,7 @@ impl Replica {
                     .filter(|node| self.state.is_present(node.id) && !is_volunteer(node));
                 Ok(RepositoryAccess::Mounted(
                     nodes.map(|node| (node.id, node.address.clone())).collect(),
-                    copies.path_on_node(self.state.cluster, repository)?,
+                    backups.path_on_node(self.state.cluster, repository)?,
                 ))
             }
             RepositoryLocation::Bucket(_) => {
@@ -124,13 +124,13 @@ impl Replica {
         })
     }
 
-    /// Whether a copy that has found no room should wait for the keeper to make some, and not fail.
-    /// A first copy may never fit.
+    /// Whether a backup that has found no room should wait for the keeper to make some, and not
+    /// fail. A first backup may never fit.
     fn awaits_room(&self, repository: u64) -> bool {
         let Some(node) = self
             .state
             .repository(repository)
-            .filter(|copies| copies.newest.is_some() && !copies.is_in_folder())
+            .filter(|backups| backups.newest.is_some() && !backups.is_in_folder())
             .and_then(Repository::node)
         else {
             return false;
@@ -138,7 +138,7 @@ impl Replica {
         let is_at_work = self
             .state
             .repositories()
-            .any(|(_, copies)| copies.node() == Some(node) && copies.pruning.is_some());
+            .any(|(_, backups)| backups.node() == Some(node) && backups.pruning.is_some());
         self.state.allows(kinds::PRUNING)
             && (is_at_work || plan::next_room_step(&self.state, node).is_some())
     }
@@ -151,17 +151,17 @@ impl Replica {
         let never_worked = self
             .state
             .repository(repository)
-            .is_some_and(|copies| copies.newest.is_none() && copies.failures > 0);
+            .is_some_and(|backups| backups.newest.is_none() && backups.failures > 0);
         let is_own =
-            self.state.repository(repository).is_some_and(|copies| copies.origin.is_none());
+            self.state.repository(repository).is_some_and(|backups| backups.origin.is_none());
         match access {
             Some(Ok(access)) if is_own && !never_worked => {
                 self.outbox.push(Effect::DeleteFromBucket(repository, Box::new(access)))
             }
-            // The files are left in the bucket in three cases: the access key was removed, no copy
-            // ever succeeded (so the bucket may not exist), or the files belong to an earlier
-            // cluster. Report success anyway, so that the record does not stay in the state for
-            // ever.
+            // The files are left in the bucket in three cases: the access key was removed, no
+            // backup ever succeeded (so the bucket may not exist), or the files belong to an
+            // earlier cluster. Report success anyway, so that the record does not stay in the state
+            // for ever.
             _ => self.handle_node_answer(key, true),
         }
     }
@@ -194,14 +194,14 @@ impl Replica {
         progress: CopyProgress,
     ) {
         if let Some(ordered) =
-            self.leading.as_mut().and_then(|leading| leading.copy_orders.get_mut(&volume))
+            self.leading.as_mut().and_then(|leading| leading.backup_orders.get_mut(&volume))
         {
             ordered.progress = Some(progress);
         }
     }
 
     pub(in crate::logic::replica) fn copying(&self) -> Vec<(String, CopyProgress)> {
-        let orders = self.leading.iter().flat_map(|leading| leading.copy_orders.values());
+        let orders = self.leading.iter().flat_map(|leading| leading.backup_orders.values());
         orders.filter_map(|ordered| Some((ordered.name.clone(), ordered.progress?))).collect()
     }
 
@@ -221,7 +221,7 @@ impl Replica {
             return;
         };
         leading.observed.end_key(key);
-        let ordered = leading.copy_orders.remove(&number).unwrap_or_default();
+        let ordered = leading.backup_orders.remove(&number).unwrap_or_default();
         // After damage, the next attempt has another repository or another snapshot.
         if !matches!(outcome, CopyOutcome::Failed(_) | CopyOutcome::Full(_) | CopyOutcome::Busy) {
             leading.observed.succeeded(key);
@@ -258,40 +258,40 @@ impl Replica {
             }
         };
         let change = match (outcome, step) {
-            (CopyOutcome::Copied(copy), _)
-                if copy.snapshot.len() != 64
-                    || !copy.snapshot.bytes().all(|byte| byte.is_ascii_hexdigit()) =>
+            (CopyOutcome::Copied(backup), _)
+                if backup.snapshot.len() != 64
+                    || !backup.snapshot.bytes().all(|byte| byte.is_ascii_hexdigit()) =>
             {
                 failed("the volume's node reported an invalid snapshot id", false)
             }
-            (CopyOutcome::Copied(copy), Some((_, step))) => {
-                VolumeChange::Moved { repository, step, snapshot: copy.snapshot }
+            (CopyOutcome::Copied(backup), Some((_, step))) => {
+                VolumeChange::Moved { repository, step, snapshot: backup.snapshot }
             }
             (CopyOutcome::Filled, Some((_, step))) => {
                 VolumeChange::Moved { repository, step, snapshot: String::new() }
             }
             // Other data has got the volume's name meanwhile, so this must not become its newest
-            // copy.
+            // backup.
             (CopyOutcome::Copied(_), None)
                 if self
                     .state
                     .repository(repository)
-                    .is_some_and(|copies| copies.volume != volume) =>
+                    .is_some_and(|backups| backups.volume != volume) =>
             {
                 return;
             }
-            (CopyOutcome::Copied(copy), None) => {
+            (CopyOutcome::Copied(backup), None) => {
                 let with_time = |facts: CopyFacts| CopyFacts {
                     read_until_ms: if facts.is_share_read { ordered.reads_until_ms } else { None },
                     ..facts
                 };
                 let facts = if self.state.allows(kinds::HISTORY) {
-                    copy.facts.map(with_time)
+                    backup.facts.map(with_time)
                 } else {
                     None
                 };
-                let at_ms = copy.at_ms.min(self.time.reading(self.now.mono));
-                VolumeChange::Copied { repository, copy: CopyRecord { at_ms, facts, ..copy } }
+                let at_ms = backup.at_ms.min(self.time.reading(self.now.mono));
+                VolumeChange::Copied { repository, copy: CopyRecord { at_ms, facts, ..backup } }
             }
             (CopyOutcome::Filled, None) => VolumeChange::Filled(volume),
             (CopyOutcome::Damaged { why, is_filled }, None)
@@ -321,7 +321,7 @@ impl Replica {
         if let (VolumeChange::CopyFailed { is_full: true, .. }, Some(leading)) =
             (&change, &mut self.leading)
         {
-            // The next copy gets all tries again.
+            // The next backup gets all tries again.
             leading.observed.succeeded(key);
             leading.observed.back_off(key, self.now.mono);
         }
@@ -358,7 +358,7 @@ fn unpacked(
 }
 
 /// The packs to read back for the time from `from_ms` to `to_ms`. Each moment of a round has its
-/// packs, so all get their turn however often copies are made, and whichever packs are added.
+/// packs, so all get their turn however often backups are made, and whichever packs are added.
 fn share(from_ms: u64, to_ms: u64, round_ms: u64) -> (u16, u32) {
     let [from, to] = [from_ms, to_ms].map(|ms| (u128::from(ms) << 16) / u128::from(round_ms));
     (from as u16, to.saturating_sub(from).min(1 << 16) as u32)
@@ -426,8 +426,8 @@ fn copy_order(
         });
     }
     if let Some(new) = new {
-        // An incomplete copy never takes the place of its volume. It is restored only under another
-        // name, and as the last resort.
+        // An incomplete backup never takes the place of its volume. It is restored only under
+        // another name, and as the last resort.
         let source = new.copy.as_ref().filter(|source| source.repository == repository)?;
         let may_lack_files = plain.reports_damage
             && state.repository(repository)?.volume_name() != name
@@ -440,15 +440,15 @@ fn copy_order(
     }
     let rate = Some(state.backups_of(name).and_then(|backups| backups.rate).unwrap_or(COPY_RATE));
     if let Some(standby) = standby {
-        let (_, copy) = state.standby_lacks(standby).filter(|(from, _)| *from == repository)?;
+        let (_, backup) = state.standby_lacks(standby).filter(|(from, _)| *from == repository)?;
         return Some(CopyOrder {
-            fill_from: Some(copy.snapshot.clone()),
+            fill_from: Some(backup.snapshot.clone()),
             is_standby: true,
             rate,
             ..plain
         });
     }
-    let copies = state.repository(repository)?;
+    let target = state.repository(repository)?;
     let how = state.backup_of(name).clone();
     let running = state
         .tasks
@@ -457,18 +457,18 @@ fn copy_order(
     let users = running.filter(|task| {
         !how.before.is_empty() && state.users_of_volume(name).any(|user| user == task.service)
     });
-    let verify_ms = state.verify_ms(copies);
+    let verify_ms = state.verify_ms(target);
     let is_awaited = state.awaited_volumes().contains(name);
-    // An update does not wait for the share. The next copy makes up for it.
+    // An update does not wait for the share. The next backup makes up for it.
     let read_until_ms =
-        if is_awaited { at_ms } else { copies.read_until_ms.unwrap_or(copies.made_ms) };
+        if is_awaited { at_ms } else { target.read_until_ms.unwrap_or(target.made_ms) };
     Some(CopyOrder {
-        is_planned: copies.is_planned,
-        is_to_prove: is_read_whole(copies, at_ms, verify_ms, is_awaited),
-        may_stay_unverified: copies.is_in_bucket() && state.allows(kinds::PLACES),
+        is_planned: target.is_planned,
+        is_to_prove: is_read_whole(target, at_ms, verify_ms, is_awaited),
+        may_stay_unverified: target.is_in_bucket() && state.allows(kinds::PLACES),
         share: state.allows(kinds::HISTORY).then(|| share(read_until_ms, at_ms, verify_ms)),
-        parent: copies.snapshot(None),
-        is_first: state.repositories_of(volume).all(|(_, copies)| copies.newest.is_none()),
+        parent: target.snapshot(None),
+        is_first: state.repositories_of(volume).all(|(_, other)| other.newest.is_none()),
         task: users
             .min_by_key(|task| (state.rank_of(&task.service), &task.service))
             .map(|task| format!("{}.{}", task.service, task.number.0)),
@@ -478,11 +478,11 @@ fn copy_order(
     })
 }
 
-/// Whether all of the next copy is read back, and not only what it adds. `is_awaited`: an update
+/// Whether all of the next backup is read back, and not only what it adds. `is_awaited`: an update
 /// waits for it.
-fn is_read_whole(copies: &Repository, at_ms: u64, verify_ms: u64, is_awaited: bool) -> bool {
-    let Some(newest) = &copies.newest else { return true };
-    if copies.unverified_ms.is_some() && !copies.is_planned {
+fn is_read_whole(repository: &Repository, at_ms: u64, verify_ms: u64, is_awaited: bool) -> bool {
+    let Some(newest) = &repository.newest else { return true };
+    if repository.unverified_ms.is_some() && !repository.is_planned {
         return true;
     }
     // A long round is there to save downloads.
@@ -491,13 +491,13 @@ fn is_read_whole(copies: &Repository, at_ms: u64, verify_ms: u64, is_awaited: bo
     }
     let is_older =
         |ms: Option<u64>, than: u64| ms.is_none_or(|ms| at_ms >= ms.saturating_add(than));
-    // A node of an earlier release reads no shares, so its copies are read back whole instead.
-    let is_unproved = is_older(copies.proved_ms.max(copies.read_until_ms), verify_ms);
+    // A node of an earlier release reads no shares, so its backups are read back whole instead.
+    let is_unproved = is_older(repository.proved_ms.max(repository.read_until_ms), verify_ms);
     let is_cheap = newest.bytes <= DAILY_PROVED_BYTES_MAX
-        && (is_awaited || is_older(copies.proved_ms, DAILY_MS));
+        && (is_awaited || is_older(repository.proved_ms, DAILY_MS));
     (is_unproved && !is_awaited)
         || is_cheap
-        || (newest.bytes <= ALWAYS_PROVED_BYTES_MAX && !copies.is_planned)
+        || (newest.bytes <= ALWAYS_PROVED_BYTES_MAX && !repository.is_planned)
 }
 
 /// What this node needs to start the services whose volumes `comes` names.
@@ -569,8 +569,9 @@ mod tests {
 
     #[test]
     fn a_month_of_copies_reads_half_of_a_bucket_also_if_they_are_small_and_asked_for() {
-        let mut copies = Repository::new(1, "data", RepositoryLocation::Bucket(Box::default()), 0);
-        copies.newest = Some(CopyRecord {
+        let mut repository =
+            Repository::new(1, "data", RepositoryLocation::Bucket(Box::default()), 0);
+        repository.newest = Some(CopyRecord {
             snapshot: String::new(),
             at_ms: 0,
             bytes: 9,
@@ -579,13 +580,13 @@ mod tests {
         });
         let mut read = 0;
         for at_ms in (1..=31).map(|day| day * DAY_MS) {
-            assert!(!is_read_whole(&copies, at_ms, BUCKET_READ_WITHIN_MS, false));
+            assert!(!is_read_whole(&repository, at_ms, BUCKET_READ_WITHIN_MS, false));
             read += share(at_ms - DAY_MS, at_ms, BUCKET_READ_WITHIN_MS).1;
         }
         assert_eq!(read, 1 << 15);
-        assert!(is_read_whole(&copies, DAY_MS, COPIES_READ_WITHIN_MS, false));
-        copies.unverified_ms = Some((0, 0));
-        assert!(is_read_whole(&copies, DAY_MS, BUCKET_READ_WITHIN_MS, false));
+        assert!(is_read_whole(&repository, DAY_MS, COPIES_READ_WITHIN_MS, false));
+        repository.unverified_ms = Some((0, 0));
+        assert!(is_read_whole(&repository, DAY_MS, BUCKET_READ_WITHIN_MS, false));
     }
 
     #[test]

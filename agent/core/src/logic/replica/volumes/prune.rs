@@ -14,16 +14,16 @@ use disco_model::{
 
 impl Replica {
     pub(in crate::logic::replica) fn prune(&mut self, repository: u64) -> Option<()> {
-        let copies = self.state.repository(repository)?;
-        if let Some(to) = copies.moves_to {
+        let backups = self.state.repository(repository)?;
+        if let Some(to) = backups.moves_to {
             let access = |number| Some((number, self.keeper_access(number)?.ok()?));
             let order = TransferOrder { from: access(repository)?, to: access(to)? };
             self.leading.as_mut()?.observed.begin(CallKey::Prune(repository), self.now.mono);
             self.outbox.push(Effect::Transfer(Box::new(order)));
             return Some(());
         }
-        let round = copies.pruning?.round;
-        let retention = self.state.retention(copies);
+        let round = backups.pruning?.round;
+        let retention = self.state.retention(backups);
         let keeper = self.keeper_access(repository)?;
         let secret = repository_secret(repository, &self.state, &self.config)?;
         self.leading.as_mut()?.observed.begin(CallKey::Prune(repository), self.now.mono);

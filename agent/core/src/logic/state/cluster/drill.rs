@@ -52,7 +52,10 @@ impl State {
     fn turn_host_paths_into_volumes(&mut self) -> BTreeMap<String, String> {
         let mut names = BTreeMap::new();
         for (path, volume) in self.volumes().filter(|(name, _)| name.starts_with('/')) {
-            if self.repositories_of(volume.number).any(|(_, copies)| copies.newest.is_some()) {
+            if self
+                .repositories_of(volume.number)
+                .any(|(_, repository)| repository.newest.is_some())
+            {
                 let short = format!("host-path-{}", volume.number);
                 names.insert(path.to_owned(), self.project_of_volume(path).full_name(&short));
             }
@@ -62,9 +65,9 @@ impl State {
             let record = volumes.by_name.remove(path);
             volumes.by_name.extend(record.map(|record| (name.clone(), record)));
         }
-        for copies in volumes.repositories.values_mut() {
-            if let Some(name) = names.get(copies.volume_name()) {
-                copies.owner = Some(name.clone());
+        for repository in volumes.repositories.values_mut() {
+            if let Some(name) = names.get(repository.volume_name()) {
+                repository.owner = Some(name.clone());
             }
         }
         names

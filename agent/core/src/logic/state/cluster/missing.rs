@@ -203,9 +203,10 @@ impl State {
         if self.is_arriving(name) {
             return Some("is being filled from its backup".into());
         }
-        let all = self.repositories_of(self.volume(name)?.number).map(|(_, copies)| copies);
-        let newest =
-            all.filter(|copies| copies.newest.is_some()).max_by_key(|copies| copies.at_ms())?;
+        let all = self.repositories_of(self.volume(name)?.number).map(|(_, repository)| repository);
+        let newest = all
+            .filter(|repository| repository.newest.is_some())
+            .max_by_key(|repository| repository.at_ms())?;
         Some(if newest.damaged_ms.is_some() {
             let next = if name.starts_with('/') {
                 format!("`disco volume accept {name}` goes on once you have put that there")

@@ -1,5 +1,5 @@
-//! Fits a cluster backup to what `disco restore` finds: a place that has moved or has newer copies,
-//! and a project folder at another path.
+//! Fits a cluster backup to what `disco restore` finds: a place that has moved or has newer
+//! backups, and a project folder at another path.
 
 use super::restore::{ClusterBackup, UNKNOWN_DIGEST, expect_newer_backups};
 use crate::logic::state::State;
@@ -32,11 +32,11 @@ pub struct Located {
     pub keys: Vec<SecretName>,
     /// The address that cluster.js has for the place, if that is another one.
     pub moved_from: Option<BackupPlace>,
-    /// The volumes with copies that are newer than the cluster backup.
+    /// The volumes with backups that are newer than the cluster backup.
     pub newer_data: BTreeSet<String>,
     /// The paths of the repositories that began after the cluster backup.
     pub unknown: Vec<String>,
-    /// The volumes whose newest copy is not in the place.
+    /// The volumes whose newest backup is not in the place.
     pub incomplete: Vec<String>,
 }
 
@@ -48,7 +48,7 @@ pub struct NewerContent {
     pub removed: Vec<String>,
     /// The volumes that were made anew, restored or moved under the same name.
     pub replaced: Vec<String>,
-    /// The services that have got another image, and whose data has a later copy.
+    /// The services that have got another image, and whose data has a later backup.
     pub updated: Vec<String>,
 }
 
@@ -57,7 +57,7 @@ impl ClusterBackup {
     pub fn clusters(&self) -> BTreeSet<ClusterId> {
         self.state
             .repositories()
-            .filter_map(|(_, copies)| copies.origin)
+            .filter_map(|(_, repository)| repository.origin)
             .chain([self.state.cluster])
             .collect()
     }
@@ -103,15 +103,17 @@ impl ClusterBackup {
         let last = self.state.volumes.as_ref().map_or(0, |volumes| volumes.last);
         for ((origin, number), (path, snapshots)) in content {
             match self.state.change_repository(*number) {
-                Some(copies) if copies.origin.unwrap_or(cluster) == *origin && !copies.is_over => {
-                    copies.keeper = keeper.clone();
-                    copies.found_at = Some(path.clone());
-                    let known_ms = copies.at_ms();
-                    if take_snapshots(copies, snapshots) && copies.origin.is_none() {
-                        located.newer_data.insert(copies.volume_name().to_owned());
+                Some(repository)
+                    if repository.origin.unwrap_or(cluster) == *origin && !repository.is_over =>
+                {
+                    repository.keeper = keeper.clone();
+                    repository.found_at = Some(path.clone());
+                    let known_ms = repository.at_ms();
+                    if take_snapshots(repository, snapshots) && repository.origin.is_none() {
+                        located.newer_data.insert(repository.volume_name().to_owned());
                     }
-                    if copies.at_ms() < known_ms {
-                        located.incomplete.push(copies.volume_name().to_owned());
+                    if repository.at_ms() < known_ms {
+                        located.incomplete.push(repository.volume_name().to_owned());
                     }
                 }
                 None if *origin == cluster && *number > last => located.unknown.push(path.clone()),
@@ -189,18 +191,20 @@ impl ClusterBackup {
 
     /// The repository from which a restore fills this volume.
     pub fn source_of(&self, volume: &str) -> Option<&Repository> {
-        let all =
-            self.state.repositories_of(self.state.volume(volume)?.number).map(|(_, copies)| copies);
-        all.filter(|copies| copies.place().is_some() && copies.newest.is_some())
-            .max_by_key(|copies| (copies.former.is_none(), copies.at_ms()))
+        let all = self
+            .state
+            .repositories_of(self.state.volume(volume)?.number)
+            .map(|(_, repository)| repository);
+        all.filter(|repository| repository.place().is_some() && repository.newest.is_some())
+            .max_by_key(|repository| (repository.former.is_none(), repository.at_ms()))
     }
 
     fn data_ms(&self, volume: &str) -> Option<u64> {
         self.source_of(volume)?.at_ms()
     }
 
-    /// Takes the lists of copies from a later backup of the same cluster. It takes the new volumes
-    /// too, so that a later apply does not begin them empty.
+    /// Takes the lists of volume backups from a later backup of the same cluster. It takes the new
+    /// volumes too, so that a later apply does not begin them empty.
     pub fn take_copies_of(&mut self, newer: &ClusterBackup) {
         let Some(later) = &newer.state.volumes else { return };
         let volumes = self.state.volumes.get_or_insert_default();
@@ -213,27 +217,27 @@ impl ClusterBackup {
         let ended = later
             .repositories
             .values()
-            .filter_map(|copies| copies.former)
+            .filter_map(|repository| repository.former)
             .collect::<BTreeSet<u64>>();
-        for (number, copies) in &later.repositories {
+        for (number, repository) in &later.repositories {
             let by_number =
-                volumes.by_name.iter().find(|(_, volume)| volume.number == copies.volume);
+                volumes.by_name.iter().find(|(_, volume)| volume.number == repository.volume);
             let Some((name, volume)) =
-                by_number.or(volumes.by_name.get_key_value(copies.volume_name()))
+                by_number.or(volumes.by_name.get_key_value(repository.volume_name()))
             else {
                 continue;
             };
-            if ended.contains(&volume.number) && copies.former != Some(volume.number) {
+            if ended.contains(&volume.number) && repository.former != Some(volume.number) {
                 continue;
             }
-            let owner = (*name != copies.name).then(|| name.clone());
+            let owner = (*name != repository.name).then(|| name.clone());
             volumes.repositories.insert(
                 *number,
                 Repository {
                     volume: volume.number,
                     owner,
-                    former: copies.former.filter(|former| *former != volume.number),
-                    ..copies.clone()
+                    former: repository.former.filter(|former| *former != volume.number),
+                    ..repository.clone()
                 },
             );
         }
@@ -279,13 +283,15 @@ impl ClusterBackup {
             }
         }
         if let Some(volumes) = &mut self.state.volumes {
-            // An unused record of the new path trades places, and so keeps its copies to itself.
+            // An unused record of the new path trades places, and so keeps its backups to itself.
             let swapped = last_paths
                 .into_iter()
                 .flat_map(|(new, old)| [(new.clone(), old.clone()), (old, new)])
                 .collect();
             rename_keys(&mut volumes.by_name, &swapped);
-            for owner in volumes.repositories.values_mut().flat_map(|copies| &mut copies.owner) {
+            for owner in
+                volumes.repositories.values_mut().flat_map(|repository| &mut repository.owner)
+            {
                 rename(owner, &swapped);
             }
         }
@@ -318,24 +324,24 @@ fn named_parts(state: &State) -> BTreeSet<String> {
         .collect()
 }
 
-/// Lists only the copies that are among these snapshots. Returns whether there are later ones.
-fn take_snapshots(copies: &mut Repository, snapshots: &[String]) -> bool {
+/// Lists only the backups that are among these snapshots. Returns whether there are later ones.
+fn take_snapshots(repository: &mut Repository, snapshots: &[String]) -> bool {
     let is_there = |id: &str| snapshots.iter().any(|there| there.starts_with(id));
-    let lists_all =
-        copies.earlier.len() < EARLIER_COPIES_PER_REPOSITORY_MAX && copies.pruning.is_none();
+    let lists_all = repository.earlier.len() < EARLIER_COPIES_PER_REPOSITORY_MAX
+        && repository.pruning.is_none();
     let has_others =
-        copies.listed().filter(|copy| is_there(&copy.snapshot())).count() < snapshots.len();
-    copies.earlier.retain(|copy| is_there(&copy.snapshot()));
-    // The others may be older ones, so only a copy that is there bounds the age of the data.
-    if let Some(lost) = copies.newest.take_if(|copy| !is_there(&copy.snapshot)) {
-        copies.newest = copies.earlier.pop().map(|copy| CopyRecord {
-            snapshot: copy.snapshot(),
-            at_ms: copy.at_ms,
+        repository.listed().filter(|backup| is_there(&backup.snapshot())).count() < snapshots.len();
+    repository.earlier.retain(|backup| is_there(&backup.snapshot()));
+    // The others may be older ones, so only a backup that is there bounds the age of the data.
+    if let Some(lost) = repository.newest.take_if(|backup| !is_there(&backup.snapshot)) {
+        repository.newest = repository.earlier.pop().map(|backup| CopyRecord {
+            snapshot: backup.snapshot(),
+            at_ms: backup.at_ms,
             ..lost
         });
     }
     if has_others {
-        expect_newer_backups(copies);
+        expect_newer_backups(repository);
     }
     has_others && lists_all
 }

@@ -44,7 +44,7 @@ pub struct ClusterBackup {
     #[n(1)]
     pub at_ms: u64,
     /// The value of `Keyring::secrets_key`. It decrypts the secrets. The passwords for the volumes'
-    /// copies are also derived from it.
+    /// backups are also derived from it.
     #[n(2)]
     pub secrets_key: SecretValue,
     #[n(3)]
@@ -123,18 +123,18 @@ impl ClusterBackup {
             .filter_map(|project| self.state.script_of(project)?.backups.as_ref()?.own_bucket())
     }
 
-    /// The folders of clusters in which the nodes' role must read copies, as `BUCKET/CLUSTER`.
+    /// The folders of clusters in which the nodes' role must read backups, as `BUCKET/CLUSTER`.
     pub fn folders_for_role(&self) -> BTreeSet<String> {
-        let folder = |copies: &Repository| match &copies.keeper {
+        let folder = |repository: &Repository| match &repository.keeper {
             RepositoryLocation::Bucket(bucket) if bucket.uses_role() => {
-                Some(bucket.folder_of(copies.origin.unwrap_or(self.state.cluster)).path)
+                Some(bucket.folder_of(repository.origin.unwrap_or(self.state.cluster)).path)
             }
             _ => None,
         };
-        self.state.repositories().filter_map(|(_, copies)| folder(copies)).collect()
+        self.state.repositories().filter_map(|(_, repository)| folder(repository)).collect()
     }
 
-    /// Sends the later copies of all projects with `to: "s3"` to the new cluster's bucket, which
+    /// Sends the later backups of all projects with `to: "s3"` to the new cluster's bucket, which
     /// their scripts are going to declare.
     pub fn adopt_bucket(&mut self, new: &Bucket) {
         for script in self.state.scripts_mut() {
@@ -191,10 +191,10 @@ impl ClusterBackup {
         state.forget_digests(changed);
     }
 
-    /// The volumes that a restore cannot fill, because they have no copy in a place.
+    /// The volumes that a restore cannot fill, because they have no backup in a place.
     pub fn volumes_without_copy(&self) -> impl Iterator<Item = &str> {
         let is_copied = |number: u64| {
-            self.state.repositories_of(number).any(|(_, copies)| outlives_cluster(copies))
+            self.state.repositories_of(number).any(|(_, repository)| outlives_cluster(repository))
         };
         self.state
             .volumes()
@@ -207,20 +207,20 @@ impl ClusterBackup {
 
 /// Leaves it to the node that fills the volume to find the newest snapshot. The newest known one is
 /// listed by its id, so that `--at` selects no later one.
-pub(super) fn expect_newer_backups(copies: &mut Repository) {
-    copies.earlier.extend(copies.newest.as_ref().and_then(EarlierCopy::of));
+pub(super) fn expect_newer_backups(repository: &mut Repository) {
+    repository.earlier.extend(repository.newest.as_ref().and_then(EarlierCopy::of));
     let first = CopyRecord {
         snapshot: String::new(),
-        at_ms: copies.made_ms,
+        at_ms: repository.made_ms,
         bytes: 0,
         is_proved: false,
         facts: None,
     };
-    copies.newest.get_or_insert(first).snapshot = LATEST.into();
+    repository.newest.get_or_insert(first).snapshot = LATEST.into();
 }
 
-fn outlives_cluster(copies: &Repository) -> bool {
-    copies.place().is_some() && copies.newest.is_some() && !copies.is_over
+fn outlives_cluster(repository: &Repository) -> bool {
+    repository.place().is_some() && repository.newest.is_some() && !repository.is_over
 }
 
 impl State {
@@ -253,18 +253,20 @@ impl State {
     /// Keeps the repositories that outlive the cluster `from`.
     pub(super) fn restore_repositories(&mut self, from: ClusterId) {
         let Some(volumes) = &mut self.volumes else { return };
-        volumes.repositories.retain(|_, copies| outlives_cluster(copies));
-        for copies in volumes.repositories.values_mut() {
-            copies.origin.get_or_insert(from);
-            if let RepositoryLocation::Folder(_, path) = &copies.keeper {
-                copies.keeper = RepositoryLocation::Mounted(path.clone());
+        volumes.repositories.retain(|_, repository| outlives_cluster(repository));
+        for repository in volumes.repositories.values_mut() {
+            repository.origin.get_or_insert(from);
+            if let RepositoryLocation::Folder(_, path) = &repository.keeper {
+                repository.keeper = RepositoryLocation::Mounted(path.clone());
             }
-            // Nobody has looked whether the old cluster has made further copies after the backup.
-            if copies.found_at.is_none() {
-                expect_newer_backups(copies);
+            // Nobody has looked whether the old cluster has made further backups since the cluster
+            // backup.
+            if repository.found_at.is_none() {
+                expect_newer_backups(repository);
             }
-            copies.moves_to = None;
-            (copies.is_due, copies.failures, copies.problem, copies.pruning) = Default::default();
+            repository.moves_to = None;
+            (repository.is_due, repository.failures, repository.problem, repository.pruning) =
+                Default::default();
         }
         self.begin_history();
         self.forget_unused_backups();
@@ -279,17 +281,18 @@ impl State {
             return;
         }
         let Some(volumes) = self.volumes.as_mut() else { return };
-        volumes.repositories.retain(|number, copies| {
+        volumes.repositories.retain(|number, repository| {
             let is_read = volumes
                 .trashed
                 .values()
                 .filter_map(|new| new.copy.as_ref())
                 .any(|source| source.repository == *number);
-            let is_present = volumes.by_name.values().any(|volume| volume.number == copies.volume);
-            copies.origin.is_none()
+            let is_present =
+                volumes.by_name.values().any(|volume| volume.number == repository.volume);
+            repository.origin.is_none()
                 || is_read
                 || is_present
-                || volumes.trashed.contains_key(&copies.volume)
+                || volumes.trashed.contains_key(&repository.volume)
         });
     }
 }

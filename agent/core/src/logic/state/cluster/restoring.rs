@@ -165,8 +165,9 @@ impl State {
 
     /// Each volume stays assigned to its old node until its data is back.
     fn restore_volumes(&mut self, from: ClusterId) {
-        let has_backup =
-            |number| self.repositories_of(number).any(|(_, copies)| copies.newest.is_some());
+        let has_backup = |number| {
+            self.repositories_of(number).any(|(_, repository)| repository.newest.is_some())
+        };
         let needless: Vec<u64> = self
             .volumes()
             .filter(|(name, volume)| is_of_every_machine(name) && !has_backup(volume.number))

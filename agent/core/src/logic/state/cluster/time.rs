@@ -98,7 +98,7 @@ impl State {
                 .copy
                 .iter_mut()
                 .chain(&mut update.earlier)
-                .for_each(|copy| by.correct(&mut copy.at_ms));
+                .for_each(|backup| by.correct(&mut backup.at_ms));
             if let UpdateCopyStep::Asked(at) = &mut update.step {
                 by.correct(at);
             }
@@ -137,13 +137,13 @@ impl State {
                     .newest
                     .iter_mut()
                     .chain(&mut repository.held)
-                    .for_each(|copy| by.correct(&mut copy.at_ms));
+                    .for_each(|backup| by.correct(&mut backup.at_ms));
                 let unlisted = repository.pruning.iter_mut().flat_map(|pruning| &mut pruning.up_to);
                 repository
                     .earlier
                     .iter_mut()
                     .chain(unlisted)
-                    .for_each(|copy| by.correct(&mut copy.at_ms));
+                    .for_each(|backup| by.correct(&mut backup.at_ms));
             }
         }
         secrets

@@ -76,7 +76,7 @@ impl State {
     }
 
     /// The data that keeps this node's machine, for people. Nobody is asked before the load ends a
-    /// machine, so this counts more than `holds_data`: older copies exist only in their one
+    /// machine, so this counts more than `holds_data`: older backups exist only in their one
     /// repository.
     pub(crate) fn anchor(&self, node: NodeId) -> Option<String> {
         let volume = || {
@@ -85,11 +85,11 @@ impl State {
                 .map(|(name, _)| format!("volume {name}"))
                 .or_else(|| Some(format!("the mirror of volume {}", self.mirrors_on(node).next()?)))
         };
-        let copies = || {
-            let (_, copies) = self
+        let backups = || {
+            let (_, repository) = self
                 .repositories()
-                .find(|(_, copies)| !copies.is_over && copies.node() == Some(node))?;
-            Some(format!("backups of volume {}", copies.volume_name()))
+                .find(|(_, repository)| !repository.is_over && repository.node() == Some(node))?;
+            Some(format!("backups of volume {}", repository.volume_name()))
         };
         let earlier = || {
             let old = self.trashed_volumes().find(|old| !old.is_over && old.record.node == node)?;
@@ -115,7 +115,7 @@ impl State {
         };
         let files = || self.tasks.on(node).find_map(|task| self.files_to_keep(task));
         volume()
-            .or_else(copies)
+            .or_else(backups)
             .or_else(earlier)
             .or_else(standby)
             .or_else(docker)

@@ -297,7 +297,7 @@ impl State {
         // A removed project leaves its volumes and backups.
         let is_free = |project: &ProjectName| {
             let volumes = self.volumes().map(|(name, _)| name);
-            let copied = self.repositories().map(|(_, copies)| copies.volume_name());
+            let copied = self.repositories().map(|(_, repository)| repository.volume_name());
             self.script_of(project).is_none()
                 && !self.services.contains_key(&service_of(project))
                 && !volumes.chain(copied).any(|name| project.owns(name))

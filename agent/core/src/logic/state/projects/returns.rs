@@ -267,8 +267,8 @@ impl State {
         Some(scope)
     }
 
-    /// Fits the declaration and the secrets of a stored version to the scope of the return to it.
-    /// `disco plan` makes the same call.
+    /// Limits the declaration and the secrets of a stored version to the services that a rollback
+    /// covers. `disco plan` makes the same call.
     pub(crate) fn narrow_return(
         &self,
         project: &ProjectName,

@@ -158,7 +158,7 @@ impl State {
                 .filter(|name| project.owns(name) && !untouched.contains(*name));
             self.start_services(&concerned.cloned().collect::<Vec<_>>());
         }
-        self.check_update_copies();
+        self.check_update_backups();
         self.set_stack_secrets(project, secrets);
         if let Some(permissions) = set.permissions {
             self.forget_versions_beyond(project, permissions);

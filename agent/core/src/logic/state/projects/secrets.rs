@@ -531,8 +531,8 @@ impl State {
             self.trashed_volumes().filter(|old| !old.is_over).map(|old| old.name.as_str());
         let copied = self
             .repositories()
-            .filter(|(_, copies)| !copies.is_over)
-            .map(|(_, copies)| copies.volume_name());
+            .filter(|(_, repository)| !repository.is_over)
+            .map(|(_, repository)| repository.volume_name());
         present
             .chain(trashed)
             .chain(copied)

@@ -144,11 +144,11 @@ impl State {
         match self.services.get(&name) {
             Some(known) if *known.spec() == spec => {}
             Some(_) => {
-                let copies = self.copy_before(&name, &spec);
+                let backups = self.back_up_before(&name, &spec);
                 let version = self.add_version(&name, spec, VersionCause::Change);
                 self.services
                     .entry(name.clone())
-                    .and_modify(|service| service.update_copies = copies);
+                    .and_modify(|service| service.update_copies = backups);
                 if self.tasks_of(&name).all(|task| task.version != version) {
                     self.services
                         .entry(name.clone())
@@ -166,7 +166,7 @@ impl State {
                     None
                 };
                 let version = former.unwrap_or(0) + 1;
-                let update_copies = self.copy_before(&name, &spec);
+                let update_copies = self.back_up_before(&name, &spec);
                 let migration = self.next_migration(&name, &spec);
                 let record = ServiceRecord {
                     name: name.clone(),
@@ -251,7 +251,7 @@ impl State {
         if service.roll == Rollout::Done && (*service.spec() != spec || stops_first) {
             service.last_completed = Some(service.version);
         }
-        // A restart of a version that has worked has nothing to do with the copies before it.
+        // A restart of a version that has worked has nothing to do with the backups before it.
         service
             .update_copies
             .take_if(|_| cause != VersionCause::Change && service.roll == Rollout::Done);
@@ -430,7 +430,7 @@ impl State {
             Some(_) => {}
         }
         let why = self.reworded("restart of all tasks".into(), "restarts".into());
-        self.copy_again(name);
+        self.back_up_again(name);
         // A task with the old value of a secret has the same spec, but must serve until one with
         // the new value runs.
         let renewed = if self.allows(kinds::FAILED_UPDATES) {
@@ -507,7 +507,7 @@ impl State {
                 .update_copies
                 .iter_mut()
                 .flatten()
-                .for_each(|copy| copy.step = UpdateCopyStep::Over);
+                .for_each(|backup| backup.step = UpdateCopyStep::Over);
         }
         self.event("service.updated", name, &text);
         CommandOutcome::Done
@@ -602,7 +602,7 @@ impl State {
                 format!("service `{name}` is at version {}", service.version),
             );
         }
-        // The reason ends with sentences about each copy before the update.
+        // The reason ends with sentences about each backup before the update.
         let roll = match roll {
             Rollout::Stopped(why) => Rollout::Stopped(bounded(
                 &why,

@@ -530,9 +530,10 @@ impl State {
             let name = &service.name;
             let volumes = service.changed_data.as_ref()?.volumes.clone();
             let old = service.rollback_target().map(|version| &service.specs[&version]);
-            let copy =
-                |volume: &String| Some(self.copy_before_change(name, old?, volume)?.snapshot());
-            let snapshots = volumes.iter().map(copy).collect::<Option<_>>().unwrap_or_default();
+            let snapshot_of =
+                |volume: &String| Some(self.backup_before_change(name, old?, volume)?.snapshot());
+            let snapshots =
+                volumes.iter().map(snapshot_of).collect::<Option<_>>().unwrap_or_default();
             let version = return_of(&ProjectName::of(name)).map(|(_, number)| number);
             Some(Problem::RollbackWaits { service: name.clone(), volumes, snapshots, version })
         });

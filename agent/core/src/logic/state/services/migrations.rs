@@ -74,7 +74,7 @@ impl State {
             |job: String| !self.services.contains_key(&job) && self.tasks_of(&job).next().is_none();
         service.migration == Some(Migration::Due)
             && service.roll == Rollout::InProgress
-            && !self.waits_for_copies_or_others(service)
+            && !self.waits_for_backups_or_others(service)
             && is_free(migration_name(&service.name))
     }
 

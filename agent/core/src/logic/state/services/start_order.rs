@@ -18,10 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
     /// Whether no task of the service's newest version may start yet: it waits for another service,
-    /// a copy of its data, or its migration.
+    /// a backup of its data, or its migration.
     pub(crate) fn is_held_back(&self, service: &ServiceRecord) -> bool {
         service.migration.is_some()
-            || self.waits_for_copies_or_others(service)
+            || self.waits_for_backups_or_others(service)
             || self.awaited_migration(service).is_some()
     }
 
@@ -94,13 +94,13 @@ impl State {
         found
     }
 
-    pub(super) fn waits_for_copies_or_others(&self, service: &ServiceRecord) -> bool {
-        let lacks_copy =
+    pub(super) fn waits_for_backups_or_others(&self, service: &ServiceRecord) -> bool {
+        let lacks_backup =
             || service.copies().awaited().or_else(|| service.copies().broken_promise()).is_some();
         let is_being_restored =
             service.changed_data.as_ref().is_some_and(|data| data.is_being_restored);
         let is_stopped =
-            service.roll != Rollout::Done && (lacks_copy() || self.is_being_undone(service));
+            service.roll != Rollout::Done && (lacks_backup() || self.is_being_undone(service));
         is_being_restored || is_stopped || self.waits_for_others(service).is_some()
     }
 

@@ -1,9 +1,9 @@
-//! Determines when volumes are copied, and in which order. This depends on the options in
+//! Determines when volumes are backed up, and in which order. This depends on the options in
 //! cluster.js, the time zone of a volume's node, and the links between services.
 //!
 //! The order matters because a database often refers to files that another service stores. If the
-//! database is copied first, every file that it refers to is also in the later copy of the files,
-//! unless the file was deleted in between.
+//! database is backed up first, every file that it refers to is also in the later backup of the
+//! files, unless the file was deleted in between.
 
 use crate::logic::{
     kinds,
@@ -51,16 +51,17 @@ impl State {
     }
 
     /// The time within which all of a repository is read back.
-    pub(crate) fn verify_ms(&self, copies: &Repository) -> u64 {
-        let own = self.backups_of(copies.volume_name()).and_then(|options| options.verify_ms);
+    pub(crate) fn verify_ms(&self, repository: &Repository) -> u64 {
+        let own = self.backups_of(repository.volume_name()).and_then(|options| options.verify_ms);
         let of_cluster = self.script.backups.as_ref().and_then(|options| options.verify_ms);
-        let usual = if copies.is_in_bucket() && self.allows(kinds::PLACES) {
+        let usual = if repository.is_in_bucket() && self.allows(kinds::PLACES) {
             BUCKET_READ_WITHIN_MS
         } else {
             COPIES_READ_WITHIN_MS
         };
-        let has_own_place =
-            self.backups_of(copies.volume_name()).is_some_and(|options| options.place().is_some());
+        let has_own_place = self
+            .backups_of(repository.volume_name())
+            .is_some_and(|options| options.place().is_some());
         if has_own_place { own } else { own.or(of_cluster) }.unwrap_or(usual)
     }
 
@@ -69,9 +70,9 @@ impl State {
             .map_or(VolumeBackupOptions::usual(volume), |backups| backups.of(volume))
     }
 
-    /// This volume and the volumes that are copied together with it, in the order of copying. These
+    /// This volume and the volumes that are backed up together with it, in their order. These
     /// are the project's volumes whose services are connected to this volume's services by
-    /// networks, or by links in either direction. Volumes that are copied less often than this
+    /// networks, or by links in either direction. Volumes that are backed up less often than this
     /// volume are left out.
     pub(super) fn copied_with(&self, name: &str) -> Vec<(String, VolumeRecord)> {
         let project = self.project_of_volume(name);

@@ -39,8 +39,8 @@ impl State {
             let number = self.volume(name)?.number;
             // Only volumes with regular backups count.
             self.backup_of(name).every_ms?;
-            let newest = self.current_copy(number)?.1;
-            let bytes = self.held_copy(number).unwrap_or(newest).bytes;
+            let newest = self.current_backup(number)?.1;
+            let bytes = self.held_backup(number).unwrap_or(newest).bytes;
             (bytes > 0).then_some((number, bytes > CLEARED_BYTES_MAX))
         };
         spec.data().filter_map(had_data).collect()
@@ -66,9 +66,9 @@ impl State {
         }
     }
 
-    /// Whether a copy or a present task shows that the volume has content.
+    /// Whether a backup or a present task shows that the volume has content.
     pub(in crate::logic) fn was_used(&self, name: &str, volume: &VolumeRecord) -> bool {
-        self.repositories_of(volume.number).any(|(_, copies)| copies.newest.is_some())
+        self.repositories_of(volume.number).any(|(_, repository)| repository.newest.is_some())
             || self.tasks_with(name).any(may_have_written)
     }
 

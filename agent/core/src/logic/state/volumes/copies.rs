@@ -1,8 +1,8 @@
-//! Copies of volumes: where they are stored, and which copies are due.
+//! Backups of volumes: where they are stored, and which backups are due.
 //!
-//! A repository holds the copies of one volume, and refers to that volume by its number. The
+//! A repository holds the backups of one volume, and refers to that volume by its number. The
 //! repository's *keeper*, which stores it, is another node, a bucket, or a folder of the volume's
-//! own node. `copy_history.rs` and `retention.rs` say how long its copies stay, and
+//! own node. `copy_history.rs` and `retention.rs` say how long its backups stay, and
 //! `copy_restore.rs` how a volume is restored from it.
 
 use super::retention::ask_for_pruning;
@@ -39,7 +39,7 @@ impl State {
         self.volumes.as_ref()?.repositories.get(&number)
     }
 
-    /// The repositories with copies of this volume.
+    /// The repositories with backups of this volume.
     pub fn repositories_of(&self, volume: u64) -> impl Iterator<Item = (u64, &Repository)> {
         self.repositories()
             .filter(move |(_, repository)| repository.volume == volume && !repository.is_over)
@@ -49,11 +49,11 @@ impl State {
         self.volumes().find(|(_, volume)| volume.number == number)
     }
 
-    /// The newest copy of the data that the volume has now, and the number of its repository.
-    pub(crate) fn current_copy(&self, volume: u64) -> Option<(u64, &CopyRecord)> {
+    /// The newest backup of the data that the volume has now, and the number of its repository.
+    pub(crate) fn current_backup(&self, volume: u64) -> Option<(u64, &CopyRecord)> {
         self.repositories_of(volume)
-            .filter_map(|(number, copies)| Some((number, copies.current()?)))
-            .max_by_key(|(_, copy)| copy.at_ms)
+            .filter_map(|(number, repository)| Some((number, repository.current()?)))
+            .max_by_key(|(_, backup)| backup.at_ms)
     }
 
     /// The repositories that are not being deleted.
@@ -61,15 +61,15 @@ impl State {
         self.volumes
             .iter_mut()
             .flat_map(|volumes| volumes.repositories.values_mut())
-            .filter(|copies| !copies.is_over)
+            .filter(|repository| !repository.is_over)
     }
 
     pub(in crate::logic) fn change_repository(&mut self, number: u64) -> Option<&mut Repository> {
         self.volumes.as_mut()?.repositories.get_mut(&number)
     }
 
-    /// Records that this volume, and the volumes of linked services, are due to be copied. The
-    /// leader then tells the volumes' nodes to make the copies.
+    /// Records that this volume, and the volumes of linked services, are due to be backed up. The
+    /// leader then tells the volumes' nodes to make the backups.
     pub(super) fn volume_copy(
         &mut self,
         name: &str,
@@ -125,7 +125,7 @@ impl State {
         for (place, (other, record)) in (0..).zip(&linked).filter(|(_, (other, _))| other != name) {
             let is_asked_for = self
                 .repositories_of(record.number)
-                .any(|(_, copies)| copies.is_due && !copies.is_planned);
+                .any(|(_, repository)| repository.is_due && !repository.is_planned);
             if let Some(keeper) = self
                 .any_keeper(self.place_for(other), record)
                 .filter(|keeper| !is_asked_for && self.has_repository_for(record, keeper))
@@ -136,30 +136,30 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Returns the repository at this keeper that still accepts new copies of the volume.
+    /// Returns the repository at this keeper that still accepts new backups of the volume.
     pub(super) fn open_repository(
         &self,
         volume: &VolumeRecord,
         keeper: &RepositoryLocation,
     ) -> Option<u64> {
-        // Without pruning, only a new repository lets old copies go.
-        let is_young = |copies: &Repository| {
+        // Without pruning, only a new repository lets old backups go.
+        let is_young = |repository: &Repository| {
             self.allows(kinds::PRUNING)
-                || self.stamp_ms < copies.made_ms.saturating_add(self.kept_ms(&copies.name))
+                || self.stamp_ms < repository.made_ms.saturating_add(self.kept_ms(&repository.name))
         };
-        let is_open = |copies: &Repository| {
-            copies.origin.is_none()
-                && copies.damaged_ms.is_none()
-                && copies.is_displaced.is_none()
-                && is_young(copies)
+        let is_open = |repository: &Repository| {
+            repository.origin.is_none()
+                && repository.damaged_ms.is_none()
+                && repository.is_displaced.is_none()
+                && is_young(repository)
         };
         self.repositories_of(volume.number)
-            .filter(|(_, copies)| copies.keeper == *keeper && is_open(copies))
+            .filter(|(_, repository)| repository.keeper == *keeper && is_open(repository))
             .map(|(number, _)| number)
             .last()
     }
 
-    /// Whether the keeper has a repository for the next copy, or the limit allows creating one.
+    /// Whether the keeper has a repository for the next backup, or the limit allows creating one.
     pub(crate) fn has_repository_for(
         &self,
         volume: &VolumeRecord,
@@ -187,25 +187,25 @@ impl State {
             volumes.last += 1;
             volumes.last
         });
-        // Cancel pending copies into the volume's other repositories, because their nodes may be
+        // Cancel pending backups into the volume's other repositories, because their nodes may be
         // lost or full.
         for (_, other) in volumes
             .repositories
             .iter_mut()
-            .filter(|(other, copies)| copies.volume == volume.number && **other != number)
+            .filter(|(other, repository)| repository.volume == volume.number && **other != number)
         {
             other.is_due = false;
             other.is_over |= other.newest.is_none();
         }
-        let copies = volumes.repositories.entry(number).or_insert(new);
-        (copies.is_due, copies.changed_ms, copies.is_planned) = (true, now, is_planned);
-        (copies.failures, copies.is_full, copies.turn) = (failures, false, turn);
-        copies.problem.clear();
+        let repository = volumes.repositories.entry(number).or_insert(new);
+        (repository.is_due, repository.changed_ms, repository.is_planned) = (true, now, is_planned);
+        (repository.failures, repository.is_full, repository.turn) = (failures, false, turn);
+        repository.problem.clear();
     }
 
     fn new_repository(&self, name: &str, volume: u64, keeper: RepositoryLocation) -> Repository {
         let first_name =
-            match self.current_copy(volume).and_then(|(number, _)| self.repository(number)) {
+            match self.current_backup(volume).and_then(|(number, _)| self.repository(number)) {
                 // A path names no project, and has characters that do not fit into the name of an
                 // object.
                 _ if name.starts_with('/') => self
@@ -217,24 +217,24 @@ impl State {
         Repository {
             is_password_saved: self
                 .repositories()
-                .filter(|(_, copies)| copies.name == first_name)
-                .find_map(|(_, copies)| copies.is_password_saved),
+                .filter(|(_, repository)| repository.name == first_name)
+                .find_map(|(_, repository)| repository.is_password_saved),
             owner: (first_name != name).then(|| name.to_owned()),
             ..Repository::new(volume, &first_name, keeper, self.stamp_ms)
         }
     }
 
     /// The repositories that would survive the loss of the volume's node.
-    pub(crate) fn copies_elsewhere(
+    pub(crate) fn backups_elsewhere(
         &self,
         volume: &VolumeRecord,
     ) -> impl Iterator<Item = &Repository> {
         self.repositories_of(volume.number)
-            .map(|(_, copies)| copies)
-            .filter(|copies| copies.node() != Some(volume.node))
+            .map(|(_, repository)| repository)
+            .filter(|repository| repository.node() != Some(volume.node))
     }
 
-    /// The folder that cluster.js names for this volume's copies.
+    /// The folder that cluster.js names for this volume's backups.
     pub(crate) fn folder_for(&self, name: &str) -> Option<String> {
         match self.place_for(name)? {
             BackupPlace::Folder(folder) => Some(folder),
@@ -242,29 +242,31 @@ impl State {
         }
     }
 
-    /// The repositories whose copies count for the schedule: never those on the volume's own disk.
-    pub(crate) fn regular_copies(
+    /// The repositories whose backups count for the schedule: never those on the volume's own disk.
+    pub(crate) fn regular_backups(
         &self,
         name: &str,
         volume: &VolumeRecord,
     ) -> impl Iterator<Item = &Repository> {
         let has_folder = self.folder_for(name).is_some();
         let own = Some(volume.node);
-        self.repositories_of(volume.number)
-            .map(|(_, copies)| copies)
-            .filter(move |copies| copies.node() != own || (has_folder && copies.is_in_folder()))
+        self.repositories_of(volume.number).map(|(_, repository)| repository).filter(
+            move |repository| repository.node() != own || (has_folder && repository.is_in_folder()),
+        )
     }
 
-    /// The repository that was used in the most recent attempt to copy the volume.
+    /// The repository that was used in the most recent attempt to back up the volume.
     pub(crate) fn last_tried(&self, volume: &VolumeRecord) -> Option<&Repository> {
         self.repositories_of(volume.number)
-            .map(|(_, copies)| copies)
-            .filter(|copies| self.allows(kinds::LOCAL_COPIES) || copies.node() != Some(volume.node))
-            .max_by_key(|copies| (copies.is_due, copies.changed_ms))
+            .map(|(_, repository)| repository)
+            .filter(|repository| {
+                self.allows(kinds::LOCAL_COPIES) || repository.node() != Some(volume.node)
+            })
+            .max_by_key(|repository| (repository.is_due, repository.changed_ms))
     }
 
-    /// Like `keeper_with`, but without another place the copy stays on the volume's own disk. That
-    /// helps against a bad update and a deleted file, so the schedule makes no such copies.
+    /// Like `keeper_with`, but without another place the backup stays on the volume's own disk.
+    /// That helps against a bad update and a deleted file, so the schedule makes no such backups.
     pub(super) fn any_keeper(
         &self,
         place: Option<BackupPlace>,
@@ -278,10 +280,10 @@ impl State {
         })
     }
 
-    /// Where the next copy goes. If the project has a bucket or a folder, the copy goes there.
-    /// Otherwise it goes to the same node as last time, because then only changes are copied. If
-    /// that node is full, it goes to the next node. The first copy goes to the node with the fewest
-    /// repositories.
+    /// Where the next backup goes. If the project has a bucket or a folder, the backup goes there.
+    /// Otherwise it goes to the same node as last time, because then only changes are sent. If
+    /// that node is full, it goes to the next node. The first backup goes to the node with the
+    /// fewest repositories.
     pub(crate) fn keeper_for(
         &self,
         name: &str,
@@ -290,10 +292,10 @@ impl State {
         self.keeper_with(self.place_for(name), volume)
     }
 
-    /// Whether the cluster may choose this node for copies. They could fill the share of a lent
+    /// Whether the cluster may choose this node for backups. They could fill the share of a lent
     /// disk, which stops its tasks. And a volunteer must not get the data of services that stay off
     /// its node.
-    pub(crate) fn takes_copies(&self, node: &NodeRecord) -> bool {
+    pub(crate) fn takes_backups(&self, node: &NodeRecord) -> bool {
         self.takes_tasks(node) && node.offer().lent.disk.is_none() && !is_volunteer(node)
     }
 
@@ -318,16 +320,16 @@ impl State {
         let nodes = || {
             self.nodes
                 .values()
-                .filter(|node| node.id != volume.node && self.takes_copies(node))
+                .filter(|node| node.id != volume.node && self.takes_backups(node))
                 .map(|node| node.id)
         };
         let known = self
-            .copies_elsewhere(volume)
-            .filter(|copies| nodes().any(|node| copies.node() == Some(node)));
+            .backups_elsewhere(volume)
+            .filter(|backups| nodes().any(|node| backups.node() == Some(node)));
         let count = |node: &NodeId| {
             self.repositories().filter(|(_, repository)| repository.node() == Some(*node)).count()
         };
-        let node = match known.max_by_key(|copies| (copies.is_due, copies.changed_ms)) {
+        let node = match known.max_by_key(|backups| (backups.is_due, backups.changed_ms)) {
             Some(last) if last.is_full => {
                 nodes().find(|node| Some(*node) > last.node()).or_else(|| nodes().next())
             }
@@ -337,32 +339,33 @@ impl State {
         node.map(RepositoryLocation::Node)
     }
 
-    pub(super) fn volume_copied(&mut self, number: u64, copy: CopyRecord) -> CommandOutcome {
+    pub(super) fn volume_copied(&mut self, number: u64, backup: CopyRecord) -> CommandOutcome {
         let now = self.stamp_ms;
         let has_history = self.allows(kinds::HISTORY);
-        // A restore may have found damage while this copy was being made.
+        // A restore may have found damage while this backup was being made.
         let sound = self
             .repository(number)
             .filter(|repository| !repository.is_over && repository.damaged_ms.is_none());
-        let Some((volume, verify_ms)) = sound.map(|copies| (copies.volume, self.verify_ms(copies)))
+        let Some((volume, verify_ms)) =
+            sound.map(|backups| (backups.volume, self.verify_ms(backups)))
         else {
             return CommandOutcome::Done;
         };
         if has_history {
-            self.hold_if_shrunk(volume, &copy);
+            self.hold_if_shrunk(volume, &backup);
         }
         let Some(repository) = self.change_repository(number) else { return CommandOutcome::Done };
-        record_reading(repository, &copy, verify_ms);
+        record_reading(repository, &backup, verify_ms);
         let is_verified = repository.unverified_ms.is_none();
-        // A request that arrived while this copy was being made asks for newer data, so in that
-        // case another copy is still due.
-        repository.is_due &= copy.at_ms < repository.changed_ms;
+        // A request that arrived while this backup was being made asks for newer data, so in that
+        // case another backup is still due.
+        repository.is_due &= backup.at_ms < repository.changed_ms;
         repository.earlier.extend(repository.newest.as_ref().and_then(EarlierCopy::of));
         (repository.changed_ms, repository.newest, repository.failures, repository.former) =
-            (now, Some(copy), 0, None);
+            (now, Some(backup), 0, None);
         repository.problem.clear();
         if self.allows(kinds::PRUNING) {
-            self.expire_copies(volume);
+            self.expire_backups(volume);
         }
         self.thin_out_lists();
         if !has_history {
@@ -373,9 +376,9 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Records that a copy, or the restore into the new volume `volume`, has found damage. A copy
-    /// that is due goes into a new repository.
-    pub(super) fn copies_damaged(
+    /// Records that a backup, or the restore into the new volume `volume`, has found damage. A
+    /// backup that is due goes into a new repository.
+    pub(super) fn backups_damaged(
         &mut self,
         number: u64,
         volume: Option<u64>,
@@ -383,11 +386,11 @@ impl State {
         is_filled: bool,
     ) -> CommandOutcome {
         let now = self.stamp_ms;
-        let Some(copies) = self.change_repository(number) else {
+        let Some(repository) = self.change_repository(number) else {
             return self.volume_copy_failed(number, volume, why, false);
         };
-        let before = copies.clone();
-        (copies.damaged_ms, copies.is_due, copies.pruning) =
+        let before = repository.clone();
+        (repository.damaged_ms, repository.is_due, repository.pruning) =
             (before.damaged_ms.or(Some(now)), false, None);
         if is_filled && let Some(new) = volume {
             self.volume_filled(new);
@@ -405,8 +408,8 @@ impl State {
             // If the new volume has got its name, this only records what it lacks.
             self.volume_copy_failed(number, volume, why, false);
         }
-        // If already the first copy of a repository is damaged, the keeper may be broken. So wait,
-        // as after any other failure.
+        // If already the first backup of a repository is damaged, the keeper may be broken. So
+        // wait, as after any other failure.
         let of =
             self.volume_by_number(before.volume).map(|(name, of)| (name.to_owned(), of.clone()));
         if let Some((name, of)) = of
@@ -420,7 +423,7 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Records that a copy or a restore failed. For a restore, `volume` is the number of the
+    /// Records that a backup or a restore failed. For a restore, `volume` is the number of the
     /// incomplete new volume, whose data is then deleted.
     pub(super) fn volume_copy_failed(
         &mut self,
@@ -445,7 +448,7 @@ impl State {
                 (repository.is_due, repository.is_full, repository.failures) =
                     (false, is_full, repository.failures.saturating_add(1));
             }
-            // What the copy has stored would keep the disk full.
+            // What the backup has stored would keep the disk full.
             if prunes
                 && is_full
                 && volume.is_none()
@@ -462,7 +465,7 @@ impl State {
                 && repository.is_in_folder()
             {
                 let keeper = repository.keeper.clone();
-                self.delete_copies_for_room(&keeper);
+                self.delete_backups_for_room(&keeper);
             }
             name = name.or_else(|| Some(self.volume_by_number(of)?.0.to_owned()));
         }
@@ -471,16 +474,18 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// The volumes on lost nodes whose newest copy is stored on `node`.
-    pub(super) fn last_copies_on(&self, node: NodeId) -> impl Iterator<Item = &str> {
+    /// The volumes on lost nodes whose newest backup is stored on `node`.
+    pub(super) fn last_backups_on(&self, node: NodeId) -> impl Iterator<Item = &str> {
         let newest = |volume: &VolumeRecord| {
-            let is_lost = |copies: &Repository| {
-                self.allows(kinds::LOCAL_COPIES) && copies.node() == Some(volume.node)
+            let is_lost = |repository: &Repository| {
+                self.allows(kinds::LOCAL_COPIES) && repository.node() == Some(volume.node)
             };
             let copied = self
                 .repositories_of(volume.number)
-                .filter(|(_, copies)| copies.newest.is_some() && !is_lost(copies));
-            copied.max_by_key(|(_, copies)| copies.at_ms()).and_then(|(_, copies)| copies.node())
+                .filter(|(_, repository)| repository.newest.is_some() && !is_lost(repository));
+            copied
+                .max_by_key(|(_, repository)| repository.at_ms())
+                .and_then(|(_, repository)| repository.node())
         };
         let lost = self
             .volumes()
@@ -496,16 +501,16 @@ impl State {
     }
 }
 
-/// Records what was read back after a new copy. `verify_ms`: the shares of this much time cover the
-/// whole repository.
-fn record_reading(repository: &mut Repository, copy: &CopyRecord, verify_ms: u64) {
-    let facts = copy.facts.unwrap_or_default();
+/// Records what was read back after a new backup. `verify_ms`: the shares of this much time cover
+/// the whole repository.
+fn record_reading(repository: &mut Repository, backup: &CopyRecord, verify_ms: u64) {
+    let facts = backup.facts.unwrap_or_default();
     if facts.is_unverified.is_some() {
-        let first_ms = repository.unverified_ms.map_or(copy.at_ms, |(first_ms, _)| first_ms);
-        repository.unverified_ms = Some((first_ms, copy.at_ms));
+        let first_ms = repository.unverified_ms.map_or(backup.at_ms, |(first_ms, _)| first_ms);
+        repository.unverified_ms = Some((first_ms, backup.at_ms));
         // The round begins anew. A share that grew with each failure would never fit under a daily
         // cap.
-        repository.read_until_ms = Some(copy.at_ms);
+        repository.read_until_ms = Some(backup.at_ms);
         return;
     }
     if let Some(until_ms) = facts.read_until_ms {
@@ -520,8 +525,8 @@ fn record_reading(repository: &mut Repository, copy: &CopyRecord, verify_ms: u64
             Some(_) => {}
         }
     }
-    if copy.is_proved {
-        repository.proved_ms = Some(copy.at_ms);
+    if backup.is_proved {
+        repository.proved_ms = Some(backup.at_ms);
         repository.unverified_ms = None;
     }
 }

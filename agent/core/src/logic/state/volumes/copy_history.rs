@@ -1,6 +1,6 @@
-//! The history of a volume: which copies it has, and how long they stay.
+//! The history of a volume: which backups it has, and how long they stay.
 //!
-//! Copies belong to a name. Whatever data gets the name, by a restore, an undo, an import or as a
+//! Backups belong to a name. Whatever data gets the name, by a restore, an undo, an import or as a
 //! new volume, gets its repositories too. While no volume has the name, its repositories are
 //! *left*: they stay for `keep`, and can be listed and restored.
 
@@ -32,13 +32,13 @@ impl State {
 
     /// The repositories whose name no volume has. Their `keep` counts from `changed_ms`.
     pub fn left_repositories(&self) -> impl Iterator<Item = (u64, &Repository)> {
-        let all = self.repositories().filter(|(_, copies)| {
-            self.allows(kinds::HISTORY) && !copies.is_over && copies.newest.is_some()
+        let all = self.repositories().filter(|(_, repository)| {
+            self.allows(kinds::HISTORY) && !repository.is_over && repository.newest.is_some()
         });
-        all.filter(|(_, copies)| self.volume(copies.volume_name()).is_none())
+        all.filter(|(_, repository)| self.volume(repository.volume_name()).is_none())
     }
 
-    /// Called when a volume has got this name. `restored_ms`: the time of the copy from which it
+    /// Called when a volume has got this name. `restored_ms`: the time of the backup from which it
     /// has just been filled.
     pub(super) fn gather_backups(&mut self, name: &str, restored_ms: Option<u64>) {
         if !self.allows(kinds::HISTORY) {
@@ -49,15 +49,14 @@ impl State {
         };
         let of_move: Vec<u64> =
             self.moving().iter().flat_map(|moving| &moving.parts).map(|part| part.new).collect();
-        for copies in self
-            .change_repositories()
-            .filter(|copies| copies.volume_name() == name && !of_move.contains(&copies.volume))
-        {
-            let is_source = restored_ms.is_some() && restored_ms == copies.at_ms();
-            copies.former = Some(copies.former.unwrap_or(copies.volume))
+        for repository in self.change_repositories().filter(|repository| {
+            repository.volume_name() == name && !of_move.contains(&repository.volume)
+        }) {
+            let is_source = restored_ms.is_some() && restored_ms == repository.at_ms();
+            repository.former = Some(repository.former.unwrap_or(repository.volume))
                 .filter(|copied| *copied != volume.number && !is_source);
-            copies.volume = volume.number;
-            copies.is_due &= copies.node() != Some(volume.node);
+            repository.volume = volume.number;
+            repository.is_due &= repository.node() != Some(volume.node);
         }
     }
 
@@ -65,55 +64,60 @@ impl State {
     pub(super) fn leave_backups(&mut self, volume: u64) {
         let now = self.stamp_ms;
         let has_history = self.allows(kinds::HISTORY);
-        for copies in
-            self.change_repositories().filter(|copies| has_history && copies.volume == volume)
+        for repository in self
+            .change_repositories()
+            .filter(|repository| has_history && repository.volume == volume)
         {
-            (copies.is_due, copies.is_over, copies.changed_ms, copies.held) =
-                (false, copies.newest.is_none(), now, None);
-            copies.waited_ms = None;
+            (repository.is_due, repository.is_over, repository.changed_ms, repository.held) =
+                (false, repository.newest.is_none(), now, None);
+            repository.waited_ms = None;
         }
     }
 
     /// Called when the ceiling has risen, and for a restored backup. Before [`kinds::HISTORY`],
-    /// copies stayed with the data from which they were made.
+    /// backups stayed with the data from which they were made.
     pub(in crate::logic::state) fn begin_history(&mut self) {
         let names: Vec<String> = self.volumes().map(|(name, _)| name.to_owned()).collect();
         names.iter().for_each(|name| self.gather_backups(name, None));
-        let left =
-            self.repositories().filter(|(_, copies)| self.volume(copies.volume_name()).is_none());
-        let left: BTreeSet<u64> = left.map(|(_, copies)| copies.volume).collect();
+        let left = self
+            .repositories()
+            .filter(|(_, repository)| self.volume(repository.volume_name()).is_none());
+        let left: BTreeSet<u64> = left.map(|(_, repository)| repository.volume).collect();
         left.into_iter().for_each(|volume| self.leave_backups(volume));
     }
 
-    /// The last copy before this volume lost most of its data.
-    pub(crate) fn held_copy(&self, volume: u64) -> Option<&CopyRecord> {
-        self.repositories_of(volume).find_map(|(_, copies)| copies.held.as_ref())
+    /// The last backup before this volume lost most of its data.
+    pub(crate) fn held_backup(&self, volume: u64) -> Option<&CopyRecord> {
+        self.repositories_of(volume).find_map(|(_, repository)| repository.held.as_ref())
     }
 
     /// The repositories on this node with data that no volume has any more: it has vanished, or its
-    /// volume was removed. The copies of a removed volume do not keep a lost machine from being
+    /// volume was removed. The backups of a removed volume do not keep a lost machine from being
     /// replaced.
     pub(super) fn last_data_on(&self, node: NodeId) -> impl Iterator<Item = &Repository> {
-        let held =
-            self.repositories().filter(|(_, copies)| copies.held.is_some() && !copies.is_over);
+        let held = self
+            .repositories()
+            .filter(|(_, repository)| repository.held.is_some() && !repository.is_over);
         let stays = self.is_present(node)
             && self.nodes.get(&node).is_some_and(|node| !self.is_leaving(node));
         let left = self.left_repositories().filter(move |_| stays);
-        held.chain(left).map(|(_, copies)| copies).filter(move |copies| copies.node() == Some(node))
+        held.chain(left)
+            .map(|(_, repository)| repository)
+            .filter(move |repository| repository.node() == Some(node))
     }
 
-    /// Compares a new copy with those before it.
+    /// Compares a new backup with those before it.
     pub(super) fn hold_if_shrunk(&mut self, volume: u64, new: &CopyRecord) {
-        match self.held_copy(volume) {
+        match self.held_backup(volume) {
             Some(held) if new.has_lost_most_of(held) => return,
-            _ => self.release_copies(volume),
+            _ => self.release_backups(volume),
         }
         let fuller = self
-            .current_copy(volume)
+            .current_backup(volume)
             .filter(|(_, before)| new.has_lost_most_of(before))
             .map(|(number, _)| number);
-        if let Some(copies) = fuller.and_then(|number| self.change_repository(number)) {
-            copies.held.clone_from(&copies.newest);
+        if let Some(repository) = fuller.and_then(|number| self.change_repository(number)) {
+            repository.held.clone_from(&repository.newest);
         }
     }
 
@@ -123,49 +127,51 @@ impl State {
                 volume: bounded(name, NAME_BYTES_MAX),
             });
         };
-        self.release_copies(volume.number);
+        self.release_backups(volume.number);
         self.forget_dropped_writes(|volume, _| volume == name);
         CommandOutcome::Done
     }
 
-    fn release_copies(&mut self, volume: u64) {
+    fn release_backups(&mut self, volume: u64) {
         self.change_repositories()
-            .filter(|copies| copies.volume == volume)
-            .for_each(|copies| copies.held = None);
+            .filter(|repository| repository.volume == volume)
+            .for_each(|repository| repository.held = None);
     }
 
-    /// Called when the repository `newest` has got a copy. Only a new copy ends old ones, so a
+    /// Called when the repository `newest` has got a backup. Only a new backup ends old ones, so a
     /// volume never loses its last.
     pub(super) fn end_old_repositories(&mut self, volume: u64, newest: u64) {
-        let held_ms = self.held_copy(volume).map(|held| held.at_ms);
+        let held_ms = self.held_backup(volume).map(|held| held.at_ms);
         let mut others: Vec<(u64, &Repository)> = self
             .repositories_of(volume)
-            .filter(|(number, copies)| *number != newest && copies.newest.is_some())
+            .filter(|(number, repository)| *number != newest && repository.newest.is_some())
             .collect();
         let count = others.len() + 1;
         // The last sound repository before the new one stays in any case: after a long time without
-        // copies, it is the whole history.
+        // backups, it is the whole history.
         let previous = others
             .iter()
-            .filter(|(_, copies)| copies.damaged_ms.is_none())
-            .max_by_key(|(_, copies)| copies.at_ms());
+            .filter(|(_, repository)| repository.damaged_ms.is_none())
+            .max_by_key(|(_, repository)| repository.at_ms());
         let previous = previous.map(|(number, _)| *number);
-        others.retain(|(number, copies)| {
-            Some(*number) != previous && Some(copies.made_ms) > held_ms && !self.is_read(*number)
+        others.retain(|(number, repository)| {
+            Some(*number) != previous
+                && Some(repository.made_ms) > held_ms
+                && !self.is_read(*number)
         });
-        let at_ms = |copies: &Repository| copies.at_ms().unwrap_or_default();
-        // `expire_copies` ends the cluster's own repositories, because it knows which copies must
+        let at_ms = |repository: &Repository| repository.at_ms().unwrap_or_default();
+        // `expire_backups` ends the cluster's own repositories, because it knows which backups must
         // stay.
         let whole = others
             .iter()
-            .filter(|(_, copies)| !self.allows(kinds::PRUNING) || copies.origin.is_some());
-        let expired = whole.filter(|(_, copies)| {
-            self.stamp_ms >= at_ms(copies).saturating_add(self.kept_ms(&copies.name))
+            .filter(|(_, repository)| !self.allows(kinds::PRUNING) || repository.origin.is_some());
+        let expired = whole.filter(|(_, repository)| {
+            self.stamp_ms >= at_ms(repository).saturating_add(self.kept_ms(&repository.name))
         });
         let expired: Vec<u64> = expired.map(|(number, _)| *number).collect();
         let shortest = others
             .iter()
-            .min_by_key(|(_, copies)| at_ms(copies).saturating_sub(copies.made_ms))
+            .min_by_key(|(_, repository)| at_ms(repository).saturating_sub(repository.made_ms))
             .map(|(number, _)| *number);
         if expired.is_empty()
             && count > REPOSITORIES_PER_VOLUME_MAX
@@ -177,8 +183,8 @@ impl State {
             );
         }
         for number in expired {
-            if let Some(copies) = self.change_repository(number) {
-                copies.is_over = true;
+            if let Some(repository) = self.change_repository(number) {
+                repository.is_over = true;
             }
         }
     }
@@ -192,11 +198,11 @@ impl State {
 
     /// Deletes a repository because a person asks (`early`), or because it was left `keep` ago.
     pub(super) fn delete_repository(&mut self, number: u64, early: bool) -> CommandOutcome {
-        let is_due = |copies: &Repository| {
-            self.stamp_ms >= copies.changed_ms.saturating_add(self.kept_ms(&copies.name))
+        let is_due = |repository: &Repository| {
+            self.stamp_ms >= repository.changed_ms.saturating_add(self.kept_ms(&repository.name))
         };
         if self.is_read(number)
-            || self.repository(number).is_some_and(|copies| copies.newest.is_none())
+            || self.repository(number).is_some_and(|repository| repository.newest.is_none())
         {
             return CommandOutcome::refused(
                 "in_use",
@@ -204,7 +210,9 @@ impl State {
             );
         }
         if !early
-            && !self.left_repositories().any(|(left, copies)| left == number && is_due(copies))
+            && !self
+                .left_repositories()
+                .any(|(left, repository)| left == number && is_due(repository))
         {
             return CommandOutcome::refused(
                 "stale",
@@ -226,13 +234,13 @@ impl State {
     pub(super) fn waited(&mut self, ms: u64) -> CommandOutcome {
         let left: Vec<u64> = self.left_repositories().map(|(number, _)| number).collect();
         let Some(volumes) = &mut self.volumes else { return CommandOutcome::Done };
-        let copies = volumes
+        let waits = volumes
             .repositories
             .iter_mut()
             .filter(|(number, _)| left.contains(number))
-            .map(|(_, copies)| &mut copies.waited_ms);
+            .map(|(_, repository)| &mut repository.waited_ms);
         for waited_ms in
-            copies.chain(volumes.trashed.values_mut().map(|volume| &mut volume.waited_ms))
+            waits.chain(volumes.trashed.values_mut().map(|volume| &mut volume.waited_ms))
         {
             *waited_ms = Some(waited_ms.unwrap_or(0).saturating_add(ms));
         }
@@ -244,9 +252,9 @@ impl State {
         if !self.allows(kinds::HISTORY) {
             return;
         }
-        let there = self
-            .repositories()
-            .filter(|(_, copies)| copies.node() == Some(node) && copies.newest.is_some());
+        let there = self.repositories().filter(|(_, repository)| {
+            repository.node() == Some(node) && repository.newest.is_some()
+        });
         let there: Vec<u64> = there.map(|(number, _)| number).collect();
         for number in there {
             self.end_repository(number, "its node was removed");
@@ -254,47 +262,52 @@ impl State {
     }
 
     fn end_repository(&mut self, number: u64, why: &str) {
-        let Some(copies) = self.change_repository(number).filter(|copies| !copies.is_over) else {
+        let Some(repository) =
+            self.change_repository(number).filter(|repository| !repository.is_over)
+        else {
             return;
         };
-        copies.is_over = true;
-        let name = copies.volume_name().to_owned();
+        repository.is_over = true;
+        let name = repository.volume_name().to_owned();
         self.event("volume.copies_deleted", &name, &format!("repository {number}: {why}"));
     }
 
-    /// Bounds the lists of earlier copies. Those that a message names stay listed.
+    /// Bounds the lists of earlier backups. Those that a message names stay listed.
     pub(super) fn thin_out_lists(&mut self) {
         let max = (EARLIER_COPIES_MAX / self.repositories().count().max(1))
             .min(EARLIER_COPIES_PER_REPOSITORY_MAX);
-        let held = self.repositories().filter_map(|(_, copies)| Some(copies.held.as_ref()?.at_ms));
-        let long = self
-            .repositories()
-            .filter(|(_, copies)| copies.earlier.len() > max && self.allows(kinds::PRUNING));
-        let verified = long.filter_map(|(_, copies)| self.verified_ms(copies.volume));
-        let named: BTreeSet<u64> = self.update_copy_times().chain(held).chain(verified).collect();
-        for copies in self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut())
+        let held =
+            self.repositories().filter_map(|(_, repository)| Some(repository.held.as_ref()?.at_ms));
+        let long = self.repositories().filter(|(_, repository)| {
+            repository.earlier.len() > max && self.allows(kinds::PRUNING)
+        });
+        let verified = long.filter_map(|(_, repository)| self.verified_ms(repository.volume));
+        let named: BTreeSet<u64> = self.update_backup_times().chain(held).chain(verified).collect();
+        for repository in
+            self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut())
         {
-            thin_out(&mut copies.earlier, max, self.stamp_ms, &named);
+            thin_out(&mut repository.earlier, max, self.stamp_ms, &named);
         }
     }
 }
 
-/// Drops copies from the list until `max` are left. Each round drops the copy whose removal leaves
-/// the smallest gap, relative to the age of that gap. The first and last copies are always kept,
-/// and so are those of the times in `named`.
-fn thin_out(copies: &mut Vec<EarlierCopy>, max: usize, now: u64, named: &BTreeSet<u64>) {
-    while copies.len() > max {
+/// Drops backups from the list until `max` are left. Each round drops the backup whose removal
+/// leaves the smallest gap, relative to the age of that gap. The first and last backups are always
+/// kept, and so are those of the times in `named`.
+fn thin_out(backups: &mut Vec<EarlierCopy>, max: usize, now: u64, named: &BTreeSet<u64>) {
+    while backups.len() > max {
         let gap = |at: &usize| {
-            let before = copies[at - 1].at_ms;
-            let after = copies[at + 1].at_ms;
+            let before = backups[at - 1].at_ms;
+            let after = backups[at + 1].at_ms;
             (u128::from(after.saturating_sub(before)) << 20)
                 / u128::from(now.saturating_sub(before).max(1))
         };
-        let Some(at) =
-            (1..copies.len() - 1).filter(|at| !named.contains(&copies[*at].at_ms)).min_by_key(gap)
+        let Some(at) = (1..backups.len() - 1)
+            .filter(|at| !named.contains(&backups[*at].at_ms))
+            .min_by_key(gap)
         else {
             return;
         };
-        copies.remove(at);
+        backups.remove(at);
     }
 }

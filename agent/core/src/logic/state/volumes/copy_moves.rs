@@ -1,8 +1,8 @@
 //! Moves a repository to another node, so that a volume's history outlives the node that has kept
 //! it.
 //!
-//! The files go into a new repository without a name. Meanwhile the old one gets no copies. One log
-//! entry then gives its record to the new one, so a failed move needs no rollback.
+//! The files go into a new repository without a name. Meanwhile the old one gets no backups. One
+//! log entry then gives its record to the new one, so a failed move needs no rollback.
 
 use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
@@ -12,23 +12,27 @@ use disco_model::{
 
 impl State {
     /// The repositories that move, each with its number and that of its successor.
-    pub(crate) fn moving_copies(&self) -> impl Iterator<Item = (u64, &Repository, u64)> {
-        self.repositories().filter_map(|(number, copies)| Some((number, copies, copies.moves_to?)))
+    pub(crate) fn moving_backups(&self) -> impl Iterator<Item = (u64, &Repository, u64)> {
+        self.repositories()
+            .filter_map(|(number, repository)| Some((number, repository, repository.moves_to?)))
     }
 
-    pub(super) fn move_copies(&mut self, number: u64, to: NodeId) -> CommandOutcome {
-        let there =
-            self.repository(number).filter(|copies| !copies.is_over && copies.newest.is_some());
-        let Some((copies, from)) = there.and_then(|copies| Some((copies, copies.node()?))) else {
+    pub(super) fn move_backups(&mut self, number: u64, to: NodeId) -> CommandOutcome {
+        let there = self
+            .repository(number)
+            .filter(|repository| !repository.is_over && repository.newest.is_some());
+        let Some((repository, from)) =
+            there.and_then(|repository| Some((repository, repository.node()?)))
+        else {
             return CommandOutcome::refused(
                 "not_found",
                 format!("no node has backups with the number {number}"),
             );
         };
-        if from == to || copies.moves_to.is_some() {
+        if from == to || repository.moves_to.is_some() {
             return CommandOutcome::Done;
         }
-        if !self.nodes.get(&to).is_some_and(|node| self.takes_copies(node)) {
+        if !self.nodes.get(&to).is_some_and(|node| self.takes_backups(node)) {
             return CommandOutcome::refused("no_place", format!("node {to} takes no backups"));
         }
         if self.repositories().count() >= self.capacity().repositories {
@@ -36,25 +40,25 @@ impl State {
                        deletes old ones";
             return CommandOutcome::refused("limit", why.into());
         }
-        let keeper = match self.folder_for(copies.volume_name()) {
-            Some(folder) if copies.is_in_folder() => RepositoryLocation::Folder(to, folder),
+        let keeper = match self.folder_for(repository.volume_name()) {
+            Some(folder) if repository.is_in_folder() => RepositoryLocation::Folder(to, folder),
             _ => RepositoryLocation::Node(to),
         };
         let volumes = self.volumes.get_or_insert_default();
         volumes.last += 1;
         let new = volumes.last;
         volumes.repositories.insert(new, Repository::new(0, "", keeper, self.stamp_ms));
-        volumes.repositories.entry(number).and_modify(|copies| copies.moves_to = Some(new));
+        volumes.repositories.entry(number).and_modify(|repository| repository.moves_to = Some(new));
         CommandOutcome::Done
     }
 
-    pub(super) fn copies_moved(&mut self, to: u64, problem: Option<&str>) -> CommandOutcome {
-        let source = self.moving_copies().find(|(.., new)| *new == to);
+    pub(super) fn backups_moved(&mut self, to: u64, problem: Option<&str>) -> CommandOutcome {
+        let source = self.moving_backups().find(|(.., new)| *new == to);
         let Some((number, old)) = source.map(|(number, old, _)| (number, old.clone())) else {
             return CommandOutcome::Done;
         };
         match (problem, self.repository(to).map(|new| new.keeper.clone())) {
-            (Some(why), _) => self.end_copy_move(number, why),
+            (Some(why), _) => self.end_backup_move(number, why),
             // If a restore has begun to read the old one, the move is completed after it.
             (None, Some(keeper)) if !self.is_read(number) => {
                 let repositories = &mut self.volumes.get_or_insert_default().repositories;
@@ -68,23 +72,23 @@ impl State {
     }
 
     /// Cancels the moves that have lost one of their repositories.
-    pub(super) fn check_copy_moves(&mut self) {
+    pub(super) fn check_backup_moves(&mut self) {
         let broken = self
-            .moving_copies()
+            .moving_backups()
             .filter(|(_, old, new)| old.is_over || self.repository(*new).is_none());
         for number in broken.map(|(number, ..)| number).collect::<Vec<_>>() {
-            self.end_copy_move(number, "they were deleted, or the new node was removed");
+            self.end_backup_move(number, "they were deleted, or the new node was removed");
         }
-        let awaited: Vec<u64> = self.moving_copies().map(|(.., new)| new).collect();
-        for (number, copies) in self.volumes.iter_mut().flat_map(|all| &mut all.repositories) {
-            copies.is_over |= copies.name.is_empty() && !awaited.contains(number);
+        let awaited: Vec<u64> = self.moving_backups().map(|(.., new)| new).collect();
+        for (number, repository) in self.volumes.iter_mut().flat_map(|all| &mut all.repositories) {
+            repository.is_over |= repository.name.is_empty() && !awaited.contains(number);
         }
     }
 
-    fn end_copy_move(&mut self, number: u64, why: &str) {
-        let Some(copies) = self.change_repository(number) else { return };
-        copies.moves_to = None;
-        let name = copies.volume_name().to_owned();
+    fn end_backup_move(&mut self, number: u64, why: &str) {
+        let Some(repository) = self.change_repository(number) else { return };
+        repository.moves_to = None;
+        let name = repository.volume_name().to_owned();
         let why = bounded(&format!("its backups have not moved: {why}"), EVENT_TEXT_BYTES_MAX);
         self.event("volume.not_moved", &name, &why);
     }

@@ -1,5 +1,5 @@
-//! Restores a volume from a copy. The data goes into a new volume, which gets its name only when it
-//! is complete.
+//! Restores a volume from a backup. The data goes into a new volume, which gets its name only when
+//! it is complete.
 
 use crate::logic::{
     kinds,
@@ -15,7 +15,7 @@ use disco_model::{
 
 impl State {
     /// Prepares a new volume that is restored from this repository. The volume is filled from the
-    /// copy that was made at `at_ms`, or by default the newest copy.
+    /// backup that was made at `at_ms`, or by default the newest backup.
     pub(super) fn volume_from_copy(
         &mut self,
         name: String,
@@ -78,7 +78,7 @@ impl State {
     }
 
     /// Whether this is a folder of a node that has left the cluster. Only such a bind mount is
-    /// filled from a copy.
+    /// filled from a backup.
     pub(super) fn is_lost_bind_mount(&self, name: &str) -> bool {
         self.allows(kinds::PLACES)
             && name.starts_with('/')
@@ -87,8 +87,8 @@ impl State {
 
     /// Called when a restored volume is complete. The new volume gets its name, and the volume that
     /// had this name becomes a given-up volume (see `trash.rs`). The old volume's data may be newer
-    /// than the copy, so that data stays until a user deletes it.
-    pub(super) fn replace_by_copy(&mut self, number: u64) -> CommandOutcome {
+    /// than the backup, so that data stays until a user deletes it.
+    pub(super) fn replace_by_backup(&mut self, number: u64) -> CommandOutcome {
         let trashed = |state: &State| {
             state.volumes.as_ref().and_then(|volumes| volumes.trashed.get(&number)).cloned()
         };
@@ -113,18 +113,18 @@ impl State {
             && let Some(volumes) = self.volumes.as_mut()
         {
             volumes.trashed.entry(present).and_modify(|old| old.stays = true);
-            // The new volume takes over the old volume's repositories, so the old copies stay until
-            // new copies exist on another node.
+            // The new volume takes over the old volume's repositories, so the old backups stay
+            // until new backups exist on another node.
             volumes
                 .repositories
                 .values_mut()
-                .filter(|copies| copies.volume == present)
-                .for_each(|copies| copies.volume = number);
+                .filter(|repository| repository.volume == present)
+                .for_each(|repository| repository.volume = number);
         }
         CommandOutcome::Done
     }
 
-    /// Called when the copy for this new volume is damaged. Goes on with the next older copy,
+    /// Called when the backup for this new volume is damaged. Goes on with the next older backup,
     /// unless a person has chosen the time. If all are damaged, a volume with another name gets
     /// what is readable of the newest one. Returns false if there is nothing more to try.
     pub(super) fn take_another_backup(&mut self, number: u64) -> bool {
@@ -142,26 +142,28 @@ impl State {
         let tried = new.copy.clone()?;
         let began_with = new.copy.as_ref()?.began_with?;
         let first = self.repository(began_with)?;
-        // `LATEST` may be newer than the copy whose time it has.
+        // `LATEST` may be newer than the backup whose time it has.
         let before_ms = new.record.restored_ms? + u64::from(tried.snapshot == LATEST);
         let reachable = self
             .repositories_of(first.volume)
-            .filter(|(_, copies)| copies.node().is_none_or(|node| self.is_present(node)));
-        let listed = reachable
-            .filter(|(_, copies)| copies.is_displaced == first.is_displaced)
-            .flat_map(|(repository, copies)| copies.listed().map(move |copy| (repository, copy)));
+            .filter(|(_, backups)| backups.node().is_none_or(|node| self.is_present(node)));
+        let listed =
+            reachable.filter(|(_, backups)| backups.is_displaced == first.is_displaced).flat_map(
+                |(repository, backups)| backups.listed().map(move |backup| (repository, backup)),
+            );
         // Nobody watches `on_loss`, so it does not go back to data that a person has replaced.
         let lost = if tried.together.is_empty() { None } else { self.volume(&new.name) };
         let is_own = |at_ms: u64| {
             lost.is_none_or(|lost| at_ms >= lost.made_ms || Some(at_ms) == lost.restored_ms)
         };
         match listed
-            .filter(|(_, copy)| copy.at_ms < before_ms && is_own(copy.at_ms))
-            .max_by_key(|(_, copy)| copy.at_ms)
+            .filter(|(_, backup)| backup.at_ms < before_ms && is_own(backup.at_ms))
+            .max_by_key(|(_, backup)| backup.at_ms)
         {
-            Some((repository, copy)) => {
-                Some((CopySource { repository, snapshot: copy.snapshot(), ..tried }, copy.at_ms))
-            }
+            Some((repository, backup)) => Some((
+                CopySource { repository, snapshot: backup.snapshot(), ..tried },
+                backup.at_ms,
+            )),
             None if first.volume_name() == new.name => None,
             None => Some((
                 CopySource {

@@ -25,7 +25,7 @@ impl State {
         let what = match step {
             DiskCleanupStep::Freed(bytes) => format!("{} of unused images and layers", size(bytes)),
             DiskCleanupStep::Copies => {
-                return self.delete_copies_for_room(&RepositoryLocation::Node(id));
+                return self.delete_backups_for_room(&RepositoryLocation::Node(id));
             }
             DiskCleanupStep::Version => {
                 let Some((project, number)) = self.spare_version() else {

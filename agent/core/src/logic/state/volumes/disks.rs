@@ -328,14 +328,14 @@ impl State {
             };
             let is_there = volume.node == to && disk.step == DiskStep::Ready;
             if !is_there && let Err(why) = self.check_can_go(disk, to) {
-                let copy = format!(
+                let way_out = format!(
                     "; `disco volume backup {other}` and `disco volume restore {other} --to NODE` \
                      make a disk in another zone"
                 );
                 let is_elsewhere = self.disk_zone(to).is_some_and(|zone| zone != disk.zone);
                 return CommandOutcome::refused(
                     "invalid",
-                    if is_elsewhere { why + &copy } else { why },
+                    if is_elsewhere { why + &way_out } else { why },
                 );
             }
             targets.push((volume.number, (!is_there).then_some(to)));

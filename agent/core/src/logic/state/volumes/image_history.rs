@@ -130,8 +130,8 @@ impl State {
         })
     }
 
-    /// The newest copy that no image has changed which is newer than that of `old`.
-    pub(in crate::logic::state) fn copy_before_change(
+    /// The newest backup that no image has changed which is newer than that of `old`.
+    pub(in crate::logic::state) fn backup_before_change(
         &self,
         name: &str,
         old: &ServiceSpec,
@@ -139,10 +139,10 @@ impl State {
     ) -> Option<EarlierCopy> {
         let changed_ms =
             self.first_newer_writer(name, old, volume).map_or(u64::MAX, |writer| writer.since_ms);
-        let copies = self
+        let backups = self
             .repositories_of(self.volume(volume)?.number)
-            .flat_map(|(_, copies)| copies.listed());
-        copies.filter(|copy| copy.at_ms <= changed_ms).max_by_key(|copy| copy.at_ms)
+            .flat_map(|(_, repository)| repository.listed());
+        backups.filter(|backup| backup.at_ms <= changed_ms).max_by_key(|backup| backup.at_ms)
     }
 
     /// Another service counts if it has run the present image of this one, or if this one is gone.
@@ -164,7 +164,7 @@ impl State {
     }
 }
 
-/// `VolumeRecord::writers` for a copy of this time.
+/// `VolumeRecord::writers` for a backup of this time.
 pub(super) fn writers_until(volume: &VolumeRecord, at_ms: u64) -> Option<Vec<VolumeWriter>> {
     Some(
         volume.writers.as_ref()?.iter().filter(|writer| writer.since_ms < at_ms).cloned().collect(),

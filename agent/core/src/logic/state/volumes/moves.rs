@@ -196,9 +196,11 @@ impl State {
                     ..TrashedVolume::new(name.clone(), left, self.stamp_ms)
                 },
             );
-            for copies in volumes.repositories.values_mut().filter(|copies| copies.volume == old) {
-                copies.volume = new;
-                copies.is_due &= copies.node() != Some(moving.to);
+            for repository in
+                volumes.repositories.values_mut().filter(|repository| repository.volume == old)
+            {
+                repository.volume = new;
+                repository.is_due &= repository.node() != Some(moving.to);
             }
             self.event("volume.moved", &name, &to);
         }

@@ -1,5 +1,5 @@
 //! Implements the volume option `on_loss`: if a node is lost, the cluster automatically replaces
-//! its volumes with their newest copies.
+//! its volumes with their newest backups.
 //!
 //! Each task that may write to these volumes must run under a lease (a time-limited permission, see
 //! `model::volumes::lease`). The restore begins only after that lease has expired, so the task has
@@ -26,7 +26,7 @@ use disco_model::{
 pub struct LossRecovery {
     /// How long the node must be silent before the restore begins.
     pub after_ms: u64,
-    /// The volumes, each with the repository of its newest copy.
+    /// The volumes, each with the repository of its newest backup.
     pub parts: Vec<(String, u64)>,
 }
 
@@ -56,12 +56,12 @@ impl State {
                 loss.after_ms.max(after_ms.ok_or_else(|| {
                     format!("its services also use {name}, which has no `on_loss`")
                 })?);
-            let lacks_copy =
+            let lacks_backup =
                 || format!("{name} has no backup; `disco volume backup {name}` makes one");
-            let (repository, _) = self.copy_for_loss(volume).ok_or_else(lacks_copy)?;
+            let (repository, _) = self.backup_for_loss(volume).ok_or_else(lacks_backup)?;
             if let Some(keeper) = self
                 .repository(repository)
-                .and_then(|copies| copies.node())
+                .and_then(|backups| backups.node())
                 .filter(|keeper| !self.is_present(*keeper))
             {
                 return Err(format!(
@@ -112,7 +112,7 @@ impl State {
             .is_some_and(|node| matches!(node.state, NodeState::Ready | NodeState::Draining))
     }
 
-    /// The new volumes that are being filled from copies.
+    /// The new volumes that are being filled from backups.
     pub(super) fn arriving(&self) -> impl Iterator<Item = (&TrashedVolume, &CopySource)> {
         self.trashed_volumes()
             .filter(|new| !new.is_over)
@@ -156,12 +156,12 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Records that the new volume with this number has received all data from its copy.
+    /// Records that the new volume with this number has received all data from its backup.
     pub(super) fn volume_filled(&mut self, number: u64) -> CommandOutcome {
         self.check_losses();
         let Some(source) = self.change_source(number).filter(|source| !source.together.is_empty())
         else {
-            return self.replace_by_copy(number);
+            return self.replace_by_backup(number);
         };
         source.is_filled = true;
         let filled = self
@@ -191,7 +191,7 @@ impl State {
             {
                 new.record.dropped = is_recorded.then_some(dropped);
             }
-            self.replace_by_copy(new.record.number);
+            self.replace_by_backup(new.record.number);
             let age = rough(dropped.copy_age_ms);
             self.event(
                 "volume.restored",

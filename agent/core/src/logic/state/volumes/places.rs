@@ -30,7 +30,7 @@ impl State {
         self.script_of(project)?.backups.as_deref()
     }
 
-    /// Where the volume's next copy goes, unless that is a node's data folder.
+    /// Where the volume's next backup goes, unless that is a node's data folder.
     pub fn place_for(&self, volume: &str) -> Option<BackupPlace> {
         let project = self.project_of_volume(volume);
         self.place_with(&project, self.backup_options(&project))
@@ -187,13 +187,13 @@ impl State {
     pub(crate) fn volumes_with_unsaved_password(&self) -> Vec<&str> {
         let saved: BTreeSet<&str> = self
             .repositories()
-            .filter(|(_, copies)| copies.is_password_saved.is_some())
-            .map(|(_, copies)| copies.name.as_str())
+            .filter(|(_, repository)| repository.is_password_saved.is_some())
+            .map(|(_, repository)| repository.name.as_str())
             .collect();
         let mut names = Vec::new();
         for (name, volume) in self.volumes().filter(|(name, _)| self.place_for(name).is_some()) {
             let is_unsaved = match self.last_tried(volume) {
-                Some(copies) => !saved.contains(copies.name.as_str()),
+                Some(repository) => !saved.contains(repository.name.as_str()),
                 None => self.backup_of(name).every_ms.is_some(),
             };
             if is_unsaved {
@@ -205,8 +205,10 @@ impl State {
 
     pub(super) fn password_saved(&mut self, volume: &str) -> CommandOutcome {
         let mut outcome = CommandOutcome::refused("not_found", "this volume has no backups".into());
-        for copies in self.change_repositories().filter(|copies| copies.volume_name() == volume) {
-            copies.is_password_saved = Some(true);
+        for repository in
+            self.change_repositories().filter(|repository| repository.volume_name() == volume)
+        {
+            repository.is_password_saved = Some(true);
             outcome = CommandOutcome::Done;
         }
         outcome

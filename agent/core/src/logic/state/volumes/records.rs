@@ -41,7 +41,7 @@ pub struct Volumes {
     #[n(2)]
     #[cbor(default)]
     pub trashed: BTreeMap<u64, TrashedVolume>,
-    /// The repositories (folders that hold the copies of a volume), by their numbers. Repositories
+    /// The repositories (folders that hold the backups of a volume), by their numbers. Repositories
     /// and volumes share one sequence of numbers.
     #[n(3)]
     #[cbor(default)]
@@ -111,8 +111,8 @@ impl State {
         spec.data().map(|name| self.volume(name).map_or(0, |volume| volume.number)).collect()
     }
 
-    /// The volumes on this node that restored copies have replaced, and that may be newer than
-    /// those copies.
+    /// The volumes on this node that restored backups have replaced, and that may be newer than
+    /// those backups.
     fn kept_aside_on(&self, node: NodeId) -> impl Iterator<Item = &TrashedVolume> {
         let aside = self
             .trashed_volumes()
@@ -121,13 +121,13 @@ impl State {
     }
 
     /// Whether this node and its machine must not be removed, because they hold needed data. Needed
-    /// data is a volume, a mirror, an old volume that was replaced by a restored copy, or the last copy of
-    /// data that is on a lost node, has vanished or was removed.
+    /// data is a volume, a mirror, an old volume that was replaced by a restored backup, or the
+    /// last backup of data that is on a lost node, has vanished or was removed.
     pub(crate) fn holds_data(&self, node: NodeId) -> bool {
         let mut names = self
             .volumes_on(node)
             .chain(self.mirrors_on(node))
-            .chain(self.last_copies_on(node))
+            .chain(self.last_backups_on(node))
             .chain(self.last_data_on(node).map(Repository::volume_name));
         names.next().is_some()
             || self.kept_aside_on(node).next().is_some()
@@ -156,9 +156,9 @@ impl State {
             if let Some(volume) = self.mirrors_on(node).next() {
                 return Some(format!("{name} has the mirror of the volume {volume}"));
             }
-            if let Some(copies) = self.last_data_on(node).next() {
-                let volume = copies.volume_name();
-                return Some(match copies.held {
+            if let Some(repository) = self.last_data_on(node).next() {
+                let volume = repository.volume_name();
+                return Some(match repository.held {
                     Some(_) => format!(
                         "{name} has the last backup of the data that the volume {volume} has lost"
                     ),
@@ -168,7 +168,7 @@ impl State {
                     ),
                 });
             }
-            let copied = self.last_copies_on(node).next()?;
+            let copied = self.last_backups_on(node).next()?;
             return Some(format!(
                 "{name} has the newest backup of the volume {copied}, whose node is lost"
             ));
@@ -278,12 +278,12 @@ impl State {
             .values_mut()
             .chain(volumes.trashed.values_mut().map(|old| &mut old.record));
         records.filter(|volume| volume.number == number).for_each(|volume| volume.node = node);
-        // A copy must be on another node than its volume.
+        // A backup must be on another node than its volume.
         let beside = volumes
             .repositories
             .values_mut()
-            .filter(|copies| copies.volume == number && copies.node() == Some(node));
-        beside.for_each(|copies| copies.is_due = false);
+            .filter(|repository| repository.volume == number && repository.node() == Some(node));
+        beside.for_each(|repository| repository.is_due = false);
     }
 
     /// Gives up a volume at a user's request. If `used` is set, does so even if services use the

@@ -48,19 +48,20 @@ impl State {
                 .entry(other)
                 .and_modify(|other| other.is_replaced = true);
         }
-        let is_own =
-            |copies: &Repository| copies.volume == record.number && copies.is_displaced.is_none();
-        let has_copies = self
+        let is_own = |repository: &Repository| {
+            repository.volume == record.number && repository.is_displaced.is_none()
+        };
+        let has_backups = self
             .repositories_of(record.number)
-            .any(|(_, copies)| is_own(copies) && copies.newest.is_some());
-        for copies in self.change_repositories() {
-            if is_own(copies) {
-                copies.owner = Some(to.clone());
-            } else if copies.volume == record.number {
-                (copies.volume, copies.is_displaced) =
-                    (copies.former.take().unwrap_or_default(), None);
-            } else if copies.volume_name() == to {
-                copies.is_displaced = has_copies.then_some(true);
+            .any(|(_, repository)| is_own(repository) && repository.newest.is_some());
+        for repository in self.change_repositories() {
+            if is_own(repository) {
+                repository.owner = Some(to.clone());
+            } else if repository.volume == record.number {
+                (repository.volume, repository.is_displaced) =
+                    (repository.former.take().unwrap_or_default(), None);
+            } else if repository.volume_name() == to {
+                repository.is_displaced = has_backups.then_some(true);
             }
         }
         let names = record.former_names.get_or_insert_default();
@@ -86,23 +87,23 @@ impl State {
         let is_busy = |name: &&str| {
             is_arriving(name) || merges().any(|merge| merge.from == *name || merge.into == *name)
         };
-        let by_copy = format!(
+        let by_backup = format!(
             "`disco volume backup {name}` and `disco volume restore {name} --as NAME` make a \
              second volume"
         );
         Some(if name.starts_with('/') {
-            format!("{name} is a bind mount: {by_copy}")
+            format!("{name} is a bind mount: {by_backup}")
         } else if to == name {
             "it has this name already".into()
         } else if !project.owns(to) {
-            format!("a volume stays in its project: {by_copy}")
+            format!("a volume stays in its project: {by_backup}")
         } else if to.starts_with('/') || !is_name(&project.short_name(to)) {
             format!(
                 "a volume's name has 1 to {NAME_BYTES_MAX} letters, digits, - and _, not `{}`",
                 bounded(to, NAME_BYTES_MAX)
             )
         } else if self.disk_of(name).is_some() || self.declared_disk(to).is_some() {
-            format!("a `disk` is tied to its name: {by_copy}")
+            format!("a `disk` is tied to its name: {by_backup}")
         } else {
             format!(
                 "data of volume {} is being moved or restored: try again afterwards",

@@ -1,4 +1,4 @@
-//! Standbys: for `on_loss`, the newest copy of a volume lies unpacked on the node that would take
+//! Standbys: for `on_loss`, the newest backup of a volume lies unpacked on the node that would take
 //! over. So the time until the service is back does not grow with the data.
 //!
 //! A standby has the number of a volume, but only an unfinished folder. When the volume's node is
@@ -34,20 +34,20 @@ impl State {
         self.standbys().find(|(_, standby)| standby.number == number)
     }
 
-    /// The copy that `on_loss` would restore, and the number of its repository.
-    pub(crate) fn copy_for_loss(&self, volume: &VolumeRecord) -> Option<(u64, &CopyRecord)> {
+    /// The backup that `on_loss` would restore, and the number of its repository.
+    pub(crate) fn backup_for_loss(&self, volume: &VolumeRecord) -> Option<(u64, &CopyRecord)> {
         let elsewhere = self
             .repositories_of(volume.number)
-            .filter(|(_, copies)| copies.node() != Some(volume.node));
+            .filter(|(_, repository)| repository.node() != Some(volume.node));
         elsewhere
-            .filter_map(|(number, copies)| Some((number, copies.current()?)))
-            .max_by_key(|(_, copy)| copy.at_ms)
+            .filter_map(|(number, repository)| Some((number, repository.current()?)))
+            .max_by_key(|(_, backup)| backup.at_ms)
     }
 
-    /// Like `copy_for_loss`, but only if the standby has not unpacked that copy yet.
+    /// Like `backup_for_loss`, but only if the standby has not unpacked that backup yet.
     pub fn standby_lacks(&self, standby: &StandbyCopy) -> Option<(u64, &CopyRecord)> {
-        self.copy_for_loss(self.volume(&standby.name)?)
-            .filter(|(_, copy)| standby.snapshot.as_ref() != Some(&copy.snapshot))
+        self.backup_for_loss(self.volume(&standby.name)?)
+            .filter(|(_, backup)| standby.snapshot.as_ref() != Some(&backup.snapshot))
     }
 
     pub(super) fn set_standby(&mut self, name: &str, node: Option<NodeId>) -> CommandOutcome {
@@ -120,7 +120,7 @@ impl State {
         let new = self.trashed_volume(number).ok()?;
         let lost = new.copy.as_ref()?.replaces;
         // Without a snapshot, the node may have an old runner, which has finished the folder with
-        // an older copy.
+        // an older backup.
         self.standby_of(lost)
             .filter(|standby| standby.node == new.record.node && standby.snapshot.is_some())?;
         let standby = self.take_standby(lost)?;

@@ -48,7 +48,9 @@ impl State {
             VolumeChange::Copy { name, node, is_planned } => {
                 self.volume_copy(&name, node, is_planned)
             }
-            VolumeChange::Copied { repository, copy } => self.volume_copied(repository, copy),
+            VolumeChange::Copied { repository, copy: backup } => {
+                self.volume_copied(repository, backup)
+            }
             VolumeChange::FromCopy { name, node, repository, import, at_ms } => {
                 self.volume_from_copy(name, node, repository, import, at_ms)
             }
@@ -57,7 +59,7 @@ impl State {
                 self.volume_copy_failed(repository, volume, why, is_full)
             }
             VolumeChange::Damaged { repository, volume, why, is_filled } => {
-                self.copies_damaged(repository, volume, why, is_filled)
+                self.backups_damaged(repository, volume, why, is_filled)
             }
             VolumeChange::Move { name, node } => self.volume_move(&name, node),
             VolumeChange::Moved { repository, step, snapshot } => {
@@ -75,8 +77,8 @@ impl State {
             VolumeChange::Rename { name, to, replace } => self.volume_rename(&name, to, replace),
             VolumeChange::Pruned { repository, round } => self.pruned(repository, round),
             VolumeChange::Waited(ms) => self.waited(ms),
-            VolumeChange::MoveCopies { repository, node } => self.move_copies(repository, node),
-            VolumeChange::CopiesMoved { to, problem } => self.copies_moved(to, problem.as_deref()),
+            VolumeChange::MoveCopies { repository, node } => self.move_backups(repository, node),
+            VolumeChange::CopiesMoved { to, problem } => self.backups_moved(to, problem.as_deref()),
             VolumeChange::Mirror { parts, change } => self.change_mirrors(&parts, change),
             VolumeChange::MoveMirror { name, node } => self.move_mirror(&name, node, false),
             VolumeChange::Promote { name, node } => self.promote_mirror(&name, node),
@@ -91,9 +93,9 @@ impl State {
         };
         self.check_losses();
         self.check_move();
-        self.check_copy_moves();
+        self.check_backup_moves();
         self.check_standbys();
-        self.check_update_copies();
+        self.check_update_backups();
         self.forget_unused_backups();
         outcome
     }
@@ -236,10 +238,10 @@ impl State {
         self.gather_backups(&name, restored_ms);
         self.resume_returns(&name);
         self.return_with_data(&name);
-        // The newest copy has the data that was just given up. If no node takes a copy now, the
+        // The newest backup has the data that was just given up. If no node takes a backup now, the
         // plan asks later.
-        let is_outdated = self.current_copy(number).is_none()
-            && self.repositories_of(number).any(|(_, copies)| copies.former.is_some());
+        let is_outdated = self.current_backup(number).is_none()
+            && self.repositories_of(number).any(|(_, repository)| repository.former.is_some());
         if import.is_none() && is_outdated && self.backup_of(&name).every_ms.is_some() {
             self.volume_copy(&name, None, true);
         }
@@ -346,7 +348,7 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Forgets all given-up volumes and copies on a removed node, because their data is lost with
+    /// Forgets all given-up volumes and backups on a removed node, because their data is lost with
     /// the node.
     pub(in crate::logic::state) fn forget_trashed_on(&mut self, node: NodeId) {
         self.end_backups_on(node);
@@ -362,16 +364,16 @@ impl State {
         // data can arrive any more.
         let with_disks = volumes.trashed.values_mut().filter(|volume| volume.record.node == node);
         with_disks.for_each(|volume| volume.is_over |= volume.import.is_some());
-        // Keep the copies of these volumes on other nodes: those copies are now all that is left of
-        // the data.
+        // Keep the backups of these volumes on other nodes: those backups are now all that is left
+        // of the data.
         if !gone.is_empty() {
             let names: Vec<&str> = gone.iter().map(|(_, volume)| volume.name.as_str()).collect();
             let names = bounded(&names.join(", "), EVENT_TEXT_BYTES_MAX);
             self.event("volume.deleted", &names, "its node was removed");
         }
         self.check_move();
-        self.check_copy_moves();
+        self.check_backup_moves();
         self.check_standbys();
-        self.check_update_copies();
+        self.check_update_backups();
     }
 }

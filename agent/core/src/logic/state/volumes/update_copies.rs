@@ -1,7 +1,7 @@
-//! Copies a volume before a new image starts on it. The old version runs on meanwhile.
+//! Backs up a volume before a new image starts on it. The old version runs on meanwhile.
 //!
-//! `disco plan` says what will happen, and the update keeps its word: if a copy was promised and
-//! fails, the update stops. Where no copy is possible or likely, the plan says so and the update
+//! `disco plan` says what will happen, and the update keeps its word: if a backup was promised and
+//! fails, the update stops. Where no backup is possible or likely, the plan says so and the update
 //! goes on, because it may be the repair that the service needs.
 
 use crate::logic::{kinds, state::State};
@@ -27,14 +27,14 @@ pub const FROM_DOCKER_REGISTRY: &str = "from-docker.invalid";
 /// What happens to a volume before an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UpdateCopyPlan {
-    /// It is copied, or the update stops.
+    /// It is backed up, or the update stops.
     Promised,
-    /// Its first copy is tried. Only its node knows whether that is large.
+    /// Its first backup is tried. Only its node knows whether that is large.
     First,
-    /// A copy is tried, but the update does not depend on it: the last one has failed, or no older
-    /// version could run instead.
+    /// A backup is tried, but the update does not depend on it: the last one has failed, or no
+    /// older version could run instead.
     Tried,
-    /// A copy is tried on the volume's own disk, which may lack the room.
+    /// A backup is tried on the volume's own disk, which may lack the room.
     OwnDisk,
     Off,
     NoPlace,
@@ -107,15 +107,18 @@ impl State {
             .filter(|keeper| self.has_repository_for(volume, keeper));
         let Some(keeper) = keeper else { return Some(UpdateCopyPlan::NoPlace) };
         let open = self.open_repository(volume, &keeper).and_then(|number| self.repository(number));
-        let is_whole = open.is_none_or(|copies| copies.newest.is_none());
-        let copies =
-            self.repositories_of(volume.number).filter_map(|(_, copies)| copies.newest.as_ref());
-        Some(match copies.max_by_key(|copy| copy.at_ms) {
-            // A person has begun this first copy, so it has no limit.
-            None if open.is_some_and(|copies| copies.is_due && !copies.is_planned) => {
+        let is_whole = open.is_none_or(|repository| repository.newest.is_none());
+        let backups = self
+            .repositories_of(volume.number)
+            .filter_map(|(_, repository)| repository.newest.as_ref());
+        Some(match backups.max_by_key(|backup| backup.at_ms) {
+            // A person has begun this first backup, so it has no limit.
+            None if open.is_some_and(|repository| repository.is_due && !repository.is_planned) => {
                 UpdateCopyPlan::Large
             }
-            Some(copy) if is_whole && copy.bytes > COPY_UNASKED_BYTES_MAX => UpdateCopyPlan::Large,
+            Some(backup) if is_whole && backup.bytes > COPY_UNASKED_BYTES_MAX => {
+                UpdateCopyPlan::Large
+            }
             _ if keeper == RepositoryLocation::Node(volume.node) => UpdateCopyPlan::OwnDisk,
             None => UpdateCopyPlan::First,
             Some(_) if self.last_tried(volume).is_some_and(|last| last.failures > 0) => {
@@ -125,9 +128,9 @@ impl State {
         })
     }
 
-    /// Called before the service gets this spec. Asks for the copies, and returns the next value of
-    /// `ServiceRecord::update_copies`.
-    pub(in crate::logic::state) fn copy_before(
+    /// Called before the service gets this spec. Asks for the backups, and returns the next value
+    /// of `ServiceRecord::update_copies`.
+    pub(in crate::logic::state) fn back_up_before(
         &mut self,
         name: &str,
         spec: &ServiceSpec,
@@ -137,10 +140,11 @@ impl State {
         let is_unfinished = old.is_some_and(|old| old.roll != Rollout::Done);
         let last_image = old.and_then(|old| old.specs[&old.rollback_target()?].container.as_ref());
         let goes_back = last_image.is_some_and(|last| has_image(spec, &last.image));
-        let is_used =
-            |copy: &&UpdateCopy| is_unfinished && spec.data().any(|volume| volume == copy.volume);
-        let mut copies: Vec<UpdateCopy> = before.iter().filter(is_used).cloned().collect();
-        copies.iter_mut().for_each(|copy| copy.is_promised &= copy.is_awaited());
+        let is_used = |backup: &&UpdateCopy| {
+            is_unfinished && spec.data().any(|volume| volume == backup.volume)
+        };
+        let mut backups: Vec<UpdateCopy> = before.iter().filter(is_used).cloned().collect();
+        backups.iter_mut().for_each(|backup| backup.is_promised &= backup.is_awaited());
         for (volume, prospect) in self.prospects(name, spec, self.backups_of(name)) {
             if matches!(
                 prospect,
@@ -150,17 +154,18 @@ impl State {
                     | UpdateCopyPlan::OwnDisk
             ) {
                 self.volume_copy(volume, None, true);
-                let earlier = before.iter().find(|copy| copy.volume == volume).and_then(|copy| {
-                    match is_unfinished {
-                        true => copy.earlier.or(copy.copy),
-                        false if goes_back => copy.copy,
-                        false => None,
-                    }
-                });
+                let earlier =
+                    before.iter().find(|backup| backup.volume == volume).and_then(|backup| {
+                        match is_unfinished {
+                            true => backup.earlier.or(backup.copy),
+                            false if goes_back => backup.copy,
+                            false => None,
+                        }
+                    });
                 let step = UpdateCopyStep::Asked(self.stamp_ms);
                 let is_promised = prospect == UpdateCopyPlan::Promised;
-                copies.retain(|copy| copy.volume != volume);
-                copies.push(UpdateCopy {
+                backups.retain(|backup| backup.volume != volume);
+                backups.push(UpdateCopy {
                     volume: volume.to_owned(),
                     step,
                     is_promised,
@@ -169,12 +174,12 @@ impl State {
                 });
             }
         }
-        (!copies.is_empty()).then_some(copies)
+        (!backups.is_empty()).then_some(backups)
     }
 
-    /// Called when a person restarts the service. If a failed copy has stopped its update, this is
-    /// the next attempt.
-    pub(in crate::logic::state) fn copy_again(&mut self, name: &str) {
+    /// Called when a person restarts the service. If a failed backup has stopped its update, this
+    /// is the next attempt.
+    pub(in crate::logic::state) fn back_up_again(&mut self, name: &str) {
         let Some(spec) = self
             .services
             .get(name)
@@ -183,8 +188,8 @@ impl State {
         else {
             return;
         };
-        let copies = self.copy_before(name, &spec);
-        self.services.entry(name.to_owned()).and_modify(|service| service.update_copies = copies);
+        let backups = self.back_up_before(name, &spec);
+        self.services.entry(name.to_owned()).and_modify(|service| service.update_copies = backups);
     }
 
     /// Called when a volume has got other data. A return to the version that worked may have
@@ -203,14 +208,14 @@ impl State {
         }
     }
 
-    /// The volumes for whose copies an update waits.
+    /// The volumes for whose backups an update waits.
     pub fn awaited_volumes(&self) -> BTreeSet<&str> {
-        let copies = self.services.values().flat_map(|service| service.copies().0);
-        copies.filter(|copy| copy.is_awaited()).map(|copy| copy.volume.as_str()).collect()
+        let backups = self.services.values().flat_map(|service| service.copies().0);
+        backups.filter(|backup| backup.is_awaited()).map(|backup| backup.volume.as_str()).collect()
     }
 
-    /// Ends the waits for copies that were made or will not come.
-    pub(in crate::logic::state) fn check_update_copies(&mut self) {
+    /// Ends the waits for backups that were made or will not come.
+    pub(in crate::logic::state) fn check_update_backups(&mut self) {
         let waiting = self
             .services
             .values()
@@ -218,11 +223,11 @@ impl State {
         let news = waiting.map(|service| {
             (
                 service.name.clone(),
-                service.copies().0.iter().map(|copy| self.advanced(copy)).collect(),
+                service.copies().0.iter().map(|backup| self.advanced(backup)).collect(),
             )
         });
-        for (name, copies) in news.collect::<Vec<_>>() {
-            self.services.entry(name).and_modify(|service| service.update_copies = Some(copies));
+        for (name, backups) in news.collect::<Vec<_>>() {
+            self.services.entry(name).and_modify(|service| service.update_copies = Some(backups));
         }
     }
 
@@ -236,10 +241,10 @@ impl State {
         if self.backup_of(&update.volume).every_ms.is_none() {
             return at(UpdateCopyStep::Over);
         }
-        if let Some((_, copy)) =
-            self.current_copy(volume.number).filter(|(_, copy)| copy.at_ms >= asked_ms)
+        if let Some((_, backup)) =
+            self.current_backup(volume.number).filter(|(_, backup)| backup.at_ms >= asked_ms)
         {
-            return UpdateCopy { copy: EarlierCopy::of(copy), ..at(UpdateCopyStep::Over) };
+            return UpdateCopy { copy: EarlierCopy::of(backup), ..at(UpdateCopyStep::Over) };
         }
         let last = self.last_tried(volume);
         let away = [Some(volume.node), last.and_then(Repository::node)]
