@@ -10,7 +10,7 @@ use crate::{
         context::Context,
         files::replace_file,
         guard,
-        modules::sources::{Sources, folder_name},
+        modules::{folder_name, sources::Sources},
     },
     terminal::{
         message::{Exit, Failure},

@@ -11,8 +11,13 @@ mod images;
 mod imports;
 mod project;
 pub mod sources;
+mod stacks;
 pub mod staging;
 mod syntax;
+
+pub use project::project;
+pub(super) use stacks::script_for;
+pub use stacks::{folder_name, is_imported, stack, stack_name_in, stacks_of};
 
 use crate::{
     compose,
@@ -251,7 +256,7 @@ impl Modules {
                         adjusted.adjustments.overrides.push(site);
                         stack = self::stack(context, file, &adjusted)?;
                     }
-                    claim(&mut volumes, &stack)?;
+                    stacks::claim(&mut volumes, &stack)?;
                     found.sources.add(context, &stack, &reading);
                     modules.insert(name, found.add_stack(stack));
                 } else if !modules.contains_key(&name) {
@@ -433,55 +438,6 @@ fn module(context: &Context, name: &str) -> Result<String, String> {
     Ok(text)
 }
 
-/// Records the volumes that this stack owns. `volumes` maps each volume name seen so far to the
-/// Compose file that owns the volume.
-///
-/// # Errors
-/// Volumes of two stacks have the same full name, so they would share their data. An example is
-/// volume `staging-db` of stack `blog` and volume `db` of stack `blog-staging`.
-fn claim(volumes: &mut BTreeMap<String, String>, stack: &Stack) -> Result<(), Failure> {
-    for volume in stack.own_volumes() {
-        let owner = volumes.entry(volume.to_owned()).or_insert_with(|| stack.file.clone());
-        if *owner != stack.file {
-            return Err(Failure::negative(format!("cannot use {}", stack.file))
-                .because(format!(
-                    "{owner} has a volume `{volume}` too, and both stacks would write to it"
-                ))
-                .hint("rename the volume, or give one of the stacks another `name`"));
-        }
-    }
-    Ok(())
-}
-
-/// Reads the stack of a Compose file in the project folder.
-///
-/// # Errors
-/// The file is invalid, or needs a feature that Disco does not have. The message names the file and
-/// line.
-pub fn stack(context: &Context, name: &str, reading: &ReadOptions) -> Result<Stack, Failure> {
-    let (mut stack, others) = with_files(&context.folder, name, |environment, read| {
-        compose::read(&context.folder, name, reading, environment, read)
-    })?;
-    stack.outside_files = others;
-    let named = |path: &PathBuf| {
-        format!("{name} reads {}, which is outside of the project folder", path.display())
-    };
-    stack.warnings.extend(stack.outside_files.iter().map(named));
-    Ok(stack)
-}
-
-/// The name that the files or their variables give to the stack.
-pub fn stack_name_in(
-    context: &Context,
-    name: &str,
-    reading: &ReadOptions,
-) -> Result<Option<String>, Failure> {
-    with_files(&context.folder, name, |environment, read| {
-        compose::wanted_name(&context.folder, name, reading, environment, read)
-    })
-    .map(|(name, _)| name)
-}
-
 /// The value that `${NAME}` has in the folder's Compose files.
 ///
 /// # Errors
@@ -542,91 +498,6 @@ fn with_files<T>(
     Ok((found, others.into_inner()))
 }
 
-/// Whether the text of cluster.js imports this file of the project folder.
-pub fn is_imported(text: &str, name: &str) -> bool {
-    import_of(text, name).is_some()
-}
-
-/// The Compose files that the text of cluster.js imports, and how it reads them.
-pub fn stacks_of(text: &str) -> Vec<(String, ReadOptions)> {
-    let stack = |import: imports::Import| {
-        let name = resolve(&import.specifier, Some(Path::new(ENTRY)))
-            .ok()
-            .filter(|name| is_compose(name))?;
-        Some((name, ReadOptions::of_attributes(&import.attributes).ok()?))
-    };
-    imports::imports(text).into_iter().flatten().filter_map(stack).collect()
-}
-
-fn import_of(text: &str, name: &str) -> Option<imports::Import> {
-    let is_it = |import: &imports::Import| {
-        resolve(&import.specifier, Some(Path::new(ENTRY))).is_ok_and(|found| found == name)
-    };
-    imports::imports(text).ok()?.into_iter().find(is_it)
-}
-
-/// Returns the project that a command applies to. This is the value of `--project` if given, and
-/// otherwise the project of this folder's cluster.js.
-///
-/// # Errors
-/// The name is not valid, or cluster.js exports it as something other than a plain string.
-pub fn project(context: &Context) -> Result<ProjectName, Failure> {
-    let rule = "a project's name has 1 to 64 letters, digits, `-` and `_`; `/` means the \
-                cluster's first project";
-    if let Some(given) = &context.project {
-        return ProjectName::parse(given).ok_or_else(|| {
-            Failure::error(format!("`{}` is not a valid project name", plain(given))).hint(rule)
-        });
-    }
-    if context.call.project.is_some() || !Modules::are_there(context) {
-        return Ok(context.call.project.clone().unwrap_or(ProjectName::FIRST));
-    }
-    let unreadable = |why| {
-        Failure::negative(format!(
-            "cannot tell which project this folder is: {ENTRY} cannot be read"
-        ))
-        .because(why)
-    };
-    let text = read_file(&context.folder, ENTRY).map_err(unreadable)?;
-    let unclear = |why: String| {
-        Failure::negative("cannot tell which project this folder is").because(why).hint(rule)
-    };
-    match project::exported(&text) {
-        Ok(None) if context.is_local_run => Ok(local_project(context, &text)),
-        Ok(None) => Ok(ProjectName::FIRST),
-        Ok(Some(name)) => {
-            ProjectName::parse(&name).filter(|project| project.name() == name).ok_or_else(|| {
-                unclear(format!(
-                    "{ENTRY} exports the project `{}`, which is not a valid name",
-                    plain(&name)
-                ))
-            })
-        }
-        Err(project::ProjectScanError::Unparsed(why)) => {
-            Err(Failure::negative("cannot tell which project this folder is")
-                .because(format!("{ENTRY}: {why}"))
-                .hint("correct the file, or name the project with `--project`"))
-        }
-        Err(project::ProjectScanError::NotPlain(line)) => {
-            Err(unclear(format!("{ENTRY}:{line}: write it as `export const project = \"blog\";`")))
-        }
-    }
-}
-
-/// On the machine's node, the first project of a server is named after its stack, or else after its
-/// folder. Among several stacks, the one that has named it keeps doing so.
-fn local_project(context: &Context, script: &str) -> ProjectName {
-    let stacks = stacks_of(script).into_iter().filter_map(|(_, reading)| match reading.name {
-        compose::read_options::Naming::Given(name) => Some(name),
-        _ => None,
-    });
-    let mut names = Vec::from_iter(stacks.chain([sources::folder_name(context), "local".into()]));
-    let owners = super::machine::Machine::of_user().map(|it| it.owners()).unwrap_or_default();
-    names.sort_by_key(|name| !owners.get(name).is_some_and(|owner| owner.is(&context.folder)));
-    let mut valid = names.iter().filter_map(|name| ProjectName::parse(name));
-    valid.find(|project| !project.is_first()).expect("`local` is a valid name")
-}
-
 /// Checks the number and size of the modules. The cluster enforces the same limits, but here the
 /// error can name the largest files.
 fn check(modules: &BTreeMap<String, String>) -> Result<(), Failure> {
@@ -649,17 +520,6 @@ fn check(modules: &BTreeMap<String, String>) -> Result<(), Failure> {
     ))
     .because(format!("the largest are, in bytes: {}", largest.join(", ")))
     .hint("store data for scripts in keys instead: `disco kv set`"))
-}
-
-/// A cluster.js that runs one stack. `import`: what follows `from`.
-pub(super) fn script_for(project: &ProjectName, import: &str) -> String {
-    let export = if project.is_first() {
-        String::new()
-    } else {
-        format!("export const project = \"{project}\";\n")
-    };
-    let configure = "export function configure(cluster) {\n  cluster.stack(stack);\n}\n";
-    format!("import stack from {import};\n{export}{configure}")
 }
 
 #[cfg(test)]

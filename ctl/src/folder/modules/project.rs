@@ -1,15 +1,25 @@
-//! Finds the name of the project in the source text of cluster.js
+//! Finds the project that a command applies to. Its name is read from the source text of cluster.js
 //! (`export const project = "blog";`), without running the script.
 //!
 //! Commands need to know the project before they contact the cluster. When the leader runs the
 //! module later, it refuses the module if the exported name differs from the name found here.
 
-use super::syntax::{SyntaxError, line_of, parse};
+use super::{
+    ENTRY, Modules, folder_name, stacks_of,
+    syntax::{SyntaxError, line_of, parse},
+};
+use crate::{
+    compose,
+    folder::{context::Context, machine::Machine},
+    terminal::{message::Failure, text::plain},
+};
 use boa_ast::{
     Declaration, Expression, Module, ModuleItem,
     declaration::{Binding, ExportDeclaration},
 };
 use boa_interner::Interner;
+use disco_model::projects::project::ProjectName;
+use disco_script::read_file;
 
 const NAME: &str = "project";
 
@@ -19,6 +29,68 @@ pub enum ProjectScanError {
     NotPlain(usize),
     /// The text cannot be parsed as far as the line that seems to export `project`.
     Unparsed(SyntaxError),
+}
+
+/// Returns the project that a command applies to. This is the value of `--project` if given, and
+/// otherwise the project of this folder's cluster.js.
+///
+/// # Errors
+/// The name is not valid, or cluster.js exports it as something other than a plain string.
+pub fn project(context: &Context) -> Result<ProjectName, Failure> {
+    let rule = "a project's name has 1 to 64 letters, digits, `-` and `_`; `/` means the \
+                cluster's first project";
+    if let Some(given) = &context.project {
+        return ProjectName::parse(given).ok_or_else(|| {
+            Failure::error(format!("`{}` is not a valid project name", plain(given))).hint(rule)
+        });
+    }
+    if context.call.project.is_some() || !Modules::are_there(context) {
+        return Ok(context.call.project.clone().unwrap_or(ProjectName::FIRST));
+    }
+    let unreadable = |why| {
+        Failure::negative(format!(
+            "cannot tell which project this folder is: {ENTRY} cannot be read"
+        ))
+        .because(why)
+    };
+    let text = read_file(&context.folder, ENTRY).map_err(unreadable)?;
+    let unclear = |why: String| {
+        Failure::negative("cannot tell which project this folder is").because(why).hint(rule)
+    };
+    match exported(&text) {
+        Ok(None) if context.is_local_run => Ok(local_project(context, &text)),
+        Ok(None) => Ok(ProjectName::FIRST),
+        Ok(Some(name)) => {
+            ProjectName::parse(&name).filter(|project| project.name() == name).ok_or_else(|| {
+                unclear(format!(
+                    "{ENTRY} exports the project `{}`, which is not a valid name",
+                    plain(&name)
+                ))
+            })
+        }
+        Err(ProjectScanError::Unparsed(why)) => {
+            Err(Failure::negative("cannot tell which project this folder is")
+                .because(format!("{ENTRY}: {why}"))
+                .hint("correct the file, or name the project with `--project`"))
+        }
+        Err(ProjectScanError::NotPlain(line)) => {
+            Err(unclear(format!("{ENTRY}:{line}: write it as `export const project = \"blog\";`")))
+        }
+    }
+}
+
+/// On the machine's node, the first project of a server is named after its stack, or else after its
+/// folder. Among several stacks, the one that has named it keeps doing so.
+fn local_project(context: &Context, script: &str) -> ProjectName {
+    let stacks = stacks_of(script).into_iter().filter_map(|(_, reading)| match reading.name {
+        compose::read_options::Naming::Given(name) => Some(name),
+        _ => None,
+    });
+    let mut names = Vec::from_iter(stacks.chain([folder_name(context), "local".into()]));
+    let owners = Machine::of_user().map(|it| it.owners()).unwrap_or_default();
+    names.sort_by_key(|name| !owners.get(name).is_some_and(|owner| owner.is(&context.folder)));
+    let mut valid = names.iter().filter_map(|name| ProjectName::parse(name));
+    valid.find(|project| !project.is_first()).expect("`local` is a valid name")
 }
 
 /// The name of the project. `None`: the source text does not export one.

@@ -3,11 +3,11 @@
 //! The cluster runs only the modules that were made of them. It keeps these too, without reading
 //! them, so that `disco project fetch` can bring a lost folder back.
 
-use super::{ENTRY, project};
+use super::{ENTRY, folder_name, project};
 use crate::{
     compose::{
         Stack,
-        read_options::{Naming, ReadOptions, stack_name},
+        read_options::{Naming, ReadOptions},
     },
     folder::{context::Context, modules::script_for},
 };
@@ -82,11 +82,6 @@ impl Sources {
         let text = ZlibDecoder::new(bytes).take(UNPACKED_BYTES_MAX);
         serde_json::from_reader(BufReader::new(text)).ok()
     }
-}
-
-/// The name that a stack gets from the project folder.
-pub fn folder_name(context: &Context) -> String {
-    stack_name(&context.folder.file_name().unwrap_or_default().to_string_lossy())
 }
 
 #[cfg(test)]
