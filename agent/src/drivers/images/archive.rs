@@ -42,6 +42,8 @@ struct Contents {
     /// The target of each link. If a layer occurs several times, archives often store the
     /// repetitions as links to the first file.
     links: BTreeMap<String, String>,
+    /// The files whose content was in the archive.
+    sent: Vec<Digest>,
     /// The files that the sender has sent, or may read in the store. `None`: it may read all.
     permitted: Option<Vec<Blob>>,
 }
@@ -91,6 +93,16 @@ pub(super) fn read(
     let record = store.learn(&digest)?;
     if let Some(layer) = record.files().find(|layer| !store.has(layer)) {
         return Err(lacks(&layer.digest));
+    }
+    let mut is_damaged = false;
+    for layer in record.layers.iter().filter(|layer| !contents.sent.contains(&layer.digest)) {
+        // An image may have one layer twice.
+        if store.has(layer) {
+            is_damaged |= store.delete_damaged(&layer.digest).map_err(cannot("read a layer"))?;
+        }
+    }
+    if is_damaged {
+        return Err("the node's copy of a layer was damaged; repeat the command to replace it".into());
     }
     store.credit_image(&digest, ANY_ORIGIN).map_err(ImageStoreError::Disk)?;
     if wanted.and_then(owner).is_none() {
@@ -144,6 +156,7 @@ impl Contents {
                 store.check_space(entry.size)?;
                 let blob = store.take(content).map_err(cannot(format!("store {name}")))?;
                 self.permit(blob);
+                self.sent.push(blob.digest);
                 self.files.insert(name, blob);
             }
             Kind::Symlink if target.starts_with("sha256:") => {

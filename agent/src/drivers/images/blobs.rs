@@ -216,7 +216,7 @@ impl BlobStore {
     /// The file cannot be written.
     pub(crate) fn write_record(&self, digest: &Digest, record: &ImageRecord) -> io::Result<()> {
         // An image from an earlier release has no proofs, and must stay usable.
-        let needs_proofs = self.record(digest).is_none_or(|stored| stored.needs_proofs);
+        let needs_proofs = self.complete(digest).is_none_or(|stored| stored.needs_proofs);
         let record = ImageRecord { needs_proofs, ..record.clone() };
         replace_unsynced(&self.records.join(digest.hex()), &codec::encode(&record), 0o600)
     }

@@ -150,9 +150,9 @@ struct Transfer {
     /// caller continues the work.
     turn: AsyncMutex<()>,
     percent: AtomicU8,
-    /// The error, if the work has failed. The callers that were waiting for the lock return this
-    /// error too.
-    failed: Mutex<Option<String>>,
+    /// The error for each origin whose work has failed. The callers with that origin that were
+    /// waiting for the lock return it too.
+    failed: Mutex<BTreeMap<String, String>>,
 }
 
 impl Images {
@@ -347,7 +347,7 @@ impl Images {
             };
             zip(fetched, unpacked).await.0
         };
-        self.share(digest, &progress, fetch_and_unpack).await
+        self.share(digest, origin, &progress, fetch_and_unpack).await
     }
 
     /// Passes the layers of a fetched image to the runner, except for layers that the runner
@@ -390,7 +390,7 @@ impl Images {
                 self.child(FETCH_PATIENCE, work, &progress).await.map(drop)
             }
         };
-        self.share(digest, &progress, unpack).await
+        self.share(digest, ANY_ORIGIN, &progress, unpack).await
     }
 
     /// Returns the configuration of an image, or `None` if any part of the image is missing on this
@@ -487,10 +487,11 @@ impl Images {
     }
 
     /// Waits until no other caller works on this image, and then does the `work`. If another
-    /// caller's work on the image failed during the wait, returns that caller's error instead.
+    /// caller's work for `origin` failed during the wait, returns that caller's error instead.
     async fn share<T>(
         &self,
         digest: Digest,
+        origin: &str,
         progress: &impl Fn(u8),
         work: impl AsyncFnOnce(&Transfer) -> Result<T, ImageStoreError>,
     ) -> Result<T, ImageStoreError> {
@@ -507,14 +508,14 @@ impl Images {
                 None => progress(transfer.percent.load(Ordering::Relaxed)),
             }
         };
-        if let Some(why) = failed().clone() {
+        if let Some(why) = failed().get(origin).cloned() {
             return Err(why.into());
         }
         let _place = self.places.acquire().await;
         let _arriving = self.arriving();
         let done = work(&transfer).await;
         if let Err(error) = &done {
-            *failed() = Some(with_causes(error));
+            failed().insert(origin.to_owned(), with_causes(error));
         }
         done
     }

@@ -182,7 +182,7 @@ impl Images {
                 self.copy_files(&source, &reply.documents, digest, &progress).await
             }
         };
-        self.share(digest, &progress, copy).await
+        self.share(digest, ANY_ORIGIN, &progress, copy).await
     }
 
     /// Gets the record of an image from the node `from`, without its layers.

@@ -15,7 +15,7 @@ use disco_model::{
     services::{container::Image, image::owner},
 };
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     os::fd::OwnedFd,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -27,9 +27,9 @@ const TRY_AGAIN: Duration = Duration::from_secs(30);
 /// How often a departing node asks whether another manager has its images.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
-/// The images that this node must have.
+/// The images that this node must have, and for each whether all projects may use it.
 #[derive(Default)]
-pub(super) struct PushedImages(Mutex<(BTreeSet<Digest>, Option<smol::Task<()>>)>);
+pub(super) struct PushedImages(Mutex<(BTreeMap<Digest, bool>, Option<smol::Task<()>>)>);
 
 /// A newly imported image. As long as this value exists, the image is protected from deletion, even
 /// though no task needs it yet.
@@ -96,7 +96,8 @@ impl Images {
     /// Replaces the list of images that this node must have, and starts to copy the missing images
     /// from other nodes.
     pub fn have(self: &Arc<Images>, images: Vec<Image>) {
-        let digests = images.iter().filter_map(|image| image.digest).collect();
+        let entry = |image: &Image| Some((image.digest?, owner(&image.name).is_none()));
+        let digests = images.iter().filter_map(entry).collect();
         let neighbours = if images.is_empty() { None } else { self.neighbours.as_ref() };
         let copying = neighbours
             .map(|neighbours| neighbours.peers.spawner().0.spawn(self.clone().get(images)));
@@ -148,7 +149,7 @@ impl Images {
     /// Call it before this node departs. Reports `Input::ImagesAwaited` at once, and then keeps the
     /// replica up to date in the background.
     pub(crate) fn watch_handover(self: &Arc<Images>) {
-        let mut left: Vec<Digest> = self.pushed.lock().0.iter().copied().collect();
+        let mut left = self.pushed.digests();
         if left.is_empty() {
             return;
         }
@@ -201,10 +202,14 @@ impl Images {
 
 impl PushedImages {
     pub(super) fn digests(&self) -> Vec<Digest> {
-        self.lock().0.iter().copied().collect()
+        self.lock().0.keys().copied().collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, (BTreeSet<Digest>, Option<smol::Task<()>>)> {
+    pub(super) fn is_shared(&self, image: &Digest) -> bool {
+        self.lock().0.get(image) == Some(&true)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, (BTreeMap<Digest, bool>, Option<smol::Task<()>>)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -18,7 +18,9 @@ impl Images {
     /// Whether this node has the image, but not for `origin`. Then that registry must send it, even
     /// if a project has pushed the same image.
     pub(crate) async fn withholds(&self, digest: Digest, origin: &str) -> bool {
-        self.complete(digest).await.is_some() && self.usable(digest, origin).await.is_none()
+        !self.pushed.is_shared(&digest)
+            && self.complete(digest).await.is_some()
+            && self.usable(digest, origin).await.is_none()
     }
 
     /// Opens a file of an image and seeks to `offset`. Returns `None` if this node does not have

@@ -52,8 +52,8 @@ pub(crate) struct Fetches {
     begun: Mutex<Begun>,
     /// Held during each prefetch, so that tasks never wait for a place behind them.
     prefetching: smol::lock::Mutex<()>,
-    /// The images whose prefetch has not ended.
-    queued: Mutex<BTreeMap<Digest, Purpose>>,
+    /// The images whose prefetch has not ended. Each name of an image needs its own proof.
+    queued: Mutex<BTreeMap<(Digest, String), Purpose>>,
 }
 
 impl Fetches {
@@ -154,19 +154,20 @@ impl Fetches {
         for (image, login) in images {
             let Some(digest) = image.digest else { continue };
             self.used().recent.insert(digest);
-            if self.queued().insert(digest, purpose).is_some() {
+            let key = (digest, image.name.clone());
+            if self.queued().insert(key.clone(), purpose).is_some() {
                 continue;
             }
             let fetches = self.clone();
             let fetch = async move {
                 let _turn = fetches.prefetching.lock().await;
-                let is_wanted = fetches.queued().get(&digest) != Some(&Purpose::Gone);
+                let is_wanted = fetches.queued().get(&key) != Some(&Purpose::Gone);
                 let login = login.as_ref().and_then(RegistryLogin::of);
                 if is_wanted && let Err(why) = Box::pin(fetches.fetch(&image, login, |_| {})).await
                 {
                     log::warn!("cannot fetch {} in advance: {}", image.name, String::from(why));
                 }
-                fetches.queued().remove(&digest);
+                fetches.queued().remove(&key);
             };
             self.spawner.0.spawn(fetch).detach();
         }
@@ -295,7 +296,7 @@ impl Fetches {
         self.place.service.is_some() || has_some(self.place.tasks.join(layers::FOLDER))
     }
 
-    fn queued(&self) -> MutexGuard<'_, BTreeMap<Digest, Purpose>> {
+    fn queued(&self) -> MutexGuard<'_, BTreeMap<(Digest, String), Purpose>> {
         self.queued.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -161,7 +161,11 @@ fn simultaneous_requests_for_one_image_share_one_download() {
     let other = image(format!("{}/none", proxy.address), digest(b"none"));
     block_on(async {
         let fetch = async || rig.images.fetch(&wanted, None, |_| {}).await.map_err(String::from);
-        let ((one, two), three) = zip(zip(fetch(), fetch()), fetch()).await;
+        let misnamed = image(format!("{}/wrong", proxy.address), pushed);
+        let all = zip(zip(fetch(), fetch()), fetch());
+        let (wrong, ((one, two), three)) =
+            zip(rig.images.fetch(&misnamed, None, |_| {}), all).await;
+        assert!(wrong.is_err(), "another repository shares neither the result nor its error");
         assert!(one.is_ok() && one == two && two == three, "{one:?} {two:?} {three:?}");
         let fetch = async || rig.images.fetch(&other, None, |_| {}).await.map_err(String::from);
         let (one, two) = zip(fetch(), fetch()).await;
