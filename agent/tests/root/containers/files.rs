@@ -79,6 +79,9 @@ fn a_volume_gets_the_images_content_once_and_keeps_what_is_written() {
     image.layers.push(layer(&ground, 2, |root| {
         fs::create_dir_all(root.join("data/inner")).expect("the disk works");
         fs::write(root.join("data/inner/seed"), "from the image\n").expect("the disk works");
+        let flags = rustix::fs::XattrFlags::empty();
+        rustix::fs::setxattr(root.join("data/inner/seed"), "user.kind", b"seed", flags)
+            .expect("the disk has extended attributes");
         symlink("inner/seed", root.join("data/link")).expect("the disk works");
         chown(root.join("data"), Some(1000), Some(1001)).expect("this process is root");
     }));
@@ -91,6 +94,8 @@ fn a_volume_gets_the_images_content_once_and_keeps_what_is_written() {
         mounts(),
     );
     assert_eq!(rig.script(&look, &image), ["1000:1001 755", "from the image", "0"]);
+    let seed = ground.volumes().join("shop/db/inner/seed");
+    assert_eq!(rustix::fs::getxattr(seed, "user.kind", &mut [0; 8][..]), Ok(4));
     assert_eq!(
         rig.script(&with_mounts(2, DATABASE, mounts()), &image),
         ["created", "app 1 3", "1"]

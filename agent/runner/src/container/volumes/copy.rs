@@ -5,8 +5,10 @@
 
 use rustix::{
     fs::{
-        AtFlags, CWD, Timespec, Timestamps, XattrFlags, lgetxattr, llistxattr, lsetxattr, utimensat,
+        AtFlags, CWD, Timespec, Timestamps, XattrFlags, lgetxattr, llistxattr, llistxattr_query,
+        lsetxattr, utimensat,
     },
+    io::Errno,
     mount::{MoveMountFlags, UnmountFlags, move_mount, unmount},
 };
 use std::{
@@ -204,22 +206,19 @@ pub(in crate::container) fn attributes(from: &Path, to: &Path, about: &Metadata)
     if !about.is_symlink() {
         fs::set_permissions(to, about.permissions())?;
     }
-    if llistxattr(from, &mut [0_u8; 0][..]).is_ok_and(|length| length > 0) {
+    if llistxattr_query(from).is_ok_and(|length| length > 0) {
         let mut names = vec![0_u8; ATTRIBUTE_BYTES_MAX];
         let mut value = vec![0_u8; ATTRIBUTE_BYTES_MAX];
         let length = llistxattr(from, &mut names[..])?;
-        let is_kept = |name: &&[u8]| {
-            [&b"user."[..], b"system.posix_acl_", b"security.capability"]
-                .iter()
-                .any(|kind| name.starts_with(kind))
-        };
-        for name in names[..length]
-            .split(|byte| *byte == 0)
-            .filter(is_kept)
-            .filter(|name| !name.starts_with(b"user.overlay."))
-        {
-            let length = lgetxattr(from, name, &mut value[..])?;
-            lsetxattr(to, name, &value[..length], XattrFlags::empty())?;
+        for name in names[..length].split(|byte| *byte == 0).filter(|name| is_copied(name)) {
+            let copied = lgetxattr(from, name, &mut value[..])
+                .and_then(|length| lsetxattr(to, name, &value[..length], XattrFlags::empty()));
+            match copied {
+                // The file system has no extended attributes, only root may set this one, or it
+                // names a user that this namespace lacks.
+                Err(Errno::OPNOTSUPP | Errno::PERM | Errno::INVAL | Errno::OVERFLOW) => {}
+                copied => copied?,
+            }
         }
     }
     let time = |seconds, nanoseconds: i64| Timespec { tv_sec: seconds, tv_nsec: nanoseconds as _ };
@@ -228,4 +227,11 @@ pub(in crate::container) fn attributes(from: &Path, to: &Path, about: &Metadata)
         last_modification: time(about.mtime(), about.mtime_nsec()),
     };
     Ok(utimensat(CWD, to, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+/// The marks of overlayfs and our own describe only the file that has them.
+fn is_copied(attribute: &[u8]) -> bool {
+    let starts = |prefix: &str| attribute.starts_with(prefix.as_bytes());
+    let is_mark = starts("user.overlay.") || starts("user.disco.");
+    !is_mark && (starts("user.") || starts("system.posix_acl_") || starts("security.capability"))
 }
