@@ -74,6 +74,13 @@ pub async fn modules(
     };
     let known = Known { cluster, manifest, memory, folder, is_outline: false };
     let modules = Modules::collect_with(context, &known)?;
+    if let Some((file, name)) = known.moved_to_missing_file(&modules.variables) {
+        return Err(Failure::negative(format!("this folder lacks the new env_file {file}"))
+            .because(format!("the project would lose {name}, which may have moved there"))
+            .hint(format!(
+                "apply once from a folder that has {file}; an empty file gives {name} up"
+            )));
+    }
     if !is_new && !is_commit() && !modules.variables.unknown.is_empty() {
         check_without_manifest(client, context, project, &modules, has_env).await?;
     }

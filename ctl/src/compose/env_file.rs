@@ -68,7 +68,8 @@ impl<'a> EnvFiles<'a> {
             let (name, value, after) =
                 if is_raw { raw_statement(rest) } else { self.statement(rest).map_err(broken)? };
             // A name alone passes a known variable on.
-            let value = value.or_else(|| (self.known)(name, None)).filter(|_| !name.is_empty());
+            let value =
+                if name.is_empty() { None } else { value.or_else(|| (self.known)(name, None)) };
             self.budget
                 .spend(VALUE_BYTES + value.as_ref().map_or(0, String::len))
                 .map_err(broken)?;

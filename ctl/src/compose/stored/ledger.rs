@@ -128,6 +128,7 @@ impl Ledger {
     /// The variables of an `env_file`. `own`: what the file has, if it exists.
     pub fn file(&self, file: &str, own: Option<Vec<(String, String)>>) -> Vec<(String, String)> {
         let exists = own.is_some();
+        self.found.borrow_mut().env_files.insert((self.stack.clone(), file.into()), exists);
         if !exists {
             self.note_unknown(file);
         }

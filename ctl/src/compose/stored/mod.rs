@@ -39,6 +39,8 @@ pub struct Manifest {
     pub fills_unset: bool,
     /// False while services may have variables from an earlier release, which has noted none.
     pub is_complete: bool,
+    /// Each `env_file` that a version has named, also if it was missing.
+    pub env_files: BTreeSet<String>,
 }
 
 /// A variable that has a value.
@@ -109,6 +111,8 @@ pub struct Findings {
     pub unknown: BTreeSet<String>,
     /// The variables that leave a gap in a field that takes secrets.
     pub gaps: BTreeSet<String>,
+    /// Whether each `env_file` exists, by its stack and name.
+    pub env_files: BTreeMap<(String, String), bool>,
 }
 
 impl Manifest {
@@ -148,6 +152,7 @@ impl Findings {
         self.emptied.extend(other.emptied);
         self.unknown.extend(other.unknown);
         self.gaps.extend(other.gaps);
+        self.env_files.extend(other.env_files);
     }
 }
 
@@ -197,7 +202,38 @@ impl Known {
             unused.map(|entry| Entry { place: Place::Nowhere, ..entry.clone() }).collect();
         let entries = entries.into_values().cloned().chain(unused).collect();
         let is_complete = old.is_complete || is_whole;
-        Manifest { entries, replaced, unreached, fills_unset: old.fills_unset, is_complete }
+        let mut env_files = old.env_files.clone();
+        if is_whole {
+            env_files.extend(found.env_files.keys().map(|(_, file)| file.clone()));
+        }
+        Manifest {
+            entries,
+            replaced,
+            unreached,
+            fills_unset: old.fills_unset,
+            is_complete,
+            env_files,
+        }
+    }
+
+    /// An optional `env_file` that is new and missing, and a variable that may have moved into it:
+    /// another folder has given its value, and nothing reads it any more.
+    pub fn moved_to_missing_file<'a>(&'a self, found: &'a Findings) -> Option<(&'a str, &'a str)> {
+        let is_lost = |old: &Entry| {
+            let is_read =
+                found.entries.iter().any(|new| new.stack == old.stack && new.name == old.name);
+            old.secret().is_some() && old.giver != self.folder && !is_read
+        };
+        for ((stack, file), exists) in &found.env_files {
+            if !exists
+                && !self.manifest.env_files.contains(file)
+                && let Some(lost) =
+                    self.manifest.entries.iter().find(|old| old.stack == *stack && is_lost(old))
+            {
+                return Some((file, &lost.name));
+            }
+        }
+        None
     }
 
     pub fn next_memory(&self, found: &Findings) -> Memory {

@@ -122,3 +122,21 @@ fn a_variable_stays_known_while_the_file_changes() {
     ci.manifest = ci.next_manifest(&Default::default(), true, |_| false);
     assert!(kept(&ci).contains("K"));
 }
+
+#[test]
+fn a_variable_is_not_lost_by_a_move_into_a_missing_optional_file() {
+    let optional = "env_file: [{ path: .env, required: false }]";
+    let moved = |fields: &str, env, known: &Known| {
+        let found = stack(fields, env, known).expect(fields).variables;
+        known.moved_to_missing_file(&found).map(|(file, name)| format!("{name} {file}"))
+    };
+    let (_, ann, mut ci) = applied("environment: [L]", "L=live");
+    assert_eq!(moved(optional, None, &ci).as_deref(), Some("L .env"));
+    assert_eq!(moved(&format!("environment: [L], {optional}"), None, &ci), None);
+    assert_eq!(moved(optional, None, &ann), None);
+    assert_eq!(moved(optional, Some(""), &ci), None);
+
+    let with_empty_file = stack(optional, Some(""), &ci).expect("it is valid");
+    ci.manifest = ci.next_manifest(&with_empty_file.variables, true, |_| false);
+    assert_eq!(moved(optional, None, &ci), None);
+}
