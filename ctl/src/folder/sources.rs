@@ -16,7 +16,8 @@ use std::{
 };
 
 const IGNORE_BYTES_MAX: u64 = 1024 * 1024;
-/// A larger file counts by its size and its time, so that a plan stays fast.
+/// A larger file counts by its size and its ctime, so that a plan stays fast. Its mtime would not do:
+/// reproducible builds give each file the same.
 const READ_BYTES_MAX: u64 = 1024 * 1024;
 /// The header of a file in an archive has eleven octal digits for its size.
 const PACKED_BYTES_MAX: u64 = 1 << 33;
@@ -48,7 +49,7 @@ impl Sources {
                 kind if kind.is_symlink() => fs::read_link(path)?.display().to_string(),
                 kind if !kind.is_file() => String::new(),
                 _ if about.len() > READ_BYTES_MAX => {
-                    format!("{} {}.{}", about.len(), about.mtime(), about.mtime_nsec())
+                    format!("{} {}.{}", about.len(), about.ctime(), about.ctime_nsec())
                 }
                 _ => Digest::of_file(path)?.as_str().to_owned(),
             };
@@ -369,5 +370,17 @@ mod tests {
             write(name, text);
             assert_eq!(hash() != before, counts, "{name}");
         }
+
+        let with_large_file = |letter: &str| {
+            // Some file systems count time in steps of 10 ms.
+            std::thread::sleep(std::time::Duration::from_millis(20));
+            write("large", &letter.repeat(2 << 20));
+            File::open(folder.path().join("large"))
+                .unwrap()
+                .set_modified(std::time::UNIX_EPOCH)
+                .unwrap();
+            hash()
+        };
+        assert_ne!(with_large_file("a"), with_large_file("b"));
     }
 }
