@@ -253,7 +253,7 @@ pub(super) async fn resolve<'a>(
                 ));
             }
             None => match (registries.answer(&answers, image).await, before) {
-                (Ok(digest), Some(before)) if digest == before => digest,
+                (Ok(digest), _) if known.by_name.get(&name) == Some(&digest) => digest,
                 (Ok(digest), _) => {
                     let checked = registries
                         .images

@@ -102,7 +102,9 @@ pub(super) fn read(
         }
     }
     if is_damaged {
-        return Err("the node's copy of a layer was damaged; repeat the command to replace it".into());
+        return Err(
+            "the node's copy of a layer was damaged; repeat the command to replace it".into()
+        );
     }
     store.credit_image(&digest, ANY_ORIGIN).map_err(ImageStoreError::Disk)?;
     if wanted.and_then(owner).is_none() {

@@ -28,8 +28,10 @@ const TRY_AGAIN: Duration = Duration::from_secs(30);
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
 /// The images that this node must have, and for each whether all projects may use it.
+type WantedImages = BTreeMap<Digest, bool>;
+
 #[derive(Default)]
-pub(super) struct PushedImages(Mutex<(BTreeMap<Digest, bool>, Option<smol::Task<()>>)>);
+pub(super) struct PushedImages(Mutex<(WantedImages, Option<smol::Task<()>>)>);
 
 /// A newly imported image. As long as this value exists, the image is protected from deletion, even
 /// though no task needs it yet.
@@ -209,7 +211,7 @@ impl PushedImages {
         self.lock().0.get(image) == Some(&true)
     }
 
-    fn lock(&self) -> MutexGuard<'_, (BTreeMap<Digest, bool>, Option<smol::Task<()>>)> {
+    fn lock(&self) -> MutexGuard<'_, (WantedImages, Option<smol::Task<()>>)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -47,7 +47,7 @@ pub fn follow_flags(
     let policy = match args.pull {
         None => return,
         Some(Pull::Always) => {
-            modules.scope.pull_policies.clear();
+            modules.scope.pull_policies = [(ALL_IMAGES.into(), PullPolicy::Always)].into();
             return warn_of_builds(modules, out);
         }
         Some(Pull::Missing) => PullPolicy::Missing,
