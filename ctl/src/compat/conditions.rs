@@ -81,8 +81,8 @@ pub fn condition(service: &v1::Service, nodes: &[v1::Node]) -> Condition {
 /// The time limit of one wait.
 #[derive(Default)]
 pub struct Patience {
-    /// All points that the services have reached. Tasks that end and start again only repeat these,
-    /// which is no progress.
+    /// Each (service, healthy tasks, all tasks, percent of its download) that was seen. Only a new
+    /// one is progress, so a crash loop does not extend the wait.
     reached: BTreeSet<(String, u32, usize, Option<u32>)>,
     /// A service that has run and now restarts must not delay the news about the others.
     have_run: BTreeSet<String>,

@@ -111,7 +111,7 @@ pub const SPECS: &[Spec] = &[
             ARCH,
         ],
         summary: "write the files of a new project; with --host, for your server",
-        about: "Writes client.js, cluster.js, the files that they import, disco.d.ts and .gitignore. Never overwrites a file. If you
+        about: "Writes client.js, cluster.js, the files that they import, disco.d.ts and .gitignore. Only --host changes existing files. If you
 name a Compose file in this folder, cluster.js declares its services (docs/reference/compose.md). In a folder with a Dockerfile and no
 Compose file, it builds and runs that. With --image, writes a new CA, a token, a
 disco.toml and this folder's project for the image of a node; a second call renews the project (docs/reference/node-images.md).

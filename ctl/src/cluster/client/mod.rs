@@ -100,6 +100,8 @@ pub enum ConnectionHint {
     SecurityGroup,
     /// Like `Start`, in a folder that knows no manager yet.
     Seeds,
+    /// A node answers, but has reached one of its limits.
+    Busy,
     /// A node can be reached, but the node rejects our certificate, or we reject the node's
     /// certificate.
     Certificate,
@@ -117,6 +119,7 @@ impl ConnectionHint {
             _ if TransportError::rejected(status).is_some() || code_of(status) == "unlisted" => {
                 ConnectionHint::Certificate
             }
+            _ if code_of(status) == "busy" => ConnectionHint::Busy,
             _ => ConnectionHint::Start,
         }
     }
@@ -135,6 +138,7 @@ impl ConnectionHint {
                  for good, `disco recover` continues without them; if all are lost, `disco restore` \
                  makes a new cluster from the backups"
             }
+            ConnectionHint::Busy => "try again when other commands have ended",
             ConnectionHint::Seeds => {
                 "start a node; if the name in .disco/seeds does not lead to it from here, write \
                  HOST:PORT into .disco/addresses"

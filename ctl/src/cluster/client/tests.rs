@@ -499,6 +499,7 @@ fn the_hint_depends_on_why_no_node_answered() {
         (failed(None), ConnectionHint::Start),
         (failed(Some(RejectedSide::Theirs(None))), ConnectionHint::Certificate),
         (failed(Some(RejectedSide::Ours)), ConnectionHint::Certificate),
+        (refuse("busy", "in any words"), ConnectionHint::Busy),
         (refuse("unlisted", "in any words"), ConnectionHint::Certificate),
         (theirs(PkiError::NotAManager(NodeId(1))), ConnectionHint::Start),
         (theirs(PkiError::UnknownManager(NodeId(1))), ConnectionHint::Managers),

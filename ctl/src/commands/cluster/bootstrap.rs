@@ -79,7 +79,13 @@ pub(in crate::commands) async fn show(mut project: Project) -> Result<Exit, Fail
 pub(in crate::commands) fn modules(context: &Context) -> Result<Modules, Failure> {
     Modules::collect(context).map_err(|failure| {
         let may_be_clone = context.cluster() == Ok(None) && Modules::outline(context).is_ok();
-        if may_be_clone { failure.hint(CONNECT_HINT) } else { failure }
+        if !may_be_clone {
+            return failure;
+        }
+        failure.hint(format!(
+            "{CONNECT_HINT}. If the cluster's folder is lost, move cluster.js aside while `disco \
+             bootstrap` takes the cluster over"
+        ))
     })
 }
 
