@@ -16,7 +16,7 @@ from example_providers import new_folder
 from forge import Forge, write_files
 from internet import S3, start_bucket, start_hub
 from pages import swapped, type_in
-from scene import outcome
+from scene import becomes, outcome
 from sites import TOOLS
 from world import MACHINE, ROOT, programs, run
 
@@ -86,9 +86,15 @@ def in_clone(stage: Stage) -> None:
 
 
 def in_second_folder(stage: Stage) -> None:
-    running_shop(stage)
+    backed_up_shop(stage)
+    stage.provide("image: acme/blog:1.0")
     stage.home = stage.work / "blog"
-    write_files(stage.home, {"compose.yaml": "services: { web: { image: 'acme/shop:1.0' } }"})
+
+
+def outdated_shop(stage: Stage) -> None:
+    """Its tag has moved since the deploy."""
+    running_shop(stage)
+    stage.disco("image", "push", "acme/shop:1.0", stdin=image("box", {"Env": ["LISTEN=8000", "PATCHED=yes"]}))
 
 
 def serve_release(stage: Stage) -> str:
@@ -174,6 +180,14 @@ def on_only_server(stage: Stage) -> None:
     stage.disco("destroy", "--yes")
     boot_servers(stage, "small", 20)
     shop_on_server(stage)
+
+
+def after_boot(stage: Stage) -> None:
+    """The shop's only server has lost power, and has come back without anybody's help."""
+    boot_servers(stage, "shop", 11)
+    shop_on_server(stage)
+    stage.lan.power_cycle("10.0.0.11")
+    becomes("the shop is back", lambda: bool(run("sh", "-ec", "curl -fsS 10.0.0.11/cgi-bin/name; disco status", cwd=stage.home)))
 
 
 def after_theft(stage: Stage) -> None:

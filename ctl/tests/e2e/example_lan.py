@@ -9,6 +9,7 @@ from pathlib import Path
 from world import MACHINE, ROOT, run
 
 TOOL, GATEWAY = ROOT / "scripts/cloud/machine", "10.0.0.1"
+NO_METADATA = ("--environment", "AWS_EC2_METADATA_DISABLED=true")
 
 
 class Lan:
@@ -26,10 +27,14 @@ class Lan:
             ip="ip -n {address}"; $ip link set lo up; $ip link set eth0 up
             $ip address add {address}/24 dev eth0; $ip route add {MACHINE} via {GATEWAY}""")
         tool = ["nsenter", f"--net=/run/netns/{address}", TOOL]
-        run(*tool, "start", address, "127.0.0.1", "--environment", "AWS_EC2_METADATA_DISABLED=true", *flags)
+        run(*tool, "start", address, "127.0.0.1", *NO_METADATA, *flags)
         run(*tool, "run", address, "sh", "-ec", f"""rm -f /etc/resolv.conf; echo nameserver {MACHINE} >/etc/resolv.conf
             echo ListenAddress {address}:{port} >>/etc/ssh/sshd_config; systemctl restart ssh""")
         return self.folder / address / "host_key.pub"
+
+    def power_cycle(self, address: str) -> None:
+        run(TOOL, "stop", address)
+        run("nsenter", f"--net=/run/netns/{address}", TOOL, "start", address, "127.0.0.1", *NO_METADATA)
 
     def remove(self, address: str) -> None:
         run(TOOL, "remove", address)

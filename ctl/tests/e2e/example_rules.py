@@ -106,6 +106,7 @@ RULES: dict[str, dict[str, Rule]] = {
         "ON_ERROR_STOP": Rule(before="disco down -v --yes", then=HAS_ORDERS),
         "volume rm": Rule(then=f"{HAS_ORDERS}; disco exec db ls /var/lib/postgresql/18; disco exec web true"),
         "forward": Rule(until={"forward": "127.0.0.1:6000"}),
+        "ALTER USER": Rule(then=f"{HAS_ORDERS}; disco exec web env | grep :a-new-password@db"),
     },
     "docs/guides/domains.md": {
         "services:": Rule(needs=guides.empty_shop),
@@ -121,6 +122,12 @@ RULES: dict[str, dict[str, Rule]] = {
     },
     "docs/guides/jobs.md": {"services:": Rule(needs=guides.empty_shop, swap={"./manage.py": "serve"})},
     "docs/guides/local.md": {"name: site": Rule(needs=guides.on_laptop), "8001:8000": Rule(needs=guides.running_shop)},
+    "docs/guides/maintenance.md": {
+        "update web": Rule(needs=guides.outdated_shop, then="disco exec web env | grep PATCHED"),
+        "rollback": Rule(then="disco exec web sh -c 'test -z $PATCHED'"),
+        "--all": Rule(swap={"0 5 * * 1 /usr/bin/": "</dev/null ", "~/shop": "."}, then="disco exec web env | grep PATCHED"),
+        "disco status": Rule(needs=guides.after_boot, then="disco exec web grep order /data/orders.txt"),
+    },
     "docs/guides/recovery.md": {
         "disco restore": Rule(bucket=True, given=DB + TO_BUCKET, swap={"https://s3.example.com": S3}, then=HAS_ROW, before="""
             disco exec db -- sh -c 'echo kept >/var/lib/postgresql/data/row'; echo ann:key | disco secret set s3
@@ -140,7 +147,19 @@ RULES: dict[str, dict[str, Rule]] = {
             then="[ $(disco node ls | grep -c :5080) = 2 ]",
         ),
     },
+    "docs/guides/sites.md": {
+        "services:": Rule(needs=guides.in_second_folder),
+        "ca issue": Rule(swap={"../shop": "../cluster"}, then="disco exec web touch /data/post; disco volume backup blog-data |& grep S3"),
+        "disco stop": Rule(then="curl -sS -H 'Host: blog.example.org' 127.0.0.1 | grep 'Back soon'"),
+        "project rm": Rule(needs=guides.in_shop),
+        "volume export": Rule(then="tar -tf ../blog.tar | grep post"),
+        "volume forget": Rule(
+            swap={"blog/blog-data.2": "$(disco volume ls | grep -o '^blog/blog-data[.][0-9]*')"},
+            then="disco exec web grep order /data/orders.txt; disco volume ls >../volumes; ! grep blog ../volumes",
+        ),
+    },
     "docs/guides/staging.md": {
+        "volume export": Rule(before="disco exec web touch /data/order", then="disco -p shop-staging exec web ls /data/order"),
         "services:": Rule(needs=guides.empty_shop),
         "project rm": Rule(then="disco -p shop-staging destroy --yes || true; disco exec web true"),
     },
@@ -221,9 +240,6 @@ RULES: dict[str, dict[str, Rule]] = {
         ),
         "cluster.deploy": Rule(repository=WEB, then="disco exec blog/blog-web -- true"),
         "disco logs": Rule(until={"logs": "blog"}),
-    },
-    "docs/start/from-compose.md": {
-        "ca issue": Rule(needs=guides.in_second_folder, swap={"../notes": "../cluster"}, then="disco exec blog/blog-web true"),
     },
     "docs/reference/hosts.md": {"": Rule(by=providers.bootstrap_on_hosts)},
     "docs/start/installing.md": {
