@@ -193,7 +193,7 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("NODE")],
         flags: &[STALE],
         summary: "show everything that the cluster knows about a node",
-        about: "NODE is a name, an id, or an id prefix that matches only one node.",
+        about: "NODE is a name, an id, or an id prefix of at least four characters that matches only one node.",
         parse: |w| {
             Ok(Command::Node(NodeCommand::Inspect {
                 node: w.required(0),
