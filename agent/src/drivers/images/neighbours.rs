@@ -162,6 +162,10 @@ impl Images {
             }
             failed.clear();
             Timer::after(PAUSE).await;
+            // A push or a restore may have brought it to this very node.
+            if self.usable(digest, origin).await.is_some() {
+                return Ok(true);
+            }
         }
     }
 
