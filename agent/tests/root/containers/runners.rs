@@ -111,7 +111,12 @@ fn runners_killed_during_many_starts_leave_nothing_unrecorded_and_nothing_behind
         before = now;
     }
     assert!(before.len() > 10, "only {} tasks were started", before.len());
+    // On a busy machine, other processes get these ids at once.
+    let started = disco_os::syscall::process_started;
+    let processes: Vec<_> = before.iter().map(|pid| (*pid, started(*pid))).collect();
     ground.end();
-    assert!(before.iter().all(|pid| !lives(*pid)));
+    for (pid, start) in processes {
+        assert_ne!(started(pid), start, "process {pid} is left");
+    }
     ground.assert_clean();
 }
