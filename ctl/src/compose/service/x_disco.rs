@@ -59,6 +59,14 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     {
         public::put_first(service, port);
     }
+    // A check without a port needs one also before cluster.js makes the service public.
+    if let Some(port) = service.exposed()
+        && let Some(Json::String(path)) =
+            service.options.get_mut("health").and_then(|health| health.get_mut("http"))
+        && path.starts_with('/')
+    {
+        path.insert_str(0, &format!(":{port}"));
+    }
     Ok(())
 }
 
