@@ -199,7 +199,7 @@ RULES: dict[str, dict[str, Rule]] = {
         "--as old": Rule(swap={"2026-12-21 12:00": "1s"}),
         "disco backup": Rule(before="disco volume rm old --yes; disco volume backup data"),
         "disco restore": Rule(before="disco destroy --yes", then=HAS_ROW),
-        "restic": Rule(by=programs.restore_with_restic, given=DB, then=HAS_ROW, before="""
+        "copies/12": Rule(by=programs.restore_with_restic, given=DB, then=HAS_ROW, before="""
             if disco volume ls | grep '^data  *n3'; then disco volume move data n2 --yes; fi
             disco volume backup data --to n3; disco exec db -- rm /var/lib/postgresql/data/row"""),
     },
