@@ -95,7 +95,7 @@ pub(super) fn read(
         return Err(lacks(&layer.digest));
     }
     let mut is_damaged = false;
-    for layer in record.layers.iter().filter(|layer| !contents.sent.contains(&layer.digest)) {
+    for layer in record.all_layers().filter(|layer| !contents.sent.contains(&layer.digest)) {
         // An image may have one layer twice.
         if store.has(layer) {
             is_damaged |= store.delete_damaged(&layer.digest).map_err(cannot("read a layer"))?;
@@ -346,7 +346,7 @@ fn plain(name: &str) -> String {
 mod tests {
     use super::*;
     use crate::drivers::images::manifest::Platform;
-    use std::{env::consts::ARCH, fs};
+    use std::{env::consts::ARCH, fs, path::Path};
 
     #[test]
     fn an_attestation_is_no_second_image() {
@@ -381,8 +381,12 @@ mod tests {
         } else {
             write("manifest.json", r#"[{"Config":"config","Layers":["layer"]}]"#);
         }
+        tar_of(folder.path())
+    }
+
+    fn tar_of(folder: &Path) -> Vec<u8> {
         let mut tar = std::process::Command::new("tar");
-        tar.args(["-cf", "-", "."]).current_dir(folder.path()).output().unwrap().stdout
+        tar.args(["-cf", "-", "."]).current_dir(folder).output().unwrap().stdout
     }
 
     #[test]
@@ -427,7 +431,15 @@ mod tests {
             (vec![own_layer], 2, 5)
         );
         assert!(store.complete(&both).is_some());
-        fs::remove_file(store.path(&other_layer.digest)).unwrap();
+
+        let sent = tempfile::tempdir().unwrap();
+        let index = json!({ "manifests": [{ "digest": own.to_string(), "size": 1 }] });
+        fs::write(sent.path().join("index.json"), index.to_string()).unwrap();
+        let archive = tar_of(sent.path());
+        let push = || read(&archive[..], &store, None, Some(&[other]), None).map_err(String::from);
+        assert_eq!(push(), Ok(both));
+        fs::write(store.path(&other_layer.digest), vec![0; other_layer.bytes as usize]).unwrap();
+        assert!(push().unwrap_err().contains("damaged"));
         assert!(store.complete(&both).is_none());
     }
 }

@@ -134,7 +134,12 @@ impl ImageRecord {
 
     /// The documents, and then all layers.
     pub(super) fn files(&self) -> impl Iterator<Item = &Blob> {
-        self.documents.iter().chain(&self.layers).chain(&self.other_layers)
+        self.documents.iter().chain(self.all_layers())
+    }
+
+    /// The layers for this processor, and then those for the others.
+    pub(super) fn all_layers(&self) -> impl Iterator<Item = &Blob> {
+        self.layers.iter().chain(&self.other_layers)
     }
 
     /// If a layer occurs several times, keeps only its topmost occurrence, because overlayfs
