@@ -218,10 +218,7 @@ impl Apply {
                 session.out.say(
                     "it stays as it is; with `pull_policy: missing`, only `disco pull` moves it",
                 );
-                let policies = &mut self.modules.scope.pull_policies;
-                // `--pull always` would overrule the answer.
-                policies.retain(|_, policy| *policy != PullPolicy::Always);
-                policies.insert(tag, PullPolicy::Never);
+                self.modules.scope.pull_policies.insert(tag, PullPolicy::Never);
                 self.planned = plan::ask(&mut session.client, &self.project, &self.modules).await?;
             }
         }
