@@ -5,7 +5,7 @@ use super::{
     version,
 };
 use crate::{
-    compose::stored::{Known, Manifest, Memory, Place},
+    compose::stored::{GIT, Known, Manifest, Memory, Place},
     folder::{context::Context, modules::Modules},
     terminal::message::Failure,
 };
@@ -14,9 +14,6 @@ use disco_model::{
     projects::{plan_line::PlannedChange, project::ProjectName, variables::StoredVariables},
 };
 use proto::v1::{self, project_read::Query, read_reply};
-
-/// `Known::folder` of all commits, so that each may take out what an earlier one had.
-const GIT: &str = "git";
 
 /// `None`: the cluster runs an earlier release.
 pub async fn stored(
@@ -75,11 +72,20 @@ pub async fn modules(
     let known = Known { cluster, manifest, memory, folder, is_outline: false };
     let modules = Modules::collect_with(context, &known)?;
     if let Some((file, name)) = known.moved_to_missing_file(&modules.variables) {
-        return Err(Failure::negative(format!("this folder lacks the new env_file {file}"))
+        let (source, hint) = if is_commit() {
+            let hint = format!(
+                "add {name} to `environment`, with its value in `env` of `cluster.deploy`; to give \
+                 it up, first deploy a commit that has neither {name} nor {file}"
+            );
+            ("commit", hint)
+        } else {
+            let hint =
+                format!("apply once from a folder that has {file}; an empty file gives {name} up");
+            ("folder", hint)
+        };
+        return Err(Failure::negative(format!("this {source} lacks the new env_file {file}"))
             .because(format!("the project would lose {name}, which may have moved there"))
-            .hint(format!(
-                "apply once from a folder that has {file}; an empty file gives {name} up"
-            )));
+            .hint(hint));
     }
     if !is_new && !is_commit() && !modules.variables.unknown.is_empty() {
         check_without_manifest(client, context, project, &modules, has_env).await?;

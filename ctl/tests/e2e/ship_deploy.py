@@ -146,8 +146,8 @@ def a_compose_file_comes_over_ssh_once_the_keys_are_right(s: Ship) -> None:
 def a_chosen_compose_file_gets_its_env_file_and_keeps_its_data(s: Ship) -> None:
     repo, word = s.repo(), 'a"$b\\c'
 
-    def push(volume: str, seed: str) -> str:
-        web = f"image: '{BASE}', env_file: .env, volumes: ['{volume}:/rows', '../data:/data']"
+    def push(volume: str, seed: str, variables: str = "env_file: .env") -> str:
+        web = f"image: '{BASE}', {variables}, volumes: ['{volume}:/rows', '../data:/data']"
         compose = f"services:\n  web: {{ {web} }}\nvolumes: {{ {volume}: }}\n"
         return repo.push({"ops/live.yml": compose, "data/db": seed, "cluster.js": 'require("cluster");'})
 
@@ -160,6 +160,15 @@ def a_chosen_compose_file_gets_its_env_file_and_keeps_its_data(s: Ship) -> None:
     reaches(s, "deployed", push("rows", "two"))
     s.expect("web", "cat /rows/db /data/db", "mine mine")
     says(str(s.problems()), "./data")
+
+    ignored = "env_file: [{ path: live.env, required: false }]"
+    push("rows", "two", ignored)
+    reaches(s, "failed", "would lose WORD")
+    reaches(s, "deployed", push("rows", "two", f"environment: [WORD], {ignored}"))
+    s.expect("web", "env | grep WORD", f"WORD={word}")
+    # The other way that the hint names.
+    for variables in ("init: true", ignored.replace("live", "other")):
+        reaches(s, "deployed", push("rows", "two", variables))
 
 
 def of_two_pushes_during_a_build_the_newer_wins_and_no_step_sees_a_secret(s: Ship) -> None:

@@ -14,6 +14,9 @@ use disco_model::projects::variables::StoredVariables;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// `Known::folder` of all commits, so that each may take out what an earlier one had.
+pub const GIT: &str = "git";
+
 /// The default knows nothing, so that files are read as Compose reads them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Known {
@@ -217,12 +220,16 @@ impl Known {
     }
 
     /// An optional `env_file` that is new and missing, and a variable that may have moved into it:
-    /// another folder has given its value, and nothing reads it any more.
+    /// another folder or an earlier commit has given its value, and nothing reads it any more.
     pub fn moved_to_missing_file<'a>(&'a self, found: &'a Findings) -> Option<(&'a str, &'a str)> {
         let is_lost = |old: &Entry| {
             let is_read =
                 found.entries.iter().any(|new| new.stack == old.stack && new.name == old.name);
-            old.secret().is_some() && old.giver != self.folder && !is_read
+            let is_stored = old.secret().is_some_and(|name| self.cluster.composed.contains(name));
+            // A folder that had the value would also have the new file. A commit would not, if git
+            // ignores that file.
+            let may_lack_file = old.giver != self.folder || self.folder == GIT;
+            is_stored && may_lack_file && !is_read
         };
         for ((stack, file), exists) in &found.env_files {
             if !exists

@@ -3,7 +3,7 @@
 use crate::compose::{
     Stack, read,
     read_options::ReadOptions,
-    stored::{Known, Obstacle},
+    stored::{GIT, Known, Obstacle},
 };
 use std::{io, path::Path};
 
@@ -135,6 +135,16 @@ fn a_variable_is_not_lost_by_a_move_into_a_missing_optional_file() {
     assert_eq!(moved(&format!("environment: [L], {optional}"), None, &ci), None);
     assert_eq!(moved(optional, None, &ann), None);
     assert_eq!(moved(optional, Some(""), &ci), None);
+
+    let mut commit = Known { folder: GIT.into(), ..Known::default() };
+    let first = stack("environment: [L]", Some("L=live"), &commit).expect("it is valid");
+    commit.manifest = commit.next_manifest(&first.variables, true, |_| true);
+    commit.cluster.composed = first.uses.keys().cloned().collect();
+    assert_eq!(moved(optional, None, &commit).as_deref(), Some("L .env"));
+    assert_eq!(moved("", None, &commit), None);
+    // A commit in between has removed the variable.
+    commit.cluster.composed.clear();
+    assert_eq!(moved(optional, None, &commit), None);
 
     let with_empty_file = stack(optional, Some(""), &ci).expect("it is valid");
     ci.manifest = ci.next_manifest(&with_empty_file.variables, true, |_| false);
