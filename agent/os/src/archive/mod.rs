@@ -4,10 +4,21 @@ pub mod pack;
 pub mod place;
 pub mod tar;
 
-use std::{io, path::Path};
+use rustix::{
+    fs::{XattrFlags, fsetxattr},
+    io::Errno,
+};
+use std::{io, os::fd::AsFd, path::Path};
 
 /// The name of a folder in an archive that stands for the folder's content.
 pub const CONTENT: &[u8] = b".";
+
+/// The extended attribute with the capabilities of a program.
+pub const CAPABILITIES: &[u8] = b"security.capability";
+/// The extended attribute with the access control list of a file or folder.
+const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
+/// The extended attribute with the access control list that a folder gives to each new file in it.
+pub const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 
 /// The name that the file or folder at `path` has in an archive. As with `docker cp`, `folder/.`
 /// means the folder's content.
@@ -19,7 +30,28 @@ pub fn name_of(path: &[u8]) -> &[u8] {
 /// Whether this extended attribute travels with its file. Others belong to the machine, like the
 /// labels of SELinux.
 fn is_portable(attribute: &[u8]) -> bool {
-    attribute == b"security.capability" || attribute.starts_with(b"user.")
+    attribute.starts_with(b"user.") || [CAPABILITIES, ACCESS_ACL, DEFAULT_ACL].contains(&attribute)
+}
+
+/// Sets an extended attribute from an archive, unless it belongs to the machine that it came from.
+///
+/// # Errors
+/// The file cannot have this attribute, so it would be lost.
+pub fn restore_attribute(file: impl AsFd, name: &[u8], value: &[u8]) -> io::Result<()> {
+    if !is_portable(name) {
+        return Ok(());
+    }
+    let why = match fsetxattr(file, name, value, XattrFlags::empty()) {
+        Err(Errno::OPNOTSUPP) => "this file system does not support it",
+        Err(Errno::PERM) => "that needs root",
+        Err(Errno::INVAL) => "it is malformed, or names a user who does not exist here",
+        set => return Ok(set?),
+    };
+    let name = name.escape_ascii();
+    Err(io::Error::other(format!(
+        "cannot keep its extended attribute {name}: {why}; to go on without it, remove it from the \
+         original with `setfattr -x {name} FILE`"
+    )))
 }
 
 /// For `map_err`: says which file an error is about.

@@ -4,10 +4,10 @@
 //! entry has named, and that is no link. A file takes its place only when it is complete.
 
 use super::{
-    at, is_portable,
+    at, restore_attribute,
     tar::{Entry, Kind, Tar},
 };
-use rustix::fs::{OFlags, XattrFlags, fsetxattr};
+use rustix::fs::OFlags;
 use std::{
     collections::HashSet,
     ffi::OsStr,
@@ -235,8 +235,10 @@ impl Placing {
         let has_owner = self.owners != Owners::Own
             && where_mapped(fchown(file, Some(entry.uid), Some(entry.gid)))?;
         let is_kept = has_owner && self.owners == Owners::Kept;
-        for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_kept && is_portable(name)) {
-            fsetxattr(file, name.as_slice(), value, XattrFlags::empty())?;
+        if is_kept {
+            for (name, value) in &entry.xattrs {
+                restore_attribute(file, name, value)?;
+            }
         }
         let mode = entry.mode & if is_kept { 0o7777 } else { 0o1777 };
         file.set_permissions(Permissions::from_mode(mode))?;

@@ -13,7 +13,9 @@
 
 use disco_model::base::limits::{LAYER_DEPTH_MAX, LAYER_ENTRIES_MAX};
 use disco_os::archive::{
+    CAPABILITIES, DEFAULT_ACL,
     place::{copy, where_mapped},
+    restore_attribute,
     tar::{Entry, Kind, Tar},
 };
 use rustix::{
@@ -69,10 +71,18 @@ pub(super) struct LayerFolder<'a> {
     /// Caches the folder of the previous entry, because consecutive entries are usually in the same
     /// folder.
     last: Option<(Vec<u8>, OwnedFd)>,
-    /// The final mode and time of each folder. They are set last, because this process must be able
-    /// to write into the folder, and each new file changes the folder's time. `None`: the archive's
-    /// entry for the folder has not been seen yet.
-    folders: BTreeMap<Vec<u8>, Option<(u32, i64)>>,
+    /// Each folder by its path. `None`: the archive's entry for the folder has not been seen yet.
+    folders: BTreeMap<Vec<u8>, Option<FinalAttributes>>,
+}
+
+/// What a folder gets only when all files are unpacked.
+struct FinalAttributes {
+    /// Until then, this process must be able to write into the folder.
+    mode: u32,
+    /// Each new file changes the folder's time.
+    modified: i64,
+    /// Each new file would inherit it.
+    default_acl: Option<Box<[u8]>>,
 }
 
 impl<'a> LayerFolder<'a> {
@@ -111,13 +121,17 @@ impl<'a> LayerFolder<'a> {
         io::copy(&mut tar.into_inner(), &mut io::sink())?;
         // In reverse order, the folders inside a folder come before the folder itself.
         for (path, described) in std::mem::take(&mut self.folders).into_iter().rev() {
-            let Some((mode, modified)) = described else {
+            let Some(last) = described else {
                 (self.report)(FolderAction::Undescribed(path))?;
                 continue;
             };
             let folder = self.open(&path, FOLDER).map_err(|error| named(&path, &error.into()))?;
-            fs::fchmod(&folder, Mode::from_raw_mode(mode))?;
-            fs::futimens(&folder, &times(modified))?;
+            if let Some(acl) = &last.default_acl {
+                self.set_attribute(&folder, DEFAULT_ACL, acl)
+                    .map_err(|error| named(&path, &error))?;
+            }
+            fs::fchmod(&folder, Mode::from_raw_mode(last.mode))?;
+            fs::futimens(&folder, &times(last.modified))?;
         }
         Ok(())
     }
@@ -266,7 +280,10 @@ impl<'a> LayerFolder<'a> {
         // This process must be able to write into the folder until all files are unpacked. `fill`
         // sets the final mode afterwards.
         self.describe(folder, entry, entry.mode | 0o700)?;
-        self.folders.insert(path, Some((entry.mode, entry.modified)));
+        let default_acl = entry.xattrs.iter().find(|(name, _)| name == DEFAULT_ACL);
+        let default_acl = default_acl.map(|(_, acl)| acl.as_slice().into());
+        let last = FinalAttributes { mode: entry.mode, modified: entry.modified, default_acl };
+        self.folders.insert(path, Some(last));
         Ok(())
     }
 
@@ -277,17 +294,26 @@ impl<'a> LayerFolder<'a> {
             // Its setuid bit must not give the rights of another user.
             mode &= 0o1777;
         }
-        fs::fchmod(file, Mode::from_raw_mode(mode))?;
-        for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_allowed(name, self.is_layer))
-        {
-            match fs::fsetxattr(file, name.as_slice(), value, XattrFlags::empty()) {
-                // The file system does not support extended attributes, or only root may set this
-                // one.
-                Err(Errno::OPNOTSUPP | Errno::PERM) => {}
-                set => set?,
-            }
+        for (name, value) in entry.xattrs.iter().filter(|(name, _)| name != DEFAULT_ACL) {
+            self.set_attribute(file, name, value)?;
         }
-        Ok(())
+        // An access control list changes the mode, so the mode comes last.
+        Ok(fs::fchmod(file, Mode::from_raw_mode(mode))?)
+    }
+
+    fn set_attribute(&self, file: &impl AsFd, name: &[u8], value: &[u8]) -> io::Result<()> {
+        if !self.is_layer {
+            return restore_attribute(file, name, value);
+        }
+        if !is_allowed_in_layer(name) {
+            return Ok(());
+        }
+        match fs::fsetxattr(file, name, value, XattrFlags::empty()) {
+            // An image must also run if the file system has no extended attributes, or if only root
+            // may set this one.
+            Err(Errno::OPNOTSUPP | Errno::PERM) => Ok(()),
+            set => Ok(set?),
+        }
     }
 
     /// Like `describe`, for links and other files that cannot be opened.
@@ -324,12 +350,11 @@ pub(crate) fn open_inside(
     )
 }
 
-/// Whether an archive may set this extended attribute. The archive of a layer must not set
-/// attributes that overlayfs interprets (`trusted.overlay.*`, `user.overlay.*`). Only Disco itself
-/// sets those attributes.
-fn is_allowed(attribute: &[u8], is_layer: bool) -> bool {
-    attribute == b"security.capability"
-        || attribute.starts_with(b"user.") && !(is_layer && attribute.starts_with(b"user.overlay."))
+/// The archive of a layer must not set attributes that overlayfs interprets (`trusted.overlay.*`,
+/// `user.overlay.*`). Only Disco itself sets those attributes.
+fn is_allowed_in_layer(attribute: &[u8]) -> bool {
+    attribute == CAPABILITIES
+        || attribute.starts_with(b"user.") && !attribute.starts_with(b"user.overlay.")
 }
 
 /// Splits a path into its components. Rejects `..`, which a well-formed archive never contains.

@@ -1,23 +1,19 @@
 //! Copies all that a volume has: owners, modes, times, extended attributes, hard links, holes and
 //! special files. The `cp` programs of distributions differ in these.
 
+use super::attributes::copy_attributes;
+use disco_os::archive::CAPABILITIES;
 use rustix::{
-    fs::{
-        AtFlags, CWD, FileType, Mode, SeekFrom, Timespec, Timestamps, XattrFlags, lgetxattr,
-        llistxattr, lsetxattr, mknodat, seek, utimensat,
-    },
+    fs::{CWD, FileType, Mode, SeekFrom, mknodat, seek},
     io::Errno,
 };
 use std::{
     collections::BTreeMap,
     fs::{self, File, Metadata},
     io::{self, Read as _},
-    os::unix::fs::{MetadataExt as _, lchown, symlink},
+    os::unix::fs::{MetadataExt as _, symlink},
     path::Path,
 };
-
-/// The kernel's limit for a value, and for the list of names (xattr(7)).
-const XATTR_BYTES_MAX: usize = 64 * 1024;
 
 /// Fills the empty folder `to`. Nothing may write to either folder meanwhile.
 pub(super) fn folder(from: &Path, to: &Path) -> io::Result<()> {
@@ -78,28 +74,11 @@ fn content(from: &File, mut to: &File) -> io::Result<()> {
 }
 
 fn attributes(from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {
-    // chown(2) clears setuid and capabilities, so it comes first.
-    lchown(to, Some(metadata.uid()), Some(metadata.gid()))?;
-    let names = match read_xattr(|buffer| llistxattr(from, buffer)) {
-        Err(Errno::NOTSUP) => Vec::new(),
-        names => names?,
-    };
-    for name in names.split(|byte| *byte == 0).filter(|name| is_data(name)) {
-        let value = read_xattr(|buffer| lgetxattr(from, name, buffer))?;
-        match lsetxattr(to, name, &value, XattrFlags::empty()) {
-            // A security module may insist on its own label.
-            Err(_) if name.starts_with(b"security.") && name != b"security.capability" => {}
-            set => set?,
-        }
-    }
-    if !metadata.is_symlink() {
-        fs::set_permissions(to, metadata.permissions())?;
-    }
-    let times = Timestamps {
-        last_access: Timespec { tv_sec: metadata.atime(), tv_nsec: metadata.atime_nsec() },
-        last_modification: Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() },
-    };
-    Ok(utimensat(CWD, to, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+    copy_attributes(from, to, metadata, is_data, |name, error| {
+        // A security module may insist on its own label.
+        let is_label = name.starts_with(b"security.") && name != CAPABILITIES;
+        if is_label { Ok(()) } else { Err(error) }
+    })
 }
 
 /// The other extended attributes belong to one file system, like XFS's own form of an ACL.
@@ -107,13 +86,6 @@ fn is_data(name: &[u8]) -> bool {
     let starts = |prefix: &str| name.starts_with(prefix.as_bytes());
     ["user.", "trusted.", "security.", "system.posix_acl_"].into_iter().any(starts)
         && !starts("trusted.SGI_")
-}
-
-fn read_xattr(read: impl Fn(&mut [u8]) -> Result<usize, Errno>) -> Result<Vec<u8>, Errno> {
-    let mut bytes = vec![0; XATTR_BYTES_MAX];
-    let length = read(&mut bytes)?;
-    bytes.truncate(length);
-    Ok(bytes)
 }
 
 #[cfg(test)]

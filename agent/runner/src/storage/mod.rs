@@ -8,6 +8,7 @@
 //! A volume with a `disk` is on a device of its own, and its path is a symbolic link (see
 //! `disk.rs`).
 
+pub(crate) mod attributes;
 pub mod device;
 pub mod disk;
 pub(super) mod disk_report;

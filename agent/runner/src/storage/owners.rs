@@ -10,6 +10,7 @@
 
 use super::paths::{self, KEEP_ID, beside};
 use disco_os::{
+    archive::CAPABILITIES,
     process::{self, sync_folder_of},
     user_namespace::{self, IdMap, IdRanges, Owner, SPARE_ID, is_rootless},
 };
@@ -32,8 +33,6 @@ use std::{
 };
 
 const STEPS: usize = 2;
-/// The extended attribute with the capabilities of a program.
-const CAPABILITIES: &str = "security.capability";
 
 fn marker_of(folder: &Path) -> PathBuf {
     beside(folder, KEEP_ID)

@@ -10,6 +10,8 @@ use disco_model::{
         task::{HandOver, ProcessExit, TaskEvent, TaskNumber, TaskOrder},
     },
 };
+use disco_os::syscall;
+use rustix::mount::{self, MountFlags, MountPropagationFlags, UnmountFlags};
 use std::{
     fs,
     os::unix::fs::{MetadataExt, chown, symlink},
@@ -71,6 +73,33 @@ const DATABASE: &str = "test -s /data/version || { echo 1 >/data/version; echo c
                         -R app /data && chmod 700 /data && exec su app -c 'echo $(id -un) $(cat \
                         /data/version) $(ls /data | wc -l); echo row >>/data/rows; wc -l \
                         </data/rows'";
+
+#[test]
+fn the_log_names_an_extended_attribute_that_a_volume_cannot_keep() {
+    // Only this thread gets the new namespaces.
+    syscall::leave_namespaces().expect("this test needs root");
+    mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
+        .expect("this test needs root");
+    let ground = Ground::new();
+    let mut image = busybox(&ground);
+    image.layers.push(layer(&ground, 2, |root| {
+        fs::create_dir(root.join("data")).expect("the disk works");
+        for file in ["data/one", "data/two"].map(|name| root.join(name)) {
+            fs::write(&file, "").expect("the disk works");
+            rustix::fs::setxattr(&file, "user.kind", b"seed", rustix::fs::XattrFlags::empty())
+                .expect("the disk has extended attributes");
+        }
+    }));
+    let project = ground.volumes().join("shop");
+    fs::create_dir_all(&project).expect("the disk works");
+    // This file system has no extended attributes.
+    mount::mount("ramfs", &project, "ramfs", MountFlags::empty(), None).expect("this is root");
+    let look = with_mounts(1, "echo $(ls /data)", vec![volume("shop/db", "/data", false)]);
+    let log = ground.connect().script(&look, &image);
+    mount::unmount(&project, UnmountFlags::DETACH).expect("it was mounted");
+    assert!(log[0].contains("lacks the extended attribute user.kind"), "{log:?}");
+    assert_eq!(log[1..], ["one two"]);
+}
 
 #[test]
 fn a_volume_gets_the_images_content_once_and_keeps_what_is_written() {

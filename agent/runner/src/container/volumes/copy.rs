@@ -3,11 +3,9 @@
 //! All of this runs after `pivot_root` and before /proc is mounted. A link that a service has put
 //! into its volume can then lead only to files of this container, never to files of the node.
 
+use crate::storage::attributes::copy_attributes;
 use rustix::{
-    fs::{
-        AtFlags, CWD, Timespec, Timestamps, XattrFlags, lgetxattr, llistxattr, llistxattr_query,
-        lsetxattr, utimensat,
-    },
+    fs::CWD,
     io::Errno,
     mount::{MoveMountFlags, UnmountFlags, move_mount, unmount},
 };
@@ -21,13 +19,11 @@ use std::{
         unix::fs::{MetadataExt, lchown, symlink},
     },
     path::{Path, PathBuf},
+    sync::Once,
 };
 
 /// What a file's name ends with after it has made way for another one.
 const ASIDE: &str = ".before-merge";
-/// The longest list of extended attributes, and the longest value, that the kernel hands out
-/// (xattr(7)).
-const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 /// An open mount, attached at a path of its own for as long as this value lives.
 pub(in crate::container) struct AttachedMount(PathBuf);
@@ -201,32 +197,26 @@ pub(in crate::container) fn sync(path: &Path) -> io::Result<()> {
 
 /// Gives `to` the owner, the mode, the extended attributes and the times of `from`.
 pub(in crate::container) fn attributes(from: &Path, to: &Path, about: &Metadata) -> io::Result<()> {
-    // chown(2) clears setuid and capabilities, so it comes first.
-    lchown(to, Some(about.uid()), Some(about.gid()))?;
-    if !about.is_symlink() {
-        fs::set_permissions(to, about.permissions())?;
+    copy_attributes(from, to, about, is_copied, |name, error| leave_out(from, name, error))
+}
+
+/// The task starts without an attribute that cannot be set here, and its log says so.
+fn leave_out(file: &Path, attribute: &[u8], error: Errno) -> Result<(), Errno> {
+    // The file system has no extended attributes, only root may set this one, or it names a user
+    // that this namespace lacks.
+    if !matches!(error, Errno::OPNOTSUPP | Errno::PERM | Errno::INVAL | Errno::OVERFLOW) {
+        return Err(error);
     }
-    if llistxattr_query(from).is_ok_and(|length| length > 0) {
-        let mut names = vec![0_u8; ATTRIBUTE_BYTES_MAX];
-        let mut value = vec![0_u8; ATTRIBUTE_BYTES_MAX];
-        let length = llistxattr(from, &mut names[..])?;
-        for name in names[..length].split(|byte| *byte == 0).filter(|name| is_copied(name)) {
-            let copied = lgetxattr(from, name, &mut value[..])
-                .and_then(|length| lsetxattr(to, name, &value[..length], XattrFlags::empty()));
-            match copied {
-                // The file system has no extended attributes, only root may set this one, or it
-                // names a user that this namespace lacks.
-                Err(Errno::OPNOTSUPP | Errno::PERM | Errno::INVAL | Errno::OVERFLOW) => {}
-                copied => copied?,
-            }
-        }
-    }
-    let time = |seconds, nanoseconds: i64| Timespec { tv_sec: seconds, tv_nsec: nanoseconds as _ };
-    let times = Timestamps {
-        last_access: time(about.atime(), about.atime_nsec()),
-        last_modification: time(about.mtime(), about.mtime_nsec()),
-    };
-    Ok(utimensat(CWD, to, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+    // Thousands of files may have the same attribute.
+    static WARNING: Once = Once::new();
+    WARNING.call_once(|| {
+        eprintln!(
+            "disco: the copy of {file:?} lacks the extended attribute {}, and further copies may \
+             lack theirs: {error}",
+            attribute.escape_ascii()
+        );
+    });
+    Ok(())
 }
 
 /// The marks of overlayfs and our own describe only the file that has them.
