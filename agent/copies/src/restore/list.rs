@@ -110,7 +110,8 @@ impl Lists<'_> {
         Ok(Writer(BufWriter::new(encoder)))
     }
 
-    /// Puts the new list in force. Call this or `forget` before the folder is changed.
+    /// Puts the new list in force. Call this or `forget` before the folder is changed: after a
+    /// crash, the old list would describe files that are no longer there.
     pub(super) fn adopt(&self) -> Result<(), Error> {
         self.durably(fs::rename(self.0.join(DRAFT), self.0.join(WANTED)))
     }

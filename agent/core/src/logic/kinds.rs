@@ -129,8 +129,8 @@ pub(crate) const NAMED_CHANGES: u32 = 10;
 pub(crate) const DRILLS: u32 = 10;
 /// A declared SIGTERM overrides the stop signal of the image.
 pub(crate) const DECLARED_SIGTERM: u32 = 10;
-/// `service.healthy` and the result of a commit follow the conditions of services. A service
-/// remembers the published ports on which it has listened.
+/// A service's `Condition` decides when the event `service.healthy` comes, and whether the deploy
+/// of a git commit has worked. A service remembers the published ports on which it has listened.
 pub(crate) const CONDITIONS: u32 = 10;
 /// No service stops for a mirror until two nodes have loaded the module.
 pub(crate) const POSTPONED_MIRRORS: u32 = 10;

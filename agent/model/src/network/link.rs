@@ -78,8 +78,8 @@ pub struct LinkTable {
     #[n(16)]
     #[cbor(default)]
     pub published_6: Vec<PublishedPort>,
-    /// The public ports of this node's tasks that fail to start. Another program may have one of
-    /// them.
+    /// If a task of this node fails to start, its public ports. The node looks whether another
+    /// program holds one of them, so that the status can name that program.
     #[n(17)]
     #[cbor(default)]
     pub awaited: Vec<PublishedPort>,

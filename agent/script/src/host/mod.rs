@@ -242,7 +242,8 @@ impl ScriptHost {
         }
     }
 
-    /// Sends a request, and serves the executor until it answers or must be stopped.
+    /// Sends a request to the executor, and carries out the script's calls with `ops` until the
+    /// executor answers or must be stopped.
     async fn exchange(
         &mut self,
         request: ToChild,

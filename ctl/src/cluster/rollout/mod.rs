@@ -105,8 +105,9 @@ pub async fn until_loaded(
 pub struct Wait<'a> {
     /// The project and the log index of the version that the command has applied.
     pub version: Option<(&'a ProjectName, u64)>,
+    /// The services that the command has changed.
     pub changed: Vec<String>,
-    /// The rest of the command's scope.
+    /// The services that the command concerns, but has not changed.
     pub unchanged: Vec<String>,
     /// Those of `unchanged` that have failed get one more attempt, because the cause may be gone.
     pub retries: bool,

@@ -34,8 +34,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     service.get("extra_hosts").map_or(Ok(()), |node| hosts(service, node))
 }
 
-/// The node asks for the container, so it would wait in vain for a server that only the container
-/// reaches.
+/// The node sends DNS queries on behalf of the container, so it would wait in vain for a server
+/// that only the container reaches.
 fn can_ask(service: &Service, server: &str) -> Result<bool, String> {
     let networks =
         service.all().iter().filter_map(|other| other.value.field("networks")).flat_map(entries);
@@ -48,7 +48,7 @@ fn can_ask(service: &Service, server: &str) -> Result<bool, String> {
         })
         .flatten();
     let why = match server.parse::<IpAddr>() {
-        // That one is always asked first.
+        // Disco's own name server is always asked first.
         Ok(address) if address == NAME_SERVER => return Ok(false),
         Ok(address) if address.is_loopback() && !service.is_on_host() => {
             "the node asks for the container"

@@ -49,9 +49,9 @@ pub(in crate::container) struct Set<'a, const N: usize> {
 /// What a rule does with the element for its packet.
 #[derive(Clone, Copy)]
 pub(in crate::container) enum SetUpdate {
-    /// Counts the packet. The element expires as from its first packet.
+    /// Counts the packet. The element's timeout runs from its first packet.
     First = 0,
-    /// Counts the packet. The element expires as from this packet.
+    /// Counts the packet. The element's timeout starts again.
     Newest = 1,
     Forget = 2,
 }

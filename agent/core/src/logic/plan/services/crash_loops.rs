@@ -19,7 +19,8 @@ use std::collections::BTreeMap;
 pub(in crate::logic::plan) struct CrashLoops {
     tasks: BTreeMap<TaskNumber, Runs>,
     /// The services with a task that has crashed after two short runs in a row: the fingerprint of
-    /// the spec, and `Runs::steady_ms`. A new task of that spec must last as long.
+    /// the spec, and `Runs::steady_ms`. Such a service stays a suspect until its tasks have run
+    /// for that long, or until it has another spec.
     suspects: BTreeMap<String, (u64, u64)>,
 }
 

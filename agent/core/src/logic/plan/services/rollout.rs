@@ -197,7 +197,7 @@ fn member_out(
         .flat_map(|service| state.members(service));
     // A member that takes over a volume of this service cannot come back before the old task has
     // stopped.
-    let given_up = || {
+    let released = || {
         let old = state
             .tasks_of(&service.name)
             .filter_map(|task| state.spec_of(task))
@@ -205,7 +205,7 @@ fn member_out(
         old.filter(|volume| !service.spec().data().any(|kept| kept == *volume))
     };
     let members = members.filter(|member| {
-        !given_up().any(|volume| member.spec().data().any(|wanted| wanted == volume))
+        !released().any(|volume| member.spec().data().any(|wanted| wanted == volume))
     });
     let mut out =
         members.filter(|member| state.is_out(member) || taken_out.contains(member.name.as_str()));

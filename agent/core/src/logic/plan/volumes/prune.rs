@@ -1,5 +1,6 @@
 //! Starts the jobs that delete old backups from their repositories. `state/volumes/retention.rs`
-//! says which backups go. The move of a repository also needs it for itself, so it is such a job.
+//! says which backups go. Moving a repository to another place is such a job too, because nothing
+//! else may use the repository during either.
 
 use crate::logic::plan::{Decision, PlanInput, PlannedCall, observations::CallKey};
 use disco_model::{

@@ -68,8 +68,8 @@ const OF_INTERFACES: [(&str, &str); 8] = [
     ("arp_announce", "2"),
     // For the name server's address.
     ("route_localnet", "1"),
-    // The TUN device is down while `discod links` restarts. Its packets must not take the way out
-    // then.
+    // The TUN device is down while `discod links` restarts. Its routes must stay in force, or
+    // its packets would leave the machine by the default route.
     ("ignore_routes_with_linkdown", "0"),
 ];
 const SETTINGS: [(&str, &str); 8] = [
