@@ -423,7 +423,8 @@ mod tests {
             (add(json!({ "config": named(config), "layers": [named(layer)] })).digest, layer)
         });
         assert!(String::from(store.learn(&other).unwrap_err()).contains("there are linux/riscv64"));
-        let both = join(&store, own, &[join(&store, other, &[]).unwrap()]).unwrap();
+        let first_part = [join(&store, other, &[]).unwrap()];
+        let both = join(&store, own, &first_part).unwrap();
         assert_eq!(join(&store, other, &[own]).map_err(String::from), Ok(both));
         let record = store.learn(&both).unwrap();
         assert_eq!(
@@ -436,7 +437,8 @@ mod tests {
         let index = json!({ "manifests": [{ "digest": own.to_string(), "size": 1 }] });
         fs::write(sent.path().join("index.json"), index.to_string()).unwrap();
         let archive = tar_of(sent.path());
-        let push = || read(&archive[..], &store, None, Some(&[other]), None).map_err(String::from);
+        let push =
+            || read(&archive[..], &store, None, Some(&first_part), None).map_err(String::from);
         assert_eq!(push(), Ok(both));
         fs::write(store.path(&other_layer.digest), vec![0; other_layer.bytes as usize]).unwrap();
         assert!(push().unwrap_err().contains("damaged"));
