@@ -44,6 +44,8 @@ pub struct Manifest {
     pub is_complete: bool,
     /// Each `env_file` that a version has named, also if it was missing.
     pub env_files: BTreeSet<String>,
+    /// The variables of `entries` that the files no longer read.
+    pub unused: BTreeSet<String>,
 }
 
 /// A variable that has a value.
@@ -196,18 +198,23 @@ impl Known {
         unreached.retain(|_, why| !is_whole || *why == Obstacle::Nested && !found.kept.is_empty());
         unreached.extend(found.unreached.iter().cloned());
         // A branch that uses such a variable again must be refused, and not get an empty value.
-        let unused = old.entries.iter().filter(|entry| {
+        let without_secret = old.entries.iter().filter(|entry| {
             entry.place != Place::Empty
                 && !found.dropped.contains(entry)
                 && !entries.contains_key(&entry.key())
         });
-        let unused: Vec<_> =
-            unused.map(|entry| Entry { place: Place::Nowhere, ..entry.clone() }).collect();
-        let entries = entries.into_values().cloned().chain(unused).collect();
+        let without_secret: Vec<_> =
+            without_secret.map(|entry| Entry { place: Place::Nowhere, ..entry.clone() }).collect();
+        let entries: Vec<_> = entries.into_values().cloned().chain(without_secret).collect();
         let is_complete = old.is_complete || is_whole;
         let mut env_files = old.env_files.clone();
+        let mut unused = old.unused.clone();
         if is_whole {
             env_files.extend(found.env_files.keys().map(|(_, file)| file.clone()));
+            unused = entries.iter().map(|entry| entry.name.clone()).collect();
+        }
+        for entry in &found.entries {
+            unused.remove(&entry.name);
         }
         Manifest {
             entries,
@@ -216,6 +223,7 @@ impl Known {
             fills_unset: old.fills_unset,
             is_complete,
             env_files,
+            unused,
         }
     }
 
@@ -225,11 +233,11 @@ impl Known {
         let is_lost = |old: &Entry| {
             let is_read =
                 found.entries.iter().any(|new| new.stack == old.stack && new.name == old.name);
-            let is_stored = old.secret().is_some_and(|name| self.cluster.composed.contains(name));
+            let is_in_use = old.secret().is_some() && !self.manifest.unused.contains(&old.name);
             // A folder that had the value would also have the new file. A commit would not, if git
             // ignores that file.
             let may_lack_file = old.giver != self.folder || self.folder == GIT;
-            is_stored && may_lack_file && !is_read
+            is_in_use && may_lack_file && !is_read
         };
         for ((stack, file), exists) in &found.env_files {
             if !exists

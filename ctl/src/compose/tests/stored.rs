@@ -142,8 +142,9 @@ fn a_variable_is_not_lost_by_a_move_into_a_missing_optional_file() {
     commit.cluster.composed = first.uses.keys().cloned().collect();
     assert_eq!(moved(optional, None, &commit).as_deref(), Some("L .env"));
     assert_eq!(moved("", None, &commit), None);
-    // A commit in between has removed the variable.
-    commit.cluster.composed.clear();
+    // A commit in between has removed the variable, whose secret stays for a rollback.
+    let without = stack("", None, &commit).expect("it is valid");
+    commit.manifest = commit.next_manifest(&without.variables, true, |_| false);
     assert_eq!(moved(optional, None, &commit), None);
 
     let with_empty_file = stack(optional, Some(""), &ci).expect("it is valid");
