@@ -26,6 +26,17 @@ impl Since {
             Since::At(time) => time.at_ms(now_ms, local_time::zone),
         }
     }
+
+    /// Like `at_ms`, for the end of a span. A time without a date usually means the last such time,
+    /// but here it means none before the span's beginning.
+    pub fn end_ms(self, begin_ms: u64, now_ms: u64) -> u64 {
+        const DAY_MS: u64 = 86_400_000;
+        let end_ms = self.at_ms(now_ms);
+        if end_ms < begin_ms && matches!(self, Since::At(_)) {
+            return self.at_ms(begin_ms + DAY_MS);
+        }
+        end_ms
+    }
 }
 
 /// # Errors

@@ -83,7 +83,10 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
     request.follow &= task_is_known;
     session.remember(&status).await;
     let idle_nodes = if task_is_known { idle_nodes(&status, &request) } else { BTreeSet::new() };
-    let until_ms = wanted.until.map_or(u64::MAX, |until| until.at_ms(now_ms()));
+    let until_ms = wanted.until.map_or(u64::MAX, |until| until.end_ms(request.since_ms, now_ms()));
+    if until_ms < request.since_ms {
+        session.out.say("warning: --until is before --since, so no line can match");
+    }
     request.follow &= until_ms > now_ms();
     let mut printer = Printer {
         until_ms,
