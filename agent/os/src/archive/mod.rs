@@ -47,10 +47,15 @@ pub fn restore_attribute(file: impl AsFd, name: &[u8], value: &[u8]) -> io::Resu
         Err(Errno::INVAL) => "it is malformed, or names a user who does not exist here",
         set => return Ok(set?),
     };
-    let name = name.escape_ascii();
+    let shown = name.escape_ascii();
+    // `setfattr` would leave the permissions of an access control list to the file's group.
+    let remove = match name {
+        ACCESS_ACL | DEFAULT_ACL => "setfacl -b".to_owned(),
+        _ => format!("setfattr -x {shown}"),
+    };
     Err(io::Error::other(format!(
-        "cannot keep its extended attribute {name}: {why}; to go on without it, remove it from the \
-         original with `setfattr -x {name} FILE`"
+        "cannot keep its extended attribute {shown}: {why}; to go on without it, remove it from \
+         the original with `{remove} FILE`"
     )))
 }
 

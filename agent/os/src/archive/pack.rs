@@ -3,7 +3,7 @@
 
 use super::{
     at, is_portable, name_of,
-    tar::{BLOCK, Entry, Kind, padding},
+    tar::{BLOCK, Entry, Kind, escaped, padding},
 };
 use rustix::fs::{OFlags, lgetxattr, llistxattr};
 use std::{
@@ -68,7 +68,7 @@ impl Walk<'_> {
             modified: about.mtime(),
             size: if kind == Kind::File { about.len() } else { 0 },
             xattrs: if self.has_content { self.attributes(path) } else { Vec::new() },
-            link: Vec::new(),
+            ..Entry::default()
         };
         if kind == Kind::Symlink {
             entry.link = fs::read_link(path).map_err(at(path))?.into_os_string().into_vec();
@@ -166,7 +166,7 @@ pub fn write(to: &mut impl Write, entry: &Entry, content: &mut dyn Read) -> io::
         0
     });
     for (name, value) in &entry.xattrs {
-        records.extend(record(&[b"SCHILY.xattr.", name.as_slice()].concat(), value));
+        records.extend(record(&[b"SCHILY.xattr.", escaped(name).as_slice()].concat(), value));
     }
     if !records.is_empty() {
         let length = records.len() as u64;

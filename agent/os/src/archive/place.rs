@@ -236,6 +236,7 @@ impl Placing {
             && where_mapped(fchown(file, Some(entry.uid), Some(entry.gid)))?;
         let is_kept = has_owner && self.owners == Owners::Kept;
         if is_kept {
+            entry.check_acl()?;
             for (name, value) in &entry.xattrs {
                 restore_attribute(file, name, value)?;
             }
@@ -420,7 +421,7 @@ mod tests {
                 link: vec![b'l'; length],
                 uid: u32::MAX - 1,
                 modified: -5,
-                xattrs: vec![(b"user.a".into(), b"b\n=\0".into())],
+                xattrs: vec![(b"user.a=%3D".into(), b"b\n=\0".into())],
                 ..Entry::default()
             };
             let mut archive = Vec::new();

@@ -5,6 +5,7 @@
 //! any size into memory. A tiny gzip file can contain a huge name that consists of zeros, so an
 //! attacker could easily exhaust the memory.
 
+use super::{ACCESS_ACL, DEFAULT_ACL};
 use disco_model::base::limits::ARCHIVE_HEADER_BYTES_MAX;
 use std::io::{self, ErrorKind, Read};
 
@@ -37,6 +38,24 @@ pub struct Entry {
     /// The size of its content, in bytes.
     pub size: u64,
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// It has an access control list as a text, as `tar --acls` writes it.
+    pub has_text_acl: bool,
+}
+
+impl Entry {
+    /// # Errors
+    /// The entry has its access control list only as a text. That names users, whose numbers we do
+    /// not know.
+    pub fn check_acl(&self) -> io::Result<()> {
+        let is_acl = |name: &[u8]| name == ACCESS_ACL || name == DEFAULT_ACL;
+        if self.has_text_acl && !self.xattrs.iter().any(|(name, _)| is_acl(name)) {
+            return Err(io::Error::other(
+                "cannot keep its access control list; make the archive with `tar --xattrs \
+                 --xattrs-include='*'` in place of `--acls`",
+            ));
+        }
+        Ok(())
+    }
 }
 
 /// Reads an archive sequentially. The [`Read`] implementation yields the content of the current
@@ -268,15 +287,43 @@ fn apply(mut records: &[u8], entry: &mut Entry) -> io::Result<()> {
             b"uid" => entry.uid = owner()?,
             b"gid" => entry.gid = owner()?,
             b"mtime" => entry.modified = whole()?,
+            b"SCHILY.acl.access" | b"SCHILY.acl.default" => entry.has_text_acl = true,
             key if key.starts_with(b"GNU.sparse.") => return Err(sparse()),
             key => {
                 if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
-                    entry.xattrs.push((name.to_vec(), value.to_vec()));
+                    entry.xattrs.push((unescaped(name), value.to_vec()));
                 }
             }
         }
     }
     Ok(())
+}
+
+/// A `=` would end the key of a record. So in the name of an attribute, GNU tar escapes it and `%`.
+pub(super) fn escaped(name: &[u8]) -> Vec<u8> {
+    let mut key = Vec::new();
+    for byte in name {
+        match byte {
+            b'=' => key.extend(b"%3D"),
+            b'%' => key.extend(b"%25"),
+            _ => key.push(*byte),
+        }
+    }
+    key
+}
+
+fn unescaped(mut key: &[u8]) -> Vec<u8> {
+    let mut name = Vec::new();
+    loop {
+        let (byte, rest) = match key {
+            [b'%', b'3', b'D', rest @ ..] => (b'=', rest),
+            [b'%', b'2', b'5', rest @ ..] => (b'%', rest),
+            [byte, rest @ ..] => (*byte, rest),
+            [] => return name,
+        };
+        name.push(byte);
+        key = rest;
+    }
 }
 
 #[cfg(test)]

@@ -294,6 +294,9 @@ impl<'a> LayerFolder<'a> {
             // Its setuid bit must not give the rights of another user.
             mode &= 0o1777;
         }
+        if !self.is_layer {
+            entry.check_acl()?;
+        }
         for (name, value) in entry.xattrs.iter().filter(|(name, _)| name != DEFAULT_ACL) {
             self.set_attribute(file, name, value)?;
         }

@@ -85,5 +85,16 @@ fn entry_of(file: StoredFile, top: &[u8], action: FilesAction) -> Entry {
         StoredKind::Fifo => (Kind::Fifo, Vec::new(), 0),
     };
     let path = [top, &path].concat();
-    Entry { path, kind, link, mode, uid, gid, modified, size, xattrs: attributes }
+    Entry {
+        path,
+        kind,
+        link,
+        mode,
+        uid,
+        gid,
+        modified,
+        size,
+        xattrs: attributes,
+        has_text_acl: false,
+    }
 }

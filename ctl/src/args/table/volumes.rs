@@ -146,7 +146,8 @@ disco volume import data - < data.tar
 
 First stop the program that has used the data so far. Import the data before the volume's service starts for the first time.
 NAME may be the volume's name in the Compose file. `disco up --from-docker` moves a whole stack.
-Owners (as numbers), modes, links, ACLs and `user.*` attributes stay the same. To read files of other users, run this as root.",
+Owners (as numbers), modes and links stay the same; except with `docker:`, so do ACLs and `user.*` attributes.
+To read files of other users, run this as root.",
         parse: |w| {
             let node = w.value("node").map(str::to_owned);
             Ok(Command::Volume(VolumeCommand::Import {

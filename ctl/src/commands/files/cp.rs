@@ -166,8 +166,8 @@ async fn copy(
     let keeps_owners = options.archive && rustix::process::geteuid().is_root();
     if options.archive && !keeps_owners && matches!(to, Operand::Here(_)) {
         session.out.say(
-            "warning: the files will belong to you; to keep their owners, run this as root, or \
-             write an archive with `-`",
+            "warning: the files will belong to you, and have no ACLs or extended attributes; to \
+             keep their owners and these, run this as root, or write an archive with `-`",
         );
     }
     let owners = if keeps_owners { Owners::Kept } else { Owners::Own };

@@ -92,6 +92,12 @@ pub async fn run(
              `disco volume restore {typed} --from {from}`"
         )));
     }
+    if from.starts_with(DOCKER) {
+        session.out.say(
+            "warning: Docker passes on no ACLs and no `user.*` attributes; if the files have \
+             some, name the volume's folder as the source, which `docker volume inspect` shows",
+        );
+    }
     let packer = match from.strip_prefix(DOCKER) {
         Some(volume) => Packer::of_docker(volume),
         None if from == "-" => Packer::start(Command::new("cat"), Stdio::inherit(), None),
