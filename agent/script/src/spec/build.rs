@@ -215,7 +215,7 @@ fn values(
             _ if are_secrets => {
                 return Err(format!(
                     "`{at}` must be {{ file: \"./path\" }}, {{ env: \"NAME\" }} or \
-                     cluster.secret(\"name\")"
+                     secret(\"name\")"
                 ));
             }
             _ => BuildValue::Text(text(&at, value)?),

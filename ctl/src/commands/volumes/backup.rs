@@ -269,7 +269,7 @@ pub fn choose<'a>(
             .find(|backup| backup.at_ms == volume.restored_ms && is_reachable(&backup.place.node));
         return Ok(source.map_or((newest, false), |source| (source, true)));
     }
-    // Nobody restores a volume to get nothing.
+    // If the newest backup is empty, the user wants the last one from before the data was lost.
     if newest.place.bytes == 0
         && let Some(held) = volumes::held(volume)
     {

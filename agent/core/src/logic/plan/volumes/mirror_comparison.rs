@@ -92,7 +92,8 @@ impl Scan {
     pub(crate) fn has_news(&self) -> bool {
         let Some(logged) = self.logged else { return false };
         if self.is_behind && self.found.differing == 0 {
-            // That clears the writer alone. The mirror's own zeros show when it is in step.
+            // While the mirror is behind, the scan finds only the writer's damage. Log no progress,
+            // so that these ranges are compared again once the mirror is in step.
             return false;
         }
         self.found.offset >= self.bytes.min(logged.offset + LOGGED_EVERY_BYTES)
