@@ -37,7 +37,9 @@ pub(crate) fn session_of<Data>(connection: &ConnectionCommon<Data>) -> Session {
         .expect("the handshake is complete, and TLS allows 32 bytes")
 }
 
-fn provider() -> Arc<CryptoProvider> {
+/// The cryptography of all TLS connections, also of those with other settings.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but AWS-LC is much C code")]
+pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

@@ -208,6 +208,7 @@ fn serve_tls() -> (String, String) {
     let certificate = CertificateParams::new(vec!["localhost".to_owned()])
         .and_then(|params| params.self_signed(&key))
         .expect("the names are valid");
+    #[expect(deprecated, reason = "the programs use ring too")]
     let config =
         ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let config =

@@ -21,7 +21,6 @@ use rcgen::{
 use rustls::{
     RootCertStore,
     client::WebPkiServerVerifier,
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer},
     server::WebPkiClientVerifier,
     sign::{CertifiedKey, SingleCertAndKey},
@@ -99,10 +98,10 @@ impl Stage {
     pub fn listen_at(&self, address: SocketAddr, limits: ServerLimits) -> SocketAddr {
         let (chain, key) = self.cluster_ca.identity();
         let certified =
-            CertifiedKey::from_der(chain, key, &default_provider()).expect("belong together");
+            CertifiedKey::from_der(chain, key, &proto::tls::provider()).expect("belong together");
         let clients = WebPkiClientVerifier::builder_with_provider(
             self.cluster_ca.roots(),
-            Arc::new(default_provider()),
+            proto::tls::provider(),
         )
         .allow_unauthenticated()
         .build()
@@ -184,12 +183,10 @@ impl Stage {
     }
 
     fn tls(&self, identity: Option<Identity>, trusted: &Authority) -> Arc<rustls::ClientConfig> {
-        let servers = WebPkiServerVerifier::builder_with_provider(
-            trusted.roots(),
-            Arc::new(default_provider()),
-        )
-        .build()
-        .expect("has roots");
+        let servers =
+            WebPkiServerVerifier::builder_with_provider(trusted.roots(), proto::tls::provider())
+                .build()
+                .expect("has roots");
         proto::client_config(identity, servers).expect("key and certificate belong together")
     }
 

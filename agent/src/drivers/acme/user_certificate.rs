@@ -7,7 +7,6 @@ use pem::Pem;
 use rustls::{
     CertificateError, Error, InconsistentKeys,
     client::verify_server_name,
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
     server::ParsedCertificate,
     sign::CertifiedKey,
@@ -49,7 +48,7 @@ fn parse(name: &str, value: &SecretValue) -> Result<Parsed, String> {
     let usable = PrivateKeyDer::from_pem_slice(key.as_bytes())
         .map_err(|_| "its private key cannot be read")?;
     let ders = chain.iter().map(|part| CertificateDer::from(part.contents().to_vec())).collect();
-    CertifiedKey::from_der(ders, usable, &default_provider()).map_err(|error| match error {
+    CertifiedKey::from_der(ders, usable, &proto::tls::provider()).map_err(|error| match error {
         Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
             "its private key does not belong to its first certificate".to_owned()
         }
