@@ -23,7 +23,7 @@ RELEASE = {"DISCO_BIN": os.path.abspath(f"target/static/{ARCH}")}
 DIST = {"DISCO_DIST": str(TARGET / "test/dist")}
 BEFORE = {"DISCO_BEFORE": str(TARGET / "test/released")}
 # The release before the newest.
-OLDER = "4d8bea39"
+OLDER = "88f832cc"
 BEFORE_OLDER = {"DISCO_BEFORE": str(TARGET / "test/older")}
 
 # These tests begin with the programs of a release, which DISCO_BEFORE names.
