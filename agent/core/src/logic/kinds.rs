@@ -2,7 +2,7 @@
 //!
 //! All members must compute the same state, so a new rule applies only once the cluster has
 //! finished its upgrade to the rule's kind. Release 69c97c8 knows the kinds up to 5, f15b0fb3 those
-//! up to 7, 4d8bea39 those up to 8, and 88f832cc those up to 9.
+//! up to 7, 4d8bea39 those up to 8, 88f832cc those up to 9, and 5608299a those up to 10.
 
 /// The state stores the public keys of tokens, and a node proves that it has its token instead of
 /// sending it.
