@@ -294,15 +294,15 @@ fn budget_notes(budgets: &Budgets, outcomes: &[Outcome]) -> Result<Vec<String>, 
 fn show(outcome: &Outcome, within_budget: bool) {
     let measured = &outcome.measured;
     eprintln!(
-        "{} {:22} {:6} footprint {} (median {}), unreclaimable {}, RSS {}, anonymous {} (median \
-         {}), peak {}, {} threads, {:.2} % CPU, {:.0} wake-ups/s, {} samples{}{}{}",
+        "{} {:22} {:6} footprint {} (median {}), unreclaimable {}, sum of RSS {}, anonymous {} \
+         (median {}), peak {}, {} threads, {:.2} % CPU, {:.0} wake-ups/s, {} samples{}{}{}",
         if within_budget { "ok  " } else { "FAIL" },
         outcome.phase,
         outcome.who,
         megabytes(measured.footprint),
         megabytes(measured.footprint_median),
         megabytes(measured.unreclaimable),
-        megabytes(measured.rss),
+        megabytes(measured.rss_sum),
         megabytes(measured.anonymous),
         megabytes(measured.anonymous_median),
         megabytes(measured.peak),

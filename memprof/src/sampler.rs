@@ -115,6 +115,8 @@ pub struct Sample {
     pub at: Duration,
     /// Sum of PSS over the node's processes, in bytes.
     pub footprint: u64,
+    /// Sum of RSS over the node's processes, in bytes. A shared page counts for each of them.
+    pub rss_sum: u64,
     /// Anonymous pages of the node's processes, in bytes.
     pub anonymous: u64,
     /// Sum of [`Process::unreclaimable`], in bytes.
@@ -137,6 +139,7 @@ impl Sample {
         let mut sample = Sample {
             at,
             footprint: own.pss,
+            rss_sum: own.rss,
             anonymous: own.anonymous,
             unreclaimable: own.unreclaimable,
             root: own,
@@ -152,6 +155,7 @@ impl Sample {
                 && !node.is_other(pid)
             {
                 sample.footprint += pss;
+                sample.rss_sum += process.rss;
                 sample.anonymous += process.anonymous;
                 sample.unreclaimable += process.unreclaimable;
                 sample.processes += 1;
@@ -219,6 +223,8 @@ pub struct Measured {
     pub growth: u64,
     /// Largest resident set of the root, in bytes.
     pub rss: u64,
+    /// Largest sum of resident sets, in bytes. This is what a person adds up in `ps`.
+    pub rss_sum: u64,
     /// Largest sum of anonymous pages, in bytes.
     pub anonymous: u64,
     /// Median sum of anonymous pages, in bytes. This figure varies least, so it shows even a small
@@ -257,6 +263,7 @@ impl Measured {
             footprint_last: last.footprint,
             growth: 0,
             rss: most(|sample| sample.root.rss),
+            rss_sum: most(|sample| sample.rss_sum),
             anonymous: most(|sample| sample.anonymous),
             anonymous_median: median(samples, |sample| sample.anonymous),
             unreclaimable: most(|sample| sample.unreclaimable),

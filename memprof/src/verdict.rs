@@ -1,5 +1,5 @@
-//! Compares a measurement with its budget. There are two limits: how much memory a node takes, and
-//! how much this memory grows when work is repeated.
+//! Compares a measurement with its budget. A budget limits how much memory a node takes, how much
+//! of that the kernel cannot take back, and how much it grows when work is repeated.
 //!
 //! The limits are in `budgets.toml` and not in code, so that any change to them is easy to spot.
 //! Other programs on the machine affect times, CPU shares and medians, but have little effect on
@@ -9,7 +9,8 @@ use crate::sampler::Measured;
 use serde::Deserialize;
 use std::{collections::BTreeMap, fmt};
 
-/// The highest budget allowed for a lasting state of a node, such as `idle-leader`, in bytes.
+/// The highest budget allowed for a lasting state of a node, such as `idle-leader`, in bytes. The
+/// sum of RSS must stay within it too.
 const STATE_MAX: u64 = 10_000_000;
 /// The highest budget allowed for a short peak, in bytes.
 const PEAK_MAX: u64 = 18_000_000;
@@ -20,11 +21,15 @@ const GROWTH_MAX: u64 = 262_144;
 /// this constant, `memprof` suggests lowering the budget.
 const LOOSE: u64 = 2_000_000;
 
-/// The limit of one state.
+/// The limits of one state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
     /// The most that the node's processes may take together, in bytes.
     pub footprint_max: u64,
+    /// The most that the kernel may be unable to take back from them, in bytes.
+    pub unreclaimable_max: Option<u64>,
+    /// The most that their resident sets may add up to, in bytes.
+    pub rss_sum_max: Option<u64>,
     /// Whether the budget is for a short peak. If so, the daemon's peak RSS is checked too, because
     /// that figure also covers the time between samples.
     pub is_peak: bool,
@@ -54,6 +59,11 @@ impl fmt::Display for Breach {
 }
 
 impl Budget {
+    /// A budget that limits only the footprint, in bytes, and the growth.
+    pub const fn of_footprint(footprint_max: u64) -> Budget {
+        Budget { footprint_max, unreclaimable_max: None, rss_sum_max: None, is_peak: false }
+    }
+
     /// The limits that `measured` exceeded; empty if it stayed within the budget.
     ///
     /// A measurement without samples counts as a breach: otherwise a process that has died would
@@ -73,11 +83,20 @@ impl Budget {
             return Vec::new();
         }
         let limits = [
-            ("footprint", self.counted(measured), self.footprint_max),
-            ("growth", measured.growth, GROWTH_MAX),
+            ("footprint", self.counted(measured), Some(self.footprint_max)),
+            ("unreclaimable memory", measured.unreclaimable, self.unreclaimable_max),
+            ("sum of RSS", measured.rss_sum, self.rss_sum_max),
+            ("growth", measured.growth, Some(GROWTH_MAX)),
         ];
-        let exceeded = limits.into_iter().filter(|(_, is, max)| is > max);
-        exceeded.map(|(what, is, max)| breach(what, megabytes(is), megabytes(max))).collect()
+        let mut breaches = Vec::new();
+        for (what, bytes, max) in limits {
+            if let Some(max) = max
+                && bytes > max
+            {
+                breaches.push(breach(what, megabytes(bytes), megabytes(max)));
+            }
+        }
+        breaches
     }
 
     /// Reports a budget far above `largest`, the highest value measured in this phase.
@@ -104,10 +123,15 @@ pub fn megabytes(bytes: u64) -> String {
     format!("{:.3} MB", bytes as f64 / 1e6)
 }
 
-/// All limits, by architecture (named as in `std::env::consts::ARCH`).
+/// All limits.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
-#[serde(transparent)]
-pub struct Budgets(BTreeMap<String, Lines>);
+pub struct Budgets {
+    /// By phase. This memory holds no code, so it hardly depends on the architecture.
+    unreclaimable: BTreeMap<String, u64>,
+    /// By architecture, named as in `std::env::consts::ARCH`.
+    #[serde(flatten)]
+    footprints: BTreeMap<String, Lines>,
+}
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -148,10 +172,10 @@ impl Budgets {
     ///
     /// # Errors
     /// The text has an unknown field, a value of the wrong type, or a budget above the promised
-    /// maximum. In the first two cases, the error says what is wrong and on which line.
+    /// maximum.
     pub fn parse(text: &str) -> Result<Budgets, BudgetError> {
         let budgets: Budgets = toml::from_str(text)?;
-        for (architecture, lines) in &budgets.0 {
+        for (architecture, lines) in &budgets.footprints {
             for (all, max) in [(&lines.states, STATE_MAX), (&lines.peaks, PEAK_MAX)] {
                 if let Some((name, bytes)) = all.iter().find(|(_, bytes)| **bytes > max) {
                     return Err(BudgetError::TooMuch {
@@ -179,12 +203,26 @@ impl Budgets {
     /// [`BudgetError::Missing`] if there is none.
     pub fn on(&self, architecture: &str, phase: &str) -> Result<Budget, BudgetError> {
         let missing = || BudgetError::Missing(format!("{architecture}.{phase}"));
-        let lines = self.0.get(architecture).ok_or_else(missing)?;
-        let state =
-            lines.states.get(phase).map(|bytes| Budget { footprint_max: *bytes, is_peak: false });
-        let peak =
-            || lines.peaks.get(phase).map(|bytes| Budget { footprint_max: *bytes, is_peak: true });
-        state.or_else(peak).ok_or_else(missing)
+        let lines = self.footprints.get(architecture).ok_or_else(missing)?;
+        let unreclaimable_max = self.unreclaimable.get(phase).copied();
+        if let Some(&footprint_max) = lines.peaks.get(phase) {
+            return Ok(Budget {
+                footprint_max,
+                unreclaimable_max,
+                rss_sum_max: None,
+                is_peak: true,
+            });
+        }
+        let footprint_max = *lines.states.get(phase).ok_or_else(missing)?;
+        if unreclaimable_max.is_none() {
+            return Err(BudgetError::Missing(format!("unreclaimable.{phase}")));
+        }
+        Ok(Budget {
+            footprint_max,
+            unreclaimable_max,
+            rss_sum_max: Some(STATE_MAX),
+            is_peak: false,
+        })
     }
 }
 
@@ -192,7 +230,7 @@ impl Budgets {
 mod tests {
     use super::*;
 
-    const STATE: Budget = Budget { footprint_max: 10_000_000, is_peak: false };
+    const STATE: Budget = Budget::of_footprint(10_000_000);
 
     fn measured(footprint: u64) -> Measured {
         Measured { samples: 3, footprint, peak: 10_500_000, ..Measured::default() }
@@ -219,7 +257,7 @@ mod tests {
 
     #[test]
     fn a_peak_fails_at_its_budget() {
-        let peak = Budget { footprint_max: 10_500_000, is_peak: true };
+        let peak = Budget { footprint_max: 10_500_000, is_peak: true, ..STATE };
         assert_eq!(peak.breaches("p", &measured(10_500_000)), []);
         assert_eq!(
             peak.breaches("p", &measured(10_600_000))[0].to_string(),
@@ -266,9 +304,11 @@ mod tests {
         }
         assert!(matches!(budgets.of("nowhere"), Err(BudgetError::Missing(_))));
         let file = |states: &str, peaks: &str| {
-            Budgets::parse(&format!("[x.states]\n{states}\n[x.peaks]\n{peaks}\n"))
+            Budgets::parse(&format!("[unreclaimable]\n[x.states]\n{states}\n[x.peaks]\n{peaks}\n"))
         };
-        assert!(file("a = 10_000_000", "b = 18_000_000").is_ok());
+        let only_footprints = file("a = 10_000_000", "b = 18_000_000").expect("both are allowed");
+        assert!(only_footprints.on("x", "b").is_ok());
+        assert!(matches!(only_footprints.on("x", "a"), Err(BudgetError::Missing(_))));
         assert!(matches!(
             file("a = 10_000_001", ""),
             Err(BudgetError::TooMuch { max: STATE_MAX, .. })

@@ -18,7 +18,7 @@ use std::{
 
 /// The budget of a node that was built for tests, without optimization.
 /// A node exceeds it only if it leaks.
-const BUDGET: Budget = Budget { footprint_max: 96_000_000, is_peak: false };
+const BUDGET: Budget = Budget::of_footprint(96_000_000);
 
 /// Samples processes in the background. When dropped, it prints a summary line. If a node exceeded
 /// its memory limit and the test has not failed yet, it also panics.

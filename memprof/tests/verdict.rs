@@ -1,7 +1,7 @@
 //! Tests memprof itself: memprof measures programs of a known size, and must find out which of them
 //! exceed a budget.
 
-use memprof::{Budget, Measured, Sampler, verdict::Breach};
+use memprof::{Budget, Budgets, Measured, Sampler, verdict::Breach};
 use std::{
     io::{BufRead, BufReader},
     process::{Child, Command, Stdio},
@@ -42,7 +42,7 @@ impl Drop for Program {
 }
 
 fn verdict(measured: &Measured) -> Vec<Breach> {
-    Budget { footprint_max: 10_000_000, is_peak: false }.breaches("idle-leader", measured)
+    Budget::of_footprint(10_000_000).breaches("idle-leader", measured)
 }
 
 #[test]
@@ -54,6 +54,18 @@ fn eleven_megabytes_exceed_the_budget_and_the_message_names_both_figures() {
         breaches.iter().find(|breach| breach.what == "footprint").expect("11 MB is over 10 MB");
     assert!(footprint.to_string().ends_with("the budget is 10.000 MB"), "{footprint}");
     assert!(footprint.measured.starts_with("1"), "{footprint}");
+}
+
+#[test]
+fn the_budget_of_an_idle_leader_limits_each_of_its_figures() {
+    let budget = Budgets::shipped().of("idle-leader").expect("the file has this budget");
+    let exceeded = |bytes| -> Vec<&str> {
+        let breaches = budget.breaches("idle-leader", &Program::touching(bytes).measured());
+        breaches.iter().map(|breach| breach.what).collect()
+    };
+    assert!(!exceeded(1).contains(&"unreclaimable memory"));
+    assert!(exceeded(2_500_000).contains(&"unreclaimable memory"));
+    assert_eq!(exceeded(11_000_000), ["footprint", "unreclaimable memory", "sum of RSS"]);
 }
 
 #[test]
