@@ -173,7 +173,7 @@ pub fn tls(identity: &Identity) -> Result<Arc<rustls::ClientConfig>, LoadError> 
     for ca in CertificateDer::pem_slice_iter(&identity.ca) {
         roots.add(ca.map_err(|error| wrong(&error))?).map_err(|error| wrong(&error))?;
     }
-    let provider = proto::tls::provider();
+    let provider = proto::crypto_provider();
     let servers = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
         .build()
         .map_err(|error| wrong(&error))?;

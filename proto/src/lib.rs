@@ -47,7 +47,8 @@ pub use routes::Routes;
 pub use server::{Listener, serve};
 pub use source::SourceNetwork;
 pub use tls::{
-    MANAGER_NAME, SERVER_NAME, Session, client_config, client_config_with, server_config,
+    MANAGER_NAME, SERVER_NAME, Session, client_config, client_config_with, crypto_provider,
+    server_config,
 };
 
 /// Generated from `proto/disco.proto`: messages, clients and servers.

@@ -39,7 +39,7 @@ pub(crate) fn session_of<Data>(connection: &ConnectionCommon<Data>) -> Session {
 
 /// The cryptography of all TLS connections, also of those with other settings.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but AWS-LC is much C code")]
-pub fn provider() -> Arc<CryptoProvider> {
+pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
@@ -49,7 +49,7 @@ pub fn server_config(
     cert: Arc<dyn ResolvesServerCert>,
     clients: Arc<dyn ClientCertVerifier>,
 ) -> Arc<ServerConfig> {
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let mut config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])
         .expect("ring's provider has TLS 1.3 suites")
         .with_client_cert_verifier(clients)
@@ -73,7 +73,7 @@ pub fn client_config(
     let Some((chain, key)) = identity else {
         return Ok(client_config_with(Arc::new(NoIdentity), servers));
     };
-    let certified = CertifiedKey::from_der(chain, key, &provider())?;
+    let certified = CertifiedKey::from_der(chain, key, &crypto_provider())?;
     Ok(client_config_with(Arc::new(SingleCertAndKey::from(certified)), servers))
 }
 
@@ -83,7 +83,7 @@ pub fn client_config_with(
     identity: Arc<dyn ResolvesClientCert>,
     servers: Arc<dyn ServerCertVerifier>,
 ) -> Arc<ClientConfig> {
-    let mut config = ClientConfig::builder_with_provider(provider())
+    let mut config = ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])
         .expect("ring's provider has TLS 1.3 suites")
         .dangerous()

@@ -98,10 +98,10 @@ impl Stage {
     pub fn listen_at(&self, address: SocketAddr, limits: ServerLimits) -> SocketAddr {
         let (chain, key) = self.cluster_ca.identity();
         let certified =
-            CertifiedKey::from_der(chain, key, &proto::tls::provider()).expect("belong together");
+            CertifiedKey::from_der(chain, key, &proto::crypto_provider()).expect("belong together");
         let clients = WebPkiClientVerifier::builder_with_provider(
             self.cluster_ca.roots(),
-            proto::tls::provider(),
+            proto::crypto_provider(),
         )
         .allow_unauthenticated()
         .build()
@@ -184,7 +184,7 @@ impl Stage {
 
     fn tls(&self, identity: Option<Identity>, trusted: &Authority) -> Arc<rustls::ClientConfig> {
         let servers =
-            WebPkiServerVerifier::builder_with_provider(trusted.roots(), proto::tls::provider())
+            WebPkiServerVerifier::builder_with_provider(trusted.roots(), proto::crypto_provider())
                 .build()
                 .expect("has roots");
         proto::client_config(identity, servers).expect("key and certificate belong together")

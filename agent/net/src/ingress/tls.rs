@@ -19,7 +19,7 @@ use std::{io, sync::Arc};
 /// # Errors
 /// The system's random number generator has failed.
 pub(super) fn for_visitors(certificates: Arc<LiveTable>) -> io::Result<Arc<ServerConfig>> {
-    let mut config = ServerConfig::builder_with_provider(proto::tls::provider())
+    let mut config = ServerConfig::builder_with_provider(proto::crypto_provider())
         .with_protocol_versions(&[&TLS12, &TLS13])
         .map_err(io::Error::other)?
         .with_no_client_auth()
@@ -36,7 +36,7 @@ pub(super) fn for_visitors(certificates: Arc<LiveTable>) -> io::Result<Arc<Serve
 /// # Errors
 /// ring lacks a version of TLS.
 pub(super) fn for_tasks(protocol: &[u8]) -> Result<Arc<ClientConfig>, Error> {
-    let config = ClientConfig::builder_with_provider(proto::tls::provider())
+    let config = ClientConfig::builder_with_provider(proto::crypto_provider())
         .with_protocol_versions(&[&TLS12, &TLS13])?;
     let mut config = config
         .dangerous()
@@ -82,6 +82,6 @@ impl ServerCertVerifier for AnyCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        proto::tls::provider().signature_verification_algorithms.supported_schemes()
+        proto::crypto_provider().signature_verification_algorithms.supported_schemes()
     }
 }

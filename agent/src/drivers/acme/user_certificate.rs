@@ -48,12 +48,14 @@ fn parse(name: &str, value: &SecretValue) -> Result<Parsed, String> {
     let usable = PrivateKeyDer::from_pem_slice(key.as_bytes())
         .map_err(|_| "its private key cannot be read")?;
     let ders = chain.iter().map(|part| CertificateDer::from(part.contents().to_vec())).collect();
-    CertifiedKey::from_der(ders, usable, &proto::tls::provider()).map_err(|error| match error {
-        Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
-            "its private key does not belong to its first certificate".to_owned()
-        }
-        other => format!("it cannot be read: {other}"),
-    })?;
+    CertifiedKey::from_der(ders, usable, &proto::crypto_provider()).map_err(
+        |error| match error {
+            Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
+                "its private key does not belong to its first certificate".to_owned()
+            }
+            other => format!("it cannot be read: {other}"),
+        },
+    )?;
     let certificate = CertificateDer::from(first);
     let certificate = ParsedCertificate::try_from(&certificate)
         .map_err(|error| format!("it cannot be read: {error}"))?;

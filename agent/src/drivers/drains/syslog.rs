@@ -179,7 +179,7 @@ fn tls(host: &str, drain: &LogDrain) -> io::Result<ClientConnection> {
             "the node trusts no authority: install ca-certificates there, or set `logs.root`",
         ));
     }
-    let config = ClientConfig::builder_with_provider(proto::tls::provider());
+    let config = ClientConfig::builder_with_provider(proto::crypto_provider());
     let config = config
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?

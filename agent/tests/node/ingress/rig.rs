@@ -70,7 +70,7 @@ impl Rig {
             .expect("the names are right");
         let mut roots = RootCertStore::empty();
         roots.add(signed.der().clone()).expect("the certificate is valid");
-        let client = ClientConfig::builder_with_provider(proto::tls::provider());
+        let client = ClientConfig::builder_with_provider(proto::crypto_provider());
         let client =
             client.with_safe_default_protocol_versions().expect("ring has TLS 1.2 and 1.3");
         let sockets = [false, true].map(|secure| {

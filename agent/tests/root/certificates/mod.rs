@@ -64,7 +64,7 @@ fn is_accepted(issuer: &str, chain: &str, name: &str) -> bool {
     };
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(of_pem(issuer));
-    let provider = proto::tls::provider();
+    let provider = proto::crypto_provider();
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
         .build()
         .expect("there is a root");
