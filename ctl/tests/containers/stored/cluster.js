@@ -25,7 +25,7 @@ export function configure(cluster) {
   if (kind < 7) return;
 
   cluster.stack(stack);
-  cluster.backups({ to: "node", rate: "5MiB", keep: "366d" });
+  cluster.backups({ to: "node", rate: "5MiB", keep: "366d", ...from(10, { verify: "300d" }) });
   // A nightly copy would begin whenever the folder is opened.
   cluster.volume("data", { backup: false });
   cluster.service("db", {
@@ -52,6 +52,7 @@ export function configure(cluster) {
       volumes: ["/srv/photos:/photos:ro,nocreate,rslave", "/srv/seed:/seed:copy"],
       logs: { size: "1MiB", to: "syslog+tls://192.0.2.14:6514", requests: true },
     }),
+    ...from(10, { unset_env: ["FROM"], other_writers: true, stop: { signal: "SIGTERM" } }),
   });
   if (kind < 9) return;
 
@@ -63,4 +64,11 @@ export function configure(cluster) {
   });
   cluster.volume("mirrored", { size: "64MiB", mirrors: 2, backup: false });
   cluster.service("ledger", { image: "app", command: ["ledger"], replicas: 0, volumes: ["mirrored:/data"] });
+  if (kind < 10) return;
+
+  // These hooks append, so a call that is repeated after the upgrade shows.
+  const append = async (name, text) => cluster.key(name).set(`${(await cluster.key(name).get()) ?? ""}${text};`);
+  cluster.key("ping").on("change", (value) => append("pong", value));
+  cluster.on("service.deployed", (event) => append("deployed", event.subject));
+  every("7d", () => append("weeks", "one more"));
 }

@@ -133,6 +133,10 @@ fn compare_alone(project: &Project, socket: &str, answers: &[Answer]) {
 
 /// `changed`: what the first apply after the upgrade changes, as docs/reference/upgrades.md says.
 fn opens_whole(release: &str, changed: &[&str]) {
+    open_and_upgrade(release, changed).ok(&["destroy", "--yes"]);
+}
+
+fn open_and_upgrade(release: &str, changed: &[&str]) -> Project {
     let record =
         fs::read(format!("{FOLDER}/{release}.json")).expect("the record is part of the source");
     let record: Record = serde_json::from_slice(&record).expect("`make` has written it");
@@ -213,7 +217,7 @@ fn opens_whole(release: &str, changed: &[&str]) {
         changed,
         "{lines:#?}"
     );
-    project.ok(&["destroy", "--yes"]);
+    project
 }
 
 #[test]
@@ -234,4 +238,17 @@ fn the_folders_of_4d8bea39_open_whole() {
 #[test]
 fn the_folders_of_88f832cc_open_whole() {
     opens_whole("88f832cc", &[]);
+}
+
+#[test]
+fn the_folders_of_5608299a_open_whole() {
+    let project = open_and_upgrade("5608299a", &[]);
+    project.ok(&["kv", "set", "ping", "after it"]);
+    let calls = || project.ok(&["kv", "get", "pong"]);
+    let has_run_once = || calls().trim() == "before the upgrade;after it;";
+    wait_until(SOON, "the stored script's hook", has_run_once, calls);
+    // The stack from Docker keeps its folder, image and port.
+    let moved = project.path().join("moved");
+    assert_eq!(project.ok(&["--dir", &moved.to_string_lossy(), "plan", "--json"]).trim(), "[]");
+    project.ok(&["destroy", "--yes"]);
 }
