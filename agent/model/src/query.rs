@@ -593,6 +593,8 @@ pub struct ProjectView {
     /// The version in force, as `disco history` counts.
     pub number: Option<u32>,
     pub failed: Option<Box<super::projects::rollback::FailedVersion>>,
+    /// After a return to an earlier version: the services that are not as it declares them.
+    pub not_restored: Vec<String>,
     pub preview: Option<super::projects::deploy::PreviewView>,
 }
 

@@ -233,6 +233,7 @@ pub fn status(view: ProjectView) -> v1::Project {
         error: view.error,
         keys: view.keys.try_into().unwrap_or(u32::MAX),
         number: view.number,
+        not_restored: view.not_restored,
         preview: view.preview.map(|preview| v1::Preview {
             of: preview.of.to_string(),
             branch: preview.branch,

@@ -2,6 +2,7 @@
 //! the deadlines (`disco_model::services::condition`). This code only watches.
 
 mod report;
+pub mod restored;
 pub mod scope;
 
 use self::report::{Reported, RolloutProgress, TOLD_MAX, show_bar};
@@ -193,21 +194,13 @@ pub async fn until_settled(
         )
         .collect();
     failure = waiting.iter().fold(failure, |failure, problem| failure.because(problem.to_string()));
-    let stopped =
-        status.services.iter().filter(|service| service.stopped && is_ours(&service.name));
-    let stopped: Vec<&str> = stopped.map(|service| service.name.as_str()).collect();
-    Err(match (returned, undone.and_then(|project| script_of(&status, project).number)) {
+    let line =
+        undone.and_then(|project| restored::last_line(&status, project, !waiting.is_empty()));
+    Err(match (returned, line) {
         (Err(other), _) => {
             failure.because(format!("going back has failed too: {}", other.in_one_line()))
         }
-        (Ok(()), Some(number)) if waiting.is_empty() && !stopped.is_empty() => failure.hint(format!(
-            "version {number} is back, with {} stopped as before; correct the mistake and apply \
-             again, or run `disco start`",
-            stopped.join(", ")
-        )),
-        (Ok(()), Some(number)) if waiting.is_empty() => failure
-            .hint(format!("version {number} runs again; correct the mistake, and apply again")),
-        (Ok(()), Some(number)) => failure.hint(format!("all else is as in version {number} again")),
+        (Ok(()), Some(line)) => failure.hint(line),
         (Ok(()), None) => failure,
     })
 }

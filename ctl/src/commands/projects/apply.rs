@@ -698,7 +698,7 @@ pub async fn rollback(
     overwritten_files::of(&project, &status).iter().for_each(|held| {
         session.out.say(format!("warning: {}", overwritten_files::describe(held)))
     });
-    done(&session, &document, &words)
+    done(&session, &document, &(words + &rollout::restored::exceptions(&status, &project)))
 }
 
 fn done(

@@ -410,6 +410,7 @@ fn projects(state: &State) -> Vec<ProjectView> {
             keys: state.keys_of(project)?.len(),
             number: script.shown_number(),
             failed: script.failed.clone(),
+            not_restored: state.not_restored(project),
             preview: state.preview_view(project),
         })
     };
@@ -421,7 +422,7 @@ fn services(state: &State) -> Vec<ServiceView> {
     let view = |record: &ServiceRecord| ServiceView {
         condition: assessor.condition(record, &|_, own| own),
         record: record.clone(),
-        project_version: state.version_number(&record.name),
+        project_version: state.followed_version(&record.name),
         desired: state.desired(record),
         tasks: state.tasks_of(&record.name).cloned().collect(),
         unplaced: Vec::new(),

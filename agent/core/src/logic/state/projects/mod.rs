@@ -6,6 +6,7 @@ pub(super) mod deploys;
 mod environments;
 pub(super) mod kept_tags;
 pub(super) mod kv;
+mod not_restored;
 pub(super) mod permissions;
 mod preview_status;
 pub(super) mod previews;

@@ -80,7 +80,7 @@ impl State {
     }
 
     /// Leaves out the order among the services, which `--no-deps` drops.
-    fn service_fingerprint(
+    pub(super) fn service_fingerprint(
         &self,
         project: &ProjectName,
         spec: &ServiceSpec,

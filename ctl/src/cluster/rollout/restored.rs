@@ -1,0 +1,70 @@
+//! Says what is declared after a return to an earlier version. That need not be all of this
+//! version: a database keeps an image that has run on its data.
+
+use super::{
+    scope::{declared, find},
+    script_of,
+};
+use disco_model::projects::project::ProjectName;
+use proto::v1;
+
+/// Like `, except for db (postgres:17)`. Empty if all services are as the version declares them.
+pub fn exceptions(status: &v1::Status, project: &ProjectName) -> String {
+    let describe = |name: &String| match find(status, name) {
+        None => format!("{name} (removed)"),
+        Some(service) if service.image_name.is_empty() => name.clone(),
+        Some(service) => format!("{name} (which stays as it is, with {})", service.image_name),
+    };
+    let names: Vec<_> = script_of(status, project).not_restored.iter().map(describe).collect();
+    if names.is_empty() { String::new() } else { format!(", except for {}", names.join(", ")) }
+}
+
+/// The last line of an apply that the cluster has taken back. `has_waiting`: the error has named a
+/// service whose rollback waits, which is all that a node of an earlier release tells.
+pub(super) fn last_line(
+    status: &v1::Status,
+    project: &ProjectName,
+    has_waiting: bool,
+) -> Option<String> {
+    let number = script_of(status, project).number?;
+    let except = exceptions(status, project);
+    let stopped = declared(status, project).filter(|service| service.stopped);
+    let stopped: Vec<&str> = stopped.map(|service| service.name.as_str()).collect();
+    Some(if has_waiting && except.is_empty() {
+        format!("all else is as in version {number} again")
+    } else if !stopped.is_empty() {
+        format!(
+            "version {number} is back{except}, with {} stopped as before; correct the mistake and \
+             apply again, or run `disco start`",
+            stopped.join(", ")
+        )
+    } else if !except.is_empty() {
+        format!("version {number} is back{except}; correct the mistake, and apply again")
+    } else {
+        format!("version {number} runs again; correct the mistake, and apply again")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::render::samples;
+
+    #[test]
+    fn the_last_line_names_what_has_not_gone_back() {
+        let line = |names: &[&str]| {
+            let not_restored = names.iter().map(|name| (*name).to_owned()).collect();
+            let db = samples::service("db", 1, "done", &[]);
+            let status = v1::Status {
+                projects: vec![v1::Project { number: Some(1), not_restored, ..Default::default() }],
+                services: vec![v1::Service { image_name: "db:2".into(), ..db }],
+                ..samples::status()
+            };
+            last_line(&status, &ProjectName::FIRST, false).expect("the version has a number")
+        };
+        assert!(line(&[]).starts_with("version 1 runs again;"));
+        assert!(line(&["db", "job"]).starts_with(
+            "version 1 is back, except for db (which stays as it is, with db:2), job (removed);"
+        ));
+    }
+}
