@@ -13,7 +13,10 @@ pub mod units;
 
 pub use table::Command;
 
-use crate::{compose::read_options::CommandOverrides, terminal::message::Failure};
+use crate::{
+    compose::{read_options::CommandOverrides, stored::VariableFlags},
+    terminal::message::Failure,
+};
 use disco_model::base::spelling::nearest;
 use spec::ParsedArguments;
 use std::{ffi::OsString, path::PathBuf};
@@ -215,6 +218,7 @@ fn global(words: &ParsedArguments, before: &ParsedArguments) -> GlobalFlags {
             name: before.value("project-name").map(str::to_owned),
             adjustments: CommandOverrides {
                 profiles: [before, words].map(|words| words.values("profile")).concat(),
+                variables: VariableFlags::new(words.values("send-var"), words.values("remove-var")),
                 ..CommandOverrides::default()
             },
         },

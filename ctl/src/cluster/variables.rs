@@ -69,8 +69,14 @@ pub async fn modules(
     } else {
         memory.digest(&format!("{} {has_env} {typed:?}", context.folder.display()))
     };
-    let known = Known { cluster, manifest, memory, folder, is_outline: false };
+    let adjustments = &context.call.flags.adjustments;
+    let flags = adjustments.variables.clone();
+    let known = Known { cluster, manifest, memory, folder, flags, is_outline: false };
     let modules = Modules::collect_with(context, &known)?;
+    known
+        .flags
+        .check(&modules.variables, !adjustments.named.is_empty())
+        .map_err(Failure::negative)?;
     if let Some((file, name)) = known.moved_to_missing_file(&modules.variables) {
         let (source, hint) = if is_commit() {
             let hint = format!(
@@ -99,9 +105,10 @@ pub fn remember(
     project: &ProjectName,
     modules: &Modules,
 ) -> Result<(), Failure> {
+    let memory = modules.known.next_memory(&modules.variables);
     match memory_file(context, project) {
-        Some(file) if !modules.variables.digests.is_empty() && !modules.known.folder.is_empty() => {
-            context.write_secret_json(&file, &modules.known.next_memory(&modules.variables))
+        Some(file) if memory != modules.known.memory && !modules.known.folder.is_empty() => {
+            context.write_secret_json(&file, &memory)
         }
         _ => Ok(()),
     }

@@ -146,7 +146,9 @@ impl Loader<'_> {
                 let mut given = given.unwrap_or_default();
                 let default = [folder.join(".env")];
                 for file in if named.is_empty() { &default[..] } else { &named } {
-                    given = given.or(self.ledger.placeholders_of(&self.files.name_of(file)));
+                    let file = self.files.name_of(file);
+                    let stored = self.ledger.placeholders_of(&file, |name| given.get(name));
+                    given = given.below(stored);
                 }
                 text = dockerfile::as_compose(
                     self.files,
@@ -202,6 +204,7 @@ impl Loader<'_> {
             };
             env.read(&text, false).map_err(|why| format!("{}:{why}", self.files.name_of(path)))?;
         }
+        variables.ledger.note_lines(&env.values);
         Ok(variables.or(env.values))
     }
 

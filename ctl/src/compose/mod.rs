@@ -198,6 +198,7 @@ pub fn read(
     let stack = read_with(project, file, reading, environment, read, &ledger)
         .map_err(|why| ledger.check_shown(&why).err().unwrap_or(why))?;
     ledger.check_shown(&serde_json::json!([stack.services, stack.descriptions]).to_string())?;
+    stack.uses.values().flatten().try_for_each(|used| ledger.check_stored(used))?;
     Ok(stack)
 }
 

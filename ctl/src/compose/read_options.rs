@@ -3,7 +3,7 @@
 //! `import blog from "./compose.yaml" with { name: "blog" }`, so that each later command reads the
 //! same.
 
-use super::stored::Known;
+use super::stored::{Known, VariableFlags};
 use serde_json::Value as Json;
 
 /// Separates the paths in an attribute, as in `COMPOSE_FILE`.
@@ -44,6 +44,7 @@ pub struct CommandOverrides {
     pub has_traefik: bool,
     /// `--env-file` has named the files with variables, so a missing one is a typing error.
     pub has_typed_env_files: bool,
+    pub variables: VariableFlags,
     pub known: Box<Known>,
     /// The variables that the `ARG`s of a Dockerfile get, if that is the whole stack.
     pub build_args: Vec<String>,

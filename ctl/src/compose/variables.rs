@@ -88,6 +88,12 @@ impl Variables {
         }
     }
 
+    /// Adds variables with a higher precedence than those of files.
+    pub fn below(mut self, others: BTreeMap<String, String>) -> Variables {
+        self.sets.insert(0, Rc::new(others));
+        self
+    }
+
     /// Sets the one variable that takes precedence over all others.
     pub fn with(&self, name: &'static str, value: &str) -> Variables {
         Variables {

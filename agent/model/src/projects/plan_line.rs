@@ -33,6 +33,10 @@ coded! {
         /// Variables that keep their values in the cluster. The folder lacks `missing`, and
         /// `disco secret set` overrides its values of `by_hand`.
         VariablesKept = "variables_kept" { missing: Vec<String>, by_hand: Vec<String> },
+        /// The folder has not edited these lines, and the cluster has newer values.
+        VariablesHeldBack = "variables_held_back" { variables: Vec<String> },
+        /// The folder's values that differ from the stored ones, or are new.
+        VariablesGiven = "variables_given" { replaced: Vec<String>, added: Vec<String> },
         /// A file outside of the project folder.
         FileRead = "file_read" { path: String },
         FilesHeld = "files_held" { path: String, files: String },
@@ -69,6 +73,13 @@ coded! {
 
 use PlannedChange::*;
 
+/// Like `new: a, b; restarts web`, without the empty lists.
+fn labelled(lists: &[(&str, &Vec<String>)]) -> String {
+    let lists = lists.iter().filter(|(_, names)| !names.is_empty());
+    let parts = lists.map(|(words, names)| format!("{words} {}", names.join(", ")));
+    parts.collect::<Vec<_>>().join("; ")
+}
+
 impl PlannedChange {
     /// `+` (new), `~` (changed), `-` (removed), or `!` for what `disco apply` does not change.
     pub fn sign(&self) -> char {
@@ -87,6 +98,8 @@ impl PlannedChange {
             | Drift { .. }
             | ShellRead { .. }
             | VariablesKept { .. }
+            | VariablesHeldBack { .. }
+            | VariablesGiven { .. }
             | FolderShared { .. }
             | FileRead { .. }
             | HighestPrice { .. } => '!',
@@ -107,6 +120,8 @@ impl PlannedChange {
             SecretsChanged { stack, .. } => format!("secrets of {stack}"),
             ShellRead { .. } => "from the shell".into(),
             VariablesKept { .. } => "kept as stored in the cluster".into(),
+            VariablesHeldBack { .. } => "held back".into(),
+            VariablesGiven { .. } => "variables from this folder".into(),
             HighestPrice { .. } => "highest price".into(),
             FileRead { .. } => "from outside of the folder".into(),
             FolderShared { path, .. } => format!("folder {path}"),
@@ -177,25 +192,34 @@ impl PlannedChange {
             | VolumeCopiesChanged { options: text, .. }
             | FileRead { path: text }
             | Drift { what: text } => text.clone(),
-            SecretsChanged { added, changed, by_hand, removed, restarts, .. } => {
-                let lists = [
-                    ("new:", added),
-                    ("another value:", changed),
-                    ("this undoes `disco secret set` of", by_hand),
-                    ("no longer used:", removed),
-                    ("restarts", restarts),
-                ];
-                let lists = lists.iter().filter(|(_, names)| !names.is_empty());
-                lists
-                    .map(|(words, names)| format!("{words} {}", names.join(", ")))
-                    .collect::<Vec<_>>()
-                    .join("; ")
-            }
+            SecretsChanged { added, changed, by_hand, removed, restarts, .. } => labelled(&[
+                ("new:", added),
+                ("another value:", changed),
+                ("this undoes `disco secret set` of", by_hand),
+                ("no longer used:", removed),
+                ("restarts", restarts),
+            ]),
             ShellRead { variables } => variables.join(", "),
             VariablesKept { missing, by_hand } => {
                 let by_hand =
                     by_hand.iter().map(|name| format!("{name} (from `disco secret set`)"));
-                missing.iter().cloned().chain(by_hand).collect::<Vec<_>>().join(", ")
+                let names = missing.iter().cloned().chain(by_hand).collect::<Vec<_>>().join(", ");
+                match missing.first() {
+                    Some(name) => format!(
+                        "{names}; a stored value also replaces a default; `--remove-var {name}` \
+                         removes it, and `{name}=` clears it"
+                    ),
+                    None => format!("{names}; `--send-var NAME` sends this folder's line instead"),
+                }
+            }
+            VariablesHeldBack { variables } => format!(
+                "{}: not edited here, and changed in the cluster since; `--send-var {}` sends \
+                 what this folder has",
+                variables.join(", "),
+                variables.join(",")
+            ),
+            VariablesGiven { replaced, added } => {
+                labelled(&[("replaces", replaced), ("adds", added)])
             }
             HighestPrice { nodes, price } => {
                 format!(

@@ -71,4 +71,22 @@ pub struct StoredVariables {
     /// The project's secrets that have variables in them.
     #[n(3)]
     pub composed: BTreeSet<String>,
+    /// `None` from releases up to 5608299a.
+    #[n(4)]
+    pub comparison: Option<Comparison>,
+}
+
+/// Lets a folder tell whether a stored value differs from its own, and which is newer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Comparison {
+    /// For the digests of values. It is derived from the managers' key, so that a copy of the state
+    /// allows no guessing. Only those get it who may apply the project.
+    #[n(0)]
+    pub salt: [u8; 32],
+    /// The cluster's time at its newest log entry.
+    #[n(1)]
+    pub now_ms: u64,
+    /// When the version in force was applied.
+    #[n(2)]
+    pub applied_ms: u64,
 }

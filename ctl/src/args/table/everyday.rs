@@ -1,7 +1,7 @@
 //! The commands that users of Docker Compose know.
 
 use super::{
-    Command, ComposeFiles, PROFILE, SHARE, STALE, Spec, YES,
+    Command, ComposeFiles, PROFILE, REMOVE_VAR, SEND_VAR, SHARE, STALE, Spec, YES,
     folder::{ENV_FILE, FILE, NO_WAIT, typed_files},
     may_have, needs, switch, valued,
 };
@@ -326,6 +326,8 @@ pub const SPECS: &[Spec] = &[
             ENV_FILE,
             PROFILE,
             SHARE,
+            SEND_VAR,
+            REMOVE_VAR,
             YES,
             switch("wait", "the same as --detach"),
             valued("wait-timeout", "SECONDS", "fail if the services do not run by then"),

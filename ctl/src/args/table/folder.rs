@@ -1,6 +1,9 @@
 //! The commands that create, show, change and remove a project folder's cluster.
 
-use super::{Command, ComposeFiles, SHARE, STALE, Spec, YES, may_have, needs, switch, valued};
+use super::{
+    Command, ComposeFiles, REMOVE_VAR, SEND_VAR, SHARE, STALE, Spec, YES, may_have, needs, switch,
+    valued,
+};
 use crate::args::spec::{Flag, ParsedArguments};
 use crate::terminal::message::Failure;
 
@@ -200,7 +203,7 @@ a bug report. The exit status is 1 if there is an error, and 0 if there are at m
     Spec {
         words: &["plan"],
         operands: &[],
-        flags: &[SHARE],
+        flags: &[SHARE, SEND_VAR, REMOVE_VAR],
         summary: "show what `disco apply` would change",
         about: "The leader runs configure(cluster) of this folder's cluster.js without changing anything.
 The exit status is 0 if nothing would change, 2 if something would, and 1 if the script fails or no node answers.
@@ -219,12 +222,19 @@ others have changed in the cluster's AWS resources.",
             ),
             switch("overwrite", "let changed files replace what services have written to them"),
             SHARE,
+            SEND_VAR,
+            REMOVE_VAR,
             NO_WAIT,
         ],
         summary: "send cluster.js and its modules to the cluster, and apply it",
         about: "Shows the plan and asks, then waits until each service of the project runs as declared or has failed. The exit status is 1 if a
 service has failed or the script fails; a failed script changes nothing. If you interrupt the wait, the cluster continues.",
         parse: |w| {
+            let has_variables = !w.values("send-var").is_empty() || !w.values("remove-var").is_empty();
+            if has_variables && w.switch("rollback") {
+                return Err(Failure::error("a rollback takes the variables of its version")
+                    .hint("leave out --send-var and --remove-var"));
+            }
             let version = match w.operand(0) {
                 Some(text) if !w.switch("rollback") => {
                     return Err(Failure::error(format!("`{text}` needs `--rollback`"))

@@ -235,6 +235,10 @@ pub(super) const PROFILE: Flag =
     valued("profile", "NAME...", "also the services with this profile");
 pub(super) const SHARE: Flag =
     valued("share", "NAME...", "let staging and production share this volume, path or host name");
+const SEND_VAR: Flag =
+    valued("send-var", "NAME...", "send this variable, although the cluster has a newer value");
+const REMOVE_VAR: Flag =
+    valued("remove-var", "NAME...", "remove this stored variable, which the folder lacks");
 const OTHERS: &[Spec] = &[
     Spec {
         words: &["version"],

@@ -295,13 +295,9 @@ fn reads(modules: &Modules) -> Vec<v1::PlannedChange> {
         .outside_files
         .iter()
         .map(|path| PlannedChange::FileRead { path: path.display().to_string() });
-    let missing = Vec::from_iter(modules.variables.kept.iter().cloned());
-    let by_hand = Vec::from_iter(modules.variables.overridden.iter().cloned());
-    let kept = (missing.len() + by_hand.len() > 0)
-        .then_some(PlannedChange::VariablesKept { missing, by_hand });
     shell
         .into_iter()
-        .chain(kept)
+        .chain(modules.variables.notes())
         .chain(files)
         .map(|read| proto::wire::to_proto::planned(&read))
         .collect()
@@ -311,11 +307,6 @@ pub fn say_reads(out: Out, modules: &Modules) {
     reads(modules)
         .iter()
         .for_each(|read| out.say(format!("{}: {}", read.subject, plain(&read.detail))));
-    if let Some(name) = modules.variables.kept.first() {
-        out.say(format!(
-            "  stored values also replace defaults; to clear one, set it like `{name}=`"
-        ));
-    }
 }
 
 /// Whether the plan adds this service.

@@ -4,7 +4,7 @@
 //! passes through defaults, merges and the splitting of commands like any text. In a secret, the leader
 //! replaces it. Anywhere else it is an error.
 
-use super::{Entry, Findings, Known, Obstacle, Place};
+use super::{Entry, Findings, Known, Obstacle, Place, Verdict, memory::DELETED};
 use crate::compose::yaml::Text;
 use disco_model::projects::variables::{KeptValue, VariableUse};
 use std::{
@@ -35,6 +35,8 @@ pub struct Ledger {
     read: RefCell<ByNameAndFile>,
     /// The variables that no placeholder can stand for, like one that makes several words.
     altered: RefCell<BTreeSet<String>>,
+    /// The placeholders that stand for held-back values inside other lines, with those values.
+    nested_held: RefCell<BTreeMap<String, String>>,
     found: RefCell<Findings>,
 }
 
@@ -92,18 +94,42 @@ impl Ledger {
             return own;
         }
         let Some(own) = own else { return self.keep(file, name, true) };
-        let mut value = own;
-        // Where the folder has a value, the cluster lays its own over it.
-        if self.is_overridden(file, name, own) && own.is_empty() {
-            value = self.stored(INTERPOLATED, name).map_or(own, |(_, placeholder)| placeholder);
-        }
-        let entry = Entry {
+        let mut entry = Entry {
             stack: self.stack.clone(),
             file: file.into(),
             name: name.into(),
             giver: self.known.folder.clone(),
             place: if own.is_empty() { Place::Empty } else { Place::Nowhere },
+            digest: self.known.digest(name, own),
+            given_ms: self.known.given_ms(),
         };
+        let stored = self.counterpart(file, name);
+        let old = stored.map(|(old, _)| old);
+        let mut value = own;
+        if self.is_overridden(file, name, own) {
+            // Where the folder has a value, the cluster lays its own over it.
+            if own.is_empty() {
+                value = self.stored(INTERPOLATED, name).map_or(own, |(_, placeholder)| placeholder);
+            }
+            if let Some(old) = old {
+                (entry.digest, entry.given_ms) = (old.digest.clone(), old.given_ms);
+            }
+        } else if self.is_held_back(file, name, own) {
+            self.decide(name, Verdict::HeldBack);
+            let (old, placeholder) = stored?;
+            entry = Entry { file: file.into(), ..old.clone() };
+            value = placeholder;
+        } else {
+            match old {
+                _ if self.set_ms(name).is_some() => self.decide(name, Verdict::Replaces),
+                // Only the leader can compare it, and its plan names the secret.
+                Some(old) if old.digest.is_none() || entry.digest.is_none() => {}
+                Some(old) if old.digest == entry.digest => entry.given_ms = old.given_ms,
+                Some(_) => self.decide(name, Verdict::Replaces),
+                None if self.known.cluster.manifest.is_some() => self.decide(name, Verdict::Adds),
+                None => {}
+            }
+        }
         self.record(entry, value);
         Some(value)
     }
@@ -122,6 +148,14 @@ impl Ledger {
             return self.stored(INTERPOLATED, name).map(|(_, placeholder)| placeholder.clone());
         }
         self.note(name, Obstacle::Nested);
+        if self.is_held_back(INTERPOLATED, name, own)
+            && let Some((_, placeholder)) = self.stored(INTERPOLATED, name)
+            && !placeholder.is_empty()
+        {
+            self.decide(name, Verdict::HeldBack);
+            self.nested_held.borrow_mut().insert(placeholder.clone(), own.into());
+            return Some(placeholder.clone());
+        }
         Some(own.into())
     }
 
@@ -132,14 +166,18 @@ impl Ledger {
         if !exists {
             self.note_unknown(file);
         }
-        let mut values = own.unwrap_or_default();
-        let names: BTreeSet<String> = values.iter().map(|(name, _)| name.clone()).collect();
-        for (name, value) in &mut values {
-            *value = self.value(file, name, Some(value)).unwrap_or_default().to_owned();
+        // Of two lines with one name, the last one counts.
+        let lines = own.unwrap_or_default();
+        let last: BTreeMap<_, _> = lines.iter().cloned().collect();
+        let mut values = Vec::new();
+        for (name, _) in lines {
+            if let Some(value) = self.value(file, &name, Some(&last[&name])) {
+                values.push((name, value.to_owned()));
+            }
         }
         for (name, files) in &self.stored {
             if files.contains_key(file)
-                && !names.contains(name)
+                && !last.contains_key(name)
                 && let Some(kept) = self.keep(file, name, exists)
             {
                 values.push((name.clone(), kept.into()));
@@ -148,13 +186,26 @@ impl Ledger {
         values
     }
 
-    /// What other folders have had in an `env_file`.
-    pub fn placeholders_of(&self, file: &str) -> BTreeMap<String, String> {
-        let entries = self.stored.values().filter_map(|files| files.get(file));
-        entries
-            .filter(|(entry, _)| entry.giver != self.known.folder)
-            .map(|(entry, text)| (entry.name.clone(), text.clone()))
-            .collect()
+    /// The stored variables of an `env_file` that count in place of the folder's `own`.
+    pub fn placeholders_of<'a>(
+        &self,
+        file: &str,
+        own: impl Fn(&str) -> Option<&'a str>,
+    ) -> BTreeMap<String, String> {
+        let mut placeholders = BTreeMap::new();
+        for (Entry { name, giver, .. }, text) in
+            self.stored.values().filter_map(|files| files.get(file))
+        {
+            match own(name) {
+                Some(own) if self.is_held_back(file, name, own) => {
+                    self.decide(name, Verdict::HeldBack)
+                }
+                None if *giver != self.known.folder && !self.known.flags.remove.contains(name) => {}
+                _ => continue,
+            }
+            placeholders.insert(name.clone(), text.clone());
+        }
+        placeholders
     }
 
     /// Whether the cluster stands in for this file, if it is missing.
@@ -172,10 +223,23 @@ impl Ledger {
     /// The text, which is no secret, has a placeholder.
     pub fn check_shown(&self, text: &str) -> Result<(), String> {
         let Some((_, (name, _))) = self.placeholders_in(text).next() else { return Ok(()) };
+        if self.found.borrow().has(name, Verdict::HeldBack) {
+            return Err(cannot_hold_back(name));
+        }
         Err(format!(
             "the variable {name} is not set here, and the project's value cannot be kept in a \
              field that is no secret: set {name} in the shell or in .env; `{name}=` clears it"
         ))
+    }
+
+    /// # Errors
+    /// A line is held back in favour of a value that is in no secret.
+    pub fn check_stored(&self, used: &VariableUse) -> Result<(), String> {
+        let is_lost = used.kept.as_ref().is_some_and(|kept| kept.secret.is_none());
+        if is_lost && self.found.borrow().has(&used.name, Verdict::HeldBack) {
+            return Err(cannot_hold_back(&used.name));
+        }
+        Ok(())
     }
 
     /// Where the variables are in the text of a secret.
@@ -215,7 +279,18 @@ impl Ledger {
 
     /// `places`: where the stack's secrets have each variable, by its name and value.
     pub fn finish(&self, places: &BTreeMap<(String, String), Place>) -> Findings {
-        let mut found = self.found.take();
+        for name in &self.known.flags.remove {
+            for (entry, _) in self.stored.get(name).into_iter().flat_map(BTreeMap::values) {
+                self.take_out(entry, true);
+            }
+            // The command may be repeated.
+            let earlier = self.known.manifest.removed.iter().filter(|entry| entry.name == *name);
+            self.found.borrow_mut().removed.extend(earlier.cloned());
+            if let Some(set_ms) = self.set_ms(name) {
+                self.found.borrow_mut().replaced.insert(name.clone(), set_ms);
+            }
+        }
+        let mut found = self.found.borrow().clone();
         for (mut entry, value) in self.read.take().into_values().flat_map(BTreeMap::into_values) {
             let is_altered =
                 entry.file == INTERPOLATED && self.altered.borrow().contains(&entry.name);
@@ -235,17 +310,52 @@ impl Ledger {
             self.note_unknown(name);
             return None;
         };
-        let has_lost_line =
-            file != INTERPOLATED && file_exists && self.known.memory.digests.contains_key(name);
-        if self.set_ms(name).is_none() && (entry.giver == self.known.folder || has_lost_line) {
-            self.found.borrow_mut().dropped.push(entry.clone());
+        if self.known.flags.remove.contains(name) {
             return None;
         }
+        if self.set_ms(name).is_none() {
+            let memory = &self.known.memory;
+            let had_line = memory.digests.contains_key(name);
+            let mut is_taken_out = entry.giver == self.known.folder;
+            if had_line && file != INTERPOLATED && file_exists {
+                self.found.borrow_mut().digests.insert((name.into(), DELETED.into()));
+                is_taken_out |= !memory.is_outdated(name, DELETED, entry.given_ms);
+            }
+            if is_taken_out {
+                self.take_out(entry, had_line);
+                return None;
+            }
+        }
         if !text.is_empty() {
-            self.found.borrow_mut().kept.insert(name.into());
+            self.decide(name, Verdict::Kept);
         }
         self.record(entry.clone(), text);
         Some(text)
+    }
+
+    /// `is_deliberate`: it is not just the end of a value that the shell has given for one command.
+    fn take_out(&self, entry: &Entry, is_deliberate: bool) {
+        let mut found = self.found.borrow_mut();
+        found.dropped.push(entry.clone());
+        if is_deliberate {
+            let given_ms = self.known.given_ms();
+            found.removed.push(Entry {
+                place: Place::Nowhere,
+                digest: None,
+                given_ms,
+                ..entry.clone()
+            });
+        }
+    }
+
+    fn decide(&self, name: &str, verdict: Verdict) {
+        self.found.borrow_mut().verdicts.insert((name.into(), verdict));
+    }
+
+    /// See `Findings::lines`.
+    pub fn note_lines(&self, lines: &BTreeMap<String, String>) {
+        let digests = lines.iter().map(|(name, value)| (name.clone(), self.line_digest(value)));
+        self.found.borrow_mut().lines.extend(digests);
     }
 
     pub fn note_gap(&self, name: &str) {
@@ -274,15 +384,69 @@ impl Ledger {
         }
     }
 
+    /// Whether the cluster has another value that is newer than the line, or has removed it since.
+    fn is_held_back(&self, file: &str, name: &str, own: &str) -> bool {
+        let Known { manifest, memory, flags, folder, .. } = &self.known;
+        let Some(digest) = self.known.digest(name, own) else { return false };
+        if flags.send.contains(name) || self.comes_from_shell(file, name, own) {
+            return false;
+        }
+        let is_newer = |old: &Entry| memory.is_outdated(name, &self.line_digest(own), old.given_ms);
+        let Some((old, _)) = self.counterpart(file, name) else {
+            let key = (self.stack.as_str(), file, name);
+            return manifest.removed.iter().any(|old| old.key() == key && is_newer(old));
+        };
+        let differs = match &old.digest {
+            Some(stored) => *stored != digest,
+            // The value of an earlier release may be the same, so it must cause no refusal.
+            None => {
+                old.giver != *folder
+                    && old.secret().is_some()
+                    && manifest.unreached.get(name) != Some(&Obstacle::NoSecret)
+            }
+        };
+        // An empty line gets a question instead (`Findings::emptied`).
+        differs && is_newer(old) && !self.clears(file, name, own)
+    }
+
+    /// A line of an `env_file` may pass the shell's value on.
+    fn comes_from_shell(&self, file: &str, name: &str, own: &str) -> bool {
+        let read = self.read.borrow();
+        let interpolated = read.get(name).and_then(|files| files.get(INTERPOLATED));
+        self.of_shell.contains(name)
+            && (file == INTERPOLATED || interpolated.is_some_and(|(_, value)| value == own))
+    }
+
+    fn clears(&self, file: &str, name: &str, own: &str) -> bool {
+        own.is_empty() && self.stored(file, name).is_some_and(|(entry, _)| entry.secret().is_some())
+    }
+
+    /// For the folder's memory. It is no edit that a variable inside the line is held back.
+    fn line_digest(&self, value: &str) -> String {
+        let mut line = value.to_owned();
+        for (placeholder, own) in self.nested_held.borrow().iter() {
+            line = line.replace(placeholder, own);
+        }
+        self.known.memory.digest(&line)
+    }
+
+    /// What a line would replace. One of `.env` stays the same when that becomes an `env_file`.
+    fn counterpart(&self, file: &str, name: &str) -> Option<&(Entry, String)> {
+        match self.stored(file, name) {
+            None if file == ".env" => self.stored(INTERPOLATED, name),
+            stored => stored,
+        }
+    }
+
     /// Whether a value from `disco secret set` counts in place of `own`. It does until `own` is edited.
     fn is_overridden(&self, file: &str, name: &str, own: &str) -> bool {
         let memory = &self.known.memory;
         let is_of_shell = file == INTERPOLATED && self.of_shell.contains(name);
         let key = if is_of_shell { format!("${name}") } else { name.to_owned() };
-        let digest = memory.digest(own);
-        let clears = own.is_empty()
-            && self.stored(file, name).is_some_and(|(entry, _)| entry.secret().is_some());
+        let digest = self.line_digest(own);
+        let clears = self.clears(file, name, own);
         let is_edited = match memory.digests.get(&key) {
+            _ if self.known.flags.send.contains(name) => true,
             Some(earlier) => !earlier.contains(&digest),
             // An empty line in a new checkout is usually that of a copied sample.
             None => clears && is_of_shell,
@@ -297,7 +461,7 @@ impl Ledger {
             found.replaced.insert(name.into(), set_ms);
             return false;
         }
-        found.overridden.insert(name.into());
+        found.verdicts.insert((name.into(), Verdict::Overridden));
         true
     }
 
@@ -323,4 +487,12 @@ impl Ledger {
             Some((start..end, self.placeholders.get(number)?))
         })
     }
+}
+
+fn cannot_hold_back(name: &str) -> String {
+    format!(
+        "the line {name} is held back, because the project has a newer value, but the cluster \
+         cannot fill that in here: write the new value into the line, or send yours with `disco up \
+         --send-var {name}`"
+    )
 }

@@ -2,13 +2,20 @@
 //!
 //! The cluster has their values, and gives none away. Each version has a [`Manifest`] that says which
 //! there are. The folder has a [`Memory`], by which it tells an edited value from an outdated one.
+//! The main rule: a line that the folder has not edited since its last apply replaces no newer value.
 
 mod fields;
+mod findings;
+mod flags;
 mod ledger;
+mod memory;
 
 pub(super) use fields::check_fields;
+pub use findings::{Findings, Verdict};
+pub use flags::VariableFlags;
 pub use ledger::PROJECT_NAME;
 pub(super) use ledger::{INTERPOLATED, Ledger, has_placeholder};
+pub use memory::Memory;
 
 use disco_model::projects::variables::StoredVariables;
 use serde::{Deserialize, Serialize};
@@ -25,6 +32,7 @@ pub struct Known {
     pub memory: Memory,
     /// This folder, as `Entry::giver` names it.
     pub folder: String,
+    pub flags: VariableFlags,
     /// Only the names of services and volumes are wanted, so no missing value is an error.
     pub is_outline: bool,
 }
@@ -33,6 +41,8 @@ pub struct Known {
 #[serde(default)]
 pub struct Manifest {
     pub entries: Vec<Entry>,
+    /// The variables that a person has removed, and when, so that no outdated line brings them back.
+    pub removed: Vec<Entry>,
     /// See `VariableUse::replaced_ms`.
     pub replaced: BTreeMap<String, u64>,
     /// The variables that `disco secret set` does not reach everywhere.
@@ -60,6 +70,10 @@ pub struct Entry {
     /// The folder that has applied the value last.
     pub giver: String,
     pub place: Place,
+    /// Of the value, with `Comparison::salt`. `None`: an earlier release has given it.
+    pub digest: Option<String>,
+    /// When the value has last changed. A rollback brings this time back along with the value.
+    pub given_ms: u64,
 }
 
 /// Where the cluster has the value.
@@ -73,7 +87,7 @@ pub enum Place {
     PartOf(String),
 }
 
-/// The later ones weigh more.
+/// Why `disco secret set` does not reach a variable, ordered from the easiest to overcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Obstacle {
@@ -85,44 +99,16 @@ pub enum Obstacle {
     NoSecret,
 }
 
-/// What this folder has applied.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Memory {
-    pub salt: String,
-    /// Of the values of each variable. The name of one from the shell begins with `$`.
-    pub digests: BTreeMap<String, BTreeSet<String>>,
-    /// See `Manifest::replaced`. An edit still counts if its first apply has failed.
-    pub replaced: BTreeMap<String, u64>,
-}
-
-/// What the reading of stacks has found out about their variables.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Findings {
-    pub entries: Vec<Entry>,
-    /// The entries of the old manifest that this folder has taken out.
-    pub dropped: Vec<Entry>,
-    pub unreached: BTreeSet<(String, Obstacle)>,
-    pub digests: BTreeSet<(String, String)>,
-    /// The folder's edited value replaces that of `disco secret set`.
-    pub replaced: BTreeMap<String, u64>,
-    /// The value of `disco secret set` replaces the folder's.
-    pub overridden: BTreeSet<String>,
-    /// The folder lacks these, and the cluster has them.
-    pub kept: BTreeSet<String>,
-    /// An empty line, which nobody has edited here, clears the stored values of these.
-    pub emptied: BTreeSet<String>,
-    /// The variables and files that the folder lacks, in stacks of which the manifest says nothing.
-    pub unknown: BTreeSet<String>,
-    /// The variables that leave a gap in a field that takes secrets.
-    pub gaps: BTreeSet<String>,
-    /// Whether each `env_file` exists, by its stack and name.
-    pub env_files: BTreeMap<(String, String), bool>,
-}
-
 impl Manifest {
     pub fn of(stored: &StoredVariables) -> Option<Manifest> {
-        serde_json::from_str(stored.manifest.as_ref()?).ok()
+        let mut manifest: Manifest = serde_json::from_str(stored.manifest.as_ref()?).ok()?;
+        // Releases up to 5608299a note no times.
+        if let Some(comparison) = &stored.comparison {
+            for entry in manifest.entries.iter_mut().filter(|entry| entry.given_ms == 0) {
+                entry.given_ms = comparison.applied_ms;
+            }
+        }
+        Some(manifest)
     }
 }
 
@@ -139,29 +125,28 @@ impl Entry {
     }
 }
 
-impl Memory {
-    pub fn digest(&self, text: &str) -> String {
-        hex::encode(&disco_pki::sha256(format!("{} {text}", self.salt).as_bytes())[..6])
-    }
-}
-
-impl Findings {
-    pub fn add(&mut self, other: Findings) {
-        self.entries.extend(other.entries);
-        self.dropped.extend(other.dropped);
-        self.unreached.extend(other.unreached);
-        self.digests.extend(other.digests);
-        self.replaced.extend(other.replaced);
-        self.overridden.extend(other.overridden);
-        self.kept.extend(other.kept);
-        self.emptied.extend(other.emptied);
-        self.unknown.extend(other.unknown);
-        self.gaps.extend(other.gaps);
-        self.env_files.extend(other.env_files);
-    }
+fn digest(salt: &str, text: &str) -> String {
+    hex::encode(&disco_pki::sha256(format!("{salt} {text}").as_bytes())[..6])
 }
 
 impl Known {
+    /// 0: the node is of an earlier release.
+    fn now_ms(&self) -> u64 {
+        self.cluster.comparison.as_ref().map_or(0, |comparison| comparison.now_ms)
+    }
+
+    /// `Entry::given_ms` for this apply. The clock stands still between log entries, and the value
+    /// must be newer than the lines of a folder that has just found nothing to change.
+    fn given_ms(&self) -> u64 {
+        self.cluster.comparison.as_ref().map_or(0, |comparison| comparison.now_ms + 1)
+    }
+
+    /// See `Entry::digest`.
+    fn digest(&self, name: &str, value: &str) -> Option<String> {
+        let salt = hex::encode(self.cluster.comparison.as_ref()?.salt);
+        Some(digest(&salt, &format!("{name}={value}")))
+    }
+
     /// See `VariableUse::replaced_ms`.
     pub fn replaced_ms(&self, found: &Findings, name: &str) -> u64 {
         found.replaced.get(name).or(self.manifest.replaced.get(name)).copied().unwrap_or(0)
@@ -188,14 +173,29 @@ impl Known {
         for entry in &found.entries {
             let takes_effect =
                 entry.secret().is_some_and(&is_sent) || is_whole && entry.place == Place::Empty;
-            if takes_effect || !entries.contains_key(&entry.key()) {
+            if takes_effect
+                || entries
+                    .get(&entry.key())
+                    .is_none_or(|old| old.place == Place::Nowhere && entry.place == Place::Nowhere)
+            {
                 entries.insert(entry.key(), entry);
                 replaced
                     .extend(found.replaced.get(&entry.name).map(|ms| (entry.name.clone(), *ms)));
             }
         }
+        let mut removed: BTreeMap<_, _> =
+            old.removed.iter().map(|entry| (entry.key(), entry)).collect();
+        if is_whole {
+            for entry in &found.removed {
+                removed.insert(entry.key(), entry);
+                replaced
+                    .extend(found.replaced.get(&entry.name).map(|ms| (entry.name.clone(), *ms)));
+            }
+        }
+        removed.retain(|key, _| !entries.contains_key(key));
+        let keeps_any = !found.names(Verdict::Kept).is_empty();
         let mut unreached = old.unreached.clone();
-        unreached.retain(|_, why| !is_whole || *why == Obstacle::Nested && !found.kept.is_empty());
+        unreached.retain(|_, why| !is_whole || *why == Obstacle::Nested && keeps_any);
         unreached.extend(found.unreached.iter().cloned());
         // A branch that uses such a variable again must be refused, and not get an empty value.
         let without_secret = old.entries.iter().filter(|entry| {
@@ -218,6 +218,7 @@ impl Known {
         }
         Manifest {
             entries,
+            removed: removed.into_values().cloned().collect(),
             replaced,
             unreached,
             fills_unset: old.fills_unset,
@@ -237,7 +238,7 @@ impl Known {
             // A folder that had the value would also have the new file. A commit would not, if git
             // ignores that file.
             let may_lack_file = old.giver != self.folder || self.folder == GIT;
-            is_in_use && may_lack_file && !is_read
+            is_in_use && may_lack_file && !is_read && !self.flags.remove.contains(&old.name)
         };
         for ((stack, file), exists) in &found.env_files {
             if !exists
@@ -252,14 +253,6 @@ impl Known {
     }
 
     pub fn next_memory(&self, found: &Findings) -> Memory {
-        let mut memory = self.memory.clone();
-        for (name, _) in &found.digests {
-            memory.digests.remove(name);
-        }
-        for (name, digest) in found.digests.iter().cloned() {
-            memory.digests.entry(name).or_default().insert(digest);
-        }
-        memory.replaced.extend(found.replaced.clone());
-        memory
+        self.memory.after(found, self.now_ms())
     }
 }

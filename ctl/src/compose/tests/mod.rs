@@ -17,6 +17,7 @@ mod hostile;
 mod options;
 mod stacks;
 mod stored;
+mod team;
 
 use super::{Stack, read, read_options::ReadOptions, script::one_line};
 use serde_json::{Map, Value, json};

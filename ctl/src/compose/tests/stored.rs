@@ -3,7 +3,7 @@
 use crate::compose::{
     Stack, read,
     read_options::ReadOptions,
-    stored::{GIT, Known, Obstacle},
+    stored::{GIT, Known, Obstacle, Verdict},
 };
 use std::{io, path::Path};
 
@@ -49,7 +49,7 @@ fn a_checkout_without_env_declares_the_same_services() {
         let (first, _, ci) = applied(fields, "K=live\nEMPTY=");
         let second = stack(fields, None, &ci).expect(fields);
         assert_eq!((&second.services, &second.warnings), (&first.services, &first.warnings));
-        assert_eq!(Vec::from_iter(&second.variables.kept), ["K"], "{fields}");
+        assert_eq!(second.variables.names(Verdict::Kept), ["K"], "{fields}");
         for name in second.secrets.keys() {
             let source = second.uses[name][0].kept.clone().and_then(|kept| kept.secret);
             assert!(first.uses.contains_key(&source.expect(fields)), "{fields}");
@@ -108,19 +108,24 @@ fn only_an_edit_replaces_a_value_by_hand() {
     ] {
         let found = stack(fields, Some(env), known).expect(env).variables;
         assert_eq!(found.replaced.contains_key("K"), replaces, "{env}");
-        assert_eq!(found.kept.len() + found.overridden.len(), usize::from(!replaces), "{env}");
+        assert_eq!(
+            found.names(Verdict::Kept).len() + found.names(Verdict::Overridden).len(),
+            usize::from(!replaces),
+            "{env}"
+        );
     }
 }
 
 #[test]
 fn a_variable_stays_known_while_the_file_changes() {
     let (_, _, mut ci) = applied("env_file: .env", "K=live");
-    let kept =
-        |known: &Known| stack("environment: [K]", None, known).expect("it is valid").variables.kept;
-    assert!(kept(&ci).contains("K"));
+    let kept = |known: &Known| {
+        stack("environment: [K]", None, known).expect("it is valid").variables.names(Verdict::Kept)
+    };
+    assert_eq!(kept(&ci), ["K"]);
     ci.cluster.composed.clear();
     ci.manifest = ci.next_manifest(&Default::default(), true, |_| false);
-    assert!(kept(&ci).contains("K"));
+    assert_eq!(kept(&ci), ["K"]);
 }
 
 #[test]

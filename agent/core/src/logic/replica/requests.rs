@@ -124,7 +124,7 @@ impl Replica {
                 }
             }
             (
-                Request::Read { query: Query::VersionFiles(..), .. },
+                Request::Read { query: Query::VersionFiles(..) | Query::Variables(_), .. },
                 Principal::Node(_) | Principal::Script { .. },
             ) => self.outbox.refuse(ticket, "denied", "only administrators may do this".into()),
             (

@@ -77,7 +77,8 @@ impl Replica {
             Query::Containers => QueryResult::Containers(self.state.containers()),
             Query::Deploy(project) => QueryResult::Deploy(self.state.deploy_view(project)),
             Query::Variables(project) => {
-                QueryResult::Variables(self.state.stored_variables(project))
+                let key = self.config.keyring.as_ref().map(|keyring| &keyring.secrets_key[..]);
+                QueryResult::Variables(self.state.stored_variables(project, key))
             }
             Query::Secrets(project) => QueryResult::Secrets(secrets_view(project, &self.state)),
         }

@@ -5,14 +5,14 @@
 //! a secret is opened. So no rollback brings back a replaced key, and a new one needs no deploy.
 
 use super::secrets::SecretRecord;
-use crate::logic::{kinds, state::State};
+use crate::logic::{kinds, seal::derived_key, state::State};
 use disco_model::{
     base::codec::{fingerprint, fingerprint_of},
     projects::{
         deploy::APPLY_PREFIX,
         project::ProjectName,
         secret::SecretName,
-        variables::{Composition, StoredVariables, VariableUse},
+        variables::{Comparison, Composition, StoredVariables, VariableUse},
         version::StackSecret,
     },
 };
@@ -133,7 +133,11 @@ impl State {
         changed
     }
 
-    pub(crate) fn stored_variables(&self, project: &ProjectName) -> Option<StoredVariables> {
+    pub(crate) fn stored_variables(
+        &self,
+        project: &ProjectName,
+        secrets_key: Option<&[u8]>,
+    ) -> Option<StoredVariables> {
         if !self.allows(kinds::VARIABLES) {
             return None;
         }
@@ -141,6 +145,11 @@ impl State {
         let mut stored = StoredVariables {
             manifest: in_force.and_then(|set| set.variables.clone()),
             has_version: in_force.is_some(),
+            comparison: secrets_key.map(|key| Comparison {
+                salt: derived_key(key, &format!("disco variables: {project}")),
+                now_ms: self.stamp_ms,
+                applied_ms: in_force.map_or(0, |set| set.pushed_ms),
+            }),
             ..StoredVariables::default()
         };
         for (name, record) in self.secrets_of(project) {

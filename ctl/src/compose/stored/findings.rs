@@ -1,0 +1,93 @@
+//! What the reading of stacks has found out about their variables, and what a plan says of it.
+
+use super::{Entry, Obstacle};
+use disco_model::projects::plan_line::PlannedChange;
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Findings {
+    pub entries: Vec<Entry>,
+    /// The entries of the old manifest that this folder has taken out.
+    pub dropped: Vec<Entry>,
+    /// New entries for `Manifest::removed`.
+    pub removed: Vec<Entry>,
+    pub verdicts: BTreeSet<(String, Verdict)>,
+    pub unreached: BTreeSet<(String, Obstacle)>,
+    /// For `Memory::digests`.
+    pub digests: BTreeSet<(String, String)>,
+    /// The digest of each line of `.env`, whether it is used or not.
+    pub lines: BTreeMap<String, String>,
+    /// The folder's edited value replaces that of `disco secret set`.
+    pub replaced: BTreeMap<String, u64>,
+    /// An empty line, which nobody has edited here, clears the stored values of these.
+    pub emptied: BTreeSet<String>,
+    /// The variables and files that the folder lacks, in stacks of which the manifest says nothing.
+    pub unknown: BTreeSet<String>,
+    /// The variables that leave a gap in a field that takes secrets.
+    pub gaps: BTreeSet<String>,
+    /// Whether each `env_file` exists, by its stack and name.
+    pub env_files: BTreeMap<(String, String), bool>,
+}
+
+/// What becomes of a variable in which the folder and the cluster differ.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    /// The folder lacks it, so the stored value stays.
+    Kept,
+    /// The value of `disco secret set` stays.
+    Overridden,
+    /// The line is outdated, so the stored value stays.
+    HeldBack,
+    Replaces,
+    Adds,
+}
+
+impl Findings {
+    pub fn add(&mut self, other: Findings) {
+        self.entries.extend(other.entries);
+        self.dropped.extend(other.dropped);
+        self.removed.extend(other.removed);
+        self.verdicts.extend(other.verdicts);
+        self.unreached.extend(other.unreached);
+        self.digests.extend(other.digests);
+        self.lines.extend(other.lines);
+        self.replaced.extend(other.replaced);
+        self.emptied.extend(other.emptied);
+        self.unknown.extend(other.unknown);
+        self.gaps.extend(other.gaps);
+        self.env_files.extend(other.env_files);
+    }
+
+    pub fn names(&self, verdict: Verdict) -> Vec<String> {
+        let found = self.verdicts.iter().filter(|(_, own)| *own == verdict);
+        found.map(|(name, _)| name.clone()).collect()
+    }
+
+    pub(super) fn has(&self, name: &str, verdict: Verdict) -> bool {
+        self.verdicts.contains(&(name.into(), verdict))
+    }
+
+    /// Whether the cluster's value counts, and not the folder's.
+    pub(super) fn keeps(&self, name: &str) -> bool {
+        let verdicts = [Verdict::Kept, Verdict::Overridden, Verdict::HeldBack];
+        verdicts.into_iter().any(|verdict| self.has(name, verdict))
+    }
+
+    /// All that a plan says about the variables.
+    pub fn notes(&self) -> Vec<PlannedChange> {
+        let mut notes = Vec::new();
+        let (missing, by_hand) = (self.names(Verdict::Kept), self.names(Verdict::Overridden));
+        if !missing.is_empty() || !by_hand.is_empty() {
+            notes.push(PlannedChange::VariablesKept { missing, by_hand });
+        }
+        let variables = self.names(Verdict::HeldBack);
+        if !variables.is_empty() {
+            notes.push(PlannedChange::VariablesHeldBack { variables });
+        }
+        let (replaced, added) = (self.names(Verdict::Replaces), self.names(Verdict::Adds));
+        if !replaced.is_empty() || !added.is_empty() {
+            notes.push(PlannedChange::VariablesGiven { replaced, added });
+        }
+        notes
+    }
+}

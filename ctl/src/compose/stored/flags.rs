@@ -1,0 +1,58 @@
+//! `--send-var` and `--remove-var`, by which a person overrules what the cluster has stored.
+
+use super::{Findings, memory::DELETED};
+use std::collections::BTreeSet;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VariableFlags {
+    /// These lines count as edited.
+    pub send: BTreeSet<String>,
+    pub remove: BTreeSet<String>,
+}
+
+impl VariableFlags {
+    /// Each word is a name, or several with commas between them.
+    pub fn new(send: &[String], remove: &[String]) -> VariableFlags {
+        let names = |words: &[String]| {
+            words.iter().flat_map(|word| word.split(',')).map(str::to_owned).collect()
+        };
+        VariableFlags { send: names(send), remove: names(remove) }
+    }
+
+    /// # Errors
+    /// A flag would not do what it says.
+    pub fn check(&self, found: &Findings, names_services: bool) -> Result<(), String> {
+        if self.send.iter().chain(&self.remove).any(|name| name.is_empty() || name.contains('=')) {
+            return Err("--send-var and --remove-var take only names; values belong in .env".into());
+        }
+        if names_services && !self.remove.is_empty() {
+            return Err("--remove-var concerns all services, so name none".into());
+        }
+        let is_used = |name: &String| found.entries.iter().any(|entry| entry.name == *name);
+        for name in &self.send {
+            let has_value = |(key, digest): &(String, String)| {
+                key.trim_start_matches('$') == name && digest != DELETED
+            };
+            if !found.digests.iter().any(has_value) {
+                return Err(format!(
+                    "cannot send {name}: this folder has no such line that a stack uses; `disco \
+                     plan` names the lines that are held back"
+                ));
+            }
+        }
+        for name in &self.remove {
+            if is_used(name) {
+                return Err(format!(
+                    "cannot remove {name}: this folder or its shell sets it; delete it there first"
+                ));
+            }
+            if found.removed.iter().all(|entry| entry.name != *name) {
+                return Err(format!(
+                    "cannot remove {name}: the project has no such variable; `disco plan` names \
+                     those that it keeps"
+                ));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,73 @@
+//! What a folder remembers of its last apply, by which it tells an edited line from an outdated one.
+
+use super::Findings;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Stands in place of a digest for a line that an `env_file` has had, and no longer has.
+pub(super) const DELETED: &str = "deleted";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Memory {
+    pub salt: String,
+    /// Of the values of each variable. The name of one from the shell begins with `$`.
+    pub digests: BTreeMap<String, BTreeSet<String>>,
+    /// The same for the lines of `.env` that no stack has used yet.
+    pub unused: BTreeMap<String, String>,
+    /// When each line has last counted, by the cluster's clock. What was given later is newer.
+    pub counted_ms: BTreeMap<String, u64>,
+    /// See `Manifest::replaced`. An edit still counts if its first apply has failed.
+    pub replaced: BTreeMap<String, u64>,
+}
+
+impl Memory {
+    pub fn digest(&self, text: &str) -> String {
+        super::digest(&self.salt, text)
+    }
+
+    /// The main rule: whether the line is unedited, and older than a value from `given_ms`.
+    pub(super) fn is_outdated(&self, name: &str, digest: &str, given_ms: u64) -> bool {
+        let is_unedited = match self.digests.get(name) {
+            Some(earlier) => earlier.contains(digest),
+            None => self.unused.get(name).is_some_and(|earlier| earlier == digest),
+        };
+        is_unedited && given_ms > self.counted_ms.get(name).copied().unwrap_or(0)
+    }
+
+    /// The memory after an apply that has read the cluster's variables at `read_ms`.
+    pub(super) fn after(&self, found: &Findings, read_ms: u64) -> Memory {
+        let mut memory = self.clone();
+        for (name, _) in &found.digests {
+            memory.digests.remove(name);
+            memory.unused.remove(name);
+        }
+        for (name, digest) in &found.digests {
+            memory.digests.entry(name.clone()).or_default().insert(digest.clone());
+            if !found.keeps(name) {
+                memory.note_counted(name, read_ms);
+            }
+        }
+        for (name, digest) in &found.lines {
+            if !memory.digests.contains_key(name) && memory.unused.get(name) != Some(digest) {
+                memory.unused.insert(name.clone(), digest.clone());
+                memory.note_counted(name, read_ms);
+            }
+        }
+        // Nothing that the folder itself gives or removes is newer than its lines.
+        for entry in found.entries.iter().chain(&found.removed) {
+            if entry.given_ms > read_ms && !found.keeps(&entry.name) {
+                memory.note_counted(&entry.name, entry.given_ms);
+            }
+        }
+        memory.replaced.extend(found.replaced.clone());
+        memory
+    }
+
+    fn note_counted(&mut self, name: &str, at_ms: u64) {
+        // A node of an earlier release tells no time.
+        if at_ms > 0 {
+            self.counted_ms.insert(name.into(), at_ms);
+        }
+    }
+}
