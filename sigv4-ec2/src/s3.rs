@@ -30,6 +30,11 @@ const ATTEMPT_MAX: Duration = Duration::from_secs(600);
 /// call goes through all of them. Other failures end it after the first `QUICK_WAITS`.
 const WAITS: [u64; 14] = [1, 3, 9, 15, 30, 30, 60, 60, 60, 60, 60, 60, 60, 60];
 const QUICK_WAITS: usize = 3;
+/// Error codes after which a call is repeated, whatever its status. S3 answers a stalled upload
+/// with `400 RequestTimeout`.
+const TRANSIENT_CODES: [&str; 4] =
+    ["RequestTimeout", "IncompleteBody", "OperationAborted", "InternalError"];
+const THROTTLING_CODES: [&str; 3] = ["SlowDown", "Throttling", "RequestLimitExceeded"];
 /// The number of objects in one page of a list. `TEXT_BYTES_MAX` limits the size of such a page,
 /// and of an error response.
 const PAGE: u32 = 200;
@@ -42,6 +47,7 @@ pub struct S3 {
     url: String,
     region: String,
     credentials: Box<dyn Source>,
+    on_retry: fn(&io::Error, Duration),
 }
 
 /// One page of a list.
@@ -104,7 +110,15 @@ impl S3 {
             url: format!("{endpoint}/{}", encoded(bucket, b"")),
             region: region.to_owned(),
             credentials: Box::new(credentials),
+            on_retry: |_, _| {},
         }
+    }
+
+    /// Calls `report` before each pause between two attempts, with the failure and the length of
+    /// the pause. A throttled call may take minutes.
+    #[must_use]
+    pub fn on_retry(self, report: fn(&io::Error, Duration)) -> S3 {
+        S3 { on_retry: report, ..self }
     }
 
     /// Stores the whole file. `sha256`: its digest in hexadecimal digits.
@@ -202,7 +216,14 @@ impl S3 {
         let mut waits = Waits::default();
         loop {
             let answer = self.attempt(call);
-            let is_throttled = matches!(answer, Ok((429 | 503, _)));
+            let code = match &answer {
+                Ok((400.., text)) => error_field(text, "Code").unwrap_or_default(),
+                _ => String::new(),
+            };
+            let is_throttled =
+                matches!(answer, Ok((429 | 503, _))) || THROTTLING_CODES.contains(&&*code);
+            let is_transient =
+                matches!(answer, Ok((408 | 500.., _))) || TRANSIENT_CODES.contains(&&*code);
             let error = match answer {
                 Ok((200, _)) if call.range.is_some_and(|(from, _)| from > 0) => {
                     return Err(io::Error::other(format!(
@@ -212,7 +233,7 @@ impl S3 {
                 }
                 Ok((200..300, bytes)) => return Ok(bytes),
                 Ok((416, _)) if call.range.is_some() => return Ok(Vec::new()),
-                Ok((status @ (408 | 429 | 500..), text)) => self.refusal(status, &text),
+                Ok((status, text)) if is_throttled || is_transient => self.refusal(status, &text),
                 // A role gets a new permission only after some seconds.
                 Ok((403, text))
                     if self
@@ -225,7 +246,9 @@ impl S3 {
                 Ok((status, text)) => return Err(self.refusal(status, &text)),
                 Err(error) => io::Error::other(format!("cannot reach {}: {error}", self.url)),
             };
-            std::thread::sleep(waits.after_failure(is_throttled).ok_or(error)?);
+            let Some(pause) = waits.after_failure(is_throttled) else { return Err(error) };
+            (self.on_retry)(&error, pause);
+            std::thread::sleep(pause);
         }
     }
 
@@ -285,10 +308,7 @@ impl S3 {
     }
 
     fn refusal(&self, status: u16, text: &[u8]) -> io::Error {
-        let text = String::from_utf8_lossy(text);
-        let document = reply::parse("S3", &text).ok();
-        let [code, message] =
-            ["Code", "Message"].map(|name| Element::root("S3", document.as_ref()?).string(name));
+        let [code, message] = ["Code", "Message"].map(|name| error_field(text, name));
         let kind = if code.as_deref() == Some("NoSuchKey") {
             ErrorKind::NotFound
         } else if matches!(status, 401 | 403) {
@@ -300,6 +320,13 @@ impl S3 {
             [code, message].into_iter().flatten().map(|part| format!(": {part}")).collect();
         io::Error::new(kind, format!("{} answers {status}{why}", self.url))
     }
+}
+
+/// A field of an error response, if that is XML.
+fn error_field(body: &[u8], name: &'static str) -> Option<String> {
+    let text = String::from_utf8_lossy(body);
+    let document = reply::parse("S3", &text).ok()?;
+    Element::root("S3", &document).string(name)
 }
 
 /// Percent-encodes `text` as required by Signature Version 4. `also` lists further bytes that are

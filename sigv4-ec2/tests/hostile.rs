@@ -4,7 +4,7 @@
 use rcgen::{CertificateParams, KeyPair};
 use rustls::{ServerConfig, ServerConnection, StreamOwned, pki_types::PrivateKeyDer};
 use sigv4_ec2::{
-    Builder, Chain, Client, Credentials, CredentialsError, Environment, Error, Source as _,
+    Builder, Chain, Client, Credentials, CredentialsError, Environment, Error, S3, Source as _,
     SystemClock,
 };
 use std::{
@@ -327,4 +327,30 @@ fn the_error_for_an_invalid_region_or_address_names_it() {
     let region =
         Client::builder("evil.example/").build().expect_err("the region is invalid").to_string();
     assert_eq!(region, "cannot use region `evil.example/`");
+}
+
+#[test]
+fn the_code_of_a_400_decides_whether_an_s3_call_is_repeated() {
+    static REPORTS: AtomicUsize = AtomicUsize::new(0);
+    for (code, is_repeated) in [("RequestTimeout", true), ("SlowDown", true), ("InvalidURI", false)]
+    {
+        let requests = AtomicUsize::new(0);
+        let address = serve(move |mut stream| {
+            while !request(&mut stream).is_empty() {
+                if requests.fetch_add(1, Ordering::SeqCst) == 0 {
+                    let error = format!("<Error><Code>{code}</Code></Error>");
+                    reply(&mut stream, "400 Bad Request", &error);
+                } else {
+                    reply(&mut stream, "200 OK", "");
+                }
+            }
+        });
+        let key = Credentials::new("key", "secret", None);
+        let s3 = S3::new(&format!("http://{address}"), "us-east-1", "bucket", key)
+            .on_retry(|_, _| _ = REPORTS.fetch_add(1, Ordering::SeqCst));
+        let mut file = tempfile::tempfile().expect("a temporary file");
+        file.write_all(b"abc").expect("the disk works");
+        assert_eq!(s3.put("a", &file, "unchecked").is_ok(), is_repeated, "{code}");
+        assert_eq!(REPORTS.swap(0, Ordering::SeqCst), usize::from(is_repeated), "{code}");
+    }
 }

@@ -1,6 +1,9 @@
 //! The files of a place of backups. Paths are relative to the place, and all calls block.
 
-use crate::install::machine::Machine;
+use crate::{
+    install::machine::Machine,
+    terminal::{out::Out, text::plain},
+};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use disco_core::logic::state::PlaceContent;
 use disco_model::{
@@ -13,6 +16,7 @@ use std::{
     fs,
     io::{self, ErrorKind, Read as _},
     path::PathBuf,
+    time::Duration,
 };
 
 /// No file that `disco` reads from a place is longer.
@@ -37,13 +41,15 @@ pub enum Storage {
 impl Storage {
     pub fn with_key(bucket: &Bucket, key: Credentials) -> Storage {
         let (name, prefix) = split(bucket);
-        Storage::Bucket(S3::new(&bucket.endpoint, &bucket.region, name, key), prefix)
+        let s3 = S3::new(&bucket.endpoint, &bucket.region, name, key);
+        Storage::Bucket(s3.on_retry(say_retry), prefix)
     }
 
     /// Ignores the bucket's endpoint: a backup does not get to say where the user's credentials go.
     pub fn at_aws(bucket: &Bucket, aws: &sigv4_ec2::Client) -> io::Result<Storage> {
         let (name, prefix) = split(bucket);
-        Ok(Storage::Bucket(aws.objects(&bucket.region, name).map_err(io::Error::other)?, prefix))
+        let s3 = aws.objects(&bucket.region, name).map_err(io::Error::other)?;
+        Ok(Storage::Bucket(s3.on_retry(say_retry), prefix))
     }
 
     /// # Errors
@@ -147,6 +153,10 @@ impl Storage {
 /// The cluster whose folder has this name.
 pub fn cluster_id(name: &str) -> Option<ClusterId> {
     name.parse().ok().filter(|id: &ClusterId| id.to_string() == name)
+}
+
+fn say_retry(error: &io::Error, pause: Duration) {
+    Out::new(false).say(plain(&format!("{error}; trying again in {} s", pause.as_secs())));
 }
 
 fn split(bucket: &Bucket) -> (&str, String) {
