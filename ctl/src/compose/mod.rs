@@ -92,6 +92,8 @@ pub struct Stack {
     /// Whether a service has a `restart` with which Docker starts it at boot.
     pub restarts: bool,
     pub runs_traefik: bool,
+    /// See `ReadOptions::ingress_has_port_80`.
+    pub ingress_has_port_80: bool,
     /// For services without ports: the port that visitors reach if `cluster.stack()` adds `public`.
     pub exposed: BTreeMap<String, u16>,
     /// The services whose labels lead to the port of their image.
@@ -254,6 +256,7 @@ fn read_with(
         left_out,
         traefik,
         at_localhost: reading.at_localhost,
+        ingress_has_port_80: reading.ingress_has_port_80,
         is_on_machine: reading.adjustments.is_on_machine,
         notes: &notes,
         secrets: &secrets,
@@ -326,6 +329,7 @@ fn read_with(
         watched,
         restarts,
         runs_traefik,
+        ingress_has_port_80: reading.ingress_has_port_80,
         exposed,
         at_port_of_image,
         private_volumes,

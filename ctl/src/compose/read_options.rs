@@ -22,6 +22,8 @@ pub struct ReadOptions {
     pub traefik: bool,
     /// Whether published ports that name no address are open at 127.0.0.1 alone.
     pub at_localhost: bool,
+    /// Whether the ingress gets port 80, in place of the service that publishes it.
+    pub ingress_has_port_80: bool,
     /// Whether the override file is left to `disco --local`.
     pub skips_override: bool,
     pub adjustments: CommandOverrides,
@@ -94,10 +96,14 @@ impl ReadOptions {
                 }
                 "ports" if value == "localhost" => reading.at_localhost = true,
                 "ports" => return Err(format!("`ports` can only be \"localhost\", not `{value}`")),
+                "port_80" if value == "ingress" => reading.ingress_has_port_80 = true,
+                "port_80" => {
+                    return Err(format!("`port_80` can only be \"ingress\", not `{value}`"));
+                }
                 _ => {
                     return Err(format!(
                         "the import of a Compose file has no attribute `{key}`, only name, merge, \
-                         env_file, labels, ports, override"
+                         env_file, labels, ports, override, port_80"
                     ));
                 }
             }
@@ -115,6 +121,7 @@ impl ReadOptions {
             ("labels", self.traefik.then(|| "traefik".to_owned())),
             ("ports", self.at_localhost.then(|| "localhost".to_owned())),
             ("override", self.skips_override.then(|| "local".to_owned())),
+            ("port_80", self.ingress_has_port_80.then(|| "ingress".to_owned())),
         ];
         let attributes = attributes
             .into_iter()

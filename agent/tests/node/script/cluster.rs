@@ -157,6 +157,16 @@ fn the_second_argument_of_stack_is_merged_into_its_services() {
 }
 
 #[test]
+fn the_second_argument_of_stack_opens_no_closed_port_in_silence() {
+    let options = "{ web: { public: 'a.org', ports: [{ port: 80, public: 81 }] } }";
+    for (in_file, warnings) in [("public: 81", 0), ("public: 81, at: '127.0.0.1'", 1), ("", 1)] {
+        let more = format!("compose: true, ports: [{{ port: 80, {in_file} }}]");
+        let declared = stack_with(options, &more).expect("the options are valid");
+        assert_eq!(declared.warnings.len(), warnings, "{in_file}");
+    }
+}
+
+#[test]
 fn public_in_the_second_argument_of_stack_leads_to_the_exposed_port() {
     for (more, port) in [("", 81), ("ports: [82]", 82)] {
         let declared =

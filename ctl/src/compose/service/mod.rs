@@ -173,6 +173,7 @@ pub struct StackContext<'a> {
     pub traefik: Traefik,
     /// See `Reading::at_localhost`.
     pub at_localhost: bool,
+    pub ingress_has_port_80: bool,
     /// See `CommandOverrides::is_on_machine`.
     pub is_on_machine: bool,
     pub notes: &'a Warnings,

@@ -1,6 +1,6 @@
 //! The published ports of a service.
 
-use super::Service;
+use super::{Service, public};
 use crate::compose::yaml::{FilePosition, Node, Value};
 use disco_model::base::limits::PORTS_PER_SERVICE_MAX;
 use serde_json::{Value as Json, json};
@@ -97,6 +97,10 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         });
         ports.extend(all.filter(|port| seen.insert(*port)));
     }
+    let is_for_ingress =
+        |port: &Port| service.shared.ingress_has_port_80 && port.public == Some(80) && !port.is_udp;
+    let behind_ingress = ports.iter().copied().find(is_for_ingress);
+    ports.retain(|port| !is_for_ingress(port));
     // A port that is not published says only that the service has it, so it counts once.
     let mut named: BTreeSet<u16> =
         ports.iter().filter(|port| port.public.is_some()).map(|port| port.inside).collect();
@@ -110,6 +114,9 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     }
     if !ports.is_empty() {
         service.set("ports", ports.into_iter().map(option).collect::<Json>());
+    }
+    if let Some(port) = behind_ingress {
+        public::put_first(service, port.inside);
     }
     Ok(())
 }

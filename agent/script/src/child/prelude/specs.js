@@ -39,7 +39,7 @@
     const each = (list, name_of) => (Array.isArray(list) ? list.map((name) => (typeof name === "string" ? name_of(name) : name)) : list);
     const entries = (object, entry_of) => Object.fromEntries(Object.entries(object).map(entry_of));
     change.links = link_map(change.links);
-    // `disco init --host` takes a site's port 80 away here. A local run keeps the others, which an override file may have published.
+    // Release 5608299a's `disco init --host` takes a site's port 80 away here. A local run keeps the others, which an override file may have published.
     if (native.local_cluster && change.public && Array.isArray(change.ports) && Array.isArray(base.ports)) {
       const published = base.ports.filter((port) => port.public !== 80);
       const inside = (port) => port?.port ?? port;
@@ -74,6 +74,17 @@
 
   const protections = (spec) => [spec.public].concat(spec.public?.routes).flatMap((route) => [route?.password, route?.allow, route?.deny, route?.auth]).filter(Boolean).length;
 
+  /** The ports that the options open although the file closes them. Beside `public`, `ports` may be an old copy of the file's list. */
+  function reopened_ports(spec, given) {
+    if (native.local_cluster || !Array.isArray(given.ports)) return [];
+    const is_closed = (port) => {
+      const in_file = (spec.ports ?? []).filter((own) => own.public === port.public && (own.protocol ?? "tcp") === (port.protocol ?? "tcp"));
+      if (in_file.length === 0) return Boolean(given.public);
+      return !in_file.some((own) => [undefined, "::", "0.0.0.0", port.at].includes(own.at));
+    };
+    return given.ports.filter((port) => port?.public && is_closed(port));
+  }
+
   /** The services of a stack by their names in the cluster, with the second argument of cluster.stack(). */
   function services_of(stack, options) {
     const services = new Map(Object.entries(stack.services).map(([name, spec]) => [name, { ...spec, ...stack.later?.[name], ...stack.kind_10?.[name] }]));
@@ -92,6 +103,9 @@
       if (!is_object(given)) throw new TypeError(`cluster.stack(): \`${name}\` must be an object with options of a service, not ${show(given)}`);
       // A null would remove a misspelt option before the spec is checked.
       known(`service \`${service}\``, given, native.service_options.split(" "));
+      for (const port of reopened_ports(services.get(service), given)) {
+        recorded.warnings.push(`cluster.js opens port ${port.public} of \`${name}\`, which ${stack.file} keeps closed: \`ports\` in cluster.stack() replaces the file's list, so close it there`);
+      }
       const had = protections(services.get(service));
       services.set(service, with_options(services.get(service), given, (other) => in_stack(other) ?? other));
       const exposed = stack.exposed?.[service];

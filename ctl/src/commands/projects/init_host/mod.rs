@@ -66,12 +66,14 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
             if may_have_override {
                 notes.extend(override_note(&context.folder.join(&file), skips_override));
             }
-            let reading = ReadOptions { at_localhost: false, skips_override, ..before.clone() };
-            stacks.push(modules::stack(&context, &file, &reading)?);
+            let mut reading = ReadOptions { at_localhost: false, skips_override, ..before.clone() };
+            let stack = modules::stack(&context, &file, &reading)?;
+            reading.ingress_has_port_80 |= site.is_some() && site::publishes_port_80(&stack);
+            stacks.push(stack);
             *text = script::with_reading(text, &before, &reading)?;
         }
         if let Some(site) = site {
-            notes.push(publish(out, site, &mut stacks, text).await?);
+            notes.push(publish(out, site, &stacks, text).await?);
         }
         notes.extend(stacks.iter().flat_map(site::open_port_warnings));
         if let Some(stack) = stacks.first() {
@@ -172,7 +174,7 @@ fn override_note(compose_file: &Path, is_skipped: bool) -> Option<String> {
 async fn publish(
     out: Out,
     site: Site,
-    stacks: &mut [Stack],
+    stacks: &[Stack],
     text: &mut String,
 ) -> Result<String, Failure> {
     let [stack] = stacks else {

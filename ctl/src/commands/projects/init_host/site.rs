@@ -53,8 +53,9 @@ impl Site {
         Ok(Site { name: name.into(), service: service.or(target).map(str::to_owned), port })
     }
 
-    /// Returns the service, and its options for `cluster.stack()`. The stack gets them too.
-    pub async fn settle(self, out: Out, stack: &mut Stack) -> Result<(String, Value), Failure> {
+    /// Returns the service, and its options for `cluster.stack()`. They repeat nothing of the
+    /// Compose file, whose later edits they would override.
+    pub async fn settle(self, out: Out, stack: &Stack) -> Result<(String, Value), Failure> {
         let all = candidates(stack);
         let names = Vec::from_iter(all.iter().map(|it| it.name)).join(", ");
         let service = match (&self.service, obvious(&all)) {
@@ -78,16 +79,16 @@ impl Site {
             }
         };
         let full = full_name(&stack.name, &service);
-        let mut options = json!({ "public": self.name });
-        if let Some(port) = port
-            && stack.exposed.get(&full) != Some(&port)
-            && let Some(ports) = with_first(site.options, port)
-        {
-            options["ports"] = ports.clone();
-            if let Some((_, own)) = stack.services.iter_mut().find(|(name, _)| *name == full) {
-                own.insert("ports".into(), ports);
-            }
-        }
+        let first = entries(site.options).find_map(tcp_port);
+        let by_default = at_80.or(first).or(stack.exposed.get(&full).copied());
+        let options = if port == by_default {
+            json!({ "public": self.name })
+        } else if site.options.contains_key("network") && first.is_none() {
+            // Without an address of its own, a container is reached only at declared ports.
+            json!({ "public": self.name, "ports": [port] })
+        } else {
+            json!({ "public": { "names": self.name, "port": port } })
+        };
         Ok((service, options))
     }
 
@@ -185,13 +186,9 @@ fn check_web_ports(all: &[Candidate], site: &Candidate) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The service's ports with this one first, where clients arrive. `None`: they are so already.
-fn with_first(options: &Options, port: u16) -> Option<Value> {
-    let mut ports = Vec::from_iter(entries(options).filter(|it| it["public"] != 80).cloned());
-    let at = ports.iter().position(|entry| tcp_port(entry) == Some(port));
-    let first = at.map_or(json!(port), |at| ports.remove(at));
-    ports.insert(0, first);
-    ports.iter().ne(entries(options)).then(|| ports.into())
+pub fn publishes_port_80(stack: &Stack) -> bool {
+    let mut all = stack.services.iter().flat_map(|(_, options)| entries(options));
+    all.any(|entry| entry["public"] == 80)
 }
 
 /// A file for a laptop often publishes its database.
@@ -214,16 +211,19 @@ pub fn open_port_warnings(stack: &Stack) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compose::{self, script::one_line};
+    use crate::compose::{self, read_options::ReadOptions};
     use std::{io::ErrorKind, path::Path};
 
     fn stack(services: &str) -> Stack {
+        stack_with(services, &ReadOptions::default())
+    }
+
+    fn stack_with(services: &str, reading: &ReadOptions) -> Stack {
         let read = |path: &Path| match path.ends_with("compose.yaml") {
             true => Ok(format!("services: {{ {services} }}").into_bytes()),
             false => Err(ErrorKind::NotFound.into()),
         };
-        compose::read("/shop".as_ref(), "compose.yaml", &Default::default(), [].into(), &read)
-            .unwrap()
+        compose::read("/shop".as_ref(), "compose.yaml", reading, [].into(), &read).unwrap()
     }
 
     #[test]
@@ -245,18 +245,36 @@ mod tests {
     }
 
     #[test]
+    fn the_ingress_gets_port_80_and_the_file_decides_on_all_others() {
+        let reading = ReadOptions::of_attributes(&[("port_80".into(), "ingress".into())]).unwrap();
+        let closed = json!({ "port": 8000, "private": false });
+        let local = json!({ "port": 8000, "public": 8081, "at": "127.0.0.1" });
+        for (ports, wanted) in [
+            ("'80:8000'", json!([closed])),
+            ("'222:22', '80:8000'", json!([closed, { "port": 22, "public": 222 }])),
+            ("'80:8000', '127.0.0.1:8081:8000'", json!([local])),
+        ] {
+            let stack = stack_with(&format!("a: {{ image: x, ports: [{ports}] }}"), &reading);
+            assert_eq!(stack.services[0].1["ports"], wanted, "{ports}");
+        }
+    }
+
+    #[test]
     fn clients_reach_the_port_that_speaks_http() {
         let added = |typed: &str, fields: &str| {
-            let mut stack = stack(&format!("a: {{ image: x, {fields} }}"));
-            let settled = smol::block_on(Site::parse(typed)?.settle(Out::new(false), &mut stack));
-            settled.map(|(_, options)| one_line(&options["ports"]))
+            let stack = stack(&format!("a: {{ image: x, {fields} }}"));
+            let settled = smol::block_on(Site::parse(typed)?.settle(Out::new(false), &stack));
+            settled.map(|(_, options)| options)
         };
+        let only_name = || json!({ "public": "a.org" });
+        let with_port = |port: u16| json!({ "public": { "names": "a.org", "port": port } });
         for (typed, fields, wanted) in [
-            ("a.org", "expose: [8000]", "null"),
-            ("a.org", "ports: ['8080:80']", "null"),
-            ("a.org", "ports: ['80:8000']", "[8000]"),
-            ("a.org", "ports: ['222:22', '3000']", "[3000, { port: 22, public: 222 }]"),
-            ("a:81=a.org", "expose: [80, 81]", "[81]"),
+            ("a.org", "expose: [8000]", only_name()),
+            ("a.org", "ports: ['8080:80']", only_name()),
+            ("a.org", "ports: ['81:81', '80:8000']", only_name()),
+            ("a.org", "ports: ['222:22', '3000']", with_port(3000)),
+            ("a:81=a.org", "expose: [80, 81]", with_port(81)),
+            ("a:81=a.org", "network_mode: host", json!({ "public": "a.org", "ports": [81] })),
         ] {
             assert_eq!(added(typed, fields).unwrap(), wanted, "{fields}");
         }
