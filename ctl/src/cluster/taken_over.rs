@@ -85,6 +85,7 @@ pub struct TakenPorts {
 pub struct CopiedVolume {
     /// The name in the project.
     pub name: String,
+    /// On the way back, it may be a path.
     pub in_docker: String,
     /// A service that mounts it, by its name in the project, and where.
     pub service: String,
@@ -101,6 +102,9 @@ pub struct FormerContainer {
     pub started_at: String,
     /// Docker's `Ports`, which it forgets at a stop.
     pub ports: Value,
+    /// The move has not seen it so: the way back has found it, or has set `runs`.
+    #[serde(default)]
+    pub is_added: bool,
 }
 
 pub async fn read_all(
@@ -219,6 +223,10 @@ impl TakenOver {
 
     fn key(&self) -> String {
         format!("{TAKEN_OVER_KEYS}{}", self.stack)
+    }
+
+    pub fn container(&self, id: &str) -> Option<&FormerContainer> {
+        self.containers.iter().find(|container| container.id == id)
     }
 
     pub fn has_data(&self) -> bool {

@@ -2,20 +2,21 @@
 
 use super::{
     host::{Host, free_bytes, quoted},
-    inventory::{Container, Inventory},
+    inventory::{Container, Inventory, PathContent},
 };
 use crate::{cluster::taken_over::FormerContainer, terminal::message::Failure};
+use disco_model::volumes::local_files::PLACEHOLDERS;
 use proto::v1;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// With the id of the node, the name of the container and the image that copy volumes.
 pub const HELPER: &str = "disco-transfer-";
 
-/// Prints three lists. An object may vanish between two calls, which then still print the others.
+/// Prints four lists. An object may vanish between two calls, which then still print the others.
 const INSPECT: &str = r#"docker version >/dev/null
 [ "$(docker info -f '{{.Name}}')" = "$(uname -n)" ] || { echo 'this Docker runs on another machine than the node' >&2; exit 1; }
-for list in 'container ls -a' 'volume ls' 'image ls -a'; do
+for list in 'container ls -a' 'volume ls' 'image ls -a' 'network ls'; do
     all=$(docker $list -q)
     if [ -n "$all" ]; then docker ${list%% *} inspect $all || true; else echo '[]'; fi
 done"#;
@@ -31,7 +32,7 @@ tools() {
     for folder in /usr /bin /lib /lib64; do [ ! -d $folder ] || set -- "$@" -v $folder:$folder:ro; done
     docker run --rm --name $name --network none --log-driver none --security-opt label=disable "$@" $name /bin/sh -ec "$script"
 }"#;
-const TAR: &str = "tar --numeric-owner --xattrs '--xattrs-include=*' -C /0";
+const TAR: &str = "tar --numeric-owner --xattrs '--xattrs-include=*'";
 
 pub async fn inventory(host: &Host, stopped: &[FormerContainer]) -> Result<Inventory, Failure> {
     let json = host.run("ask Docker", INSPECT).await.map_err(|failure| {
@@ -46,7 +47,8 @@ pub async fn inventory(host: &Host, stopped: &[FormerContainer]) -> Result<Inven
         containers: next()?.into_iter().map(|json| Container::new(json, stopped)).collect(),
         volumes: next()?,
         images: next()?,
-        digests: BTreeMap::new(),
+        networks: next()?,
+        ..Inventory::default()
     })
 }
 
@@ -65,6 +67,38 @@ pub async fn digests(host: &Host, files: &[&str]) -> Result<BTreeMap<String, Str
     let sums = host.run("compare the files of secrets", &script).await?;
     let pairs = sums.lines().filter_map(|line| line.split_once("  "));
     Ok(pairs.map(|(sum, file)| (file.into(), sum.into())).collect())
+}
+
+/// What the machine has at these paths. One that cannot be read counts as having files.
+pub async fn paths(
+    host: &Host,
+    paths: &BTreeSet<&str>,
+) -> Result<BTreeMap<String, PathContent>, Failure> {
+    let words = Vec::from_iter(paths.iter().map(|path| quoted(path))).join(" ");
+    let others = PLACEHOLDERS.map(|name| format!("! -name {name}")).join(" ");
+    let script = format!(
+        r#"for path in {words}; do
+            above=$path; while [ ! -e "$above" ]; do above=$(dirname "$above"); done
+            if [ ! -e "$path" ] && [ -x "$above" ]; then echo missing
+            elif [ ! -d "$path" ]; then echo file
+            elif [ "$(find "$path/" -mindepth 1 -maxdepth 1 {others} -print -quit 2>&1)" ]; then echo folder
+            else echo empty; fi
+        done"#
+    );
+    let said = host.run("look at the bind mounts", &script).await?;
+    let content = |word| match word {
+        "missing" => PathContent::Missing,
+        "empty" => PathContent::EmptyFolder,
+        "file" => PathContent::File,
+        _ => PathContent::Folder,
+    };
+    Ok(paths.iter().map(|path| (*path).to_owned()).zip(said.lines().map(content)).collect())
+}
+
+/// The machine's sockets without a peer, each after the name of its table.
+pub async fn sockets(host: &Host) -> Result<String, Failure> {
+    let script = "cd /proc/net; grep -s ':0000 ' tcp tcp6 udp udp6 || true";
+    host.run("look at the open ports", script).await
 }
 
 /// The bytes in each volume, and the free bytes on the disk of the first.
@@ -106,23 +140,29 @@ pub async fn copy_out(
             tools -v {volume}:/0:ro -v \"$work/pipe\":/pipe >&2 3>\"$work/pipe\"; wait $!",
             volume = quoted(volume)
         );
-        with_tools(host, &format!("{TAR} -b 128 -cf /pipe ."), &call)
+        with_tools(host, &format!("{TAR} -C /0 -b 128 -cf /pipe ."), &call)
     };
     let script = from.map_or("head -c 1024 /dev/zero".into(), pack);
     let work = if replaces { "replace" } else { "fill" };
     host.transfer(&format!("fill volume {name}"), [work, name, &host.node.id, &script]).await
 }
 
-/// Copies one volume of Docker into a new one.
+/// Copies a volume of Docker, a folder or a file into a new volume.
 pub async fn save(host: &Host, volume: &str, copy: &str) -> Result<(), Failure> {
     let call = format!("tools -v {}:/0:ro -v {}:/1", quoted(volume), quoted(copy));
-    let script = with_tools(host, "cp -a --reflink=auto /0/. /1; sync -f /1", &call);
+    let inside = "from=/0; [ ! -d /0 ] || from=/0/.; cp -a --reflink=auto $from /1; sync -f /1";
+    let script = with_tools(host, inside, &call);
     host.run(&format!("save Docker's volume {volume}"), &script).await.map(drop)
 }
 
-/// Replaces the files in a volume of Docker.
+/// Replaces the files in a volume of Docker or in a folder, or the content of a file.
 pub async fn copy_back(host: &Host, from: &v1::Volume, volume: &str) -> Result<(), Failure> {
-    let unpack = format!("find /0 -mindepth 1 -delete; {TAR} -xpf -; sync -f /0");
+    let unpack = format!(
+        "if [ -d /0 ]; then find /0 -mindepth 1 -delete; {TAR} -C /0 -xpf -
+        else mkdir /new; {TAR} -C /new -xpf -; cp -a /new/{file} /0; fi
+        sync -f /0",
+        file = quoted(volume.rsplit('/').next().unwrap_or(volume))
+    );
     let script = with_tools(host, &unpack, &format!("tools -i -v {}:/0", quoted(volume)));
     let words = ["read", &from.name, &from.number.to_string(), &script];
     host.transfer(&format!("fill Docker's volume {volume}"), words).await

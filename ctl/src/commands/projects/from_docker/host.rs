@@ -114,6 +114,15 @@ impl Host {
         }
         free_bytes(&self.run("see how much room the node has", &script).await?)
     }
+
+    /// The free bytes on the disk of a path that need not exist yet.
+    pub async fn room_at(&self, path: &str) -> Result<u64, Failure> {
+        let script = format!(
+            r#"at={}; while [ ! -e "$at" ]; do at=$(dirname "$at"); done; df -Pk "$at""#,
+            quoted(path)
+        );
+        free_bytes(&self.run(&format!("see how much room {path} has"), &script).await?)
+    }
 }
 
 /// Reads the output of `df -Pk`.

@@ -1,16 +1,41 @@
 //! What Docker has, as `docker inspect` prints it.
 
+use super::docker::HELPER;
 use crate::cluster::taken_over::{FormerContainer, list};
+use disco_model::{
+    services::{container::contains, docker::is_socket},
+    volumes::neighbours::may_have_data,
+};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 #[derive(Debug, Default)]
 pub struct Inventory {
     pub containers: Vec<Container>,
     pub volumes: Vec<Value>,
     pub images: Vec<Value>,
+    pub networks: Vec<Value>,
     /// The SHA-256 of the files that are mounted as secrets or configs, by their paths.
     pub digests: BTreeMap<String, String>,
+    /// Only on the way back: what the machine has at [`Inventory::bound_paths`].
+    pub paths: BTreeMap<String, PathContent>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PathContent {
+    Missing,
+    EmptyFolder,
+    Folder,
+    File,
+}
+
+impl PathContent {
+    pub fn has_files(self) -> bool {
+        matches!(self, PathContent::Folder | PathContent::File)
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -25,6 +50,22 @@ pub struct Container {
 pub enum Origin<'a> {
     Volume(&'a str),
     Folder(&'a str),
+}
+
+impl Origin<'_> {
+    pub fn may_have_data(self) -> bool {
+        !matches!(self, Origin::Folder(path) if !may_have_data(path) || is_socket(path))
+    }
+
+    fn overlaps(self, other: Self) -> bool {
+        match (self, other) {
+            _ if !self.may_have_data() || !other.may_have_data() => false,
+            (Origin::Folder(one), Origin::Folder(other)) => {
+                contains(one, other) || contains(other, one)
+            }
+            _ => self == other,
+        }
+    }
 }
 
 impl Container {
@@ -47,6 +88,7 @@ impl Container {
             runs: json["State"]["Running"] == true,
             started_at: text(&json["State"]["StartedAt"]).into(),
             ports: ports.clone(),
+            is_added: false,
         };
         let former = match stopped.iter().find(|known| known.id == now.id) {
             Some(known) if now.runs => FormerContainer { restart: known.restart.clone(), ..now },
@@ -67,6 +109,15 @@ impl Container {
     /// Whether it runs, or Docker would start it.
     pub fn is_active(&self) -> bool {
         self.former.runs || self.former.restart == "always"
+    }
+
+    pub fn has_started(&self) -> bool {
+        !self.former.started_at.starts_with("0001-")
+    }
+
+    pub fn may_write(&self, target: &str) -> bool {
+        let mut mounts = list(self.json.get("Mounts")).iter();
+        !mounts.any(|mount| mount["Destination"] == target && mount["RW"] == false)
     }
 
     /// The part of its volume that a mount shows. Empty: all.
@@ -92,6 +143,48 @@ impl Inventory {
     pub fn of_project(&self, project: &str) -> Vec<&Container> {
         let all = self.containers.iter().filter(|it| it.label("project") == project);
         all.filter(|it| it.former.runs || !it.is_of_run()).collect()
+    }
+
+    /// The active containers beside a project. A helper of an interrupted command does not count.
+    pub fn outsiders(&self, project: &str) -> impl Iterator<Item = &Container> {
+        let others = self.containers.iter().filter(move |it| it.label("project") != project);
+        others.filter(|it| it.is_active() && !it.name().starts_with(HELPER))
+    }
+
+    pub fn has_network(&self, name: &str) -> bool {
+        self.networks.iter().any(|network| network["Name"] == name || network["Id"] == name)
+    }
+
+    /// The bind mounts of a project's containers, and the folders around them.
+    pub fn bound_paths(&self, project: &str) -> BTreeSet<&str> {
+        let mut paths = BTreeSet::new();
+        for (_, origin) in self.of_project(project).into_iter().flat_map(|it| self.mounts(it)) {
+            if let Origin::Folder(path) = origin {
+                paths.extend(Path::new(path).ancestors().filter_map(Path::to_str));
+            }
+        }
+        paths
+    }
+
+    pub fn content(&self, path: &str) -> PathContent {
+        self.paths.get(path).copied().unwrap_or(PathContent::Folder)
+    }
+
+    /// The pairs of targets at which two containers can write to the same files.
+    pub fn written_by_both<'a>(
+        &'a self,
+        one: &'a Container,
+        other: &'a Container,
+    ) -> Vec<(&'a str, &'a str)> {
+        let mut pairs = Vec::new();
+        for (here, own) in self.mounts(one) {
+            for (there, others) in self.mounts(other) {
+                if own.overlaps(others) && one.may_write(here) && other.may_write(there) {
+                    pairs.push((here, there));
+                }
+            }
+        }
+        pairs
     }
 
     pub fn volume(&self, name: &str) -> Option<&Value> {

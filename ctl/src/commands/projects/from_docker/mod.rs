@@ -1,14 +1,19 @@
 //! Moves a Compose stack from Docker to the node on its machine, with its data, and back.
 //!
 //! `survey` decides from Docker's `inventory`; `take_over` and `give_back` act through `docker`.
+//! The way back surveys what is `deployed` and the containers of its `start_list`.
 //! What lasts is in `cluster::taken_over`.
 
+mod deployed;
 mod docker;
 mod give_back;
 mod host;
 mod inventory;
+mod port_conflicts;
 mod ports;
 mod recovery;
+mod returns;
+mod start_list;
 mod steps;
 mod survey;
 mod take_over;
@@ -71,7 +76,7 @@ pub async fn before_up(session: &mut ClusterSession, args: &UpArgs) -> Result<bo
         let progress = Progress::new(session.out);
         let moving =
             Move { progress, session, host, modules, stack, args: &args.docker, yes: args.yes };
-        match moving.run(record.cloned()).await? {
+        match moving.take_over(record.cloned()).await? {
             Outcome::Moved => moved += 1,
             Outcome::Unneeded => {}
             Outcome::NotFound(failure) => missing = Some(failure),
@@ -182,7 +187,7 @@ pub async fn back(
     yes: bool,
 ) -> Result<Exit, Failure> {
     let _lock = lock(&session)?;
-    let modules = &Modules::collect(&session.context)?;
+    let modules = &session.modules().await?;
     let mut names = Vec::new();
     for record in records(&mut session).await? {
         let Some(stack) = modules.stacks.iter().find(|it| it.name == record.stack) else {
@@ -193,7 +198,7 @@ pub async fn back(
             let host = open_host(&mut session, stack, Some(&record), args).await?;
             let progress = Progress::new(session.out);
             let moving = Move { progress, session: &mut session, host, modules, stack, args, yes };
-            give_back::run(moving, record).await?;
+            moving.give_back(record).await?;
         }
     }
     if names.is_empty() {

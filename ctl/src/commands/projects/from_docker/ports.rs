@@ -1,12 +1,75 @@
-//! Gives a service the published ports that its container has, whatever its file says.
+//! The published ports of a container. A move gives them to its service, whatever the file says.
 
 use super::inventory::text;
 use crate::cluster::taken_over::list;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    net::{IpAddr, Ipv6Addr},
+};
+
+/// A port of the machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HostPort {
+    pub number: u16,
+    pub is_udp: bool,
+    pub at: IpAddr,
+}
+
+impl HostPort {
+    /// Those in Docker's `Ports` or `PortBindings`, without the ones that Docker chooses at a start.
+    pub fn all_in(bindings: &Value) -> Vec<HostPort> {
+        let mut all = Vec::new();
+        for (port, bound) in bindings.as_object().into_iter().flatten() {
+            for binding in list(Some(bound)) {
+                if let Ok(number @ 1..) = text(&binding["HostPort"]).parse::<u16>() {
+                    let at = address(&binding["HostIp"]);
+                    all.push(HostPort { number, is_udp: port.ends_with("/udp"), at });
+                }
+            }
+        }
+        all
+    }
+
+    /// `entry`: of the option `ports`.
+    pub fn of_option(entry: &Value) -> Option<HostPort> {
+        let number = entry["public"].as_u64()?.try_into().ok()?;
+        Some(HostPort { number, is_udp: entry["protocol"] == "udp", at: address(&entry["at"]) })
+    }
+
+    pub fn is_of_ingress(self) -> bool {
+        !self.is_udp && [80, 443].contains(&self.number)
+    }
+
+    /// Whether each client of `other` reaches this one.
+    pub fn covers(self, other: HostPort) -> bool {
+        (self.number, self.is_udp) == (other.number, other.is_udp)
+            && (self.at.is_unspecified() || self.at == other.at)
+    }
+
+    pub fn collides_with(self, other: HostPort) -> bool {
+        self.covers(other) || other.covers(self)
+    }
+}
+
+impl fmt::Display for HostPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.number, if self.is_udp { "udp" } else { "tcp" })
+    }
+}
+
+fn address(written: &Value) -> IpAddr {
+    text(written).parse().unwrap_or(Ipv6Addr::UNSPECIFIED.into())
+}
 
 /// `declared`: the option `ports`. `bindings`: Docker's `Ports`.
-pub fn as_in_docker(declared: &[Value], bindings: &Value, has_other_nodes: bool) -> Vec<Value> {
+pub fn as_in_docker(
+    declared: &[Value],
+    bindings: &Value,
+    has_other_nodes: bool,
+    ingress_has_port_80: bool,
+) -> Vec<Value> {
     let mut addresses = BTreeMap::<(u16, &str, u16), BTreeSet<&str>>::new();
     for (port, bound) in bindings.as_object().into_iter().flatten() {
         let (inside, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
@@ -20,6 +83,9 @@ pub fn as_in_docker(declared: &[Value], bindings: &Value, has_other_nodes: bool)
     }
     let mut opened = Vec::new();
     for ((port, protocol, public), mut all) in addresses {
+        if ingress_has_port_80 && (public, protocol) == (80, "tcp") {
+            continue;
+        }
         if all.contains("") || all.contains("::") {
             all = ["::"].into();
         }

@@ -1,6 +1,11 @@
 //! The steps that both directions of a move have.
 
-use super::{docker, host::Host, inventory::Inventory, survey::Differences};
+use super::{
+    docker,
+    host::Host,
+    inventory::{Inventory, Origin},
+    survey::{Differences, file_of},
+};
 use crate::{
     args::table::DockerArgs,
     cluster::taken_over::{Phase, TakenOver},
@@ -27,6 +32,20 @@ pub struct Move<'a> {
     pub args: &'a DockerArgs,
     pub yes: bool,
     pub progress: Progress,
+}
+
+impl Move<'_> {
+    /// The files that Docker mounts where the stack has secrets and configs.
+    pub fn given_files<'i>(&self, found: &'i Inventory) -> Vec<&'i str> {
+        let is_given =
+            |target| self.stack.services.iter().any(|(_, it)| file_of(it, target).is_some());
+        let mounts = found.containers.iter().flat_map(|container| found.mounts(container));
+        let file = |(target, origin)| match origin {
+            Origin::Folder(path) if is_given(target) => Some(path),
+            _ => None,
+        };
+        mounts.filter_map(file).collect()
+    }
 }
 
 /// The volume that has this full name, or had it before a rename.

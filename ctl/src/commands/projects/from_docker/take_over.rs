@@ -5,10 +5,10 @@
 
 use super::{
     docker,
-    inventory::{Inventory, Origin, label},
+    inventory::{Inventory, label},
     recovery::after_start,
     steps::{self, Move, check_room, confirm, remove_services, services_of, shown_volume},
-    survey::{Survey, anchor, file_of},
+    survey::{Direction, Survey, anchor},
 };
 use crate::{
     cluster::{
@@ -41,7 +41,7 @@ pub enum Outcome {
 }
 
 impl Move<'_> {
-    pub async fn run(mut self, earlier: Option<TakenOver>) -> Result<Outcome, Failure> {
+    pub async fn take_over(mut self, earlier: Option<TakenOver>) -> Result<Outcome, Failure> {
         let stopped = earlier.as_ref().filter(|record| record.phase != Phase::AtDocker);
         let stopped = stopped.map_or(&[][..], |record| &record.containers);
         let mut found = docker::inventory(&self.host, stopped).await?;
@@ -81,7 +81,8 @@ impl Move<'_> {
             at_ms: now_ms(),
             ..TakenOver::default()
         };
-        let mut survey = Survey::new(self.stack, &found, record, status.nodes.len() > 1)?;
+        let direction = Direction::ToDisco { has_other_nodes: status.nodes.len() > 1 };
+        let mut survey = Survey::new(self.stack, &found, record, direction)?;
         let has_ports = survey
             .record
             .services
@@ -181,18 +182,6 @@ impl Move<'_> {
         } else {
             format!("name one with --docker-project: {}", Vec::from_iter(all).join(", "))
         }))
-    }
-
-    /// The files that Docker mounts where the stack has secrets and configs.
-    fn given_files<'i>(&self, found: &'i Inventory) -> Vec<&'i str> {
-        let is_given =
-            |target| self.stack.services.iter().any(|(_, it)| file_of(it, target).is_some());
-        let mounts = found.containers.iter().flat_map(|container| found.mounts(container));
-        let file = |(target, origin)| match origin {
-            Origin::Folder(path) if is_given(target) => Some(path),
-            _ => None,
-        };
-        mounts.filter_map(file).collect()
     }
 
     /// The modules that start this stack, and leave all other services as they are.

@@ -1,13 +1,15 @@
 //! What a survey finds, and what its record makes of later declarations.
 
+mod way_back;
+
 use super::{
     inventory::{Container, Inventory},
     recovery::shows_a_run,
-    survey::Survey,
+    survey::{Direction, Survey},
 };
 use crate::{
     args::GlobalFlags,
-    cluster::taken_over::TakenOver,
+    cluster::taken_over::{FormerContainer, TakenOver},
     folder::{context::Context, modules::Modules},
 };
 use proto::v1;
@@ -52,26 +54,38 @@ fn container(project: &str, service: &str) -> Value {
     })
 }
 
-/// The record, and the words that `--accept` needs.
-fn survey(file: &str, containers: &[Value]) -> Result<(TakenOver, Vec<&'static str>), String> {
+fn inventory(containers: &[Value], stopped: &[FormerContainer]) -> Inventory {
     let config = json!({ "Env": ["PATH=/bin"], "Volumes": { "/pg/data/": {} } });
     let labels =
         json!({ "com.docker.compose.project": "shop", "com.docker.compose.volume": "rows" });
-    let docker = Inventory {
-        containers: containers.iter().map(|json| Container::new(json.clone(), &[])).collect(),
+    Inventory {
+        containers: containers.iter().map(|json| Container::new(json.clone(), stopped)).collect(),
         volumes: vec![
             json!({ "Name": "shop_rows", "Labels": labels }),
             json!({ "Name": "f00" }),
             json!({ "Name": "nas", "Options": { "type": "cifs", "device": "//nas/pg" } }),
         ],
-        images: vec![json!({ "Id": "sha256:abc", "Config": config })],
+        images: vec![
+            json!({ "Id": "sha256:abc", "Config": config }),
+            json!({ "Id": "sha256:new", "Config": config, "RepoDigests": ["postgres@sha256:16"] }),
+        ],
         ..Inventory::default()
-    };
+    }
+}
+
+/// The record, and the words that `--accept` needs.
+fn survey(file: &str, containers: &[Value]) -> Result<(TakenOver, Vec<&'static str>), String> {
+    let docker = inventory(containers, &[]);
     let record =
         TakenOver { stack: "shop".into(), docker_project: "shop".into(), ..TakenOver::default() };
     let modules = modules(file);
-    let survey =
-        Survey::new(&modules.stacks[0], &docker, record, false).map_err(|it| it.in_one_line())?;
+    let survey = Survey::new(
+        &modules.stacks[0],
+        &docker,
+        record,
+        Direction::ToDisco { has_other_nodes: false },
+    )
+    .map_err(|it| it.in_one_line())?;
     let mut words: Vec<&str> = survey.differences.0.iter().map(|(word, _)| *word).collect();
     words.dedup();
     Ok((survey.record, words))

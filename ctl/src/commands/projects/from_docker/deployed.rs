@@ -1,0 +1,161 @@
+//! A stack as Disco has it today. The Compose file alone does not tell: it may have edits that were
+//! never applied, and cluster.js may add to it.
+
+use super::steps;
+use crate::{
+    cluster::taken_over::{TakenOver, list},
+    compose::{Stack, plain_path},
+    folder::modules::Modules,
+};
+use disco_model::{
+    projects::project::ProjectName,
+    services::{
+        container::{Mount, MountSource},
+        service::{PortSpec, ServiceSpec},
+    },
+    volumes::local_files,
+};
+use proto::v1;
+use serde_json::{Map, Value, json};
+use std::{collections::BTreeMap, path::Path};
+
+pub struct Deployed {
+    /// The services of the file and those of the cluster. Where the cluster has one, that decides on
+    /// its image, mounts and ports.
+    pub stack: Stack,
+    pub project: ProjectName,
+    /// With only the stack's services.
+    pub status: v1::Status,
+    /// By the sources of the mounts, like `./uploads`.
+    pub uploads: BTreeMap<String, UploadVolume>,
+}
+
+/// The volume that stands for a written path of the project folder.
+pub struct UploadVolume {
+    /// The name in the project.
+    pub name: String,
+    /// Where the path is in the volume. Empty: it is all of it.
+    pub below: String,
+    /// The volume has one file, and stands for that.
+    pub is_file: bool,
+}
+
+impl Deployed {
+    /// `specs`: those of the services in `status`, in their order. `folder`: the project folder.
+    pub fn new(
+        modules: &Modules,
+        record: &TakenOver,
+        folder: &Path,
+        project: ProjectName,
+        status: v1::Status,
+        specs: &[ServiceSpec],
+    ) -> Deployed {
+        let mut modules = modules.clone();
+        record.lay_over(&mut modules, false);
+        let stack = modules.stacks.iter().find(|stack| stack.name == record.stack);
+        let mut stack = stack.expect("the record is about one of the stacks").clone();
+        // This folder has only placeholders for the values that the cluster keeps.
+        for (secret, uses) in &stack.uses {
+            if uses.iter().any(|used| used.kept.is_some()) {
+                stack.secrets.remove(secret);
+            }
+        }
+        let mut services = BTreeMap::from_iter(std::mem::take(&mut stack.services));
+        let names = status.services.iter().map(|it| project.short_name(&it.name).into_owned());
+        let names: Vec<String> = names.collect();
+        let mut deployed = Deployed { stack, project, status, uploads: BTreeMap::new() };
+        for (_, options) in services.iter_mut().filter(|(name, _)| !names.contains(name)) {
+            deployed.resolve_paths(options, record.is_local, folder);
+        }
+        for (name, spec) in names.into_iter().zip(specs) {
+            deployed.take_spec(services.entry(name).or_default(), spec);
+        }
+        deployed.stack.services = services.into_iter().collect();
+        deployed
+    }
+
+    pub fn service(&self, name: &str) -> Option<&v1::Service> {
+        self.status.services.iter().find(|service| service.name == self.project.full_name(name))
+    }
+
+    /// Whether a person has turned the service off, or has never deployed it.
+    pub fn is_off(&self, name: &str) -> bool {
+        self.service(name).is_none_or(|service| service.stopped || service.tasks.is_empty())
+    }
+
+    pub fn options(&self, service: &str) -> Option<&Map<String, Value>> {
+        self.stack.services.iter().find(|(name, _)| name == service).map(|(_, options)| options)
+    }
+
+    pub fn volume(&self, name: &str) -> Option<&v1::Volume> {
+        steps::volume(&self.status, &self.project.full_name(name))
+    }
+
+    fn take_spec(&mut self, options: &mut Map<String, Value>, spec: &ServiceSpec) {
+        let Some(container) = &spec.container else { return };
+        options.insert("image".into(), json!(container.image.name));
+        options.insert("replicas".into(), json!(spec.replicas.most()));
+        options.insert("ports".into(), spec.ports.iter().map(port_option).collect());
+        let mounts = container.mounts.iter().filter_map(|mount| self.take_mount(mount));
+        options.insert("volumes".into(), mounts.collect());
+        let files = container.files.keys().map(|target| (target.as_str(), Value::Null));
+        options.entry("files").or_insert(files.collect());
+    }
+
+    /// Returns the entry of `volumes`. Memory and network shares have nothing to move.
+    fn take_mount(&mut self, mount: &Mount) -> Option<String> {
+        let source = match &mount.source {
+            _ if mount.tmpfs.is_some() => return None,
+            MountSource::Nfs(_) => return None,
+            MountSource::Node(path) => path.clone(),
+            MountSource::Volume(name) => self.project.short_name(name).into_owned(),
+            MountSource::Local(files) => {
+                let source = files.written_path();
+                if let Some(volume) = &files.volume {
+                    let part = mount.part().cloned().unwrap_or_default();
+                    let is_file = part.is_file && part.root == source;
+                    let below = if is_file { String::new() } else { part.below };
+                    let name = self.project.short_name(volume).into_owned();
+                    self.uploads.insert(source.into(), UploadVolume { name, below, is_file });
+                }
+                source.into()
+            }
+        };
+        let mode = if mount.read_only { "ro" } else { "rw" };
+        let subpath = mount.subpath.as_ref().map(|path| format!(",subpath={path}"));
+        Some(format!("{source}:{}:{mode}{}", mount.path, subpath.unwrap_or_default()))
+    }
+
+    /// After `disco down`, only the file and the names of the volumes tell where a `./` has its data.
+    fn resolve_paths(&mut self, options: &mut Map<String, Value>, is_local: bool, folder: &Path) {
+        let mut mounts = list(options.get("volumes")).to_vec();
+        for mount in &mut mounts {
+            let parts = mount.as_str().and_then(|it| it.split_once(':'));
+            let Some((source, rest)) = parts.filter(|(it, _)| it.starts_with('.')) else {
+                continue;
+            };
+            let outer = source.match_indices('/').map(|(at, _)| source.split_at(at + 1));
+            let found = outer.chain([(source, "")]).find_map(|(root, below)| {
+                let root = root.trim_start_matches("./").trim_end_matches('/');
+                let name = local_files::volume_name(root);
+                self.volume(&name)?;
+                Some(UploadVolume {
+                    name,
+                    below: below.into(),
+                    is_file: folder.join(root).is_file(),
+                })
+            });
+            if let Some(volume) = found {
+                self.uploads.insert(source.into(), volume);
+            } else if is_local {
+                *mount = json!(format!("{}:{rest}", plain_path(&folder.join(source)).display()));
+            }
+        }
+        options.insert("volumes".into(), mounts.into());
+    }
+}
+
+fn port_option(port: &PortSpec) -> Value {
+    let protocol = if port.udp { "udp" } else { "tcp" };
+    json!({ "port": port.port, "public": port.public, "protocol": protocol, "at": port.at })
+}

@@ -1,0 +1,247 @@
+//! Pairs the volumes and folders of a service with those of its container, by their targets.
+
+use super::{ANCHOR, CREATE, Options, Survey, file_of};
+use crate::{
+    cluster::taken_over::{CopiedVolume, TakenService, list, mounts, portable},
+    commands::projects::from_docker::{
+        deployed::{Deployed, UploadVolume},
+        inventory::{Container, Origin, PathContent, is_plain, label, text},
+    },
+    compose::full_name,
+};
+use disco_model::{services::container::contains, volumes::image_volumes};
+use serde_json::{Map, Value};
+use std::path::Path;
+
+impl<'a> Survey<'a> {
+    pub(super) fn add_mounts(
+        &mut self,
+        name: &str,
+        options: &Options,
+        container: &'a Container,
+        image: &Value,
+        service: &mut TakenService,
+    ) {
+        let all = self.docker.mounts(container);
+        for (&target, &origin) in &all {
+            let declared = mounts(options).find(|(_, path, _)| *path == target);
+            let is_borrowed = options.contains_key("volumes_from")
+                && self.groups.iter().flatten().any(|other| {
+                    other.label("service") != container.label("service")
+                        && self.docker.mounts(other).get(target) == Some(&origin)
+                });
+            let has_one_task = options.get("replicas").is_none_or(|replicas| replicas == 1);
+            let is_placed = match (origin, declared) {
+                _ if !origin.may_have_data() => true,
+                (Origin::Folder(path), Some((source, _, is_written))) if is_path(source) => {
+                    self.written.extend(is_written.then_some(path));
+                    let source = source.strip_suffix(container.subpath(target)).unwrap_or(source);
+                    self.add_folder(source, path, name, target)
+                }
+                (Origin::Volume(volume), Some((source, ..))) if !is_path(source) => {
+                    self.add_volume(source, volume, name, target)
+                        && Path::new(subpath(options, target))
+                            == Path::new(container.subpath(target))
+                }
+                (_, None) if is_borrowed => true,
+                (Origin::Folder(_), None) => file_of(options, target).is_some(),
+                (Origin::Volume(volume), None) if has_one_task && is_of_image(image, target) => {
+                    let own = image_volumes::volume_name(name, target);
+                    // Unlike Docker, a node makes no volume for a `VOLUME` below another mount.
+                    if all.keys().any(|outer| *outer != target && contains(outer, target)) {
+                        service.mounts.push(format!("{own}:{target}"));
+                    }
+                    self.add_volume(&own, volume, name, target)
+                }
+                _ => false,
+            };
+            if !is_placed {
+                let (Origin::Volume(from) | Origin::Folder(from)) = origin;
+                let container = container.name();
+                let what = match (self.deployed(), declared) {
+                    (None, _) => {
+                        format!("{container} has {from} at {target}, which {name} would not get")
+                    }
+                    (Some(_), declared) => format!(
+                        "{container} has {from} at {target}, where {name} has {}; {CREATE}",
+                        declared.map_or("no mount", |(source, ..)| source)
+                    ),
+                };
+                self.differences.add("data", what);
+            }
+        }
+        // A service gets the mounts that its file has gained, but a container does not.
+        if self.deployed().is_some() {
+            for (source, target, _) in mounts(options).filter(|(_, it, _)| !all.contains_key(it)) {
+                if target != ANCHOR && Origin::Folder(source).may_have_data() {
+                    let what = format!("{} lacks {source} at {target}; {CREATE}", container.name());
+                    self.differences.add("data", what);
+                }
+            }
+        }
+    }
+
+    /// Returns false if the service would have other files at `source` than Docker at `path`.
+    fn add_folder(&mut self, source: &str, path: &str, service: &str, target: &str) -> bool {
+        let mut fate = "is used where it is".to_owned();
+        if let Some(deployed) = self.deployed() {
+            if let Some(volume) = deployed.uploads.get(source) {
+                return self.add_upload(volume, path, service, target);
+            } else if source.starts_with('.') {
+                fate += &format!(", in place of the uploaded {source}");
+                if !self.docker.content(path).has_files() {
+                    self.add_missing(path);
+                }
+            } else if Path::new(source) != Path::new(path) {
+                return false;
+            }
+        }
+        self.lines.insert((format!("folder {path}"), fate));
+        *self.record.folders.entry(portable(source)).or_insert(path.into()) == path
+    }
+
+    /// A written `./` path that has come since the move is a volume in Disco, and a bind mount in
+    /// Docker. Returns false if the two do not match.
+    fn add_upload(
+        &mut self,
+        volume: &UploadVolume,
+        path: &str,
+        service: &str,
+        target: &str,
+    ) -> bool {
+        let root = match &*volume.below {
+            "" => Some(path),
+            below => path.strip_suffix(&format!("/{below}")),
+        };
+        let Some(root) = root else { return false };
+        // The copy replaces all that is there.
+        let sources = self.stack.services.iter().flat_map(|(_, it)| mounts(it)).map(|(it, ..)| it);
+        let projects = self.docker.containers.iter().map(|it| it.label("project.working_dir"));
+        let other = sources.chain(projects).find(|other| contains(root, other));
+        if let Some(other) = other {
+            let what = format!("{root} is not replaced, because it contains {other}");
+            self.differences.add("data", what);
+            return true;
+        }
+        if volume.is_file != (self.docker.content(root) == PathContent::File) {
+            let kind = if volume.is_file { "file" } else { "folder" };
+            let what = format!("{root} must be a {kind} on Docker's machine, even an empty one");
+            self.differences.add("data", what);
+            return true;
+        }
+        self.pair(&volume.name, root, service, target)
+    }
+
+    /// Returns false if one of the two volumes has another partner, or if Docker's is a share.
+    fn add_volume(&mut self, name: &str, in_docker: &str, service: &str, target: &str) -> bool {
+        if !self.docker.volume(in_docker).is_some_and(is_plain) {
+            let what = format!("{in_docker} is not on Docker's own disk, so it is not copied");
+            self.differences.add("data", what);
+            return false;
+        }
+        self.pair(name, in_docker, service, target)
+    }
+
+    /// Returns false if one of the two has another partner.
+    fn pair(&mut self, name: &str, in_docker: &str, service: &str, target: &str) -> bool {
+        let volumes = &mut self.record.volumes;
+        if let Some(known) = volumes.iter().find(|it| it.name == name || it.in_docker == in_docker)
+        {
+            return known.name == name && known.in_docker == in_docker;
+        }
+        let [name, in_docker, service, target] = [name, in_docker, service, target].map(Into::into);
+        volumes.push(CopiedVolume { name, in_docker, service, target });
+        true
+    }
+
+    /// The mounts that no container has, as after `docker compose down`.
+    pub(super) fn add_unmounted(&mut self, name: &str, options: &Options) {
+        let deployed = self.deployed();
+        for (source, target, is_written) in mounts(options).filter(|(_, it, _)| *it != ANCHOR) {
+            if let Some(volume) = deployed.and_then(|it| it.uploads.get(source)) {
+                if self.record.volumes.iter().all(|it| it.name != volume.name) {
+                    self.differences.add("data", format!("Docker would not get {source}"));
+                }
+            } else if is_path(source) {
+                let is_known = self.record.is_local || self.record.folder_for(source).is_some();
+                if is_written && !is_known && !portable(source).starts_with('/') {
+                    let what = format!(
+                        "no container shows where the server has {} of {name}; `docker compose \
+                         create` there makes one",
+                        portable(source)
+                    );
+                    self.differences.add("data", what);
+                }
+            } else if self.record.volumes.iter().all(|volume| volume.name != source) {
+                let found = self.docker.volumes.iter().find(|volume| {
+                    label(volume, "project") == self.record.docker_project
+                        && full_name(&self.stack.name, label(volume, "volume")) == source
+                        || text(&volume["Name"]).replace('.', "-") == source
+                });
+                if found.is_some_and(|it| self.add_volume(source, text(&it["Name"]), name, target))
+                {
+                    continue;
+                }
+                match deployed {
+                    None => {
+                        self.lines.insert((
+                            format!("volume {source}"),
+                            "gets nothing from Docker".into(),
+                        ));
+                    }
+                    Some(deployed) if deployed.volume(source).is_some() => {
+                        self.differences
+                            .add("data", format!("Docker would not get volume {source}"));
+                    }
+                    Some(_) => {}
+                }
+            }
+        }
+    }
+
+    /// The volumes that a move has copied, and that no service mounts any more. A container that was
+    /// left out may still need them.
+    pub(super) fn add_unused(&mut self, deployed: &Deployed, copied: Vec<CopiedVolume>) {
+        for pair in copied {
+            let Some(volume) = deployed.volume(&pair.name) else { continue };
+            let is_paired =
+                self.record.volumes.iter().any(|it| deployed.volume(&it.name) == Some(volume));
+            if !is_paired && self.docker.volume(&pair.in_docker).is_some_and(is_plain) {
+                self.pair(&pair.name, &pair.in_docker, &pair.service, &pair.target);
+            }
+        }
+    }
+
+    /// Docker would put an empty folder in the place of a missing path.
+    pub(super) fn find_missing_paths(&mut self, container: &Container) {
+        for origin in self.docker.mounts(container).into_values() {
+            if let Origin::Folder(path) = origin
+                && origin.may_have_data()
+                && self.docker.content(path) == PathContent::Missing
+                && self.record.volumes.iter().all(|it| !contains(&it.in_docker, path))
+            {
+                self.add_missing(path);
+            }
+        }
+    }
+
+    fn add_missing(&mut self, path: &str) {
+        self.differences.add("data", format!("Docker's machine lacks {path}; put it there"));
+    }
+}
+
+/// The part of its volume that a mount shows. Empty: all.
+fn subpath<'a>(options: &'a Options, target: &str) -> &'a str {
+    let mut all = list(options.get("volumes")).iter().map(text);
+    let mount = all.find(|mount| mount.split(':').nth(1) == Some(target)).unwrap_or_default();
+    mount.split([':', ',']).find_map(|flag| flag.strip_prefix("subpath=")).unwrap_or_default()
+}
+
+fn is_of_image(image: &Value, target: &str) -> bool {
+    let declared = image["Config"]["Volumes"].as_object().into_iter().flat_map(Map::keys);
+    image_volumes::plain(&Vec::from_iter(declared.cloned())).iter().any(|path| path == target)
+}
+
+fn is_path(source: &str) -> bool {
+    source.starts_with(['.', '/'])
+}

@@ -1,0 +1,88 @@
+//! Which image a service has after a move.
+
+use super::{Options, Survey};
+use crate::{
+    cluster::taken_over::{TakenService, list, mounts, tag_of},
+    commands::projects::from_docker::{
+        deployed::Deployed,
+        inventory::{Container, text},
+    },
+};
+use disco_core::logic::state::FROM_DOCKER_REGISTRY;
+use disco_model::services::image;
+use serde_json::Value;
+
+impl<'a> Survey<'a> {
+    /// Returns Docker's image, or null.
+    pub(super) fn add_image(
+        &mut self,
+        name: &str,
+        container: Option<&Container>,
+        service: &mut TakenService,
+    ) -> &'a Value {
+        let declared = tag_of(self.stack, name);
+        let ran = container.map(|it| text(&it.json["Config"]["Image"])).or(declared);
+        let ran = image::full_name(ran.unwrap_or(name).split('@').next().unwrap_or_default());
+        let found = self.docker.images.iter().find(|image| match container {
+            Some(container) => image["Id"] == container.json["Image"],
+            None => list(image.get("RepoTags")).iter().any(|tag| *tag == ran),
+        });
+        let subject = format!("image of {name}");
+        let Some(image) = found else {
+            if container.is_some() {
+                self.differences.add("images", format!("Docker no longer has the {subject}"));
+            }
+            self.lines.insert((subject, "is not in Docker, so it is fetched or built".into()));
+            return &Value::Null;
+        };
+        let pushed = pushed_prefix(&image["Id"]) + ran.rsplit('/').next().unwrap_or(&ran);
+        let until = if declared.is_some() { "`disco pull`" } else { "the next `up` builds it" };
+        self.lines.insert((subject, format!("stays Docker's {ran} until {until}")));
+        self.images.insert(pushed.clone(), image);
+        service.image = Some(pushed);
+        service.stands_for = declared.map(str::to_owned);
+        image
+    }
+
+    /// A container keeps its image, so that must be the one which has written the data. A tag says
+    /// nothing: Docker may have pulled it again. Returns Docker's image, or null.
+    pub(super) fn compare_image(
+        &mut self,
+        name: &str,
+        options: &Options,
+        container: &Container,
+        deployed: &Deployed,
+    ) -> &'a Value {
+        let id = &container.json["Image"];
+        let image = self.docker.images.iter().find(|it| it["Id"] == *id).unwrap_or(&Value::Null);
+        let in_disco = tag_of(self.stack, name).unwrap_or("a build");
+        let mut digests = list(image.get("RepoDigests")).iter().chain([id]).map(text);
+        let has_same_digest = deployed.service(name).is_some_and(|service| {
+            digests.any(|it| it.rsplit('@').next() == Some(&service.image_digest))
+        });
+        if has_same_digest || in_disco.starts_with(&pushed_prefix(id)) {
+            return image;
+        }
+        let in_docker = format!("{} ({})", text(&container.json["Config"]["Image"]), short_id(id));
+        self.lines.insert((format!("image of {name}"), format!("becomes Docker's {in_docker}")));
+        let has_data = mounts(options).any(|(.., is_written)| is_written)
+            || image["Config"]["Volumes"].as_object().is_some_and(|all| !all.is_empty());
+        if has_data {
+            let what = format!(
+                "{} has the image {in_docker}, which may not read the data of {in_disco}",
+                container.name()
+            );
+            self.differences.add("images", what);
+        }
+        image
+    }
+}
+
+/// Begins the name under which the cluster has an image of Docker.
+fn pushed_prefix(id: &Value) -> String {
+    format!("{FROM_DOCKER_REGISTRY}/{}/", short_id(id))
+}
+
+fn short_id(id: &Value) -> String {
+    text(id).trim_start_matches("sha256:").chars().take(12).collect()
+}

@@ -1,0 +1,340 @@
+//! Compares a stack with Docker's containers, and decides what moves where. It does no I/O.
+//!
+//! Both directions use it. On the way in, a service takes on the image, folders and ports of its
+//! container. A container cannot be changed, so on the way back these are differences too.
+
+mod data;
+mod images;
+mod published;
+mod settings;
+
+use super::{
+    deployed::Deployed,
+    inventory::{Container, Inventory, Origin, is_plain, label, text},
+    start_list::StartList,
+};
+use crate::{
+    cluster::taken_over::{TakenOver, TakenService},
+    compose::{Stack, full_name},
+    terminal::message::Failure,
+};
+use disco_model::services::container::contains;
+use serde_json::{Map, Value};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Where a service mounts the empty volume that keeps it on the stack's node.
+const ANCHOR: &str = "/.disco-node";
+
+/// The way to containers that match the stack. It starts nothing.
+pub const CREATE: &str = "run `docker compose create` with today's files on Docker's machine";
+
+type Options = Map<String, Value>;
+
+/// What would differ after a move, by the word with which `--accept` allows it.
+#[derive(Debug, Default)]
+pub struct Differences(pub BTreeSet<(&'static str, String)>);
+
+impl Differences {
+    pub fn add(&mut self, word: &'static str, what: String) {
+        self.0.insert((word, what));
+    }
+
+    /// # Errors
+    /// One of them is not accepted.
+    pub fn check(&self, accepted: &[String]) -> Result<(), Failure> {
+        let open = || self.0.iter().filter(|(word, _)| accepted.iter().all(|it| it != word));
+        let flags: BTreeSet<String> = open().map(|(word, _)| format!("--accept {word}")).collect();
+        if flags.is_empty() {
+            return Ok(());
+        }
+        let failure = Failure::negative("nothing was moved: the stack would not run as before")
+            .hint(format!("correct that, or go on with {}", Vec::from_iter(flags).join(" ")));
+        Err(open().fold(failure, |failure, (_, what)| failure.because(what)))
+    }
+}
+
+#[derive(Clone, Copy)]
+pub enum Direction<'a> {
+    ToDisco { has_other_nodes: bool },
+    ToDocker { deployed: &'a Deployed, list: &'a StartList<'a> },
+}
+
+pub struct Survey<'a> {
+    direction: Direction<'a>,
+    stack: &'a Stack,
+    docker: &'a Inventory,
+    pub record: TakenOver,
+    /// See [`in_start_order`].
+    pub groups: Vec<Vec<&'a Container>>,
+    /// Docker's images, by the names that they get.
+    pub images: BTreeMap<String, &'a Value>,
+    /// The writable bind mounts, as the node has them.
+    pub written: BTreeSet<&'a str>,
+    /// The subject and the fate of all but volumes, for people.
+    pub lines: BTreeSet<(String, String)>,
+    pub differences: Differences,
+}
+
+/// The name of that empty volume.
+pub fn anchor(stack: &str) -> String {
+    full_name(stack, "-node")
+}
+
+/// The containers of each group need only those of earlier groups.
+pub fn in_start_order<'a>(stack: &Stack, all: Vec<&'a Container>) -> Vec<Vec<&'a Container>> {
+    let depths = depths(stack);
+    let mut groups = BTreeMap::<usize, Vec<&Container>>::new();
+    for container in all {
+        let depth = depths.get(&*full_name(&stack.name, container.label("service")));
+        groups.entry(depth.copied().unwrap_or(usize::MAX)).or_default().push(container);
+    }
+    groups.into_values().collect()
+}
+
+/// For each service, the length of the longest chain of services that it waits for.
+fn depths(stack: &Stack) -> BTreeMap<&str, usize> {
+    let mut depths = BTreeMap::new();
+    for (name, options) in stack.services.iter().cycle().take(stack.services.len().pow(2)) {
+        let after = options.get("after").and_then(Value::as_object).into_iter().flatten();
+        let depth = after.filter_map(|(other, _)| Some(depths.get(other.as_str())? + 1)).max();
+        depths.insert(name.as_str(), depth.unwrap_or(0));
+    }
+    depths
+}
+
+impl<'a> Survey<'a> {
+    /// `record` names the stack, its project in Docker and its node. All else in it is made anew.
+    ///
+    /// # Errors
+    /// A container must not be stopped.
+    pub fn new(
+        stack: &'a Stack,
+        docker: &'a Inventory,
+        mut record: TakenOver,
+        direction: Direction<'a>,
+    ) -> Result<Survey<'a>, Failure> {
+        let members = match direction {
+            Direction::ToDisco { .. } => docker.of_project(&record.docker_project),
+            Direction::ToDocker { list, .. } => list.resumed.clone(),
+        };
+        let copied_before = std::mem::take(&mut record.volumes);
+        record.folders.clear();
+        record.services.clear();
+        members.iter().try_for_each(|container| check_may_stop(container))?;
+        let groups = in_start_order(stack, members.clone());
+        record.containers = groups.iter().flatten().map(|it| it.former.clone()).collect();
+        let mut survey = Survey {
+            direction,
+            stack,
+            docker,
+            record,
+            groups,
+            images: BTreeMap::new(),
+            written: BTreeSet::new(),
+            lines: BTreeSet::new(),
+            differences: Differences::default(),
+        };
+        // A service with `volumes_from` comes after the one that names the volumes.
+        let depths = depths(stack);
+        let mut services = Vec::from_iter(&stack.services);
+        services.sort_by_key(|(name, _)| depths[name.as_str()]);
+        for (name, options) in &services {
+            let mut own = members.clone();
+            own.retain(|it| full_name(&stack.name, it.label("service")) == *name);
+            own.sort_by_key(|it| !it.former.runs);
+            survey.add_service(name, options, &own);
+        }
+        for (name, options) in services {
+            survey.add_unmounted(name, options);
+        }
+        match direction {
+            Direction::ToDisco { .. } => survey.find_left_out(&members),
+            Direction::ToDocker { deployed, list } => {
+                survey.add_unused(deployed, copied_before);
+                survey.find_unstarted(list);
+                list.starting().for_each(|container| survey.find_missing_paths(container));
+            }
+        }
+        survey.find_outsiders(&members);
+        Ok(survey)
+    }
+
+    /// `None` on the way in.
+    fn deployed(&self) -> Option<&'a Deployed> {
+        match self.direction {
+            Direction::ToDisco { .. } => None,
+            Direction::ToDocker { deployed, .. } => Some(deployed),
+        }
+    }
+
+    fn add_service(&mut self, name: &str, options: &Options, containers: &[&'a Container]) {
+        let mut service = TakenService::default();
+        match self.direction {
+            Direction::ToDisco { has_other_nodes } => {
+                let image = self.add_image(name, containers.first().copied(), &mut service);
+                for container in containers {
+                    self.compare(name, options, container, image, &mut service);
+                }
+                self.add_placement(name, options, containers, has_other_nodes, &mut service);
+            }
+            Direction::ToDocker { deployed, .. } => {
+                for container in containers {
+                    let image = self.compare_image(name, options, container, deployed);
+                    self.compare(name, options, container, image, &mut service);
+                    self.compare_ports(name, options, container, deployed);
+                }
+            }
+        }
+        self.record.services.insert(name.into(), service);
+    }
+
+    fn compare(
+        &mut self,
+        name: &str,
+        options: &Options,
+        container: &'a Container,
+        image: &Value,
+        service: &mut TakenService,
+    ) {
+        self.add_mounts(name, options, container, image, service);
+        if is_in_file(self.stack, name) {
+            self.compare_variables(name, options, container, image);
+            self.compare_process(name, options, container, image);
+        }
+    }
+
+    /// Lets the service run where its containers did, with their ports.
+    fn add_placement(
+        &mut self,
+        name: &str,
+        options: &Options,
+        containers: &[&Container],
+        has_other_nodes: bool,
+        service: &mut TakenService,
+    ) {
+        if containers.is_empty() {
+            let fate = "has no container in Docker, so its nameless volumes begin empty";
+            self.lines.insert((format!("service {name}"), fate.into()));
+        }
+        let replicas = options.get("replicas").and_then(Value::as_u64).unwrap_or(1);
+        let running = containers.iter().filter(|it| it.former.runs).count();
+        if running as u64 > replicas {
+            let what = format!("{name} has {running} containers, but its file asks for {replicas}");
+            self.differences.add("services", what);
+        }
+        let has_ports = self.add_ports(name, options, containers, has_other_nodes, service);
+        let needs_machine =
+            has_ports || options.contains_key("volumes") || options.contains_key("network");
+        let has_volume = self.record.volumes.iter().any(|volume| volume.service == name);
+        if has_other_nodes && needs_machine && !has_volume {
+            let anchor = anchor(&self.stack.name);
+            service.mounts.push(format!("{anchor}:{ANCHOR}:ro"));
+            let fate = "is empty, and keeps the services on this node".into();
+            self.lines.insert((format!("volume {anchor}"), fate));
+        }
+    }
+
+    /// The services that would run nowhere after the way back.
+    fn find_unstarted(&mut self, list: &StartList<'_>) {
+        let stack = self.stack;
+        let service_of = |container: &Container| full_name(&stack.name, container.label("service"));
+        let mut missing = BTreeSet::from_iter(services_in_file(stack));
+        missing.extend(stack.services.iter().map(|(name, _)| name.clone()));
+        for container in &list.resumed {
+            missing.remove(&service_of(container));
+        }
+        for (container, other) in &list.second_writers {
+            missing.remove(&service_of(container));
+            let what = format!(
+                "{} stays stopped, because {} has its data",
+                container.name(),
+                other.name()
+            );
+            self.differences.add("services", what);
+        }
+        for name in missing {
+            self.differences
+                .add("services", format!("Docker has no container for {name}; {CREATE}"));
+        }
+    }
+
+    fn find_left_out(&mut self, members: &[&Container]) {
+        let in_file = self.stack.document["services"].as_object().into_iter().flatten();
+        let active = members.iter().filter(|it| it.is_active()).map(|it| it.label("service"));
+        for service in in_file.map(|(name, _)| name.as_str()).chain(active) {
+            if !self.record.services.contains_key(&full_name(&self.stack.name, service)) {
+                let what = format!("`{service}` would be left out, with its ports and volumes");
+                self.differences.add("services", what);
+            }
+        }
+        for volume in &self.docker.volumes {
+            let name = text(&volume["Name"]);
+            if label(volume, "project") == self.record.docker_project
+                && is_plain(volume)
+                && self.record.volumes.iter().all(|copied| copied.in_docker != name)
+            {
+                let fate = "is not copied, because no service mounts it".into();
+                self.lines.insert((format!("volume {name}"), fate));
+            }
+        }
+    }
+
+    fn find_outsiders(&mut self, members: &[&Container]) {
+        let is_way_in = self.deployed().is_none();
+        for other in self.docker.outsiders(&self.record.docker_project) {
+            let name = other.name();
+            let mode = text(&other.json["HostConfig"]["NetworkMode"]).strip_prefix("container:");
+            for member in members {
+                let shared = other.networks().find(|it| member.networks().any(|own| own == *it));
+                let is_inside =
+                    mode.is_some_and(|it| it == member.former.id || it == member.name());
+                if let Some(network) = shared.or(is_inside.then_some(member.name()))
+                    && is_way_in
+                {
+                    let what = format!("{name} and the stack would lose each other in {network}");
+                    self.differences.add("networks", what);
+                }
+            }
+            for origin in self.docker.mounts(other).into_values() {
+                let (Origin::Volume(volume) | Origin::Folder(volume)) = origin;
+                if self.record.volumes.iter().any(|copied| contains(&copied.in_docker, volume)) {
+                    let what = if is_way_in {
+                        format!("{name} and the stack would no longer share {volume}")
+                    } else {
+                        format!("{name} uses {volume}, whose files are replaced")
+                    };
+                    self.differences.add("data", what);
+                }
+            }
+        }
+    }
+}
+
+/// With an active profile, also those that Disco leaves out. By their names in the project.
+fn services_in_file(stack: &Stack) -> impl Iterator<Item = String> {
+    let all = stack.document["services"].as_object().into_iter().flat_map(Map::keys);
+    all.map(|name| full_name(&stack.name, name))
+}
+
+pub fn is_in_file(stack: &Stack, service: &str) -> bool {
+    services_in_file(stack).any(|name| name == service)
+}
+
+pub fn check_may_stop(container: &Container) -> Result<(), Failure> {
+    let why = if container.json["HostConfig"]["AutoRemove"] == true {
+        "it has `--rm`, so a stop would delete it with its nameless volumes"
+    } else if container.is_of_run() {
+        "it is of `docker compose run`, and could not go on afterwards"
+    } else {
+        return Ok(());
+    };
+    Err(Failure::negative(format!("nothing was moved: cannot stop {}", container.name()))
+        .because(why)
+        .hint("let it end, or save its data and remove it"))
+}
+
+/// The content of the secret or config at this path.
+pub fn file_of<'a>(options: &'a Options, target: &str) -> Option<&'a Value> {
+    let file = options.get("files")?.get(target)?;
+    Some(file.get("content").unwrap_or(file))
+}

@@ -1,0 +1,119 @@
+//! Compares the variables and the command of a service with those of its container.
+
+use super::{CREATE, Options, Survey, file_of};
+use crate::{
+    cluster::taken_over::{list, mounts},
+    commands::projects::from_docker::inventory::{Container, Origin, text, variables},
+};
+use serde_json::Value;
+use std::collections::BTreeSet;
+
+impl<'a> Survey<'a> {
+    /// Names what differs, but shows no value.
+    pub(super) fn compare_variables(
+        &mut self,
+        name: &str,
+        options: &Options,
+        container: &Container,
+        image: &Value,
+    ) {
+        let present = variables(&container.json);
+        let mut wanted = variables(image);
+        for (variable, value) in options.get("env").and_then(Value::as_object).into_iter().flatten()
+        {
+            match self.content(value) {
+                Some(value) => wanted.insert(variable, value),
+                None if self.is_unknown(value) => wanted
+                    .insert(variable, present.get(variable.as_str()).copied().unwrap_or_default()),
+                None => wanted.remove(variable.as_str()),
+            };
+        }
+        wanted.retain(|variable, _| list(options.get("unset_env")).iter().all(|it| it != variable));
+        let all: BTreeSet<&str> = wanted.keys().chain(present.keys()).copied().collect();
+        let mut differing = Vec::from_iter(all);
+        differing.retain(|variable| wanted.get(variable) != present.get(variable));
+        for (target, origin) in self.docker.mounts(container) {
+            if let (Origin::Folder(path), Some(file)) = (origin, file_of(options, target))
+                && let Some(digest) = self.docker.digests.get(path)
+                && !self.is_unknown(file)
+                && self.content(file).is_none_or(|it| hex::encode(disco_pki::sha256(it)) != *digest)
+            {
+                differing.push(target);
+            }
+        }
+        if !differing.is_empty() {
+            let differing = differing.join(", ");
+            let container = container.name();
+            let what = match self.deployed() {
+                None => format!("{name} would get other values than {container}: {differing}"),
+                Some(_) => {
+                    format!("{container} has other values than {name}: {differing}; {CREATE}")
+                }
+            };
+            self.differences.add("variables", what);
+        }
+    }
+
+    /// Docker may have read a further Compose file.
+    pub(super) fn compare_process(
+        &mut self,
+        name: &str,
+        options: &Options,
+        container: &Container,
+        image: &Value,
+    ) {
+        let (present, usual) = (&container.json["Config"], &image["Config"]);
+        let mut differing = Vec::new();
+        let usual_command =
+            if options.contains_key("entrypoint") { None } else { usual.get("Cmd") };
+        // As one line, because a secret moves words from the entrypoint to the command.
+        let line = |entrypoint: Option<&Value>, command: Option<&Value>| {
+            let words = list(entrypoint).iter().chain(list(command));
+            let words = words.filter_map(|word| self.content(word)).filter(|word| !word.is_empty());
+            Vec::from_iter(words.map(<[u8]>::to_vec))
+        };
+        let wanted = line(
+            options.get("entrypoint").or(usual.get("Entrypoint")),
+            options.get("command").or(usual_command),
+        );
+        let mut words = list(options.get("entrypoint")).iter().chain(list(options.get("command")));
+        let is_known = !words.any(|word| self.is_unknown(word));
+        if is_known && wanted != line(present.get("Entrypoint"), present.get("Cmd")) {
+            differing.push("command");
+        }
+        if text(options.get("user").unwrap_or(&usual["User"])) != text(&present["User"]) {
+            differing.push("user");
+        }
+        if mounts(options).any(|(_, target, is_written)| is_written && !container.may_write(target))
+        {
+            differing.push("right to write");
+        }
+        if !differing.is_empty() && !image.is_null() {
+            let differing = differing.join(" and ");
+            let files = container.label("project.config_files");
+            let container = container.name();
+            let what = match self.deployed() {
+                None => format!(
+                    "{name} would have another {differing} than {container}; name all of \
+                     Compose's files with -f: {files}"
+                ),
+                Some(_) => format!("{container} has another {differing} than {name}; {CREATE}"),
+            };
+            self.differences.add("services", what);
+        }
+    }
+
+    /// The bytes of a text or a secret.
+    fn content<'v>(&self, value: &'v Value) -> Option<&'v [u8]>
+    where
+        'a: 'v,
+    {
+        let secret = || Some(self.stack.secrets.get(value["secret"].as_str()?)?.as_slice());
+        value.as_str().map(str::as_bytes).or_else(secret)
+    }
+
+    /// On the way back, a secret that only the cluster has is taken to be as in Docker.
+    fn is_unknown(&self, value: &Value) -> bool {
+        self.deployed().is_some() && self.content(value).is_none()
+    }
+}
