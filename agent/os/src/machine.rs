@@ -1,6 +1,6 @@
 //! The name and the size of this machine, and how busy it is.
 
-use disco_model::base::limits::NAME_BYTES_MAX;
+use disco_model::{base::limits::NAME_BYTES_MAX, cluster::memory::MachineMemory};
 use std::{fs, thread};
 
 /// The length of one tick in proc_stat(5), in microseconds.
@@ -21,12 +21,12 @@ pub fn cpus() -> u32 {
 
 /// Memory in bytes; 0 if the kernel does not report it.
 pub fn memory() -> u64 {
-    memory_field("MemTotal:")
+    memory_state().total
 }
 
 /// The memory in bytes that programs can still get; 0 if the kernel does not report it.
 pub fn memory_available() -> u64 {
-    memory_field("MemAvailable:")
+    memory_state().available
 }
 
 /// The kernel's release, like `6.1.0-18-arm64`.
@@ -40,12 +40,30 @@ pub fn controllers() -> Option<String> {
     fs::read_to_string("/sys/fs/cgroup/cgroup.controllers").ok()
 }
 
-/// A line of proc_meminfo(5), in bytes.
-fn memory_field(name: &str) -> u64 {
-    let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = text.lines().find_map(|line| line.strip_prefix(name));
-    let kib = line.and_then(|rest| rest.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
-    kib.unwrap_or(0) * 1024
+/// All zero if the kernel does not report it.
+pub fn memory_state() -> MachineMemory {
+    let read = |path| fs::read_to_string(path).unwrap_or_default();
+    parse_memory(&read("/proc/meminfo"), &read("/proc/spl/kstat/zfs/arcstats"))
+}
+
+fn parse_memory(meminfo: &str, arcstats: &str) -> MachineMemory {
+    let bytes = |name| counter(meminfo, name).unwrap_or(0) * 1024;
+    // The kernel counts the cache of ZFS as used, although it shrinks on demand.
+    let of_zfs = |name| counter(arcstats, name).unwrap_or(0);
+    let total = bytes("MemTotal:");
+    let available = bytes("MemAvailable:") + of_zfs("size").saturating_sub(of_zfs("c_min"));
+    MachineMemory {
+        total,
+        available: available.min(total),
+        swap_total: bytes("SwapTotal:"),
+        swap_free: bytes("SwapFree:"),
+    }
+}
+
+/// The last number in the line whose first word is `name`, as in the kernel's files of statistics.
+pub fn counter(text: &str, name: &str) -> Option<u64> {
+    let line = text.lines().find(|line| line.split_ascii_whitespace().next() == Some(name))?;
+    line.split_ascii_whitespace().rev().find_map(|word| word.parse().ok())
 }
 
 /// The processor time that this machine has used since it booted.
@@ -81,6 +99,16 @@ pub fn busy() -> CpuTimes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_cache_of_zfs_is_available_down_to_its_minimum() {
+        let meminfo = "MemTotal: 100 kB\nMemAvailable:  2 kB\nSwapTotal: 8 kB\nSwapFree: 1 kB\n";
+        let plain =
+            MachineMemory { total: 102_400, available: 2048, swap_total: 8192, swap_free: 1024 };
+        assert_eq!(parse_memory(meminfo, ""), plain);
+        let arcstats = "name type data\nc_min 4 1000\nsize 4 9000\ndata_size 4 7\n";
+        assert_eq!(parse_memory(meminfo, arcstats).available, 10_048);
+    }
 
     #[test]
     fn processors_and_memory_are_not_zero() {

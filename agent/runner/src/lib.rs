@@ -486,7 +486,7 @@ async fn serve(
                 }
             }
         }
-        Ok(Some(Request::Call { .. }) | None) => Ok(()),
+        Ok(Some(Request::Call { .. } | Request::Memory) | None) => Ok(()),
         Err(error) => Err(error),
     };
     // A program of `disco exec` often ends before the runner has read all input that the daemon

@@ -5,6 +5,7 @@ pub mod admin;
 pub mod authority;
 pub mod condition;
 pub mod joiner;
+pub mod memory;
 pub mod node;
 pub mod notice;
 pub mod program;

@@ -278,6 +278,9 @@ pub enum Request {
         #[n(2)]
         order: crate::volumes::mirror::MirrorOrder,
     },
+    /// Kind 11. The first and only request on a connection of its own. A `MemoryReport` follows.
+    #[n(19)]
+    Memory,
     /// For `disco cp`. The first and only request on a connection of its own. `FilesOutput`
     /// messages follow.
     #[n(40)]
