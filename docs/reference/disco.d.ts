@@ -392,6 +392,8 @@ type EventName =
   | "service.updated" | "service.degraded" | "service.healthy"
   | "service.deployed" | "service.removed" // deployed: its first start or an update is complete
   | "task.started" | "task.exited"
+  | "task.out_of_memory" // it was killed for lack of memory, or some of its processes were
+  | "service.stops_first" // its update stops each old task first, because there is no memory for both
   | "volume.renamed" | "volume.copies_deleted" // the latter: before `keep` was over, or the last ones; `text` says why
   | "volume.created" | "volume.removed" | "volume.restored" | "volume.deleted" // a removed volume keeps its data until "volume.deleted"
   | "volume.moved" | "volume.not_moved" | "volume.not_copied" | "volume.not_restored" // `text` says where to, or why not

@@ -524,6 +524,22 @@ pub enum Command {
         #[n(1)]
         found: super::network::link::PortInUse,
     },
+    /// Makes an event of each of these kills that has none yet.
+    #[n(242)]
+    NodeMemoryKills {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        kills: Vec<super::cluster::memory::MemoryKill>,
+    },
+    /// The update to this version stops each old task first, because there is no memory for both.
+    #[n(243)]
+    ServiceStopFirst {
+        #[n(0)]
+        service: String,
+        #[n(1)]
+        version: u64,
+    },
     /// Carries out these commands in order, or none of them if one is refused (kind 10).
     #[n(250)]
     Batch(#[n(0)] Vec<Command>),
@@ -553,6 +569,8 @@ impl Command {
             | NodeOffer { .. }
             | NodeDocker { .. }
             | NodeRoom { .. }
+            | NodeMemoryKills { .. }
+            | ServiceStopFirst { .. }
             | NodePortInUse { .. }
             | Load(_) => CommandTopic::Leader,
             Configure(_)
@@ -617,6 +635,8 @@ impl Command {
             | NodeOffer { .. }
             | NodeDocker { .. }
             | NodeRoom { .. }
+            | NodeMemoryKills { .. }
+            | ServiceStopFirst { .. }
             | NodePortInUse { .. }
             | Load(_) => false,
             Project { change, .. } => change.adds(),
@@ -732,6 +752,7 @@ impl Command {
             Piece { .. } => 8,
             Batch(commands) => commands.iter().map(Command::kind).fold(10, u32::max),
             NodeRoom { .. } | NodePortInUse { .. } => 9,
+            NodeMemoryKills { .. } | ServiceStopFirst { .. } => 11,
             Volume(change) => change.kind(),
             ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,
             ServiceDue { .. }

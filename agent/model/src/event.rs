@@ -11,7 +11,7 @@ pub const NAMES: &str = "leader follower node.joined node.lost node.back node.le
      service.degraded service.healthy volume.created volume.removed volume.restored \
      volume.deleted volume.moved volume.not_moved volume.not_copied volume.not_restored \
      volume.renamed volume.copies_deleted volume.alone volume.in_step volume.not_compared \
-     task.started task.exited managers.changed image.pushed \
+     task.started task.exited task.out_of_memory service.stops_first managers.changed image.pushed \
      image.removed cluster.scaled cluster.below_min cluster.recovered cluster.at_min \
      cluster.destroyed cluster.clock cluster.upgraded script.reloaded script.failed \
      version.failed commit deploy.done deploy.failed preview.added preview.removed \

@@ -95,6 +95,8 @@ pub enum Input {
     },
     /// The result of this node's test of itself. Sent after the start, and after each change.
     Conditions(Vec<NodeCondition>),
+    /// Sent with each test of this node, and more often while its tasks start.
+    Memory(Box<crate::cluster::node_memory::NodeMemory>),
     /// The store failed. The node must stop, because otherwise it would confirm data that is not
     /// durable.
     StoreFailed {

@@ -30,6 +30,11 @@ coded! {
         /// `disk`: a folder on it, or a volume. An earlier release does not say.
         NodeDiskFull = "node_disk_full" { node: String, free: u64, disk: Option<String> },
         NodeInodesFull = "node_inodes_full" { node: String, disk: String },
+        /// `killed`: the tasks that have lately lost processes. `largest`: tasks with their sizes.
+        /// `is_share`: the tasks have used up what the node lends them.
+        NodeOutOfMemory = "node_out_of_memory" { node: String, available: u64, is_stalling: bool, is_share: bool, killed: Vec<String>, largest: Vec<String> },
+        /// The task has reached its own limit.
+        TaskOutOfMemory = "task_out_of_memory" { service: String, task: String, node: String, limit: Option<u64> },
         NodeDiskFails = "node_disk_fails" { node: String, disk: String, why: String },
         NodeProcessFails = "node_process_fails" { node: String, process: String, why: String },
         NodePortClosed = "node_port_closed" { node: String, why: String },
@@ -185,6 +190,8 @@ impl Problem {
             NodeDiskFull { node, disk: None, .. } => format!("disk of {node}"),
             NodeDiskFull { node, disk: Some(disk), .. } => format!("disk of {node} with {disk}"),
             NodeInodesFull { node, disk } => format!("inodes of {node} with {disk}"),
+            NodeOutOfMemory { node, .. } => format!("memory of {node}"),
+            TaskOutOfMemory { service, node, .. } => format!("memory of {service} on {node}"),
             NodeDiskFails { node, disk, .. } => format!("writes to {disk} on {node}"),
             NodeProcessFails { node, process, .. } => format!("{process} of {node}"),
             NodePortClosed { node, why } => format!("port of {node}: {why}"),
@@ -409,6 +416,38 @@ impl fmt::Display for Problem {
                     f,
                     "the disk of node {node} with {disk} has almost no inodes left: `disco node \
                      df {node}` shows what has many files"
+                )
+            }
+            NodeOutOfMemory { node, available, is_stalling, is_share, killed, largest } => {
+                let left = size(*available);
+                match (is_stalling, is_share) {
+                    (true, _) => write!(f, "node {node} stalls for lack of memory ({left} left)")?,
+                    (false, true) => write!(f, "node {node} has used up its share of memory")?,
+                    (false, false) => write!(f, "node {node} has run out of memory")?,
+                }
+                if !killed.is_empty() {
+                    write!(f, ", which has killed processes of {}", killed.join(", "))?;
+                }
+                if !largest.is_empty() {
+                    write!(f, "; its largest tasks are {}", largest.join(", "))?;
+                }
+                let more = if *is_share {
+                    "raise `memory` in its disco.toml"
+                } else {
+                    "add memory or swap (see `disco doctor`)"
+                };
+                write!(
+                    f,
+                    ": limit what grows with `memory` (Compose: `mem_limit`), run less there, or \
+                     {more}"
+                )
+            }
+            TaskOutOfMemory { task, node, limit, .. } => {
+                let of = limit.map(|bytes| format!(" of {}", size(bytes))).unwrap_or_default();
+                write!(
+                    f,
+                    "task {task} on {node} has reached its memory limit{of}, which has killed \
+                     processes of it: raise `memory` (Compose: `mem_limit`), or make it use less"
                 )
             }
             NodeDiskFails { node, disk, why } => write!(

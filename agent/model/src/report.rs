@@ -7,6 +7,7 @@ use super::{
         authority::CertificateStatus,
         condition::NodeCondition,
         node::TaskUsers,
+        node_memory::NodeMemory,
         share::ShareOffer,
         state_comparison::{LogPosition, StateFacts},
     },
@@ -66,6 +67,8 @@ pub struct NodeReport {
     pub old_processes: Vec<OldProcess>,
     pub network_limits: Vec<NetworkLimit>,
     pub conditions: Vec<NodeCondition>,
+    /// `None`: it is not measured yet, or the node has an earlier release.
+    pub memory_use: Option<Box<NodeMemory>>,
     /// `None`: the node does not know yet.
     pub docker: Option<Box<DockerObservation>>,
     /// Only members have a state.

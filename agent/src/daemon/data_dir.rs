@@ -241,6 +241,7 @@ impl DataDir {
             lease: None,
             tables: None,
             upcoming_images: None,
+            memory_needs: None,
         }))
     }
 
@@ -263,6 +264,7 @@ impl DataDir {
             lease: _,
             tables: _,
             upcoming_images: _,
+            memory_needs: _,
         } = orders;
         let ingress =
             (!ingress.routes.is_empty()).then(|| sealer.seal(INGRESS, &codec::encode(&ingress)));

@@ -79,6 +79,8 @@ pub(crate) struct MainLoop {
     pub saved: SavedState,
     pub keys: Keys,
     pub key_sockets: KeySockets,
+    /// Wakes the `MemoryMeter`.
+    pub task_started: smol::channel::Sender<()>,
     /// The main loop sends the watchdog messages itself, so that the service manager notices if the
     /// loop hangs.
     pub service_manager: Option<ServiceManager>,
@@ -273,6 +275,9 @@ impl MainLoop {
                 crate::drivers::moved_folder::exit_if_moved();
                 self.api.activity.note(ActivityKind::Asked);
                 self.key_sockets.follow(&self.api, &call);
+                if matches!(call, TaskCall::Start { .. }) {
+                    let _ = self.task_started.try_send(());
+                }
                 self.runtime.carry_out(call);
             }
             Effect::Links(table) => {

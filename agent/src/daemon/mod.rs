@@ -9,6 +9,7 @@ mod forwarder;
 mod keys;
 mod load_shedding;
 mod main_loop;
+mod memory_meter;
 mod mirror_tunnel;
 pub mod process;
 mod provider_calls;

@@ -12,6 +12,7 @@ use super::{
     keys::{Keys, KeysError},
     load_shedding,
     main_loop::{LoopExit, MainLoop},
+    memory_meter::MemoryMeter,
     process::{
         detach::{Detached, detach},
         error_text, memory,
@@ -489,7 +490,9 @@ fn begin(
     if damage.is_some() {
         runtime.fetches.keep_all();
     }
+    let (task_started, task_starts) = smol::channel::bounded(1);
     let self_test = SelfTest {
+        memory: MemoryMeter::new(runtime.runner.clone(), handle.clone(), task_starts),
         data_dir: data_dir.path().to_owned(),
         runner: runtime.runner.clone(),
         links: links.clone(),
@@ -622,6 +625,7 @@ fn begin(
         saved,
         keys,
         key_sockets,
+        task_started,
         service_manager,
     };
     let (pumped, scripted) = (pump.run().boxed_local(), scripted.boxed_local());

@@ -1,6 +1,7 @@
-//! Tests this node's disks and processes again and again, and tells the replica what is wrong.
-//! Deletes unused images when room is short.
+//! Tests this node's disks, memory and processes again and again, and tells the replica what is
+//! wrong. Deletes unused images when room is short.
 
+use super::memory_meter::MemoryMeter;
 use crate::drivers::{
     disk_space::SpaceRequests,
     inbox::ReplicaHandle,
@@ -50,6 +51,7 @@ pub(super) struct SelfTest {
     pub room: Arc<SpaceRequests>,
     pub replica: ReplicaHandle,
     pub spawner: Spawner,
+    pub memory: MemoryMeter,
     /// What holds as long as this process runs.
     pub lasting: Option<NodeCondition>,
 }
@@ -96,7 +98,7 @@ impl DiskTest {
 }
 
 impl SelfTest {
-    pub(super) async fn run(self) {
+    pub(super) async fn run(mut self) {
         let mut own = DiskTest::default();
         let mut of_tasks = DiskTest::default();
         let mut told = Vec::from_iter(self.lasting.clone());
@@ -115,6 +117,7 @@ impl SelfTest {
             round += 1;
             if tested_at.is_none_or(|at| at.elapsed() >= EVERY - SOON) {
                 tested_at = Some(Instant::now());
+                self.memory.measure().await;
                 // A process that is just being replaced fails one test.
                 let found = self.test_processes().await;
                 of_processes = found
@@ -203,6 +206,7 @@ impl SelfTest {
             async { _ = Timer::after(if is_urgent { SOON } else { EVERY }).await }
                 .or(self.room.news())
                 .or(self.ingress.port_news())
+                .or(self.memory.follow_starts())
                 .await;
         }
     }

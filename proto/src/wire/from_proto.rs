@@ -18,7 +18,9 @@ use disco_model::{
     },
     cluster::{
         authority::{CertificateStatus, NextCaKeys, RotationStage},
+        memory::KILLS_MAX,
         node::{Role, TaskUsers},
+        node_memory::NodeMemory,
         settings::{BelowMin, SettingsChange},
     },
     command::Command,
@@ -279,6 +281,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<NodeReport, St
             .filter_map(|bytes| network_limit(bytes))
             .collect(),
         docker: codec::decode(&request.docker).ok(),
+        memory_use: memory_use(&request.memory_use),
     })
 }
 
@@ -286,6 +289,16 @@ const NETWORK_LIMITS_MAX: usize = 32;
 
 fn cut(text: String) -> String {
     text.chars().filter(|c| !c.is_control()).take(limits::EVENT_TEXT_BYTES_MAX).collect()
+}
+
+fn memory_use(bytes: &[u8]) -> Option<Box<NodeMemory>> {
+    let mut memory: Box<NodeMemory> = codec::decode(bytes).ok()?;
+    memory.runner.tasks.truncate(limits::TASKS_PER_NODE_MAX);
+    memory.runner.kills.truncate(KILLS_MAX);
+    for kill in &mut memory.runner.kills {
+        kill.service = cut(std::mem::take(&mut kill.service));
+    }
+    Some(memory)
 }
 
 /// `None`: it is from a later release.

@@ -149,3 +149,7 @@ pub const COMPOSE_RULES: u32 = 10;
 pub const ENVIRONMENTS: u32 = 10;
 /// `disco secret set NAME` reaches `${NAME}`, and generated secrets stay with their project's data.
 pub(crate) const VARIABLES: u32 = 10;
+
+/// An update stops first if the measured memory is too little for both tasks, and each kill for
+/// memory is an event.
+pub(crate) const MEASURED_MEMORY: u32 = 11;

@@ -45,6 +45,9 @@ pub fn play_in(world: &mut World) {
     if world.options.load {
         return crate::machines::load::play_in(world);
     }
+    if world.options.memory {
+        return crate::services::memory::play_in(world);
+    }
     if world.options.mirrors {
         return crate::volumes::mirrors::play_in(world);
     }

@@ -217,6 +217,10 @@ mutants! {
     StatesNotCompared "states-not-compared" |o| *o = Options { forks: true, duplicate: o.duplicate, ..Options::calm() },
     // A node that does not report its load counts as a node without visitors.
     SilentNodeIsIdle "silent-node-is-idle" |o| *o = Options { load: true, duplicate: o.duplicate, ..Options::calm() },
+    // Nodes report their whole memory as available, so only what is declared counts.
+    MemoryNotMeasured "memory-not-measured" memory,
+    // Only the leader knows what tasks use, so the figures are lost with it.
+    NeedsLostWithLeader "needs-lost-with-leader" memory,
     // A job that others wait for counts as done as soon as it runs.
     RunningJobIsReady "running-job-is-ready" everyday,
     // An undo declares all services of the earlier version.
@@ -327,6 +331,11 @@ fn mirrors(options: &mut Options) {
     let Options { duplicate, call_loss, delay_ms, disk_ms, .. } = *options;
     *options =
         Options { mirrors: true, duplicate, call_loss, delay_ms, disk_ms, ..Options::calm() };
+}
+
+fn memory(options: &mut Options) {
+    let Options { duplicate, delay_ms, disk_ms, .. } = *options;
+    *options = Options { memory: true, duplicate, delay_ms, disk_ms, ..Options::calm() };
 }
 
 fn everyday(options: &mut Options) {

@@ -116,6 +116,8 @@ pub struct Options {
     pub forks: bool,
     /// Whether the history consists of tasks and nodes that follow the load (`machines/load.rs`).
     pub load: bool,
+    /// Whether the history consists of nodes that run out of memory (`services/memory.rs`).
+    pub memory: bool,
     /// Whether the history consists of faults around mirrored volumes (`volumes/mirrors.rs`).
     pub mirrors: bool,
     /// Whether the history consists of a user's everyday commands (`projects/everyday.rs`).
@@ -302,6 +304,7 @@ impl Options {
             ending_is_doubled: false,
             forks: false,
             load: false,
+            memory: false,
             mirrors: false,
             everyday: false,
             members_return: false,

@@ -243,6 +243,10 @@ impl Stage {
                 crate::machines::load::play_in(&mut self.world);
                 Ok(())
             }
+            ["little", "memory"] => {
+                crate::services::memory::play_in(&mut self.world);
+                Ok(())
+            }
             ["heal"] => {
                 self.world.network.heal();
                 Ok(())

@@ -7,6 +7,7 @@ pub mod condition;
 pub mod joiner;
 pub mod memory;
 pub mod node;
+pub mod node_memory;
 pub mod notice;
 pub mod program;
 pub mod recovery;

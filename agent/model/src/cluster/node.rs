@@ -85,6 +85,9 @@ pub struct NodeRecord {
     /// Kind 8.
     #[n(23)]
     pub offer: Option<Box<ShareOffer>>,
+    /// `MemoryKill::at_ms` of its newest kill that has an event (kind 11).
+    #[n(25)]
+    pub last_memory_kill: Option<u64>,
 }
 
 impl NodeRecord {

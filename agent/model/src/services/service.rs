@@ -260,6 +260,9 @@ impl ServiceSpec {
     /// The kind of a log command that contains this spec: the newest kind that introduced a field
     /// that is set here.
     pub fn kind(&self) -> u32 {
+        if self.update.written_start_first.is_some() {
+            return 11;
+        }
         if self.container.as_ref().is_some_and(|container| container.is_of_kind_10())
             || self.declares_sigterm.is_some()
             || self.deploy.as_ref().is_some_and(|source| source.is_of_kind_10())
@@ -599,6 +602,9 @@ impl ServiceSpec {
         }
         let order = match (update.start_first, update.shares_data) {
             (true, Some(_)) => "start-first, also on its volumes",
+            (true, None) if update.insists_on_start_first() => {
+                "start-first, also if memory is short"
+            }
             (true, None) => "start-first",
             (false, _) => "stop-first",
         };

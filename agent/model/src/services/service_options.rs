@@ -191,6 +191,16 @@ pub struct UpdateSpec {
     /// `rollback`, if the user has written it (kind 9).
     #[n(5)]
     pub written_rollback: Option<bool>,
+    /// Like `shares_data`, for a service without data (kind 11).
+    #[n(6)]
+    pub written_start_first: Option<bool>,
+}
+
+impl UpdateSpec {
+    /// A `start-first` that the user has written holds even if memory is short.
+    pub fn insists_on_start_first(&self) -> bool {
+        self.shares_data.or(self.written_start_first).is_some()
+    }
 }
 
 impl Default for UpdateSpec {
@@ -201,6 +211,7 @@ impl Default for UpdateSpec {
             rollback: false,
             deadline_ms: 300_000,
             shares_data: None,
+            written_start_first: None,
             written_rollback: None,
         }
     }

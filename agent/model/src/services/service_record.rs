@@ -108,6 +108,9 @@ pub struct ServiceRecord {
     /// container and the public one. The next task must listen there too (kind 10).
     #[n(36)]
     pub served_ports: Option<Vec<(u16, u16)>>,
+    /// The newest version whose tasks had no memory to start beside the old ones (kind 11).
+    #[n(45)]
+    pub stop_first_version: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -123,6 +126,11 @@ pub enum Rollout {
 }
 
 impl ServiceRecord {
+    /// Whether the current update stops each old task first, for lack of memory.
+    pub fn stops_first_for_memory(&self) -> bool {
+        self.stop_first_version == Some(self.version) && self.roll != Rollout::Done
+    }
+
     pub fn spec(&self) -> &ServiceSpec {
         self.specs.get(&self.version).expect("the newest version's spec is always kept")
     }

@@ -383,6 +383,10 @@ pub struct NodeOrders {
     /// stored.
     #[n(14)]
     pub upcoming_images: Option<Vec<(Image, Option<SecretValue>)>>,
+    /// Only for managers: the next leader must place the tasks of this one if it is lost. Never
+    /// stored.
+    #[n(15)]
+    pub memory_needs: Option<crate::cluster::node_memory::MemoryNeeds>,
 }
 
 /// The edition of `links` and `ingress` in a leader's orders. These tables grow with the cluster,

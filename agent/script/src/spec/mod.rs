@@ -191,6 +191,7 @@ mod tests {
                 rollback: true,
                 deadline_ms: 600_000,
                 shares_data: None,
+                written_start_first: None,
                 written_rollback: Some(true),
             },
             ..ServiceSpec::default()

@@ -24,9 +24,12 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     let order: Option<&str> =
         update.read("order", |at, value| one_of(at, value, &["start-first", "stop-first"]))?;
     let written_rollback = update.read("rollback", boolean)?;
+    let written_start_first = (order == Some("start-first")).then_some(true);
     spec.update = UpdateSpec {
         written_rollback,
-        shares_data: order.is_some_and(|order| order == "start-first").then_some(true),
+        written_start_first,
+        // `State::keep_update_rules` keeps one of the two, when the volumes are known.
+        shares_data: written_start_first,
         start_first: order.map_or(spec.update.start_first, |order| order == "start-first"),
         parallel: update
             .read("parallel", |at, value| integer(at, value, 1, TASKS_MAX as u32))?

@@ -5,7 +5,7 @@
 use super::{RunnerLocation, connect::connect, renew};
 use disco_model::{
     base::{digest::Digest, limits::EXECS_MAX},
-    cluster::condition::DiskState,
+    cluster::{condition::DiskState, memory::MemoryReport},
     services::runner::{
         DiskUse, ExecInput, ExecOrder, ExecOutput, NodeInfo, NodeUsage, Request, VolumeAnswer,
         VolumeWork,
@@ -149,6 +149,15 @@ impl RunnerHandle {
             .await
             .inspect_err(|_| self.skipped.store(SKIPPED_TESTS, Relaxed))
             .unwrap_or_default()
+    }
+
+    /// # Errors
+    /// The runner is too old for this request.
+    pub(crate) async fn memory(&self) -> io::Result<MemoryReport> {
+        match resident::connect(&self.runner).await {
+            Ok(stream) => ask(&stream, &Request::Memory).await,
+            Err(_) => Ok(MemoryReport::default()),
+        }
     }
 
     /// `None` also if the runner rests, or is too old.

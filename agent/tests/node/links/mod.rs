@@ -369,6 +369,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         task_users: Default::default(),
         departs: false,
         lacks_memory_controller: false,
+        memory_use: None,
         offer: Default::default(),
         tables: None,
         old_processes: Vec::new(),

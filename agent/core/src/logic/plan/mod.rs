@@ -17,6 +17,8 @@ mod volumes;
 
 pub(crate) use cluster::upgrade::note as upgrade_note;
 pub use cluster::{
+    memory::MemoryObservations,
+    memory_problems::notes as memory_notes,
     reachability::{ConnectAttempt, Reachability},
     unreachable_nodes::unreachable,
     upgrade::{kinds_known, kinds_to_allow},
@@ -29,12 +31,12 @@ pub use observations::{CallKey, LeaderObservations, ListedInstance, RecordedInst
 pub use projects::{
     changes::changes,
     first_project::{DeclarationError, check_first_project},
+    interruptions::interruptions,
     users::{note as users_note, user_changes},
 };
 pub(crate) use projects::{
     changes::shared_with_orphans,
     exposure::{dead_links, not_restored, on_volunteers, unprotected_ports},
-    interruptions::interruptions,
 };
 pub(crate) use services::rebalance::notes as spreading_notes;
 pub use services::{
@@ -297,6 +299,7 @@ pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> 
         });
     }
     problems.extend(input.observed.conditions.problems(input.state));
+    cluster::memory_problems::problems(input, &mut problems);
     problems.extend(input.observed.failed_starts.problems(input.state));
     problems.extend(input.state.dropped_writes());
     cluster::unreachable_nodes::problems(input, &mut problems);

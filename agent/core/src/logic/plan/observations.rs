@@ -6,6 +6,7 @@
 use super::{
     cluster::{
         conditions::Conditions,
+        memory::MemoryObservations,
         reachability::{ConnectAttempt, Reachability},
     },
     services::{
@@ -209,6 +210,7 @@ pub struct LeaderObservations {
     kinds: Option<(u32, u64)>,
     next_call: u64,
     pub conditions: Conditions,
+    pub memory: MemoryObservations,
     pub(super) failed_starts: FailedStarts,
     pub(super) progress: ProgressClocks,
     pub(super) crash_loops: CrashLoops,
@@ -606,6 +608,7 @@ impl LeaderObservations {
 
     fn watch_nodes(&mut self, state: &State, now: u64) {
         self.conditions.watch(state);
+        self.memory.watch(state, now);
         self.failed_starts.watch(state, now);
         self.steadiness.watch(state, |node| self.conditions.is_broken(node), now);
         self.prune_failures.retain(|number, _| {

@@ -291,7 +291,8 @@ impl Replica {
         if self.leading.as_ref().map(|l| l.term) == term {
             return;
         }
-        if self.leading.take().is_some() {
+        if let Some(former) = self.leading.take() {
+            self.contact.memory_needs.clone_from(former.observed.memory.needs());
             self.fail_all("this node is no longer the leader");
             self.outbox.push(Effect::LeaveRepositories);
             self.outbox.log(LogLevel::Info, "this node is no longer the leader".into());
@@ -303,7 +304,13 @@ impl Replica {
             .seat
             .unapplied(|command| matches!(command, Command::ClockSetBack(_)), self.applied.index())
             .unwrap_or(0);
-        self.leading = Some(LeaderState::new(term, set_back_at, &self.config, self.now.mono));
+        let mut leading = LeaderState::new(term, set_back_at, &self.config, self.now.mono);
+        let needs = std::mem::take(&mut self.contact.memory_needs);
+        leading.observed.memory = plan::MemoryObservations::inheriting(needs);
+        if let Some(own) = self.contact.memory.list().first() {
+            leading.observed.memory.set(self.config.node, own.clone());
+        }
+        self.leading = Some(leading);
     }
 
     /// Runs the plan if it is due. Returns true if something was proposed.

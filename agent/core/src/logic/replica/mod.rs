@@ -243,6 +243,7 @@ impl Replica {
                 self.handle_persisted(number);
             }
             Input::Conditions(list) => self.handle_conditions(list),
+            Input::Memory(memory) => self.handle_memory(*memory),
             Input::StoreFailed { why } => {
                 self.outbox.stop(true, format!("the store failed: {why}"))
             }

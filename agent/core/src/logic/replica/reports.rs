@@ -60,6 +60,7 @@ impl ReportRateLimits {
             | Command::NodeDescribe { node, .. }
             | Command::NodeOffer { node, .. }
             | Command::NodeRoom { node, .. }
+            | Command::NodeMemoryKills { node, .. }
             | Command::NodePortInUse { node, .. }
             | Command::NodeDocker { node, .. }
             | Command::NodeArchitecture { node, .. } => (*node, false),
@@ -175,6 +176,7 @@ impl Replica {
         let lacks_memory_controller = report.lacks_memory_controller;
         let network_limits = report.network_limits.clone();
         let conditions = report.conditions.clone();
+        let memory = report.memory_use.clone();
         let has_way_back = !report.unreached.contains(&self.config.address);
         // The node does not count as heard yet, because the plan would then let it delete its data.
         if leave_seat.is_some() && self.check_former_member(&report) {
@@ -206,6 +208,9 @@ impl Replica {
         self.heard(reporter);
         self.record_network_limits(reporter, network_limits);
         self.record_conditions(reporter, conditions);
+        if let Some(memory) = memory {
+            self.record_memory(reporter, *memory);
+        }
         if let Some(leading) = &mut self.leading {
             leading.record_report(reporter, round_trip_ms, task_users);
             leading.old_processes.insert(reporter, old_processes);
@@ -256,6 +261,7 @@ impl Replica {
         };
         let orders = Box::new(NodeOrders {
             lease,
+            memory_needs: self.memory_needs_for(reporter),
             tables: Some(TableEditions { edition, are_left_out }),
             ..orders
         });

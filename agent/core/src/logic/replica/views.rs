@@ -123,6 +123,7 @@ impl Replica {
         status.notes.extend(stranded_notes(&self.state, &self.config));
         status.notes.extend(self.state.drill_note());
         status.notes.extend(self.memory_note());
+        status.notes.extend(self.with_plan_input(plan::memory_notes).unwrap_or_default());
         status.notes.extend(plan::spreading_notes(&self.state));
         status.notes.extend(self.state.share_notes());
         status.notes.extend(self.state.deploy_notes());

@@ -244,6 +244,10 @@ impl State {
             Command::BuildStart(order) => self.build_start(index, &order),
             Command::NodePortInUse { node, found } => self.node_port_in_use(node, found),
             Command::NodeRoom { node, step } => self.node_room(node, step),
+            Command::NodeMemoryKills { node, kills } => self.node_memory_kills(node, &kills),
+            Command::ServiceStopFirst { service, version } => {
+                self.service_stop_first(&service, version)
+            }
             Command::NodeOffer { node, offer } => self.node_offer(node, offer),
             Command::NodeArchitecture { node, architecture } => {
                 self.node_architecture(node, architecture)

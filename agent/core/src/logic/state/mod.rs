@@ -29,7 +29,7 @@ pub use disco_model::base::units::rough;
 pub(super) use events::bounded;
 pub(super) use machines::instances::HOUR_MS;
 pub use network::address_book::AddressBook;
-pub(crate) use projects::compose_secrets::SecretChanges;
+pub use projects::compose_secrets::SecretChanges;
 pub use projects::{
     records::ProjectRecord,
     script::digest,

@@ -154,6 +154,7 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         origin: None,
         changed_data: None,
         served_ports: None,
+        stop_first_version: None,
         host: None,
         held_files: None,
         update_copies: None,

@@ -107,6 +107,7 @@ fn report_of(
         task_users: Default::default(),
         departs: false,
         lacks_memory_controller: false,
+        memory_use: None,
         offer: Default::default(),
         tables: None,
         old_processes: Vec::new(),

@@ -129,6 +129,8 @@ samples! {
     Volume: [Command::Volume(VolumeChange::Remove { name: "data".into(), used: true })],
     ImageSet: [Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1 << 20, architectures: None }, Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1, architectures: Some(["x86_64".into()].into()) }],
     NodeRoom: [Command::NodeRoom { node: NodeId(1), step: DiskCleanupStep::Freed(1 << 20) }],
+    NodeMemoryKills: [Command::NodeMemoryKills { node: NodeId(1), kills: vec![disco_model::cluster::memory::MemoryKill { at_ms: 1_000, task: TaskNumber(1), service: "web".into(), cause: disco_model::cluster::memory::KillCause::Limit, workers: 2, used: 1 << 20 }] }],
+    ServiceStopFirst: [Command::ServiceStopFirst { service: "web".into(), version: 1 }],
     NodePortInUse: [Command::NodePortInUse { node: NodeId(1), found: disco_model::network::link::PortInUse { port: disco_model::network::link::PublishedPort { public: 8080, target: "web".into(), port: 80, udp: false, at: Some("127.0.0.1".into()) }, only_ipv6: false, holder: "sshd".into() } }],
     NodeOffer: [Command::NodeOffer { node: NodeId(1), offer: offer(None).into() }, Command::NodeOffer { node: NodeId(1), offer: offer(Some(MirrorSupport::Ready)).into() }],
     NodeArchitecture: [Command::NodeArchitecture { node: NodeId(1), architecture: "x86_64".into() }],

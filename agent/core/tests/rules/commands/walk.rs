@@ -281,6 +281,7 @@ impl Walker {
             Command::NodeArchitecture { node, .. }
             | Command::NodeOffer { node, .. }
             | Command::NodeRoom { node, .. }
+            | Command::NodeMemoryKills { node, .. }
             | Command::NodePortInUse { node, .. }
             | Command::NodeDocker { node, .. } => *node = self.node(),
             Command::NodeUpdate { node, cpus, .. } => {
@@ -525,7 +526,8 @@ impl Walker {
                     }
                 }
             }
-            Command::RolloutEnded { service, version, .. } => {
+            Command::RolloutEnded { service, version, .. }
+            | Command::ServiceStopFirst { service, version } => {
                 *service = self.service();
                 *version = self.state.services.get(service).map_or(1, |s| s.version);
             }

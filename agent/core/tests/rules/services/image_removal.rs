@@ -60,6 +60,7 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         origin: None,
         changed_data: None,
         served_ports: None,
+        stop_first_version: None,
         host: None,
         held_files: None,
         update_copies: None,

@@ -173,7 +173,8 @@ impl Cluster {
     }
 
     pub fn notes(&self) -> Vec<String> {
-        self.with_plan_input(plan::backup_notes)
+        [self.with_plan_input(plan::backup_notes), self.with_plan_input(plan::memory_notes)]
+            .concat()
     }
 
     pub fn problems(&self) -> Vec<String> {

@@ -61,6 +61,7 @@ pub fn node(id: u64, state: NodeState, member: Option<u64>) -> NodeRecord {
         preference: None,
         certificate_status: Default::default(),
         label_limits: None,
+        last_memory_kill: None,
         offer: None,
         docker: None,
         architecture: None,

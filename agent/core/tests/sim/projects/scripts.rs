@@ -131,6 +131,7 @@ fn read_container(text: &str) -> Option<Box<ContainerSpec>> {
 
 fn declaration(text: &str) -> Declaration {
     let mut services = crate::machines::load::services(text).unwrap_or_default();
+    services.extend(crate::services::memory::services(text));
     for line in text.split(';').filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let words: Vec<&str> = line.split_whitespace().collect();
         let [
@@ -158,6 +159,7 @@ fn declaration(text: &str) -> Declaration {
         };
         let update = UpdateSpec {
             shares_data: None,
+            written_start_first: None,
             written_rollback: None,
             start_first: order == "1",
             parallel: number(parallel) as u32,

@@ -3,6 +3,7 @@
 pub mod changes;
 pub mod containers;
 pub mod health;
+pub mod memory;
 pub mod moves;
 pub mod own_files;
 pub mod schedules;

@@ -491,6 +491,9 @@ impl World {
                 if self.mutant == Some(Mutant::OrdersOutOfDate) {
                     self.mix_up(host, &mut orders);
                 }
+                if self.mutant == Some(Mutant::NeedsLostWithLeader) {
+                    orders.memory_needs = None;
+                }
                 self.mix_up_secrets(&mut orders);
                 // The managers' addresses are kept on disk: a restarted worker must find the
                 // managers again.

@@ -134,6 +134,7 @@ fn of_machine(folder: &Path) -> v1::NodeUsage {
     let host = Some(v1::Host {
         kernel: machine::kernel(),
         controllers: machine::controllers(),
+        swap: Some(machine::memory_state().swap_total),
         wall_ms: wall_clock::wall_ms(),
     });
     v1::NodeUsage {

@@ -6,6 +6,8 @@ pub(super) mod departures;
 pub(super) mod joiners;
 pub(super) mod liveness;
 pub mod manager_score;
+pub(super) mod memory;
+pub(super) mod memory_problems;
 pub(super) mod min_nodes;
 pub(super) mod reachability;
 pub(super) mod unreachable_nodes;

@@ -70,10 +70,8 @@ pub fn changes(
             changes.push(PlannedChange::ClusterChanged { options, changes: texts });
         }
     }
-    let is_of_earlier_release = state
-        .script_of(project)
-        .and_then(|script| script.in_force())
-        .is_some_and(|set| set.kind.is_none());
+    let in_force = state.script_of(project).and_then(|script| script.in_force());
+    let is_of_earlier_release = in_force.is_some_and(|set| set.kind.is_none());
     let merges = state.merges_for(project, declaration);
     let kept = KeptData::new(state, project, declaration, &merges);
     let mut left = Vec::new();
@@ -122,6 +120,10 @@ pub fn changes(
             .update
             .written_rollback
             .take_if(|is_on| is_of_earlier_release && *is_on == known.spec().update.rollback);
+        // Nor whether `start-first` was.
+        if in_force.is_some_and(|set| set.kind < Some(crate::logic::kinds::MEASURED_MEMORY)) {
+            comparable.update.written_start_first = known.spec().update.written_start_first;
+        }
         let (options, texts): (Vec<_>, _) = differences(known, &comparable).into_iter().unzip();
         if options.is_empty() {
             let held = known.held_files.iter().flatten();

@@ -1,25 +1,34 @@
 //! What `disco plan` says about the callers of a service whose tasks an apply replaces.
 
 use crate::logic::{
-    plan::services::placement::FreeCapacity,
+    kinds,
+    plan::{
+        MemoryObservations,
+        cluster::memory::rounded,
+        services::{measured_room::MeasuredRoom, placement::FreeCapacity},
+    },
     state::{SecretChanges, State},
 };
 use disco_model::{
-    base::{limits::HOLD_MS, units::duration},
+    base::{ids::NodeId, limits::HOLD_MS, units::duration},
     projects::{project::ProjectName, script::Declaration},
-    services::{service::ServiceSpec, task::TaskState},
+    services::{
+        service::{Replicas, ServiceSpec},
+        task::TaskState,
+    },
 };
-use std::cell::LazyCell;
 
 /// Warns of updates that leave a service without a task, that let two tasks write to one volume, or
 /// that start an earlier image on data that a later one has had.
-pub(crate) fn interruptions(
+pub fn interruptions(
     state: &State,
+    memory: &MemoryObservations,
     project: &ProjectName,
     declaration: &Declaration,
     secrets: &SecretChanges,
 ) -> Vec<String> {
-    let room = LazyCell::new(|| FreeCapacity::new(state));
+    let mut room = FreeCapacity::new(state);
+    room.measured = MeasuredRoom::new(state, memory);
     let mut warnings = Vec::new();
     for (name, spec) in &declaration.services {
         let (Some(service), short) = (state.services.get(name), project.short_name(name)) else {
@@ -51,21 +60,47 @@ pub(crate) fn interruptions(
             state.spec_of(task).is_some_and(|runs| !task.outlasts(runs, spec))
                 || spec.secrets().any(is_other)
         });
-        if !is_replaced
-            || spec.schedule.is_some()
-            || running().count() > spec.update.parallel.max(1) as usize
-        {
+        if !is_replaced || spec.schedule.is_some() {
             continue;
         }
+        let all_at_once = running().count() <= spec.update.parallel.max(1) as usize;
         let starts_first =
             spec.update.start_first && spec.may_start_first() && state.donor(name, spec).is_none();
-        if !starts_first || room.clone().place(name, service.version + 1, spec, None).is_err() {
+        // With a task on each node, the fullest one decides.
+        let among = if spec.replicas == Replicas::EveryNode {
+            running().map(|task| task.node).find(|node| room.measured.is_short(name, spec, *node))
+        } else {
+            None
+        };
+        let beside = if starts_first {
+            room.clone().place(name, service.version + 1, spec, among).ok()
+        } else {
+            None
+        };
+        let interrupted = format!(
+            "service `{short}` is interrupted, because its task stops before the new one starts"
+        );
+        let Some(node) = beside else {
+            warnings.extend(all_at_once.then(|| interrupted + &held(spec)));
+            continue;
+        };
+        if let Some(lack) = lack_of_memory(state, &room.measured, name, spec, node) {
+            if state.allows(kinds::MEASURED_MEMORY) && !spec.update.insists_on_start_first() {
+                warnings.push(if all_at_once {
+                    format!("{interrupted}: {lack}{}", held(spec))
+                } else {
+                    format!("each task of `{short}` stops before the new one starts: {lack}")
+                });
+                continue;
+            }
             warnings.push(format!(
-                "service `{short}` is interrupted, because its task stops before the new one \
-                 starts{}",
-                held(spec)
+                "the new task of service `{short}` starts beside the old one (`start-first`), but \
+                 {lack}; a task may be killed, unless you set its `order` to `stop-first`"
             ));
-        } else if spec.update.shares_data.is_some() {
+        }
+        // The updates of one apply run at the same time.
+        room.measured.take(name, spec, node);
+        if all_at_once && spec.update.shares_data.is_some() {
             warnings.push(format!(
                 "the old and the new task of service `{short}` write to its volumes at the same \
                  time (`start-first`)"
@@ -73,6 +108,21 @@ pub(crate) fn interruptions(
         }
     }
     warnings
+}
+
+fn lack_of_memory(
+    state: &State,
+    room: &MeasuredRoom,
+    service: &str,
+    spec: &ServiceSpec,
+    node: NodeId,
+) -> Option<String> {
+    let need = rounded(room.need(service, spec)?);
+    let left = rounded(room.left(node)?);
+    let name = &state.nodes.get(&node)?.name;
+    room.is_short(service, spec, node).then(|| {
+        format!("there is no memory for both (a task uses {need}, and {name} can spare {left})")
+    })
 }
 
 fn held(spec: &ServiceSpec) -> String {

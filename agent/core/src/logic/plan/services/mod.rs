@@ -5,6 +5,7 @@ pub(super) mod crash_loops;
 pub(super) mod failed_starts;
 pub(super) mod gauges;
 pub(super) mod images;
+pub(super) mod measured_room;
 pub(super) mod migrations;
 pub(super) mod one_off_tasks;
 pub mod placement;

@@ -4,7 +4,7 @@
 //! If no node is suitable, the error message contains the reason. The filters run one
 //! after the other, and the filter that excludes the last remaining node determines the reason.
 
-use super::failed_starts::FailedStarts;
+use super::{failed_starts::FailedStarts, measured_room::MeasuredRoom};
 use crate::logic::{
     plan::{
         PlanInput,
@@ -23,7 +23,7 @@ use disco_model::{
     projects::project::ProjectName,
     services::{
         service::{PortSpec, Reservation, ServiceSpec},
-        service_record::Rollout,
+        service_record::{Rollout, ServiceRecord},
         task::{TaskRecord, TaskState},
     },
 };
@@ -45,6 +45,7 @@ pub struct FreeCapacity<'a> {
     tasks: usize,
     /// Without it, all nodes count as sound.
     observed: Option<NodeHealth<'a>>,
+    pub(in crate::logic::plan) measured: MeasuredRoom<'a>,
 }
 
 #[derive(Clone)]
@@ -104,6 +105,7 @@ impl<'a> FreeCapacity<'a> {
             state,
             guests,
             observed: None,
+            measured: MeasuredRoom::default(),
             tasks: state.tasks.len(),
             slots: open.map(|n| (n.id, slot(n))).collect(),
             volumes,
@@ -125,7 +127,8 @@ impl<'a> FreeCapacity<'a> {
             host_paths: &seen.host_paths,
             now,
         };
-        FreeCapacity { observed: Some(health), ..FreeCapacity::new(input.state) }
+        let measured = MeasuredRoom::new(input.state, &seen.memory);
+        FreeCapacity { observed: Some(health), measured, ..FreeCapacity::new(input.state) }
     }
 
     /// Whether a task of the service may well fail on this node.
@@ -206,6 +209,7 @@ impl<'a> FreeCapacity<'a> {
         slot.tasks += 1;
         slot.orders_bytes += spec.weight();
         slot.take(service, spec);
+        self.measured.take(service, spec, node);
         *slot.runs.entry((service, version)).or_default() += 1;
         self.volumes.extend(spec.data().map(|name| (name, node)));
         Ok(node)
@@ -240,6 +244,7 @@ impl<'a> FreeCapacity<'a> {
         let Some(slot) = self.slots.get_mut(&task.node) else {
             return;
         };
+        self.measured.give_back(task);
         let state: &'a State = self.state;
         if let Some(spec) = state.spec_of(task) {
             slot.tasks -= 1;
@@ -632,12 +637,11 @@ impl<'a> FreeCapacity<'a> {
         }
         let fellows: BTreeSet<&str> =
             self.state.fellows(service, spec).map(|fellow| fellow.name.as_str()).collect();
+        let stops_first = !spec.update.start_first
+            || self.state.services.get(service).is_some_and(ServiceRecord::stops_first_for_memory);
         // If the only task has stopped first, its node has the new image, or most of its layers.
         let is_ready = |task: &&TaskRecord| {
-            spec.has_one_task()
-                && !task.wanted
-                && task.version != version
-                && !spec.update.start_first
+            spec.has_one_task() && !task.wanted && task.version != version && stops_first
         };
         let ready = self.state.tasks_of(service).find(is_ready).map(|task| task.node);
         // Nodes without the label count as one zone.
@@ -665,10 +669,12 @@ impl<'a> FreeCapacity<'a> {
             (
                 (self.is_doubtful(service, s.node.id), is_alone),
                 avoided,
+                self.measured.is_short(service, spec, s.node.id),
                 near,
                 same,
                 (fellows, lacking.contains_key(&s.node.id)),
                 ready != Some(s.node.id),
+                self.measured.shortfall(service, spec, s.node.id),
                 wanted,
                 s.tasks,
                 Reverse(s.memory_free),

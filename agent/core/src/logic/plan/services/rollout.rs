@@ -15,6 +15,7 @@
 //!   and off a crowded one (`rebalance.rs`).
 //! - A task that hands its files over (`state/services/hand_over.rs`) stops first, and its
 //!   successor gets its node.
+//! - An update stops first if the measured memory is too little for both tasks.
 
 use super::{
     migrations, one_off_tasks,
@@ -51,6 +52,9 @@ pub(crate) const TASKS_MOVE_AFTER_MS: u64 = 5_000;
 /// A plan ends after about this many commands, and the next one goes on. Managers send no
 /// heartbeats while they apply them.
 const COMMANDS_PER_PLAN: usize = 256;
+
+/// How long a new leader's updates wait for the nodes to report their memory.
+const MEMORY_REPORTED_WITHIN_MS: u64 = 3_000;
 
 const ENDING: &str = "the task that it replaces has not ended yet";
 
@@ -312,8 +316,14 @@ impl<'a> ServicePlan<'a> {
         let target = target.unwrap_or(service.version);
         // Two tasks in one network would need the same ports.
         let stops_first = !service.spec().update.start_first
+            || service.stops_first_for_memory()
             || service.spec().network_owner().is_some()
             || state.tasks_of(&service.name).any(|task| state.is_kept_for_successor(task));
+        let holds_needed_memory = |task: &TaskRecord| {
+            task.version != target
+                && room.measured.is_short(&service.name, &service.specs[&target], task.node)
+                && !input.observed.conditions.is_broken(task.node)
+        };
         let mut look = ServicePlan {
             input,
             assessor,
@@ -327,7 +337,8 @@ impl<'a> ServicePlan<'a> {
             start_first: !stops_first && service.spec().may_start_first(),
             ending: state
                 .tasks_of(&service.name)
-                .filter(|task| stops_first && !task.wanted && state.is_alive(task))
+                .filter(|task| !task.wanted && state.is_alive(task))
+                .filter(|task| stops_first || holds_needed_memory(task))
                 .collect(),
             predecessors: state.predecessors(&service.name).collect(),
             member_out: None,
@@ -379,6 +390,9 @@ impl<'a> ServicePlan<'a> {
                     && look.fits(moved.get_or_insert_with(|| room.clone())))
             {
                 look.stop(task);
+                if state.is_alive(task) && holds_needed_memory(task) {
+                    look.ending.push(task);
+                }
             } else if must_move || (!stopped && task.version != service.version) {
                 look.leaves.push(task);
             } else {
@@ -468,6 +482,7 @@ impl<'a> ServicePlan<'a> {
         gains
             && self.stays.iter().all(is_running)
             && !room.is_doubtful(name, node)
+            && !room.measured.is_short(name, self.spec(), node)
             && input.observed.steadiness.may_try(name)
             && self.place(room, Some(node))
     }
@@ -492,6 +507,49 @@ impl<'a> ServicePlan<'a> {
     fn fits_soon(&self, room: &FreeCapacity<'a>, among: Option<NodeId>) -> bool {
         self.start_first
             && room.after_ends().place(&self.service.name, self.target, self.spec(), among).is_ok()
+    }
+
+    /// Whether an update must not start a task beside the old ones now, for lack of memory. Unless
+    /// memory is about to become free, this changes the update's order.
+    fn waits_for_memory(&mut self, room: &FreeCapacity<'a>, among: Option<NodeId>) -> bool {
+        let PlanInput { state, observed, now, .. } = *self.input;
+        let name = &self.service.name;
+        let spec = self.spec();
+        let frees_memory = |task: &&TaskRecord| {
+            task.version != self.target
+                && state.is_alive(task)
+                && state.nodes.get(&task.node).is_some_and(|node| state.takes_tasks(node))
+        };
+        if !state.allows(kinds::MEASURED_MEMORY)
+            || spec.update.insists_on_start_first()
+            || self.target != self.service.version
+            || self.service.roll != Rollout::InProgress
+            || !self.leaves.iter().any(frees_memory)
+        {
+            return false;
+        }
+        let is_short = |room: &FreeCapacity<'a>| {
+            let node = room.clone().place(name, self.target, spec, among);
+            node.is_ok_and(|node| room.measured.is_short(name, spec, node))
+        };
+        let is_unreported =
+            |node: &NodeRecord| state.takes_tasks(node) && observed.memory.of(node.id).is_none();
+        if observed.memory.knows_anything()
+            && now.mono < observed.since + MEMORY_REPORTED_WITHIN_MS
+            && state.nodes.values().any(is_unreported)
+        {
+            return true;
+        }
+        if room.measured.need(name, spec).is_none() || !is_short(room) {
+            return false;
+        }
+        // The old task of a replacement that is under way will make room.
+        let is_replacing = !self.commands.is_empty() || self.stays.iter().any(|task| !task.is_up());
+        if !is_replacing && is_short(&room.after_ends()) {
+            self.commands
+                .push(Command::ServiceStopFirst { service: name.clone(), version: self.target });
+        }
+        true
     }
 
     /// Stops old tasks if there is no room to run their successors alongside them. A task that is
@@ -636,6 +694,9 @@ impl<'a> ServicePlan<'a> {
             // stopped again.
             let most = slots.min(remaining.len()).min(self.desired.saturating_sub(stays + missing));
             while placed && new < most {
+                if self.waits_for_memory(room, None) {
+                    return;
+                }
                 placed = self.fits(&mut room.clone()) && self.place(room, None);
                 new += usize::from(placed);
             }
@@ -731,6 +792,9 @@ impl<'a> ServicePlan<'a> {
                 (None, Some(_)) if coming >= self.parallel() => {}
                 (None, Some(first)) => {
                     coming += 1;
+                    if self.start_first && self.waits_for_memory(room, Some(node.id)) {
+                        continue;
+                    }
                     let mut then = room.clone();
                     let beside = self.start_first
                         && then

@@ -175,6 +175,7 @@ fn call(input: &PlanInput, one: DiskVolume) -> Option<PlannedCall> {
 /// Volumes that must be on one node, because services use them together.
 struct Group<'a> {
     state: &'a State,
+    memory: &'a crate::logic::plan::MemoryObservations,
     names: BTreeSet<&'a str>,
     disks: Vec<DiskVolume<'a>>,
 }
@@ -185,7 +186,7 @@ impl<'a> Group<'a> {
         let names = input.state.used_together(name);
         let disks =
             names.iter().filter_map(|name| state.disk_volume(state.volume(name)?.number)).collect();
-        Group { state, names, disks }
+        Group { state, memory: &input.observed.memory, names, disks }
     }
 
     /// The node on which the disks should be: the one that the user chose, else the current one,
@@ -208,7 +209,11 @@ impl<'a> Group<'a> {
             state.takes_tasks(&state.nodes[node]) && state.disk_zone(*node) == Some(zone)
         };
         let mut near: Vec<NodeId> = state.nodes.keys().copied().filter(is_near).collect();
-        near.sort_by_cached_key(|node| state.tasks.on(*node).count());
+        near.sort_by_cached_key(|node| {
+            let is_moved = |name: &str| self.names.contains(name);
+            let is_short = self.memory.is_short_for_users(state, &state.nodes[node], is_moved);
+            (is_short, state.tasks.on(*node).count())
+        });
         let mut why = format!("no node in zone {zone} takes tasks");
         for needs_room in [true, false] {
             if let Some(node) = near

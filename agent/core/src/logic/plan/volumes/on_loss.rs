@@ -175,7 +175,9 @@ pub(super) fn successors(
             .iter()
             .filter_map(|(_, number)| state.repository(*number))
             .any(|backups| backups.node() == Some(node.id));
-        (!stands_by, has_backup, state.volumes_on(node.id).count() + standbys().count())
+        let is_moved = |name: &str| loss.parts.iter().any(|part| part.0 == name);
+        let is_short = input.observed.memory.is_short_for_users(state, node, is_moved);
+        (!stands_by, is_short, has_backup, state.volumes_on(node.id).count() + standbys().count())
     });
     if nodes.is_empty() { Err(why) } else { Ok(nodes.iter().map(|node| node.id).collect()) }
 }

@@ -3,7 +3,10 @@
 use crate::logic::{kinds, replica::Replica};
 use disco_model::{
     base::ids::NodeId,
-    cluster::condition::{DiskCleanupStep, NodeCondition},
+    cluster::{
+        condition::{DiskCleanupStep, NodeCondition},
+        node_memory::{MemoryNeeds, NodeMemory},
+    },
     command::Command,
     problem::Problem,
 };
@@ -39,6 +42,35 @@ impl Replica {
                 _ => {}
             }
         }
+    }
+
+    pub(in crate::logic::replica) fn handle_memory(&mut self, memory: NodeMemory) {
+        self.record_memory(self.config.node, memory.clone());
+        // While the cluster has tasks, a manager reports each measurement, because the answer tells
+        // it what they need.
+        let is_known = self.contact.memory.list().iter().any(|told| told.is_like(&memory));
+        if !is_known || !self.state.tasks.is_empty() {
+            self.contact.memory.set(vec![memory]);
+        }
+    }
+
+    pub(in crate::logic::replica) fn record_memory(&mut self, node: NodeId, memory: NodeMemory) {
+        // A new leader may not have applied the entry of an earlier kill yet.
+        if self.leads_settled()
+            && let Some(command) = self.state.memory_kills_change(node, &memory.runner.kills)
+        {
+            self.propose_soon(command);
+        }
+        if let Some(leading) = &mut self.leading {
+            leading.observed.memory.set(node, memory);
+        }
+    }
+
+    /// See `NodeOrders::memory_needs`.
+    pub(in crate::logic::replica) fn memory_needs_for(&self, node: NodeId) -> Option<MemoryNeeds> {
+        let needs = self.leading.as_ref()?.observed.memory.needs();
+        let is_manager = self.state.nodes.get(&node)?.member.is_some();
+        (is_manager && !needs.is_empty()).then(|| needs.clone())
     }
 
     /// What a node that does not lead knows about itself.

@@ -20,7 +20,12 @@ use disco_model::{
         ids::{MemberId, NodeId, Now},
         limits::{MANAGERS_MAX, REPORT_INTERVAL_MS},
     },
-    cluster::{authority::TrustedCas, condition::NodeCondition, node::TaskUsers},
+    cluster::{
+        authority::TrustedCas,
+        condition::NodeCondition,
+        node::TaskUsers,
+        node_memory::{MemoryNeeds, NodeMemory},
+    },
     io::Effect,
     network::table::NetworkLimit,
     query::{ManagerAddress, ManagerContact, NodeReport},
@@ -76,6 +81,10 @@ pub(in crate::logic::replica) struct LeaderContact {
     pub(in crate::logic::replica) old_processes: ReportedList<OldProcess>,
     pub(in crate::logic::replica) network_limits: ReportedList<NetworkLimit>,
     pub(in crate::logic::replica) conditions: ReportedList<NodeCondition>,
+    /// The newest measurement, if there is one.
+    pub(in crate::logic::replica) memory: ReportedList<NodeMemory>,
+    /// What the last leader has known.
+    pub(in crate::logic::replica) memory_needs: MemoryNeeds,
     pub(in crate::logic::replica) docker: Option<Box<DockerObservation>>,
 }
 
@@ -303,7 +312,7 @@ impl Replica {
         leader: Option<(NodeId, String)>,
         managers: Vec<ManagerContact>,
         removed: Vec<NodeId>,
-        orders: NodeOrders,
+        mut orders: NodeOrders,
         authorities: TrustedCas,
     ) {
         let asked_at = self.contact.asked_at.take();
@@ -325,6 +334,10 @@ impl Replica {
                 self.contact.old_processes.handle_answer();
                 self.contact.network_limits.handle_answer();
                 self.contact.conditions.handle_answer();
+                self.contact.memory.handle_answer();
+                if let Some(needs) = orders.memory_needs.take() {
+                    self.contact.memory_needs = needs;
+                }
                 self.contact.answered_by = self.contact.leader.as_ref().map(|(node, _)| *node);
                 if let Some((leader, address)) = self.contact.leader() {
                     self.monitors.moved.hear_leaders_address(
@@ -397,6 +410,7 @@ impl Replica {
                     || self.contact.old_processes.is_news(consensus.term())
                     || self.contact.network_limits.is_news(consensus.term())
                     || self.contact.conditions.is_news(consensus.term())
+                    || self.contact.memory.is_news(consensus.term())
                     || self
                         .state
                         .architecture_change(self.config.node, &self.config.architecture)
@@ -427,6 +441,7 @@ impl Replica {
             return;
         }
         self.contact.begin_report(self.leading.is_some(), self.now);
+        let term = self.seat.consensus().map_or(0, |consensus| consensus.term());
         let report = NodeReport {
             node: self.config.node,
             boot: self.config.boot,
@@ -453,19 +468,11 @@ impl Replica {
             departs: self.departs(),
             doubled: false,
             state: self.state_facts().map(Box::new),
-            network_limits: self
-                .contact
-                .network_limits
-                .send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
-            conditions: self
-                .contact
-                .conditions
-                .send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
+            network_limits: self.contact.network_limits.send(term),
+            conditions: self.contact.conditions.send(term),
+            memory_use: self.contact.memory.send(term).pop().map(Box::new),
             docker: self.contact.docker.clone(),
-            old_processes: self
-                .contact
-                .old_processes
-                .send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
+            old_processes: self.contact.old_processes.send(term),
         };
         let try_in_order = if report.leads {
             Vec::new()

@@ -51,6 +51,7 @@ pub(in crate::logic::state) fn record(
         certificate_status: CertificateStatus::default(),
         leaving: false,
         label_limits: None,
+        last_memory_kill: None,
         offer: None,
         docker: None,
         architecture: None,

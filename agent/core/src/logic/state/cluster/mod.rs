@@ -9,6 +9,7 @@ pub(super) mod drill;
 pub(super) mod fingerprint;
 pub(super) mod join;
 pub(super) mod leader_history;
+mod memory;
 pub(super) mod missing;
 pub(super) mod node_description;
 pub(super) mod recovery;

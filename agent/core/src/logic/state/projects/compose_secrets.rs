@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// What a version does to the secrets of its project.
 #[derive(Default)]
-pub(crate) struct SecretChanges {
+pub struct SecretChanges {
     /// The secrets that get another value or another owner.
     pub set: SealedSecrets,
     /// Those that a rollback leaves as they are, because no stack has set them.

@@ -46,6 +46,7 @@ impl State {
             | ServiceNotReady { service, .. }
             | ServiceWaitsForVolume { service, .. }
             | TasksMissing { service, .. }
+            | TaskOutOfMemory { service, .. }
             | TaskTroubled { service, .. }
             | UpdateStopped { service, .. }
             | UpdateWaits { service, .. }

@@ -194,6 +194,7 @@ impl State {
                     origin: None,
                     changed_data: None,
                     served_ports: None,
+                    stop_first_version: None,
                 };
                 self.services.insert(name.clone(), record);
                 self.number_users();

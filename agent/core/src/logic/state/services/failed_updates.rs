@@ -54,6 +54,9 @@ impl State {
         {
             container.drop_compose_rules_of_kind_10();
         }
+        if kind < Some(kinds::MEASURED_MEMORY) || spec.data().next().is_some() {
+            spec.update.written_start_first = None;
+        }
         if spec.data().next().is_none() {
             spec.update.shares_data = None;
         }

@@ -145,7 +145,8 @@ impl State {
             && !runs.needs_newer_runner();
         // Compose's services stop first. Their successors mostly get the same node, and should not
         // wait there for a download.
-        let stops_first = !next.update.start_first && next.is_of_compose();
+        let stops_first =
+            (!next.update.start_first && next.is_of_compose()) || service.stops_first_for_memory();
         let next = NextImage {
             task: task.number,
             version: service.version,

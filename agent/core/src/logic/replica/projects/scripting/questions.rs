@@ -308,7 +308,10 @@ impl Replica {
                 plan::on_volunteers(state, project, &declared),
                 plan::mirrors::warnings(state, project, &declared),
                 plan::unprotected_ports(project, &declared),
-                plan::interruptions(state, project, &declared, &secrets),
+                self.with_plan_input(|input| {
+                    plan::interruptions(state, &input.observed.memory, project, &declared, &secrets)
+                })
+                .unwrap_or_default(),
                 state.unshared(project, set, &declared),
                 state.ending_previews(project, &declared),
                 of_return,

@@ -1,0 +1,138 @@
+//! What tasks use and what nodes have left, as far as this leader has heard. Sizes are bytes.
+//!
+//! Most services declare no memory, so a new task is expected to need what its predecessor has
+//! used. That chooses among nodes, and the order of an update. It never refuses a task.
+
+use crate::logic::state::State;
+use disco_model::{
+    base::ids::NodeId,
+    cluster::{
+        memory::reserve,
+        node::NodeRecord,
+        node_memory::{MemoryNeeds, NodeMemory},
+    },
+    services::{
+        service::ServiceSpec,
+        task::{TaskNumber, TaskRecord, TaskState},
+    },
+};
+use std::collections::BTreeMap;
+
+/// For this long after its start, a task counts with at least the size of its predecessor.
+const GROWS_FOR_MS: u64 = 30_000;
+
+#[derive(Clone, Debug, Default)]
+pub struct MemoryObservations {
+    /// The tasks of each are sorted.
+    nodes: BTreeMap<NodeId, NodeMemory>,
+    /// A service without tasks keeps its last figure.
+    needs: MemoryNeeds,
+    growing: BTreeMap<TaskNumber, GrowingTask>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct GrowingTask {
+    expected: u64,
+    until: u64,
+}
+
+impl MemoryObservations {
+    /// `needs`: what the previous leader has known.
+    pub fn inheriting(needs: MemoryNeeds) -> MemoryObservations {
+        MemoryObservations { needs, ..MemoryObservations::default() }
+    }
+
+    pub fn needs(&self) -> &MemoryNeeds {
+        &self.needs
+    }
+
+    pub fn set(&mut self, node: NodeId, mut memory: NodeMemory) {
+        memory.runner.tasks.sort_unstable();
+        self.nodes.insert(node, memory);
+    }
+
+    pub(in crate::logic::plan) fn watch(&mut self, state: &State, now: u64) {
+        self.nodes.retain(|node, _| state.nodes.contains_key(node));
+        self.needs.retain(|name, _| state.services.contains_key(name));
+        self.growing.retain(|number, growing| {
+            now < growing.until && state.tasks.get(number).is_some_and(|task| task.wanted)
+        });
+        if self.nodes.is_empty() {
+            return;
+        }
+        for name in state.services.keys() {
+            let tasks = || state.tasks_of(name).filter(|task| task.wanted);
+            let started = tasks().filter(|task| task.started);
+            if let Some(largest) = started.filter_map(|task| self.used(task)).max() {
+                self.needs.insert(name.clone(), largest);
+            }
+            for task in tasks().filter(|task| is_starting(task)) {
+                if let Some(expected) = state.spec_of(task).and_then(|spec| self.need(name, spec)) {
+                    let until = now + GROWS_FOR_MS;
+                    self.growing.insert(task.number, GrowingTask { expected, until });
+                }
+            }
+        }
+    }
+
+    pub(in crate::logic::plan) fn knows_anything(&self) -> bool {
+        !self.nodes.is_empty() || !self.needs.is_empty()
+    }
+
+    pub(in crate::logic::plan) fn of(&self, node: NodeId) -> Option<&NodeMemory> {
+        self.nodes.get(&node)
+    }
+
+    /// What a new task with this spec is expected to use. `None`: no task was measured.
+    pub(in crate::logic::plan) fn need(&self, service: &str, spec: &ServiceSpec) -> Option<u64> {
+        let used = *self.needs.get(service)?;
+        Some(spec.memory.map_or(used, |limit| used.min(limit)))
+    }
+
+    pub(super) fn used(&self, task: &TaskRecord) -> Option<u64> {
+        let tasks = &self.of(task.node)?.runner.tasks;
+        let at = tasks.binary_search_by_key(&task.number, |(number, _)| *number).ok()?;
+        Some(tasks[at].1)
+    }
+
+    /// What the task uses, or soon will.
+    pub(in crate::logic::plan) fn footprint(&self, task: &TaskRecord) -> u64 {
+        let expected = self.growing.get(&task.number).map(|growing| growing.expected);
+        self.used(task).max(expected).unwrap_or(0)
+    }
+
+    /// What further tasks can take; negative if the reserve is in use. The measurement is some
+    /// seconds old, so it is corrected for the tasks that have come and gone since.
+    pub(in crate::logic::plan) fn room(&self, state: &State, node: &NodeRecord) -> Option<i128> {
+        let NodeMemory { machine, runner } = self.of(node.id)?;
+        let measured: i128 = runner.tasks.iter().map(|(_, bytes)| i128::from(*bytes)).sum();
+        let spare = i128::from(machine.available) - i128::from(reserve(machine.total));
+        // A machine may stall above its reserve, if its programs are large.
+        let spare = if runner.is_stalling { spare.min(-1) } else { spare };
+        let lent = node.offer().room.memory.map_or(i128::MAX, i128::from);
+        let tasks = state.tasks.on(node.id).filter(|task| !task.seen.state.ended());
+        let taken: i128 = tasks.map(|task| i128::from(self.footprint(task))).sum();
+        Some((spare + measured).min(lent) - taken)
+    }
+
+    /// Whether the node is known to have too little for the services that use these volumes.
+    pub(in crate::logic::plan) fn is_short_for_users(
+        &self,
+        state: &State,
+        node: &NodeRecord,
+        is_moved: impl Fn(&str) -> bool,
+    ) -> bool {
+        let users = state.services.values().filter(|service| service.spec().data().any(&is_moved));
+        let needs = users.filter_map(|service| self.need(&service.name, service.spec()));
+        self.room(state, node).is_some_and(|room| room < needs.map(i128::from).sum())
+    }
+}
+
+fn is_starting(task: &TaskRecord) -> bool {
+    !task.started && matches!(task.seen.state, TaskState::Pending | TaskState::Starting)
+}
+
+/// In whole mebibytes, for people.
+pub(in crate::logic::plan) fn rounded(bytes: u64) -> String {
+    format!("{} MiB", bytes.div_ceil(1 << 20))
+}

@@ -1,0 +1,112 @@
+//! What the status says about memory. A stall or a recent kill is a problem; a machine that is
+//! merely full gets a note.
+
+use super::memory::rounded;
+use crate::logic::plan::PlanInput;
+use disco_model::{
+    cluster::{
+        memory::{KillCause, MemoryKill},
+        node::NodeRecord,
+        node_memory::NodeMemory,
+    },
+    problem::Problem,
+    services::task::TaskRecord,
+};
+use std::{cmp::Reverse, collections::BTreeMap};
+
+const LARGEST_NAMED: usize = 3;
+
+pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
+    for (node, memory) in measured(input) {
+        problems.extend(of_machine(input, node, memory));
+        let kills = newest_kills(memory, |cause| cause == KillCause::Limit);
+        for task in kills.filter_map(|kill| wanted_task(input, node, kill)) {
+            problems.push(Problem::TaskOutOfMemory {
+                service: task.service.clone(),
+                task: format!("{}.{}", task.service, task.number.0),
+                node: node.name.clone(),
+                limit: input.state.spec_of(task).and_then(|spec| spec.memory),
+            });
+        }
+    }
+}
+
+pub fn notes(input: &PlanInput) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (node, memory) in measured(input) {
+        let name = &node.name;
+        if memory.is_full() && of_machine(input, node, memory).is_none() {
+            let left = rounded(memory.machine.available);
+            let mut note = format!("node {name} has little memory left ({left})");
+            let largest = largest(input, node);
+            if !largest.is_empty() {
+                note += &format!("; its largest tasks are {}", largest.join(", "));
+            }
+            notes.push(note);
+        }
+        // Nothing is left to mend for a build that is over, or a task that was replaced.
+        for kill in newest_kills(memory, |cause| cause == KillCause::Limit) {
+            if wanted_task(input, node, kill).is_none() {
+                notes.push(format!(
+                    "the former task {} on {name} had reached its memory limit",
+                    id(kill)
+                ));
+            }
+        }
+    }
+    notes
+}
+
+/// A stall still counts when the node is lost, because it may be why the node is silent.
+fn measured<'a>(input: &'a PlanInput) -> impl Iterator<Item = (&'a NodeRecord, &'a NodeMemory)> {
+    input.state.nodes.values().filter_map(|node| {
+        let memory = input.observed.memory.of(node.id)?;
+        (input.is_alive(node) || memory.runner.is_stalling).then_some((node, memory))
+    })
+}
+
+fn of_machine(input: &PlanInput, node: &NodeRecord, memory: &NodeMemory) -> Option<Problem> {
+    let kills: Vec<_> = newest_kills(memory, |cause| cause != KillCause::Limit).collect();
+    let is_stalling = memory.runner.is_stalling;
+    (is_stalling || !kills.is_empty()).then(|| Problem::NodeOutOfMemory {
+        node: node.name.clone(),
+        available: memory.machine.available,
+        is_stalling,
+        is_share: !is_stalling && kills.iter().all(|kill| kill.cause == KillCause::Share),
+        killed: kills.into_iter().map(id).collect(),
+        largest: largest(input, node),
+    })
+}
+
+/// One for each service.
+fn newest_kills(
+    memory: &NodeMemory,
+    counts: fn(KillCause) -> bool,
+) -> impl Iterator<Item = &MemoryKill> {
+    let kills = memory.runner.kills.iter().filter(|kill| counts(kill.cause));
+    kills.map(|kill| (&kill.service, kill)).collect::<BTreeMap<_, _>>().into_values()
+}
+
+fn wanted_task<'a>(
+    input: &PlanInput<'a>,
+    node: &NodeRecord,
+    kill: &MemoryKill,
+) -> Option<&'a TaskRecord> {
+    input.state.tasks.get(&kill.task).filter(|task| task.wanted && task.node == node.id)
+}
+
+fn id(kill: &MemoryKill) -> String {
+    format!("{}.{}", kill.service, kill.task.0)
+}
+
+fn largest(input: &PlanInput, node: &NodeRecord) -> Vec<String> {
+    let tasks = input.state.tasks.on(node.id);
+    let mut tasks: Vec<_> =
+        tasks.filter_map(|task| Some((task, input.observed.memory.used(task)?))).collect();
+    tasks.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    tasks
+        .into_iter()
+        .take(LARGEST_NAMED)
+        .map(|(task, bytes)| format!("{}.{} ({})", task.service, task.number.0, rounded(bytes)))
+        .collect()
+}

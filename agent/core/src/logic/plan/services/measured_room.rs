@@ -1,0 +1,79 @@
+//! The measured memory that nodes have left, while one plan places and ends tasks. Unlike a
+//! reservation, it only makes one node better than another. Sizes are bytes.
+
+use crate::logic::{plan::MemoryObservations, state::State};
+use disco_model::{
+    base::ids::NodeId,
+    services::{service::ServiceSpec, task::TaskRecord},
+};
+use std::collections::BTreeMap;
+
+/// What a service that was never measured may well need.
+const GUESSED_NEED: u64 = 128 << 20;
+
+/// By default, all nodes have room.
+#[derive(Clone, Default)]
+pub(in crate::logic::plan) struct MeasuredRoom<'a> {
+    observed: Option<&'a MemoryObservations>,
+    nodes: BTreeMap<NodeId, NodeRoom>,
+}
+
+#[derive(Clone, Copy)]
+struct NodeRoom {
+    left: i128,
+    /// For the tasks of unknown size that this plan has placed. No update stops first for a guess.
+    guessed: i128,
+}
+
+impl<'a> MeasuredRoom<'a> {
+    pub(in crate::logic::plan) fn new(state: &State, observed: &'a MemoryObservations) -> Self {
+        let nodes = state.nodes.values().filter_map(|node| {
+            Some((node.id, NodeRoom { left: observed.room(state, node)?, guessed: 0 }))
+        });
+        MeasuredRoom { observed: Some(observed), nodes: nodes.collect() }
+    }
+
+    pub(in crate::logic::plan) fn need(&self, service: &str, spec: &ServiceSpec) -> Option<u64> {
+        self.observed?.need(service, spec)
+    }
+
+    pub(in crate::logic::plan) fn left(&self, node: NodeId) -> Option<u64> {
+        Some(self.nodes.get(&node)?.left.try_into().unwrap_or(0))
+    }
+
+    /// Whether the node is known to have too little for a further task.
+    pub(in crate::logic::plan) fn is_short(
+        &self,
+        service: &str,
+        spec: &ServiceSpec,
+        node: NodeId,
+    ) -> bool {
+        let need = i128::from(self.need(service, spec).unwrap_or(0));
+        self.nodes.get(&node).is_some_and(|room| room.left < need)
+    }
+
+    /// How much the node probably lacks for a further task.
+    pub(super) fn shortfall(&self, service: &str, spec: &ServiceSpec, node: NodeId) -> i128 {
+        let need = i128::from(self.need(service, spec).unwrap_or_else(|| guess(spec)));
+        self.nodes.get(&node).map_or(0, |room| (need + room.guessed - room.left).max(0))
+    }
+
+    pub(in crate::logic::plan) fn take(&mut self, service: &str, spec: &ServiceSpec, node: NodeId) {
+        let need = self.need(service, spec);
+        let Some(room) = self.nodes.get_mut(&node) else { return };
+        match need {
+            Some(bytes) => room.left -= i128::from(bytes),
+            None => room.guessed += i128::from(guess(spec)),
+        }
+    }
+
+    pub(super) fn give_back(&mut self, task: &TaskRecord) {
+        if let Some((observed, room)) = self.observed.zip(self.nodes.get_mut(&task.node)) {
+            room.left += i128::from(observed.footprint(task));
+        }
+    }
+}
+
+fn guess(spec: &ServiceSpec) -> u64 {
+    spec.memory.map_or(GUESSED_NEED, |limit| limit.min(GUESSED_NEED))
+}

@@ -1,0 +1,83 @@
+//! The little about memory that is stored: an event for each kill, and the order of an update.
+
+use crate::logic::{
+    kinds,
+    state::{State, apply::CommandOutcome},
+};
+use disco_model::{
+    base::ids::NodeId,
+    cluster::memory::{KillCause, MemoryKill},
+    command::Command,
+    event::Importance,
+};
+
+impl State {
+    /// The command for those of a node's recent kills that have no event yet.
+    pub fn memory_kills_change(&self, node: NodeId, kills: &[MemoryKill]) -> Option<Command> {
+        let new = after(self.nodes.get(&node)?.last_memory_kill, kills);
+        (self.allows(kinds::MEASURED_MEMORY) && !new.is_empty())
+            .then(|| Command::NodeMemoryKills { node, kills: new.to_vec() })
+    }
+
+    pub(in crate::logic::state) fn node_memory_kills(
+        &mut self,
+        id: NodeId,
+        kills: &[MemoryKill],
+    ) -> CommandOutcome {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
+        };
+        let new = after(node.last_memory_kill, kills);
+        if let Some(last) = new.last() {
+            node.last_memory_kill = Some(last.at_ms);
+        }
+        let on = node.name.clone();
+        for kill in new {
+            // A node may report about its own tasks only.
+            if self.tasks.get(&kill.task).is_some_and(|task| task.node != id) {
+                continue;
+            }
+            let subject = format!("{}.{}", kill.service, kill.task.0);
+            let text = format!("on {on}: {}", describe(kill));
+            self.event_of(Some(Importance::Failure), "task.out_of_memory", &subject, &text);
+        }
+        CommandOutcome::Done
+    }
+
+    /// The decision is stored, because the nodes must fetch the new image before the old tasks stop.
+    pub(in crate::logic::state) fn service_stop_first(
+        &mut self,
+        name: &str,
+        version: u64,
+    ) -> CommandOutcome {
+        let Some(service) = self.services.get_mut(name).filter(|one| one.version == version) else {
+            return CommandOutcome::refused("stale", format!("`{name}` has no version {version}"));
+        };
+        service.stop_first_version = Some(version);
+        let text = "each old task stops before the new one starts: there is no memory for both";
+        self.event("service.stops_first", name, text);
+        CommandOutcome::Done
+    }
+}
+
+/// The kills after the one at `last_ms`. A node drops the oldest first, so all are new if that one
+/// is missing. Times are not compared, because the node's clock may have been set back.
+fn after(last_ms: Option<u64>, kills: &[MemoryKill]) -> &[MemoryKill] {
+    let known = kills.iter().rposition(|kill| Some(kill.at_ms) == last_ms);
+    &kills[known.map_or(0, |at| at + 1)..]
+}
+
+fn describe(kill: &MemoryKill) -> String {
+    let what = match kill.workers {
+        0 => "it was ended".into(),
+        1 => "one of its processes was killed".into(),
+        many => format!("{many} of its processes were killed"),
+    };
+    let why = match kill.cause {
+        KillCause::Limit => "it had reached its memory limit",
+        KillCause::Share => "the tasks had used up the node's share of memory",
+        KillCause::Machine => "the machine had no memory left",
+        KillCause::Guard => "the machine was running out of memory",
+    };
+    format!("{what}, because {why}")
+}

@@ -1,0 +1,33 @@
+//! What a node tells the leader about its memory. It is an observation, and never stored.
+
+use super::memory::{MachineMemory, MemoryReport, reserve};
+use alloc::{collections::BTreeMap, string::String};
+use minicbor::{Decode, Encode};
+
+/// By service: the bytes that its next task is expected to use.
+pub type MemoryNeeds = BTreeMap<String, u64>;
+
+/// One measurement.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct NodeMemory {
+    #[n(0)]
+    pub machine: MachineMemory,
+    #[n(1)]
+    pub runner: MemoryReport,
+}
+
+impl NodeMemory {
+    /// Little more than the reserve is left, in memory and swap together.
+    pub fn is_full(&self) -> bool {
+        let MachineMemory { total, available, swap_free, .. } = self.machine;
+        available.saturating_add(swap_free) < reserve(total) * 3 / 2
+    }
+
+    /// Whether the two differ only as two measurements of an idle machine do.
+    pub fn is_like(&self, other: &NodeMemory) -> bool {
+        let change = self.machine.available.abs_diff(other.machine.available);
+        self.runner == other.runner
+            && self.is_full() == other.is_full()
+            && change < reserve(self.machine.total) / 2
+    }
+}
