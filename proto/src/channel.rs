@@ -93,6 +93,7 @@ struct ChannelState {
     state: Mutex<State>,
 }
 
+#[derive(Clone)]
 enum Target {
     Tcp(Arc<ClientConfig>),
     /// Sending an id through the `Sender` asks the other node to call back, that is, to open the
@@ -205,6 +206,27 @@ impl Channel {
         connection
             .session
             .ok_or_else(|| Status::failed_precondition("a Unix domain socket has no TLS session"))
+    }
+
+    /// Another channel to the same server, which waits this long for a handshake, a ping or a reply.
+    pub fn with_patience(&self, patience: Duration) -> Channel {
+        let ChannelState { spawner, address, target, limits, .. } = &*self.shared;
+        let limits = ChannelLimits {
+            connect_timeout: patience,
+            request_timeout: patience,
+            ping_timeout: patience,
+            ..limits.clone()
+        };
+        Channel::new(spawner.clone(), address.clone(), target.clone(), limits)
+    }
+
+    /// Whether something listens at the address. The kernel answers that even if the server is slow.
+    pub async fn is_accepted(&self) -> bool {
+        match &self.shared.target {
+            Target::Tcp(_) => dial(self.address()).await.is_ok(),
+            Target::Unix(_) => self.shared.connect().await.is_ok(),
+            Target::Callback(..) => false,
+        }
     }
 
     /// The address that this channel connects to.

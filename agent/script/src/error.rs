@@ -41,6 +41,10 @@ pub enum ScriptError {
     Greedy { place: ScriptLocation, limit: Duration },
     #[error("{place} did not finish within {} and was stopped", seconds(*limit))]
     TooLong { place: ScriptLocation, limit: Duration },
+    #[error(
+        "{place} was stopped, because the machine is overloaded and gave it almost no processor time for a minute; try again"
+    )]
+    Overloaded { place: ScriptLocation },
     #[error("{place}: another process or the kernel killed the script executor (signal {signal})")]
     Killed { place: ScriptLocation, signal: i32 },
     #[error("{place}: the script executor ended unexpectedly ({status}): {words}")]

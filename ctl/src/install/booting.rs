@@ -18,6 +18,8 @@ enum Login {
     /// Like Ubuntu while /run/nologin exists.
     Close,
     Refuse,
+    /// Like `Refuse`, on a machine that needs some seconds before it greets.
+    RefuseSlowly,
 }
 
 impl server::Handler for Login {
@@ -30,7 +32,7 @@ impl server::Handler for Login {
     ) -> Result<Auth, russh::Error> {
         match self {
             Login::Close => Err(russh::Error::Disconnect),
-            Login::Refuse => Ok(Auth::reject()),
+            Login::Refuse | Login::RefuseSlowly => Ok(Auth::reject()),
         }
     }
 }
@@ -54,6 +56,9 @@ fn connect(logins: &'static [Login], time_limit: Duration) -> SshError {
         tokio::spawn(async move {
             for login in logins {
                 let (stream, _) = listener.accept().await.expect("a client connects");
+                if matches!(login, Login::RefuseSlowly) {
+                    tokio::time::sleep(Duration::from_secs(7)).await;
+                }
                 tokio::spawn(
                     server::run_stream(config.clone(), stream, *login)
                         .await
@@ -85,5 +90,11 @@ fn a_connection_that_is_closed_during_the_login_is_not_a_refused_key() {
 #[test]
 fn a_login_is_repeated_until_the_machine_decides_about_the_key() {
     let refused = connect(&[Login::Close, Login::Refuse], Duration::from_secs(120));
+    assert!(matches!(refused, SshError::Refused { .. }), "{refused:?}");
+}
+
+#[test]
+fn a_slow_machine_gets_as_far_as_the_login() {
+    let refused = connect(&[Login::RefuseSlowly], Duration::ZERO);
     assert!(matches!(refused, SshError::Refused { .. }), "{refused:?}");
 }

@@ -108,6 +108,10 @@ impl SshError {
                 "the machine may still be booting; if it limits the number of attempts, name one \
                  key with `cluster.set_key_pair`",
             ),
+            SshError::Silent { .. } | SshError::Slow { .. } => failure.hint(
+                "the machine may be overloaded: try again in a minute, or look at its memory and \
+                 processor in your provider's console",
+            ),
             SshError::NoRoot { .. } => failure.hint(
                 "on a terminal, `disco` asks for sudo's password; elsewhere, log in as root, or \
                  make `sudo -n true` work for this user",

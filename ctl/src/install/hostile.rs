@@ -2,8 +2,9 @@
 //! and with a reason.
 
 use super::error::SshError;
-use super::session::Session;
+use super::session::connect;
 use super::target::{Keys, SshTarget};
+use super::thread::on_tokio;
 use super::trust::HostKeySource;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -30,8 +31,9 @@ fn refused_by(server: impl FnOnce(TcpStream) + Send + 'static) -> SshError {
         through: None,
     };
     let started = Instant::now();
-    let refused =
-        smol::block_on(Session::connect(target)).err().expect("the client must refuse this server");
+    let refused = smol::block_on(on_tokio(connect(target, REFUSED_WITHIN / 10)))
+        .err()
+        .expect("the client must refuse this server");
     assert!(started.elapsed() < REFUSED_WITHIN, "it took {:?}: {refused}", started.elapsed());
     refused
 }

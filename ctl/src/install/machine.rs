@@ -20,7 +20,7 @@ use std::{
 };
 
 /// The time limit for commands that only read something or move a file.
-pub(super) const QUICK: Duration = Duration::from_secs(20);
+pub(super) const QUICK: Duration = Duration::from_secs(60);
 /// Enough for 10 MB over a slow connection.
 const UPLOAD_MAX: Duration = Duration::from_secs(600);
 const SETUP_MAX: Duration = Duration::from_secs(120);

@@ -12,7 +12,7 @@ pub(super) const PROBE: &str = "if sudo -n true 2>/dev/null; then echo sudo; eli
                                 then echo password; else echo no; fi";
 const TRIES: usize = 3;
 /// PAM pauses after a wrong password.
-const CHECK_MAX: std::time::Duration = std::time::Duration::from_secs(20);
+const CHECK_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// By machine, for as long as this process runs. The lock also keeps the prompts of several
 /// machines apart.

@@ -17,10 +17,11 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// The time limit for the handshake, up to the check of the host key. With this limit, a server
-/// that delays its answers is refused within five seconds.
-const HANDSHAKE_MAX: Duration = Duration::from_millis(4500);
-const LOGIN_MAX: Duration = Duration::from_secs(15);
+/// The kernel accepts a connection at once, even on an overloaded machine.
+const CONNECT_MAX: Duration = Duration::from_secs(5);
+/// How long such a machine may then take for the handshake, for the login, and for a sign of life.
+const ANSWER_MAX: Duration = Duration::from_secs(60);
+const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
 /// `disco` keeps at most this many bytes of a command's stdout. The same limit applies to stderr.
 const OUTPUT_BYTES_MAX: usize = 64 * 1024;
 
@@ -75,7 +76,7 @@ impl Session {
     /// # Errors
     /// The machine cannot be reached, presents a wrong host key, or refuses the login.
     pub async fn connect(target: SshTarget) -> Result<Session, SshError> {
-        on_tokio(connect(target)).await
+        on_tokio(connect(target, ANSWER_MAX)).await
     }
 
     /// Runs a command, sends `stdin` to it, and waits until it has ended. `what`: the purpose of
@@ -182,12 +183,12 @@ impl Session {
     }
 }
 
-async fn connect(target: SshTarget) -> Result<Session, SshError> {
+pub(super) async fn connect(target: SshTarget, patience: Duration) -> Result<Session, SshError> {
     let machine = target.shown();
     let expected = target.trust.expected(&machine, &target.host, target.port)?;
     let config = client::Config {
-        keepalive_interval: Some(Duration::from_secs(5)),
-        keepalive_max: 3,
+        keepalive_interval: Some(KEEPALIVE_EVERY),
+        keepalive_max: (ANSWER_MAX.as_secs() / KEEPALIVE_EVERY.as_secs()) as usize,
         inactivity_timeout: Some(Duration::from_secs(300)),
         nodelay: true,
         preferred: Preferred {
@@ -213,9 +214,11 @@ async fn connect(target: SshTarget) -> Result<Session, SshError> {
                 client::connect_stream(config, stream, check).await
             }
             None => {
-                let stream = TcpStream::connect((target.host.as_str(), target.port))
-                    .await
-                    .map_err(|source| SshError::Connect { machine: machine.clone(), source })?;
+                let stream =
+                    timeout(CONNECT_MAX, TcpStream::connect((target.host.as_str(), target.port)))
+                        .await
+                        .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
+                        .map_err(|source| SshError::Connect { machine: machine.clone(), source })?;
                 let _ = stream.set_nodelay(true);
                 client::connect_stream(config, stream, check).await
             }
@@ -237,12 +240,8 @@ async fn connect(target: SshTarget) -> Result<Session, SshError> {
             }
         })
     };
-    let time_limit = if target.through.is_some() { LOGIN_MAX } else { HANDSHAKE_MAX };
-    let silent = |_| SshError::Silent {
-        machine: machine.clone(),
-        seconds: time_limit.as_secs_f32().ceil() as u64,
-    };
-    let connected = timeout(time_limit, handshake).await.map_err(silent).flatten();
+    let silent = |_| SshError::Silent { machine: machine.clone(), seconds: patience.as_secs() };
+    let connected = timeout(patience, handshake).await.map_err(silent).flatten();
     let mut handle = connected.map_err(|error| match proxy {
         Some(proxy) => proxy.explain(&machine, error),
         None => error,
@@ -251,8 +250,8 @@ async fn connect(target: SshTarget) -> Result<Session, SshError> {
     let slow = |_| SshError::Slow {
         machine: machine.clone(),
         what: "log in".into(),
-        seconds: LOGIN_MAX.as_secs(),
+        seconds: patience.as_secs(),
     };
-    timeout(LOGIN_MAX, login).await.map_err(slow)??;
+    timeout(patience, login).await.map_err(slow)??;
     Ok(Session { handle: Arc::new(handle), machine, output_bytes_max: OUTPUT_BYTES_MAX })
 }

@@ -70,7 +70,10 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     }
     let loaded = wait(folder, &project, modules, is_new).await;
     loaded.map_err(|failure| {
-        failure.hint("the cluster keeps running; correct cluster.js and run `disco apply`")
+        if folder.cluster_client().is_ok_and(|client| client.is_overloaded()) {
+            return failure;
+        }
+        failure.hint("the cluster keeps running; remove this cause and run `disco apply`")
     })
 }
 

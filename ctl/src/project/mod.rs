@@ -20,7 +20,7 @@ pub mod steps;
 pub mod take_over;
 
 use crate::{
-    cluster::client::{Client, ManagerList, TimeLimits, distinct},
+    cluster::client::{Client, ManagerList, OVERLOADED_HINT, TimeLimits, distinct},
     folder::{
         context::{ClusterFile, Context, DRILL, JOURNAL, Lock},
         journal::{Journal, JournalEntryKind},
@@ -721,6 +721,14 @@ impl Project {
             Ok(status) => Ok(Some(status)),
             Err(error) if error.is_unanswered() => Ok(None),
             Err(error) => Err(error.failure("the cluster refuses to send its status")),
+        }
+    }
+
+    /// The hint for a cluster that has just sent no status. `if_lost` is not for a slow server.
+    pub fn silence_hint(&mut self, if_lost: String) -> String {
+        match self.client() {
+            Ok(Some(client)) if client.is_overloaded() => OVERLOADED_HINT.into(),
+            _ => if_lost,
         }
     }
 

@@ -60,5 +60,5 @@ pub async fn run(
     }
     Err(Failure::negative("the instances run, but the cluster does not answer")
         .because("no leader in time")
-        .hint(format!("{}; {RESTORE_HINT}", again.hint)))
+        .hint(project.silence_hint(format!("{}; {RESTORE_HINT}", again.hint))))
 }

@@ -193,7 +193,7 @@ fn a_failing_script_changes_nothing_and_is_reported_with_its_line() {
     let (code, _, words) = run(&project, &["bootstrap", "--yes"]);
     assert!(code == 1 && words.contains("no luck") && words.contains("cluster.js:3"), "{words}");
     assert!(
-        words.contains("hint: the cluster keeps running; correct cluster.js and run `disco apply`"),
+        words.contains("hint: the cluster keeps running; remove this cause and run `disco apply`"),
         "{words}"
     );
     let (code, screen, _) = run(&project, &["status"]);

@@ -13,9 +13,12 @@
 
 use std::time::{Duration, Instant};
 
-/// The wall-time limit for running without a pause is `TimeLimits::busy` multiplied by this factor.
-/// At that limit the host stops the script, however little CPU time the script got.
-const STARVED_FACTOR: u32 = 6;
+/// How long a script that wants to run may wait for the processor or the disk, without a pause.
+/// Up to this much of such waiting does not count towards `TimeLimits::whole` either.
+pub(super) const STARVED_MAX: Duration = Duration::from_secs(60);
+/// A processor is slow if an executor's start takes more of its time than this.
+const USUAL_START_MAX: Duration = Duration::from_millis(500);
+const SLOWNESS_MAX: u32 = 4;
 
 /// Time limits of one load or hook.
 #[derive(Clone, Copy, Debug)]
@@ -32,11 +35,23 @@ pub(super) struct TimeLimits {
     pub asking_counts: bool,
 }
 
+impl TimeLimits {
+    /// The limits for a processor on which the executor's start has taken this much CPU time. That
+    /// work is always the same, and no script has a part in it.
+    pub(super) fn stretched(self, start_cpu: Duration) -> TimeLimits {
+        let slowness = (start_cpu.div_duration_f32(USUAL_START_MAX) as u32).clamp(1, SLOWNESS_MAX);
+        let total = self.total * slowness;
+        let whole = self.whole.map(|whole| whole + (total - self.total));
+        TimeLimits { busy: self.busy * slowness, total, whole, ..self }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Hung,
     Greedy,
     TooLong,
+    Starved,
 }
 
 /// A stopwatch. `spent` is the time measured up to the last stop, and `since` is the last start if
@@ -72,6 +87,12 @@ pub(super) struct ExecutorSample {
     pub cpu: Duration,
 }
 
+impl ExecutorSample {
+    fn starved_since(self, earlier: ExecutorSample) -> Duration {
+        (self.now - earlier.now).saturating_sub(self.cpu.saturating_sub(earlier.cpu))
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
     bounds: TimeLimits,
@@ -79,6 +100,8 @@ pub(super) struct Clock {
     turn: Option<ExecutorSample>,
     /// CPU time of all earlier runs.
     spent: Duration,
+    /// The rest of their wall time.
+    starved: Duration,
     last: ExecutorSample,
     whole: Watch,
 }
@@ -87,7 +110,14 @@ impl Clock {
     /// Creates a clock for a script that is currently running.
     pub(super) fn new(bounds: TimeLimits, look: ExecutorSample) -> Clock {
         let whole = Watch { spent: Duration::ZERO, since: Some(look.now) };
-        Clock { bounds, turn: Some(look), spent: Duration::ZERO, last: look, whole }
+        Clock {
+            bounds,
+            turn: Some(look),
+            spent: Duration::ZERO,
+            starved: Duration::ZERO,
+            last: look,
+            whole,
+        }
     }
 
     /// Call this when the script reports that it is running, or when the host has sent it a message
@@ -101,6 +131,7 @@ impl Clock {
         self.last = look;
         if let Some(turn) = self.turn.take() {
             self.spent += look.cpu.saturating_sub(turn.cpu);
+            self.starved += look.starved_since(turn);
         }
     }
 
@@ -120,21 +151,24 @@ impl Clock {
         self.poll_deadline().is_some_and(|(at, _)| at <= look.now)
     }
 
-    /// The earliest time at which the script can exceed a limit, and which limit that is. This
-    /// assumes that the script has a processor to itself from now on.
+    /// The earliest time at which the script can exceed a limit, and which limit that is.
     pub(super) fn poll_deadline(&self) -> Option<(Instant, Verdict)> {
         let ExecutorSample { now, cpu } = self.last;
+        let starved = self.turn.map_or(Duration::ZERO, |turn| self.last.starved_since(turn));
         let running = self.turn.map(|turn| {
             let so_far = cpu.saturating_sub(turn.cpu);
-            let hung = (now + left(self.bounds.busy, so_far))
-                .min(turn.now + self.bounds.busy * STARVED_FACTOR);
+            let hung = now + left(self.bounds.busy, so_far);
             let greedy = now + left(self.bounds.total, self.spent + so_far);
-            [(hung, Verdict::Hung), (greedy, Verdict::Greedy)]
+            [
+                (hung, Verdict::Hung),
+                (greedy, Verdict::Greedy),
+                (now + left(STARVED_MAX, starved), Verdict::Starved),
+            ]
         });
         let too_long = self
             .bounds
             .whole
-            .and_then(|limit| self.whole.reaches(limit))
+            .and_then(|limit| self.whole.reaches(limit + (self.starved + starved).min(STARVED_MAX)))
             .map(|at| (at, Verdict::TooLong));
         running.into_iter().flatten().chain(too_long).min_by_key(|(at, _)| *at)
     }
@@ -201,7 +235,11 @@ mod tests {
         assert!(!clock.is_over(at(180, 43)) && clock.is_over(at(500, 107)));
         // Second case: the script gets almost no CPU time. Its process is stopped, or it is blocked
         // and cannot report the pause.
-        let mut clock = Clock::new(bounds, at(0, 7));
-        assert!(!clock.is_over(at(599, 8)) && clock.is_over(at(600, 8)));
+        let mut clock = Clock::new(TimeLimits { whole: Some(MS(30_000)), ..bounds }, at(0, 7));
+        assert!(!clock.is_over(at(59_000, 8)) && clock.is_over(at(60_000, 8)));
+        assert_eq!(clock.poll_deadline(), Some((start + STARVED_MAX, Verdict::Starved)));
+        // Third case: the processor itself is slow.
+        let busy = [20, 1_600, 30_000].map(|start_ms| bounds.stretched(MS(start_ms)).busy);
+        assert_eq!(busy, [100, 300, 400].map(MS));
     }
 }

@@ -18,7 +18,7 @@ use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt, future};
 use serde_json::Value;
 
 use super::{
-    clock::{Clock, ExecutorSample, Verdict},
+    clock::{Clock, ExecutorSample, STARVED_MAX, Verdict},
     options::{HostOps, ScriptOptions},
 };
 use crate::{
@@ -28,9 +28,6 @@ use crate::{
 use disco_model::base::limits::SCRIPT_REQUESTS_MAX;
 use disco_os::{process, syscall, syscall::ChildSetup};
 
-/// How long a new executor may take to report that it is ready, and how long any executor may take
-/// to read a frame.
-const START_MAX: Duration = Duration::from_secs(10);
 /// How much of a dead executor's stderr is read.
 const STDERR_BYTES_MAX: usize = 4096;
 
@@ -56,6 +53,8 @@ pub(super) struct Executor {
     socket: Async<UnixStream>,
     decoder: Decoder,
     pub state: State,
+    /// The CPU time that it has needed to become ready.
+    pub start_cpu: Duration,
 }
 
 /// Why the executor must be killed and reaped.
@@ -122,6 +121,7 @@ impl Executor {
             socket,
             decoder: Decoder::default(),
             state: State::Fresh,
+            start_cpu: Duration::ZERO,
         })
     }
 
@@ -140,7 +140,7 @@ impl Executor {
     /// Sends the start frame and waits until the executor's limits are in force.
     ///
     /// # Errors
-    /// The executor died, or took longer than `START_MAX`.
+    /// The executor died, or took longer than `STARVED_MAX`.
     pub(super) async fn handshake(&mut self, start: &ToChild) -> io::Result<()> {
         let hello = async {
             self.send(start).await?;
@@ -150,10 +150,12 @@ impl Executor {
             }
         };
         let timeout = async {
-            Timer::after(START_MAX).await;
+            Timer::after(STARVED_MAX).await;
             Err(io::Error::from(io::ErrorKind::TimedOut))
         };
-        hello.or(timeout).await
+        hello.or(timeout).await?;
+        self.start_cpu = self.look().cpu;
+        Ok(())
     }
 
     /// Resolves when the executor has closed its end of the socket.
@@ -183,7 +185,8 @@ impl Executor {
             match step {
                 // The script may have used less CPU time than the wall time that has passed, so
                 // check again with the new measurement.
-                Step::Late(verdict) if clock.is_over(look) => {
+                Step::Late(expected) if clock.is_over(look) => {
+                    let verdict = clock.poll_deadline().map_or(expected, |(_, verdict)| verdict);
                     return Err(KillCause::Bound(verdict));
                 }
                 Step::Late(_) => {}
@@ -233,8 +236,8 @@ impl Executor {
     /// process is stopped or dead.
     async fn send_in_time(&mut self, frame: &ToChild) -> Result<(), KillCause> {
         let timeout = async {
-            Timer::after(START_MAX).await;
-            Err(KillCause::Bound(Verdict::Hung))
+            Timer::after(STARVED_MAX).await;
+            Err(KillCause::Bound(Verdict::Starved))
         };
         let send = async { self.send(frame).await.map_err(KillCause::from) };
         send.or(timeout).await

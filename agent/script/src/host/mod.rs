@@ -254,6 +254,7 @@ impl ScriptHost {
         let place = self.place(hook);
         let Some(executor) = self.executor.as_mut() else { return Err(NoAnswer::Idled) };
         executor.state = State::Working;
+        let bounds = bounds.stretched(executor.start_cpu);
         let mut clock = Clock::new(bounds, executor.look());
         let ended = match executor.serve(&request, &mut clock, ops).await {
             Ok(ToHost::Failed { message, stack }) => {
@@ -274,6 +275,9 @@ impl ScriptHost {
                 place,
                 limit: bounds.whole.unwrap_or_default(),
             }),
+            KillCause::Bound(Verdict::Starved) => {
+                NoAnswer::Error(ScriptError::Overloaded { place })
+            }
             KillCause::Talk(source) => NoAnswer::Error(ScriptError::Talk { place, source }),
             KillCause::Gone => exit_reason(place, status, words, self.options.limits.memory_bytes),
         })
@@ -295,6 +299,9 @@ impl ScriptHost {
         let mut executor = Executor::spawn(&self.options).map_err(failed)?;
         if let Err(e) = executor.handshake(&start).await {
             let (status, words) = executor.reap();
+            if e.kind() == io::ErrorKind::TimedOut {
+                return Err(ScriptError::Overloaded { place: self.place(None) });
+            }
             return Err(failed(io::Error::new(e.kind(), format!("{e} ({status}) {words}"))));
         }
         self.executor = Some(executor);

@@ -15,6 +15,9 @@ mod compat;
 pub mod projects;
 mod requests;
 mod seeds;
+mod slow_nodes;
+
+pub use slow_nodes::OVERLOADED_HINT;
 
 use crate::{
     folder::context::{Context, Identity, RESTORING},
@@ -109,6 +112,8 @@ pub enum ConnectionHint {
     Managers,
     /// The client uses the `control.sock` of one node, so it cannot ask another one.
     OtherSocket,
+    /// A node accepts connections, but does not answer in time.
+    Overloaded,
 }
 
 impl ConnectionHint {
@@ -138,6 +143,7 @@ impl ConnectionHint {
                  for good, `disco recover` continues without them; if all are lost, `disco restore` \
                  makes a new cluster from the backups"
             }
+            ConnectionHint::Overloaded => OVERLOADED_HINT,
             ConnectionHint::Busy => "try again when other commands have ended",
             ConnectionHint::Seeds => {
                 "start a node; if the name in .disco/seeds does not lead to it from here, write \
@@ -279,6 +285,20 @@ fn public_addresses(status: &v1::Status, managers: &[NodeId]) -> Option<Vec<Stri
 struct Endpoint {
     address: String,
     grpc: DiscoClient<Channel>,
+    channel: Channel,
+    /// The time for one attempt, once the node has proved slow.
+    patience: Option<Duration>,
+}
+
+impl Endpoint {
+    fn new(channel: Channel) -> Endpoint {
+        Endpoint {
+            address: channel.address().to_owned(),
+            grpc: channel.admin_client(),
+            channel,
+            patience: None,
+        }
+    }
 }
 
 /// What the client needs to connect to an address.
@@ -304,6 +324,7 @@ pub struct Client {
     seeds: Vec<String>,
     /// What to advise if no node can be reached.
     hint: ConnectionHint,
+    is_overloaded: bool,
 }
 
 impl Client {
@@ -372,8 +393,7 @@ impl Client {
 
     pub fn through_socket_with(path: PathBuf, spawner: &Spawner, limits: ChannelLimits) -> Client {
         let channel = Channel::unix(spawner.clone(), path, limits);
-        let endpoint =
-            Endpoint { address: channel.address().to_owned(), grpc: channel.admin_client() };
+        let endpoint = Endpoint::new(channel);
         Client::new(spawner, Key::Socket, vec![endpoint])
     }
 
@@ -406,6 +426,7 @@ impl Client {
             outside: false,
             seeds: Vec::new(),
             hint: ConnectionHint::Start,
+            is_overloaded: false,
         }
     }
 
@@ -432,10 +453,9 @@ impl Client {
     /// The error for a request that no node has answered. `tried`: each address, and why it did not
     /// answer.
     pub fn unanswered(&self, tried: Vec<(String, String)>, remedy: ConnectionHint) -> CallError {
-        let remedy = remedy.max(self.hint);
-        let remedy =
-            if matches!(self.key, Key::Socket) { ConnectionHint::OtherSocket } else { remedy };
-        CallError::Unanswered { tried, remedy }
+        let least =
+            if matches!(self.key, Key::Socket) { ConnectionHint::OtherSocket } else { self.hint };
+        CallError::Unanswered { tried, remedy: remedy.max(least) }
     }
 
     /// Updates the known managers and their addresses from a manager's status.
@@ -479,7 +499,7 @@ impl Client {
                     tls,
                     ChannelLimits::default(),
                 );
-                Endpoint { address: address.clone(), grpc: channel.admin_client() }
+                Endpoint::new(channel)
             };
             self.endpoints.push(kept.unwrap_or_else(made));
         }
@@ -549,6 +569,9 @@ impl Client {
         let mut started = Instant::now();
         let mut pause = PAUSE_FIRST;
         let mut has_asked_seeds = false;
+        let mut timed_out = BTreeSet::new();
+        let mut is_any_prompt = false;
+        self.is_overloaded = false;
         loop {
             let count = self.endpoints.len();
             let mut tried = Vec::with_capacity(count);
@@ -556,10 +579,8 @@ impl Client {
             let mut remedy = ConnectionHint::Start;
             for turn in 0..count {
                 let index = (self.good + turn) % count;
-                let left =
-                    self.time_limits.answered.saturating_sub(started.elapsed()).max(PAUSE_FIRST);
-                let limit =
-                    if attempt_max > ATTEMPT_MAX { attempt_max } else { attempt_max.min(left) };
+                let limit = self.attempt_limit(index, attempt_max, started);
+                let began = Instant::now();
                 let mut answer =
                     with_timeout(limit, attempt(self.endpoints[index].grpc.clone())).await;
                 if let Some(Err(status)) = &answer
@@ -569,6 +590,9 @@ impl Client {
                 {
                     answer = with_timeout(limit, attempt(grpc.clone())).await;
                     self.endpoints[index].grpc = grpc;
+                }
+                if began.elapsed() >= slow_nodes::TIMED_OUT_AFTER {
+                    timed_out.insert(index);
                 }
                 let endpoint = &self.endpoints[index];
                 match answer {
@@ -592,6 +616,8 @@ impl Client {
                         let is_worker =
                             matches!(self.key, Key::Socket) && code_of(&status) == "not_a_manager";
                         reached |= unsent.is_none() && !is_worker;
+                        is_any_prompt |= TransportError::of(&status).is_none()
+                            && began.elapsed() < slow_nodes::TIMED_OUT_AFTER;
                         remedy = remedy.max(ConnectionHint::of(&status));
                         let why =
                             unsent.map_or_else(|| status.message().to_owned(), ToString::to_string);
@@ -604,11 +630,12 @@ impl Client {
                         let why = format!(
                             "no answer within {} s; it is unknown whether the request was carried \
                              out",
-                            attempt_max.as_secs()
+                            limit.as_secs()
                         );
                         return Err(CallError::Unanswered {
                             tried: vec![(endpoint.address.clone(), why)],
-                            remedy: ConnectionHint::Start,
+                            // It has answered the pings all that time.
+                            remedy: ConnectionHint::Overloaded,
                         });
                     }
                     None => {
@@ -620,15 +647,42 @@ impl Client {
             let time_limits =
                 if reached { self.time_limits.answered } else { self.time_limits.unreached };
             if count == 0 || started.elapsed() + pause > time_limits {
+                let suspects = std::mem::take(&mut timed_out);
+                let slow = if is_any_prompt {
+                    Vec::new()
+                } else {
+                    Box::pin(self.slow_among(&suspects)).await
+                };
                 if !std::mem::replace(&mut has_asked_seeds, true) && self.turn_to_seeds().await {
                     started = Instant::now();
                     continue;
+                }
+                if self.give_more_time(&slow) {
+                    started = Instant::now();
+                    continue;
+                }
+                if !slow.is_empty() {
+                    self.is_overloaded = true;
+                    remedy = ConnectionHint::Overloaded;
                 }
                 return Err(self.unanswered(tried, remedy));
             }
             async_io::Timer::after(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
         }
+    }
+
+    /// The time for one attempt at this endpoint, in a request that began at `started`.
+    fn attempt_limit(&self, index: usize, attempt_max: Duration, started: Instant) -> Duration {
+        if let Some(patience) = self.endpoints[index].patience {
+            return attempt_max.max(patience);
+        }
+        // A slow node may have used up the time of the others.
+        if attempt_max > ATTEMPT_MAX || self.endpoints.iter().any(|one| one.patience.is_some()) {
+            return attempt_max;
+        }
+        attempt_max
+            .min(self.time_limits.answered.saturating_sub(started.elapsed()).max(PAUSE_FIRST))
     }
 }
 

@@ -19,16 +19,12 @@ impl Client {
         self.endpoints.retain(|known| !addresses.contains(&known.address));
         let endpoint = |address: String| {
             let tls = trust.client_tls(ExpectedServer::Manager(None));
-            Endpoint {
-                grpc: Channel::tcp(
-                    self.spawner.clone(),
-                    address.clone(),
-                    tls,
-                    ChannelLimits::default(),
-                )
-                .admin_client(),
+            Endpoint::new(Channel::tcp(
+                self.spawner.clone(),
                 address,
-            }
+                tls,
+                ChannelLimits::default(),
+            ))
         };
         self.endpoints.splice(..0, addresses.into_iter().map(endpoint));
         self.good = 0;

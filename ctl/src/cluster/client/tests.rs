@@ -260,7 +260,7 @@ pub fn with_node<T>(
         ));
         let endpoint = |path: &Path| {
             let channel = Channel::unix(spawner.clone(), path.to_owned(), ChannelLimits::default());
-            Endpoint { address: channel.address().to_owned(), grpc: channel.admin_client() }
+            Endpoint::new(channel)
         };
         let endpoints = vec![endpoint(&dir.path().join("dead.sock")), endpoint(&path)];
         let mut client = Client::new(&spawner, Key::Socket, endpoints);
@@ -548,4 +548,33 @@ fn if_no_node_answers_the_error_names_every_address_and_reason() {
             )
         );
     });
+}
+
+#[test]
+fn a_slow_node_gets_more_time_and_no_advice_to_restore() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("slow.sock");
+    let listener = Listener::unix(&path).unwrap();
+    let executor = Arc::new(smol::Executor::new());
+    let spawner = Spawner(executor.clone());
+    let short = slow_nodes::TIMED_OUT_AFTER;
+    let mut client = Client::through_socket(path, &spawner);
+    smol::block_on(executor.run(async {
+        // Nothing serves the socket yet.
+        client.set_time_limits(TimeLimits::both(short + PAUSE_FIRST));
+        let failure = client.write(scale()).await.unwrap_err().failure("cannot scale");
+        assert_eq!(failure.remedy(), Some(OVERLOADED_HINT));
+        assert!(client.is_overloaded());
+
+        let node = FalseNode::default();
+        node.answers.lock().unwrap().extend((0..8).map(|_| Ok(7)));
+        let service = Routes::new(&ServerLimits::default()).disco(Arc::new(node));
+        let _serving = executor.spawn(async move {
+            // The delay is what is tested: it is longer than all usual limits.
+            async_io::Timer::after(TimeLimits::default().answered + short).await;
+            proto::serve(spawner, listener, service, ServerLimits::default()).await
+        });
+        client.set_time_limits(TimeLimits::default());
+        assert_eq!(client.write(scale()).await.unwrap().index, 7);
+    }));
 }

@@ -421,6 +421,7 @@ mod tests {
             kernel: "6.6.31".into(),
             controllers: Some("cpu io\n".into()),
             wall_ms: 60_000,
+            swap: None,
         });
         let public =
             Some(v1::PublicPorts { problem: "port 80 is in use".into(), ..Default::default() });

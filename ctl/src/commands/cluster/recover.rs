@@ -9,7 +9,7 @@
 //! the user must type the cluster's name to confirm that those managers are gone.
 
 use crate::{
-    cluster::client::{Client, RESTORE_HINT, TimeLimits},
+    cluster::client::{Client, OVERLOADED_HINT, RESTORE_HINT, TimeLimits},
     commands::session::ClusterSession,
     folder::{
         context::JOURNAL,
@@ -51,12 +51,14 @@ pub async fn run(
     let _lock = if session.context.socket.is_none() { Some(session.context.lock()?) } else { None };
     let (mut clients, asked) = clients(&session, spawner)?;
     let mut found = Vec::new();
+    let mut is_any_slow = false;
     let mut silent = Vec::new();
     for (place, client) in clients.iter_mut().enumerate() {
         match client.recover(Vec::new()).await {
             Ok(reply) => found.push((place, reply)),
             Err(error) if error.has_leader() => return Err(error.failure(WHAT)),
             Err(error) => {
+                is_any_slow |= client.is_overloaded();
                 silent.push(format!("{}: {}", asked[place], error.failure(WHAT).in_one_line()))
             }
         }
@@ -65,6 +67,9 @@ pub async fn run(
         found.iter().map(|(_, reply)| survivor_of(reply)).collect();
     let Some((chosen, lost)) = find_survivor(&survivors) else {
         let failure = silent.into_iter().fold(Failure::negative(WHAT), Failure::because);
+        if is_any_slow {
+            return Err(failure.hint(OVERLOADED_HINT));
+        }
         return Err(failure.hint(format!(
             "run `disco --socket DATA_DIR/control.sock recover` on the machine of a manager that \
              still runs; {RESTORE_HINT}"

@@ -320,9 +320,9 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
     let failure = Failure::negative("the cluster does not answer")
         .because(format!("no leader within {} s", COME_BACK_MAX.as_secs()));
     let failure = failures.into_iter().fold(failure, |all, one| all.because(one.in_one_line()));
-    Err(failure.hint(format!(
+    Err(failure.hint(project.silence_hint(format!(
         "if most managers are lost permanently, use `disco recover`; {RESTORE_HINT}"
-    )))
+    ))))
 }
 
 /// Uninstalls the node from every host that may have one. If that fails on a host, continues with

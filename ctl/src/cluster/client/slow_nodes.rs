@@ -1,0 +1,74 @@
+//! Tells a slow server from a dead one, and gives it more time.
+//!
+//! The first attempts are short, so that a manager that hangs does not keep a request from the
+//! others. Only if none has answered does the client wait for those that accept connections.
+
+use super::{Client, Endpoint, TimeLimits};
+use crate::terminal::out::Out;
+use proto::{
+    v1::{self, read_reply, read_request},
+    with_timeout,
+};
+use std::{collections::BTreeSet, time::Duration};
+
+/// An attempt that fails after this long has run into one of the time limits.
+pub(super) const TIMED_OUT_AFTER: Duration = Duration::from_millis(2_500);
+/// The further time for all slow nodes together.
+const PATIENCE: Duration = Duration::from_secs(45);
+const PROBE_MAX: Duration = Duration::from_secs(1);
+
+pub const OVERLOADED_HINT: &str = "the server accepts connections, so it runs, but it seems overloaded: try again in a minute. \
+     `free -m` and `top` there show what takes its memory or processor; if you cannot log in, \
+     reboot it";
+
+impl Client {
+    /// Whether the last request has failed because the nodes were slow.
+    pub fn is_overloaded(&self) -> bool {
+        self.is_overloaded
+    }
+
+    /// Which of these endpoints run, and merely need more time.
+    pub(super) async fn slow_among(&self, timed_out: &BTreeSet<usize>) -> Vec<usize> {
+        let mut slow = Vec::new();
+        for index in timed_out {
+            let endpoint = &self.endpoints[*index];
+            if with_timeout(PROBE_MAX, endpoint.channel.is_accepted()).await != Some(true) {
+                continue;
+            }
+            if with_timeout(PROBE_MAX, endpoint.waits_for_leader()).await == Some(true) {
+                return Vec::new();
+            }
+            slow.push(*index);
+        }
+        slow
+    }
+
+    /// Raises the time limits of these endpoints for all further requests. Returns false if they
+    /// have had that time already, or if the caller wants a quick answer.
+    pub(super) fn give_more_time(&mut self, slow: &[usize]) -> bool {
+        let is_hurried = self.time_limits.answered < TimeLimits::default().answered;
+        if is_hurried || slow.iter().all(|index| self.endpoints[*index].patience.is_some()) {
+            return false;
+        }
+        let patience = (PATIENCE / slow.len() as u32).max(TimeLimits::default().answered);
+        for index in slow {
+            let endpoint = &mut self.endpoints[*index];
+            let seconds = patience.as_secs();
+            Out::new(false).say(format!("{} is slow; waiting up to {seconds} s", endpoint.address));
+            *endpoint = Endpoint::new(endpoint.channel.with_patience(patience));
+            endpoint.patience = Some(patience);
+        }
+        self.good = slow[0];
+        true
+    }
+}
+
+impl Endpoint {
+    /// Such a node holds requests back too, although it is not slow.
+    async fn waits_for_leader(&self) -> bool {
+        let query = Some(read_request::Query::Status(v1::StatusQuery {}));
+        let reply = self.grpc.clone().read(v1::ReadRequest { stale: true, query }).await;
+        let result = reply.ok().and_then(|reply| reply.into_inner().result);
+        matches!(result, Some(read_reply::Result::Status(status)) if status.leader.is_none())
+    }
+}
