@@ -234,7 +234,7 @@ declare class Cluster {
   healthy(): Promise<boolean>;
   // ---- the steps of a bootstrap (client.js). If a step was interrupted, call it again: it continues where it stopped.
   set_key_pair(pair: { private: string; public: string }): Promise<void>;
-  start_instance(options?: { image?: string; instance_type?: string; spot?: boolean; disk?: Size }): Promise<Instance>;
+  start_instance(options?: { image?: string; instance_type?: string; spot?: boolean; disk?: Size; cpu_credits?: "standard" | "unlimited" }): Promise<Instance>;
   attach_ip(): Promise<string>;
   primary_ip(): Promise<string>;
   ssh_install(): Promise<void>;

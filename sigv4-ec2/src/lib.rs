@@ -99,7 +99,9 @@ pub use ops::{
     images::{Architecture, Image, UBUNTU_OWNER, UBUNTU_OWNER_CHINA, UBUNTU_OWNER_US_GOV},
     instances::{Instance, InstanceState, StateChange},
     keys::KeyPair,
-    launch::{CLIENT_TOKEN_CHARS_MAX, Market, RootDisk, RunInstances, USER_DATA_BYTES_MAX},
+    launch::{
+        CLIENT_TOKEN_CHARS_MAX, CpuCredits, Market, RootDisk, RunInstances, USER_DATA_BYTES_MAX,
+    },
     machines::{InstanceStatus, InstanceType, SpotPrice},
     networks::{Subnet, Vpc},
     tags::Tagged,

@@ -81,6 +81,30 @@ pub enum Market {
     },
 }
 
+/// What a burstable instance (T2, T3, T3a, T4g) does when it has used up its CPU credits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CpuCredits {
+    /// It slows down to its baseline.
+    Standard,
+    /// It keeps its speed, and Amazon charges for the further CPU time.
+    Unlimited,
+}
+
+impl CpuCredits {
+    /// EC2's name for the mode.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            CpuCredits::Standard => "standard",
+            CpuCredits::Unlimited => "unlimited",
+        }
+    }
+
+    /// The reverse of [`CpuCredits::as_str`].
+    pub fn parse(name: &str) -> Option<CpuCredits> {
+        [CpuCredits::Standard, CpuCredits::Unlimited].into_iter().find(|mode| mode.as_str() == name)
+    }
+}
+
 impl RunInstances {
     /// One instance on demand, with the defaults that the fields describe.
     pub fn new(
@@ -201,9 +225,24 @@ impl Client {
     ///
     /// [`Error::Parameter`] if the user data, the client token or the count is invalid.
     pub fn run_instances(&self, launch: &RunInstances) -> Result<Vec<Instance>, Error> {
+        self.run_instances_with_credits(launch, None)
+    }
+
+    /// Like [`Client::run_instances`], with the credit mode of a burstable type. `None` means the
+    /// account's default.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::run_instances`]. EC2 refuses a mode for a type that is not burstable.
+    pub fn run_instances_with_credits(
+        &self,
+        launch: &RunInstances,
+        credits: Option<CpuCredits>,
+    ) -> Result<Vec<Instance>, Error> {
         launch.check()?;
         let mut form = self.form(ACTION);
         launch.write(&mut form);
+        form.put_some("CreditSpecification.CpuCredits", credits.map(CpuCredits::as_str));
         self.ask(&form, Idempotency::Idempotent, |reply| {
             reply.each("instancesSet", instances::read)
         })

@@ -5,7 +5,7 @@ use disco_model::{
     base::ids::OperationId,
     machines::instance::parameter::{SPOT, ZONE},
 };
-use sigv4_ec2::{Client, Error, ErrorCode, Instance, Market, RootDisk, RunInstances};
+use sigv4_ec2::{Client, CpuCredits, Error, ErrorCode, Instance, Market, RootDisk, RunInstances};
 use std::collections::BTreeMap;
 
 /// The type of the root disk. The disk is encrypted regardless of the image's settings, and is
@@ -60,12 +60,16 @@ pub(super) fn request(
 /// Sends the request. The network interface gets the cluster's tag, because a node may move the
 /// public address only to resources with that tag. A role that the user or an earlier `disco` has
 /// written may not allow tagging it; the machine is then launched without that tag.
-pub(super) fn run(client: &Client, mut request: RunInstances) -> Result<Vec<Instance>, Error> {
+pub(super) fn run(
+    client: &Client,
+    mut request: RunInstances,
+    credits: Option<CpuCredits>,
+) -> Result<Vec<Instance>, Error> {
     request.tags_interface = true;
-    match client.run_instances(&request) {
+    match client.run_instances_with_credits(&request, credits) {
         Err(error) if error.code() == Some(&ErrorCode::UnauthorizedOperation) => {
             request.tags_interface = false;
-            client.run_instances(&request)
+            client.run_instances_with_credits(&request, credits)
         }
         launched => launched,
     }

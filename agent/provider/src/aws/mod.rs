@@ -45,6 +45,8 @@ pub mod parameter {
     /// `arm64` or `x86_64`.
     pub const ARCHITECTURE: &str = "architecture";
     pub const INSTANCE_TYPE: &str = "instance_type";
+    /// `standard` or `unlimited`; if missing, the account decides.
+    pub const CPU_CREDITS: &str = "cpu_credits";
     /// The device name of the image's root disk, for example `/dev/sda1`.
     pub(crate) const ROOT_DEVICE: &str = "root_device";
     /// Size of the root disk in GiB; if missing, the disk is as large as the image.
@@ -159,7 +161,7 @@ impl AwsProvider {
         }
         let request =
             launch::request(operation, ordinal, &self.cluster_name, parameters, user_data)?;
-        match launch::run(&self.client, request) {
+        match launch::run(&self.client, request, site::cpu_credits(parameters)) {
             Ok(made) => match made.first() {
                 Some(instance) => launched(operation, instance),
                 None => Err(ProviderError::Answer {

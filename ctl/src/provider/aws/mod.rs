@@ -56,7 +56,10 @@ use disco_model::{
 use disco_os::digest::Digest;
 use disco_provider::{
     AwsProvider, FirstLaunch, LaunchedInstance, Provider as Machines, ProviderError,
-    aws::{is_too_early, parameter, remedy, site::MachineChoice},
+    aws::{
+        is_too_early, parameter, remedy,
+        site::{MachineChoice, cpu_credits},
+    },
 };
 use proto::v1::{self, write_request};
 use serde_json::{Value, json};
@@ -316,6 +319,7 @@ impl ProviderBackend for Aws {
         prices::sum(
             parameters.get(parameter::INSTANCE_TYPE)?,
             parameters.get(parameter::DISK)?.parse().ok()?,
+            cpu_credits(&parameters),
             nodes,
         )
     }
@@ -645,6 +649,7 @@ fn machine_choice(args: &Value) -> MachineChoice {
         image: text("image"),
         instance_type: text("instance_type"),
         spot: args["spot"].as_bool().unwrap_or(false),
+        cpu_credits: args["cpu_credits"].as_str().and_then(sigv4_ec2::CpuCredits::parse),
         disk_gib: args["disk"].as_u64().and_then(|bytes| u32::try_from(bytes.div_ceil(GIB)).ok()),
     }
 }

@@ -1,4 +1,4 @@
-//! Changes the type, the image or the disk of a running cluster's new machines.
+//! Changes the type, the image, the disk or the credit mode of a running cluster's new machines.
 
 use super::{
     changes::sets_role, failed, first_machine::ARCHITECTURES, machine_choice, notes::AwsRecord,
@@ -6,10 +6,16 @@ use super::{
 };
 use crate::{folder::setup, project::Project, terminal::message::Failure};
 use disco_model::machines::instance::parameter::{SPOT, ZONES};
-use disco_provider::aws::{parameter, site::MachineChoice};
+use disco_provider::aws::{
+    parameter,
+    site::{MachineChoice, cpu_credits},
+};
 use proto::v1::{ConfigureRequest, write_request::Op};
 use serde_json::Value;
 use std::collections::BTreeMap;
+
+/// The leaders of earlier kinds would launch machines without the mode.
+const CPU_CREDITS_KIND: u32 = 11;
 
 /// What client.js leaves out stays as it is, so a new default of a release changes no cluster.
 pub(super) fn differs(launch: &BTreeMap<String, String>, args: &Value) -> bool {
@@ -24,12 +30,26 @@ pub(super) fn differs(launch: &BTreeMap<String, String>, args: &Value) -> bool {
     given
         .into_iter()
         .any(|(name, value)| value.zip(launch.get(name)).is_some_and(|(value, now)| value != *now))
+        || changes_credits(launch, args)
+}
+
+fn changes_credits(launch: &BTreeMap<String, String>, args: &Value) -> bool {
+    machine_choice(args).cpu_credits.is_some_and(|mode| cpu_credits(launch) != Some(mode))
 }
 
 pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Failure> {
     let mut notes = AwsRecord::read(&project.context)?;
     if notes.taking_over || !differs(&notes.parameters, args) {
         return Ok(());
+    }
+    if changes_credits(&notes.parameters, args)
+        && project
+            .status_if_any()
+            .await?
+            .is_some_and(|status| status.kinds_allowed < CPU_CREDITS_KIND)
+    {
+        return Err(Failure::negative("the cluster's release does not know `cpu_credits`")
+            .hint("run `disco upgrade` first, and finish the upgrade"));
     }
     let aws = provider(project)?;
     let given = machine_choice(args);
@@ -39,6 +59,7 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
         disk_gib: given.disk_gib.or(now(parameter::DISK).and_then(|gib| gib.parse().ok())),
         spot: args["spot"].as_bool().unwrap_or(now(SPOT).is_some_and(|spot| spot == "true")),
         image: given.image,
+        cpu_credits: given.cpu_credits,
     };
     // The present image stays if the new type can run it.
     let kept = aws.resolve(&MachineChoice {
@@ -77,8 +98,11 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
     notes.write(&project.context)?;
     let [kind, image, disk] = [parameter::INSTANCE_TYPE, parameter::IMAGE, parameter::DISK]
         .map(|name| &notes.parameters[name]);
+    let credits = cpu_credits(&notes.parameters)
+        .map(|mode| format!(" ({} CPU credits)", mode.as_str()))
+        .unwrap_or_default();
     project.progress.line(format!(
-        "new machines are of type {kind}, with image {image} and {disk} GiB; {}",
+        "new machines are of type {kind}{credits}, with image {image} and {disk} GiB; {}",
         crate::provider::REPLACE
     ));
     Ok(())

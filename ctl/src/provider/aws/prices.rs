@@ -5,7 +5,8 @@
 //! 2025 (aws.amazon.com/ec2/pricing, "On-Demand", and aws.amazon.com/ebs/pricing,
 //! aws.amazon.com/vpc/pricing). Most other regions cost more.
 
-use disco_provider::aws::site::{DISK_GIB, INSTANCE_TYPE, MachineChoice};
+use disco_provider::aws::site::{DISK_GIB, INSTANCE_TYPE, MachineChoice, is_burstable};
+use sigv4_ec2::CpuCredits;
 
 const AS_OF: &str = "us-east-1, June 2025";
 const HOURS_A_MONTH: f64 = 730.0;
@@ -47,10 +48,45 @@ fn address() -> f64 {
     ADDRESS_AN_HOUR * HOURS_A_MONTH
 }
 
+/// What CPU credits add in a month to one `unlimited` machine that is always busy; `None` for a
+/// type that is not in the table.
+fn most_for_credits(kind: &str) -> Option<f64> {
+    let (family, size) = kind.split_once('.')?;
+    let cpu_an_hour = match family {
+        "t4g" => 0.04,
+        "t3" | "t3a" => 0.05,
+        _ => return None,
+    };
+    // The baseline is the part of each vCPU that the price includes.
+    let (cpus, baseline) = match size {
+        "nano" => (2.0, 0.05),
+        "micro" => (2.0, 0.1),
+        "small" | "medium" => (2.0, 0.2),
+        "large" => (2.0, 0.3),
+        "xlarge" => (4.0, 0.4),
+        "2xlarge" => (8.0, 0.4),
+        _ => return None,
+    };
+    Some(cpus * (1.0 - baseline) * cpu_an_hour * HOURS_A_MONTH)
+}
+
+/// `None`: CPU credits cost nothing. By default, only T2 launches as `standard`.
+fn credits(kind: &str, mode: Option<CpuCredits>, nodes: u32) -> Option<String> {
+    let usual = if kind.starts_with("t2.") { CpuCredits::Standard } else { CpuCredits::Unlimited };
+    if !is_burstable(kind) || mode.unwrap_or(usual) == CpuCredits::Standard {
+        return None;
+    }
+    let amount = most_for_credits(kind).map_or("an unknown amount".into(), |price| {
+        format!("up to ${:.2} a month", price * f64::from(nodes))
+    });
+    Some(format!("CPU credits add {amount} if the machines are busy"))
+}
+
 /// The sum of [`bill`]; `None` for a type that is not in the table.
-pub fn sum(kind: &str, gib: u32, nodes: u32) -> Option<String> {
+pub fn sum(kind: &str, gib: u32, mode: Option<CpuCredits>, nodes: u32) -> Option<String> {
+    let credits = credits(kind, mode, nodes).map(|text| format!("; {text}")).unwrap_or_default();
     Some(format!(
-        "about ${:.2} a month ({kind}, on demand; prices of {AS_OF})",
+        "about ${:.2} a month ({kind}, on demand; prices of {AS_OF}){credits}",
         (machine(kind)? + disk(gib) + address()) * f64::from(nodes)
     ))
 }
@@ -65,11 +101,21 @@ pub fn bill(choice: &MachineChoice, nodes: u32) -> String {
     let paid = if choice.spot { "spot, at most" } else { "on demand" };
     let shown = machines.map_or("price unknown".to_owned(), |price| format!("${price:.2} a month"));
     let sum = machines.map_or("more than ".to_owned(), |_| "about ".to_owned());
+    let credits = match credits(kind, choice.cpu_credits, nodes) {
+        Some(text) => format!(
+            "  {text}; `cpu_credits: \"standard\"` in `start_instance` slows them down instead\n"
+        ),
+        None if is_burstable(kind) => {
+            "  CPU credits add nothing: a machine that stays busy is slowed down\n".into()
+        }
+        None => String::new(),
+    };
     format!(
         "+ {nodes} x {kind}, {paid}: {shown}\n+ {nodes} x disk of {gib} GiB, encrypted: \
          ${disks:.2} a month\n+ {nodes} x public IPv4 address, one of which is the cluster's own: \
          ${addresses:.2} a month\n+ key pair, security group, role: free\n= {sum}${:.2} a \
-         month\n\x20 prices of {AS_OF}, on demand, without traffic; Amazon's bill may differ\n",
+         month\n{credits}  prices of {AS_OF}, on demand, without traffic; Amazon's bill may \
+         differ\n",
         machines.unwrap_or(0.0) + disks + addresses
     )
 }
@@ -79,12 +125,29 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_plan_names_what_cpu_credits_can_add() {
+        for (kind, cpu_credits, added) in [
+            ("t4g.micro", None, Some("up to $105.12 a month")),
+            ("t3.nano", Some(CpuCredits::Unlimited), Some("up to $138.70 a month")),
+            ("t4g.micro", Some(CpuCredits::Standard), Some("nothing")),
+            ("t2.micro", Some(CpuCredits::Unlimited), Some("an unknown amount")),
+            ("c7g.large", None, None),
+        ] {
+            let instance_type = Some(kind.into());
+            let text = bill(&MachineChoice { instance_type, cpu_credits, ..Default::default() }, 2);
+            let line = format!("CPU credits add {}", added.unwrap_or_default());
+            assert_eq!(text.contains(&line), added.is_some(), "{text}");
+        }
+        assert!(sum(INSTANCE_TYPE, DISK_GIB, None, 1).is_some_and(|sum| sum.contains("$52.56")));
+    }
+
+    #[test]
     fn the_price_of_three_small_machines_is_shown() {
         let text = bill(&MachineChoice::default(), 3);
         assert!(text.contains("+ 3 x t4g.micro, on demand: $18.40 a month"), "{text}");
         assert!(text.contains("= about $31.27 a month\n"), "{text}");
         assert!(
-            sum(INSTANCE_TYPE, DISK_GIB, 3)
+            sum(INSTANCE_TYPE, DISK_GIB, None, 3)
                 .is_some_and(|sum| sum.starts_with("about $31.27 a month"))
         );
         let unknown =

@@ -37,7 +37,9 @@ struct Price {
 impl CloudOffer {
     /// `args`: the arguments of `start_instance`. Changes nothing in the cloud.
     pub fn ask(cloud: &Cloud, args: &Value) -> Result<CloudOffer, Failure> {
-        if let Some(option) = ["spot", "disk"].into_iter().find(|option| !args[option].is_null()) {
+        if let Some(option) =
+            ["spot", "disk", "cpu_credits"].into_iter().find(|option| !args[option].is_null())
+        {
             return Err(Failure::error(format!(
                 "start_instance() has no option `{option}` with a ScriptProvider"
             ))

@@ -98,7 +98,11 @@ impl AwsProvider {
             &parameters,
             String::new(),
         ) {
-            note("ec2:RunInstances", false, launch::run(&dry, request).err());
+            note(
+                "ec2:RunInstances",
+                false,
+                launch::run(&dry, request, super::cpu_credits(&parameters)).err(),
+            );
         }
         note(
             "ec2:TerminateInstances",

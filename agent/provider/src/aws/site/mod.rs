@@ -22,7 +22,7 @@ pub use network::PortChanges;
 use super::{AwsProvider, error::aws_error, parameter, tags};
 use crate::ProviderError;
 use disco_model::machines::instance::parameter::SPOT;
-use sigv4_ec2::{Architecture, Image};
+use sigv4_ec2::{Architecture, CpuCredits, Image};
 use std::collections::BTreeMap;
 
 /// Two vCPUs and 1 GiB for about six dollars a month. Disco's own memory limits are designed for
@@ -40,6 +40,19 @@ pub struct MachineChoice {
     pub instance_type: Option<String>,
     pub spot: bool,
     pub disk_gib: Option<u32>,
+    /// `None`: the account decides.
+    pub cpu_credits: Option<CpuCredits>,
+}
+
+/// Whether machines of this type have CPU credits.
+pub fn is_burstable(kind: &str) -> bool {
+    matches!(kind.split('.').next(), Some("t2" | "t3" | "t3a" | "t4g"))
+}
+
+/// The mode that these launch parameters ask for. It may be left over from an earlier type.
+pub fn cpu_credits(parameters: &BTreeMap<String, String>) -> Option<CpuCredits> {
+    let mode = CpuCredits::parse(parameters.get(parameter::CPU_CREDITS)?)?;
+    is_burstable(parameters.get(parameter::INSTANCE_TYPE)?).then_some(mode)
 }
 
 /// The user to log in as (EC2 User Guide, "Default user name for AMIs").
@@ -71,6 +84,10 @@ impl AwsProvider {
         choice: &MachineChoice,
     ) -> Result<BTreeMap<String, String>, ProviderError> {
         let kind = choice.instance_type.clone().unwrap_or_else(|| INSTANCE_TYPE.into());
+        if choice.cpu_credits.is_some() && !is_burstable(&kind) {
+            let what = format!("instance type {kind} has no CPU credits: remove `cpu_credits`");
+            return Err(ProviderError::Answer { what });
+        }
         let types = self
             .client
             .describe_instance_types(std::slice::from_ref(&kind))
@@ -101,6 +118,9 @@ impl AwsProvider {
         ]
         .map(|(name, value)| (name.to_owned(), value))
         .into();
+        if let Some(mode) = choice.cpu_credits {
+            parameters.insert(parameter::CPU_CREDITS.into(), mode.as_str().into());
+        }
         if let Some(endpoint) = &self.endpoint {
             parameters.insert(parameter::ENDPOINT.into(), endpoint.clone());
         }

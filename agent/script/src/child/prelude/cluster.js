@@ -68,12 +68,13 @@
     }
     async start_instance(options = {}) {
       only_in_client("cluster.start_instance()");
-      const o = known("start_instance()", options, ["image", "instance_type", "spot", "disk"]);
+      const o = known("start_instance()", options, ["image", "instance_type", "spot", "disk", "cpu_credits"]);
       const args = {};
       if (o.image !== undefined) args.image = text("`image`", o.image);
       if (o.instance_type !== undefined) args.instance_type = text("`instance_type`", o.instance_type);
       if (o.spot !== undefined) args.spot = oneOf("`spot`", o.spot, [true, false]);
       if (o.disk !== undefined) args.disk = size("`disk`", o.disk);
+      if (o.cpu_credits !== undefined) args.cpu_credits = oneOf("`cpu_credits`", o.cpu_credits, ["standard", "unlimited"]);
       return this.#host("cluster.start_instance", args);
     }
     attach_ip() {
