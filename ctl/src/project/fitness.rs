@@ -14,6 +14,8 @@ use std::ops::RangeInclusive;
 const KERNEL_MIN: (u32, u32) = (5, 12);
 const DISK_FREE_MIN: u64 = 1 << 30;
 const MEMORY_FREE_MIN: u64 = 64 << 20;
+/// A larger machine needs swap only if less than a tenth of its memory is left.
+const SMALL_MEMORY: u64 = 2 << 30;
 /// The same limit as the cluster has for its nodes.
 const CLOCK_OFF_MAX_MS: u64 = 10_000;
 
@@ -28,6 +30,7 @@ echo "seconds=$(date +%s)"
 [ -d /var/lib/disco ] && data=/var/lib/disco || data=/var/lib
 df -Pk $data 2>/dev/null | { read -r _; read -r _ _ _ free _; echo "disk_kib=$free"; }
 sed -n 's/^MemAvailable: *\([0-9]*\).*/memory_kib=\1/p' /proc/meminfo
+sed -n 's/^MemTotal: *\([0-9]*\).*/total_kib=\1/p; s/^SwapTotal: *\([0-9]*\).*/swap_kib=\1/p' /proc/meminfo
 [ -d /run/systemd/system ] || echo missing=systemd
 for tool in useradd setpriv sha256sum; do command -v $tool >/dev/null || echo "missing=$tool"; done
 "#;
@@ -41,6 +44,8 @@ pub struct MachineFacts {
     pub controllers: Option<String>,
     pub disk_free: Option<u64>,
     pub memory_free: Option<u64>,
+    pub memory: Option<u64>,
+    pub swap: Option<u64>,
     /// How far its clock is ahead of this machine's clock.
     pub ahead_ms: i64,
     /// What the installation needs and does not find.
@@ -72,11 +77,34 @@ impl MachineFacts {
                 }
                 "disk_kib" => facts.disk_free = times(1024),
                 "memory_kib" => facts.memory_free = times(1024),
+                "total_kib" => facts.memory = times(1024),
+                "swap_kib" => facts.swap = times(1024),
                 "missing" => facts.missing.push(value.into()),
                 _ => {}
             }
         }
         facts
+    }
+
+    /// For a small or full machine without swap, if its disk has room for a swap file.
+    pub fn swap_advice(&self, name: &str) -> Option<Finding> {
+        let memory = self.memory?;
+        if self.swap? > 0 || (memory > SMALL_MEMORY && self.memory_free? >= memory / 10) {
+            return None;
+        }
+        let spare = self.disk_free?.saturating_sub(DISK_FREE_MIN);
+        let mib = [2048u64, 1024, 512, 256]
+            .into_iter()
+            .find(|mib| mib << 20 <= spare.min(memory.saturating_mul(2)))?;
+        let what = format!(
+            "{name} has {} of memory and no swap, so a build or a short peak can get a task killed",
+            size(memory)
+        );
+        let remedy = format!(
+            "run this there as root: `fallocate -l {mib}M /swapfile && chmod 600 /swapfile && \
+             mkswap /swapfile && swapon /swapfile && echo '/swapfile none swap sw 0 0' >>/etc/fstab`"
+        );
+        Some(Finding::warning("no_swap", Failure::negative(plain(&what)).hint(remedy)))
     }
 
     /// `name`: like `host 10.0.0.1`.
@@ -229,6 +257,26 @@ mod tests {
     }
 
     #[test]
+    fn swap_is_advised_where_it_would_help() {
+        let small = "total_kib=990000\nmemory_kib=800000\nswap_kib=0\ndisk_kib=5000000\n";
+        for (change, file) in [
+            ("", Some("1024M")),
+            ("disk_kib=1700000", Some("512M")),
+            ("total_kib=16000000", Some("2048M")),
+            ("total_kib=4000000", None),
+            ("disk_kib=900000", None),
+            ("swap_kib=500000", None),
+            ("swap_kib=", None),
+        ] {
+            let advice =
+                MachineFacts::parse(&format!("{small}{change}"), &(0..=0)).swap_advice("n1");
+            let remedy = advice.as_ref().and_then(|advice| advice.failure.remedy());
+            let size = remedy.and_then(|remedy| remedy.split(' ').find(|word| word.ends_with('M')));
+            assert_eq!(size, file, "{change}");
+        }
+    }
+
+    #[test]
     fn the_script_finds_what_this_process_finds() {
         let before = crate::terminal::out::now_ms();
         let output =
@@ -238,6 +286,8 @@ mod tests {
             &(before - 1000..=crate::terminal::out::now_ms()),
         );
         let own = MachineFacts::of_this_machine();
+        let memory = machine::memory_state();
+        assert_eq!((probed.memory, probed.swap), (Some(memory.total), Some(memory.swap_total)));
         assert_eq!(
             (probed.kernel, probed.controllers.as_deref(), probed.ahead_ms),
             (own.kernel, own.controllers.as_deref().map(str::trim), 0)

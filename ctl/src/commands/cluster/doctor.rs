@@ -310,10 +310,13 @@ fn machines(
             controllers: host.controllers,
             disk_free: (used.disk > 0).then_some(used.disk_free),
             memory_free: (used.memory > 0).then(|| used.memory.saturating_sub(used.memory_used)),
+            memory: (used.memory > 0).then_some(used.memory),
+            swap: host.swap,
             ahead_ms: if is_leader { ahead_ms(host.wall_ms, asked_ms) } else { 0 },
             missing: Vec::new(),
         };
         found.extend(facts.findings(&name));
+        found.extend(facts.swap_advice(&name));
         if let Some(public) = used.public.as_ref().filter(|public| !public.problem.is_empty()) {
             let failure =
                 Failure::negative(format!("{name} does not take all clients of public services"))

@@ -99,7 +99,9 @@ async fn one(
             )];
         }
     };
-    let mut found = facts.findings(&format!("host {}", entry.address));
+    let name = format!("host {}", entry.address);
+    let mut found = facts.findings(&name);
+    found.extend(facts.swap_advice(&name));
     let checks = [
         (
             "program",
