@@ -69,13 +69,20 @@ fn the_only_machine_is_replaced_by_one_of_another_type() {
     project.ok(&["bootstrap", "--yes"]);
     project.write(
         "client.js",
-        &project.read("client.js").replace(".micro\"", ".small\", disk: \"12GiB\""),
+        &project
+            .read("client.js")
+            .replace(".micro\"", ".small\", disk: \"12GiB\", cpu_credits: \"standard\""),
     );
     project.ok(&["bootstrap", "--yes"]);
     project.ok(&["instance", "replace", "--yes"]);
     let types: Vec<String> =
         project.instances().into_iter().map(|instance| instance.instance_type).collect();
     assert!(matches!(&types[..], [kind] if kind.ends_with(".small")), "{types:?}");
+    let has_mode = |launch: &serde_json::Value| {
+        launch["form"].to_string().contains("CreditSpecification.CpuCredits=standard")
+    };
+    let launches = cloud.seen("RunInstances");
+    assert!(!has_mode(&launches[0]) && launches.last().is_some_and(has_mode), "{launches:?}");
     assert_eq!(project.ready(), 1);
     project.ok(&["destroy", "--yes"]);
 }
