@@ -31,8 +31,9 @@ coded! {
         NodeDiskFull = "node_disk_full" { node: String, free: u64, disk: Option<String> },
         NodeInodesFull = "node_inodes_full" { node: String, disk: String },
         /// `killed`: the tasks that have lately lost processes. `largest`: tasks with their sizes.
-        /// `is_share`: the tasks have used up what the node lends them.
-        NodeOutOfMemory = "node_out_of_memory" { node: String, available: u64, is_stalling: bool, is_share: bool, killed: Vec<String>, largest: Vec<String> },
+        /// `is_share`: the tasks have used up what the node lends them. `by_others`: programs
+        /// outside of the cluster have most of the memory.
+        NodeOutOfMemory = "node_out_of_memory" { node: String, available: u64, is_stalling: bool, is_share: bool, by_others: bool, killed: Vec<String>, largest: Vec<String> },
         /// The task has reached its own limit.
         TaskOutOfMemory = "task_out_of_memory" { service: String, task: String, node: String, limit: Option<u64> },
         NodeDiskFails = "node_disk_fails" { node: String, disk: String, why: String },
@@ -418,7 +419,15 @@ impl fmt::Display for Problem {
                      df {node}` shows what has many files"
                 )
             }
-            NodeOutOfMemory { node, available, is_stalling, is_share, killed, largest } => {
+            NodeOutOfMemory {
+                node,
+                available,
+                is_stalling,
+                is_share,
+                by_others,
+                killed,
+                largest,
+            } => {
                 let left = size(*available);
                 match (is_stalling, is_share) {
                     (true, _) => write!(f, "node {node} stalls for lack of memory ({left} left)")?,
@@ -430,6 +439,9 @@ impl fmt::Display for Problem {
                 }
                 if !largest.is_empty() {
                     write!(f, "; its largest tasks are {}", largest.join(", "))?;
+                }
+                if *by_others {
+                    return write!(f, "; other programs take most of it: `top` there shows them");
                 }
                 let more = if *is_share {
                     "raise `memory` in its disco.toml"

@@ -3,11 +3,14 @@
 use crate::drivers::{inbox::ReplicaHandle, runtime::exec::RunnerHandle};
 use async_io::Timer;
 use disco_model::{
-    cluster::{memory::MemoryReport, node_memory::NodeMemory},
+    cluster::{
+        memory::{KILL_KEPT_MS, KILLS_MAX, MemoryKill, MemoryReport},
+        node_memory::NodeMemory,
+    },
     io::Input,
     services::{runner::TaskUsage, task::TaskNumber},
 };
-use disco_os::machine;
+use disco_os::{machine, wall_clock};
 use proto::with_timeout;
 use smol::channel::Receiver;
 use std::{
@@ -49,10 +52,16 @@ impl MemoryMeter {
     }
 
     pub(super) async fn measure(&mut self) {
-        if let Some(Some(report)) = with_timeout(ANSWERS_WITHIN, self.ask_runner()).await {
-            self.last = report;
-        }
+        let answer = with_timeout(ANSWERS_WITHIN, self.ask_runner()).await;
         let machine = machine::memory_state();
+        match answer {
+            Some(Some(report)) => {
+                self.last = with_earlier_kills(report, &self.last.kills, wall_clock::wall_ms())
+            }
+            Some(None) => {}
+            // The stall may have reached the runner itself.
+            None => self.last.is_stalling = machine.room() == 0,
+        }
         if machine.total > 0 {
             let memory = NodeMemory { machine, runner: self.last.clone() };
             self.replica.report(Input::Memory(Box::new(memory)));
@@ -75,11 +84,15 @@ impl MemoryMeter {
     }
 
     async fn ask_runner(&mut self) -> Option<MemoryReport> {
-        if self.refused_at.is_none_or(|at| at.elapsed() >= OLD_RUNNER_ASKED_EVERY) {
-            match self.runner.memory().await {
-                Ok(report) => return Some(report),
-                Err(_) => self.refused_at = Some(Instant::now()),
+        let is_asked = self.refused_at.is_none_or(|at| at.elapsed() >= OLD_RUNNER_ASKED_EVERY);
+        if is_asked {
+            // A new runner drops a connection too, while it is being replaced.
+            for _ in 0..2 {
+                if let Ok(report) = self.runner.memory().await {
+                    return Some(report);
+                }
             }
+            self.refused_at = Some(Instant::now());
         }
         // The runner of 5608299a and earlier has only the figures of `disco top`.
         let numbered = |usage: &TaskUsage| {
@@ -88,4 +101,20 @@ impl MemoryMeter {
         let tasks = self.runner.usage().await.ok()?.tasks.iter().filter_map(numbered).collect();
         Some(MemoryReport { tasks, ..MemoryReport::default() })
     }
+}
+
+/// A runner forgets its kills when it rests or restarts.
+fn with_earlier_kills(
+    mut report: MemoryReport,
+    earlier: &[MemoryKill],
+    wall_ms: u64,
+) -> MemoryReport {
+    let is_forgotten = |kill: &&MemoryKill| {
+        wall_ms.abs_diff(kill.at_ms) < KILL_KEPT_MS
+            && report.kills.iter().all(|known| known.at_ms != kill.at_ms)
+    };
+    let mut kills: Vec<MemoryKill> = earlier.iter().filter(is_forgotten).cloned().collect();
+    kills.append(&mut report.kills);
+    report.kills = kills.split_off(kills.len().saturating_sub(KILLS_MAX));
+    report
 }

@@ -46,6 +46,8 @@ pub struct MachineFacts {
     pub memory_free: Option<u64>,
     pub memory: Option<u64>,
     pub swap: Option<u64>,
+    /// It has the problem `node_out_of_memory`.
+    pub has_run_out: bool,
     /// How far its clock is ahead of this machine's clock.
     pub ahead_ms: i64,
     /// What the installation needs and does not find.
@@ -89,7 +91,9 @@ impl MachineFacts {
     /// For a small or full machine without swap, if its disk has room for a swap file.
     pub fn swap_advice(&self, name: &str) -> Option<Finding> {
         let memory = self.memory?;
-        if self.swap? > 0 || (memory > SMALL_MEMORY && self.memory_free? >= memory / 10) {
+        let is_short =
+            self.has_run_out || memory <= SMALL_MEMORY || self.memory_free? < memory / 10;
+        if self.swap? > 0 || !is_short {
             return None;
         }
         let spare = self.disk_free?.saturating_sub(DISK_FREE_MIN);

@@ -72,6 +72,10 @@ pub const PLAYS: &[(&str, &str)] = &[
         include_str!("../raft_scripts/tasks_and_nodes_follow_the_load.txt"),
     ),
     (
+        "small_nodes_run_out_of_memory_only_by_a_leak",
+        include_str!("../raft_scripts/small_nodes_run_out_of_memory_only_by_a_leak.txt"),
+    ),
+    (
         "a_voter_that_is_behind_votes_for_a_new_one",
         include_str!("../raft_scripts/a_voter_that_is_behind_votes_for_a_new_one.txt"),
     ),

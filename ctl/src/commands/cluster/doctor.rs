@@ -22,6 +22,7 @@ use crate::{
         text::{Paint, plain},
     },
 };
+use disco_model::problem::Problem;
 use disco_os::machine;
 use proto::{Spawner, states::NodeState, v1, with_timeout};
 use serde_json::{Value, json};
@@ -239,9 +240,8 @@ fn secrets(variables: impl Iterator<Item = (String, String)>) -> Vec<String> {
 fn problems(status: &v1::Status) -> Vec<Finding> {
     let finding = |(at, text): (usize, &String)| {
         let coded = status.problem_codes.get(at);
-        let known = disco_model::problem::Problem::CODES
-            .iter()
-            .find(|(code, _)| coded.is_some_and(|coded| coded.code == *code));
+        let known =
+            Problem::CODES.iter().find(|(code, _)| coded.is_some_and(|coded| coded.code == *code));
         let code = known.map_or("unknown", |(code, _)| *code);
         let failure = if OWN_WORDS.iter().any(|start| code.starts_with(start)) {
             Failure::negative(text).hint(match code {
@@ -305,6 +305,8 @@ fn machines(
         let host = used.host.clone().unwrap_or_default();
         // The cluster itself compares the other clocks with the leader's.
         let is_leader = status.leader.as_ref() == Some(&node.id) && host.wall_ms > 0;
+        let mut problems =
+            status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
         let facts = MachineFacts {
             kernel: host.kernel,
             controllers: host.controllers,
@@ -312,6 +314,7 @@ fn machines(
             memory_free: (used.memory > 0).then(|| used.memory.saturating_sub(used.memory_used)),
             memory: (used.memory > 0).then_some(used.memory),
             swap: host.swap,
+has_run_out: problems.any(|one| matches!(one, Problem::NodeOutOfMemory { node: full, .. } if full == node.name)),
             ahead_ms: if is_leader { ahead_ms(host.wall_ms, asked_ms) } else { 0 },
             missing: Vec::new(),
         };

@@ -95,7 +95,7 @@ fn an_update_that_fits_once_stops_first_and_the_plan_says_so() {
         assert_eq!(
             warning,
             "service `web` is interrupted, because its task stops before the new one starts: there \
-             is no memory for both (a task uses 140 MiB, and n1 can spare 20 MiB)"
+             is no memory for both (see `disco top`)"
         );
         assert_eq!((most, events(&cluster, "service.stops_first").len()), (2, 1));
 

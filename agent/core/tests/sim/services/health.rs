@@ -104,6 +104,7 @@ pub fn declare(declaration: &mut Declaration, waits: bool, mutant: Option<Mutant
 /// Whether an update of the service starts a new copy before it stops an old one, on any node.
 fn starts_first(service: &ServiceRecord) -> bool {
     service.spec().update.start_first
+        && !service.stops_first_for_memory()
         && service.spec().may_overlap()
         && service.spec().replicas != Replicas::EveryNode
 }

@@ -62,8 +62,8 @@ impl MemoryObservations {
         }
         for name in state.services.keys() {
             let tasks = || state.tasks_of(name).filter(|task| task.wanted);
-            let started = tasks().filter(|task| task.started);
-            if let Some(largest) = started.filter_map(|task| self.used(task)).max() {
+            let measured = tasks().filter(|task| task.started && self.used(task).is_some());
+            if let Some(largest) = measured.map(|task| self.footprint(task)).max() {
                 self.needs.insert(name.clone(), largest);
             }
             for task in tasks().filter(|task| is_starting(task)) {
@@ -130,9 +130,4 @@ impl MemoryObservations {
 
 fn is_starting(task: &TaskRecord) -> bool {
     !task.started && matches!(task.seen.state, TaskState::Pending | TaskState::Starting)
-}
-
-/// In whole mebibytes, for people.
-pub(in crate::logic::plan) fn rounded(bytes: u64) -> String {
-    format!("{} MiB", bytes.div_ceil(1 << 20))
 }

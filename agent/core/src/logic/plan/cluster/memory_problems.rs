@@ -1,7 +1,6 @@
 //! What the status says about memory. A stall or a recent kill is a problem; a machine that is
 //! merely full gets a note.
 
-use super::memory::rounded;
 use crate::logic::plan::PlanInput;
 use disco_model::{
     cluster::{
@@ -68,11 +67,13 @@ fn measured<'a>(input: &'a PlanInput) -> impl Iterator<Item = (&'a NodeRecord, &
 fn of_machine(input: &PlanInput, node: &NodeRecord, memory: &NodeMemory) -> Option<Problem> {
     let kills: Vec<_> = newest_kills(memory, |cause| cause != KillCause::Limit).collect();
     let is_stalling = memory.runner.is_stalling;
+    let of_tasks = memory.runner.tasks.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
     (is_stalling || !kills.is_empty()).then(|| Problem::NodeOutOfMemory {
         node: node.name.clone(),
         available: memory.machine.available,
         is_stalling,
         is_share: !is_stalling && kills.iter().all(|kill| kill.cause == KillCause::Share),
+        by_others: kills.is_empty() && memory.is_full() && of_tasks < memory.machine.total / 4,
         killed: kills.into_iter().map(id).collect(),
         largest: largest(input, node),
     })
@@ -109,4 +110,8 @@ fn largest(input: &PlanInput, node: &NodeRecord) -> Vec<String> {
         .take(LARGEST_NAMED)
         .map(|(task, bytes)| format!("{}.{} ({})", task.service, task.number.0, rounded(bytes)))
         .collect()
+}
+
+fn rounded(bytes: u64) -> String {
+    format!("{} MiB", bytes.div_ceil(1 << 20))
 }

@@ -4,13 +4,12 @@ use crate::logic::{
     kinds,
     plan::{
         MemoryObservations,
-        cluster::memory::rounded,
         services::{measured_room::MeasuredRoom, placement::FreeCapacity},
     },
     state::{SecretChanges, State},
 };
 use disco_model::{
-    base::{ids::NodeId, limits::HOLD_MS, units::duration},
+    base::{limits::HOLD_MS, units::duration},
     projects::{project::ProjectName, script::Declaration},
     services::{
         service::{Replicas, ServiceSpec},
@@ -84,7 +83,9 @@ pub fn interruptions(
             warnings.extend(all_at_once.then(|| interrupted + &held(spec)));
             continue;
         };
-        if let Some(lack) = lack_of_memory(state, &room.measured, name, spec, node) {
+        if room.measured.need(name, spec).is_some() && room.measured.is_short(name, spec, node) {
+            // It has no figures, because a second plan must have the words that were confirmed.
+            let lack = "there is no memory for both (see `disco top`)";
             if state.allows(kinds::MEASURED_MEMORY) && !spec.update.insists_on_start_first() {
                 warnings.push(if all_at_once {
                     format!("{interrupted}: {lack}{}", held(spec))
@@ -108,21 +109,6 @@ pub fn interruptions(
         }
     }
     warnings
-}
-
-fn lack_of_memory(
-    state: &State,
-    room: &MeasuredRoom,
-    service: &str,
-    spec: &ServiceSpec,
-    node: NodeId,
-) -> Option<String> {
-    let need = rounded(room.need(service, spec)?);
-    let left = rounded(room.left(node)?);
-    let name = &state.nodes.get(&node)?.name;
-    room.is_short(service, spec, node).then(|| {
-        format!("there is no memory for both (a task uses {need}, and {name} can spare {left})")
-    })
 }
 
 fn held(spec: &ServiceSpec) -> String {

@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 
 /// What a service that was never measured may well need.
 const GUESSED_NEED: u64 = 128 << 20;
+/// A smaller task fits into the reserve, and is not worth an interruption.
+const NEED_MIN: u64 = 4 << 20;
 
 /// By default, all nodes have room.
 #[derive(Clone, Default)]
@@ -37,10 +39,6 @@ impl<'a> MeasuredRoom<'a> {
         self.observed?.need(service, spec)
     }
 
-    pub(in crate::logic::plan) fn left(&self, node: NodeId) -> Option<u64> {
-        Some(self.nodes.get(&node)?.left.try_into().unwrap_or(0))
-    }
-
     /// Whether the node is known to have too little for a further task.
     pub(in crate::logic::plan) fn is_short(
         &self,
@@ -48,8 +46,8 @@ impl<'a> MeasuredRoom<'a> {
         spec: &ServiceSpec,
         node: NodeId,
     ) -> bool {
-        let need = i128::from(self.need(service, spec).unwrap_or(0));
-        self.nodes.get(&node).is_some_and(|room| room.left < need)
+        let need = self.need(service, spec).unwrap_or(NEED_MIN);
+        need >= NEED_MIN && self.nodes.get(&node).is_some_and(|room| room.left < i128::from(need))
     }
 
     /// How much the node probably lacks for a further task.

@@ -32,6 +32,7 @@ use disco_model::{
     base::{ids::NodeId, limits::EVENT_TEXT_BYTES_MAX},
     cluster::node::{NodeRecord, NodeState},
     command::Command,
+    projects::project::ProjectName,
     services::{
         migration::migrated_by,
         service::{Replicas, ServiceSpec, single_of},
@@ -509,9 +510,9 @@ impl<'a> ServicePlan<'a> {
             && room.after_ends().place(&self.service.name, self.target, self.spec(), among).is_ok()
     }
 
-    /// Whether an update must not start a task beside the old ones now, for lack of memory. Unless
-    /// memory is about to become free, this changes the update's order.
-    fn waits_for_memory(&mut self, room: &FreeCapacity<'a>, among: Option<NodeId>) -> bool {
+    /// Returns true if an update must not start a task beside the old ones now, for lack of memory.
+    /// Unless memory is about to become free, it also changes the order of the update.
+    fn hold_back_for_memory(&mut self, room: &FreeCapacity<'a>, among: Option<NodeId>) -> bool {
         let PlanInput { state, observed, now, .. } = *self.input;
         let name = &self.service.name;
         let spec = self.spec();
@@ -520,7 +521,10 @@ impl<'a> ServicePlan<'a> {
                 && state.is_alive(task)
                 && state.nodes.get(&task.node).is_some_and(|node| state.takes_tasks(node))
         };
+        // A version of an earlier release does not say whether its `start-first` was written.
+        let in_force = state.script_of(&ProjectName::of(name)).and_then(|script| script.in_force());
         if !state.allows(kinds::MEASURED_MEMORY)
+            || in_force.is_some_and(|set| set.kind < Some(kinds::MEASURED_MEMORY))
             || spec.update.insists_on_start_first()
             || self.target != self.service.version
             || self.service.roll != Rollout::InProgress
@@ -694,7 +698,7 @@ impl<'a> ServicePlan<'a> {
             // stopped again.
             let most = slots.min(remaining.len()).min(self.desired.saturating_sub(stays + missing));
             while placed && new < most {
-                if self.waits_for_memory(room, None) {
+                if self.hold_back_for_memory(room, None) {
                     return;
                 }
                 placed = self.fits(&mut room.clone()) && self.place(room, None);
@@ -792,7 +796,7 @@ impl<'a> ServicePlan<'a> {
                 (None, Some(_)) if coming >= self.parallel() => {}
                 (None, Some(first)) => {
                     coming += 1;
-                    if self.start_first && self.waits_for_memory(room, Some(node.id)) {
+                    if self.start_first && self.hold_back_for_memory(room, Some(node.id)) {
                         continue;
                     }
                     let mut then = room.clone();

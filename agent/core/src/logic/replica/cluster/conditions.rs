@@ -49,7 +49,7 @@ impl Replica {
         // While the cluster has tasks, a manager reports each measurement, because the answer tells
         // it what they need.
         let is_known = self.contact.memory.list().iter().any(|told| told.is_like(&memory));
-        if !is_known || !self.state.tasks.is_empty() {
+        if !is_known || !memory.runner.kills.is_empty() || !self.state.tasks.is_empty() {
             self.contact.memory.set(vec![memory]);
         }
     }
