@@ -49,6 +49,7 @@ coded! {
         NoService = "no_service" { service: String },
         NoVersion = "no_version" { version: u32 },
         NoEarlierVersion = "no_earlier_version" { service: String },
+        StalePlan = "stale_plan" { project: String },
         NoLink = "no_link" { service: String, link: String },
         NoProject = "no_project" { project: String },
         NoVolume = "no_volume" { volume: String },
@@ -90,6 +91,7 @@ impl RefusalReason {
             NoVolume { .. } | NoGivenUpVolume { .. } | NoToken { .. } | NoAdmin { .. } => {
                 "not_found"
             }
+            StalePlan { .. } => "stale",
             VolumeExists { .. } => "taken",
             VolumeInUse { .. } => "in_use",
             AboveMaxNodes { .. }
@@ -118,6 +120,10 @@ impl fmt::Display for RefusalReason {
             NoEarlierVersion { service } => {
                 write!(f, "service `{service}` has no earlier version to go back to")
             }
+            StalePlan { project } => write!(
+                f,
+                "project `{project}` has changed since the plan was made; run the command again"
+            ),
             NoLink { service, link } => write!(f, "service `{service}` has no link `{link}`"),
             NoProject { project } => write!(f, "there is no project `{project}`"),
             NoVolume { volume } => write!(f, "no volume `{volume}`"),

@@ -44,6 +44,8 @@ pub async fn send(
             commit_subject,
             sender: Vec::new(),
             variables: Some(modules.manifest()),
+            base: None,
+            evaluation: Vec::new(),
         };
         return Ok(client.change(project, Change::Apply(apply)).await?.index);
     }

@@ -115,6 +115,7 @@ fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
         commit_subject,
         sender,
         variables,
+        ..
     } = apply;
     let secret = |v1::StackSecret { name, stack, value, composition }| {
         let composition =

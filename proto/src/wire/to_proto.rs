@@ -669,6 +669,8 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     let open_ports = Some(open_ports(open));
     let disks = Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows });
     v1::PlanReply {
+        base: None,
+        evaluation: Vec::new(),
         knows_compose: true,
         same_as_version,
         moved_tags: moved_tags.into_iter().collect(),

@@ -665,7 +665,7 @@ pub async fn rollback(
         provider::permit_disks(&session.context, session.out, disks);
     }
     let back = number.map_or(Change::ModulesRollback(v1::ModulesRollback {}), |version| {
-        Change::ReturnTo(v1::ReturnTo { version })
+        Change::ReturnTo(v1::ReturnTo { version, base: None })
     });
     let earlier = session.client.status(false).await.map_err(|e| e.failure(what))?;
     let written = session.client.change(&project, back).await.map_err(|e| e.failure(what))?;
