@@ -680,6 +680,7 @@ interface ServiceSpec {
   compose?: boolean;
 }
 /**
+ * In a hook, rollback() marks the version as failed. It throws if the service has gone back already, or would return to a failed version.
  * scale(), restart(), rollback() and remove() work only after configure(). The effect of scale() lasts until the next `disco apply`. For a
  * service with a schedule, restart() begins a run now, and scale(0) pauses it.
  */

@@ -164,10 +164,11 @@ CHECKS = cheap(
 FULL = [
     # A mutant is a deliberate bug. The simulator must find each mutant, and must find no bug in the unchanged code.
     # The time limit for a mutant is long, because the job may get little CPU time.
-    # `--mix` takes the faults of a mutant without its bug: here, those of mirrored volumes and of everyday commands.
+    # `--mix` takes the faults of a mutant without its bug: here, those of mirrored volumes, everyday commands and two appliers.
     Job("sim:histories", after=["compile:sim"], patient=True, expand=whole("--seeds", "1000")),
     Job("sim:mirrors", after=["build"], patient=True, expand=whole("--mix", "writer-does-not-freeze", "--seeds", "20")),
     Job("sim:everyday", after=["build"], patient=True, expand=whole("--mix", "refused-halfway", "--seeds", "8")),
+    Job("sim:team", after=["build"], patient=True, expand=whole("--mix", "plan-without-base", "--seeds", "8")),
     Job("sim:mutants", after=["compile:sim"], patient=True, expand=whole("--mutants", "--budget", "3000")),
     # Real daemons and clusters whose processes are killed, and whose services are declared, moved, replaced and rolled back.
     Job(

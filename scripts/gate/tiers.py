@@ -15,6 +15,7 @@ GATE = [
     *parts(*BASIC, SEEDS, *CHECKS),
     "sim:mirrors",
     "sim:everyday",
+    "sim:team",
     # These need no release, so they use the second core while the first one links `discod`.
     "node",
     "root",

@@ -17,6 +17,7 @@ use super::{
     network::{certificate::CertificateView, open_port::OpenPort},
     problem::Problem,
     projects::{
+        evaluation::SealedEvaluation,
         permissions::Permissions,
         plan_line::PlannedChange,
         project::ProjectName,
@@ -370,6 +371,11 @@ impl From<RefusalReason> for Answer {
 pub struct ApplyPlan {
     pub changes: Vec<PlannedChange>,
     pub users: Vec<UserChange>,
+    /// A fingerprint of the project as the plan has found it. A write that names it is refused if
+    /// the project has changed.
+    pub base: Option<u64>,
+    /// What the script has declared for this plan.
+    pub evaluation: Option<Box<SealedEvaluation>>,
     /// The version in force, if an apply would do nothing but load it again.
     pub same_as_version: Option<u64>,
     /// Why the script has failed, or why the cluster would refuse what it declares.

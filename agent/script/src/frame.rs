@@ -83,6 +83,14 @@ pub(crate) enum CallTarget {
     Expression { text: String, cluster: String },
 }
 
+/// What a `fetch` or `run` has returned in `ScriptMode::Recording`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Response {
+    /// A fingerprint of the call's arguments.
+    pub request: u64,
+    pub result: Result<Value, String>,
+}
+
 /// From the host to the child.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToChild {
@@ -98,6 +106,8 @@ pub(crate) enum ToChild {
         rehearsal: bool,
         confined: bool,
     },
+    /// Before `Load`: answer these requests without making them.
+    Replay(Vec<Response>),
     /// Evaluate this module. The answer is `Loaded` or `Failed`.
     Load { file: String, mode: ScriptMode },
     /// Call this target. The answer is `Done` or `Failed`.
@@ -125,6 +135,7 @@ pub(crate) enum ToHost {
         op: String,
         args: Value,
     },
+    Response(Response),
     Loaded {
         hooks: Vec<String>,
         /// The exports that are no functions.

@@ -45,7 +45,7 @@ pub async fn send(
             sender: Vec::new(),
             variables: Some(modules.manifest()),
             base: None,
-            evaluation: Vec::new(),
+            evaluation: planned.evaluation.clone(),
         };
         return Ok(client.change(project, Change::Apply(apply)).await?.index);
     }

@@ -36,6 +36,9 @@ pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
         Wire::Apply(apply) => {
             return Ok(WriteOp::Apply { project, draft: Box::new(draft(apply)?) });
         }
+        Wire::ReturnTo(v1::ReturnTo { version, base: Some(base) }) => {
+            ProjectChange::PlannedReturn { number: version, base, permissions: None }
+        }
         Wire::ReturnTo(to) => ProjectChange::ReturnTo(to.version),
         Wire::Deploy(change) => super::deploys::change(change)?,
         Wire::ServicesStop(services) => ProjectChange::ServicesStop(services.names),
@@ -115,8 +118,14 @@ fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
         commit_subject,
         sender,
         variables,
-        ..
+        base,
+        evaluation,
     } = apply;
+    let evaluation = if evaluation.is_empty() {
+        None
+    } else {
+        Some(codec::decode(&evaluation).map_err(|_| invalid("evaluation", "unreadable"))?)
+    };
     let secret = |v1::StackSecret { name, stack, value, composition }| {
         let composition =
             if composition.is_empty() { None } else { Some(composition_of(&composition)?) };
@@ -138,6 +147,8 @@ fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
         commit_subject,
         sender,
         variables,
+        base,
+        evaluation,
     })
 }
 

@@ -644,6 +644,8 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     let ApplyPlan {
         changes,
         users: _,
+        base,
+        evaluation,
         written_folders,
         same_as_version,
         error,
@@ -669,8 +671,8 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     let open_ports = Some(open_ports(open));
     let disks = Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows });
     v1::PlanReply {
-        base: None,
-        evaluation: Vec::new(),
+        base,
+        evaluation: evaluation.as_ref().map(codec::encode).unwrap_or_default(),
         knows_compose: true,
         same_as_version,
         moved_tags: moved_tags.into_iter().collect(),

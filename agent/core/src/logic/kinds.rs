@@ -153,3 +153,7 @@ pub(crate) const VARIABLES: u32 = 10;
 /// An update stops first if the measured memory is too little for both tasks, and each kill for
 /// memory is an event.
 pub(crate) const MEASURED_MEMORY: u32 = 11;
+/// A version stores what its plan has shown, and a write names the state that it was planned against.
+pub(crate) const SAVED_PLANS: u32 = 11;
+/// A hook's rollback counts as a failed update.
+pub(crate) const REJECTIONS: u32 = 11;

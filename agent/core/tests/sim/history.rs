@@ -54,6 +54,9 @@ pub fn play_in(world: &mut World) {
     if world.options.everyday {
         return crate::projects::everyday::play_in(world);
     }
+    if world.options.team {
+        return crate::projects::team::play_in(world);
+    }
     world.begin_workload();
     world.begin_faults();
     let safety = world.options.safety_ms;

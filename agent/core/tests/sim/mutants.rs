@@ -229,6 +229,10 @@ mutants! {
     OldVersionAfterStop "old-version-after-stop" everyday,
     // The writes of a command take effect up to the one that is refused.
     RefusedHalfway "refused-halfway" everyday,
+    // The leader takes what the script declares now, and not what the version has stored.
+    ScriptDecidesAgain "script-decides-again" team,
+    // A write does not name what it was planned against.
+    PlanWithoutBase "plan-without-base" team,
     // After a power cut, the runner first reports its dead tasks as running.
     DeadTaskIsUp "dead-task-is-up" everyday,
     // All processes of a node report the same process id (`boot`), so two running copies of the
@@ -349,6 +353,12 @@ fn everyday(options: &mut Options) {
         disk_ms,
         ..Options::calm()
     };
+}
+
+fn team(options: &mut Options) {
+    let Options { duplicate, delay_ms, disk_ms, .. } = *options;
+    *options =
+        Options { team: true, services: true, duplicate, delay_ms, disk_ms, ..Options::calm() };
 }
 
 fn links(options: &mut Options) {

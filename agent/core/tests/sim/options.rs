@@ -122,6 +122,8 @@ pub struct Options {
     pub mirrors: bool,
     /// Whether the history consists of a user's everyday commands (`projects/everyday.rs`).
     pub everyday: bool,
+    /// Whether it consists of two people who apply at once (`projects/team.rs`).
+    pub team: bool,
     /// Whether removed members start again at the very end of the history.
     pub members_return: bool,
     /// Whether the history ends with a service that has a schedule.
@@ -307,6 +309,7 @@ impl Options {
             memory: false,
             mirrors: false,
             everyday: false,
+            team: false,
             members_return: false,
             old_disk_every_ms: 0,
             double_every_ms: 0,

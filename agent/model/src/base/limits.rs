@@ -58,11 +58,14 @@ pub const LOG_ENTRIES_KEPT: u64 = 64;
 pub const COMMAND_BYTES_MAX: usize = 320 * 1024;
 pub const PIECE_BYTES: usize = 60 * 1024;
 /// Maximum size of one encoded snapshot of the state.
-pub const SNAPSHOT_BYTES_MAX: usize = 32 * 1024 * 1024;
+pub const SNAPSHOT_BYTES_MAX: usize = 48 * 1024 * 1024;
 /// Soft cap on the encoded state. Above it, commands that add user data (keys, modules, services)
 /// are refused. Data added by nodes and by the plan has its own limits, and fits into the rest of
 /// `SNAPSHOT_BYTES_MAX`.
-pub const STATE_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX / 8 * 5;
+pub const STATE_BYTES_MAX: usize = 20 * 1024 * 1024;
+/// What the versions of all projects have declared may take this much beside `STATE_BYTES_MAX`.
+/// Above it, the oldest versions lose their declarations: a rollback to one runs its script again.
+pub const EVALUATIONS_BYTES_KEPT: usize = 16 * 1024 * 1024;
 /// Maximum size of the cluster's own backup: a snapshot plus the overhead of its encryption. The
 /// backup is sent in pieces.
 pub const BACKUP_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX + 64 * 1024;
@@ -230,6 +233,11 @@ pub const SCRIPT_REQUESTS_MAX: usize = 256;
 pub const FETCHES_MAX: usize = 8;
 pub const FETCH_BODY_BYTES_MAX: usize = 1024 * 1024;
 pub const FETCH_TIMEOUT_MS: u64 = 30_000;
+/// How much of what `fetch` and `run` return in `configure()` is kept for loading the hooks again.
+/// Further requests are made each time.
+pub const SCRIPT_RESPONSES_BYTES_KEPT: usize = 1024 * 1024;
+/// For this long, hooks are loaded again without new requests.
+pub const SCRIPT_RESPONSES_FRESH_MS: u64 = 60_000;
 /// Maximum number of programs that a script's `run` function executes at once; others wait for
 /// their turn.
 pub const EXTERNAL_COMMANDS_MAX: usize = 16;

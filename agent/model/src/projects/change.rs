@@ -83,6 +83,20 @@ pub enum ProjectChange {
         #[n(1)]
         permissions: Permissions,
     },
+    /// `ReturnTo` after a plan with this `ApplyPlan::base`. The leader fills in the permissions of a
+    /// deploy certificate.
+    #[n(15)]
+    PlannedReturn {
+        #[n(0)]
+        number: u32,
+        #[n(1)]
+        base: u64,
+        #[n(2)]
+        permissions: Option<Permissions>,
+    },
+    /// A hook rolls this service back, which makes its update a failed one.
+    #[n(16)]
+    ServiceReject(#[n(0)] String),
     /// These three follow the order of `after` among the services.
     #[n(260)]
     ServicesStop(#[n(0)] Vec<String>),
@@ -166,10 +180,10 @@ impl ProjectChange {
         use self::ProjectChange::*;
         match self {
             KvSet { .. } | KvDelete(_) => CommandTopic::Keys(project),
-            ModulesPut(_) | ModulesRollback | ReturnTo(_) | PortsRetry => {
+            ModulesPut(_) | ModulesRollback | ReturnTo(_) | PlannedReturn { .. } | PortsRetry => {
                 CommandTopic::Modules(project)
             }
-            ServiceSet { .. } => CommandTopic::Service(project),
+            ServiceSet { .. } | ServiceReject(_) => CommandTopic::Service(project),
             ServicesAccept(_) | ImagesPulled(_) | StopTimeout { .. } => CommandTopic::Cluster,
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => {
                 CommandTopic::Cluster
@@ -208,6 +222,8 @@ impl ProjectChange {
             DeployReport(super::deploy::DeployReport::Branches(_)) | PreviewsDue => 9,
             DeployReport(_) | DeployWish(_) | DeployPass(_) => 8,
             SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
+            PlannedReturn { .. } | ServiceReject(_) => 11,
+            Apply(version) if version.base.is_some() || version.evaluation.is_some() => 11,
             Apply(version) if version.has_variables() => 10,
             Apply(version) if version.author.is_some() || version.subject.is_some() => 9,
             Apply(version) if version.sources.is_some() => 9,
@@ -243,6 +259,8 @@ impl ProjectChange {
             | Remove
             | SecretRemove(_)
             | ReturnTo(_)
+            | PlannedReturn { .. }
+            | ServiceReject(_)
             | LimitedReturn { .. } => false,
         }
     }

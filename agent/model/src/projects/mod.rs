@@ -5,6 +5,7 @@ pub mod change;
 pub mod claim;
 pub mod deploy;
 pub(super) mod deploy_record;
+pub mod evaluation;
 pub mod key_socket;
 pub mod permissions;
 pub mod plan_line;

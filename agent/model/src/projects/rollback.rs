@@ -54,6 +54,17 @@ pub struct FailedVersion {
     pub is_of_commit: bool,
 }
 
+/// An update of a service that a hook has rolled back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Rejection {
+    /// The fingerprint of its spec.
+    #[n(0)]
+    pub spec: u64,
+    /// The version of the project that was in force, if that has declared the spec.
+    #[n(1)]
+    pub number: Option<u32>,
+}
+
 /// What a version did when it first took effect.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct VersionEffect {

@@ -3,6 +3,7 @@
 use super::{
     builds::BuildOptions,
     claim::Claim,
+    evaluation::{Evaluation, SealedEvaluation},
     permissions::Permissions,
     project::ProjectName,
     rollback::{FailedVersion, PriorServices, VersionEffect},
@@ -87,6 +88,9 @@ pub struct ModuleSet {
     /// 9). They are encrypted, because a default or a label in them may be the value of a secret.
     #[n(16)]
     pub sources: Option<minicbor::bytes::ByteVec>,
+    /// What its script has declared (kind 11). `None`: the next run of the script decides.
+    #[n(17)]
+    pub evaluation: Option<Box<SealedEvaluation>>,
     /// Kind 10.
     #[n(20)]
     pub effect: Option<Box<VersionEffect>>,
@@ -286,6 +290,9 @@ pub struct Declaration {
     /// `secret(NAME, { generate })` (kind 9).
     #[n(7)]
     pub generated_secrets: Option<GeneratedSecrets>,
+    /// The run that this comes from, if the version does not have it from a plan (kind 11).
+    #[n(8)]
+    pub evaluation: Option<Box<SealedEvaluation>>,
 }
 
 impl Declaration {
@@ -317,6 +324,7 @@ impl Declaration {
             .chain(of_rest)
             .chain(of_places)
             .chain(self.generated_secrets.as_ref().map(|_| 9))
+            .chain(self.evaluation.as_ref().map(|_| 11))
             .fold(of_settings, u32::max)
     }
 
@@ -424,6 +432,8 @@ pub struct ScriptCall {
     pub term: u64,
     pub hook: ScriptHook,
     pub images: KnownImages,
+    /// For `Configure`: what it must report as declared, whatever the script says now.
+    pub evaluation: Option<Box<Evaluation>>,
 }
 
 /// The images that the project's last declaration used.
@@ -477,6 +487,12 @@ pub enum ScriptHook {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScriptReport {
     pub declared: Option<Declaration>,
+    /// The run that `declared` comes from, unless that is `ScriptCall::evaluation`.
+    pub evaluation: Option<Box<Evaluation>>,
+    /// Whether the last run of `configure()` has declared something else than the one that counts.
+    pub has_drifted: bool,
+    /// Why the hooks could not be loaded. `declared` is a stored one, and holds nevertheless.
+    pub hooks_error: Option<String>,
     /// The option `build` as JSON, by the name of its image as in `Declaration::local_images`. Only
     /// `disco` needs it, so it is not stored.
     pub builds: BTreeMap<String, String>,

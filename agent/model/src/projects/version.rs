@@ -5,7 +5,10 @@
 //! Storing a version changes no service and no secret. All of it takes effect with one later log
 //! entry, the declaration of its script.
 
-use super::{permissions::Permissions, secret::SecretValue, variables::Composition};
+use super::{
+    evaluation::SealedEvaluation, permissions::Permissions, secret::SecretValue,
+    variables::Composition,
+};
 use crate::{base::digest::Digest, cluster::admin::PublicKey};
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode, bytes::ByteVec};
@@ -41,6 +44,9 @@ pub struct VersionDraft {
     pub commit_subject: Option<String>,
     /// The key of the client's certificate.
     pub sender: Option<PublicKey>,
+    /// These two come from its `ApplyPlan`.
+    pub base: Option<u64>,
+    pub evaluation: Option<Box<SealedEvaluation>>,
 }
 
 /// A version as the log has it. See `ModuleSet` for the fields.
@@ -68,6 +74,12 @@ pub struct ProjectVersion {
     /// Kind 10.
     #[n(8)]
     pub variables: Option<String>,
+    /// See `ApplyPlan::base` (kind 11).
+    #[n(9)]
+    pub base: Option<u64>,
+    /// Kind 11.
+    #[n(10)]
+    pub evaluation: Option<Box<SealedEvaluation>>,
 }
 
 impl ProjectVersion {

@@ -11,7 +11,7 @@ use crate::{
     base::ids::TaskNumber,
     projects::{
         deploy_record::DeployRecord,
-        rollback::{ChangedData, UpdateOrigin},
+        rollback::{ChangedData, Rejection, UpdateOrigin},
     },
     volumes::update_copy::{UpdateCopies, UpdateCopy},
 };
@@ -36,6 +36,9 @@ pub struct ServiceRecord {
     /// number until the next `disco apply`, or until the declaration in cluster.js changes.
     #[n(3)]
     pub replicas_by_hand: Option<u32>,
+    /// Set if a script has chosen `replicas_by_hand` (kind 11).
+    #[n(20)]
+    pub is_scaled_by_script: Option<bool>,
     /// The number within `Replicas::Range` that the load has led to (kind 8). It outlasts leaders
     /// and versions.
     #[n(22)]
@@ -111,6 +114,9 @@ pub struct ServiceRecord {
     /// The newest version whose tasks had no memory to start beside the old ones (kind 11).
     #[n(45)]
     pub stop_first_version: Option<u64>,
+    /// The last one. It ends when the service gets that spec again (kind 11).
+    #[n(19)]
+    pub rejection: Option<Rejection>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

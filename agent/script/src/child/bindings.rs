@@ -35,14 +35,16 @@ use super::{
     fetch,
     job_queue::JobQueue,
     jobs::Jobs,
+    replay::Replay,
     run,
 };
 use crate::{
-    frame::{ProjectContext, ScriptMode, ToHost},
+    frame::{ProjectContext, Response, ScriptMode, ToHost},
     spec,
 };
 use disco_model::{
     base::{
+        codec::fingerprint,
         duration::duration_ms,
         limits::{
             EVERY_MS_MIN, FETCHES_MAX, GENERATED_SECRET_BYTES_MAX, GENERATED_SECRET_BYTES_MIN,
@@ -65,6 +67,7 @@ pub(super) struct BindingState {
     last_request: Cell<u64>,
     pub fetches: JobQueue,
     pub commands: JobQueue,
+    pub replay: RefCell<Replay>,
     rehearsal: bool,
     confined: bool,
     pub home: Option<ProjectContext>,
@@ -79,6 +82,8 @@ struct Request {
     resolvers: ResolvingFunctions,
     /// A `fetch` that starts when the host has sent the secrets for its headers.
     fetch: Option<fetch::Request>,
+    /// `Response::request`, if the host records the result.
+    recorded_as: Option<u64>,
 }
 
 impl BindingState {
@@ -101,6 +106,7 @@ impl BindingState {
             last_request: Cell::new(0),
             fetches: JobQueue::new(FETCHES_MAX),
             commands: JobQueue::new(commands_max),
+            replay: RefCell::default(),
             rehearsal,
             confined,
             home,
@@ -129,9 +135,15 @@ impl BindingState {
             self.fetch(id, request, secrets.clone());
             return Ok(());
         }
-        let Some(Request { resolvers, .. }) = self.requests.borrow_mut().remove(&id) else {
+        let Some(Request { resolvers, recorded_as, .. }) = self.requests.borrow_mut().remove(&id)
+        else {
             return Ok(());
         };
+        if let Some(request) = recorded_as {
+            // If it is too large for a frame, later runs make the request again.
+            let _ =
+                self.line.try_send(&ToHost::Response(Response { request, result: result.clone() }));
+        }
         let (function, value) = match result {
             Ok(value) => (resolvers.resolve, JsValue::from_json(&value, context)?),
             Err(reason) => (resolvers.reject, JsString::from(reason.as_str()).into()),
@@ -170,7 +182,10 @@ impl BindingState {
         }
         let (promise, resolvers) = JsPromise::new_pending(context);
         self.last_request.set(self.last_request.get() + 1);
-        requests.insert(self.last_request.get(), Request { what, resolvers, fetch: None });
+        requests.insert(
+            self.last_request.get(),
+            Request { what, resolvers, fetch: None, recorded_as: None },
+        );
         Ok((self.last_request.get(), promise))
     }
 }
@@ -263,11 +278,21 @@ fn host(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValu
 /// promise of its result.
 fn outside(
     what: &str,
+    args: &[JsValue],
     context: &mut Context,
     begin: impl FnOnce(&BindingState, u64) -> Result<(), String>,
 ) -> JsResult<JsValue> {
     let bridge = bridge(context);
     let (id, promise) = bridge.request(what.to_owned(), context)?;
+    if bridge.mode.get() == ScriptMode::Recording {
+        let request = fingerprint(string(args, 0, context)?.as_bytes());
+        if bridge.replay.borrow_mut().try_reserve(request, id) {
+            return Ok(promise.into());
+        }
+        if let Some(open) = bridge.requests.borrow_mut().get_mut(&id) {
+            open.recorded_as = Some(request);
+        }
+    }
     if bridge.rehearsal {
         bridge.settle(
             id,
@@ -283,7 +308,7 @@ fn outside(
 fn fetch_url(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let request: fetch::Request = serde_json::from_value(json(args, 0, context)?)
         .map_err(|e| JsNativeError::typ().with_message(format!("fetch(): {e}")))?;
-    outside("fetch()", context, |bridge, id| {
+    outside("fetch()", args, context, |bridge, id| {
         let names = request.secrets();
         if names.is_empty() {
             bridge.fetch(id, request, Value::Null);
@@ -304,7 +329,7 @@ fn fetch_url(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<J
 
 fn run_program(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let request = json(args, 0, context)?;
-    outside("run()", context, |bridge, id| {
+    outside("run()", args, context, |bridge, id| {
         if bridge.confined {
             return Err(Permission::Run.missing("run() starts a program on the leader"));
         }

@@ -16,6 +16,7 @@ mod job_queue;
 mod jobs;
 mod loader;
 mod prelude;
+mod replay;
 mod run;
 
 use std::{
@@ -36,6 +37,7 @@ use self::{
     engine::{Engine, Progress},
     exception::ScriptException,
     jobs::Jobs,
+    replay::Replay,
 };
 use crate::{
     frame,
@@ -187,6 +189,16 @@ impl Executor {
                 let progress = self.engine.progress(&promise);
                 self.advance(task, promise, progress);
             }
+            let replayed = self.bridge.replay.borrow_mut().poll_answer();
+            if let Some((id, result)) = replayed {
+                // The script has paused here in the first run, which counts for its time limit.
+                if self.current.is_some() {
+                    self.bridge.line.set_busy(false);
+                    self.bridge.line.set_busy(true);
+                }
+                self.handle_event(Event::Frame(ToChild::Answer { id, result }));
+                continue;
+            }
             match self.wait() {
                 Some(event) => self.handle_event(event),
                 None if self.current.is_none() && !self.bridge.line.is_busy() => process::exit(0),
@@ -210,6 +222,10 @@ impl Executor {
             }
             Event::Frame(ToChild::Answer { id, result }) => self.engine.settle(id, result),
             Event::Frame(ToChild::Start { .. }) => Ok(()),
+            Event::Frame(ToChild::Replay(responses)) => {
+                self.bridge.replay.replace(Replay::new(responses));
+                Ok(())
+            }
             Event::Fetched { id, result } => {
                 self.bridge.fetches.handle_finished();
                 self.engine.settle(id, result)

@@ -6,7 +6,7 @@
 //! registers the functions again. The host ignores the console output and the declarations of this
 //! second evaluation. The host identifies each function by its position in the order of
 //! registration. So a script must register the same functions in the same order each time, or the
-//! host cannot call them.
+//! host cannot call them. `recording.rs` keeps the answers of an API from changing that.
 
 use std::{pin::Pin, time::Duration};
 
@@ -29,13 +29,7 @@ pub(super) const FILE: &str = "cluster.js";
 impl ScriptHost {
     /// Creates a host for cluster.js. Starts no process yet.
     pub fn for_cluster(options: ScriptOptions) -> ScriptHost {
-        ScriptHost {
-            options,
-            executor: None,
-            file: Some(FILE.to_owned()),
-            declared: None,
-            exports: None,
-        }
+        ScriptHost::new(options, Some(FILE.to_owned()))
     }
 
     /// Evaluates the modules and calls init() and configure(). Any functions registered during this
@@ -48,13 +42,12 @@ impl ScriptHost {
         let mut attempt = 0;
         loop {
             attempt += 1;
-            self.make_fresh();
-            match self.configure_once(ops).await {
+            match self.configure_or_replay(ops).await {
                 Err(NoAnswer::Idled) if attempt == 1 => self.stop(),
                 Err(NoAnswer::Idled) => return Err(self.gone_error(Some("configure()".into()))),
                 Err(NoAnswer::Error(e)) => return Err(e),
                 Ok((name, declared)) => {
-                    self.declared = Some(declared.clone());
+                    self.registrations = Some(declared.registrations.clone());
                     return Ok((name, declared));
                 }
             }
@@ -169,12 +162,9 @@ impl ScriptHost {
         if self.state() == Some(State::Configured) {
             return Ok(());
         }
-        // If the executor has loaded the module but has not finished configure(), the script may
-        // have registered some of its functions already. So start a new executor.
-        self.make_fresh();
-        let (_, declared) = self.configure_once(&quiet).await?;
-        let known = self.declared.get_or_insert_with(|| declared.clone());
-        if known.registrations == declared.registrations {
+        let (_, declared) = self.configure_or_replay(&quiet).await?;
+        let known = self.registrations.get_or_insert_with(|| declared.registrations.clone());
+        if *known == declared.registrations {
             return Ok(());
         }
         self.stop();
@@ -186,7 +176,7 @@ impl ScriptHost {
         }))
     }
 
-    async fn configure_once(
+    pub(super) async fn configure_once(
         &mut self,
         ops: &dyn HostOps,
     ) -> Result<(String, Declarations), NoAnswer> {
@@ -211,7 +201,7 @@ impl ScriptHost {
     }
 
     fn kind(&self, number: u32) -> Option<&RegistrationKind> {
-        self.declared.as_ref()?.registrations.get(number as usize)?.as_ref()
+        self.registrations.as_ref()?.get(number as usize)?.as_ref()
     }
 
     /// The registration as the script's author wrote it, for error messages.

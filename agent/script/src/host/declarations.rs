@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use crate::spec;
 use disco_model::{
-    base::limits::REGISTRATIONS_MAX,
+    base::{codec::fingerprint_of, limits::REGISTRATIONS_MAX},
     cluster::{
         seeds,
         seeds::Seeds,
@@ -98,6 +98,18 @@ impl Declarations {
             registrations: kinds.collect::<Result<_, _>>()?,
             warnings,
         })
+    }
+
+    /// See `Evaluation::fingerprint`.
+    pub(super) fn fingerprint(&self) -> u64 {
+        let describe = |kind: &RegistrationKind| match kind {
+            RegistrationKind::Every { interval_ms } => format!("every {interval_ms}"),
+            RegistrationKind::On { event } => format!("on {event}"),
+            RegistrationKind::Key { name } => format!("key {name}"),
+        };
+        let hooks: Vec<_> =
+            self.registrations.iter().map(|kind| kind.as_ref().map(describe)).collect();
+        fingerprint_of(&(&self.declaration, hooks))
     }
 
     /// The registrations that were not stopped, with their numbers.

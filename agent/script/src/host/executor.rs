@@ -20,6 +20,7 @@ use serde_json::Value;
 use super::{
     clock::{Clock, ExecutorSample, STARVED_MAX, Verdict},
     options::{HostOps, ScriptOptions},
+    recording::Responses,
 };
 use crate::{
     frame,
@@ -55,6 +56,7 @@ pub(super) struct Executor {
     pub state: State,
     /// The CPU time that it has needed to become ready.
     pub start_cpu: Duration,
+    pub responses: Responses,
 }
 
 /// Why the executor must be killed and reaped.
@@ -122,6 +124,7 @@ impl Executor {
             decoder: Decoder::default(),
             state: State::Fresh,
             start_cpu: Duration::ZERO,
+            responses: Responses::default(),
         })
     }
 
@@ -195,6 +198,7 @@ impl Executor {
                 Step::Frame(Ok(Some(frame))) => match frame {
                     ToHost::Busy => clock.handle_busy(look),
                     ToHost::Waiting => clock.handle_waiting(look),
+                    ToHost::Response(response) => self.responses.push(&response),
                     ToHost::Console { level, text } => ops.console(&level, &text),
                     ToHost::Operation { id, .. } if operations.len() == SCRIPT_REQUESTS_MAX => {
                         self.answer(id, Err("too many calls at once".to_owned())).await?;
@@ -234,7 +238,7 @@ impl Executor {
     /// Sends a frame, and fails if the executor does not read it in time. The executor has a
     /// separate thread that reads frames even while the script is busy. So a timeout means that the
     /// process is stopped or dead.
-    async fn send_in_time(&mut self, frame: &ToChild) -> Result<(), KillCause> {
+    pub(super) async fn send_in_time(&mut self, frame: &ToChild) -> Result<(), KillCause> {
         let timeout = async {
             Timer::after(STARVED_MAX).await;
             Err(KillCause::Bound(Verdict::Starved))

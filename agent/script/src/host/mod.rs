@@ -12,6 +12,7 @@ mod executor;
 mod exports;
 mod options;
 mod provider;
+mod recording;
 
 pub use declarations::Declarations;
 pub use exports::Exports;
@@ -25,11 +26,13 @@ use serde_json::Value;
 use self::{
     clock::{Clock, TimeLimits, Verdict},
     executor::{Executor, KillCause, State},
+    recording::Recording,
 };
 use super::{
     error::{ScriptError, ScriptLocation},
     frame::{Arg, CallTarget, ScriptMode, ToChild, ToHost},
 };
+use disco_model::projects::script::RegistrationKind;
 use disco_os::syscall;
 
 /// One script, and its executor process if one is running.
@@ -37,8 +40,9 @@ pub struct ScriptHost {
     options: ScriptOptions,
     executor: Option<Executor>,
     file: Option<String>,
-    /// The declarations of the last configure() of cluster.js.
-    declared: Option<Declarations>,
+    /// What the last configure() of cluster.js has registered.
+    registrations: Option<Vec<Option<RegistrationKind>>>,
+    recording: Recording,
     /// The exports found by the last load.
     exports: Option<Exports>,
 }
@@ -51,14 +55,18 @@ enum NoAnswer {
 }
 
 impl ScriptHost {
+    fn new(options: ScriptOptions, file: Option<String>) -> ScriptHost {
+        let recording = Recording::default();
+        ScriptHost { options, executor: None, file, registrations: None, recording, exports: None }
+    }
+
     /// Starts the executor, so that a binary that can't be executed is reported before anything
     /// else happens.
     ///
     /// # Errors
     /// [`ScriptError::Start`].
     pub async fn start(options: ScriptOptions) -> Result<ScriptHost, ScriptError> {
-        let mut host =
-            ScriptHost { options, executor: None, file: None, declared: None, exports: None };
+        let mut host = ScriptHost::new(options, None);
         host.spawn().await?;
         Ok(host)
     }

@@ -78,8 +78,7 @@ impl ProviderScript {
         let modules = Modules::Memory(BTreeMap::from([(module.file.clone(), module.text.clone())]));
         let environment = Some(variables.filter(|(name, _)| is_needed(name)).collect());
         let options = ScriptOptions { exe, environment, ..ScriptOptions::new(modules) };
-        let host =
-            ScriptHost { options, executor: None, file: None, declared: None, exports: None };
+        let host = ScriptHost::new(options, None);
         ProviderScript { module, host: Mutex::new(host), console }
     }
 

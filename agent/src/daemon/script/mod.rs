@@ -20,6 +20,7 @@ use disco_model::{
     base::ids::{ClusterId, NodeId},
     io::Input,
     projects::{
+        evaluation::Evaluation,
         permissions::{Permission, Permissions},
         project::ProjectName,
         script::{Declaration, ScriptCall, ScriptHook, ScriptReport},
@@ -325,7 +326,9 @@ impl Runner {
         }
         let version = (call.modules.version, call.modules.permissions);
         let mut loaded = match self.loaded.take() {
-            Some(loaded) if loaded.version == version => loaded,
+            Some(loaded) if loaded.version == version && call.hook != ScriptHook::Configure => {
+                loaded
+            }
             _ => LoadedScript { version, host: self.host_of(call) },
         };
         let mut outcome = self.once(&mut loaded.host, call, ops).await;
@@ -351,23 +354,35 @@ impl Runner {
         let mut report = ScriptReport::default();
         match &call.hook {
             ScriptHook::Configure => {
-                let (name, declared) =
-                    if is_plan(call) { host.plan(ops).await? } else { host.configure(ops).await? };
-                if name != self.node_facts.cluster {
-                    let why = format!(
-                        "cluster.js: init() returned the cluster `{name}`, but this one is `{}`",
-                        self.node_facts.cluster
-                    );
-                    return Ok(Err(why));
-                }
-                report.warnings = declared.warnings.clone();
-                report.registrations = declared.to_be_called();
+                let mut declaration = match &call.evaluation {
+                    Some(stored) => {
+                        load_hooks(host, call, stored, ops, &mut report).await;
+                        stored.declaration.clone()
+                    }
+                    None => {
+                        let (name, declared) = if is_plan(call) {
+                            host.plan(ops).await?
+                        } else {
+                            host.configure(ops).await?
+                        };
+                        if name != self.node_facts.cluster {
+                            let own = &self.node_facts.cluster;
+                            return Ok(Err(format!(
+                                "cluster.js: init() returned the cluster `{name}`, but this one \
+                                 is `{own}`"
+                            )));
+                        }
+                        report.evaluation = Some(Box::new(host.evaluation(&declared)));
+                        report.registrations = declared.to_be_called();
+                        report.warnings = declared.warnings;
+                        report.builds = declared.builds;
+                        declared.declaration
+                    }
+                };
                 // Its memory would add to that of the look-ups, downloads and starts that follow.
                 if is_plan(call) || report.registrations.is_empty() && !host.has_role_hooks() {
                     host.stop();
                 }
-                report.builds = declared.builds;
-                let mut declaration = declared.declaration;
                 let scope = call.modules.scope();
                 report.left_out = scope.narrow(&mut declaration.services);
                 if let Some(name) = declaration
@@ -443,6 +458,7 @@ impl Runner {
                 report.value = host.evaluate(expression, &self.node_facts.cluster, ops).await?
             }
         }
+        report.has_drifted = host.has_drifted();
         report.stopped = ops.take_stopped_timers();
         Ok(Ok(report))
     }
@@ -507,5 +523,30 @@ impl Runner {
             limits: Limits { commands_max: self.node_facts.commands_max, ..Limits::default() },
             ..ScriptOptions::new(Modules::Memory(call.modules.files.clone()))
         })
+    }
+}
+
+/// Runs the script of a version whose declaration is stored: for its hooks, and after an election
+/// to see whether it has drifted.
+async fn load_hooks(
+    host: &mut ScriptHost,
+    call: &ScriptCall,
+    stored: &Evaluation,
+    ops: &ScriptFunctions,
+    report: &mut ScriptReport,
+) {
+    host.repeat(stored, call.modules.was_in_force.is_none());
+    let is_in_force = call.images.stay;
+    if is_plan(call) || !stored.has_hooks && !is_in_force {
+        return;
+    }
+    match host.configure(ops).await {
+        Ok((_, declared)) if stored.has_hooks => report.registrations = declared.to_be_called(),
+        Ok(_) => {}
+        Err(error) if stored.has_hooks => report.hooks_error = Some(error.in_words()),
+        Err(error) => {
+            let (project, error) = (&call.project, error.in_words());
+            log::warn!("project {project} stays as it was applied, but its script fails: {error}");
+        }
     }
 }

@@ -55,6 +55,8 @@ pub(super) struct ScriptFunctions {
     /// Whether the script's `configure()` is running. `configure()` may read the cluster's state,
     /// but must not change it.
     in_configure: bool,
+    /// A person has typed the code, in `disco eval` or `disco repl`.
+    is_by_hand: bool,
     /// The state checks them too, but by then an administrator may have applied other modules.
     permissions: Option<Permissions>,
     /// A plan leaves no trace, and pipelines make plans for changes that nobody has read yet.
@@ -85,6 +87,7 @@ impl ScriptFunctions {
             project: call.project.clone(),
             has_provider: node_facts.has_provider,
             in_configure: call.hook == ScriptHook::Configure,
+            is_by_hand: matches!(call.hook, ScriptHook::Eval { .. }),
             permissions: call.modules.permissions,
             hides_secrets: is_plan(call) && is_confined(call),
             images: node_facts.images.clone(),
@@ -229,7 +232,10 @@ impl ScriptFunctions {
                 .await
             }
             "service.restart" => self.write(Command::ServiceRestart(service())).await,
-            "service.rollback" => self.write(Command::ServiceRollback(service())).await,
+            "service.rollback" if self.is_by_hand => {
+                self.write(Command::ServiceRollback(service())).await
+            }
+            "service.rollback" => self.change(ProjectChange::ServiceReject(service())).await,
             "service.remove" => self.write(Command::ServiceRemove(service())).await,
             other => Err(format!("{other} does not work in cluster.js")),
         }

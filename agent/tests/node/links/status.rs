@@ -78,6 +78,8 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         went_back: None,
         origin: None,
         changed_data: None,
+        rejection: None,
+        is_scaled_by_script: None,
         served_ports: None,
         stop_first_version: None,
         host: None,

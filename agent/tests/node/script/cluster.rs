@@ -752,3 +752,38 @@ fn the_option_storage_names_the_own_bucket_and_makes_it_the_default() {
         );
     }
 }
+
+#[test]
+fn hooks_load_with_the_recorded_responses_unless_new_ones_declare_the_same() {
+    let folder = tempfile::tempdir().expect("a folder can be made");
+    let api = folder.path().join("api");
+    let source = format!(
+        "export async function configure(cluster) {{
+           const {{ tenants, token }} = JSON.parse((await run('/bin/cat', [{api:?}])).stdout);
+           for (const name of tenants) every('1s', () => console.log(name, token));
+         }}"
+    );
+    let answer = |text: &str| std::fs::write(&api, text).expect("the folder exists");
+    smol::block_on(async {
+        answer(r#"{ "tenants": ["acme"], "token": "old" }"#);
+        let mut planner = host(&source);
+        let (_, declared) = planner.plan(&Session::default()).await.expect("the script succeeds");
+        let stored = planner.evaluation(&declared);
+        for (text, line, has_drifted) in [
+            (r#"{ "tenants": ["acme"], "token": "new" }"#, "log: acme new", false),
+            (r#"{ "tenants": [], "token": "new" }"#, "log: acme old", true),
+            ("503", "log: acme old", false),
+        ] {
+            answer(text);
+            let session = Session::default();
+            let mut host = host(&source);
+            host.repeat(&stored, false);
+            host.configure(&session).await.expect("the hooks load");
+            host.stop();
+            answer(r#"{ "tenants": ["acme"], "token": "asked too soon" }"#);
+            host.registered(0, Value::Null, &session).await.expect("the hook runs");
+            assert_eq!(session.lines(), [line], "{text}");
+            assert_eq!(host.has_drifted(), has_drifted, "{text}");
+        }
+    });
+}

@@ -122,7 +122,7 @@ pub(super) fn check_room(state: &State, seat: &OwnSeat) -> Result<(), String> {
     if seat.consensus().is_none_or(|consensus| consensus.state_bytes() <= most) {
         return Ok(());
     }
-    match codec::encoded_len(state) {
+    match codec::encoded_len(state) - state.evaluations_bytes() {
         taken if taken <= most => Ok(()),
         taken => Err(format!(
             "the cluster's state has {taken} bytes, but at most {most} are allowed; delete keys \

@@ -328,6 +328,12 @@ impl Replica {
         }
         let mut token = None;
         let mut command = match op {
+            WriteOp::Command(Command::Project {
+                project,
+                change: ProjectChange::ServiceReject(name),
+            }) if !self.state.allows(kinds::REJECTIONS) && project.owns(&name) => {
+                Command::ServiceRollback(name)
+            }
             // Older builds have separate commands for changes to the first project, so convert such
             // a change to the matching command.
             WriteOp::Command(Command::Project { project, change }) => {
@@ -748,6 +754,9 @@ fn limited(command: Command, permissions: Permissions) -> Option<Command> {
         }
         ProjectChange::ModulesRollback => {
             ProjectChange::LimitedReturn { number: None, permissions }
+        }
+        ProjectChange::PlannedReturn { number, base, .. } => {
+            ProjectChange::PlannedReturn { number, base, permissions: Some(permissions) }
         }
         ProjectChange::ReturnTo(number) => {
             ProjectChange::LimitedReturn { number: Some(number), permissions }

@@ -127,6 +127,7 @@ impl Replica {
         status.notes.extend(plan::spreading_notes(&self.state));
         status.notes.extend(self.state.share_notes());
         status.notes.extend(self.state.deploy_notes());
+        status.notes.extend(self.script.drift_notes());
         status.notes.extend(self.state.sharing_notes());
         status.notes.extend(self.backup_note());
         status.notes.extend(self.with_plan_input(plan::backup_notes).unwrap_or_default());

@@ -124,7 +124,16 @@ impl State {
                             | Command::TaskStop(_)
                             | Command::StateCheck
                     );
+                let scaled_by_script = match &command {
+                    Command::ServiceScale { name, .. } if proposal.fence.is_some() => {
+                        Some(name.clone())
+                    }
+                    _ => None,
+                };
                 let outcome = self.carry_out(index, command);
+                if let (Some(name), CommandOutcome::Done) = (scaled_by_script, &outcome) {
+                    self.note_scaled_by_script(&name);
+                }
                 if !is_frequent && !matches!(outcome, CommandOutcome::Refused { .. }) {
                     self.update_mirrors();
                     self.update_addresses();

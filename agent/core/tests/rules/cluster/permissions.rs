@@ -62,6 +62,7 @@ const ADMINS_MAY: &[&str] = &[
     "Project ModulesPut",
     "Project ModulesRollback",
     "Project ReturnTo",
+    "Project PlannedReturn",
     "Project PortsRetry",
     "Project Remove",
     "Project SecretRemove",
@@ -91,6 +92,7 @@ const SCRIPTS_MAY: &[&str] = &[
     "Project KvSet",
     "Project KvDelete",
     "Project ServiceSet",
+    "Project ServiceReject",
 ];
 const DEPLOYS_MAY: &[&str] = &[
     "ModulesPut",
@@ -98,6 +100,7 @@ const DEPLOYS_MAY: &[&str] = &[
     "Project ModulesPut",
     "Project ModulesRollback",
     "Project ReturnTo",
+    "Project PlannedReturn",
     "Project PortsRetry",
     "Project DeployReport",
     "Project DeployWish",

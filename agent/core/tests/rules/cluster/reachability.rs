@@ -153,6 +153,8 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         went_back: None,
         origin: None,
         changed_data: None,
+        rejection: None,
+        is_scaled_by_script: None,
         served_ports: None,
         stop_first_version: None,
         host: None,

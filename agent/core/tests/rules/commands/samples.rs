@@ -32,6 +32,7 @@ use disco_model::{
         builds::{BuildOptions, BuildOrder},
         change::LinkTarget,
         deploy,
+        evaluation::SealedEvaluation,
         permissions::Permissions,
         project::ProjectName,
         script::Declaration,
@@ -100,7 +101,8 @@ samples! {
     Leading: [Command::Leading(NodeId(1))],
     ModulesPut: [Command::ModulesPut(texts("cluster.js"))],
     ModulesRollback: [Command::ModulesRollback],
-    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), with_range()), declare_all(super::specs::spec_of_kind_9(), with_range()), declare_all(super::specs::spec_of_kind_10(), with_heartbeat())],
+    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), with_range()), declare_all(super::specs::spec_of_kind_9(), with_range()), declare_all(super::specs::spec_of_kind_10(), with_heartbeat()),
+        with_evaluation(declare_all(super::specs::spec_of_kind_10(), with_heartbeat()))],
     ScriptError: [Command::ScriptError("cluster.js:3: no such thing".into())],
     ScriptLed: [Command::ScriptLed(4)],
     ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_kind_7()), service_set(full_spec()), service_set(super::specs::spec_of_kind_9()), service_set(super::specs::spec_of_kind_10())],
@@ -265,12 +267,13 @@ fn in_project(change: ProjectChange) -> Command {
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
-fn project_changes() -> [(&'static str, ProjectChange); 34] {
+fn project_changes() -> [(&'static str, ProjectChange); 37] {
     use ProjectChange::*;
     let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
     let declaration = Declaration {
         untouched: None,
         generated_secrets: None,
+        evaluation: None,
         services: BTreeMap::from([("blog/web".into(), spec())]),
         keys: texts("colour"),
         settings: SettingsChange::default(),
@@ -325,6 +328,14 @@ fn project_changes() -> [(&'static str, ProjectChange); 34] {
         SecretsGenerated([("db".into(), vec![1, 4].into())].into()),
         SecretsRollback(vec!["db".into()]),
         ReturnTo(1),
+        PlannedReturn { number: 1, base: 7, permissions: Some(Permissions::default()) },
+        ServiceReject("blog/web".into()),
+        Apply(Box::new(ProjectVersion {
+            files: texts("cluster.js"),
+            base: Some(7),
+            evaluation: Some(evaluation()),
+            ..ProjectVersion::default()
+        })),
         PortsRetry,
         PreviewsDue,
         Run(Box::new(disco_model::projects::change::RunRequest {
@@ -386,6 +397,8 @@ fn project_changes() -> [(&'static str, ProjectChange); 34] {
             DeployReport(_) => "ProjectChange::DeployReport",
             DeployWish(_) => "ProjectChange::DeployWish",
             DeployPass(_) => "ProjectChange::DeployPass",
+            PlannedReturn { .. } => "ProjectChange::PlannedReturn",
+            ServiceReject(_) => "ProjectChange::ServiceReject",
             ReturnTo(_) => "ProjectChange::ReturnTo",
             SecretsSet(_) => "ProjectChange::SecretsSet",
             SecretsGenerated(_) => "ProjectChange::SecretsGenerated",
@@ -668,6 +681,7 @@ fn declare(spec: ServiceSpec, settings: SettingsChange) -> Command {
         builds: None,
         untouched: None,
         generated_secrets: None,
+        evaluation: None,
     };
     Command::Declare { version: 7, declaration: Box::new(declaration) }
 }
@@ -713,8 +727,26 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         builds,
         untouched,
         generated_secrets,
+        evaluation: None,
     };
     Command::Declare { version: 7, declaration: Box::new(declaration) }
+}
+
+fn with_evaluation(mut command: Command) -> Command {
+    if let Command::Declare { declaration, .. } = &mut command {
+        declaration.evaluation = Some(evaluation());
+    }
+    command
+}
+
+fn evaluation() -> Box<SealedEvaluation> {
+    let responses = Some(vec![4].into());
+    Box::new(SealedEvaluation {
+        declaration: vec![1, 2].into(),
+        fingerprint: 3,
+        has_hooks: true,
+        responses,
+    })
 }
 
 fn build_options() -> BuildOptions {

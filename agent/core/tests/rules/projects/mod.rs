@@ -6,6 +6,7 @@ pub mod deploys;
 pub mod environments;
 mod isolation;
 pub mod previews;
+mod saved_plans;
 pub mod scopes;
 pub mod scripts;
 pub mod secrets;

@@ -59,6 +59,8 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         went_back: None,
         origin: None,
         changed_data: None,
+        rejection: None,
+        is_scaled_by_script: None,
         served_ports: None,
         stop_first_version: None,
         host: None,

@@ -5,3 +5,4 @@ pub mod everyday;
 pub mod scripts;
 pub mod second_project;
 pub mod secrets;
+pub mod team;

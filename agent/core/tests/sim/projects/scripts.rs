@@ -223,6 +223,7 @@ impl World {
             Err("Error: by chance, at cluster.js:1".to_string())
         } else {
             Ok(match &call.hook {
+                ScriptHook::Configure if self.options.team => self.configure_by_chance(&call),
                 ScriptHook::Configure => {
                     let mut declared = declaration(&text);
                     if self.options.everyday {

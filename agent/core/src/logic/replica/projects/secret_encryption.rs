@@ -1,6 +1,6 @@
 //! Seals secrets for the log, and opens them again, with the cluster's key.
 
-use super::variables::Composer;
+use super::{evaluations::open_evaluation, variables::Composer};
 use crate::logic::{
     kinds,
     replica::Config,
@@ -101,6 +101,11 @@ pub(in crate::logic::replica) fn seal_version(
     project: &ProjectName,
     draft: VersionDraft,
 ) -> Result<ProjectVersion, String> {
+    if let Some(sealed) = &draft.evaluation
+        && open_evaluation(keyring, project, &draft.files, sealed).is_none()
+    {
+        return Err("the plan was made for other modules; run the command again".into());
+    }
     let sealer = SecretCipher::new(&keyring.secrets_key);
     let mut secrets = SealedSecrets::new();
     let composer = Composer { cipher: &sealer, state, project };
@@ -138,6 +143,8 @@ pub(in crate::logic::replica) fn seal_version(
         .map_err(|why| format!("the Compose files are kept like a secret: {why}"))?;
     Ok(ProjectVersion {
         files: draft.files,
+        base: draft.base,
+        evaluation: draft.evaluation,
         secrets: Some(secrets),
         images: Some(draft.images),
         permissions: None,

@@ -4,6 +4,7 @@
 //! releases had only one project and stored them there. As long as there is only one project, the
 //! state therefore has the same encoding as in those releases.
 
+use super::plan_base::stale_plan;
 use crate::logic::state::{KvRecord, State, apply::CommandOutcome};
 use disco_model::{
     command::ProjectChange,
@@ -176,6 +177,13 @@ impl State {
             ProjectChange::LimitedReturn { number, permissions } => {
                 self.modules_rollback(project, index, number, Some(permissions))
             }
+            ProjectChange::PlannedReturn { number, base, permissions } => {
+                if base != self.plan_base(project) {
+                    return stale_plan(project);
+                }
+                self.modules_rollback(project, index, Some(number), permissions)
+            }
+            ProjectChange::ServiceReject(name) => self.service_reject(project, &name),
             ProjectChange::Declare { version, declaration } => {
                 self.declare(project, index, version, *declaration)
             }

@@ -7,6 +7,7 @@ use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
     base::codec,
     projects::{
+        evaluation::SealedEvaluation,
         project::ProjectName,
         rollback::UpdateOrigin,
         script::{Declaration, ModuleSet},
@@ -25,6 +26,7 @@ impl State {
         project: &ProjectName,
         set: &ModuleSet,
         declared: &Declaration,
+        evaluation: Option<&SealedEvaluation>,
     ) -> Option<u64> {
         let script = self.script_of(project)?;
         let current = script.current()?;
@@ -40,6 +42,7 @@ impl State {
             secrets: set.secrets.clone(),
             images: Some(declared.images().map(|(name, digest)| (name.clone(), digest)).collect()),
             permissions: set.permissions,
+            evaluation: evaluation.cloned().map(Box::new),
             ..ProjectVersion::default()
         };
         let mut after = Box::new(self.clone());

@@ -80,7 +80,7 @@ impl State {
     }
 
     /// Leaves out the order among the services, which `--no-deps` drops.
-    pub(super) fn service_fingerprint(
+    pub(in crate::logic::state) fn service_fingerprint(
         &self,
         project: &ProjectName,
         spec: &ServiceSpec,

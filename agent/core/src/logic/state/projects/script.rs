@@ -17,7 +17,7 @@ use disco_model::{
     cluster::settings::SettingsChange,
     projects::{
         project::ProjectName,
-        script::{Declaration, ModuleSet},
+        script::{Declaration, ModuleSet, ScriptRecord},
     },
     services::service::{ServiceSpec, single_of},
 };
@@ -41,12 +41,11 @@ impl State {
                 format!("the modules in force are version {}", script.version),
             );
         }
+        let evaluation = declaration.evaluation.take();
         let digest = digest(&declaration);
         let first = script.applied == 0;
         let new_modules = script.applied != version;
-        let repeated = !new_modules
-            && (script.digest == digest
-                || (script.digest == UNKNOWN_DIGEST && self.origin.is_some()));
+        let repeated = !new_modules && (script.digest == digest || self.has_lost_digest(script));
         let set = ModuleSet {
             permissions: script.permissions(),
             ..script.current().cloned().unwrap_or_default()
@@ -76,13 +75,18 @@ impl State {
                 script.digest = digest;
             }
         }
-        if repeated {
-            return CommandOutcome::Done;
-        }
-        if let Err(why) =
-            self.with_settings(&declaration.settings).map(|settings| self.set_settings(settings))
+        if !repeated
+            && let Err(why) = self
+                .with_settings(&declaration.settings)
+                .map(|settings| self.set_settings(settings))
         {
             return CommandOutcome::refused("invalid", why);
+        }
+        if let Some(evaluation) = evaluation {
+            self.store_evaluation(project, evaluation);
+        }
+        if repeated {
+            return CommandOutcome::Done;
         }
         let images: BTreeMap<String, Digest> =
             declaration.images().map(|(name, digest)| (name.clone(), digest)).collect();
@@ -190,6 +194,11 @@ impl State {
         );
         self.update_service_health();
         CommandOutcome::Done
+    }
+
+    /// After a restore, the next declaration of the same version only records its digest.
+    pub(crate) fn has_lost_digest(&self, script: &ScriptRecord) -> bool {
+        script.digest == UNKNOWN_DIGEST && self.origin.is_some()
     }
 
     /// Whether the service ends when the project's script no longer has it.

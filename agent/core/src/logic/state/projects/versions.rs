@@ -2,6 +2,8 @@
 //! `apply --rollback` and `disco history`.
 
 use super::{
+    evaluations::evaluations_bytes,
+    plan_base::stale_plan,
     records::no_project,
     returns::last_working,
     version_diff::{changed_files, differences},
@@ -68,6 +70,8 @@ impl State {
             subject,
             sources,
             variables,
+            evaluation,
+            base: _,
         } = version;
         let is_by_hand = commit.is_none();
         let set = ModuleSet {
@@ -79,6 +83,7 @@ impl State {
             permissions,
             commit,
             variables,
+            evaluation,
             ..ModuleSet::default()
         };
         let set = ModuleSet { kind: self.kind_of_new_versions(), author, subject, sources, ..set };
@@ -90,6 +95,7 @@ impl State {
         script.return_scope = None;
         // The error came from the previous modules, so clear it.
         script.error.clear();
+        self.prune_evaluations();
         if is_new && is_by_hand {
             self.note_version_by_hand(project);
         }
@@ -110,6 +116,9 @@ impl State {
         project: &ProjectName,
         version: &ProjectVersion,
     ) -> Result<(), CommandOutcome> {
+        if version.base.is_some_and(|base| base != self.plan_base(project)) {
+            return Err(stale_plan(project));
+        }
         let files = &version.files;
         let most = self.capacity();
         let refused = |code, why| Err(CommandOutcome::refused(code, why));
@@ -171,6 +180,9 @@ impl State {
         if let Some((name, _)) =
             images().find(|(name, digest)| pushed(name).is_some_and(|now| now != **digest))
         {
+            if version.base.is_some() {
+                return Err(stale_plan(project));
+            }
             let name = bounded(name, NAME_BYTES_MAX);
             return refused(
                 "stale",
@@ -327,6 +339,7 @@ impl State {
         let view = |(number, set): (u32, &ModuleSet)| {
             let is_current = set.version == script.version;
             let standing = match is_current {
+                _ if self.is_rejected(project, number) => VersionStatus::Failed,
                 _ if Some(set.version) == in_force => VersionStatus::InForce,
                 true if script.error.is_empty() => VersionStatus::Waiting,
                 false if set.failure.is_some() => VersionStatus::Failed,
@@ -384,6 +397,7 @@ fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
         }
         known.sources = set.sources.or(known.sources.take());
         known.variables = set.variables.or(known.variables.take());
+        known.evaluation = set.evaluation;
         (known.kind, known.untouched) = (set.kind, None);
         return false;
     }
@@ -398,7 +412,7 @@ fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
     }
     script.sets.push_back(set);
     while script.sets.len() > VERSIONS_KEPT
-        || codec::encoded_len(&script.sets) > VERSIONS_BYTES_KEPT
+        || codec::encoded_len(&script.sets) - evaluations_bytes(script) > VERSIONS_BYTES_KEPT
     {
         let Some(oldest) = script.sets.iter().position(|set| !needed.contains(&set.number)) else {
             break;
@@ -441,5 +455,7 @@ fn is_same(known: &ModuleSet, new: &ModuleSet) -> bool {
     let has_secrets = known.secrets.iter().flatten().eq(new.secrets.iter().flatten());
     // An earlier `disco` names no images. They are looked up again, and may be others.
     let has_images = known.images.iter().flatten().eq(new.images.iter().flatten());
-    has_secrets && has_images && changed_files(known, new).is_empty()
+    let evaluations = known.evaluation.as_ref().zip(new.evaluation.as_ref());
+    let declares_alike = evaluations.is_none_or(|(old, new)| old.fingerprint == new.fingerprint);
+    has_secrets && has_images && declares_alike && changed_files(known, new).is_empty()
 }

@@ -193,6 +193,8 @@ impl State {
                     deploy: None,
                     origin: None,
                     changed_data: None,
+                    rejection: None,
+                    is_scaled_by_script: None,
                     served_ports: None,
                     stop_first_version: None,
                 };
@@ -236,6 +238,7 @@ impl State {
             .iter_mut()
             .for_each(|list| list.retain(|(_, found)| found.port.is_among(&spec.ports)));
         note_unmigrated(service);
+        service.rejection.take_if(|rejection| rejection.spec == codec::fingerprint_of(&spec));
         let goes_on = cause != VersionCause::Change
             && service.roll == Rollout::InProgress
             && service.origin != Some(UpdateOrigin::WentBack);
@@ -406,6 +409,7 @@ impl State {
         };
         let Some(service) = self.services.get_mut(name) else { return no_service(name) };
         service.replicas_by_hand = (Replicas::Count(replicas) != declared).then_some(replicas);
+        service.is_scaled_by_script = None;
         service.replicas_for_load =
             service.spec().replica_range().map(|range| replicas.clamp(range.min, range.max));
         if before != replicas {

@@ -177,7 +177,7 @@ impl State {
             && waits().all(|until| until.accepts_failure())
     }
 
-    fn note_return(&mut self, name: &str, why: String) {
+    pub(super) fn note_return(&mut self, name: &str, why: String) {
         if let Some(service) = self.services.get_mut(name) {
             (service.origin, service.went_back) = (Some(UpdateOrigin::WentBack), Some(why));
         }
@@ -192,7 +192,7 @@ impl State {
         }
     }
 
-    fn change_version(
+    pub(super) fn change_version(
         &mut self,
         project: &ProjectName,
         number: u32,
@@ -444,6 +444,7 @@ impl State {
         };
         let effect = script.in_force().and_then(|set| set.effect.as_ref());
         if let Some(number) = script.in_force().and_then(|set| set.failure.as_ref().and(set.number))
+            && !self.is_rejected(&project, number)
             && effect.is_none_or(|effect| effect.services.keys().all(is_proved))
             && self
                 .services_of(&project)

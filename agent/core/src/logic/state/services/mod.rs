@@ -11,6 +11,7 @@ pub(super) mod hand_over;
 pub(super) mod images;
 pub(super) mod migrations;
 pub(super) mod quorum_peers;
+mod rejections;
 pub(super) mod removal;
 pub(super) mod rolling_updates;
 pub(super) mod runs;

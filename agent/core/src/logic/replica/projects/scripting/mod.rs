@@ -8,11 +8,14 @@
 //! Each change that a script makes carries the term in which the script ran, so that the script of
 //! a former leader cannot change anything.
 //! - `timetable.rs`: what is due in one project, and how its results are handled
+//! - `declarations.rs`: which runs of `configure` change what is declared
 
+mod declarations;
 mod json;
 mod questions;
 mod timetable;
 
+use super::evaluations::open_evaluation;
 use crate::logic::{
     replica::{Config, Replica, outbox::Outbox},
     state::State,
@@ -22,6 +25,7 @@ use disco_model::{
     event::Event,
     io::{Effect, LogLevel},
     projects::{
+        evaluation::Evaluation,
         project::ProjectName,
         script::{KnownImages, ModuleSet, ScriptCall, ScriptHook, ScriptReport},
     },
@@ -158,7 +162,7 @@ impl HookScheduler {
     }
 
     /// Calls the next hook, unless it is still another hook's turn.
-    fn call_next_hook(&mut self, state: &State, now: u64, outbox: &mut Outbox) {
+    fn call_next_hook(&mut self, state: &State, config: &Config, now: u64, outbox: &mut Outbox) {
         if self.hooks_turn_ends(now).is_some() {
             return;
         }
@@ -173,7 +177,7 @@ impl HookScheduler {
             };
             if let Some(hook) = hook {
                 self.last = at;
-                return self.call_hook(at, hook, state, now, outbox);
+                return self.call_hook(at, hook, state, config, now, outbox);
             }
         }
     }
@@ -183,6 +187,7 @@ impl HookScheduler {
         at: usize,
         hook: ScriptHook,
         state: &State,
+        config: &Config,
         now: u64,
         outbox: &mut Outbox,
     ) {
@@ -190,50 +195,20 @@ impl HookScheduler {
         let project = timetable.project.clone();
         let modules = timetable.loaded.clone().unwrap_or_default();
         let term = timetable.term_over.or(self.term).unwrap_or(0);
-        let id = self.call_script(project, modules, term, hook.clone(), state, outbox);
+        let mut call = script_call(project, modules, term, hook.clone(), state);
+        if hook == ScriptHook::Configure && !timetable.is_reloading {
+            // A reload may have changed it since the modules were loaded.
+            let stored = state.script_of(&call.project).and_then(|script| script.current());
+            call.evaluation = stored.and_then(|set| evaluation_of(config, &call.project, set));
+        }
+        let id = self.call_script(call, outbox);
         self.timetables[at].running = Some(RunningHook { id, since: now, request: hook });
     }
 
-    fn call_script(
-        &mut self,
-        project: ProjectName,
-        modules: Arc<ModuleSet>,
-        term: u64,
-        hook: ScriptHook,
-        state: &State,
-        outbox: &mut Outbox,
-    ) -> u64 {
+    fn call_script(&mut self, call: ScriptCall, outbox: &mut Outbox) -> u64 {
         self.ids += 1;
-        let id = self.ids;
-        let script = state.script_of(&project);
-        let stay = script.is_some_and(|script| script.applied == modules.version);
-        let mut by_name = script.and_then(|script| script.images.clone()).unwrap_or_default();
-        if !stay {
-            // For new modules, image names are resolved again at their registries. If a registry
-            // does not answer, a service keeps its current image, which `disco service update` may
-            // have chosen.
-            by_name.extend(state.images_of_services(&project));
-        }
-        let images = KnownImages {
-            by_name,
-            kept: state.kept_tags(&project),
-            pinned: modules.images.clone().unwrap_or_default(),
-            stay,
-            volumes: state.volumes_of_images(&project),
-            ports: state.first_ports(&project),
-            // The modules of a plan have no version.
-            local_volumes: state
-                .has_rules_of_kind_8(&project, modules.version == 0)
-                .then(|| state.local_volumes(&project)),
-            missing: state.missing_image_names(),
-            pushed: state
-                .pushed_images()
-                .map(|(name, image)| (name.to_owned(), image.digest))
-                .collect(),
-        };
-        outbox
-            .push(Effect::Script { id, call: ScriptCall { project, modules, term, hook, images } });
-        id
+        outbox.push(Effect::Script { id: self.ids, call });
+        self.ids
     }
 
     /// When the running hook's turn ends. `None`: another hook may be called now.
@@ -254,7 +229,11 @@ impl Replica {
         }
         for at in 0..self.script.timetables.len() {
             self.with_timetable(at, |replica, timetable| {
-                replica.script.reset_script(timetable, &mut replica.outbox)
+                replica.script.reset_script(timetable, &mut replica.outbox);
+                // A version that still waits must take effect as its plan has shown it.
+                let script = replica.state.script_of(&timetable.project);
+                timetable.is_reloading = script
+                    .is_some_and(|script| script.version != 0 && script.applied == script.version);
             });
         }
     }
@@ -290,8 +269,8 @@ impl Replica {
                 });
             }
         }
-        self.script.call_next_hook(&self.state, self.now.mono, &mut self.outbox);
-        self.script.ask_next_question(&self.state, self.now.mono, &mut self.outbox);
+        self.script.call_next_hook(&self.state, &self.config, self.now.mono, &mut self.outbox);
+        self.script.ask_next_question(&self.state, &self.config, self.now.mono, &mut self.outbox);
     }
 
     /// Runs `work` on one project's timetable, which is taken out of the list meanwhile.
@@ -344,4 +323,48 @@ impl Replica {
             self.with_timetable(at, |replica, timetable| replica.cannot_declare(timetable, why));
         }
     }
+}
+
+fn script_call(
+    project: ProjectName,
+    modules: Arc<ModuleSet>,
+    term: u64,
+    hook: ScriptHook,
+    state: &State,
+) -> ScriptCall {
+    let script = state.script_of(&project);
+    let stay = script.is_some_and(|script| script.applied == modules.version);
+    let mut by_name = script.and_then(|script| script.images.clone()).unwrap_or_default();
+    if !stay {
+        // For new modules, image names are resolved again at their registries. If a registry
+        // does not answer, a service keeps its current image, which `disco service update` may
+        // have chosen.
+        by_name.extend(state.images_of_services(&project));
+    }
+    let images = KnownImages {
+        by_name,
+        kept: state.kept_tags(&project),
+        pinned: modules.images.clone().unwrap_or_default(),
+        stay,
+        volumes: state.volumes_of_images(&project),
+        ports: state.first_ports(&project),
+        // The modules of a plan have no version.
+        local_volumes: state
+            .has_rules_of_kind_8(&project, modules.version == 0)
+            .then(|| state.local_volumes(&project)),
+        missing: state.missing_image_names(),
+        pushed: state
+            .pushed_images()
+            .map(|(name, image)| (name.to_owned(), image.digest))
+            .collect(),
+    };
+    ScriptCall { project, modules, term, hook, images, evaluation: None }
+}
+
+fn evaluation_of(
+    config: &Config,
+    project: &ProjectName,
+    set: &ModuleSet,
+) -> Option<Box<Evaluation>> {
+    open_evaluation(config.keyring.as_ref()?, project, &set.files, set.evaluation.as_ref()?)
 }

@@ -4,11 +4,12 @@
 //! A project answers one such question at a time. A question to another project waits for at most
 //! one turn (`SCRIPT_TURN_MS`).
 
-use super::{HookScheduler, RunningHook};
+use super::{HookScheduler, RunningHook, evaluation_of, script_call};
 use crate::logic::{
     kinds, plan,
     replica::{
-        Replica, outbox::Outbox, projects::secret_encryption::seal_version, proposals::check_room,
+        Config, Replica, outbox::Outbox, projects::secret_encryption::seal_version,
+        proposals::check_room,
     },
     state::{CommandOutcome, State},
 };
@@ -44,10 +45,18 @@ pub(super) struct ScriptQuery {
     is_return: bool,
     /// `false`: the client has a deploy certificate.
     is_admin: bool,
+    /// See `ApplyPlan::base`. It is taken when the request arrives, like the secrets of `modules`.
+    base: Option<u64>,
 }
 
 impl HookScheduler {
-    pub(super) fn ask_next_question(&mut self, state: &State, now: u64, outbox: &mut Outbox) {
+    pub(super) fn ask_next_question(
+        &mut self,
+        state: &State,
+        config: &Config,
+        now: u64,
+        outbox: &mut Outbox,
+    ) {
         while self.questions_turn_ends(now).is_none() {
             let answering = &self.answering;
             let is_free = |question: &ScriptQuery| {
@@ -70,14 +79,12 @@ impl HookScheduler {
                 }
             };
             let term = self.term.unwrap_or(0);
-            let id = self.call_script(
-                question.project.clone(),
-                modules,
-                term,
-                question.hook.clone(),
-                state,
-                outbox,
-            );
+            let mut call =
+                script_call(question.project.clone(), modules, term, question.hook.clone(), state);
+            if question.is_return {
+                call.evaluation = evaluation_of(config, &call.project, &call.modules);
+            }
+            let id = self.call_script(call, outbox);
             self.answering.push(RunningHook { id, since: now, request: question });
         }
     }
@@ -109,6 +116,7 @@ impl Replica {
             return self.outbox.reply(ticket, answer);
         }
         let is_return = matches!(of, PlanSubject::Rollback(_));
+        let base = self.state.allows(kinds::SAVED_PLANS).then(|| self.state.plan_base(&project));
         match self.version_to_plan(&project, of) {
             Ok(mut set) => {
                 set.permissions = Permissions::common(set.permissions, permissions);
@@ -119,6 +127,7 @@ impl Replica {
                     modules: Some(Arc::new(set)),
                     is_return,
                     is_admin,
+                    base,
                 })
             }
             Err(CommandOutcome::Refused { code, why, reason }) => {
@@ -177,6 +186,7 @@ impl Replica {
             modules: None,
             is_return: false,
             is_admin: true,
+            base: None,
         });
     }
 
@@ -213,6 +223,7 @@ impl Replica {
             }
             (Some(_), Err(error)) => Answer::Planned(Box::new(ApplyPlan {
                 error,
+                base: question.base,
                 registry_without_login,
                 images: self.state.allows(kinds::VERSIONS).then(Default::default),
                 chosen: self.state.allows(kinds::SCOPES).then(Default::default),
@@ -227,6 +238,8 @@ impl Replica {
     fn plan_of(&self, question: &ScriptQuery, set: &ModuleSet, report: ScriptReport) -> ApplyPlan {
         let state = &self.state;
         let project = &question.project;
+        let evaluation = (report.evaluation)
+            .and_then(|evaluation| self.seal_evaluation(project, &set.files, &evaluation));
         let declared = report.declared.unwrap_or_default();
         let local_images: Vec<String> = declared.local_images().into_iter().collect();
         let local_files = missing_files(project, &declared, state);
@@ -288,7 +301,7 @@ impl Replica {
         let changes =
             [plan::changes(state, project, &declared, set, question.is_return), shared].concat();
         let same_as_version = if changes.is_empty() && !question.is_return {
-            state.same_as_version(project, set, &declared)
+            state.same_as_version(project, set, &declared, evaluation.as_deref())
         } else {
             None
         };
@@ -298,6 +311,8 @@ impl Replica {
                 .collect(),
             changes,
             same_as_version,
+            base: question.base,
+            evaluation,
             users: self
                 .with_plan_input(|input| plan::user_changes(input, project, &declared))
                 .unwrap_or_default(),

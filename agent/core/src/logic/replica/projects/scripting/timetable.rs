@@ -12,23 +12,18 @@ use crate::logic::{
         outbox::Outbox,
         proposals::{NOT_YET, ProposeError},
     },
-    state::{State, bounded, digest},
+    state::{State, bounded},
 };
 use disco_model::{
-    base::{
-        codec,
-        limits::{
-            EVENTS_KEPT, EVERY_MS_MIN, REGISTRATIONS_MAX, SCRIPT_CALLS_MAX, SCRIPT_ERROR_BYTES_MAX,
-        },
+    base::limits::{
+        EVENTS_KEPT, EVERY_MS_MIN, REGISTRATIONS_MAX, SCRIPT_CALLS_MAX, SCRIPT_ERROR_BYTES_MAX,
     },
     command::{Command, ProjectChange},
     event::Event,
     io::{Effect, LogLevel},
     projects::{
         project::ProjectName,
-        script::{
-            Declaration, HookRegistration, ModuleSet, RegistrationKind, ScriptHook, ScriptReport,
-        },
+        script::{HookRegistration, ModuleSet, RegistrationKind, ScriptHook, ScriptReport},
     },
 };
 use std::{
@@ -50,7 +45,11 @@ pub(super) struct HookTimetable {
     pub running: Option<RunningHook<ScriptHook>>,
     pub queue: VecDeque<ScriptHook>,
     /// Version of the modules whose `configure` succeeded in this term.
-    configured: Option<u64>,
+    pub configured: Option<u64>,
+    /// A person has asked to run `configure` again, so what it declares next takes effect.
+    pub is_reloading: bool,
+    /// The script's last run has declared something else than its version has stored.
+    pub has_drifted: bool,
     pub loaded: Option<Arc<ModuleSet>>,
     /// Consecutive failures of the hooks that must succeed once (`configure`, `leader`), and when
     /// to try again.
@@ -93,7 +92,7 @@ impl HookTimetable {
     }
 
     /// The script's name in log messages.
-    fn script(&self) -> String {
+    pub(super) fn script(&self) -> String {
         if self.project.is_first() {
             "the script".into()
         } else {
@@ -196,9 +195,13 @@ impl HookScheduler {
         else {
             return;
         };
-        let modules = script
-            .current()
-            .map(|set| Arc::new(ModuleSet { permissions: script.permissions(), ..set.clone() }));
+        let modules = script.current().map(|set| {
+            Arc::new(ModuleSet {
+                permissions: script.permissions(),
+                evaluation: None,
+                ..set.clone()
+            })
+        });
         if loaded != 0 {
             self.reset_script(timetable, outbox);
         }
@@ -271,7 +274,15 @@ impl Replica {
                 );
             }
             Ok(_) if timetable.term_over.is_some() => {}
-            Ok(report) => return self.hook_succeeded(timetable, hook, report),
+            Ok(mut report) => {
+                let Some(error) = report.hooks_error.take() else {
+                    return self.hook_succeeded(timetable, hook, report);
+                };
+                // The services of a rollback must not wait for an API that only its hooks need.
+                self.configured(timetable, report);
+                timetable.configured = None;
+                return self.hook_failed(timetable, hook, error);
+            }
             Err(error) => return self.hook_failed(timetable, hook, error),
         }
         if timetable.queue.is_empty() {
@@ -306,6 +317,7 @@ impl Replica {
             ScriptHook::Configure => self.configured(timetable, report),
             ScriptHook::Registered { number, .. } => {
                 timetable.timer_failures.remove(&number);
+                self.note_drift(timetable, report.has_drifted);
             }
             ScriptHook::Leader => {
                 if let Some(term) = self.script.term {
@@ -318,11 +330,11 @@ impl Replica {
         }
     }
 
-    fn configured(&mut self, timetable: &mut HookTimetable, report: ScriptReport) {
+    fn configured(&mut self, timetable: &mut HookTimetable, mut report: ScriptReport) {
         let Some(version) = timetable.loaded.as_ref().map(|set| set.version) else { return };
         let now = self.now.mono;
         timetable.configured = Some(version);
-        timetable.registered = report.registrations;
+        timetable.registered = std::mem::take(&mut report.registrations);
         timetable.registered.truncate(REGISTRATIONS_MAX);
         for registration in &mut timetable.registered {
             match &mut registration.kind {
@@ -338,41 +350,7 @@ impl Replica {
                 RegistrationKind::On { .. } => {}
             }
         }
-        let mut declared = report.declared.unwrap_or_default().with_full_names(&timetable.project);
-        // The state's copy of the version also has what was recorded when it took effect.
-        let stored = self
-            .state
-            .script_of(&timetable.project)
-            .and_then(|script| script.sets.iter().find(|set| set.version == version));
-        if let Some(set) = stored.or(timetable.loaded.as_deref()) {
-            self.state.complete_version(
-                &timetable.project,
-                set,
-                self.state.permissions_of(&timetable.project),
-                &mut declared,
-            );
-        }
-        self.declare(timetable, version, declared);
-    }
-
-    fn declare(&mut self, timetable: &mut HookTimetable, version: u64, declaration: Declaration) {
-        let bytes = codec::encoded_len(&declaration);
-        let most = self.state.capacity().declaration_bytes;
-        if bytes > most {
-            // The declaration is too large for the log. The proposal would be refused and repeated,
-            // but the user would not see why. So report the error here.
-            let why = format!("the declaration has {bytes} bytes, but at most {most} are allowed");
-            return self.cannot_declare(timetable, why);
-        }
-        let known = self.state.script_of(&timetable.project);
-        if known
-            .is_none_or(|script| script.applied != version || script.digest != digest(&declaration))
-        {
-            self.propose_for_script(
-                timetable,
-                ProjectChange::Declare { version, declaration: Box::new(declaration) },
-            );
-        }
+        self.declare(timetable, version, report);
     }
 
     pub(super) fn cannot_declare(&mut self, timetable: &mut HookTimetable, why: String) {
@@ -407,7 +385,11 @@ impl Replica {
         }
     }
 
-    fn propose_for_script(&mut self, timetable: &mut HookTimetable, change: ProjectChange) {
+    pub(super) fn propose_for_script(
+        &mut self,
+        timetable: &mut HookTimetable,
+        change: ProjectChange,
+    ) {
         let Some(term) = self.script.term else { return };
         let declares = matches!(change, ProjectChange::Declare { .. });
         let refused = self

@@ -1,0 +1,87 @@
+//! Seals what a script has declared, and opens it again.
+
+use crate::logic::{kinds, replica::Replica, seal::SecretCipher};
+use disco_model::{
+    base::codec,
+    io::Keyring,
+    projects::{
+        evaluation::{Evaluation, SealedEvaluation},
+        project::ProjectName,
+        scope,
+        script::Declaration,
+        secret::SecretValue,
+    },
+    volumes::local_files,
+};
+use std::collections::BTreeMap;
+
+impl Replica {
+    /// `None` until the upgrade is finished.
+    pub(super) fn seal_evaluation(
+        &self,
+        project: &ProjectName,
+        files: &BTreeMap<String, String>,
+        evaluation: &Evaluation,
+    ) -> Option<Box<SealedEvaluation>> {
+        if !self.state.allows(kinds::SAVED_PLANS) {
+            return None;
+        }
+        let cipher = SecretCipher::new(&self.config.keyring.as_ref()?.secrets_key);
+        let Evaluation { fingerprint, has_hooks, .. } = *evaluation;
+        let [of_declaration, of_responses] = names(project, files, fingerprint, has_hooks);
+        let declaration = cipher.seal(&of_declaration, &encode(&evaluation.declaration));
+        let responses = (evaluation.responses.as_ref())
+            .map(|responses| cipher.seal(&of_responses, responses.as_bytes()).into());
+        let declaration = declaration.into();
+        Some(Box::new(SealedEvaluation { declaration, fingerprint, has_hooks, responses }))
+    }
+}
+
+/// `None`: this cluster has not made it from these modules of this project.
+pub(super) fn open_evaluation(
+    keyring: &Keyring,
+    project: &ProjectName,
+    files: &BTreeMap<String, String>,
+    sealed: &SealedEvaluation,
+) -> Option<Box<Evaluation>> {
+    let cipher = SecretCipher::new(&keyring.secrets_key);
+    let SealedEvaluation { fingerprint, has_hooks, .. } = *sealed;
+    let [of_declaration, of_responses] = names(project, files, fingerprint, has_hooks);
+    let declaration = decode(&cipher.open(&of_declaration, &sealed.declaration)?)?;
+    let responses = match &sealed.responses {
+        Some(responses) => Some(SecretValue::new(cipher.open(&of_responses, responses)?)),
+        None => None,
+    };
+    Some(Box::new(Evaluation { declaration, fingerprint, has_hooks, responses }))
+}
+
+/// The encoding of a spec lacks `if_exposed`, because the state has only resolved specs.
+fn encode(declaration: &Declaration) -> Vec<u8> {
+    let publics = declaration.services.values().filter_map(|spec| spec.public.as_ref());
+    let if_exposed: Vec<bool> = publics.map(|public| public.if_exposed).collect();
+    codec::encode(&(declaration, if_exposed))
+}
+
+fn decode(bytes: &[u8]) -> Option<Declaration> {
+    let (mut declaration, if_exposed): (Declaration, Vec<bool>) = codec::decode(bytes).ok()?;
+    let publics = declaration.services.values_mut().filter_map(|spec| spec.public.as_mut());
+    for (public, if_exposed) in publics.zip(if_exposed) {
+        public.if_exposed = if_exposed;
+    }
+    Some(declaration)
+}
+
+/// What the cipher authenticates along with the declaration, and with the responses.
+fn names(
+    project: &ProjectName,
+    files: &BTreeMap<String, String>,
+    fingerprint: u64,
+    has_hooks: bool,
+) -> [Vec<u8>; 2] {
+    // No script reads these two, and `--overwrite` or a restore changes the list after the plan.
+    let is_script = |name: &str| name != local_files::LIST && name != scope::MODULE;
+    let modules: Vec<_> = files.iter().filter(|(name, _)| is_script(name)).collect();
+    let modules = codec::fingerprint_of(&modules);
+    ["declaration", "responses"]
+        .map(|part| codec::encode(&(part, project, modules, fingerprint, has_hooks)))
+}

@@ -1,0 +1,65 @@
+//! Keeps what the versions have declared (`disco_model::projects::evaluation`). It has a budget of
+//! its own, so it takes no room from versions, services and keys.
+
+use crate::logic::state::State;
+use disco_model::{
+    base::{codec, limits::EVALUATIONS_BYTES_KEPT},
+    projects::{evaluation::SealedEvaluation, project::ProjectName, script::ScriptRecord},
+};
+
+impl State {
+    pub(crate) fn evaluations_bytes(&self) -> usize {
+        self.projects().filter_map(|project| self.script_of(project)).map(evaluations_bytes).sum()
+    }
+
+    /// Stores it with the project's current version.
+    pub(super) fn store_evaluation(
+        &mut self,
+        project: &ProjectName,
+        evaluation: Box<SealedEvaluation>,
+    ) {
+        let Some(script) = self.script_mut(project) else { return };
+        if let Some(set) = script.sets.iter_mut().find(|set| set.version == script.version) {
+            set.evaluation = Some(evaluation);
+        }
+        self.prune_evaluations();
+    }
+
+    pub(super) fn prune_evaluations(&mut self) {
+        self.scripts_mut().for_each(drop_old_responses);
+        let mut excess = self.evaluations_bytes().saturating_sub(EVALUATIONS_BYTES_KEPT);
+        if excess == 0 {
+            return;
+        }
+        let mut by_need = Vec::new();
+        for script in self.scripts_mut() {
+            for set in &mut script.sets {
+                let is_current = set.version == script.version;
+                let is_waiting = is_current && set.version != script.applied;
+                by_need.push(((is_waiting, is_current, set.version), set));
+            }
+        }
+        by_need.sort_by_key(|(need, _)| *need);
+        for (_, set) in by_need {
+            if excess > 0
+                && let Some(evaluation) = set.evaluation.take()
+            {
+                excess = excess.saturating_sub(codec::encoded_len(&evaluation));
+            }
+        }
+    }
+}
+
+pub(super) fn evaluations_bytes(script: &ScriptRecord) -> usize {
+    script.sets.iter().filter_map(|set| set.evaluation.as_ref()).map(codec::encoded_len).sum()
+}
+
+/// Responses can be large, so only the current version and the one before it keep theirs.
+fn drop_old_responses(script: &mut ScriptRecord) {
+    let Some(current) = script.current() else { return };
+    let needed = [current.number, current.previous];
+    let old = script.sets.iter_mut().filter(|set| !needed.contains(&set.number));
+    for evaluation in old.filter_map(|set| set.evaluation.as_mut()) {
+        evaluation.responses = None;
+    }
+}

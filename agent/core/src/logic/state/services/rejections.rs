@@ -1,0 +1,90 @@
+//! A hook's rollback, as after a smoke test.
+//!
+//! A test that fails for an outer cause fails for the old release too. So the update counts as a
+//! failed one, and the service neither returns to it nor goes further back.
+
+use super::declarations::no_service;
+use crate::logic::state::{State, apply::CommandOutcome, projects::compose_secrets::SecretChanges};
+use disco_model::{
+    base::codec::fingerprint_of,
+    projects::{project::ProjectName, rollback::Rejection, script::ModuleSet},
+    services::{service::ServiceSpec, service_record::ServiceRecord},
+};
+
+impl State {
+    pub(in crate::logic::state) fn service_reject(
+        &mut self,
+        project: &ProjectName,
+        name: &str,
+    ) -> CommandOutcome {
+        let Some(service) = self.services.get(name).filter(|_| project.owns(name)) else {
+            return no_service(name);
+        };
+        if let Some(why) = self.why_no_return(project, service) {
+            let why = format!("service `{name}` stays as it is, because {why}");
+            return CommandOutcome::refused("invalid", why);
+        }
+        let blamed: Vec<u32> = (self.versions_with(project, name, service.spec()).into_iter())
+            .filter_map(|set| set.number)
+            .collect();
+        let in_force = self.script_of(project).and_then(|script| script.number_in_force);
+        let number = in_force.filter(|number| blamed.contains(number));
+        let rejection = Rejection { spec: fingerprint_of(service.spec()), number };
+
+        let outcome = self.service_rollback(name);
+        if outcome != CommandOutcome::Done {
+            return outcome;
+        }
+        if let Some(service) = self.services.get_mut(name) {
+            service.rejection = Some(rejection);
+        }
+        // A hook or a person has set the spec, and no version.
+        let Some(number) = number else {
+            self.note_return(name, "a hook has rejected its update".into());
+            return CommandOutcome::Done;
+        };
+        self.note_return(name, format!("a hook has rejected version {number}"));
+        let failure = format!("service {}: a hook has rolled it back", project.short_name(name));
+        self.event("version.failed", project.name(), &format!("version {number}: {failure}"));
+        for number in blamed {
+            self.change_version(project, number, |set| {
+                set.failure.get_or_insert_with(|| failure.clone());
+            });
+        }
+        CommandOutcome::Done
+    }
+
+    fn why_no_return(
+        &self,
+        project: &ProjectName,
+        service: &ServiceRecord,
+    ) -> Option<&'static str> {
+        if service.went_back.is_some() {
+            return Some("it has gone back already");
+        }
+        let target: &ServiceSpec = service.specs.get(&service.rollback_target()?)?;
+        let was_rejected = service.rejection.is_some_and(|it| it.spec == fingerprint_of(target));
+        let versions = self.versions_with(project, &service.name, target);
+        let have_failed = !versions.is_empty() && versions.iter().all(|set| set.failure.is_some());
+        (was_rejected || have_failed).then_some("its version before has failed")
+    }
+
+    /// The stored versions that declare the service with this spec.
+    fn versions_with(
+        &self,
+        project: &ProjectName,
+        name: &str,
+        spec: &ServiceSpec,
+    ) -> Vec<&ModuleSet> {
+        let wanted = self.service_fingerprint(project, spec, &SecretChanges::default());
+        let declared = |set: &ModuleSet| set.effect.as_ref()?.services.get(name).copied();
+        let sets = self.script_of(project).into_iter().flat_map(|script| &script.sets);
+        sets.filter(|set| declared(set) == Some(wanted)).collect()
+    }
+
+    /// Whether a hook has taken a service of this version back.
+    pub(in crate::logic::state) fn is_rejected(&self, project: &ProjectName, number: u32) -> bool {
+        let mut rejections = self.services_of(project).filter_map(|service| service.rejection);
+        rejections.any(|rejection| rejection.number == Some(number))
+    }
+}

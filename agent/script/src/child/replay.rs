@@ -1,0 +1,32 @@
+//! Answers `fetch` and `run` with the responses of an earlier run.
+
+use crate::frame::Response;
+use serde_json::Value;
+
+/// The unused responses in the order in which they came, each with the id of the call that waits
+/// for it. The order matters, because the host knows hooks by the order of their registration.
+#[derive(Default)]
+pub(super) struct Replay(Vec<(Response, Option<u64>)>);
+
+impl Replay {
+    pub(super) fn new(responses: Vec<Response>) -> Replay {
+        Replay(responses.into_iter().map(|response| (response, None)).collect())
+    }
+
+    /// Reserves a response to `request` for the call `id`. Returns false if there is none.
+    pub(super) fn try_reserve(&mut self, request: u64, id: u64) -> bool {
+        for (response, call) in &mut self.0 {
+            if response.request == request && call.is_none() {
+                *call = Some(id);
+                return true;
+            }
+        }
+        false
+    }
+
+    pub(super) fn poll_answer(&mut self) -> Option<(u64, Result<Value, String>)> {
+        let first = self.0.iter().position(|(_, call)| call.is_some())?;
+        let (response, call) = self.0.remove(first);
+        Some((call?, response.result))
+    }
+}

@@ -1,0 +1,121 @@
+//! Loads the hooks of a version again, whatever has become of the APIs that its `configure()` asks.
+//!
+//! The host records what `fetch` and `run` return, and replays that. A response may have a token
+//! that expires, so old responses are renewed. But they stay if the script then fails, or declares
+//! something else: the hooks must fit the services that run.
+
+use super::{Declarations, Exports, HostOps, NoAnswer, ScriptHost};
+use crate::frame::{Response, ToChild};
+use disco_model::{
+    base::limits::{SCRIPT_RESPONSES_BYTES_KEPT, SCRIPT_RESPONSES_FRESH_MS},
+    projects::{evaluation::Evaluation, secret::SecretValue},
+};
+use std::{
+    mem,
+    time::{Duration, Instant},
+};
+
+const FRESH: Duration = Duration::from_millis(SCRIPT_RESPONSES_FRESH_MS);
+
+/// The run of `configure()` that later ones must repeat.
+#[derive(Default)]
+pub(super) struct Recording {
+    /// `None`: it is the next one.
+    fingerprint: Option<u64>,
+    responses: Responses,
+    /// When the requests were last made.
+    asked_at: Option<Instant>,
+    has_drifted: bool,
+}
+
+/// One [`Response`] after the other, as JSON.
+#[derive(Default)]
+pub(super) struct Responses(Vec<u8>);
+
+impl Responses {
+    pub(super) fn push(&mut self, response: &Response) {
+        let json = serde_json::to_vec(response).expect("it was read from JSON");
+        if self.0.len() + json.len() <= SCRIPT_RESPONSES_BYTES_KEPT {
+            self.0.extend(json);
+        }
+    }
+
+    fn read(&self) -> Vec<Response> {
+        serde_json::Deserializer::from_slice(&self.0).into_iter().map_while(Result::ok).collect()
+    }
+}
+
+impl ScriptHost {
+    /// Makes later runs repeat this one. `is_fresh`: its requests have just been made.
+    pub fn repeat(&mut self, evaluation: &Evaluation, is_fresh: bool) {
+        let responses = evaluation.responses.as_ref().map(|all| all.as_bytes().to_vec());
+        self.recording = Recording {
+            fingerprint: Some(evaluation.fingerprint),
+            responses: Responses(responses.unwrap_or_default()),
+            asked_at: is_fresh.then(Instant::now),
+            has_drifted: false,
+        };
+        if !evaluation.has_hooks {
+            self.exports = Some(Exports { hooks: Vec::new(), values: Vec::new() });
+        }
+    }
+
+    /// What a version stores of the first `configure`, which has returned `declared`.
+    pub fn evaluation(&self, declared: &Declarations) -> Evaluation {
+        let Responses(responses) = &self.recording.responses;
+        Evaluation {
+            declaration: declared.declaration.clone(),
+            fingerprint: declared.fingerprint(),
+            has_hooks: self.has_hooks(declared),
+            responses: (!responses.is_empty()).then(|| SecretValue::new(responses.clone())),
+        }
+    }
+
+    /// See `ScriptReport::has_drifted`.
+    pub fn has_drifted(&self) -> bool {
+        self.recording.has_drifted
+    }
+
+    fn has_hooks(&self, declared: &Declarations) -> bool {
+        self.has_role_hooks() || declared.registrations.iter().any(Option::is_some)
+    }
+
+    /// Runs the script up to the end of `configure()`, in a new executor.
+    pub(super) async fn configure_or_replay(
+        &mut self,
+        ops: &dyn HostOps,
+    ) -> Result<(String, Declarations), NoAnswer> {
+        let can_replay = !self.recording.responses.0.is_empty();
+        let is_fresh = self.recording.asked_at.is_some_and(|at| at.elapsed() < FRESH);
+        if !(can_replay && is_fresh) {
+            self.make_fresh();
+            let outcome = self.configure_once(ops).await;
+            self.recording.asked_at = Some(Instant::now());
+            if let Ok((_, declared)) = &outcome {
+                self.record(declared);
+            }
+            let is_repeated = outcome.is_ok() && !self.recording.has_drifted;
+            if is_repeated || !can_replay {
+                return outcome;
+            }
+        }
+        self.stop();
+        self.spawn().await.map_err(NoAnswer::Error)?;
+        let executor = self.executor.as_mut().expect("it was just spawned");
+        let replay = ToChild::Replay(self.recording.responses.read());
+        executor.send_in_time(&replay).await.map_err(|_| NoAnswer::Idled)?;
+        drop(replay);
+        self.configure_once(ops).await
+    }
+
+    /// Called after a run that has made its requests.
+    fn record(&mut self, declared: &Declarations) {
+        let responses = self.executor.as_mut().map(|executor| mem::take(&mut executor.responses));
+        let fingerprint = declared.fingerprint();
+        self.recording.has_drifted =
+            *self.recording.fingerprint.get_or_insert(fingerprint) != fingerprint;
+        if !self.recording.has_drifted && self.has_hooks(declared) {
+            self.recording.responses = responses.unwrap_or_default();
+        }
+    }
+}
