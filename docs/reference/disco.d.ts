@@ -301,7 +301,7 @@ declare class Cluster {
   volume(name: string, options: { size?: Size; disk?: Size; mirrors?: 2; on_loss?: "wait" | { restore: Duration }; backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
   /**
    * In configure() of the first project: how nodes build images. `disco apply` then no longer asks before such a build.
-   * Defaults: half of the node's `memory`, a `deadline` of "30m", and a `cache` of "5GiB" on each node. `image`: a pushed builder image.
+   * Defaults: the `memory` that is free on the node, a `deadline` of "30m", and a `cache` of "5GiB" on each node. `image`: a pushed builder image.
    */
   builds(options?: { image?: string; place?: { labels?: Record<string, string> }; memory?: Size; deadline?: Duration; cache?: Size }): void;
   /**
@@ -630,6 +630,10 @@ interface ServiceSpec {
   tmpfs?: string[]; shm?: Size; read_only?: boolean;
   /** like "sockets:/run/php": a folder in memory for all services that name it, which then run on one node */
   shared_tmpfs?: string[];
+  /** swap that a task may use besides its `memory`. Default: 0 with `memory`, otherwise "unlimited" (docs/concepts/memory.md) */
+  swap?: Size | "unlimited";
+  /** from -1000 (never) to 1000 (first): which task ends when the machine has no memory left */
+  oom_score_adj?: number;
   /** variables of the image that the container does not get */
   unset_env?: string[];
   hostname?: string;

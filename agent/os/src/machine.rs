@@ -51,10 +51,14 @@ fn parse_memory(meminfo: &str, arcstats: &str) -> MachineMemory {
     // The kernel counts the cache of ZFS as used, although it shrinks on demand.
     let of_zfs = |name| counter(arcstats, name).unwrap_or(0);
     let total = bytes("MemTotal:");
-    let available = bytes("MemAvailable:") + of_zfs("size").saturating_sub(of_zfs("c_min"));
+    let mut available = bytes("MemAvailable:");
+    // A container may see its own memory beside the cache of its host.
+    if of_zfs("c_max") <= total && available + of_zfs("size") <= total {
+        available += of_zfs("size").saturating_sub(of_zfs("c_min"));
+    }
     MachineMemory {
         total,
-        available: available.min(total),
+        available,
         swap_total: bytes("SwapTotal:"),
         swap_free: bytes("SwapFree:"),
     }
@@ -108,6 +112,7 @@ mod tests {
         assert_eq!(parse_memory(meminfo, ""), plain);
         let arcstats = "name type data\nc_min 4 1000\nsize 4 9000\ndata_size 4 7\n";
         assert_eq!(parse_memory(meminfo, arcstats).available, 10_048);
+        assert_eq!(parse_memory(meminfo, "c_max 4 900000\nsize 4 9000\n"), plain, "of a host");
     }
 
     #[test]

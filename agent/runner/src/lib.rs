@@ -21,6 +21,7 @@ mod error;
 mod health;
 pub mod layers;
 pub mod lease;
+mod memory;
 mod message;
 pub mod mirror;
 pub mod network;
@@ -44,6 +45,7 @@ pub use tasks::orphans::end_recorded;
 use self::{
     cgroups::{groups::Cgroups, scope::SystemdScope},
     container::network::switch::{SharedSwitch, Switch},
+    memory::GuardHandle,
     message::{Message, StopCause},
     record::TaskRecords,
     renewal::{InheritedDescriptors, RenewRequest},
@@ -262,7 +264,10 @@ impl PreparedRunner {
         let _signal =
             spawner.spawn(shutdown::watch(tasks.clone(), node.is_none(), messages.clone()));
         let _watchdog = spawner.spawn(syscall::Watchdog::keep_fed());
+        let (guard, guarding) = GuardHandle::new(cgroups.as_ref());
+        let _guarding = spawner.spawn(guarding);
         let context = RunnerContext {
+            guard: guard.clone(),
             tasks,
             cgroups: cgroups.map(Arc::new),
             users: Arc::new(users),
@@ -294,8 +299,15 @@ impl PreparedRunner {
         }
         listener.set_nonblocking(true)?;
         let listener = Async::new_nonblocking(listener)?;
-        let mut accepting =
-            pin!(accept(&listener, daemon, layers, switch.clone(), spawner, messages));
+        let shared = Shared {
+            daemon,
+            layers,
+            switch: switch.clone(),
+            guard: guard.clone(),
+            spawner,
+            messages,
+        };
+        let mut accepting = pin!(accept(&listener, shared));
         loop {
             let never = async { match accepting.as_mut().await {} };
             match futures_lite::future::or(supervisor.run(&received), never).await {
@@ -310,7 +322,10 @@ impl PreparedRunner {
                     return Ok(());
                 }
                 StopCause::Renew(request) => {
+                    // The next program may be of a release without a guard.
+                    guard.switch_off().await;
                     let error = request.carry_out(&lock, &listener, &output).await;
+                    supervisor.switch_guard();
                     log::warn!("the runner keeps its program: {error}");
                     // If this fails, the process that asked is gone.
                     let _ = request.refuse(&error).await;
@@ -320,14 +335,19 @@ impl PreparedRunner {
     }
 }
 
-async fn accept(
-    listener: &Async<UnixListener>,
+/// What each connection needs.
+#[derive(Clone)]
+struct Shared {
+    /// The daemon's user.
     daemon: u32,
     layers: Arc<Path>,
     switch: SharedSwitch,
+    guard: GuardHandle,
     spawner: Arc<Executor<'static>>,
     messages: Sender<Message>,
-) -> Infallible {
+}
+
+async fn accept(listener: &Async<UnixListener>, shared: Shared) -> Infallible {
     let mut connection = 0;
     loop {
         connection += 1;
@@ -341,18 +361,8 @@ async fn accept(
                 continue;
             }
         };
-        if is_allowed(&stream, daemon) {
-            spawner
-                .spawn(serve(
-                    connection,
-                    stream,
-                    daemon,
-                    layers.clone(),
-                    switch.clone(),
-                    spawner.clone(),
-                    messages.clone(),
-                ))
-                .detach();
+        if is_allowed(&stream, shared.daemon) {
+            shared.spawner.spawn(serve(connection, stream, shared.clone())).detach();
         }
     }
 }
@@ -365,15 +375,8 @@ fn is_allowed(stream: &Async<UnixStream>, daemon: u32) -> bool {
 }
 
 /// Serves one connection. The first request determines what the connection is used for.
-async fn serve(
-    connection: u64,
-    stream: Async<UnixStream>,
-    daemon: u32,
-    layers: Arc<Path>,
-    switch: SharedSwitch,
-    spawner: Arc<Executor<'static>>,
-    messages: Sender<Message>,
-) {
+async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
+    let Shared { daemon, layers, switch, guard, spawner, messages } = shared;
     let stream = Arc::new(stream);
     let served = match disco_os::frame::receive::<Request>(&mut &*stream).await {
         Ok(Some(Request::Hello(node))) => attend(connection, node, stream, spawner, messages).await,
@@ -392,6 +395,9 @@ async fn serve(
             // An idle node asks this all the time.
             let _ = syscall::release_code_pages();
             served
+        }
+        Ok(Some(Request::Memory)) => {
+            disco_os::frame::send(&mut &*stream, &guard.report().await).await
         }
         Ok(Some(Request::NetworkTrouble)) => {
             disco_os::frame::send(&mut &*stream, &switch.trouble()).await
@@ -486,7 +492,7 @@ async fn serve(
                 }
             }
         }
-        Ok(Some(Request::Call { .. } | Request::Memory) | None) => Ok(()),
+        Ok(Some(Request::Call { .. }) | None) => Ok(()),
         Err(error) => Err(error),
     };
     // A program of `disco exec` often ends before the runner has read all input that the daemon

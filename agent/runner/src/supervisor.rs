@@ -8,6 +8,7 @@ use super::{
     container,
     container::network::switch::{SharedSwitch, Switch},
     health::check::Checks,
+    memory::Workload,
     message,
     message::{Message, Shutdown, StopCause},
     record::{TAKES_OVER, TaskFile},
@@ -487,6 +488,7 @@ impl Supervisor {
         let connection = daemon.connection;
         self.daemon = Some(daemon);
         self.set_share(share, connection);
+        self.switch_guard();
         if self.shutdown.is_none() {
             let tasks = self.context.tasks.clone();
             let numbers = Vec::from_iter(known.iter().map(TaskFile::number));
@@ -518,6 +520,13 @@ impl Supervisor {
                 .flat_map(Checks::summary)
                 .chain(self.context.tasks.held_files(*number))
                 .for_each(|event| self.tell(*number, event));
+        }
+    }
+
+    /// Gives the memory guard the daemon's setting.
+    pub(crate) fn switch_guard(&self) {
+        if let Some(daemon) = &self.daemon {
+            self.context.guard.switch(daemon.node.has_memory_guard);
         }
     }
 
@@ -703,6 +712,9 @@ impl Supervisor {
         let (stop, stop_requests) = async_channel::bounded(4);
         let (linked, opened) = async_channel::bounded(1);
         let number = task.number();
+        let workload = Box::new(Workload::of_task(&task, stop.clone()));
+        // `adopt` comes before the first start.
+        let is_adopted = self.starts == 0;
         let kill = stop.clone();
         let lapse = self.context.lease.enforce(&task, move |why| {
             drop(kill.try_send(StopRequest { failure: Some(why), ..StopRequest::KILL }))
@@ -728,6 +740,7 @@ impl Supervisor {
             task,
             tasks: self.context.tasks.clone(),
             cgroups: self.context.cgroups.clone(),
+            guard: self.context.guard.clone(),
             stop_requests,
             is_child,
             output,
@@ -746,6 +759,7 @@ impl Supervisor {
                     return;
                 }
             }
+            watched.guard.started(workload, is_adopted);
             let shorten = async {
                 match direct {
                     Some(log) => crate::task_logs::compat::keep_short(log).await,

@@ -661,6 +661,7 @@ fn runtime(
         host: host_of(advertised),
         cluster: identity.cluster,
         volumes_device,
+        has_memory_guard: config.has_memory_guard,
         share: config.share,
     };
     // Use /proc/self/exe, not the program's path: another program may have replaced the file before

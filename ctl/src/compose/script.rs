@@ -8,6 +8,7 @@ use std::fmt::Write as _;
 const WIDTH: usize = 120;
 /// A module has these options apart, where releases skip them and run the stack as before.
 pub const OPTIONS_OF_KIND_10: [&str; 2] = ["unset_env", "shared_tmpfs"];
+const OPTIONS_OF_KIND_11: [&str; 2] = ["swap", "oom_score_adj"];
 
 /// The order in which the options of a service are printed, chosen for readability. Options that
 /// are not listed here come last.
@@ -32,7 +33,7 @@ const ORDER: [&str; 13] = [
 pub fn module(stack: &Stack) -> String {
     let mut services = Map::new();
     let mut later = Map::new();
-    let mut of_kind_10 = Map::new();
+    let mut newer = Map::new();
     for (name, mut options) in stack.services.iter().cloned() {
         // With f15b0fb3, each service with a neighbour had `links`, and scripts add to them.
         options.entry("links").or_insert(json!({}));
@@ -46,9 +47,11 @@ pub fn module(stack: &Stack) -> String {
                 (name.clone(), json!({ "public": public }))
             }));
         }
-        for option in OPTIONS_OF_KIND_10 {
-            if let Some(value) = options.remove(option) {
-                of_kind_10.entry(&name).or_insert(json!({}))[option] = value;
+        for (kind, names) in [("kind_10", OPTIONS_OF_KIND_10), ("kind_11", OPTIONS_OF_KIND_11)] {
+            for option in names {
+                if let Some(value) = options.remove(option) {
+                    newer.entry(kind).or_insert(json!({}))[&name][option] = value;
+                }
             }
         }
         services.insert(name, options.into());
@@ -57,8 +60,8 @@ pub fn module(stack: &Stack) -> String {
     if !later.is_empty() {
         value["later"] = later.into();
     }
-    if !of_kind_10.is_empty() {
-        value["kind_10"] = of_kind_10.into();
+    for (kind, options) in newer {
+        value[kind] = options;
     }
     if !stack.volumes.is_empty() {
         value["volumes"] = stack.volumes.clone().into();

@@ -157,3 +157,5 @@ pub(crate) const MEASURED_MEMORY: u32 = 11;
 pub(crate) const SAVED_PLANS: u32 = 11;
 /// A hook's rollback counts as a failed update.
 pub(crate) const REJECTIONS: u32 = 11;
+/// A build gets the memory that is free, and Compose files set `swap` and `oom_score_adj`.
+pub(crate) const MEMORY_OPTIONS: u32 = 11;

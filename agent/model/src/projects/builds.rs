@@ -2,7 +2,7 @@
 //! image's program `disco-build`.
 
 use super::project::ProjectName;
-use crate::{base::units, services::service::single_name};
+use crate::{base::units, cluster::memory::MachineMemory, services::service::single_name};
 use alloc::{
     collections::{BTreeMap, BTreeSet},
     format,
@@ -18,6 +18,8 @@ pub const BUILDER: &str = "disco-builder:latest";
 pub const CACHE: &str = "/cache";
 /// What [`super::permissions::Permission::Builds`] is needed for.
 pub const BUILD_RISK: &str = "a Dockerfile can take control of the node that builds it";
+/// With less memory, the builder could not even say that it has too little.
+const BUILDER_BYTES: u64 = 64 << 20;
 
 /// Kinds of processors, as Rust names them: `x86_64`, `aarch64`.
 pub type Architectures = BTreeSet<String>;
@@ -30,7 +32,7 @@ pub struct BuildOptions {
     pub image: String,
     #[n(1)]
     pub labels: BTreeMap<String, String>,
-    /// `None`: half of the node's memory.
+    /// `None`: see [`free_memory`].
     #[n(2)]
     pub memory: Option<u64>,
     #[n(3)]
@@ -53,7 +55,7 @@ impl Default for BuildOptions {
 
 impl fmt::Display for BuildOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let memory = self.memory.map_or("half of the node's".into(), units::size);
+        let memory = self.memory.map_or("what is free".into(), units::size);
         let deadline = units::duration(self.deadline_ms);
         let cache = units::size(self.cache_bytes);
         write!(f, "memory {memory}, deadline {deadline}, cache {cache}, image {}", self.image)?;
@@ -99,6 +101,13 @@ pub struct PlannedBuilds {
     /// A declared service runs in [`BUILDER`].
     #[n(6)]
     pub runs_builder: bool,
+}
+
+/// The memory and the swap that a build without a limit gets at its start. `share`: the node's
+/// setting `memory`, under which nothing swaps.
+pub fn free_memory(machine: MachineMemory, share: Option<u64>) -> (u64, u64) {
+    let memory = machine.room().max(BUILDER_BYTES);
+    share.map_or((memory, machine.swap_free), |share| (memory.min(share), 0))
 }
 
 /// The name of a build's service. `index`: that of the log entry which has started it.

@@ -125,6 +125,12 @@ impl Permissions {
         self.has(Permission::Builds) || self.has(Permission::Node)
     }
 
+    /// A negative `oom_score_adj` has the kernel kill the tasks of other projects instead. It is not
+    /// refused, because Compose files with it have always been accepted.
+    pub fn ignores_oom_score(self, spec: &ServiceSpec) -> bool {
+        !self.has(Permission::Node) && spec.oom_score_adj().is_some_and(i16::is_negative)
+    }
+
     pub fn words(self) -> Vec<&'static str> {
         Permission::ALL
             .into_iter()

@@ -5,7 +5,9 @@
 //! reader of cluster.js find them.
 
 use crate::{
-    base::units::option, network::network_options::NetworkOptions, projects::key_socket::KeyAccess,
+    base::units::{option, size},
+    network::network_options::NetworkOptions,
+    projects::key_socket::KeyAccess,
 };
 use alloc::{
     collections::BTreeMap,
@@ -100,6 +102,30 @@ pub struct ContainerOptions {
     /// (kind 10).
     #[n(40)]
     pub other_writers: Option<bool>,
+    /// `None`: no swap for a task with `memory`, and any amount for others (kind 11).
+    #[n(41)]
+    pub swap: Option<SwapLimit>,
+    /// From -1000 to 1000, as in proc_pid_oom_score_adj(5) (kind 11).
+    #[n(42)]
+    pub oom_score_adj: Option<i16>,
+}
+
+/// How much swap a task may use besides its memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum SwapLimit {
+    #[n(0)]
+    Bytes(#[n(0)] u64),
+    #[n(1)]
+    Unlimited,
+}
+
+impl fmt::Display for SwapLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SwapLimit::Bytes(bytes) => f.write_str(&size(*bytes)),
+            SwapLimit::Unlimited => f.write_str("unlimited"),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -190,6 +216,10 @@ impl ContainerOptions {
             || self.docker_api.or(self.hairpin).is_some()
     }
 
+    pub(super) fn is_of_kind_11(&self) -> bool {
+        self.swap.is_some() || self.oom_score_adj.is_some()
+    }
+
     /// See `ServiceSpec::options`.
     pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
         // The pattern has no `..` on purpose. The container shows `tmpfs` together with its
@@ -214,6 +244,8 @@ impl ContainerOptions {
             hairpin,
             unset_env,
             other_writers,
+            swap,
+            oom_score_adj,
         } = self;
         let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
         let mut options = vec![
@@ -229,6 +261,8 @@ impl ContainerOptions {
             option("seccomp", unconfined.then(|| "false".into())),
             option("docker_api", docker_api.map(|is_on| is_on.to_string())),
             option("unset_env", unset_env.clone().unwrap_or_default()),
+            option("swap", swap.map(|limit| limit.to_string())),
+            option("oom_score_adj", oom_score_adj.map(|score| score.to_string())),
             option("hairpin", hairpin.map(|is_on| is_on.to_string())),
             option("other_writers", other_writers.map(|is_on| is_on.to_string())),
         ];

@@ -58,6 +58,10 @@ pub struct NodeInfo {
     #[n(14)]
     #[cbor(default)]
     pub share: ResourceShare,
+    /// The setting `memory_guard`.
+    #[n(15)]
+    #[cbor(default)]
+    pub has_memory_guard: bool,
 }
 
 /// A program to run in the environment of a task.

@@ -2,7 +2,7 @@
 
 use super::{
     container::{ContainerSpec, MountSource, TextOrSecret},
-    container_options::ContainerOptions,
+    container_options::{ContainerOptions, SwapLimit},
     docker::{DockerTarget, is_socket},
     health::{HealthCheck, HealthSpec, WaitCondition},
     log_drain::LogDrain,
@@ -260,7 +260,9 @@ impl ServiceSpec {
     /// The kind of a log command that contains this spec: the newest kind that introduced a field
     /// that is set here.
     pub fn kind(&self) -> u32 {
-        if self.update.written_start_first.is_some() {
+        if self.update.written_start_first.is_some()
+            || self.surroundings().is_some_and(ContainerOptions::is_of_kind_11)
+        {
             return 11;
         }
         if self.container.as_ref().is_some_and(|container| container.is_of_kind_10())
@@ -340,6 +342,23 @@ impl ServiceSpec {
         self.reserve
             .or(self.sleep_ms.map(|_| Reservation::default()))
             .unwrap_or(Reservation { memory: self.memory, cpus_milli: self.cpus_milli })
+    }
+
+    /// See `ContainerOptions::swap`. A build may always swap.
+    pub fn swap(&self) -> Option<SwapLimit> {
+        if self.builds_on.is_some() {
+            Some(SwapLimit::Unlimited)
+        } else {
+            self.surroundings()?.swap
+        }
+    }
+
+    pub fn oom_score_adj(&self) -> Option<i16> {
+        self.surroundings()?.oom_score_adj
+    }
+
+    pub fn surroundings_mut(&mut self) -> Option<&mut ContainerOptions> {
+        self.container.as_mut()?.surroundings.as_deref_mut()
     }
 
     /// Whether the service is declared with at most one copy.

@@ -14,21 +14,12 @@ const LOOK_MS: u64 = 1_000;
 const LOOK_MS_WHEN_QUIET: u64 = 5_000;
 /// The process exits if the daemon has not sent a routing table within this time after startup.
 const FIRST_TABLE_MS: u64 = 10_000;
-/// If memory runs out, the kernel ends this process before the tasks and the daemon.
-const OOM_SCORE: i32 = 500;
 
 /// Call this before the first thread starts.
 ///
 /// # Errors
 /// The kernel refuses.
 pub fn drop_privileges() -> io::Result<()> {
-    // Set the OOM score before changing the user, because afterwards only root may write the score.
-    if let Err(error) = syscall::set_oom_score(OOM_SCORE) {
-        eprintln!(
-            "warning: the kernel may end other processes before this one if memory runs out: \
-             {error}"
-        );
-    }
     if syscall::effective_uid() == 0 {
         match syscall::become_user(USER_INGRESS) {
             // In a user namespace, that user may not exist. This is harmless: root there is an

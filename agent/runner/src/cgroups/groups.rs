@@ -11,7 +11,12 @@
 //! group, into a child group next to the tasks' groups. The runner does this only if their group
 //! contains no process of another program.
 
-use disco_model::{base::ids::NodeId, cluster::share::ResourceShare};
+use disco_model::{
+    base::ids::NodeId,
+    cluster::{memory::KillCause, share::ResourceShare},
+    services::{container_options::SwapLimit, service::ServiceSpec},
+};
+use disco_os::machine::counter;
 use std::{
     fs::{self, File},
     io::{self, BufRead, BufReader, ErrorKind},
@@ -107,6 +112,11 @@ impl Cgroups {
             Ok(is_capped)
         };
         self.with_parent(try_out).unwrap_or(false)
+    }
+
+    /// The node's group. It may not exist while there are no tasks.
+    pub(crate) fn of_all_tasks(&self) -> &Path {
+        &self.tasks
     }
 
     /// What can be limited here.
@@ -403,34 +413,52 @@ fn gather(group: &Path, levels: usize, found: &mut Vec<u32>) {
     }
 }
 
-/// Why the kernel killed a process of a group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum OutOfMemory {
-    /// The group reached its limit.
-    Group,
-    /// All tasks together reached the share of the node.
-    Share,
-    /// The whole machine had no memory left, or an ancestor of this group reached its limit.
-    Machine,
+/// How often a group has run out of memory.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct OomCounts {
+    /// Its processes that the kernel has killed, at whichever limit.
+    pub kills: u64,
+    at_limit: u64,
+    /// How often all tasks together have reached the node's share.
+    at_share: u64,
 }
 
-/// Whether the kernel has killed a process of this group because memory ran out, and if so, which
-/// limit was reached.
-pub(crate) fn ran_out_of_memory(group: &Path) -> Option<OutOfMemory> {
-    let events = fs::read_to_string(group.join("memory.events")).unwrap_or_default();
-    let happened = |name: &str| {
-        events.lines().filter_map(|line| line.strip_prefix(name)).any(|count| count.trim() != "0")
+impl OomCounts {
+    /// All zero without a group, or without the memory controller.
+    pub(crate) fn of(group: Option<&Path>) -> OomCounts {
+        let Some(group) = group else { return OomCounts::default() };
+        let own = fs::read_to_string(group.join("memory.events")).unwrap_or_default();
+        let of_all =
+            fs::read_to_string(group.with_file_name("memory.events.local")).unwrap_or_default();
+        OomCounts {
+            kills: counter(&own, "oom_kill").unwrap_or(0),
+            at_limit: counter(&own, "oom").unwrap_or(0),
+            at_share: counter(&of_all, "oom").unwrap_or(0),
+        }
+    }
+
+    /// `None`: the kernel has killed nothing since then.
+    pub(crate) fn cause_since(self, before: OomCounts) -> Option<KillCause> {
+        if self.kills <= before.kills {
+            None
+        } else if self.at_limit > before.at_limit {
+            Some(KillCause::Limit)
+        } else if self.at_share > before.at_share {
+            Some(KillCause::Share)
+        } else {
+            Some(KillCause::Machine)
+        }
+    }
+}
+
+/// Lets a group swap as much as its service may. The file does not exist on a kernel without swap.
+pub(crate) fn allow_swap(group: &Path, spec: &ServiceSpec) {
+    let limit = match spec.swap() {
+        Some(SwapLimit::Bytes(bytes)) => bytes.to_string(),
+        Some(SwapLimit::Unlimited) => "max".into(),
+        None => return,
     };
-    // According to the kernel's cgroup-v2 documentation, `oom_kill` counts every kill for lack of
-    // memory, but `oom` increases only when this group has reached its own limit.
-    let of_all =
-        fs::read_to_string(group.with_file_name("memory.events.local")).unwrap_or_default();
-    let above = if of_all.lines().any(|line| line.starts_with("oom ") && line != "oom 0") {
-        OutOfMemory::Share
-    } else {
-        OutOfMemory::Machine
-    };
-    happened("oom_kill ").then(|| if happened("oom ") { OutOfMemory::Group } else { above })
+    let _ = fs::write(group.join("memory.swap.max"), limit);
 }
 
 /// Moves a process into a group. The move takes about 10 ms. For a new process, use
@@ -494,13 +522,15 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let table = [
             ("low 0\nhigh 0\nmax 9\noom 0\noom_kill 0\n", None),
-            ("low 0\nhigh 0\nmax 9\noom 2\noom_kill 1\n", Some(OutOfMemory::Group)),
-            ("low 0\nhigh 0\nmax 0\noom 0\noom_kill 1\n", Some(OutOfMemory::Machine)),
+            ("low 0\nhigh 0\nmax 9\noom 2\noom_kill 1\n", Some(KillCause::Limit)),
+            ("low 0\nhigh 0\nmax 0\noom 0\noom_kill 1\n", Some(KillCause::Machine)),
             ("", None),
         ];
         for (events, reason) in table {
             fs::write(folder.path().join("memory.events"), events).expect("the disk works");
-            assert_eq!(ran_out_of_memory(folder.path()), reason, "{events:?}");
+            let counts = OomCounts::of(Some(folder.path()));
+            assert_eq!(counts.cause_since(OomCounts::default()), reason, "{events:?}");
+            assert_eq!(counts.cause_since(counts), None);
         }
     }
 

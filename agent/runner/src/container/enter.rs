@@ -92,7 +92,7 @@ pub(crate) fn start_beside(
         scope.spawn(fork).join().unwrap_or_else(|_| Err("cannot enter the container".into()))
     })?;
     let pid = child.pid;
-    context::spare_nothing(pid);
+    context::set_oom_score(pid, task.order.spec.oom_score_adj());
     let begun = child.release().map_err(|failure| cannot("enter the container")(failure.source));
     drop(program);
     begun?;

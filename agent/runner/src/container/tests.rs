@@ -56,6 +56,7 @@ fn plan(
         host: "127.0.0.1".into(),
         cluster: ClusterId(1),
         volumes_device: None,
+        has_memory_guard: false,
         share: Default::default(),
     };
     ContainerPlan::new(image, &order, &TaskSecrets::default(), &container, &node, "machine")

@@ -10,6 +10,7 @@ use crate::{
     },
     error::{RunnerError, cannot},
     lease::NodeLease,
+    memory::GuardHandle,
     record::{TaskFile, TaskRecords, id_of},
     task_logs::pipe,
 };
@@ -46,6 +47,7 @@ pub(crate) struct RunnerContext {
     /// The daemon's data dir.
     pub daemon: Arc<std::path::Path>,
     pub lease: Arc<NodeLease>,
+    pub guard: GuardHandle,
 }
 
 /// The task to start, and how many times it was started before.
@@ -82,6 +84,7 @@ pub(crate) struct TaskResources {
     /// Takes the place of `null` and `log` for the task's program.
     terminal: Option<File>,
     cgroup: Option<PathBuf>,
+    oom_score_adj: Option<i16>,
 }
 
 impl TaskResources {
@@ -114,13 +117,23 @@ impl TaskResources {
                         let _ = log
                             .write_all(b"disco: this node could not set the limits of this task's cgroup: it runs without them\n");
                     }
+                    groups::allow_swap(&path, spec);
                     cgroup = Some(path);
                 }
                 Err(error) if limits.any() => return Err(cannot("make its cgroup")(error)),
                 Err(_) => {}
             }
         }
-        Ok(TaskResources { folder, output, limits, log, null, terminal: None, cgroup })
+        Ok(TaskResources {
+            folder,
+            output,
+            limits,
+            log,
+            null,
+            terminal: None,
+            cgroup,
+            oom_score_adj: spec.oom_score_adj(),
+        })
     }
 
     /// The task's nice value. A lower priority takes the place of a CPU limit that this node cannot
@@ -151,7 +164,9 @@ impl TaskResources {
         let stdio =
             terminal.as_ref().map_or([&self.null, &self.log, &self.log], |terminal| [terminal; 3]);
         let child = fork(program, stdio, &mut self.cgroup, self.limits.any())?;
-        spare_nothing(child.pid);
+        if !set_oom_score(child.pid, self.oom_score_adj) {
+            self.note("`oom_score_adj` is ignored: this node lacks the right to lower it");
+        }
         Ok(child)
     }
 
@@ -235,14 +250,18 @@ pub(crate) fn fork(
 /// manager may protect the daemon with a negative score (`OOMScoreAdjust=`,
 /// proc_pid_oom_score_adj(5)), which its children inherit. So if a task's score is negative, this
 /// function resets it to 0. A positive score stays unchanged, because it only makes the kernel kill
-/// the task sooner.
-pub(crate) fn spare_nothing(pid: u32) {
+/// the task sooner. A `declared` score comes first. Returns `false` if the kernel refuses that one.
+pub(crate) fn set_oom_score(pid: u32, declared: Option<i16>) -> bool {
     let path = format!("/proc/{pid}/oom_score_adj");
+    if declared.is_some_and(|score| fs::write(&path, score.to_string()).is_ok()) {
+        return true;
+    }
     let spared = fs::read_to_string(&path)
         .is_ok_and(|text| text.trim().parse().is_ok_and(|score: i32| score < 0));
     if spared && let Err(error) = fs::write(&path, "0") {
         log::warn!("cannot write {path}: {error}");
     }
+    declared.is_none()
 }
 
 /// Lines for the task's log. Nothing takes the place of a memory limit: RLIMIT_DATA counts memory

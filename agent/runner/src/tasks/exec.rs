@@ -6,11 +6,12 @@
 //! kills the program with all that it has started. If a program of `disco exec` ends by itself,
 //! what it has started in the background stays (see `background`).
 
-use super::{background, start};
+use super::{background, start, watch::StopRequest};
 use crate::{
-    cgroups::{groups, groups::EXEC},
+    cgroups::groups::{self, EXEC, OomCounts},
     container,
     error::{RunnerError, cannot},
+    memory::{GuardHandle, Workload},
     record::TaskFile,
     setup::{
         context,
@@ -19,7 +20,7 @@ use crate::{
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    projects::secret,
+    projects::{builds, secret},
     services::{
         migration::awaits_program,
         runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, TerminalSize},
@@ -27,7 +28,7 @@ use disco_model::{
     },
 };
 use disco_os::{
-    frame, helpers, process, syscall,
+    frame, helpers, machine, process, syscall,
     syscall::{ProcessHandle, Program, SIGKILL},
 };
 use futures_lite::{
@@ -97,6 +98,19 @@ impl ExecTarget {
         self.task.order.spec.user = user.or(self.task.order.spec.user);
         Ok(self)
     }
+
+    /// Gives a build without a limit the memory that is free now.
+    fn with_free_memory(mut self) -> ExecTarget {
+        let spec = &mut self.task.order.spec;
+        if spec.builds_on.is_some() && spec.memory.is_none() {
+            let (memory, swap) =
+                builds::free_memory(machine::memory_state(), self.node.share.memory);
+            spec.memory = Some(memory);
+            spec.env.insert("BUILD_MEMORY".into(), (memory + swap).to_string());
+            spec.env.insert("BUILD_MEMORY_IS_ALL".into(), "yes".into());
+        }
+        self
+    }
 }
 
 /// Runs the program and forwards its input and output, until the program has ended or the
@@ -125,20 +139,25 @@ pub(crate) async fn serve(
         frame::send(&mut &*stream, &ExecOutput::Started).await?;
         return frame::send(&mut &*stream, &ExecOutput::Ended(ProcessExit::Code(0))).await;
     }
-    let started = match beside.and_then(|beside| beside.with_user(user)) {
-        Ok(beside) => helpers::unblock(move || {
-            start(&beside, &order).map(|running| (running, Box::new(beside)))
-        })
-        .await
-        .map_err(String::from),
-        Err(why) => Err(why),
-    };
-    let (running, beside) = match started {
+    let started =
+        match beside.and_then(|beside| beside.with_user(user)).map(ExecTarget::with_free_memory) {
+            Ok(beside) => helpers::unblock(move || {
+                start(&beside, &order).map(|running| (running, Box::new(beside)))
+            })
+            .await
+            .map_err(String::from),
+            Err(why) => Err(why),
+        };
+    let (mut running, beside) = match started {
         Ok(started) => started,
         Err(why) => return frame::send(&mut &*stream, &ExecOutput::Refused(why)).await,
     };
     frame::send(&mut &*stream, &ExecOutput::Started).await?;
-    running.relay(stream, Arc::new(beside.task), &beside.over).await
+    let (stop, stop_requests) = async_channel::bounded(1);
+    let workload =
+        Box::new(Workload::beside(&beside.task, running.pid, running.group.clone(), stop));
+    running.guard.insert(beside.context.guard.clone()).started(workload, false);
+    running.relay(stream, Arc::new(beside.task), &beside.over, &stop_requests).await
 }
 
 /// A running program. Dropping this value kills the program and all processes that it has started.
@@ -151,6 +170,8 @@ pub(crate) struct Running {
     error: Option<Async<File>>,
     /// The program is being reaped, so its process id may soon belong to another process.
     is_over: AtomicBool,
+    /// `None` for a health check, which is too short to be measured.
+    guard: Option<GuardHandle>,
 }
 
 impl Running {
@@ -163,6 +184,7 @@ impl Running {
     ) -> impl Future<Output = ProcessExit> + Send + 'static {
         let pid = self.pid;
         let group = self.group.clone();
+        let guard = self.guard.clone();
         let first = !self.is_over.swap(true, Ordering::Relaxed);
         let status = helpers::unblock(move || {
             if !first {
@@ -170,6 +192,9 @@ impl Running {
             }
             if !heir.is_some_and(|task| background::hand_over(group.as_deref(), &task)) {
                 process::end_session(pid);
+            }
+            if let Some(guard) = guard {
+                guard.ended(pid, OomCounts::of(group.as_deref()), false);
             }
             let reap = move || {
                 let status = syscall::wait_for(pid);
@@ -215,10 +240,11 @@ pub(crate) fn start(beside: &ExecTarget, order: &ExecOrder) -> Result<Running, R
     let mut group = cgroups
         .and_then(|cgroups| cgroups.make(&name, limits.0, limits.1).ok())
         .map(|(path, _)| path);
-    if let Some(group) = &group
-        && task.order.spec.builds_on.is_some()
-    {
-        groups::give_way(group);
+    if let Some(group) = &group {
+        groups::allow_swap(group, &task.order.spec);
+        if task.order.spec.builds_on.is_some() {
+            groups::give_way(group);
+        }
     }
     let begun = match task.image {
         None => start_on_node(beside, order, &mut group),
@@ -237,6 +263,7 @@ pub(crate) fn start(beside: &ExecTarget, order: &ExecOrder) -> Result<Running, R
         output: open(output)?,
         error: error.map(open).transpose()?,
         is_over: AtomicBool::new(false),
+        guard: None,
     })
 }
 
@@ -271,7 +298,7 @@ fn start_on_node(
     };
     let child = context::fork(&program, theirs.each_ref(), group, false)?;
     let pid = child.pid;
-    context::spare_nothing(pid);
+    context::set_oom_score(pid, task.order.spec.oom_score_adj());
     child.release().map_err(|failure| cannot(format!("run {}", path.display()))(failure.source))?;
     Ok((pid, ours))
 }
@@ -344,12 +371,25 @@ fn resize(terminal: impl std::os::fd::AsFd, size: TerminalSize) -> io::Result<()
 }
 
 impl Running {
+    /// Waits for the program's end. Returns the reason if the memory guard has stopped it.
+    async fn until_exit(&self, stop_requests: &Receiver<StopRequest>) -> Option<String> {
+        let ended = async {
+            let _ = self.process.readable().await;
+            None
+        };
+        let request = async { stop_requests.recv().await.ok() }.or(ended).await?;
+        let _ = self.process.get_ref().signal(request.signal.cast_signed());
+        let _ = self.process.readable().await;
+        request.failure
+    }
+
     /// When this returns, the program has ended.
     async fn relay(
         mut self,
         stream: &Async<UnixStream>,
         task: Arc<TaskFile>,
         over: &Receiver<()>,
+        stop_requests: &Receiver<StopRequest>,
     ) -> io::Result<()> {
         let (outputs, written) = async_channel::bounded(AHEAD);
         let mut input = self.input.take();
@@ -366,10 +406,15 @@ impl Running {
             // Reap at once, however slowly the output is read: a container cannot end while one of
             // its processes is not reaped.
             let reaped = async {
-                let _ = self.process.readable().await;
-                self.finish(Some(task)).await
+                let failure = self.until_exit(stop_requests).await;
+                (self.finish(failure.is_none().then_some(task)).await, failure)
             };
-            let (_, exit) = zip(copied, reaped).await;
+            let (_, (mut exit, failure)) = zip(copied, reaped).await;
+            if let Some(why) = failure {
+                let _ = outputs.send(ExecOutput::Err(format!("disco: {why}\n").into())).await;
+                // It has failed even if it ends with 0. After a signal, a build would be repeated.
+                exit = ProcessExit::Code(137);
+            }
             let _ = outputs.send(ExecOutput::Ended(exit)).await;
             outputs.close();
             Ok(())

@@ -9,14 +9,16 @@
 
 use super::{kill, kill::sweep, open_ports};
 use crate::{
-    cgroups::{groups, groups::Cgroups},
+    cgroups::groups::{Cgroups, OomCounts},
     container,
+    memory::{GRACE_MS, GuardHandle},
     record::{StopRecord, TaskFile, TaskRecords},
     task_logs::output::TaskOutput,
 };
 use async_channel::Receiver;
 use disco_model::{
     base::units,
+    cluster::memory::KillCause,
     services::task::{ProcessExit, TaskEvent},
 };
 use disco_os::{
@@ -82,6 +84,7 @@ pub(crate) struct WatchedTask {
     pub task: TaskFile,
     pub tasks: TaskRecords,
     pub cgroups: Option<Arc<Cgroups>>,
+    pub guard: GuardHandle,
     pub stop_requests: Receiver<StopRequest>,
     /// Whether the task's first process is a child of this process. If so, its pid cannot be reused
     /// until we reap it. If an earlier runner process started the task, its parent is init instead.
@@ -200,8 +203,14 @@ impl WatchedTask {
                 }
                 Event::Wish(request) if self.task.image.is_some() => {
                     let signal = container::to_end(&self.task, stop.ask(&request));
-                    self.record_stop(stop, signal).await;
-                    self.end_container(process, signal, stop).await;
+                    // On a machine that stalls, writing the record could take all of a short grace.
+                    if request.failure.is_some() && (1..=GRACE_MS).contains(&request.timeout_ms) {
+                        self.end_container(process, signal, stop).await;
+                        self.record_stop(stop, signal).await;
+                    } else {
+                        self.record_stop(stop, signal).await;
+                        self.end_container(process, signal, stop).await;
+                    }
                 }
                 Event::Wish(request) => {
                     let signal = stop.ask(&request);
@@ -379,10 +388,12 @@ impl WatchedTask {
             let mut task = self.task.clone();
             let tasks = self.tasks.clone();
             let cgroups = self.cgroups.clone();
+            let guard = self.guard.clone();
             let is_child = self.is_child;
-            if let Some(event) =
-                search(move || try_finish(&mut task, is_child, seen, &tasks, cgroups.as_deref()))
-                    .await
+            if let Some(event) = search(move || {
+                try_finish(&mut task, is_child, seen, &tasks, cgroups.as_deref(), &guard)
+            })
+            .await
             {
                 return event;
             }
@@ -422,6 +433,7 @@ fn try_finish(
     seen: Option<ProcessExit>,
     tasks: &TaskRecords,
     cgroups: Option<&Cgroups>,
+    guard: &GuardHandle,
 ) -> Option<TaskEvent> {
     if let Err(error) = sweep(task, is_child) {
         log::error!("task {} has not ended yet: {error}", task.id());
@@ -430,28 +442,18 @@ fn try_finish(
     let exit = seen
         .or_else(|| is_child.then(|| syscall::collect(task.pid)).flatten().map(ProcessExit::from))
         .unwrap_or(ProcessExit::Unknown);
-    if let (Some(cgroups), Some(leaf)) = (cgroups, &task.cgroup) {
-        if exit == ProcessExit::Signal(SIGKILL)
-            && let Some(reason) = groups::ran_out_of_memory(Path::new(leaf))
-        {
-            let limit = task
-                .order
-                .spec
-                .memory
-                .map_or_else(String::new, |bytes| format!(" of {}", units::size(bytes)));
-            task.failure = Some(match reason {
-                groups::OutOfMemory::Group => {
-                    format!("killed: it needed more memory than its limit{limit}")
-                }
-                groups::OutOfMemory::Share => "killed: the node's tasks together needed more than \
-                                               `memory` in its disco.toml"
-                    .to_owned(),
-                groups::OutOfMemory::Machine => "killed: the machine had no memory left".to_owned(),
-            });
-        }
-        if let Err(error) = cgroups.remove(Path::new(leaf)) {
-            log::warn!("cannot remove the cgroup of task {}: {error}", task.id());
-        }
+    let group = task.cgroup.as_deref().map(Path::new);
+    let counts = OomCounts::of(group);
+    // After a stop, SIGKILL is our own, and the count is of workers that died earlier.
+    let is_killed = exit == ProcessExit::Signal(SIGKILL) && task.stopping.is_none();
+    guard.ended(task.pid, counts, is_killed);
+    if is_killed && let Some(cause) = counts.cause_since(OomCounts::default()) {
+        task.failure = Some(why_killed(cause, task.order.spec.memory));
+    }
+    if let Some((cgroups, group)) = cgroups.zip(group)
+        && let Err(error) = cgroups.remove(group)
+    {
+        log::warn!("cannot remove the cgroup of task {}: {error}", task.id());
     }
     container::clean(task);
     task.exit = Some(exit);
@@ -459,4 +461,18 @@ fn try_finish(
         log::warn!("cannot record how task {} ended: {error}", task.id());
     }
     Some(task.end())
+}
+
+fn why_killed(cause: KillCause, limit: Option<u64>) -> String {
+    match cause {
+        KillCause::Limit => {
+            let limit =
+                limit.map_or_else(String::new, |bytes| format!(" of {}", units::size(bytes)));
+            format!("killed: it needed more memory than its limit{limit}")
+        }
+        KillCause::Share => {
+            "killed: the node's tasks together needed more than `memory` in its disco.toml".into()
+        }
+        KillCause::Machine | KillCause::Guard => "killed: the machine had no memory left".into(),
+    }
 }

@@ -71,6 +71,8 @@ pub const SERVICE_OPTIONS: &[ServiceOption] = &[
     container("pid", Typed, r#""host""#),
     container("hosts", Typed, r#"{ "db": "192.0.2.1" }"#),
     container("pids", Typed, "100"),
+    container("swap", Typed, r#""64MiB""#),
+    container("oom_score_adj", Typed, "500"),
     container("limits", Typed, r#"{ "core": 0 }"#),
     container("sysctls", Text, r#"{ "net.core.somaxconn": 1024 }"#),
     container("tty", Typed, "true"),

@@ -1,9 +1,12 @@
-//! Reads the fields `memory`, `cpus` and `reserve` of a service's spec.
+//! Reads the fields `memory`, `cpus`, `reserve`, `swap` and `oom_score_adj` of a service's spec.
 
 use serde_json::Value;
 
 use super::fields::{Fields, shown};
-use disco_model::services::service::{Reservation, ServiceSpec};
+use disco_model::services::{
+    container_options::SwapLimit,
+    service::{Reservation, ServiceSpec},
+};
 
 const CPUS_MAX: f64 = 1024.0;
 
@@ -28,6 +31,23 @@ pub(super) fn size(at: &str, value: &Value) -> Result<u64, String> {
         .filter(|bytes| (1.0..9e15).contains(bytes));
     bytes.map(|bytes| bytes.round() as u64).ok_or_else(|| {
         format!("`{at}` must be a size like \"64MiB\" or a number of bytes, not {}", shown(value))
+    })
+}
+
+pub(super) fn swap(at: &str, value: &Value) -> Result<SwapLimit, String> {
+    if value == "unlimited" {
+        return Ok(SwapLimit::Unlimited);
+    }
+    let bytes = if value.as_f64() == Some(0.0) { Ok(0) } else { size(at, value) };
+    bytes.map(SwapLimit::Bytes).map_err(|_| {
+        format!("`{at}` must be a size like \"64MiB\", 0 or \"unlimited\", not {}", shown(value))
+    })
+}
+
+pub(super) fn oom_score(at: &str, value: &Value) -> Result<i16, String> {
+    let score = value.as_f64().filter(|score| score.fract() == 0.0 && score.abs() <= 1000.0);
+    score.map(|score| score as i16).ok_or_else(|| {
+        format!("`{at}` must be a whole number from -1000 to 1000, not {}", shown(value))
     })
 }
 

@@ -132,6 +132,12 @@ pub(crate) const KEYS: &[Key] = &[
         "a size like \"2GiB\", at least 16MiB",
     ),
     row(
+        "memory_guard",
+        "BOOL",
+        "stop the task that is about to use up the machine's memory (default: true on an installed server)",
+        "true or false",
+    ),
+    row(
         "cpus",
         "NUMBER",
         "the processors for all tasks together (default: all)",

@@ -100,6 +100,7 @@ pub struct Config {
     /// The absolute path of the block device for all volumes of this node.
     pub volumes_device: Option<PathBuf>,
     pub share: ResourceShare,
+    pub has_memory_guard: bool,
     /// The URLs of registries to ask before Docker Hub.
     pub registry_mirrors: Vec<String>,
     /// The maximum number of external programs that scripts may run at the same time.
@@ -531,6 +532,10 @@ impl Sources {
                 cpus_milli: self.take("cpus", RawValue::cpus_milli)?,
                 disk: self.take("disk", RawValue::size)?,
             },
+            // A node that starts its own runner shares the machine with a person's programs.
+            has_memory_guard: self
+                .take("memory_guard", RawValue::switch)?
+                .unwrap_or(self.settings.contains_key("runner")),
             external_commands_max: self
                 .take("external_commands_max", |raw| raw.count(1, COMMANDS_MAX))?
                 .unwrap_or(COMMANDS_MAX),

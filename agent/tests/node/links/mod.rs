@@ -80,6 +80,7 @@ impl End {
             host: "127.0.0.1".into(),
             cluster: ClusterId(1),
             volumes_device: None,
+            has_memory_guard: false,
             share: Default::default(),
         };
         let place = RunnerLocation {

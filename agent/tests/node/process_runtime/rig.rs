@@ -67,6 +67,7 @@ impl Rig {
             host: "127.0.0.1".into(),
             cluster: ClusterId(1),
             volumes_device: None,
+            has_memory_guard: false,
             share: Default::default(),
         };
         let report =

@@ -292,6 +292,7 @@ impl Ground {
             host: host.into(),
             cluster,
             volumes_device,
+            has_memory_guard: false,
             share: Default::default(),
         }));
         while let Reply::Found { order, event } = rig.receive() {

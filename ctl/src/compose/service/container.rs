@@ -3,6 +3,7 @@
 use super::process::duration;
 use super::{Service, is_empty};
 use crate::compose::yaml::{Node, Value};
+use disco_model::base::units::parse_size;
 use serde_json::{Map as Options, Value as Json, json};
 
 pub fn read(service: &mut Service) -> Result<(), String> {
@@ -209,10 +210,44 @@ fn limits(service: &mut Service) -> Result<(), String> {
     {
         service.set("cpus", node.number::<f64>()?);
     }
+    if let Some(node) = service.get("oom_score_adj").filter(|node| !is_empty(node)) {
+        match node.number::<i64>()? {
+            0 => {}
+            score @ -1000..=1000 => service.set("oom_score_adj", score),
+            _ => return Err(node.place.error("`oom_score_adj` must be from -1000 to 1000")),
+        }
+    }
     if let Some(node) = service.get("mem_reservation")
         && node.size()? > 0
     {
         service.set_in("reserve", "memory", size(node.size()?));
+    }
+    Ok(())
+}
+
+/// `memswap_limit` is memory and swap together. Call this after `deploy`, which may set the memory.
+pub fn swap(service: &mut Service) -> Result<(), String> {
+    let Some(node) = service.get("memswap_limit").filter(|node| !is_empty(node)) else {
+        return Ok(());
+    };
+    if node.string()? == "-1" {
+        service.set("swap", "unlimited");
+        return Ok(());
+    }
+    let both = node.size()?;
+    let bytes = |size: &Json| size.as_u64().or_else(|| Some(parse_size(size.as_str()?)? as u64));
+    match service.options.get("memory").and_then(bytes) {
+        _ if both == 0 => {}
+        // No swap is the default under a limit.
+        Some(memory) if memory == both => {}
+        Some(memory) if memory < both => service.set("swap", size(both - memory)),
+        _ => service.shared.notes.warn(
+            &node.place,
+            format!(
+                "`memswap_limit` of `{}` has no effect: set a smaller `mem_limit`",
+                service.name
+            ),
+        ),
     }
     Ok(())
 }

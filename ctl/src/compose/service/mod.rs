@@ -115,12 +115,12 @@ const FIELDS: &[(&str, Effect)] = &[
     ("mem_limit", Read),
     ("mem_reservation", Read),
     ("mem_swappiness", Lost("the node decides about swapping")),
-    ("memswap_limit", Lost("the node decides about swapping")),
+    ("memswap_limit", Read),
     ("models", Refused("there are no language models")),
     ("network_mode", Read),
     ("networks", Read),
     ("oom_kill_disable", Lost("the kernel ends a task that uses too much memory")),
-    ("oom_score_adj", Lost("the kernel ends a task that uses too much memory")),
+    ("oom_score_adj", Read),
     ("pid", Read),
     ("pids_limit", Read),
     ("platform", Lost("a node runs the image for its own processor")),
@@ -262,6 +262,7 @@ pub fn declare<'a>(shared: &'a StackContext<'a>, entry: &'a Entry) -> Result<Ser
     health::read(&mut service)?;
     develop::read(&mut service);
     deploy::read(&mut service)?;
+    container::swap(&mut service)?;
     public::read(&mut service)?;
     x_disco::read(&mut service)?;
     check::declaration(&service)?;

@@ -39,6 +39,7 @@ use disco_model::{
         version::{ProjectVersion, StackSecret},
     },
     services::{
+        container_options::SwapLimit,
         health::{HealthCheck, HttpCheck, WaitCondition},
         service::{Replicas, RestartPolicy, ServiceSpec},
         service_record::Rollout,
@@ -102,10 +103,10 @@ samples! {
     ModulesPut: [Command::ModulesPut(texts("cluster.js"))],
     ModulesRollback: [Command::ModulesRollback],
     Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), with_range()), declare_all(super::specs::spec_of_kind_9(), with_range()), declare_all(super::specs::spec_of_kind_10(), with_heartbeat()),
-        with_evaluation(declare_all(super::specs::spec_of_kind_10(), with_heartbeat()))],
+        with_evaluation(declare_all(specs::spec_of_kind_11(), with_heartbeat()))],
     ScriptError: [Command::ScriptError("cluster.js:3: no such thing".into())],
     ScriptLed: [Command::ScriptLed(4)],
-    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_kind_7()), service_set(full_spec()), service_set(super::specs::spec_of_kind_9()), service_set(super::specs::spec_of_kind_10())],
+    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_kind_7()), service_set(full_spec()), service_set(super::specs::spec_of_kind_9()), service_set(super::specs::spec_of_kind_10()), service_set(specs::spec_of_kind_11())],
     ServiceScale: [Command::ServiceScale { name: "web".into(), replicas: 3 }],
     ServiceRestart: [Command::ServiceRestart("web".into())],
     ServiceRollback: [Command::ServiceRollback("web".into())],
@@ -213,6 +214,11 @@ pub fn values() -> Vec<(&'static str, Command)> {
     all.extend(
         replicas.map(|(name, value)| (name, service_set(spec(value, RestartPolicy::Always)))),
     );
+    for (name, value) in values!(SwapLimit: Bytes(1 << 20), Unlimited) {
+        let mut spec = specs::spec_of_kind_11();
+        spec.surroundings_mut().expect("it has options").swap = Some(value);
+        all.push((name, service_set(spec)));
+    }
     let policies = values!(RestartPolicy: Always, OnFailure, Never);
     all.extend(policies.map(|(name, value)| (name, service_set(spec(Replicas::Count(2), value)))));
     let checks = values!(HealthCheck: Off, Command(vec!["up".into()]), Http(HttpCheck { port: 80, path: "/".into() }), Tcp(80));

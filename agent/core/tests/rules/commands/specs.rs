@@ -14,7 +14,9 @@ use disco_model::{
             ContainerSpec, Image, ImageVolumes, LocalFiles, Mount, MountContent, MountSource,
             OverwriteConsent, PackedContent, TextOrSecret, VolumePart,
         },
-        container_options::{BindOption, ContainerOptions, FilePermissions, LifecycleHook, Ulimit},
+        container_options::{
+            BindOption, ContainerOptions, FilePermissions, LifecycleHook, SwapLimit, Ulimit,
+        },
         health::{HealthCheck, HealthSpec, HttpCheck, WaitCondition},
         schedule::{ClockChange, DeclaredZone, Schedule},
         service::{
@@ -53,6 +55,8 @@ pub fn full_spec() -> ServiceSpec {
         docker_api: None,
         hairpin: None,
         other_writers: None,
+        swap: None,
+        oom_score_adj: None,
         files: [("/a".into(), FilePermissions { uid: 1, gid: 2, mode: 0o400, adapt: true })].into(),
     };
     let mut container = ContainerSpec {
@@ -167,6 +171,15 @@ pub fn spec_of_kind_10() -> ServiceSpec {
     }
     container.surroundings.get_or_insert_default().unset_env = Some(vec!["DEBUG".into()]);
     container.surroundings.get_or_insert_default().other_writers = Some(true);
+    spec
+}
+
+pub fn spec_of_kind_11() -> ServiceSpec {
+    let mut spec = spec_of_kind_10();
+    spec.update.written_start_first = Some(true);
+    let options = spec.surroundings_mut().expect("it has options");
+    options.swap = Some(SwapLimit::Unlimited);
+    options.oom_score_adj = Some(-500);
     spec
 }
 

@@ -72,7 +72,7 @@ fn a_node_makes_one_build_after_the_other_and_a_lost_node_none() {
         names.each_ref().map(|name| cluster.spread(name)),
         [[0, 1, 0], [0, 0, 0], [0, 0, 0], [0, 0, 1]]
     );
-    assert_eq!(cluster.service(&names[0]).spec().memory, Some(1 << 29));
+    assert_eq!(cluster.service(&names[0]).spec().memory, None, "the runner gives it what is free");
     cluster.change_leader(0);
     cluster.settle();
     // The wait is longer than the deadline of an update.
@@ -125,4 +125,21 @@ fn tasks_go_to_the_processors_of_their_own_image() {
     assert_eq!([cluster.spread("web"), cluster.spread("agent")], [[0, 0, 2], [0, 0, 1]]);
     assert_eq!(cluster.unplaced().keys().collect::<Vec<_>>(), ["agent", "odd"]);
     assert!(cluster.unplaced()["odd"][0].contains("its image is for riscv64"));
+}
+
+#[test]
+fn a_build_gets_the_free_memory_less_the_reserve_and_may_swap() {
+    use disco_model::{cluster::memory::MachineMemory, projects::builds::free_memory};
+    for (available, share, expected) in
+        [(840, None, (780, 100)), (30, None, (64, 100)), (840, Some(256 << 20), (256, 0))]
+    {
+        let machine = MachineMemory {
+            total: 960 << 20,
+            available: available << 20,
+            swap_total: 512 << 20,
+            swap_free: 100 << 20,
+        };
+        let (memory, swap) = free_memory(machine, share);
+        assert_eq!((memory >> 20, swap >> 20), expected);
+    }
 }

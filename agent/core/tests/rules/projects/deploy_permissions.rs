@@ -14,7 +14,7 @@ use disco_model::{
         script::{Declaration, ScriptHook, ScriptReport},
         version::{PlanSubject, VersionDraft},
     },
-    query::{Answer, Principal, Query, Request, WriteOp},
+    query::{Answer, ApplyPlan, Principal, Query, Request, WriteOp},
     services::{
         container::{ContainerSpec, Image, Mount, MountSource},
         container_options::{ContainerOptions, Ulimit},
@@ -91,13 +91,23 @@ fn plan(
     of: PlanSubject,
     declaration: &Declaration,
 ) -> String {
+    whole_plan(world, principal, project, of, declaration).error
+}
+
+fn whole_plan(
+    world: &mut World,
+    principal: &Principal,
+    project: &ProjectName,
+    of: PlanSubject,
+    declaration: &Declaration,
+) -> ApplyPlan {
     world.asked += 1;
     let ticket = RequestTicket(world.asked);
     let request = Request::Plan { project: project.clone(), of };
     world.input(Input::Request { ticket, principal: principal.clone(), request });
     run_scripts(world, declaration);
     match world.answers.remove(&ticket.0) {
-        Some(Answer::Planned(plan)) => plan.error,
+        Some(Answer::Planned(plan)) => *plan,
         other => panic!("{other:?}"),
     }
 }
@@ -457,4 +467,24 @@ fn sharing_the_network_of_a_task_needs_the_permissions_of_that_task() {
     );
     let error = apply(&mut world, &deployer(&project, ""), &project, &declaration);
     assert!(error.contains("--allow projects`"), "{error}");
+}
+
+#[test]
+fn a_negative_oom_score_is_ignored_with_a_warning_without_the_permission_node() {
+    for (allow, score, given) in
+        [("", -500, None), ("", 500, Some(500)), ("node", -500, Some(-500))]
+    {
+        let mut world = World::new();
+        let principal = deployer(&blog(), allow);
+        let options =
+            ContainerOptions { oom_score_adj: Some(score), ..ContainerOptions::default() };
+        let declared = web(container(|container| container.surroundings = Some(options.into())));
+        let subject = PlanSubject::Draft(Box::new(draft(&world)));
+        let warnings = whole_plan(&mut world, &principal, &blog(), subject, &declared).warnings;
+        assert_eq!(warnings.concat().contains("oom_score_adj"), given.is_none(), "{warnings:?}");
+        assert_eq!(apply(&mut world, &principal, &blog(), &declared), "");
+        world.advance(1_000);
+        let scores = world.running.values().map(|order| order.spec.oom_score_adj());
+        assert_eq!(scores.collect::<Vec<_>>(), [given]);
+    }
 }

@@ -87,7 +87,7 @@
 
   /** The services of a stack by their names in the cluster, with the second argument of cluster.stack(). */
   function services_of(stack, options) {
-    const services = new Map(Object.entries(stack.services).map(([name, spec]) => [name, { ...spec, ...stack.later?.[name], ...stack.kind_10?.[name] }]));
+    const services = new Map(Object.entries(stack.services).map(([name, spec]) => [name, { ...spec, ...stack.later?.[name], ...stack.kind_10?.[name], ...stack.kind_11?.[name] }]));
     if (options === undefined) return services;
     // Release f15b0fb3 ignored this argument, and its stacks lack the option `compose`. An upgrade must not change their services.
     if (![...services.values()].some((spec) => spec.compose)) {

@@ -5,6 +5,7 @@ use serde_json::Value;
 
 use crate::spec::{
     fields::{Fields, boolean, cut, inside, integer, one_of, shown, texts},
+    resources,
     secrets::content,
 };
 use disco_model::{
@@ -39,6 +40,8 @@ pub(in crate::spec) fn read(
         unset_env: fields.read("unset_env", texts)?.filter(|names| !names.is_empty()),
         hairpin: flag("hairpin")?.then_some(true),
         other_writers: flag("other_writers")?.then_some(true),
+        swap: fields.read("swap", resources::swap)?,
+        oom_score_adj: fields.read("oom_score_adj", resources::oom_score)?,
         ..around
     };
     for (name, value) in entries(fields, "sysctls")? {

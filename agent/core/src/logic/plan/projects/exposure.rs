@@ -7,6 +7,7 @@ use disco_model::{
     network::open_port::OpenPort,
     projects::{
         deploy::DeploySource,
+        permissions::Permission,
         plan_line::PlannedChange,
         project::ProjectName,
         script::{Declaration, ModuleSet},
@@ -102,6 +103,22 @@ fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<
         )
     });
     deploys.chain(spec.node_privileges().iter().map(ToString::to_string)).chain(lists).collect()
+}
+
+/// Warns of each negative `oom_score_adj` that this version may not set.
+pub(crate) fn ignored_oom_scores(
+    project: &ProjectName,
+    set: &ModuleSet,
+    declaration: &Declaration,
+) -> Vec<String> {
+    let Some(permissions) = set.permissions else { return Vec::new() };
+    let ignored =
+        declaration.services.iter().filter(|(_, spec)| permissions.ignores_oom_score(spec));
+    ignored
+        .map(|(name, _)| project.short_name(name))
+        .map(|name| format!("the negative `oom_score_adj` of service `{name}` is ignored"))
+        .map(|what| Permission::Node.missing(&what))
+        .collect()
 }
 
 /// Like `port 80`, `ports 5000-5099/udp`.

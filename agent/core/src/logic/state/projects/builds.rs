@@ -1,8 +1,9 @@
 //! Builds on nodes (`disco_model::projects::builds`): which node builds, what its task gets, and
 //! whose turn it is.
 
-use crate::logic::state::{
-    State, apply::CommandOutcome, events::bounded, services::declarations::has_labels,
+use crate::logic::{
+    kinds,
+    state::{State, apply::CommandOutcome, events::bounded, services::declarations::has_labels},
 };
 use disco_model::{
     base::{codec, limits::NAME_BYTES_MAX, units::size},
@@ -145,7 +146,9 @@ impl State {
                 .into_iter()
                 .map(|(name, limit)| (format!("BUILD_{name}"), limit.to_string()))
                 .collect(),
-            memory: Some(memory),
+            // Without a limit, the runner gives it what is free. An earlier runner leaves
+            // `BUILD_MEMORY` as it is, which the builder enforces.
+            memory: if self.allows(kinds::MEMORY_OPTIONS) { options.memory } else { Some(memory) },
             // A node whose memory is all reserved can still build. If memory does run out, the
             // build is what ends.
             reserve: Some(Reservation::default()),

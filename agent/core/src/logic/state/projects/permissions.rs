@@ -18,6 +18,21 @@ impl State {
         self.script_of(project)?.permissions()
     }
 
+    /// The spec that a node gets for a task of this service.
+    pub(in crate::logic::state) fn permitted_spec(
+        &self,
+        service: &str,
+        mut spec: ServiceSpec,
+    ) -> ServiceSpec {
+        let permissions = self.permissions_of(&ProjectName::of(service));
+        if permissions.is_some_and(|permissions| permissions.ignores_oom_score(&spec))
+            && let Some(options) = spec.surroundings_mut()
+        {
+            options.oom_score_adj = None;
+        }
+        spec
+    }
+
     pub(super) fn check_permissions(
         &self,
         project: &ProjectName,

@@ -57,6 +57,11 @@ impl State {
         if kind < Some(kinds::MEASURED_MEMORY) || spec.data().next().is_some() {
             spec.update.written_start_first = None;
         }
+        if kind < Some(kinds::MEMORY_OPTIONS)
+            && let Some(options) = spec.surroundings_mut().filter(|options| options.compose)
+        {
+            (options.swap, options.oom_score_adj) = (None, None);
+        }
         if spec.data().next().is_none() {
             spec.update.shares_data = None;
         }

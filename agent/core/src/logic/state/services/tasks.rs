@@ -82,11 +82,11 @@ impl State {
                         record.awaits_poll || record.building.is_none() && record.next().is_some()
                     }),
                 awaited_ports: self.awaited_ports(task, &spec, as_auth),
+                spec: self.permitted_spec(&service, spec),
                 number,
                 service,
                 version,
                 wanted,
-                spec,
                 hold,
                 user,
                 volumes,

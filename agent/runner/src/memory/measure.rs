@@ -1,0 +1,127 @@
+//! Reads the kernel's figures about memory. All sizes are bytes.
+
+use super::pressure::Sample;
+use disco_os::machine::{self, counter};
+use std::{
+    fs::{self, File},
+    io::{BufRead, BufReader},
+    os::unix::fs::OpenOptionsExt,
+    path::Path,
+};
+
+const PROCESSES_MAX: usize = 4096;
+
+/// Empty for a process or a group that has just gone.
+fn read(path: impl AsRef<Path>) -> String {
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+pub(super) fn number(path: impl AsRef<Path>) -> Option<u64> {
+    read(path).trim().parse().ok()
+}
+
+fn sum(text: &str, names: &[&str]) -> u64 {
+    names.iter().filter_map(|name| counter(text, name)).sum()
+}
+
+pub(super) fn sample(at_ms: u64) -> Sample {
+    let memory = machine::memory_state();
+    let meminfo = read("/proc/meminfo");
+    let bytes = |names: &[&str]| 1024 * sum(&meminfo, names);
+    let kept_free = 1024 * number("/proc/sys/vm/min_free_kbytes").unwrap_or(0);
+    let swapped = memory.swap_total.saturating_sub(bytes(&["SwapFree:", "SwapCached:"]));
+    let vmstat = read("/proc/vmstat");
+    // Linux 5.9 has split the first counter into the other two.
+    let refaults = ["workingset_refault", "workingset_refault_file", "workingset_refault_anon"];
+    Sample {
+        at_ms,
+        memory,
+        free_and_cache: bytes(&["MemFree:", "Active(file):", "Inactive(file):"])
+            .saturating_sub(kept_free),
+        anonymous: bytes(&["Active(anon):", "Inactive(anon):", "Unevictable:"]) + swapped,
+        major_faults: sum(&vmstat, &["pgmajfault"]),
+        refaults: sum(&vmstat, &refaults),
+        // The kernel books most of a stall as a wait for the disk.
+        waited_ms: waited_ms("memory").zip(waited_ms("io")).map(|(memory, io)| memory + io),
+        kernel_kills: sum(&vmstat, &["oom_kill"]),
+    }
+}
+
+fn waited_ms(resource: &str) -> Option<u64> {
+    let text = read(Path::new("/proc/pressure").join(resource));
+    Some(text.lines().next()?.split_once("total=")?.1.parse::<u64>().ok()? / 1000)
+}
+
+/// What a group with the memory controller uses, without cache. The kernel's lists of anonymous
+/// pages include tmpfs, and exclude what a program has given back with `MADV_FREE`.
+/// `tmpfs`: the files in its container, also those that are charged to another group because
+/// `disco exec` or `disco cp` wrote them.
+pub(super) fn of_group(group: &Path, tmpfs: u64) -> u64 {
+    let stat = read(group.join("memory.stat"));
+    let swapped = number(group.join("memory.swap.current")).unwrap_or(0);
+    sum(&stat, &["active_anon", "inactive_anon", "unevictable"])
+        + sum(&stat, &["kernel_stack", "pagetables", "slab_unreclaimable", "sock"])
+        + swapped.saturating_sub(sum(&stat, &["swapcached"]))
+        + tmpfs.saturating_sub(sum(&stat, &["shmem"]) + swapped)
+}
+
+/// Whether neither a task's group nor that of all tasks has reached its limit of swap.
+pub(super) fn may_swap(group: &Path) -> bool {
+    group.ancestors().take(2).all(|group| {
+        let used = || number(group.join("memory.swap.current")).unwrap_or(0);
+        number(group.join("memory.swap.max")).is_none_or(|max| used() < max)
+    })
+}
+
+/// What counts towards a group's ceiling, besides page cache.
+pub(super) fn held_by(group: &Path) -> Option<u64> {
+    let cache = sum(&read(group.join("memory.stat")), &["active_file", "inactive_file"]);
+    Some(number(group.join("memory.current"))?.saturating_sub(cache))
+}
+
+/// What these processes use, without cache. This may wait for a process that waits for a disk.
+pub(super) fn of_processes(pids: &[u32]) -> u64 {
+    let kib = |pid: &u32| {
+        // Workers share pages with their parent. To find out which, the kernel must visit them all.
+        let rollup =
+            if pids.len() > 1 { read(format!("/proc/{pid}/smaps_rollup")) } else { String::new() };
+        match sum(&rollup, &["Pss_Anon:", "Pss_Shmem:", "SwapPss:"]) {
+            0 => sum(&read(format!("/proc/{pid}/status")), &["RssAnon:", "RssShmem:", "VmSwap:"]),
+            proportional => proportional,
+        }
+    };
+    1024 * pids.iter().map(kib).sum::<u64>()
+}
+
+/// The files in a tmpfs of this process's container.
+pub(super) fn of_tmpfs(pid: u32, path: &str) -> u64 {
+    rustix::fs::statvfs(format!("/proc/{pid}/root{path}"))
+        .map_or(0, |about| about.f_blocks.saturating_sub(about.f_bfree) * about.f_frsize)
+}
+
+/// A process and its descendants. This is much cheaper than a search through all processes.
+pub(super) fn family(first: u32) -> Vec<u32> {
+    let mut found = vec![first];
+    let mut next = 0;
+    while next < found.len() && found.len() < PROCESSES_MAX {
+        let threads = fs::read_dir(format!("/proc/{}/task", found[next]));
+        for thread in threads.into_iter().flatten().flatten() {
+            let children = read(thread.path().join("children"));
+            found.extend(children.split_whitespace().filter_map(|pid| pid.parse::<u32>().ok()));
+        }
+        next += 1;
+    }
+    found
+}
+
+/// The last processes that the kernel has killed for memory. Without the memory controller only its
+/// log names them, which mostly needs root.
+pub(super) fn last_killed(count: usize) -> Vec<u32> {
+    let log = File::options().read(true).custom_flags(libc::O_NONBLOCK).open("/dev/kmsg");
+    let Ok(log) = log else { return Vec::new() };
+    let pid =
+        |line: String| line.split_once(": Killed process ")?.1.split(' ').next()?.parse().ok();
+    let mut all: Vec<u32> =
+        BufReader::new(log).lines().map_while(Result::ok).filter_map(pid).collect();
+    all.split_off(all.len().saturating_sub(count))
+}

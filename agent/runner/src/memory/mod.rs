@@ -1,0 +1,72 @@
+//! The memory guard: it measures what the tasks use, and ends the one that would freeze the
+//! machine. `growth`, `pressure` and `victim` decide; the other modules talk to the kernel.
+
+mod growth;
+mod guard;
+mod kills;
+mod measure;
+mod pressure;
+mod reserve;
+#[cfg(test)]
+mod tests;
+mod victim;
+mod workload;
+
+pub(crate) use workload::{GRACE_MS, Workload};
+
+use crate::cgroups::groups::{Cgroups, OomCounts};
+use async_channel::Sender;
+use disco_model::cluster::memory::MemoryReport;
+
+enum Notice {
+    Switch(bool),
+    Started { workload: Box<Workload>, is_adopted: bool },
+    Ended { pid: u32, counts: OomCounts, is_killed: bool },
+    Report(Sender<MemoryReport>),
+}
+
+#[derive(Clone)]
+pub(crate) struct GuardHandle(Sender<Notice>);
+
+impl GuardHandle {
+    /// Also returns the future that does the guard's work.
+    pub(crate) fn new(
+        cgroups: Option<&Cgroups>,
+    ) -> (GuardHandle, impl Future<Output = ()> + use<>) {
+        let (notices, received) = async_channel::unbounded();
+        let guard = guard::Guard::new(cgroups.map(|cgroups| cgroups.of_all_tasks().to_owned()));
+        (GuardHandle(notices), guard.run(received))
+    }
+
+    /// The guard is off until a daemon brings the setting.
+    pub(crate) fn switch(&self, is_on: bool) {
+        self.send(Notice::Switch(is_on));
+    }
+
+    /// Returns when the guard is off, and has left no ceiling behind.
+    pub(crate) async fn switch_off(&self) {
+        self.switch(false);
+        self.report().await;
+    }
+
+    /// `is_adopted`: an earlier runner has started it.
+    pub(crate) fn started(&self, workload: Box<Workload>, is_adopted: bool) {
+        self.send(Notice::Started { workload, is_adopted });
+    }
+
+    /// `counts`: the last ones of its group. `is_killed`: the kernel has killed its first process.
+    pub(crate) fn ended(&self, pid: u32, counts: OomCounts, is_killed: bool) {
+        self.send(Notice::Ended { pid, counts, is_killed });
+    }
+
+    pub(crate) async fn report(&self) -> MemoryReport {
+        let (answer, report) = async_channel::bounded(1);
+        self.send(Notice::Report(answer));
+        report.recv().await.unwrap_or_default()
+    }
+
+    fn send(&self, notice: Notice) {
+        // This fails only while the runner ends.
+        let _ = self.0.try_send(notice);
+    }
+}

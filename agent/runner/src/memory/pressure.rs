@@ -1,0 +1,155 @@
+//! How close the machine is to freezing. This module has no I/O.
+//!
+//! Without swap, the kernel drops the code of all programs before it kills one. They then wait for
+//! the disk to bring it back, page by page. That is a stall.
+//!
+//! All margins are parts of the reserve. On a machine of 512 MB they are:
+//!
+//! | below | the machine is | which means |
+//! |---|---|---|
+//! | 80 MiB available | tight | a stall counts, and the ceiling rises slowly |
+//! | 13 MiB of headroom | exhausted | the cause is stopped without waiting for a stall |
+//! | 8 MiB of headroom | at its end | a victim that still grows loses its grace |
+
+use disco_model::cluster::memory::{MachineMemory, reserve};
+
+/// Rates over less time than this are noise.
+const INTERVAL_MS_MIN: u64 = 450;
+/// A single measurement adds at most this to the length of a stall.
+const STEP_MS_MAX: u64 = 2_000;
+const STALL_MS_MAX: u64 = 30_000;
+/// A stall of this length is reported, for `REPORTED_FOR_MS`.
+const REPORTED_FROM_MS: u64 = 5_000;
+const REPORTED_FOR_MS: u64 = 30_000;
+
+/// One measurement of the machine. Sizes are bytes, and counters begin at the boot.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Sample {
+    pub at_ms: u64,
+    pub memory: MachineMemory,
+    /// Free memory above the kernel's own minimum, and all of the page cache.
+    pub free_and_cache: u64,
+    /// The heaps and tmpfs of all programs, also in swap.
+    pub anonymous: u64,
+    pub major_faults: u64,
+    /// Pages that were read again after the kernel had dropped them.
+    pub refaults: u64,
+    /// How long some program has waited for memory or a disk. `None`: the kernel has no PSI.
+    pub waited_ms: Option<u64>,
+    pub kernel_kills: u64,
+}
+
+impl Sample {
+    pub(super) fn reserve(&self) -> u64 {
+        reserve(self.memory.total)
+    }
+
+    /// Free swap helps only as far as something can go there. `pinned`: the memory of the tasks that
+    /// may not swap.
+    pub(super) fn with_usable_swap(mut self, pinned: u64) -> Sample {
+        let swapped = self.memory.swap_total.saturating_sub(self.memory.swap_free);
+        let movable = self.anonymous.saturating_sub(swapped + pinned);
+        self.memory.swap_free = self.memory.swap_free.min(movable);
+        self
+    }
+
+    /// Available memory and swap.
+    pub(super) fn left(&self) -> u64 {
+        self.memory.available + self.memory.swap_free
+    }
+
+    /// Code that is in use counts as available, so a stall can begin well above the reserve.
+    pub(super) fn is_tight(&self) -> bool {
+        self.memory.total > 0 && self.memory.available < 2 * self.reserve()
+    }
+
+    /// The kernel is about to kill a process.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.headroom() < self.reserve() / 3
+    }
+
+    /// There is no time for the rest of a grace.
+    pub(super) fn is_at_end(&self) -> bool {
+        self.headroom() < self.reserve() / 5
+    }
+
+    /// What programs can take before the kernel kills one. `available` is too rough for this: it
+    /// omits up to half of the page cache, and has slab that never goes. But only it knows of
+    /// other caches and of the zones' reserves, so it sets the bounds.
+    fn headroom(&self) -> u64 {
+        let least = self.memory.available.saturating_sub(self.reserve() / 2);
+        let most = 2 * self.memory.available + self.reserve() / 4;
+        self.free_and_cache.clamp(least, most) + self.memory.swap_free
+    }
+
+    /// The next `memory.high` for all tasks together, which hold `held` besides page cache.
+    ///
+    /// A burst takes all memory faster than any guard could poll. At this ceiling the kernel slows
+    /// it down and wakes the guard. The ceiling denies nothing: it keeps giving way, but only in
+    /// small steps near the end.
+    pub(super) fn ceiling(&self, held: u64, before: Option<u64>) -> u64 {
+        let headroom = self.headroom();
+        let wanted = held + headroom - self.reserve().min(headroom / 3);
+        match before {
+            Some(before) if headroom < 2 * self.reserve() => {
+                wanted.min(before + self.reserve() / 32)
+            }
+            _ => wanted,
+        }
+    }
+
+    /// A backup or a pull also waits for the disk, but not in page faults. A program's first start
+    /// has faults, but no refaults.
+    fn has_stalled_since(&self, before: &Sample) -> bool {
+        let per_second =
+            |now: u64, then: u64| now.saturating_sub(then) * 1000 / (self.at_ms - before.at_ms);
+        let faults = per_second(self.major_faults, before.major_faults);
+        let waits = match self.waited_ms.zip(before.waited_ms) {
+            Some((now, then)) => faults >= 5 && per_second(now, then) >= 300,
+            None => faults >= 25,
+        };
+        self.is_tight() && waits && per_second(self.refaults, before.refaults) >= 100
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Stall {
+    last: Option<Sample>,
+    /// Rises while the machine stalls, and falls while it does not.
+    level_ms: u64,
+    is_on: bool,
+    reported_until_ms: u64,
+}
+
+impl Stall {
+    pub(super) fn note(&mut self, sample: &Sample) {
+        let before = *self.last.get_or_insert(*sample);
+        let passed_ms = sample.at_ms - before.at_ms;
+        if passed_ms < INTERVAL_MS_MIN {
+            return;
+        }
+        self.last = Some(*sample);
+        self.is_on = sample.has_stalled_since(&before);
+        self.level_ms = if self.is_on {
+            (self.level_ms + passed_ms.min(STEP_MS_MAX)).min(STALL_MS_MAX)
+        } else {
+            self.level_ms.saturating_sub(passed_ms)
+        };
+        if self.length_ms() >= REPORTED_FROM_MS {
+            self.reported_until_ms = sample.at_ms + REPORTED_FOR_MS;
+        }
+    }
+
+    /// 0 if the machine does not stall at present.
+    pub(super) fn length_ms(&self) -> u64 {
+        if self.is_on { self.level_ms } else { 0 }
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.level_ms == 0
+    }
+
+    pub(super) fn is_reported(&self, now_ms: u64) -> bool {
+        now_ms < self.reported_until_ms
+    }
+}

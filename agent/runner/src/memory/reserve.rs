@@ -1,0 +1,74 @@
+//! Keeps enough memory, and enough time, for Disco's own processes to act.
+
+use super::{measure, pressure::Sample};
+use crate::cgroups::groups;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use smol::Async;
+use std::{
+    fs::{self, File},
+    io::Read,
+    path::{Path, PathBuf},
+};
+
+/// The runner's unit also has the ingress and `discod links`.
+const UNITS: [&str; 2] = ["disco-runner.service", "disco.service"];
+const UNIT_BYTES: u64 = 16 << 20;
+
+/// The group that contains Disco's units. `None`: the runner is not installed as a unit.
+pub(super) fn slice() -> Option<PathBuf> {
+    Some(groups::own().filter(|own| own.ends_with(UNITS[0]))?.parent()?.to_owned())
+}
+
+/// Has the kernel take the pages of Disco's units last. `MemoryLow=` would not do: an upgrade does
+/// not rewrite the units, and their slice needs the setting too. Call this regularly, because
+/// systemd resets the values when it reloads.
+pub(super) fn protect_units(slice: &Path) {
+    let raise = |group: &Path, bytes: u64| {
+        let file = group.join("memory.low");
+        if measure::number(&file).is_some_and(|low| low < bytes) {
+            let _ = fs::write(file, bytes.to_string());
+        }
+    };
+    raise(slice, UNIT_BYTES * UNITS.len() as u64);
+    for unit in UNITS {
+        raise(&slice.join(unit), UNIT_BYTES);
+    }
+}
+
+/// The `memory.high` of all tasks together: see [`Sample::ceiling`].
+pub(super) struct Ceiling {
+    group: PathBuf,
+    events: Async<File>,
+}
+
+impl Ceiling {
+    pub(super) fn new(group: &Path) -> Option<Ceiling> {
+        let events = inotify::init(CreateFlags::CLOEXEC).ok()?;
+        Some(Ceiling { group: group.to_owned(), events: Async::new(events.into()).ok()? })
+    }
+
+    /// Does nothing without the memory controller.
+    pub(super) fn adjust(&self, sample: &Sample) -> Option<()> {
+        let held = measure::held_by(&self.group)?;
+        // The group goes with its last task, and takes the watch along.
+        let events = self.group.join("memory.events.local");
+        inotify::add_watch(&self.events, events, WatchFlags::MODIFY).ok()?;
+        let file = self.group.join("memory.high");
+        fs::write(&file, sample.ceiling(held, measure::number(&file)).to_string()).ok()
+    }
+
+    pub(super) async fn reached(&self) {
+        let _ = self.events.read_with(|mut events| events.read(&mut [0; 256])).await;
+    }
+}
+
+/// A ceiling that nobody adjusts would slow the tasks down for good.
+pub(super) fn lift_ceiling(group: &Path) {
+    let _ = fs::write(group.join("memory.high"), "max");
+}
+
+impl Drop for Ceiling {
+    fn drop(&mut self) {
+        lift_ceiling(&self.group);
+    }
+}
