@@ -52,6 +52,7 @@ SUBJECTS = {
         "volume copies backup restore restoring drill bucket storage disk files archive",
         "restic containers:copied:: containers:stored:: docker:kept scenes:files scenes:restoring trouble total-loss memprof:copies",
     ),
+    "memory": Subject("memory cgroups hungry", "small machine memprof:containers"),
     "mirrors": Subject("mirror lease", "mirrors sim:mirrors"),
     "network": Subject(
         "net ingress link dns acme certificate traefik",

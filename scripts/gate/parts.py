@@ -279,6 +279,15 @@ FULL = [
         scenes("mirrors", "mirrors writer_killed", after=["static", "tools:pc", "tools:server", "tools:images"], needs=["e2fsprogs"]),
         env=STATIC,
     ),
+    # Under the name `tools:debian13`, every run of the manual would make this tool.
+    replace(fetch("debian13", "scripts/tools pc debian13", "root", "e2fsprogs"), name="small:debian-image"),
+    # An emulated server of 512 MB runs out of memory in five ways, beside PostgreSQL and a second site.
+    replace(
+        scenes("small:server", "small-server", needs=["openssh-client"]),
+        after=["static", "small:debian-image", "tools:images", "tools:builder"],
+        env=STATIC,
+        patient=True,
+    ),
     # The memory of a node in every state that has a budget.
     Job(
         "memprof",
@@ -358,11 +367,9 @@ LONG = [
     longer("examples", "docker:one-node", f"workloads --kills {os.environ.get('KILLS', '10')}", "tools:examples"),
     Job("long:renewal", (), WITH_IMAGES, CONTAINERS, apart=True, expand=tests("containers", only=[UPGRADE])),
     Job("long:by-hand", (), ["compile:cluster"], DAEMONS, apart=True, expand=tests("cluster", only=[BY_HAND])),
-    # Only the soak needs this tool. Under the name `tools:debian13`, every run of the manual would make it.
-    replace(fetch("debian13", "scripts/tools pc debian13", "root", "e2fsprogs"), name="long:debian-image"),
     replace(
         scenes("long:debian13", f"debian13 {os.environ.get('SCENES', '')}", needs=["openssh-client", "pebble"]),
-        after=["static", "long:debian-image"],
+        after=["static", "small:debian-image"],
         env=STATIC,
     ),
     longer("mirrors", "mirrors", f"mirrors {os.environ.get('SCENES', '')}"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import socket
 import struct
+import subprocess
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -58,7 +59,8 @@ def lay_wire() -> None:
 class Server:
     """Runs until the stack is closed. What it writes to its disk lasts through reboots, and never reaches the image."""
 
-    def __init__(self, stack: ExitStack, folder: Path, kernel_options: str) -> None:
+    def __init__(self, stack: ExitStack, folder: Path, kernel_options: str, is_small: bool = False) -> None:
+        """A small one has 512 MB and the disk of a cloud. Its clock counts instructions, so a busy host does not look like a stall."""
         self.home, self.console = folder / "home", folder / "console"
         keys, first = self.home / ".ssh", folder / "initramfs"
         for each in (keys, first / "dev", first / "new"):
@@ -66,14 +68,21 @@ class Server:
         run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", keys / "id_ed25519")
         self.login = ["ssh", "-F", "/dev/null", "-i", keys / "id_ed25519", f"-oUserKnownHostsFile={keys}/known_hosts", "-oBatchMode=yes"]
         self.login += ["-oStrictHostKeyChecking=accept-new", "-oConnectTimeout=10", "-oServerAliveInterval=10", f"admin@{SERVER}"]
+        if is_small:
+            # It is several times slower, so one login serves all commands.
+            self.login[1:1] = ["-oControlMaster=auto", f"-oControlPath={folder}/ssh", "-oControlPersist=600", "-oServerAliveInterval=60"]
+            self.login[1:1] = ["-oKexAlgorithms=curve25519-sha256", "-oConnectTimeout=60"]
+            stack.callback(subprocess.run, [*self.login, "-O", "exit"], capture_output=True, check=False)
         shutil.copy(keys / "id_ed25519.pub", first / "key")
         shutil.copy(PC / "bin/busybox", first)
         shutil.copytree(DEBIAN / "modules", first / "modules")
         (first / "init").write_text(INIT)
         run("sh", "-ec", "chmod +x init; find . | ./busybox cpio -o -H newc >../initrd", cwd=first)
         qemu = ["env", f"TMPDIR={folder}", PC / "usr/bin/qemu-system-x86_64", "-L", PC / "usr/share/qemu", "-L", PC / "usr/share/seabios"]
-        qemu += ["-M", "pc", "-cpu", "qemu64", "-m", "1024", "-smp", "1", "-nodefaults", "-display", "none", "-serial", "stdio"]
-        qemu += ["-drive", f"file={DEBIAN}/disk,format=raw,if=virtio,snapshot=on,cache=unsafe", "-device", "virtio-rng-pci"]
+        qemu += ["-M", "pc", "-cpu", "qemu64", "-smp", "1", "-nodefaults", "-display", "none", "-serial", "stdio"]
+        qemu += ["-m", "512", "-icount", "shift=0,sleep=on"] if is_small else ["-m", "1024"]
+        speed = ",throttling.iops-total=3000,throttling.bps-total=131072000" if is_small else ""
+        qemu += ["-drive", f"file={DEBIAN}/disk,format=raw,if=virtio,snapshot=on,cache=unsafe{speed}", "-device", "virtio-rng-pci"]
         qemu += ["-nic", "tap,ifname=wire,script=no,downscript=no,model=virtio-net-pci", "-kernel", DEBIAN / "kernel"]
         qemu += ["-initrd", folder / "initrd", "-append", f"console=ttyS0 quiet no_timer_check mitigations=off {kernel_options}"]
         self.process = start(stack, *qemu, log=self.console)
