@@ -17,6 +17,7 @@ mod install;
 mod project;
 mod provider;
 mod render;
+mod review;
 mod script;
 mod terminal;
 mod web;

@@ -4,7 +4,7 @@ use crate::{
     compose::{images_of_dockerfile, steps_of_dockerfile},
     folder::{
         guard::outside,
-        modules::Modules,
+        modules::Draft,
         private_files::{is_private, reaches_image},
         sources::Sources,
     },
@@ -104,7 +104,7 @@ pub struct BuildRecipe<'a> {
     pub build: BuildSpec,
     /// The project folder.
     pub folder: &'a Path,
-    pub modules: &'a Modules,
+    pub draft: &'a Draft,
     /// The processors that may run it, as Rust names them; at least one. An empty name: an earlier
     /// release does not say.
     pub architectures: Vec<String>,
@@ -132,13 +132,13 @@ impl<'a> BuildRecipe<'a> {
         found: &mut Vec<Self>,
     ) -> Result<(), Failure> {
         for name in self.named_images() {
-            let Some(other) = self.modules.builder_of(&name) else { continue };
+            let Some(other) = self.draft.modules.builder_of(&name) else { continue };
             let Some(Ok((_, build))) = other.build.as_ref().map(BuildSpec::read) else { continue };
             let mut base =
                 BuildRecipe { name: &other.service, build, tag: Some(other.tag()), ..self.clone() };
             // With `image: nginx` and `FROM nginx`, the name means the registry's image.
-            let is_other = |name: &String| self.modules.builder_of(name) == Some(other);
-            if self.modules.scope.published.contains_key(base.name)
+            let is_other = |name: &String| self.draft.modules.builder_of(name) == Some(other);
+            if self.draft.scope.published.contains_key(base.name)
                 || base.named_images().iter().any(is_other)
             {
                 continue;
@@ -240,7 +240,9 @@ impl<'a> BuildRecipe<'a> {
         for value in build.args.values().chain(build.secrets.values()) {
             match value {
                 BuildValue::File(path) => paths.push((path, self.folder.join(path))),
-                BuildValue::Variable(name) if !self.modules.build_values.contains_key(name) => {
+                BuildValue::Variable(name)
+                    if !self.draft.modules.build_values.contains_key(name) =>
+                {
                     gets.push((name, format!("the variable {name}")));
                 }
                 _ => {}
@@ -275,6 +277,7 @@ impl<'a> BuildRecipe<'a> {
         match gets.iter().find(|(written, _)| {
             self.tag.is_none()
                 && !self
+                    .draft
                     .modules
                     .texts
                     .values()
@@ -545,7 +548,7 @@ impl<'a> BuildRecipe<'a> {
     }
 
     fn variable(&self, name: &str) -> Option<String> {
-        self.modules.build_values.get(name).cloned().or_else(|| env::var(name).ok())
+        self.draft.modules.build_values.get(name).cloned().or_else(|| env::var(name).ok())
     }
 
     /// `None`: the context is an address.
@@ -631,7 +634,8 @@ mod tests {
             let path = top.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, "")).unwrap();
         }
-        let mut modules = Modules::default();
+        let mut draft = Draft::default();
+        let modules = &mut draft.modules;
         modules.texts.extend(is_written.then(|| ("cluster.js".into(), options.to_string())));
         modules.build_values.insert("private".into(), "hunter2".into());
         let (name, build) = BuildSpec::read(options).unwrap();
@@ -639,7 +643,7 @@ mod tests {
             name: &name,
             build,
             folder: &top.path().join("app"),
-            modules: &modules,
+            draft: &draft,
             architectures: Vec::new(),
             bases: Vec::new(),
             tag: None,

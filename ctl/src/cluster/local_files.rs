@@ -12,7 +12,7 @@ use crate::{
     folder::{
         context::Context,
         guard,
-        modules::{ENTRY, Modules},
+        modules::{Draft, ENTRY},
         upload::{PackedFiles, place},
     },
     terminal::{message::Failure, out::Out},
@@ -42,7 +42,7 @@ pub struct LocalFiles(Vec<(String, Arc<PackedFiles>)>);
 
 impl LocalFiles {
     /// Packs the paths that the cluster asks for, and adds the list of their digests to the
-    /// modules.
+    /// draft.
     ///
     /// # Errors
     /// A file is missing, cannot be read, or is too large.
@@ -50,8 +50,9 @@ impl LocalFiles {
         context: &Context,
         out: Out,
         planned: &v1::PlanReply,
-        modules: &mut Modules,
+        draft: &mut Draft,
     ) -> Result<LocalFiles, Failure> {
+        let modules = &draft.modules;
         let mut list = FileList::default();
         let mut all = Vec::new();
         let is_here = are_nodes_here(context, planned)?;
@@ -161,9 +162,7 @@ impl LocalFiles {
             };
             list.found.insert(path, found);
         }
-        if list != FileList::default() {
-            modules.name_files(&list);
-        }
+        draft.files = list;
         Ok(LocalFiles(all))
     }
 

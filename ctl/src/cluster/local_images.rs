@@ -14,8 +14,8 @@ use super::{
     node_builder,
 };
 use crate::{
-    folder::{context::Context, guard::outside, modules::Modules},
-    terminal::{message::Failure, out::Out, prompt::ask, text::plain},
+    folder::{context::Context, guard::outside, modules::Draft},
+    terminal::{message::Failure, out::Out, text::plain},
 };
 use disco_model::{
     base::codec,
@@ -53,9 +53,23 @@ struct Sent {
     fingerprint: Option<String>,
 }
 
-/// Sends those of the plan's local images that the cluster lacks or that have changed. Returns
-/// whether it sent any.
-/// `yes`: nodes may build without a question.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum BuildPolicy {
+    Never,
+    /// Stop before a build on a node that `cluster.builds()` has not allowed.
+    AskForNodes,
+    Anywhere,
+}
+
+#[derive(Default)]
+pub struct Outcome {
+    pub is_any_new: bool,
+    pub awaits_build: bool,
+    /// The lines of a plan for the images that were only compared.
+    pub changes: Vec<v1::PlannedChange>,
+}
+
+/// Sends those of the plan's local images that the cluster lacks or that have changed.
 ///
 /// # Errors
 /// A file is missing, an image cannot be built, or the cluster rejects an image.
@@ -64,26 +78,10 @@ pub async fn send_changed(
     context: &Context,
     out: Out,
     project: &ProjectName,
-    modules: &Modules,
+    draft: &Draft,
     plan: &v1::PlanReply,
-    yes: bool,
-) -> Result<bool, Failure> {
-    let may_build = async |_: &mut Client| Ok(yes || ask(out, false, "Build on a node?").await?);
-    send_changed_if(client, context, out, project, modules, plan, may_build).await
-}
-
-/// Like [`send_changed`]. `may_build` is called once, before the first build on a node that
-/// `cluster.builds()` has not allowed.
-pub async fn send_changed_if(
-    client: &mut Client,
-    context: &Context,
-    out: Out,
-    project: &ProjectName,
-    modules: &Modules,
-    plan: &v1::PlanReply,
-    may_build: impl AsyncFnOnce(&mut Client) -> Result<bool, Failure>,
-) -> Result<bool, Failure> {
-    let mut may_build = Some(may_build);
+    policy: BuildPolicy,
+) -> Result<Outcome, Failure> {
     let on_nodes = node_builds(plan);
     let mut is_any_new = false;
     // Deploy certificates cannot send the builder image, so it comes with the declarations that
@@ -98,9 +96,9 @@ pub async fn send_changed_if(
             (builder_image::provide(client, context, out, project, planned).await?, true);
     }
     if plan.local_images.is_empty() {
-        return Ok(is_any_new);
+        return Ok(Outcome { is_any_new, ..Outcome::default() });
     }
-    let sources = LocalImageSource::all(context, out, modules, plan)?;
+    let sources = LocalImageSource::all(context, out, draft, plan)?;
     let mut sent: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
     let pushed = pushed(client).await?;
     for (name, source) in plan.local_images.iter().zip(sources) {
@@ -122,7 +120,7 @@ pub async fn send_changed_if(
                     },
                 }
             }
-            LocalImageSource::Built(_) if modules.skips_builds => {
+            LocalImageSource::Built(_) if policy == BuildPolicy::Never => {
                 if pushed.contains_key(&full) {
                     continue;
                 }
@@ -168,11 +166,8 @@ pub async fn send_changed_if(
                     }
                     recipe.warn_of_private_files(out);
                     out.say(built_on_node(&recipe));
-                    if let Some(may_build) = may_build.take()
-                        && planned.options.is_none()
-                        && !may_build(client).await?
-                    {
-                        return Err(Failure::negative("nothing was applied"));
+                    if policy == BuildPolicy::AskForNodes && planned.options.is_none() {
+                        return Ok(Outcome { is_any_new, awaits_build: true, changes: Vec::new() });
                     }
                     if !std::mem::replace(&mut has_builder, true) && has_usual_builder(planned) {
                         builder_image::provide(client, context, out, project, planned).await?;
@@ -203,7 +198,7 @@ pub async fn send_changed_if(
             context.write_json(SENT, &sent)?;
         }
     }
-    Ok(is_any_new)
+    Ok(Outcome { is_any_new, ..Outcome::default() })
 }
 
 /// A line of the plan for each local image whose source differs from what the cluster has. Builds
@@ -216,17 +211,18 @@ pub async fn changed(
     context: &Context,
     out: Out,
     project: &ProjectName,
-    modules: &Modules,
+    draft: &Draft,
     plan: &v1::PlanReply,
-) -> Result<Vec<v1::PlannedChange>, Failure> {
+) -> Result<Outcome, Failure> {
     if plan.local_images.is_empty() {
-        return Ok(Vec::new());
+        return Ok(Outcome::default());
     }
-    let sources = LocalImageSource::all(context, out, modules, plan)?;
+    let sources = LocalImageSource::all(context, out, draft, plan)?;
     let sent: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
     let pushed = pushed(client).await?;
     let mut changes = Vec::new();
     let mut unknown = Vec::new();
+    let mut on_nodes = Vec::new();
     for (name, source) in plan.local_images.iter().zip(sources) {
         let path = match &source {
             LocalImageSource::Archive(path) => Some(path.clone()),
@@ -244,7 +240,10 @@ pub async fn changed(
         if let LocalImageSource::Built(recipe) = &source {
             match build_site::choose(recipe, node_builds(plan).as_ref()).await {
                 Ok(BuildSite::Here(_)) => {}
-                Ok(BuildSite::Nodes(_)) => out.say(built_on_node(recipe)),
+                Ok(BuildSite::Nodes(planned)) => {
+                    out.say(built_on_node(recipe));
+                    on_nodes.extend(planned.options.is_none().then_some(name));
+                }
                 Err(failure) => out.say(format!("warning: {}", failure.in_one_line())),
             }
         }
@@ -259,7 +258,7 @@ pub async fn changed(
                 }
             });
         match is_same {
-            Some(true) => {}
+            Some(true) => on_nodes.retain(|other| *other != name),
             Some(false) => changes
                 .push(to_proto::planned(&PlannedChange::SourceChanged { image: name.clone() })),
             None => unknown.push(plain(name)),
@@ -271,7 +270,7 @@ pub async fn changed(
             unknown.join(", ")
         ));
     }
-    Ok(changes)
+    Ok(Outcome { is_any_new: false, awaits_build: !on_nodes.is_empty(), changes })
 }
 
 /// Writes the archive of each of the plan's local images into the file that `create` makes for its
@@ -282,12 +281,12 @@ pub async fn changed(
 pub async fn save(
     context: &Context,
     out: Out,
-    modules: &Modules,
+    draft: &Draft,
     plan: &v1::PlanReply,
     mut create: impl FnMut(&str) -> Result<File, Failure>,
 ) -> Result<(), Failure> {
     for (name, source) in
-        plan.local_images.iter().zip(LocalImageSource::all(context, out, modules, plan)?)
+        plan.local_images.iter().zip(LocalImageSource::all(context, out, draft, plan)?)
     {
         let mut to = create(name)?;
         match source {
@@ -351,7 +350,7 @@ impl<'a> LocalImageSource<'a> {
     fn all(
         context: &'a Context,
         out: Out,
-        modules: &'a Modules,
+        draft: &'a Draft,
         plan: &'a v1::PlanReply,
     ) -> Result<Vec<LocalImageSource<'a>>, Failure> {
         let source = |name: &'a String| {
@@ -387,7 +386,7 @@ impl<'a> LocalImageSource<'a> {
                         name,
                         build,
                         folder,
-                        modules,
+                        draft,
                         architectures,
                         bases: Vec::new(),
                         tag: None,

@@ -44,14 +44,11 @@ pub async fn ask<'a>(
 pub async fn check_plan(
     client: &mut Client,
     context: &Context,
+    status: &v1::Status,
     planned: &v1::PlanReply,
 ) -> Result<Vec<v1::PlannedChange>, Failure> {
     let folders: Vec<WrittenFolder> =
         planned.written_folders.iter().flat_map(|bytes| codec::decode(bytes)).collect();
-    if folders.is_empty() {
-        return Ok(Vec::new());
-    }
-    let status = client.status(false).await.map_err(|e| e.failure("cannot list the nodes"))?;
     let query_for = |node: &v1::Node| {
         let may_be_here = |folder: &&WrittenFolder| {
             status.volumes.iter().all(|known| known.name != folder.path || known.node == node.id)
@@ -59,7 +56,7 @@ pub async fn check_plan(
         let folders = folders.iter().filter(may_be_here).cloned().collect();
         NeighbourQuery { folders, ..NeighbourQuery::default() }
     };
-    judge(&status, ask(client, context, &status, query_for).await)
+    judge(status, ask(client, context, status, query_for).await)
 }
 
 /// Like [`check_plan`], for services that start as they are declared. Docker must not have their

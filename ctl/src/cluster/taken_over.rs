@@ -7,7 +7,7 @@
 use super::client::{CallError, Client};
 use crate::{
     compose::{Stack, full_name, script},
-    folder::{guard, modules::Modules},
+    folder::{guard, modules::Draft},
     terminal::message::{ErrorCode, Failure},
 };
 use disco_model::{
@@ -153,16 +153,16 @@ pub async fn read_all(
 pub async fn request(
     client: &mut Client,
     project: &ProjectName,
-    modules: &Modules,
+    draft: &Draft,
 ) -> Result<v1::PlanRequest, CallError> {
-    if !modules.has_stacks {
-        return Ok(modules.request(project));
+    if !draft.modules.has_stacks {
+        return Ok(draft.request(project));
     }
-    let mut changed = modules.clone();
+    let mut changed = draft.clone();
     for record in read_all(client, project).await? {
-        if !modules.taken_over.contains(&record.stack) {
-            let mut services = modules.stack_services.iter();
-            if services.any(|(name, stack)| *stack == record.stack && modules.concerns(name)) {
+        if !draft.taken_over.contains(&record.stack) {
+            let mut services = draft.modules.stack_services.iter();
+            if services.any(|(name, stack)| *stack == record.stack && draft.concerns(name)) {
                 record.check_has_data()?;
             }
             record.lay_over(&mut changed, false);
@@ -252,8 +252,9 @@ impl TakenOver {
     }
 
     /// `is_move`: Docker's images also take the place of builds.
-    pub fn lay_over(&self, modules: &mut Modules, is_move: bool) {
-        let Some(stack) = modules.stacks.iter_mut().find(|stack| stack.name == self.stack) else {
+    pub fn lay_over(&self, draft: &mut Draft, is_move: bool) {
+        let Some(stack) = draft.modules.stacks.iter_mut().find(|stack| stack.name == self.stack)
+        else {
             return;
         };
         let before = stack.clone();
@@ -261,7 +262,7 @@ impl TakenOver {
             self.move_folders(options);
             let tag = tag_of(&before, name);
             if let Some(tag) = tag {
-                modules.scope.pull_policies.entry(tag.into()).or_insert(PullPolicy::Missing);
+                draft.scope.pull_policies.entry(tag.into()).or_insert(PullPolicy::Missing);
             }
             if let Some(service) = self.services.get(name) {
                 let keeps_image = tag.map_or(is_move, |_| service.stands_for.as_deref() == tag);
@@ -277,10 +278,10 @@ impl TakenOver {
         }
         // With `-f`, the module has another name than the file.
         let old_text = script::module(&before);
-        for text in modules.texts.values_mut().filter(|text| **text == old_text) {
+        for text in draft.modules.texts.values_mut().filter(|text| **text == old_text) {
             *text = script::module(stack);
         }
-        modules.taken_over.insert(self.stack.clone());
+        draft.taken_over.insert(self.stack.clone());
     }
 
     fn move_folders(&self, options: &mut Map<String, Value>) {

@@ -2,11 +2,14 @@
 
 use super::{
     client::{CallError, Client, mismatched},
-    version,
+    version::{self, is_commit},
 };
 use crate::{
     compose::stored::{GIT, Known, Manifest, Memory, Place},
-    folder::{context::Context, modules::Modules},
+    folder::{
+        context::Context,
+        modules::{Draft, Modules},
+    },
     terminal::message::Failure,
 };
 use disco_model::{
@@ -114,10 +117,6 @@ pub fn remember(
     }
 }
 
-fn is_commit() -> bool {
-    std::env::var_os(version::COMMIT_VARIABLE).is_some()
-}
-
 /// `None`: the command has no folder that lasts.
 fn memory_file(context: &Context, project: &ProjectName) -> Option<String> {
     (context.socket.is_none() && !is_commit()).then(|| format!("variables.{}", project.name()))
@@ -139,7 +138,7 @@ async fn check_without_manifest(
     {
         return Ok(());
     }
-    let planned = client.plan(modules.request(project)).await;
+    let planned = client.plan(Draft::new(modules.clone()).request(project)).await;
     let planned = planned.map_err(|e| e.failure("cannot plan").into_no())?;
     for coded in planned.changes.iter().filter_map(|change| change.coded.as_ref()) {
         let Some(PlannedChange::SecretsChanged { stack, removed, changed, .. }) =

@@ -3,7 +3,10 @@
 
 use super::client::{CallError, Client};
 use crate::{
-    folder::{context::Context, modules::Modules},
+    folder::{
+        context::Context,
+        modules::{Draft, Modules},
+    },
     terminal::{
         out::{Out, now_ms},
         text::{age, plain},
@@ -18,18 +21,23 @@ pub const COMMIT_VARIABLE: &str = "DISCO_DEPLOY_COMMIT";
 pub const AUTHOR_VARIABLE: &str = "DISCO_DEPLOY_AUTHOR";
 pub const SUBJECT_VARIABLE: &str = "DISCO_DEPLOY_SUBJECT";
 
-/// `planned` is the plan of these modules. Returns the log index of the version.
+/// Whether the task of `cluster.deploy` runs this command.
+pub fn is_commit() -> bool {
+    std::env::var_os(COMMIT_VARIABLE).is_some()
+}
+
+/// `planned` is the plan of this draft. Returns the log index of the version.
 ///
 /// # Errors
 /// The cluster refuses the version.
 pub async fn send(
     client: &mut Client,
     project: &ProjectName,
-    modules: &Modules,
+    draft: &Draft,
     planned: &v1::PlanReply,
 ) -> Result<u64, CallError> {
     let v1::PlanRequest { files, secrets, .. } =
-        super::taken_over::request(client, project, modules).await?;
+        super::taken_over::request(client, project, draft).await?;
     if planned.knows_versions {
         let [commit, commit_author, commit_subject] =
             [COMMIT_VARIABLE, AUTHOR_VARIABLE, SUBJECT_VARIABLE]
@@ -38,13 +46,13 @@ pub async fn send(
             files,
             secrets,
             images: planned.images.clone(),
-            sources: modules.sources.packed().unwrap_or_default(),
+            sources: draft.modules.sources.packed().unwrap_or_default(),
             commit,
             commit_author,
             commit_subject,
             sender: Vec::new(),
-            variables: Some(modules.manifest()),
-            base: None,
+            variables: Some(draft.manifest()),
+            base: planned.base,
             evaluation: planned.evaluation.clone(),
         };
         return Ok(client.change(project, Change::Apply(apply)).await?.index);
@@ -85,8 +93,7 @@ struct Seen {
 
 /// `None`: the command has no folder that lasts.
 fn seen_file(context: &Context, project: &ProjectName) -> Option<String> {
-    (context.socket.is_none() && std::env::var_os(COMMIT_VARIABLE).is_none())
-        .then(|| format!("seen.{}", project.name()))
+    (context.socket.is_none() && !is_commit()).then(|| format!("seen.{}", project.name()))
 }
 
 /// Oldest first. Empty if the cluster runs a release that has no history, or does not answer.

@@ -9,7 +9,7 @@ use crate::{
             VolumeCommand,
         },
     },
-    cluster::version::COMMIT_VARIABLE,
+    cluster::version::is_commit,
     compose::{
         PROJECT_NAME,
         read_options::{Naming, ReadOptions, stack_name},
@@ -90,7 +90,7 @@ pub fn check_environment(global: &GlobalFlags, command: &Command) -> Result<(), 
 /// Names a remote cluster before the command changes it.
 pub fn announce(global: &GlobalFlags, command: &Command, out: Out) {
     // The task that deploys a commit runs in its cluster.
-    if !may_change(command) || std::env::var_os(COMMIT_VARIABLE).is_some() {
+    if !may_change(command) || is_commit() {
         return;
     }
     // The command itself reports a wrong folder.

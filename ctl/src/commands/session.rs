@@ -4,7 +4,11 @@ use crate::{
     args::GlobalFlags,
     cluster::client::{CallError, Client, ManagerList},
     cluster::variables,
-    folder::{context::Context, modules, modules::Modules},
+    folder::{
+        context::Context,
+        modules,
+        modules::{Draft, Modules},
+    },
     terminal::{
         message::{Exit, Failure},
         out::Out,
@@ -12,7 +16,6 @@ use crate::{
 };
 use disco_model::projects::project::ProjectName;
 use proto::{Spawner, v1};
-use std::io::IsTerminal as _;
 
 pub struct ClusterSession {
     pub out: Out,
@@ -41,11 +44,6 @@ impl ClusterSession {
         modules::project(&self.context)
     }
 
-    /// Whether a person is there who could take a server for this machine.
-    pub fn is_remote_at_terminal(&self) -> bool {
-        self.context.remote_cluster().is_some() && std::io::stdin().is_terminal()
-    }
-
     /// See [`variables::modules`].
     pub async fn modules(&mut self) -> Result<Modules, Failure> {
         // A fault in cluster.js gets the better message from reading all of it.
@@ -53,6 +51,10 @@ impl ClusterSession {
             .project()
             .map_err(|unclear| Modules::outline(&self.context).err().unwrap_or(unclear))?;
         variables::modules(&mut self.client, &self.context, &project).await
+    }
+
+    pub async fn draft(&mut self) -> Result<Draft, Failure> {
+        self.modules().await.map(Draft::new)
     }
 
     /// What this folder declares for the command's project. Empty if that cannot be read: most
@@ -182,7 +184,8 @@ impl ClusterSession {
 
     /// Stores the digest of the modules that this folder has most recently sent. Best effort: an
     /// error here is only a warning.
-    pub fn note_pushed(&self, modules: &Modules) {
+    pub fn note_pushed(&self, draft: &Draft) {
+        let modules = &draft.modules;
         if self.context.socket.is_none()
             && let Err(failure) = self
                 .context

@@ -5,15 +5,12 @@
 //! begins, and is safe to repeat.
 
 pub mod admission;
-pub mod bucket;
 pub mod disks;
 pub mod drill;
 pub mod fitness;
 pub mod intent;
-pub mod load;
 pub mod options;
 pub mod ports;
-pub mod price;
 pub mod restore;
 pub mod scale_down;
 pub mod steps;
@@ -699,6 +696,12 @@ impl Project {
             Failure::error("no instance was started yet")
                 .hint("call `await cluster.start_instance()` first")
         })
+    }
+
+    /// Like [`Project::cluster_client`]. The next call makes a new client.
+    pub fn take_client(&mut self) -> Result<Client, Failure> {
+        self.cluster_client()?;
+        Ok(self.client.take().expect("`cluster_client` has made it"))
     }
 
     /// Call this after changing the certificate or the addresses on disk, so that the next call to

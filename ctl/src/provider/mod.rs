@@ -11,10 +11,11 @@ mod script;
 use crate::{
     folder::context::{ClusterFile, Context},
     install::target::SshTarget,
-    project::{ProviderBackend, bucket, disks, ports, price},
+    project::{ProviderBackend, disks, ports},
     terminal::{message::Failure, out::Out, text::plain},
 };
 use disco_model::base::ids::ClusterId;
+use disco_model::projects::plan_line::PlannedChange;
 use disco_provider::Provider;
 use proto::v1;
 
@@ -115,28 +116,32 @@ pub fn permit_disks(context: &Context, out: Out, wanted: v1::WantedDisks) {
     disks::permit(of_folder(context), context, wanted, |line| out.say(line));
 }
 
-/// Prints and returns the highest price, if the planned cluster follows the load.
-pub fn say_highest_price(
-    context: &Context,
-    out: Out,
-    plan: &v1::PlanReply,
-) -> Option<v1::PlannedChange> {
-    price::highest(of_folder(context), context, plan)
-        .inspect(|highest| out.say(price::line(highest)))
+/// What the cluster costs when `nodes: { min, max }` has reached `max`.
+pub fn highest_price(context: &Context, nodes: u32) -> PlannedChange {
+    let is_own = matches!(context.own_cluster(), Ok(Some(cluster)) if !cluster.provider.is_empty());
+    let price =
+        if is_own && let Ok(site) = of_folder(context) { site.price(context, nodes) } else { None };
+    PlannedChange::HighestPrice { nodes, price }
 }
 
-/// Makes the bucket that these lines of a plan add, if any.
+/// Makes the bucket that these changes add, if any.
 ///
 /// # Errors
-/// See [`bucket::make`].
-pub fn make_bucket(
+/// AWS refuses, or this is not the cluster's folder.
+pub fn make_bucket<'a>(
     context: &Context,
     out: Out,
-    changes: &[v1::PlannedChange],
+    changes: impl Iterator<Item = &'a PlannedChange>,
 ) -> Result<(), Failure> {
-    bucket::added(changes).map_or(Ok(()), |name| {
-        bucket::make(of_folder(context)?, context, &name, |line| out.say(line))
-    })
+    for change in changes {
+        let PlannedChange::BucketAdded { bucket } = change else { continue };
+        let lines = of_folder(context)?.make_bucket(context, bucket)?.ok_or_else(|| {
+            Failure::negative(format!("this folder cannot make bucket {}", plain(bucket)))
+                .hint("apply this once in the cluster's folder, which has client.js")
+        })?;
+        lines.iter().for_each(|line| out.say(line));
+    }
+    Ok(())
 }
 
 /// The provider of the cluster that was created from this folder. If there is no such cluster,

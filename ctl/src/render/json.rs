@@ -4,7 +4,6 @@
 //! The status and its parts are converted to JSON in the `agent` crate, because `cluster.js` gets
 //! the same objects.
 
-use disco_model::projects::plan_line::PlannedChange;
 use proto::v1;
 pub use proto::wire::json::{
     event, image, instance, leader, node, nodes, project, service, services_of, status, volume,
@@ -31,11 +30,6 @@ pub fn admin(admin: &v1::Admin, own: bool) -> Value {
         "project": Some(&admin.project).filter(|project| !project.is_empty()),
         "allow": admin.allow,
     })
-}
-
-/// An item of `plan --json` for a provider resource that was changed outside of Disco.
-pub fn drift(line: &str) -> Value {
-    planned(&proto::wire::to_proto::planned(&PlannedChange::Drift { what: line.into() }))
 }
 
 /// A line of `logs --json`.
@@ -83,6 +77,7 @@ pub fn kv(key: &str, value: Option<&[u8]>, version: u64) -> Value {
 mod tests {
     use super::*;
     use crate::render::samples;
+    use disco_model::projects::plan_line::PlannedChange;
 
     fn sample() -> v1::Status {
         let mut web =

@@ -45,30 +45,6 @@ pub fn service(change: &v1::PlannedChange) -> Option<String> {
     }
 }
 
-/// Whether `disco up` must ask before this change. Earlier releases send no codes, so it asks
-/// before each of theirs.
-pub fn is_weighty(change: &v1::PlannedChange) -> bool {
-    use PlannedChange::*;
-    match change.coded.as_ref().and_then(|coded| PlannedChange::read(&coded.into())) {
-        Some(ServiceChanged { lost, .. }) => lost.is_some(),
-        Some(SecretsChanged { by_hand, .. }) => !by_hand.is_empty(),
-        Some(ServiceAdded { .. } | SourceChanged { .. } | KeyAdded { .. } | FilesHeld { .. }) => {
-            false
-        }
-        _ => true,
-    }
-}
-
-/// Whether a secret gets another value, or goes.
-pub fn changes_secret(change: &v1::PlannedChange) -> bool {
-    match change.coded.as_ref().and_then(|coded| PlannedChange::read(&coded.into())) {
-        Some(PlannedChange::SecretsChanged { changed, removed, restarts, .. }) => {
-            !(changed.is_empty() && removed.is_empty() && restarts.is_empty())
-        }
-        _ => false,
-    }
-}
-
 /// The ports that the plan opens to the internet, for people. Those of a cluster's first site
 /// surprise nobody.
 pub fn opened_ports(before: &v1::Status, planned: &v1::PlanReply) -> Vec<String> {

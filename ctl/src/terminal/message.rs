@@ -126,6 +126,11 @@ impl Failure {
         self.code.as_ref().is_some_and(|code| code.code == "not_found")
     }
 
+    pub fn is_stale_plan(&self) -> bool {
+        let reason = self.code.as_ref().and_then(|code| RefusalReason::read(code.reason.as_ref()?));
+        matches!(reason, Some(RefusalReason::StalePlan { .. }))
+    }
+
     /// Adds the cause and the code of a failed call.
     pub fn because_of(self, status: &tonic::Status) -> Failure {
         self.because(status.message()).coded(ErrorCode::of(status))

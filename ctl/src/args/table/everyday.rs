@@ -160,6 +160,11 @@ pub enum Autostart {
 }
 
 pub(super) const SERVICES: Operand = may_have("SERVICE...");
+const UP_YES: Flag = Flag {
+    help: "agree to the plan, and remove orphans unless services are named; refusals, and what \
+           needs its own flag or answer, still stop it",
+    ..YES
+};
 pub(super) const NO_DEPS: Flag = switch("no-deps", "leave out the services that it depends on");
 pub(super) const NO_COLOR: Flag = switch("no-color", "no colours");
 pub(super) const QUIET_PULL: Flag = switch("quiet-pull", "accepted: only a terminal gets bars");
@@ -328,9 +333,9 @@ pub const SPECS: &[Spec] = &[
             SHARE,
             SEND_VAR,
             REMOVE_VAR,
-            YES,
+            UP_YES,
             switch("wait", "the same as --detach"),
-            valued("wait-timeout", "SECONDS", "fail if the services do not run by then"),
+            valued("wait-timeout", "SECONDS", "fail if the services do not run by then; builds and questions do not count"),
             NO_DEPS,
             switch("force-recreate", "make new containers, even if nothing has changed"),
             switch("no-recreate", "only add and start services; those that exist stay as they are"),
@@ -371,7 +376,7 @@ Ctrl-C leaves the services running.",
     Spec {
         words: &["watch"],
         operands: &[SERVICES],
-        flags: &[YES],
+        flags: &[UP_YES],
         summary: "the same as `up --watch`",
         about: "",
         parse: |w| {

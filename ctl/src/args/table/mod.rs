@@ -221,8 +221,14 @@ pub(super) const fn takes_rest(name: &'static str) -> Operand {
 pub(super) const STALE: Flag =
     switch("stale", "use the answering node's own copy of the state, even without a leader");
 pub(super) const ALL: Flag = switch("all", "show all projects");
-pub(super) const YES: Flag =
-    Flag { short: Some('y'), ..switch("yes", "answer yes to every question") };
+pub(super) const YES: Flag = Flag {
+    short: Some('y'),
+    ..switch(
+        "yes",
+        "agree to what the command shows; refusals, and what needs its own flag or answer, \
+         still stop it",
+    )
+};
 pub(super) const FOLLOW: Flag = Flag {
     long: "follow",
     short: Some('f'),

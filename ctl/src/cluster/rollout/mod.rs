@@ -1,9 +1,12 @@
 //! Waits until services run as declared. The cluster does the work, judges each service, and keeps
 //! the deadlines (`disco_model::services::condition`). This code only watches.
 
+mod deadline;
 mod report;
 pub mod restored;
 pub mod scope;
+
+pub use deadline::Deadline;
 
 use self::report::{Reported, RolloutProgress, TOLD_MAX, show_bar};
 use crate::{

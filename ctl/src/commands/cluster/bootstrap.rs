@@ -3,11 +3,11 @@
 
 use crate::args::GlobalFlags;
 use crate::cluster::client::CONNECT_HINT;
+use crate::commands::projects::apply;
 use crate::folder::context::Context;
 use crate::folder::modules::Modules;
 use crate::project::Project;
 use crate::project::admission;
-use crate::project::load;
 use crate::project::take_over::ConsentFlags;
 use crate::provider::site_of;
 use crate::render::{json, status as screen};
@@ -142,7 +142,7 @@ fn tell_costs(project: &mut Project) {
 async fn steps(script: &mut Script, ops: &Ops, modules: Option<&Modules>) -> Result<(), Failure> {
     script.call("bootstrap", ops).await?;
     match modules {
-        Some(modules) => load::run(&mut *ops.project().await, modules).await,
+        Some(modules) => apply::bootstrap::run(&mut *ops.project().await, modules).await,
         None => Ok(()),
     }
 }

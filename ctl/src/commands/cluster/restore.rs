@@ -10,22 +10,22 @@ use super::{
 };
 use crate::{
     args::{GlobalFlags, table::RestoreArgs},
-    commands::{projects::fetch, session::ClusterSession},
-    folder::{
-        context::Context,
-        modules::{self, Modules},
+    commands::{
+        projects::{apply, fetch},
+        session::ClusterSession,
     },
+    folder::{context::Context, modules::Modules},
     project::{
-        Project, load,
+        Project,
         restore::{CHOSEN, RestoreSource},
         take_over::ConsentFlags,
     },
     provider::site_of,
+    review::{Caller, Consent, guards},
     script::hooks::Script,
     terminal::{
         message::{Exit, Failure},
         out::Out,
-        prompt::ask,
         text::plain,
     },
 };
@@ -111,31 +111,21 @@ async fn confirm(
              restore` takes a volume back to its backup",
         );
     }
-    if project.drill.is_some() {
-        return restoring::drill::confirm(project, yes).await;
-    }
-    let Source { backup, older_images, .. } = source;
-    if !older_images.is_empty() {
+    let (concerns, question) = if project.drill.is_some() {
+        (guards::restore(&[], false), restoring::drill::question(project))
+    } else {
+        let older_images = Vec::from_iter(source.older_images.iter().cloned());
+        let machines = if compose.is_some() {
+            "this machine"
+        } else {
+            "the machines that client.js describes"
+        };
         let question = format!(
-            "The data of {} may be of a newer image than this backup has, and an older image can \
-             damage it. Start the backup's images on it?",
-            Vec::from_iter(older_images.iter().cloned()).join(", ")
+            "If the old cluster still runs, its services will run twice. Restore it on {machines}?"
         );
-        if !ask(project.out, yes, &question).await? {
-            return Err(Failure::negative("nothing was changed"));
-        }
-    }
-    if backup.state.sets_dns() {
-        project.out.say(
-            "warning: the new cluster at once points the DNS records of all public names to itself",
-        );
-    }
-    let machines =
-        if compose.is_some() { "this machine" } else { "the machines that client.js describes" };
-    let question = format!(
-        "If the old cluster still runs, its services will run twice. Restore it on {machines}?"
-    );
-    if ask(project.out, yes, &question).await? {
+        (guards::restore(&older_images, source.backup.state.sets_dns()), question)
+    };
+    if Consent::new(Caller::detect(yes), project.out).settle(concerns, &question).await? {
         Ok(())
     } else {
         Err(Failure::negative("nothing was changed"))
@@ -150,7 +140,9 @@ async fn send_images(project: &mut Project, backup: &RestoreSource) -> Result<()
     send_stored(project, backup, &mut wanted).await?;
     // A drill proves what the backups have by themselves.
     if project.drill.is_none() && (backup.images.is_none() || wanted.len() < images.len()) {
-        if let Err(failure) = send_local(project).await {
+        if Modules::are_there(&project.context)
+            && let Err(failure) = apply::bootstrap::send_local(project).await
+        {
             project.out.say(format!("warning: {}", failure.in_one_line()));
         }
         // The folder may have other images under the same names.
@@ -183,17 +175,4 @@ async fn send_stored(
         wanted.push((name, digest));
     }
     Ok(())
-}
-
-/// Sends the images and files that cluster.js takes from this folder. Does not send cluster.js
-/// itself: the cluster keeps the script from the backup.
-async fn send_local(project: &mut Project) -> Result<(), Failure> {
-    if !Modules::are_there(&project.context) {
-        return Ok(());
-    }
-    let own = modules::project(&project.context)?;
-    let context = project.context.clone();
-    let mut modules =
-        crate::cluster::variables::modules(project.cluster_client()?, &context, &own).await?;
-    load::send_local(project, &own, &mut modules).await.map(drop)
 }

@@ -72,7 +72,7 @@ pub async fn run(
         && is_needed().await.map_err(|failure| failure.hint(way))?
     {
         let external = modules::Modules::outline(&Context::new(global)?)
-            .map(|modules| modules.scope.volumes)
+            .map(|modules| modules.file_scope.volumes)
             .unwrap_or_default();
         remove(ClusterSession::open(&home, out, spawner)?, projects, &external, yes).await?;
     } else {

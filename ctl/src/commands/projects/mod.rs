@@ -12,7 +12,6 @@ pub mod history;
 pub mod init;
 pub mod init_host;
 pub mod kv;
-pub(super) mod overwritten_files;
 pub mod plan;
 pub mod project;
 pub mod repl;

@@ -9,13 +9,18 @@
 use super::{exec, run_dependencies, service::find};
 use crate::{
     args::{GlobalFlags, table::RunArgs},
-    cluster::{local_files::LocalFiles, local_images::send_changed, status_watch::StatusWatch},
+    cluster::status_watch::StatusWatch,
     commands::{
-        projects::{everyday::prepare, plan, selection},
+        projects::{
+            apply::{Planner, until_current},
+            everyday::prepare,
+            selection,
+        },
         session::ClusterSession,
     },
     compat::conditions::Patience,
     folder::{context::Context, modules::Modules},
+    review::{Caller, Command, Intent, guards},
     terminal::{
         message::{Exit, Failure},
         meter::ProgressBar,
@@ -82,7 +87,10 @@ pub async fn run(
         selection::must_know(&status, "--detach")?;
     }
     let project = session.project()?;
-    let reply = match declared(&mut session, &service, &args).await? {
+    let intent = Intent::new(Command::Run, Caller::detect(args.yes));
+    let attempt = async || declared(&mut session, &service, &args, intent).await;
+    let run = until_current(out, attempt).await?;
+    let reply = match run {
         Some(run) => session.client.change(&project, Change::Run(run)).await,
         None => {
             session
@@ -118,6 +126,7 @@ async fn declared(
     session: &mut ClusterSession,
     service: &str,
     args: &RunArgs,
+    intent: Intent,
 ) -> Result<Option<v1::RunTask>, Failure> {
     let project = session.project()?;
     let out = session.out;
@@ -135,8 +144,8 @@ async fn declared(
     {
         return Ok(None);
     }
-    let mut modules = session.modules().await?;
-    let needs = modules.needs.get(&name).cloned();
+    let mut draft = session.draft().await?;
+    let needs = draft.modules.needs.get(&name).cloned();
     let edits_file = !args.changes.volumes.is_empty() || !args.changes.publish.is_empty();
     if needs.is_none() && edits_file || !is_own {
         return Err(Failure::negative(format!(
@@ -145,7 +154,7 @@ async fn declared(
     } else if needs.is_none() && !has_flags {
         return Ok(None);
     }
-    let mut others = modules.clone();
+    let mut others = draft.clone();
     // An empty script fails at once, and shows what the cluster knows.
     let probe = v1::PlanRequest {
         files: [("cluster.js".into(), "throw 0".into())].into(),
@@ -159,49 +168,35 @@ async fn declared(
         ));
         return Ok(None);
     }
-    modules.choose([name.clone()], false);
-    modules.check_protections(out, |_| false)?;
+    draft.choose([name.clone()], false);
+    guards::check_protections(&draft)?;
     if let Some(needs) = needs.filter(|needs| !args.no_deps && !needs.after.is_empty()) {
         others.scope.keeps_images = true;
         // A run that is refused must have started nothing.
-        plan::with_dependencies(session, &others, vec![name]).await?;
+        Planner::new(session, others.clone(), intent)
+            .await?
+            .dependencies(session, vec![name])
+            .await?;
         others.choose(needs.after, true);
-        run_dependencies::start(session, others, needs.required, args.yes).await?;
+        run_dependencies::start(session, others, needs.required, intent.caller).await?;
     }
-    let planned = plan::ask_with_logins(&mut session.client, out, &project, &modules).await?;
-    let files = LocalFiles::pack(&session.context, out, &planned, &mut modules).await?;
-    let is_sent = send_changed(
-        &mut session.client,
-        &session.context,
-        out,
-        &project,
-        &modules,
-        &planned,
-        args.yes,
-    )
-    .await?;
-    files.send(&mut session.client, out, &project).await?;
-    let planned = if is_sent || !planned.local_files.is_empty() {
-        plan::ask(&mut session.client, &project, &modules).await?
-    } else {
-        planned
-    };
-    plan::check_writers(session, &planned).await?;
+    let settled = Planner::new(session, draft.clone(), intent).await?.settle(session).await?;
+    let plan = settled.send(session).await?.plan;
     if session.context.remote_cluster().is_some() && !edits_file {
-        for (service, difference) in run_dependencies::differences(&planned) {
+        for (service, difference) in run_dependencies::differences(&plan) {
             out.say(format!("only this run follows the file; {service} differs: {difference}"));
         }
     }
-    let spec = planned.chosen.get(service).and_then(|bytes| codec::decode(bytes).ok());
+    let spec = plan.reply.chosen.get(service).and_then(|bytes| codec::decode(bytes).ok());
     let mut spec = spec.ok_or_else(|| {
         Failure::negative("cannot read the plan")
             .hint("use a `disco` that is as new as the cluster")
     })?;
     let env = exec::variables(&session.context, &args.changes.env)?;
-    let renamed = change(&mut spec, args, &env, modules.secrets.clone());
+    let renamed = change(&mut spec, args, &env, draft.secrets());
     let compositions = renamed
         .iter()
-        .filter_map(|(old, new)| Some((new.name.clone(), modules.composition(old)?)))
+        .filter_map(|(old, new)| Some((new.name.clone(), draft.modules.composition(old)?)))
         .collect();
     Ok(Some(v1::RunTask {
         service: service.into(),

@@ -1,4 +1,4 @@
-//! Narrows the modules to the services that a command names.
+//! Finds the services that a command names, and what they need.
 
 use super::Modules;
 use crate::{compose::full_name, terminal::message::Failure};
@@ -15,8 +15,8 @@ pub struct ServiceDependencies {
     pub jobs: BTreeSet<String>,
     /// Those of `after` without `required: false`.
     pub required: Vec<String>,
-    mounts_of: BTreeSet<String>,
-    secrets: BTreeSet<String>,
+    pub(super) mounts_of: BTreeSet<String>,
+    pub(super) secrets: BTreeSet<String>,
     pub builds: bool,
 }
 
@@ -92,33 +92,6 @@ impl Modules {
             Some(near) => failure.hint(format!("did you mean `{near}`?")),
             None => failure.hint("`disco config --services` lists those of the Compose file"),
         }
-    }
-
-    /// All other services stay as they are. `with_dependencies`: the choice includes the services
-    /// that these wait for.
-    pub fn choose(&mut self, names: impl IntoIterator<Item = String>, with_dependencies: bool) {
-        let mut open = Vec::from_iter(names);
-        let mut chosen = BTreeSet::new();
-        while let Some(name) = open.pop() {
-            if let Some(needs) = self.needs.get(&name)
-                && !chosen.contains(&name)
-            {
-                let after = needs
-                    .after
-                    .iter()
-                    .filter(|other| with_dependencies && self.needs.contains_key(*other));
-                open.extend(after.chain(&needs.mounts_of).cloned());
-            }
-            chosen.insert(name);
-        }
-        let used: BTreeSet<&String> = chosen
-            .iter()
-            .filter_map(|name| self.needs.get(name))
-            .flat_map(|needs| &needs.secrets)
-            .collect();
-        self.secrets.retain(|name, _| used.contains(name));
-        self.unprotected.retain(|(service, _)| chosen.contains(service));
-        (self.scope.only, self.scope.ignores_order) = (chosen, !with_dependencies);
     }
 
     /// Whether a Compose file of the folder has the service, or has had it.

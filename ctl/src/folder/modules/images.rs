@@ -6,25 +6,13 @@ use disco_model::services::image::full_name;
 use disco_script::BuildSpec;
 
 impl Modules {
-    fn images(&self) -> impl Iterator<Item = &ServiceImage> {
+    pub(super) fn images(&self) -> impl Iterator<Item = &ServiceImage> {
         self.stacks.iter().flat_map(|stack| &stack.images)
-    }
-
-    /// Those of the services that an apply of these modules starts.
-    pub fn concerned_images(&self) -> impl Iterator<Item = &ServiceImage> {
-        self.images()
-            .filter(|one| self.needs.contains_key(&one.service) && self.concerns(&one.service))
     }
 
     /// The service whose `build` makes the image of this name.
     pub fn builder_of(&self, name: &str) -> Option<&ServiceImage> {
         self.images().find(|one| one.build.is_some() && full_name(&one.tag()) == full_name(name))
-    }
-
-    /// Whether the service runs what a `build` makes.
-    pub fn is_built(&self, service: &str) -> bool {
-        self.needs.get(service).is_some_and(|needs| needs.builds)
-            && !self.scope.published.contains_key(service)
     }
 
     /// The name under which the cluster has the build for this service.
@@ -35,11 +23,11 @@ impl Modules {
 
     /// A name stands for one image in a project, so the strictest policy of its services counts.
     pub(super) fn add_pull_policies(&mut self) {
-        let mut scope = self.scope.clone();
+        let mut scope = self.file_scope.clone();
         for image in self.images() {
             let Some(name) = &image.name else { continue };
             let builder = if image.build.is_some() { Some(image) } else { self.builder_of(name) };
-            if self.is_built(&image.service) {
+            if self.needs.get(&image.service).is_some_and(|needs| needs.builds) {
                 if !builder.is_some_and(|builder| builder.is_published) {
                     continue;
                 }
@@ -50,6 +38,6 @@ impl Modules {
                 *known = policy.max(*known);
             }
         }
-        self.scope = scope;
+        self.file_scope = scope;
     }
 }

@@ -6,6 +6,7 @@
 //! found here, before anything is sent.
 
 mod choice;
+mod draft;
 mod environment;
 mod images;
 mod imports;
@@ -15,6 +16,7 @@ mod stacks;
 pub mod staging;
 mod syntax;
 
+pub use draft::Draft;
 pub use project::project;
 pub(super) use stacks::script_for;
 pub use stacks::{folder_name, is_imported, stack, stack_name_in, stacks_of};
@@ -35,13 +37,9 @@ use disco_model::{
         limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX},
     },
     projects::{
-        project::ProjectName,
-        scope,
         scope::VersionScope,
         variables::{Composition, VariableUse},
     },
-    services::container::OverwriteConsent,
-    volumes::local_files::{FileList, LIST},
 };
 use disco_script::{CALLERS_ENV, LOCAL_RUN, is_built_in, read_file, resolve};
 use std::{
@@ -68,6 +66,7 @@ const COMPOSE_BYTES_MAX: u64 = 1024 * 1024;
 /// If the modules are too large, the error names this many of the largest ones.
 const NAMED: usize = 3;
 
+/// What was read from the folder.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Modules {
     /// The source text of each module. The key is the module's path inside the folder, or its
@@ -95,14 +94,14 @@ pub struct Modules {
     /// Warnings about the parts of the Compose files that have no effect.
     warnings: Vec<String>,
     /// See `Stack::unprotected`.
-    unprotected: Vec<(String, String)>,
+    pub unprotected: Vec<(String, String)>,
     /// Whether a Compose file is among the modules.
     pub has_stacks: bool,
     pub stacks: Vec<Stack>,
     /// What `disco project fetch` needs beside `texts`.
     pub sources: sources::Sources,
-    /// It travels with the modules.
-    pub scope: VersionScope,
+    /// What the files say. A command adds to it in its [`Draft`].
+    pub file_scope: VersionScope,
     /// For each service that the Compose files start.
     pub needs: BTreeMap<String, choice::ServiceDependencies>,
     /// See `Stack::restarts`.
@@ -112,10 +111,6 @@ pub struct Modules {
     pub stack_services: BTreeMap<String, String>,
     /// See `Stack::private_volumes`.
     pub private_volumes: Vec<String>,
-    /// `--no-build`: services run the builds that the cluster has.
-    pub skips_builds: bool,
-    /// The stacks to which `TakenOver::lay_over` has been applied.
-    pub taken_over: BTreeSet<String>,
 }
 
 impl Modules {
@@ -292,9 +287,9 @@ impl Modules {
         self.needs.extend(stack.services.iter().map(|(name, options)| {
             (name.clone(), choice::ServiceDependencies::of(options, compose::secrets_of(options)))
         }));
-        self.scope.networks.extend(stack.shared_networks);
-        self.scope.volumes.extend(stack.shared_volumes);
-        self.scope.descriptions.extend(stack.descriptions);
+        self.file_scope.networks.extend(stack.shared_networks);
+        self.file_scope.volumes.extend(stack.shared_volumes);
+        self.file_scope.descriptions.extend(stack.descriptions);
         self.restarts |= stack.restarts;
         self.stack_services
             .extend(stack.inactive.into_iter().map(|service| (service, stack.name.clone())));
@@ -316,15 +311,6 @@ impl Modules {
         text
     }
 
-    /// Whether an apply of these modules is about this service of the project.
-    pub fn concerns(&self, service: &str) -> bool {
-        if self.scope.only.is_empty() {
-            !self.scope.stay.contains(service)
-        } else {
-            self.scope.only.contains(service)
-        }
-    }
-
     /// Prints the warnings about the parts of the Compose files that have no effect.
     pub fn warn(&self, out: Out) {
         self.warnings.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
@@ -336,46 +322,10 @@ impl Modules {
         }
     }
 
-    /// Refuses a new service that asks for a protection which Disco cannot give. A service that
-    /// runs already is no safer for a refusal, so it gets a warning. `runs` takes the name of a
-    /// service.
-    ///
-    /// # Errors
-    /// There is such a new service.
-    pub fn check_protections(&self, out: Out, runs: impl Fn(&str) -> bool) -> Result<(), Failure> {
-        for (service, why) in &self.unprotected {
-            if !runs(service) {
-                let failure = Failure::negative(format!(
-                    "service `{service}` would run without a protection that it asks for"
-                ));
-                return Err(failure.because(why.clone()).hint(DO_WITHOUT));
-            }
-            out.say(format!("warning: {}", plain(why)));
-        }
-        Ok(())
-    }
-
-    /// Adds the list of the packed files (`cluster/local_files.rs`) as a module.
-    pub fn name_files(&mut self, files: &FileList) {
-        self.texts.insert(LIST.to_owned(), files.text());
-    }
-
-    /// Notes in that list that the content of these paths may replace what services have written.
-    pub fn overwrite(
-        &mut self,
-        paths: impl IntoIterator<Item = String>,
-        agreement: OverwriteConsent,
-    ) {
-        let mut files = FileList::of(&self.texts);
-        files.overwrite.extend(paths.into_iter().map(|path| (path, agreement)));
-        self.name_files(&files);
-    }
-
-    /// A digest of the names and source texts, which identifies this set of modules. The digest
-    /// does not include the list of the packed files.
+    /// A digest of the names and source texts, which identifies this set of modules.
     pub fn digest(&self) -> String {
         let mut bytes = Vec::new();
-        for (name, text) in self.texts.iter().filter(|(name, _)| *name != LIST) {
+        for (name, text) in &self.texts {
             for part in [name, text] {
                 bytes.extend_from_slice(&(part.len() as u64).to_le_bytes());
                 bytes.extend_from_slice(part.as_bytes());
@@ -386,7 +336,7 @@ impl Modules {
 
     /// Names the modules in a message, like `cluster.js and 2 more`.
     pub fn summary(&self) -> String {
-        match self.texts.keys().filter(|name| ![LIST, LOCAL_RUN].contains(&name.as_str())).count() {
+        match self.texts.keys().filter(|name| *name != LOCAL_RUN).count() {
             1 => ENTRY.to_owned(),
             many => format!("{ENTRY} and {} more", many - 1),
         }
@@ -399,34 +349,6 @@ impl Modules {
             used.replaced_ms = self.known.replaced_ms(&self.variables, &used.name);
         }
         Some(codec::encode(&Composition { uses, frame: 0 }))
-    }
-
-    /// See `ModuleSet::variables`.
-    pub fn manifest(&self) -> String {
-        let is_sent = |name: &String| self.secrets.contains_key(name);
-        let manifest =
-            self.known.next_manifest(&self.variables, self.scope.only.is_empty(), is_sent);
-        serde_json::json!(manifest).to_string()
-    }
-
-    /// Builds the request that asks what these modules would change in a project.
-    pub fn request(&self, project: &ProjectName) -> proto::v1::PlanRequest {
-        let secret = |(name, value): (&String, &Vec<u8>)| proto::v1::StackSecret {
-            name: name.clone(),
-            stack: self.secret_owners.get(name).cloned().unwrap_or_default(),
-            value: value.clone(),
-            composition: self.composition(name).unwrap_or_default(),
-        };
-        let scope = Some((scope::MODULE.to_owned(), self.scope.text()))
-            .filter(|(_, text)| !text.is_empty());
-        let files = self.texts.clone().into_iter().chain(scope).collect();
-        let secrets = self.secrets.iter().map(secret).collect();
-        proto::v1::PlanRequest {
-            files,
-            secrets,
-            project: project.name().to_owned(),
-            ..Default::default()
-        }
     }
 }
 

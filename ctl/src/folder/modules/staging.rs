@@ -20,13 +20,14 @@ pub const BUILD_ARGS_VARIABLE: &str = "DISCO_DEPLOY_BUILD_ARGS";
 impl Modules {
     /// Tells the cluster what it needs to keep environments apart.
     pub(super) fn add_environment(&mut self, context: &Context) {
-        self.scope.shared.extend(context.call.flags.shared.iter().cloned());
-        self.scope.knows_address =
+        self.file_scope.shared.extend(context.call.flags.shared.iter().cloned());
+        self.file_scope.knows_address =
             [HOST_VARIABLE, URL_VARIABLE].iter().any(|name| self.shell_variables.contains(*name));
         let Ok(script) = fs::read_to_string(context.folder.join(ENTRY)) else { return };
-        self.scope.production = production(context, &script).map(|project| project.to_string());
+        self.file_scope.production =
+            production(context, &script).map(|project| project.to_string());
         if let Some(project) = &context.call.project
-            && self.scope.production.is_some()
+            && self.file_scope.production.is_some()
             && adds_to_stack(&script)
         {
             self.warnings.push(format!(

@@ -17,7 +17,6 @@ use crate::{
     terminal::{
         message::{Exit, Failure},
         out::now_ms,
-        prompt::ask,
         table::Table,
         text::{age, plain, size},
     },
@@ -62,20 +61,15 @@ pub(in crate::commands) fn context(global: &GlobalFlags) -> Result<Context, Fail
     })
 }
 
-pub(in crate::commands) async fn confirm(project: &Project, yes: bool) -> Result<(), Failure> {
+pub(in crate::commands) fn question(project: &Project) -> String {
     let folder = project.context.folder.display();
-    let question = if project.context.is_drill() {
+    if project.context.is_drill() {
         format!("Go on with the drill in {folder}, and with the data that it has already?")
     } else {
         format!(
             "A drill gets all this data, and is cut off from the world. Start one with \
              bootstrap() of {folder}/client.js?"
         )
-    };
-    if ask(project.out, yes, &question).await? {
-        Ok(())
-    } else {
-        Err(Failure::negative("nothing was changed"))
     }
 }
 

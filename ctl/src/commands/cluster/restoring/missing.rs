@@ -4,14 +4,12 @@ use super::CANNOT;
 use crate::{
     project::Project,
     render::volumes::newest,
+    review::Caller,
     terminal::{message::Failure, prompt::ask, text::plain},
 };
 use disco_model::{problem::Problem, services::condition::Reason};
 use proto::v1::{self, write_request::Op};
-use std::{
-    io::{self, IsTerminal as _},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 /// The leader looks at missing host paths every two seconds.
 const PATHS_FOUND_WITHIN: Duration = Duration::from_secs(4);
@@ -44,7 +42,8 @@ pub(in crate::commands) fn lacks_data(status: &v1::Status, name: &str) -> bool {
 /// a backup. `--yes` is no answer, because it names none of them.
 pub(super) async fn settle(project: &mut Project) -> Result<(), Failure> {
     let out = project.out;
-    let may_ask = !project.consent.yes && project.drill.is_none() && io::stdin().is_terminal();
+    let may_ask =
+        Caller::detect(project.consent.yes) == Caller::Terminal && project.drill.is_none();
     let client = project.cluster_client()?;
     let began = Instant::now();
     let status = loop {

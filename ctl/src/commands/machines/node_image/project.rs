@@ -6,8 +6,9 @@ use crate::{
     cluster::{local_files::LocalFiles, local_images},
     folder::{
         context::Context,
-        modules::{self, Modules},
+        modules::{self, Draft, Modules},
     },
+    review::guards,
     terminal::{message::Failure, out::Out, text::plain},
 };
 use disco_core::logic::plan::check_first_project;
@@ -31,31 +32,31 @@ use std::{
 pub struct DryRunResult {
     /// Of the cluster.
     pub name: String,
-    modules: Modules,
+    draft: Draft,
     declared: Declarations,
 }
 
 impl DryRunResult {
     /// `cluster`: the cluster's name, unless cluster.js gives one.
     pub async fn of(context: &Context, out: Out, cluster: &str) -> Result<DryRunResult, Failure> {
-        let modules = Modules::collect(context)?;
+        let draft = Draft::new(Modules::collect(context)?);
         if !modules::project(context)?.is_first() {
             return Err(Failure::negative("an image carries the first project of its cluster")
                 .hint("remove `export const project` from cluster.js"));
         }
-        modules.warn(out);
-        modules.check_protections(out, |_| false)?;
+        draft.modules.warn(out);
+        guards::check_protections(&draft)?;
         let mut host = ScriptHost::for_cluster(ScriptOptions {
             rehearsal: true,
             environment: Some(Default::default()),
             home: Some(ProjectContext { cluster: cluster.to_owned(), project: String::new() }),
-            ..ScriptOptions::new(disco_script::Modules::Memory(modules.texts.clone()))
+            ..ScriptOptions::new(disco_script::Modules::Memory(draft.modules.texts.clone()))
         });
         let (name, declared) = host
             .plan(&EmptyCluster)
             .await
             .map_err(|e| Failure::negative("the script failed").caused_by(&e))?;
-        let rehearsed = DryRunResult { name, modules, declared };
+        let rehearsed = DryRunResult { name, draft, declared };
         rehearsed
             .warnings()
             .iter()
@@ -108,9 +109,8 @@ impl DryRunResult {
         architecture: &str,
         admin: Option<v1::IssueAdminRequest>,
     ) -> Result<(), Failure> {
-        let DryRunResult {
-            mut modules, declared: Declarations { declaration, builds, .. }, ..
-        } = self;
+        let DryRunResult { mut draft, declared: Declarations { declaration, builds, .. }, .. } =
+            self;
         let new = folder.with_extension("new");
         let clear = |path: &Path| if path.exists() { fs::remove_dir_all(path) } else { Ok(()) };
         clear(&new).and_then(|()| fs::create_dir(&new)).map_err(unwritable(&new))?;
@@ -132,8 +132,8 @@ impl DryRunResult {
             local_files: declaration.missing_files().into_iter().map(wanted).collect(),
             ..Default::default()
         };
-        let files = LocalFiles::pack(context, out, &planned, &mut modules).await?;
-        check(out, declaration.clone(), &modules)?;
+        let files = LocalFiles::pack(context, out, &planned, &mut draft).await?;
+        check(out, declaration.clone(), &draft)?;
         for (name, packed) in files.archives() {
             packed.write(create(&name)?).map_err(unwritable(&new))?;
         }
@@ -143,8 +143,8 @@ impl DryRunResult {
             architecture: architecture.to_owned(),
             ..Default::default()
         };
-        local_images::save(context, out, &modules, &plan, create).await?;
-        let v1::PlanRequest { files, secrets, .. } = modules.request(&ProjectName::FIRST);
+        local_images::save(context, out, &draft, &plan, create).await?;
+        let v1::PlanRequest { files, secrets, .. } = draft.request(&ProjectName::FIRST);
         let carried = v1::CarriedProject {
             version: Some(v1::Apply { files, secrets, ..Default::default() }),
             archives,
@@ -155,14 +155,14 @@ impl DryRunResult {
     }
 }
 
-/// Nobody watches when the first node applies the project, so its mistakes must show now. `modules`
+/// Nobody watches when the first node applies the project, so its mistakes must show now. `draft`
 /// name the packed files.
-fn check(out: Out, mut declaration: Declaration, modules: &Modules) -> Result<(), Failure> {
+fn check(out: Out, mut declaration: Declaration, draft: &Draft) -> Result<(), Failure> {
     let refused = |why: String| {
         Failure::negative("the cluster would refuse this project").because(plain(&why))
     };
-    let list = local_files::FileList::of(&modules.texts);
-    let secrets = modules.request(&ProjectName::FIRST).secrets;
+    let list = draft.files.clone();
+    let secrets = draft.request(&ProjectName::FIRST).secrets;
     list.resolve(&mut declaration.services, Some(&Default::default()), &BTreeSet::new())
         .map_err(|why| refused(why.into()))?;
     let needed: BTreeSet<&str> = declaration

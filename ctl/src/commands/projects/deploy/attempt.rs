@@ -43,7 +43,8 @@ const USER: u32 = 1000;
 const UNUSABLE: i32 = 3;
 const FETCH_MAX: Duration = Duration::from_secs(30 * 60);
 /// The codes of errors for which the commit is not to blame.
-const PASSING: [&str; 5] = ["interrupted", "unanswered", "unavailable", "busy", "unlisted"];
+const PASSING: [&str; 6] =
+    ["stale", "interrupted", "unanswered", "unavailable", "busy", "unlisted"];
 
 /// Returns `None` if the services run as the commit declares.
 pub async fn run(

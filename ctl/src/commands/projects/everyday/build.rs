@@ -3,9 +3,9 @@
 use super::prepare;
 use crate::{
     args::{GlobalFlags, table::BuildArgs},
-    cluster::local_images::send_changed,
-    commands::{projects::plan, session::ClusterSession},
+    commands::{projects::apply::Planner, session::ClusterSession},
     folder::{context::Context, modules, modules::Modules},
+    review::{Caller, Command, Intent},
     terminal::{
         message::{Exit, Failure},
         out::Out,
@@ -56,25 +56,15 @@ pub async fn run(
         .extend(flags.map(|(flag, _)| ("*".to_owned(), json!({ "build": { flag: true } }))));
 
     let mut session = ClusterSession::open(&global, out, spawner)?;
-    let project = session.project()?;
-    let mut modules = session.modules().await?;
+    let mut draft = session.draft().await?;
     if !names.is_empty() {
-        modules.choose(names, false);
+        draft.choose(names, false);
     }
-    modules.scope.keeps_images = true;
-    modules.scope.published.clear();
-    let planned = plan::ask_with_logins(&mut session.client, out, &project, &modules).await?;
-    send_changed(
-        &mut session.client,
-        &session.context,
-        out,
-        &project,
-        &modules,
-        &planned,
-        args.yes,
-    )
-    .await?;
-    out.say(if planned.local_images.is_empty() {
+    draft.scope.keeps_images = true;
+    draft.scope.published.clear();
+    let intent = Intent::new(Command::Build, Caller::detect(args.yes));
+    let settled = Planner::new(&mut session, draft, intent).await?.settle(&mut session).await?;
+    out.say(if settled.plan().reply.local_images.is_empty() {
         "no service has `build`"
     } else {
         "the images are ready; `disco up` runs them"

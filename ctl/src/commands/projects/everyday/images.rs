@@ -5,7 +5,7 @@ use crate::{
         table::{Pull, UpArgs},
         units::moment_ms,
     },
-    folder::modules::Modules,
+    folder::modules::Draft,
     terminal::out::Out,
 };
 use disco_model::{
@@ -22,45 +22,45 @@ use std::{process::Command, time::Duration};
 const DOCKER_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
 pub fn follow_flags(
-    modules: &mut Modules,
+    draft: &mut Draft,
     args: &UpArgs,
     project: &ProjectName,
     status: &v1::Status,
     out: Out,
 ) {
     if args.rebuilds {
-        modules.scope.published.clear();
+        draft.scope.published.clear();
     }
     if args.no_build {
         let has_build = |name: String| {
             status.images.iter().any(|image| image.name == project.image_name(&name))
         };
-        let unbuilt = modules.concerned_images().filter(|image| {
-            modules.is_built(&image.service) && !modules.name_of_build(image).is_some_and(has_build)
+        let unbuilt = draft.concerned_images().filter(|image| {
+            draft.is_built(&image.service)
+                && !draft.modules.name_of_build(image).is_some_and(has_build)
         });
         let published = Vec::from_iter(
             unbuilt.filter_map(|image| Some((image.service.clone(), image.name.clone()?))),
         );
-        modules.scope.published.extend(published);
-        modules.skips_builds = true;
+        draft.scope.published.extend(published);
     }
     let policy = match args.pull {
         None => return,
         Some(Pull::Always) => {
-            modules.scope.pull_policies = [(ALL_IMAGES.into(), PullPolicy::Always)].into();
-            return warn_of_builds(modules, out);
+            draft.scope.pull_policies = [(ALL_IMAGES.into(), PullPolicy::Always)].into();
+            return warn_of_builds(draft, out);
         }
         Some(Pull::Missing) => PullPolicy::Missing,
         Some(Pull::Never) => PullPolicy::Never,
     };
-    modules.scope.pull_policies.insert(ALL_IMAGES.into(), policy);
+    draft.scope.pull_policies.insert(ALL_IMAGES.into(), policy);
     // Earlier releases know only this.
-    modules.scope.keeps_images = true;
+    draft.scope.keeps_images = true;
 }
 
 /// For those who ask for a pull: Compose would take the `image` beside a `build` from its registry.
-pub fn warn_of_builds(modules: &Modules, out: Out) {
-    for image in modules.concerned_images().filter(|image| modules.is_built(&image.service)) {
+pub fn warn_of_builds(draft: &Draft, out: Out) {
+    for image in draft.concerned_images().filter(|image| draft.is_built(&image.service)) {
         if let (Some(name), Some(_)) = (&image.name, &image.build) {
             out.say(format!(
                 "warning: {name} is not pulled, because {} is built; `pull_policy: missing` beside \
@@ -72,8 +72,8 @@ pub fn warn_of_builds(modules: &Modules, out: Out) {
 }
 
 /// Compose would run what `docker build` has made of a name since it was pushed to the cluster.
-pub async fn warn_of_newer_ones_in_docker(modules: &Modules, status: &v1::Status, out: Out) {
-    let unbuilt = modules.concerned_images().filter(|image| !modules.is_built(&image.service));
+pub async fn warn_of_newer_ones_in_docker(draft: &Draft, status: &v1::Status, out: Out) {
+    let unbuilt = draft.concerned_images().filter(|image| !draft.is_built(&image.service));
     let names = Vec::from_iter(unbuilt.filter_map(|image| image.name.as_deref().map(full_name)));
     for v1::PushedImage { name, pushed_ms, .. } in
         status.images.iter().filter(|it| names.contains(&it.name))

@@ -28,6 +28,7 @@ use crate::{
     commands::session::ClusterSession,
     compose::{PROJECT_NAME, read_options::stack_name},
     folder::{context::Context, machine::Machine, modules::Modules},
+    review::Caller,
     terminal::{
         message::{Exit, Failure},
         out::Out,
@@ -130,7 +131,9 @@ pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Resul
     }
     match command {
         EverydayCommand::Down { services, volumes, timeout, yes, .. } => {
-            let must_ask = session.is_remote_at_terminal();
+            // A person could take a server for this machine.
+            let must_ask = session.context.remote_cluster().is_some()
+                && Caller::detect(yes) == Caller::Terminal;
             down::run(session, &services, volumes, timeout, yes, must_ask).await
         }
         EverydayCommand::ToDocker { args, yes } => {

@@ -8,7 +8,7 @@ use crate::{
     commands::{projects::selection, session::ClusterSession},
     folder::{
         context::Context,
-        modules::{ENTRY, Modules},
+        modules::{Draft, ENTRY, Modules},
     },
     terminal::{
         message::{Exit, Failure},
@@ -40,12 +40,12 @@ pub async fn run(
     let project = session.project()?;
     let has_files = Modules::are_there(&session.context) || session.context.call.project.is_some();
     let mut declared = if has_files && session.is_about_folder() {
-        Modules::collect(&session.context)?
+        Draft::new(Modules::collect(&session.context)?)
     } else {
-        Modules::default()
+        Draft::default()
     };
     declared.scope.only =
-        typed.iter().map(|name| declared.service(name)).collect::<Result<_, _>>()?;
+        typed.iter().map(|name| declared.modules.service(name)).collect::<Result<_, _>>()?;
     images::warn_of_builds(&declared, out);
 
     let status = selection::status(&mut session, &[], false).await?;
@@ -53,7 +53,7 @@ pub async fn run(
     services.retain(|service| declared.concerns(&project.short_name(&service.name)));
     // Only a service of the Compose files may be absent.
     let others = Vec::from_iter(
-        declared.scope.only.iter().filter(|it| !declared.needs.contains_key(*it)).cloned(),
+        declared.scope.only.iter().filter(|it| !declared.modules.needs.contains_key(*it)).cloned(),
     );
     if !others.is_empty() {
         services.extend(selection::status(&mut session, &others, false).await?.services);
@@ -95,7 +95,7 @@ pub async fn run(
 /// One that cannot be found does not hold up the others, but sets the exit status.
 async fn look_up_all(
     session: &mut ClusterSession,
-    declared: &Modules,
+    declared: &Draft,
     services: &[v1::Service],
 ) -> Result<(BTreeMap<String, v1::NewestImageReply>, Exit), Failure> {
     let project = session.project()?;
@@ -117,7 +117,7 @@ async fn look_up_all(
                     .insert(full, v1::NewestImageReply { name: name.clone(), digest, is_new: true })
             }
             // A build can stand in.
-            Err(failure) if declared.needs[&image.service].builds => {
+            Err(failure) if declared.modules.needs[&image.service].builds => {
                 session.out.say(format!("warning: {}", failure.in_one_line()));
             }
             Err(_) if is_replaced(session, declared, name).await? => {}
@@ -141,7 +141,7 @@ async fn look_up_all(
 /// Whether cluster.js gives another image to the services that have this one in their Compose file.
 async fn is_replaced(
     session: &mut ClusterSession,
-    declared: &Modules,
+    declared: &Draft,
     name: &str,
 ) -> Result<bool, Failure> {
     let request = declared.request(&session.project()?);
@@ -166,11 +166,11 @@ async fn look_up(
     if !project.is_first() {
         script += &format!("export const project = \"{project}\";\n");
     }
-    let mut modules = Modules::default();
-    modules.texts.insert(ENTRY.into(), script);
-    modules.scope.pull_policies.insert(name.into(), PullPolicy::Always);
+    let mut draft = Draft::default();
+    draft.modules.texts.insert(ENTRY.into(), script);
+    draft.scope.pull_policies.insert(name.into(), PullPolicy::Always);
     let cannot = format!("cannot pull {name}");
-    let planned = session.client.plan(modules.request(&project)).await;
+    let planned = session.client.plan(draft.request(&project)).await;
     let mut planned = planned.map_err(|e| e.failure(cannot.as_str()))?;
     planned.images.remove(name).ok_or_else(|| Failure::negative(cannot).because(planned.error))
 }

@@ -3,11 +3,11 @@
 use crate::commands::projects::selection;
 use crate::{
     cluster::{
-        local_files::LocalFiles,
         neighbours,
         rollout::{self, Wait, scope},
     },
-    commands::{projects::plan, session::ClusterSession},
+    commands::{projects::apply::Planner, session::ClusterSession},
+    review::Intent,
     terminal::{
         message::{Exit, Failure},
         progress::Progress,
@@ -99,21 +99,15 @@ async fn with_other_files(session: &mut ClusterSession, typed: &[String]) -> Opt
     let status = selection::status(session, typed, false).await.ok()?;
     let project = session.project().ok()?;
     status.images.iter().find(|image| is_image_name(&image.name) && session.is_about_folder())?;
-    let mut modules = session.modules().await.ok()?;
-    modules.scope.keeps_images = true;
-    let planned = plan::ask(&mut session.client, &project, &modules)
-        .await
-        .ok()
-        .filter(|planned| !planned.local_files.is_empty())?;
-    LocalFiles::pack(&session.context, session.out, &planned, &mut modules).await.ok()?;
-    let changes = plan::ask(&mut session.client, &project, &modules).await.ok()?.changes;
-    let changed = changes.iter().filter_map(|change| {
-        match PlannedChange::read(&change.coded.as_ref()?.into())? {
-            PlannedChange::ServiceChanged { service, options, .. } => {
-                options.iter().any(|option| option == "volumes").then_some(service)
-            }
-            _ => None,
+    let mut draft = session.draft().await.ok()?;
+    draft.scope.keeps_images = true;
+    let planner = Planner::new(session, draft, Intent { is_dry_run: true, ..Intent::default() });
+    let plan = planner.await.ok()?.with_files(session).await.ok()?;
+    let changed = plan.changes().filter_map(|change| match change {
+        PlannedChange::ServiceChanged { service, options, .. } => {
+            options.iter().any(|option| option == "volumes").then(|| service.clone())
         }
+        _ => None,
     });
     Some(
         changed

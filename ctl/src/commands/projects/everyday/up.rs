@@ -8,13 +8,22 @@ use crate::{
         GlobalFlags,
         table::{LogsArgs, PsArgs, Pull, UpArgs},
     },
-    cluster::{rollout, status_watch::StatusWatch},
+    cluster::{
+        rollout::{self, Deadline},
+        status_watch::StatusWatch,
+    },
     commands::{
-        projects::{apply, apply::ApplyStyle, from_docker, plan},
+        projects::{
+            apply::{Planner, WaitOptions, until_current},
+            from_docker,
+        },
         session::ClusterSession,
     },
-    folder::{context::Context, modules::Modules},
-    render::plan::is_weighty,
+    folder::{
+        context::Context,
+        modules::{Draft, Modules},
+    },
+    review::{Caller, Command, Intent},
     terminal::{
         message::{Exit, Failure},
         out::Out,
@@ -22,7 +31,7 @@ use crate::{
     },
 };
 use disco_model::{
-    projects::{plan_line::PlannedChange, project::ProjectName},
+    projects::project::ProjectName,
     services::condition::{Cause, Reason},
 };
 use futures_lite::FutureExt as _;
@@ -74,93 +83,15 @@ pub async fn run(
         build::forget_arguments(&session.context)?;
     }
     let project = session.project()?;
-    let before = selection::status(&mut session, &[], false).await?;
-    let modules = modules(&mut session, &args, &before).await?;
-    // As with `disco bootstrap`, the first services of a cluster need no question.
-    let is_empty = is_new && before.projects.iter().all(|project| project.version == 0);
-    let asks = if args.removes_orphans { apply::loses_data } else { is_weighty };
-    let typed =
-        args.services.iter().map(|name| modules.service(name)).collect::<Result<Vec<_>, _>>()?;
-    let manner = ApplyStyle {
-        named: Some(typed).filter(|names| !names.is_empty()),
-        asks: if is_empty { |_| false } else { asks },
-        retries: true,
-        ..ApplyStyle::default()
+    let intent = Intent {
+        skips_builds: args.no_build,
+        asks_about_tags: args.pull.is_none() && !args.no_recreate,
+        removes_orphans: args.removes_orphans,
+        ..Intent::new(Command::Up, Caller::detect(args.yes))
     };
-    let waits = awaited.is_none();
-    let named = args.exit_code_from.as_ref().map(|name| modules.service(name)).transpose()?;
-    let start = async {
-        if args.no_recreate {
-            return up_missing::run(open()?, &modules, manner, &args, &before)
-                .await
-                .map(|()| modules);
-        }
-        // A test that has ended begins anew. As an update, its failure would be taken back, and its
-        // old lines would show.
-        let is_awaited = |name: &str| {
-            named
-                .as_ref()
-                .map_or(modules.concerns(name) && modules.needs.contains_key(name), |named| {
-                    named == name
-                })
-        };
-        let has_ended = |service: &&v1::Service| {
-            !waits
-                && !service.tasks.iter().any(selection::may_run)
-                && is_awaited(&project.short_name(&service.name))
-        };
-        let ended: Vec<String> = before
-            .services
-            .iter()
-            .filter(|service| service.own_data.is_empty())
-            .filter(has_ended)
-            .map(|service| service.name.clone())
-            .collect();
-        let mut chosen = selection::names(&before);
-        chosen.retain(|name| modules.concerns(&project.short_name(name)));
-        let yes = args.yes || is_empty;
-        let style = ApplyStyle { waits, reloads: !ended.is_empty(), ..manner };
-        let mut planned = apply::Apply::plan(&mut session, modules, style, yes).await?;
-        if !yes && args.pull.is_none() && std::io::stdin().is_terminal() {
-            planned.ask_about_tags(&mut session).await?;
-        }
-        planned.ask(&mut session, args.yes).await?;
-        selection::change(&mut session, &ended, Change::ServicesRemove).await?;
-        let sent = planned.send(&mut session).await?;
-        let index = sent.index.unwrap_or_default();
-        // Before the wait, because a service may fail for the files in its container.
-        if args.recreates {
-            let status = rollout::until_loaded(&mut session.client, &project, index).await?;
-            let due = status.services.iter().filter(|service| {
-                chosen.contains(&service.name) && has_same_tasks(service, &before)
-            });
-            let due: Vec<String> = due.map(|service| service.name.clone()).collect();
-            selection::change(&mut session, &due, Change::ServicesRecreate).await?;
-        }
-        let applied = planned.wait(&mut session, sent).await?;
-        if !waits {
-            let progress = Progress::new(out);
-            let status =
-                rollout::until_loaded(&mut session.client, &project, applied.index).await?;
-            let failed = rollout::scope::declared(&status, &project).filter(|service| {
-                chosen.contains(&service.name)
-                    && rollout::is_worth_a_retry(service)
-                    && !rollout::scope::has_changed(service, &before)
-                    && !ended.contains(&service.name)
-            });
-            let failed: Vec<String> = failed.map(|service| service.name.clone()).collect();
-            rollout::retry(&mut session.client, &failed, |words| progress.line(words)).await?;
-        }
-        Ok(applied.modules)
-    };
-    let late = async {
-        args.timeout.map_or_else(async_io::Timer::never, async_io::Timer::after).await;
-        Err(Failure::negative("the services do not run within --wait-timeout")
-            .hint("the cluster keeps trying; `disco ps` shows them"))
-    };
-    let modules: Modules = start.or(late).await?;
+    let draft = until_current(out, async || start(open()?, &args, intent, is_new).await).await?;
 
-    let shown: Vec<String> = modules.scope.only.iter().cloned().collect();
+    let shown: Vec<String> = draft.scope.only.iter().cloned().collect();
     let follow = async || {
         let wanted = LogsArgs { follow: true, tail: Some(LOG_LINES), ..LogsArgs::default() };
         if let Err(failure) = all_logs::run(open()?, spawner, &shown, wanted).await {
@@ -175,18 +106,20 @@ pub async fn run(
             follow().await.and(std::future::pending::<Result<_, _>>().await)
         }
     };
-    if !waits {
-        let code = until_one_ends(open()?, &project, &modules, named).or(follow_for_ever()).await?;
+    if awaited.is_some() {
+        let named =
+            args.exit_code_from.as_ref().map(|name| draft.modules.service(name)).transpose()?;
+        let code = until_one_ends(open()?, &project, &draft, named).or(follow_for_ever()).await?;
         return start_stop::stop(open()?, &shown, None, true).await.map(|_| code);
     }
-    if modules.restarts {
+    if draft.modules.restarts {
         super::autostart::suggest(&session.context, out);
     }
     if !out.json {
         ps::run(&mut session, &PsArgs::default()).await?;
     }
     if args.watches {
-        return watch::run(&open, &modules, args.yes).or(follow_for_ever()).await;
+        return watch::run(&open, &draft, intent.caller).or(follow_for_ever()).await;
     }
     if !out.json && !args.detach && std::io::stdout().is_terminal() {
         out.say(
@@ -197,28 +130,108 @@ pub async fn run(
     Ok(Exit::Done)
 }
 
+/// Plans, applies and waits, once. `is_new`: this command has made the cluster.
+async fn start(
+    mut session: ClusterSession,
+    args: &UpArgs,
+    mut intent: Intent,
+    is_new: bool,
+) -> Result<Draft, Failure> {
+    let project = session.project()?;
+    let before = selection::status(&mut session, &[], false).await?;
+    if is_new && before.projects.iter().all(|project| project.version == 0) {
+        intent.command = Command::FirstUp;
+    }
+    let draft = draft(&mut session, args, intent, &before).await?;
+    let modules = &draft.modules;
+    modules.warn(session.out);
+    let typed =
+        args.services.iter().map(|name| modules.service(name)).collect::<Result<Vec<_>, _>>()?;
+    let named = Some(typed).filter(|names| !names.is_empty());
+    let mut wait =
+        WaitOptions { skips: false, named, retries: true, deadline: Deadline(args.timeout) };
+    if args.no_recreate {
+        return up_missing::run(session, draft.clone(), intent, wait, args, &before)
+            .await
+            .map(|()| draft);
+    }
+    wait.skips = args.exit_code_from.is_some() || args.aborts;
+    // A test that has ended begins anew. As an update, its failure would be taken back, and its old
+    // lines would show.
+    let is_awaited = |name: &str| match &args.exit_code_from {
+        Some(typed) => modules.service(typed).is_ok_and(|awaited| awaited == name),
+        None => args.aborts && draft.concerns(name) && modules.needs.contains_key(name),
+    };
+    let ended = before.services.iter().filter(|service| {
+        service.own_data.is_empty()
+            && !service.tasks.iter().any(selection::may_run)
+            && is_awaited(&project.short_name(&service.name))
+    });
+    let ended: Vec<String> = ended.map(|service| service.name.clone()).collect();
+    let mut chosen = selection::names(&before);
+    chosen.retain(|name| draft.concerns(&project.short_name(name)));
+    intent.skips_reload = ended.is_empty();
+
+    let session = &mut session;
+    let settled = Planner::new(session, draft, intent).await?.settle(session).await?;
+    let mut sent = settled.without(session, &ended).await?.send(session).await?;
+    let index = sent.index.unwrap_or_default();
+    // Before the wait, because a service may fail for the files in its container.
+    if args.recreates {
+        let status = wait
+            .deadline
+            .limit(rollout::until_loaded(&mut session.client, &project, index))
+            .await?;
+        let due = status
+            .services
+            .iter()
+            .filter(|it| chosen.contains(&it.name) && has_same_tasks(it, &before));
+        let due: Vec<String> = due.map(|service| service.name.clone()).collect();
+        selection::change(session, &due, Change::ServicesRecreate).await?;
+    }
+    sent.wait(session, &mut wait).await?;
+    if wait.skips {
+        let progress = Progress::new(session.out);
+        let status = wait
+            .deadline
+            .limit(rollout::until_loaded(&mut session.client, &project, index))
+            .await?;
+        let failed = rollout::scope::declared(&status, &project).filter(|service| {
+            chosen.contains(&service.name)
+                && rollout::is_worth_a_retry(service)
+                && !rollout::scope::has_changed(service, &before)
+                && !ended.contains(&service.name)
+        });
+        let failed: Vec<String> = failed.map(|service| service.name.clone()).collect();
+        rollout::retry(&mut session.client, &failed, |words| progress.line(words)).await?;
+    }
+    Ok(sent.planner.draft)
+}
+
 /// The folder's modules, with the scope of this command. `before`: the project's services.
-async fn modules(
+async fn draft(
     session: &mut ClusterSession,
     args: &UpArgs,
+    intent: Intent,
     before: &v1::Status,
-) -> Result<Modules, Failure> {
+) -> Result<Draft, Failure> {
     let project = session.project()?;
-    let mut modules = session.modules().await?;
+    let mut draft = session.draft().await?;
     for name in args.scale.iter().map(|(name, _)| name).chain(&args.exit_code_from) {
-        modules.stack_service(name)?.ok_or_else(|| modules.no_service(name))?;
+        draft.modules.stack_service(name)?.ok_or_else(|| draft.modules.no_service(name))?;
     }
-    let of_stacks = before.services.iter().filter(|service| modules.is_of_stack(&project, service));
+    let of_stacks =
+        before.services.iter().filter(|service| draft.modules.is_of_stack(&project, service));
     let existing: Vec<String> =
         of_stacks.map(|service| project.short_name(&service.name).into_owned()).collect();
     let is_whole = args.services.is_empty();
     let removes_orphans = args.removes_orphans || args.yes && is_whole;
-    for name in existing.into_iter().filter(|name| !modules.needs.contains_key(name)) {
+    for name in existing.into_iter().filter(|name| !draft.modules.needs.contains_key(name)) {
         // Another call may have other files or profiles.
-        if modules.stack_services.contains_key(&name) || !removes_orphans {
-            modules.scope.stay.insert(name);
+        if draft.modules.stack_services.contains_key(&name) || !removes_orphans {
+            draft.scope.stay.insert(name);
         } else if !is_whole {
-            modules.scope.removed.insert(name);
+            draft.scope.removed.insert(name);
         }
     }
     if !is_whole {
@@ -226,37 +239,26 @@ async fn modules(
             .services
             .iter()
             .chain(&args.exit_code_from)
-            .map(|name| modules.service(name))
+            .map(|name| draft.modules.service(name))
             .collect::<Result<Vec<_>, _>>()?;
         // Only the cluster runs cluster.js, and so knows what its services need.
-        if !args.no_deps && names.iter().any(|name| !modules.needs.contains_key(name)) {
-            names = plan::with_dependencies(session, &modules, names).await?;
+        if !args.no_deps && names.iter().any(|name| !draft.modules.needs.contains_key(name)) {
+            let planner = Planner::new(session, draft.clone(), intent).await?;
+            names = planner.dependencies(session, names).await?;
         }
-        modules.choose(names, !args.no_deps);
+        draft.choose(names, !args.no_deps);
     }
-    images::follow_flags(&mut modules, args, &project, before, session.out);
-    images::warn_of_newer_ones_in_docker(&modules, before, session.out).await;
-    if !modules.scope.removed.is_empty() {
-        // An earlier release would keep them, perhaps beside their successors on one volume.
-        let planned =
-            plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
-        let mut changes = up_missing::read(&planned.changes);
-        if !changes.any(|change| matches!(change, PlannedChange::ServiceRemoved { .. })) {
-            return Err(Failure::negative(
-                "this cluster cannot remove orphans beside named services",
-            )
-            .hint("run `disco up --remove-orphans` without names"));
-        }
-    }
+    images::follow_flags(&mut draft, args, &project, before, session.out);
+    images::warn_of_newer_ones_in_docker(&draft, before, session.out).await;
     for orphan in
-        modules.scope.stay.iter().filter(|name| !modules.stack_services.contains_key(*name))
+        draft.scope.stay.iter().filter(|name| !draft.modules.stack_services.contains_key(*name))
     {
         session.out.say(format!(
             "warning: the Compose file has no service for {orphan}; `disco up --remove-orphans` \
              removes it"
         ));
     }
-    Ok(modules)
+    Ok(draft)
 }
 
 /// Whether the apply has left the service a container that it had before.
@@ -276,10 +278,10 @@ fn has_same_tasks(service: &v1::Service, before: &v1::Status) -> bool {
 async fn until_one_ends(
     mut session: ClusterSession,
     project: &ProjectName,
-    modules: &Modules,
+    draft: &Draft,
     named: Option<String>,
 ) -> Result<Exit, Failure> {
-    let is_job = |name: &str| modules.needs.values().any(|needs| needs.jobs.contains(name));
+    let is_job = |name: &str| draft.modules.needs.values().any(|needs| needs.jobs.contains(name));
     let mut watch = StatusWatch::default();
     loop {
         let status = watch
@@ -299,10 +301,10 @@ async fn until_one_ends(
                 .max();
             let counts = named
                 .as_ref()
-                .map_or(modules.concerns(&name) && !is_job(&name), |named| *named == name);
+                .map_or(draft.concerns(&name) && !is_job(&name), |named| *named == name);
             // The failure of a job shows in the services that need it.
             let has_not_started = |cause: &Cause| {
-                cause.reason == Reason::UpdateStopped && modules.concerns(&name) && !is_job(&name)
+                cause.reason == Reason::UpdateStopped && draft.concerns(&name) && !is_job(&name)
             };
             match (code, service.condition().trouble()) {
                 (Some(code), _) if counts => codes.push(code),

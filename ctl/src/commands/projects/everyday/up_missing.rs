@@ -5,13 +5,14 @@ use crate::{
     args::table::UpArgs,
     commands::{
         projects::{
-            apply::{Apply, ApplyStyle},
-            plan, selection,
+            apply::{Planner, WaitOptions},
+            selection,
         },
         session::ClusterSession,
     },
-    folder::modules::Modules,
-    terminal::{message::Failure, prompt::ask},
+    folder::modules::Draft,
+    review::{Intent, Limit, Plan, guards, review},
+    terminal::message::Failure,
 };
 use disco_model::projects::plan_line::PlannedChange;
 use proto::v1::{self, project_write::Change, write_request::Op};
@@ -19,43 +20,48 @@ use proto::v1::{self, project_write::Change, write_request::Op};
 /// `before`: the project's services.
 pub async fn run(
     mut session: ClusterSession,
-    modules: &Modules,
-    style: ApplyStyle,
+    mut draft: Draft,
+    intent: Intent,
+    mut wait: WaitOptions,
     args: &UpArgs,
     before: &v1::Status,
 ) -> Result<(), Failure> {
     let project = session.project()?;
-    let mut modules = modules.clone();
-    modules.warn(session.out);
-    modules.scope.keeps_images = true;
+    draft.scope.keeps_images = true;
+    let intent = Intent { is_step: true, ..intent };
     // Only the plan knows the services of cluster.js.
-    let whole = plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
-    plan::check_writers(&mut session, &whole).await?;
+    let mut planner = Planner::new(&mut session, draft.clone(), intent).await?;
+    let mut whole = planner.request(&mut session).await?;
+    planner.inspect(&mut session, &mut whole).await;
     let mut missing = Vec::new();
     let mut orphans = Vec::new();
-    for change in read(&whole.changes) {
+    for change in whole.changes().cloned() {
         match change {
             PlannedChange::ServiceAdded { service, .. } => missing.push(service),
-            PlannedChange::ServiceRemoved { service, lost, .. } if args.removes_orphans => {
-                let question =
-                    format!("Remove {service}, with what it has written outside of volumes?");
-                if lost.is_some() && !ask(session.out, args.yes, &question).await? {
-                    return Err(Failure::negative("nothing was applied"));
-                }
-                orphans.push(service);
+            PlannedChange::ServiceRemoved { service, .. } if args.removes_orphans => {
+                orphans.push(service)
             }
-            PlannedChange::ServiceRemoved { service, .. } => _ = modules.scope.stay.insert(service),
+            PlannedChange::ServiceRemoved { service, .. } => _ = draft.scope.stay.insert(service),
             _ => {}
         }
     }
+    // What happens without a version: services start as they are, and orphans may go.
+    let Plan { mut lines, reply, shared_folders, second_writer, .. } = whole;
+    let removes = args.removes_orphans && missing.is_empty();
+    lines.retain(|it| removes && matches!(it.change, Some(PlannedChange::ServiceRemoved { .. })));
+    let rest = Plan { lines, reply, shared_folders, second_writer, ..Plan::default() };
+    let concerns = review(&rest, &Draft::default(), &intent);
+    if !planner.consent.settle(concerns, &guards::question(&rest, &intent)).await? {
+        return Err(Failure::negative("nothing was applied"));
+    }
+    planner.check_current(&mut session).await?;
     let full = |names: &[String]| Vec::from_iter(names.iter().map(|name| project.full_name(name)));
     let mut existing = selection::names(before);
-    existing.retain(|name| {
-        modules.concerns(&project.short_name(name)) && !full(&orphans).contains(name)
-    });
+    existing
+        .retain(|name| draft.concerns(&project.short_name(name)) && !full(&orphans).contains(name));
     let mut writes = selection::writes(&existing, Change::ServicesStart);
     for (typed, replicas) in &args.scale {
-        let name = project.full_name(&modules.service(typed)?);
+        let name = project.full_name(&draft.modules.service(typed)?);
         if existing.contains(&name) {
             writes.push(Op::ServiceScale(v1::ServiceScale { name, replicas: *replicas }));
         }
@@ -64,41 +70,18 @@ pub async fn run(
     if missing.is_empty() {
         writes.extend(selection::writes(&full(&orphans), Change::ServicesRemove));
     } else {
-        modules.choose(missing.clone(), false);
-        modules.scope.ignores_order = args.no_deps;
-        modules.scope.removed = orphans.into_iter().collect();
-        let style = ApplyStyle { is_step: true, ..style };
-        let mut apply = Apply::plan(&mut session, modules, style, args.yes).await?;
-        refuse_restarts(apply.changes())?;
-        apply.ask(&mut session, args.yes).await?;
-        let sent = apply.send(&mut session).await?;
-        addition = Some((apply, sent));
+        draft.choose(missing.clone(), false);
+        draft.scope.ignores_order = args.no_deps;
+        draft.scope.removed = orphans.into_iter().collect();
+        planner.draft = draft;
+        planner.intent.limit = Some(Limit::NoRestarts);
+        addition = Some(planner.settle(&mut session).await?.send(&mut session).await?);
     }
     session.client.write_all(writes).await.map_err(|e| e.failure("cannot start the services"))?;
-    if let Some((apply, sent)) = addition {
-        apply.wait(&mut session, sent).await?;
+    if let Some(mut sent) = addition {
+        sent.wait(&mut session, &mut wait).await?;
     }
     let all =
         Vec::from_iter(existing.into_iter().chain(full(&missing)).map(|name| format!("/{name}")));
-    start_stop::start(session, &all, true).await.map(drop)
-}
-
-pub fn read(changes: &[v1::PlannedChange]) -> impl Iterator<Item = PlannedChange> {
-    changes.iter().filter_map(|change| PlannedChange::read(&change.coded.as_ref()?.into()))
-}
-
-/// A new service may share an edited variable or mount with one that exists.
-pub fn refuse_restarts(changes: &[v1::PlannedChange]) -> Result<(), Failure> {
-    let restarted = read(changes).find_map(|change| match change {
-        PlannedChange::ServiceChanged { service, options, .. } if !options.is_empty() => {
-            Some(service)
-        }
-        PlannedChange::SecretsChanged { mut restarts, .. } => restarts.pop(),
-        _ => None,
-    });
-    let Some(service) = restarted else { return Ok(()) };
-    let failure = Failure::negative(format!(
-        "nothing was applied: the new services would change {service} too"
-    ));
-    Err(failure.hint("leave out --no-recreate; `disco plan` shows the changes"))
+    wait.deadline.limit(start_stop::start(session, &all, true)).await.map(drop)
 }

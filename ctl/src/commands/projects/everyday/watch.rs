@@ -5,16 +5,15 @@ use crate::commands::projects::selection;
 use crate::{
     commands::{
         files::cp,
-        projects::{apply, apply::ApplyStyle},
+        projects::apply::{self, WaitOptions},
         services::exec,
         session::ClusterSession,
     },
     compose::WatchRule,
-    folder::{guard::has_keys, modules::Modules},
-    render::plan::is_weighty,
+    folder::{guard::has_keys, modules::Draft},
+    review::{Caller, Command, Intent},
     terminal::message::{Exit, Failure},
 };
-use disco_model::volumes::local_files::FileList;
 use std::{
     collections::BTreeMap,
     fs,
@@ -29,21 +28,19 @@ type FileStamps = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
 type Open<'a> = &'a dyn Fn() -> Result<ClusterSession, Failure>;
 
 /// Follows `develop.watch`, or else sends the mounted files again. It does not end.
-pub async fn run(open: Open<'_>, modules: &Modules, yes: bool) -> Result<Exit, Failure> {
+pub async fn run(open: Open<'_>, draft: &Draft, caller: Caller) -> Result<Exit, Failure> {
     let ClusterSession { out, context, .. } = open()?;
-    let mut rules: Vec<WatchRule> = modules
+    let mut rules: Vec<WatchRule> = draft
+        .modules
         .stacks
         .iter()
         .flat_map(|stack| &stack.watched)
-        .filter(|rule| modules.concerns(&rule.service))
+        .filter(|rule| draft.concerns(&rule.service))
         .cloned()
         .collect();
     if rules.is_empty() {
         rules.extend(
-            FileList::of(&modules.texts)
-                .found
-                .keys()
-                .map(|path| WatchRule::of_upload(context.folder.join(path))),
+            draft.files.found.keys().map(|path| WatchRule::of_upload(context.folder.join(path))),
         );
     }
     out.say(if rules.is_empty() {
@@ -69,7 +66,7 @@ pub async fn run(open: Open<'_>, modules: &Modules, yes: bool) -> Result<Exit, F
                 .keys()
                 .chain(old.keys().filter(|path| !new.contains_key(*path)))
                 .filter(|path| old.get(*path) != new.get(*path));
-            if let Err(failure) = follow(open, modules, rule, changed.collect(), yes).await {
+            if let Err(failure) = follow(open, draft, rule, changed.collect(), caller).await {
                 out.complain(&failure);
             }
         }
@@ -96,29 +93,33 @@ fn files_of(rule: &WatchRule) -> FileStamps {
 
 async fn follow(
     open: Open<'_>,
-    first: &Modules,
+    first: &Draft,
     rule: &WatchRule,
     changed: Vec<&PathBuf>,
-    yes: bool,
+    caller: Caller,
 ) -> Result<(), Failure> {
     let mut session = open()?;
     let service = [rule.service.clone()];
     if rule.rebuilds {
-        let mut modules = session.modules().await?;
-        modules.scope = first.scope.clone();
-        modules.scope.keeps_images = true;
-        if !rule.service.is_empty() {
-            modules.scope.published.remove(&rule.service);
-            modules.choose(service, true);
-        }
-        return apply::run_with(
-            &mut session,
-            modules,
-            ApplyStyle { asks: is_weighty, ..ApplyStyle::default() },
-            yes,
-        )
-        .await
-        .map(drop);
+        let out = session.out;
+        let attempt = async || {
+            let mut draft = session.draft().await?;
+            draft.modules.warn(out);
+            draft.scope = first.scope.clone();
+            draft.scope.keeps_images = true;
+            if !rule.service.is_empty() {
+                draft.scope.published.remove(&rule.service);
+                draft.choose(service.clone(), true);
+            }
+            apply::run_with(
+                &mut session,
+                draft,
+                Intent::new(Command::Up, caller),
+                WaitOptions::default(),
+            )
+            .await
+        };
+        return apply::until_current(out, attempt).await.map(drop);
     }
     let status = selection::status(&mut session, &service, false).await?;
     for task in status

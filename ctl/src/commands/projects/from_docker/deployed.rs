@@ -5,7 +5,7 @@ use super::steps;
 use crate::{
     cluster::taken_over::{TakenOver, list},
     compose::{Stack, plain_path},
-    folder::modules::Modules,
+    folder::modules::{Draft, Modules},
 };
 use disco_model::{
     projects::project::ProjectName,
@@ -50,9 +50,9 @@ impl Deployed {
         status: v1::Status,
         specs: &[ServiceSpec],
     ) -> Deployed {
-        let mut modules = modules.clone();
-        record.lay_over(&mut modules, false);
-        let stack = modules.stacks.iter().find(|stack| stack.name == record.stack);
+        let mut draft = Draft::new(modules.clone());
+        record.lay_over(&mut draft, false);
+        let stack = draft.modules.stacks.iter().find(|stack| stack.name == record.stack);
         let mut stack = stack.expect("the record is about one of the stacks").clone();
         // This folder has only placeholders for the values that the cluster keeps.
         for (secret, uses) in &stack.uses {

@@ -12,6 +12,7 @@ use crate::{
         version,
     },
     commands::projects::selection,
+    folder::modules::Draft,
     terminal::message::Failure,
 };
 use disco_model::{base::limits::EVENTS_KEPT, services::service::single_of};
@@ -69,10 +70,10 @@ impl Move<'_> {
         {
             return Ok(());
         }
-        let mut modules = self.modules.clone();
-        modules.choose([anchor(&record.stack)], true);
+        let mut draft = Draft::new(self.modules.clone());
+        draft.choose([anchor(&record.stack)], true);
         let planned = v1::PlanReply { knows_versions: true, ..Default::default() };
-        let sent = version::send(&mut self.session.client, &project, &modules, &planned).await;
+        let sent = version::send(&mut self.session.client, &project, &draft, &planned).await;
         sent.map_err(|e| e.failure("cannot take the version back"))?;
         let session = &mut *self.session;
         version::note_seen(&mut session.client, &session.context, session.out, &project, None)

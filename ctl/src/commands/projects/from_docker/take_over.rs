@@ -16,12 +16,12 @@ use crate::{
         taken_over::{Phase, TakenOver},
     },
     commands::projects::{
-        apply::{self, Apply, ApplyStyle},
-        plan, selection,
+        apply::{Planner, WaitOptions, until_current},
+        selection,
     },
     compose::is_override,
-    folder::modules::{self, Modules},
-    render::plan::is_weighty,
+    folder::modules::{self, Draft},
+    review::{Caller, Command, Guard, Intent, guards, review},
     terminal::{message::Failure, out::now_ms, text::size},
 };
 use disco_model::{base::codec, projects::project::ProjectName, services::service::ServiceSpec};
@@ -184,12 +184,14 @@ impl Move<'_> {
         }))
     }
 
-    /// The modules that start this stack, and leave all other services as they are.
-    fn modules_with(&self, record: &TakenOver) -> Modules {
-        let mut modules = self.modules.clone();
-        modules.choose(record.services.keys().cloned(), true);
-        record.lay_over(&mut modules, true);
-        modules
+    /// It starts this stack, and leaves all other services as they are.
+    async fn planner(&mut self, record: &TakenOver, caller: Caller) -> Result<Planner, Failure> {
+        let mut draft = Draft::new(self.modules.clone());
+        draft.choose(record.services.keys().cloned(), true);
+        record.lay_over(&mut draft, true);
+        guards::check_protections(&draft)?;
+        let intent = Intent { is_step: true, ..Intent::new(Command::FirstUp, caller) };
+        Planner::new(self.session, draft, intent).await
     }
 
     /// Shows what would happen, and asks. It changes nothing.
@@ -259,17 +261,19 @@ impl Move<'_> {
         for image in preview.services.values_mut().flat_map(|service| &mut service.image) {
             *image = IMAGE_TO_COME.into();
         }
-        let modules = self.modules_with(&preview);
-        modules.warn(self.session.out);
-        modules.check_protections(self.session.out, |_| false)?;
         let out = self.session.out;
-        let planned =
-            plan::ask_with_logins(&mut self.session.client, out, &project, &modules).await;
+        self.modules.warn(out);
+        let mut planner = self.planner(&preview, Caller::detect(self.yes)).await?;
+        let planned = planner.request(self.session).await;
         // A difference may be the cause, and its way out is made for a move.
         let planned =
             planned.or_else(|failure| differences.check(&self.args.accepted).and(Err(failure)))?;
-        let weighty = planned.changes.into_iter().filter(is_weighty);
-        lines.extend(weighty.map(|change| (change.subject, change.detail)));
+        planner.consent.warn(&review(&planned, &planner.draft, &planner.intent));
+        let weighty = planned
+            .lines
+            .into_iter()
+            .filter(|it| it.guard(&planner.intent, false) != Guard::Update);
+        lines.extend(weighty.map(|line| (line.shown.subject, line.shown.detail)));
 
         images.retain(|name, _| status.images.iter().all(|image| image.name != *name));
         // A node keeps an image packed and unpacked.
@@ -288,9 +292,8 @@ impl Move<'_> {
             docker::push_image(&self.host, super::inventory::text(&image["Id"]), name).await?;
         }
         let project = self.session.project()?;
-        let modules = self.modules_with(&survey.record);
-        Apply::plan(self.session, modules.clone(), style(), true).await?;
-        let planned = plan::ask(&mut self.session.client, &project, &modules).await?;
+        let mut planner = self.planner(&survey.record, Caller::Yes).await?;
+        let planned = planner.with_images(self.session).await?.reply;
         let specs: Vec<ServiceSpec> =
             planned.chosen.values().flat_map(|bytes| codec::decode(bytes)).collect();
         let is_mounted = |name: &String| {
@@ -339,13 +342,16 @@ impl Move<'_> {
 
     async fn start(&mut self, record: &mut TakenOver) -> Result<(), Failure> {
         let project = self.session.project()?;
-        let modules = self.modules_with(record);
-        let mut apply = Apply::plan(self.session, modules, style(), true).await?;
-        apply.ask(self.session, true).await?;
-        record.write(&mut self.session.client, &project, Phase::Starting).await?;
-        self.progress.line("starting the services");
-        let sent = apply.send(self.session).await?;
-        let apply::Applied { index, .. } = apply.wait(self.session, sent).await?;
+        let index = until_current(self.session.out, async || {
+            let settled = self.planner(record, Caller::Yes).await?.settle(self.session).await?;
+            record.write(&mut self.session.client, &project, Phase::Starting).await?;
+            self.progress.line("starting the services");
+            let mut sent = settled.send(self.session).await?;
+            sent.wait(self.session, &mut WaitOptions { retries: true, ..Default::default() })
+                .await?;
+            Ok(sent.index.unwrap_or(0))
+        })
+        .await?;
         record.write(&mut self.session.client, &project, Phase::AtDisco).await?;
         let words = format!(
             "{} runs here now; Docker keeps all that it had, and `disco down --to-docker` goes back",
@@ -353,8 +359,4 @@ impl Move<'_> {
         );
         self.session.changed(&v1::WriteReply { index, ..Default::default() }, words).map(drop)
     }
-}
-
-fn style() -> ApplyStyle {
-    ApplyStyle { asks: |_| false, retries: true, is_step: true, ..ApplyStyle::default() }
 }

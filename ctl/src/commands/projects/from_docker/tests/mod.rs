@@ -10,7 +10,10 @@ use super::{
 use crate::{
     args::GlobalFlags,
     cluster::taken_over::{FormerContainer, TakenOver},
-    folder::{context::Context, modules::Modules},
+    folder::{
+        context::Context,
+        modules::{Draft, Modules},
+    },
 };
 use proto::v1;
 use serde_json::{Value, json};
@@ -96,8 +99,9 @@ fn later_declarations_have_dockers_folders_ports_and_image_until_the_file_change
     let (record, words) = survey(FILE, &[container("shop", "db")]).unwrap();
     assert!(words.is_empty(), "{words:?}");
     let declared = |file: &str| {
-        let mut modules = modules(file);
-        record.lay_over(&mut modules, false);
+        let mut draft = Draft::new(modules(file));
+        record.lay_over(&mut draft, false);
+        let mut modules = draft.modules;
         assert!(modules.texts["compose.yaml"].contains("/srv/shop/uploads"));
         modules.stacks.remove(0).services.remove(0).1
     };

@@ -1,0 +1,232 @@
+//! Gathers a plan: asks the leader, the nodes and the provider, and sends the images without which
+//! the plan is not complete.
+
+use crate::{
+    cluster::{
+        docker_logins,
+        local_files::LocalFiles,
+        local_images::{self, BuildPolicy, Outcome},
+        neighbours, taken_over, version,
+    },
+    commands::{projects::selection, session::ClusterSession},
+    folder::modules::Draft,
+    provider,
+    render::plan::opened_ports,
+    review::{Command, Consent, Guard, Intent, Line, Plan, guards},
+    terminal::{
+        message::{ErrorCode, Failure},
+        text::plain,
+    },
+};
+use disco_model::projects::{plan_line::PlannedChange, project::ProjectName};
+use proto::v1::{self, project_write::Change};
+use std::collections::BTreeSet;
+
+pub const CANNOT_RETURN: &str = "cannot return to the previous modules";
+const CANNOT: &str = "cannot plan";
+
+pub struct Planner {
+    pub project: ProjectName,
+    pub draft: Draft,
+    pub intent: Intent,
+    pub consent: Consent,
+    pub files: LocalFiles,
+    /// The status from before the change.
+    pub(super) before: v1::Status,
+}
+
+impl Planner {
+    pub async fn new(
+        session: &mut ClusterSession,
+        draft: Draft,
+        intent: Intent,
+    ) -> Result<Planner, Failure> {
+        let project = session.project()?;
+        let before = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+        if before.projects.is_empty() {
+            session.client.must_know(&project).await.map_err(|e| e.failure(CANNOT))?;
+        }
+        let applies = matches!(intent.command, Command::Apply | Command::Up | Command::FirstUp);
+        if session.context.is_local_run && applies && !intent.is_dry_run {
+            // An earlier release would follow what the script says about the server.
+            selection::must_know(&before, "--local").map_err(|failure| {
+                failure.hint("run `disco --local upgrade`, and then the same with --finish")
+            })?;
+        }
+        let consent = Consent::new(intent.caller, session.out);
+        Ok(Planner { project, draft, intent, consent, files: LocalFiles::default(), before })
+    }
+
+    /// All that the guards need.
+    pub async fn gather(&mut self, session: &mut ClusterSession) -> Result<Plan, Failure> {
+        let mut plan = self.with_images(session).await?;
+        // `--yes` removes the orphan of a renamed service, also if the command names services.
+        let orphans = Vec::from_iter(plan.lines.iter().filter_map(Line::sharing_orphan));
+        let is_up = matches!(self.intent.command, Command::Up | Command::FirstUp);
+        if is_up && self.intent.caller.says_yes() && !orphans.is_empty() {
+            self.draft.scope.stay.retain(|name| !orphans.contains(name));
+            self.draft.scope.removed.extend(orphans);
+            plan = self.request(session).await?;
+        }
+        self.inspect(session, &mut plan).await;
+        Ok(plan)
+    }
+
+    /// The leader's plan, with the files and images of this folder.
+    pub async fn with_images(&mut self, session: &mut ClusterSession) -> Result<Plan, Failure> {
+        let mut plan = self.request(session).await?;
+        let Planner { project, draft, intent, .. } = self;
+        let ClusterSession { client, context, out } = session;
+        if intent.command == Command::Rollback {
+            return Ok(plan);
+        }
+        let has_files = !plan.reply.local_files.is_empty() && intent.command != Command::Build;
+        if has_files {
+            self.files = LocalFiles::pack(context, *out, &plan.reply, draft).await?;
+        }
+        let policy = if intent.skips_builds {
+            BuildPolicy::Never
+        } else if self.consent.allows_build() || Guard::NodeBuild.level(intent.command).is_none() {
+            BuildPolicy::Anywhere
+        } else {
+            BuildPolicy::AskForNodes
+        };
+        let Outcome { is_any_new, awaits_build, changes } = if intent.is_dry_run {
+            local_images::changed(client, context, *out, project, draft, &plan.reply).await?
+        } else {
+            local_images::send_changed(client, context, *out, project, draft, &plan.reply, policy)
+                .await?
+        };
+        if has_files || is_any_new && intent.command != Command::Build {
+            plan = self.request(session).await?;
+        }
+        plan.lines.extend(changes.iter().map(Line::read));
+        Ok(Plan { awaits_build, ..plan })
+    }
+
+    /// The leader's plan, with the files of this folder.
+    pub async fn with_files(mut self, session: &mut ClusterSession) -> Result<Plan, Failure> {
+        let plan = self.request(session).await?;
+        if plan.reply.local_files.is_empty() {
+            return Ok(plan);
+        }
+        LocalFiles::pack(&session.context, session.out, &plan.reply, &mut self.draft).await?;
+        self.request(session).await
+    }
+
+    /// These services and those that they need, by their names in the project. Fails if the cluster
+    /// would refuse one of them.
+    pub async fn dependencies(
+        mut self,
+        session: &mut ClusterSession,
+        names: Vec<String>,
+    ) -> Result<Vec<String>, Failure> {
+        self.draft.choose(names, true);
+        self.draft.scope.adds_dependencies = true;
+        let chosen = self.request(session).await?.reply.chosen;
+        Ok(chosen.keys().map(|name| self.project.short_name(name).into_owned()).collect())
+    }
+
+    /// Adds what the leader does not know.
+    pub async fn inspect(&self, session: &mut ClusterSession, plan: &mut Plan) {
+        let Planner { project, draft, intent, before, .. } = self;
+        let ClusterSession { client, context, out } = session;
+        match neighbours::check_plan(client, context, before, &plan.reply).await {
+            Ok(lines) => plan.shared_folders = lines,
+            Err(failure) => plan.second_writer = Some(failure),
+        }
+        if plan.stores_nothing(intent) || !plan.reply.error.is_empty() {
+            return;
+        }
+        let skipped = "`pull_policy`, a shared tmpfs, or unsetting a variable";
+        if draft.needs_kind_10()
+            && let Err(failure) = selection::must_know(before, skipped)
+        {
+            plan.reply.warnings.push(format!("{}; `disco upgrade` mends that", failure.what()));
+        }
+        let reply = &plan.reply;
+        plan.is_remote = context.remote_cluster().is_some();
+        plan.opened_ports = opened_ports(before, reply);
+        plan.unseen =
+            version::unseen(client, context, project, &draft.modules, !plan.lines.is_empty()).await;
+        plan.price = reply.nodes_max.map(|nodes| provider::highest_price(context, nodes));
+        // A bootstrap has its own rules for the provider.
+        if !matches!(intent.command, Command::Bootstrap | Command::FirstBootstrap) {
+            let role = provider::disk_change_or_warning(context, *out, reply.disks);
+            let ports = provider::port_changes_or_warning(context, *out, reply.open_ports.as_ref());
+            plan.lines.extend(ports.iter().chain(&role).map(Line::read));
+            plan.disks = role.and(reply.disks);
+            plan.drift = provider::drift_or_warning(context, *out);
+        }
+    }
+
+    /// Asks the leader what the draft would change.
+    pub async fn request(&mut self, session: &mut ClusterSession) -> Result<Plan, Failure> {
+        let mut offered = BTreeSet::from([String::new()]);
+        loop {
+            let request =
+                taken_over::request(&mut session.client, &self.project, &self.draft).await;
+            let mut request = request.map_err(|e| e.failure(CANNOT))?;
+            request.rollback = self.intent.command == Command::Rollback;
+            request.version = self.intent.returns_to;
+            let cannot = if request.rollback { CANNOT_RETURN } else { CANNOT };
+            let reply = session.client.plan(request).await.map_err(|e| e.failure(cannot))?;
+            let registry = &reply.registry_without_login;
+            if !(offered.insert(registry.clone()) && self.offer_login(session, registry).await?) {
+                return self.checked(reply);
+            }
+        }
+    }
+
+    /// Returns whether the cluster has got the login that Docker has on this machine.
+    async fn offer_login(
+        &mut self,
+        session: &mut ClusterSession,
+        registry: &str,
+    ) -> Result<bool, Failure> {
+        let login = if self.intent.is_dry_run { None } else { docker_logins::find(registry) };
+        let login = login.unwrap_or_default();
+        let Some((user, _)) = login.split_once(':') else { return Ok(false) };
+        let Some(concern) = guards::login(registry, user, &self.intent) else { return Ok(false) };
+        if !self.consent.accepts(&concern).await? {
+            session.out.say(plain(&format!(
+                "on a terminal, `disco` offers to give the cluster your `docker login` as {user} at \
+                 {registry}"
+            )));
+            return Ok(false);
+        }
+        let set = v1::SecretSet { name: format!("registry/{registry}"), value: login.into_bytes() };
+        let written = session.client.change(&self.project, Change::SecretSet(set)).await;
+        written.map(|_| true).map_err(|e| e.failure("cannot store the login"))
+    }
+
+    /// Fails if the reply is no plan of the draft.
+    fn checked(&self, mut reply: v1::PlanReply) -> Result<Plan, Failure> {
+        let Draft { modules, scope, .. } = &self.draft;
+        // The cluster does not see the other profiles of a Compose file, whose services are no orphans.
+        reply.changes.retain(|change| {
+            Line::read(change)
+                .sharing_orphan()
+                .is_none_or(|name| !modules.stack_services.contains_key(&name))
+        });
+        if !scope.only.is_empty() && !reply.knows_scopes {
+            return Err(Failure::negative("this cluster takes only all services at once")
+                .coded(ErrorCode::own("too_old"))
+                .hint("name none, or run `disco upgrade` and `disco upgrade --finish`"));
+        }
+        let plan = Plan::new(reply);
+        self.consent.check(guards::failed_script(&plan, &self.draft, &self.intent).as_slice())?;
+        let is_known =
+            |name: &str| plan.reply.chosen.keys().any(|full| self.project.short_name(full) == name);
+        if let Some(name) = scope.only.iter().find(|name| !is_known(name)) {
+            return Err(modules.no_service(name));
+        }
+        // An earlier release would keep them, perhaps beside their successors on one volume.
+        let removes = plan.changes().any(|it| matches!(it, PlannedChange::ServiceRemoved { .. }));
+        if !scope.removed.is_empty() && !removes {
+            selection::must_know(&self.before, "removing orphans beside named services")
+                .map_err(|failure| failure.hint("run `disco up --remove-orphans` without names"))?;
+        }
+        Ok(plan)
+    }
+}

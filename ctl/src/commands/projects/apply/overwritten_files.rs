@@ -1,0 +1,113 @@
+//! The question of `disco apply` about changed files that would replace what a service has written.
+//! `--yes` does not answer it.
+//!
+//! Only the node can compare the files, which it does when a task starts. So it starts the task
+//! without the changes, and reports them.
+
+use super::{
+    gather::Planner,
+    settle::{Sent, stale},
+};
+use crate::{
+    cluster::{
+        rollout::{self, Deadline, Wait},
+        version,
+    },
+    commands::session::ClusterSession,
+    review::{Consent, guards},
+    terminal::{message::Failure, progress::Progress, text::plain},
+};
+use disco_model::{projects::project::ProjectName, services::container::OverwriteConsent};
+use disco_pki::random_bytes;
+use proto::v1;
+
+/// What the project's services lack.
+fn of(project: &ProjectName, status: &v1::Status) -> Vec<v1::HeldFiles> {
+    let services = status.services.iter().filter(|service| project.owns(&service.name));
+    let mut held: Vec<v1::HeldFiles> =
+        services.flat_map(|service| service.held_files.clone()).collect();
+    held.sort_by(|one, other| one.path.cmp(&other.path));
+    held.dedup_by(|one, other| one.path == other.path);
+    held
+}
+
+fn describe(held: &v1::HeldFiles) -> String {
+    plain(&format!(
+        "your changes in {} are held back: they would replace or delete the service's own {}",
+        held.path, held.files
+    ))
+    .to_string()
+}
+
+/// Asks for each path, and applies the version again with the answers. The wait `first` has ended
+/// with `rolled` and `status`. Returns the final status.
+///
+/// # Errors
+/// The user keeps some of the service's files, or a service fails.
+pub async fn settle(
+    session: &mut ClusterSession,
+    sent: &mut Sent,
+    status: v1::Status,
+    rolled: Result<v1::Status, Failure>,
+    first: &Wait<'_>,
+    deadline: &mut Deadline,
+) -> Result<v1::Status, Failure> {
+    let Sent { planner, plan, .. } = sent;
+    let held = of(&planner.project, &status);
+    let (Some(concern), false) = (guards::overwritten_files(&planner.intent), held.is_empty())
+    else {
+        held.iter().for_each(|held| session.out.say(format!("warning: {}", describe(held))));
+        return rolled;
+    };
+    // A service may have failed just because it lacks its new files.
+    if let Err(failure) = rolled {
+        session.out.say(format!("warning: {}", failure.in_one_line()));
+    }
+    // This apply has changed the base. After another one, the old base gets the write refused.
+    let script = rollout::script_of(&status, &planner.project);
+    if Some(script.failed.map_or(script.version, |failed| failed.version)) == sent.index {
+        plan.reply.base = planner.request(session).await?.reply.base;
+    }
+    let Planner { project, draft, intent, .. } = planner;
+    let mut agreed = Vec::new();
+    let mut kept = Vec::new();
+    for held in held {
+        session.out.say(describe(&held));
+        if intent.overwrites || Consent::new(intent.caller, session.out).accepts(&concern).await? {
+            agreed.push(held.path);
+        } else {
+            kept.push(held.path);
+        }
+    }
+    let refusal = Failure::negative(format!(
+        "your changes in {} have not reached the services",
+        plain(&kept.join(", "))
+    ))
+    .hint(
+        "`disco apply --overwrite` replaces their files; to keep them, first fetch them with \
+         `disco cp`, or undo your change",
+    );
+    if agreed.is_empty() {
+        return Err(refusal);
+    }
+    let before =
+        session.client.status(false).await.map_err(|e| e.failure("cannot replace the files"))?;
+    if rollout::script_of(&before, project).version != script.version {
+        return Err(stale(project));
+    }
+    let newest_volume = before.volumes.iter().map(|volume| volume.number).max().unwrap_or(0);
+    let consent = OverwriteConsent { id: u64::from_le_bytes(random_bytes()), newest_volume };
+    draft.files.overwrite.extend(agreed.into_iter().map(|path| (path, consent)));
+    let index = version::send(&mut session.client, project, draft, &plan.reply)
+        .await
+        .map_err(|e| e.failure("cannot replace the files"))?;
+    version::note_seen(&mut session.client, &session.context, session.out, project, None).await;
+    let status = deadline.limit(rollout::until_loaded(&mut session.client, project, index)).await?;
+    let wait = Wait::after_change(project, &before, &status, first.names().cloned().collect());
+    let wait = Wait { version: Some((&*project, index)), ..wait };
+    let progress = Progress::new(session.out);
+    let status = deadline
+        .limit(rollout::until_settled(&mut session.client, &wait, |words| progress.line(words)))
+        .await?;
+    if kept.is_empty() { Ok(status) } else { Err(refusal) }
+}

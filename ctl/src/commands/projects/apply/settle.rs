@@ -1,0 +1,264 @@
+//! Settles the concerns of a plan, and sends that very plan unless the project has changed since.
+
+use super::gather::{CANNOT_RETURN, Planner};
+use crate::{
+    cluster::{
+        client::{CallError, Client},
+        rollout::{scope, script_of},
+        variables, version,
+    },
+    commands::{
+        projects::{deploy, history, selection},
+        session::ClusterSession,
+    },
+    provider,
+    review::{Caller, Command, Plan, guards, review},
+    terminal::{
+        message::{ErrorCode, Failure},
+        out::Out,
+    },
+};
+use disco_model::{
+    projects::{project::ProjectName, scope::PullPolicy, variables::StoredVariables},
+    refusal::RefusalReason,
+};
+use proto::v1::{self, project_write::Change};
+
+pub const CANNOT: &str = "cannot apply";
+/// Of commands that start together, one wins each round.
+const ATTEMPTS_MAX: u32 = 20;
+
+/// Repeats an attempt whose plan has become stale. It must read the folder anew, because the
+/// variables and the orphans depend on the version in force.
+pub async fn until_current<T>(
+    out: Out,
+    mut attempt: impl AsyncFnMut() -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let mut attempts = 1;
+    loop {
+        match Box::pin(attempt()).await {
+            Err(failure) if failure.is_stale_plan() && attempts < ATTEMPTS_MAX => attempts += 1,
+            outcome => return outcome,
+        }
+        out.say("the project has changed meanwhile; planning again");
+    }
+}
+
+/// A plan to which the caller has agreed. Nothing else can be sent.
+pub struct Settled {
+    planner: Planner,
+    plan: Plan,
+}
+
+pub struct Sent {
+    pub planner: Planner,
+    pub plan: Plan,
+    /// Of the write. `None`: no version was stored.
+    pub index: Option<u64>,
+    /// This is a commit, and the version in force was that of one which has not been deployed.
+    pub(super) follows_attempt: bool,
+}
+
+impl Planner {
+    pub async fn settle(self, session: &mut ClusterSession) -> Result<Settled, Failure> {
+        let declined = match self.intent.command {
+            Command::Rollback => "nothing was changed",
+            _ => "nothing was applied",
+        };
+        self.try_settle(session).await?.ok_or_else(|| Failure::negative(declined))
+    }
+
+    /// `None`: the caller does not agree.
+    pub async fn try_settle(
+        mut self,
+        session: &mut ClusterSession,
+    ) -> Result<Option<Settled>, Failure> {
+        let mut first_base = None;
+        loop {
+            let plan = Box::pin(self.gather(session)).await?;
+            let stores = !plan.stores_nothing(&self.intent);
+            if *first_base.get_or_insert(plan.reply.base) != plan.reply.base && stores {
+                return Err(stale(&self.project));
+            }
+            // A build may have taken minutes.
+            if stores && !plan.reply.local_images.is_empty() {
+                self.check_current(session).await?;
+            }
+            let concerns = review(&plan, &self.draft, &self.intent);
+            self.consent.check(&concerns)?;
+            if self.keeps_a_tag(session.out, &plan).await? {
+                self.intent.skips_builds |= !plan.awaits_build;
+                continue;
+            }
+            if stores && plan.lines.is_empty() && plan.reply.error.is_empty() && !plan.awaits_build
+            {
+                match self.intent.command {
+                    Command::Bootstrap | Command::FirstBootstrap => {}
+                    Command::Rollback => session.out.say("the declarations stay the same"),
+                    _ if self.intent.skips_reload => session.out.say("nothing to change"),
+                    _ => session.out.say("nothing to change; loading the script again"),
+                }
+            }
+            if !self.consent.settle(concerns, &guards::question(&plan, &self.intent)).await? {
+                return Ok(None);
+            }
+            if !plan.awaits_build {
+                return Ok(Some(Settled { planner: self, plan }));
+            }
+        }
+    }
+
+    /// Returns whether the person has turned a newer image down.
+    async fn keeps_a_tag(&mut self, out: Out, plan: &Plan) -> Result<bool, Failure> {
+        for (tag, concern) in guards::moved_tags(plan, &self.intent) {
+            let policies = &mut self.draft.scope.pull_policies;
+            if policies.get(&tag) != Some(&PullPolicy::Never)
+                && !self.consent.accepts(&concern).await?
+            {
+                out.say(
+                    "it stays as it is; with `pull_policy: missing`, only `disco pull` moves it",
+                );
+                policies.insert(tag, PullPolicy::Never);
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Fails if the project has changed since the draft was read. The leader checks only from the
+    /// last plan on, and that of an earlier release not at all.
+    pub async fn check_current(&mut self, session: &mut ClusterSession) -> Result<(), Failure> {
+        let project = &self.project;
+        let outline = |status: &v1::Status| {
+            let services = scope::declared(status, project).map(|it| (it.name.clone(), it.stopped));
+            let script = script_of(status, project);
+            (script.number.map_or(script.version, u64::from), Vec::from_iter(services))
+        };
+        let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+        if outline(&status) != outline(&self.before) {
+            return Err(stale(&self.project));
+        }
+        // A step may follow another one, with the same modules.
+        if self.draft.modules.has_stacks && !self.intent.is_step {
+            let comparable = |mut stored: StoredVariables| {
+                stored.by_hand.retain(|name, _| !name.starts_with("registry/"));
+                // It has the time of the last write to the cluster.
+                stored.comparison = None;
+                stored
+            };
+            let stored = variables::stored(&mut session.client, project).await;
+            let stored = stored.map_err(|e| e.failure(CANNOT))?.unwrap_or_default();
+            if comparable(stored) != comparable(self.draft.modules.known.cluster.clone()) {
+                return Err(stale(&self.project));
+            }
+        }
+        self.before = status;
+        Ok(())
+    }
+}
+
+impl Settled {
+    pub fn plan(&self) -> &Plan {
+        &self.plan
+    }
+
+    /// Removes these services, so that the version makes them anew.
+    pub async fn without(
+        mut self,
+        session: &mut ClusterSession,
+        names: &[String],
+    ) -> Result<Settled, Failure> {
+        if names.is_empty() {
+            return Ok(self);
+        }
+        self.planner.check_current(session).await?;
+        selection::change(session, names, Change::ServicesRemove).await?;
+        self.planner.before.services.retain(|service| !names.contains(&service.name));
+        self.plan.reply.base = self.planner.request(session).await?.reply.base;
+        Ok(self)
+    }
+
+    pub async fn send(self, session: &mut ClusterSession) -> Result<Sent, Failure> {
+        let Settled { mut planner, plan } = self;
+        std::mem::take(&mut planner.files)
+            .send(&mut session.client, session.out, &planner.project)
+            .await?;
+        if plan.stores_nothing(&planner.intent) {
+            return Ok(Sent { planner, plan, index: None, follows_attempt: false });
+        }
+        planner.check_current(session).await?;
+        let Planner { project, draft, intent, before, .. } = &planner;
+        let ClusterSession { client, context, out } = session;
+        let follows_attempt =
+            intent.caller == Caller::Commit && has_open_attempt(client, project, before).await?;
+        match provider::make_bucket(context, *out, plan.changes()) {
+            // The bucket of an earlier version usually exists, and the role keeps its permission.
+            Err(failure) if intent.command == Command::Rollback => {
+                out.say(format!("warning: {}", failure.in_one_line()))
+            }
+            made => made?,
+        }
+        if let Some(disks) = plan.disks {
+            provider::permit_disks(context, *out, disks);
+        }
+        let index = if intent.command == Command::Rollback {
+            let back = match intent.returns_to {
+                Some(version) => Change::ReturnTo(v1::ReturnTo { version, base: plan.reply.base }),
+                None => Change::ModulesRollback(v1::ModulesRollback {}),
+            };
+            client.change(project, back).await.map_err(|e| e.failure(CANNOT_RETURN))?.index
+        } else if intent.skips_reload
+            && let Some(index) = version::repeated(
+                client,
+                project,
+                &draft.modules,
+                &plan.reply,
+                &script_of(before, project),
+            )
+            .await
+        {
+            index
+        } else {
+            version::send(client, project, draft, &plan.reply).await.map_err(not_stored)?
+        };
+        if intent.command != Command::Rollback {
+            session.note_pushed(draft);
+        }
+        version::note_seen(&mut session.client, &session.context, session.out, project, None).await;
+        Ok(Sent { planner, plan, index: Some(index), follows_attempt })
+    }
+}
+
+async fn has_open_attempt(
+    client: &mut Client,
+    project: &ProjectName,
+    status: &v1::Status,
+) -> Result<bool, Failure> {
+    let Some(number) = script_of(status, project).number else { return Ok(false) };
+    let deploy =
+        deploy::requests::read(client, project, false).await.map_err(|e| e.failure(CANNOT))?;
+    let versions = history::read(client, project, false).await?;
+    let commit = versions
+        .into_iter()
+        .find(|version| version.number == number)
+        .and_then(|version| version.commit);
+    Ok(commit.is_some() && commit != deploy.deployed)
+}
+
+fn not_stored(error: CallError) -> Failure {
+    let is_open = error.is_unanswered();
+    let failure = error.failure(CANNOT);
+    if is_open {
+        failure.because(
+            "the cluster may have got this version nevertheless; `disco history` shows that",
+        )
+    } else {
+        failure
+    }
+}
+
+pub fn stale(project: &ProjectName) -> Failure {
+    let reason = RefusalReason::StalePlan { project: project.to_string() };
+    let code = ErrorCode { reason: Some(reason.coded()), ..ErrorCode::own("stale") };
+    Failure::negative(CANNOT).because(reason.to_string()).coded(code)
+}

@@ -1,0 +1,268 @@
+//! Waits until the services of a version that was sent are running, and says the result.
+
+use super::{
+    gather::Planner,
+    overwritten_files,
+    settle::{CANNOT, Sent},
+};
+use crate::{
+    cluster::rollout::{self, Deadline, Wait, scope},
+    commands::{cluster::backup_file, projects::selection, session::ClusterSession},
+    provider,
+    render::json,
+    review::{Caller, Command},
+    terminal::{message::Failure, out::Out, progress::Progress},
+};
+use disco_model::{
+    base::codec,
+    problem::Problem,
+    projects::{builds::PlannedBuilds, plan_line::PlannedChange, project::ProjectName},
+};
+use proto::v1::{self, project_write::Change};
+
+#[derive(Default)]
+pub struct WaitOptions {
+    pub skips: bool,
+    /// The command waits for these services and for those that they need, beside what it changes.
+    /// `None`: for all that the draft concerns.
+    pub named: Option<Vec<String>>,
+    /// Whether failed services that this apply leaves unchanged get one more attempt.
+    pub retries: bool,
+    pub deadline: Deadline,
+}
+
+impl Sent {
+    pub async fn wait(
+        &mut self,
+        session: &mut ClusterSession,
+        options: &mut WaitOptions,
+    ) -> Result<(), Failure> {
+        let intent = self.planner.intent;
+        let summary = self.planner.draft.modules.summary();
+        let (loaded, mut words) = match (intent.command, intent.returns_to) {
+            (Command::Rollback, Some(number)) => {
+                (format!("version {number} again"), format!("version {number} is in force again"))
+            }
+            (Command::Rollback, None) => {
+                ("the previous modules".into(), "the previous modules are in force again".into())
+            }
+            _ if options.skips => (summary.clone(), format!("sent {summary} to the cluster")),
+            _ => (summary, "applied".into()),
+        };
+        // A failed plan has no list of open ports.
+        if options.skips && self.plan.reply.error.is_empty() {
+            retry_ports(session, &self.planner, &self.planner.before).await?;
+            provider::change_ports(
+                &session.context,
+                session.out,
+                self.plan.reply.open_ports.as_ref(),
+            );
+            provider::repair_or_warning(&session.context, session.out);
+        } else if !options.skips {
+            let status = Box::pin(self.until_running(session, options, &loaded)).await?;
+            if intent.command == Command::Rollback {
+                words += &rollout::restored::exceptions(&status, &self.planner.project);
+            }
+        }
+        if intent.is_step {
+            return Ok(());
+        }
+        if session.out.json {
+            let changes = Vec::from_iter(self.plan.shown().iter().map(json::planned));
+            return session
+                .out
+                .document(&serde_json::json!({ "index": self.index, "changes": changes }));
+        }
+        session.out.say(words);
+        Ok(())
+    }
+
+    async fn until_running(
+        &mut self,
+        session: &mut ClusterSession,
+        options: &mut WaitOptions,
+        loaded: &str,
+    ) -> Result<v1::Status, Failure> {
+        let project = &self.planner.project.clone();
+        let progress = Progress::new(session.out);
+        let tell = |words: &str| progress.line(words);
+        let Some(mut index) = self.index else {
+            let wait = self.awaited(options, &self.planner.before);
+            let settled = rollout::until_settled(&mut session.client, &wait, tell);
+            return options.deadline.limit(settled).await;
+        };
+        let is_rollback = self.planner.intent.command == Command::Rollback;
+        if is_rollback {
+            let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+            index = rollout::script_of(&status, project).version;
+        }
+        let status = options
+            .deadline
+            .limit(rollout::until_loaded(&mut session.client, project, index))
+            .await?;
+        session.remember(&status).await;
+        progress.line(format!("loaded {loaded}"));
+        provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
+        retry_ports(session, &self.planner, &status).await?;
+        if !is_rollback && self.names_place() {
+            backup_file::offer_passphrase(&mut session.client, session.out).await;
+        }
+        let wait = Wait { version: Some((project, index)), ..self.awaited(options, &status) };
+        let deadline = &mut options.deadline;
+        let rolled = deadline.limit(rollout::until_settled(&mut session.client, &wait, tell)).await;
+        // Repair the provider's resources after the rollout, even if that has failed.
+        provider::repair_or_warning(&session.context, session.out);
+        let status = match &rolled {
+            Ok(status) => status.clone(),
+            Err(failure) => {
+                let status =
+                    async { session.client.status(false).await.map_err(|e| e.failure(CANNOT)) };
+                deadline.limit(status).await.map_err(|_| failure.clone())?
+            }
+        };
+        if rollout::script_of(&status, project).failed.is_some() {
+            provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
+        }
+        let status =
+            overwritten_files::settle(session, self, status, rolled, &wait, deadline).await?;
+        warn_of_the_rest(session.out, project, &status);
+        if !is_rollback {
+            deadline.limit(until_removed(session, project, &self.planner.before, &status)).await?;
+        }
+        Ok(status)
+    }
+
+    /// Whether an administrator changes where backups go.
+    fn names_place(&self) -> bool {
+        let builds = codec::decode::<PlannedBuilds>(&self.plan.reply.node_builds);
+        builds.is_ok_and(|builds| builds.is_admin)
+            && self.plan.changes().any(|it| matches!(it, PlannedChange::CopiesChanged { .. }))
+    }
+
+    /// `status`: with the new version in force.
+    fn awaited(&self, options: &WaitOptions, status: &v1::Status) -> Wait<'static> {
+        let Planner { project, draft, intent, before, .. } = &self.planner;
+        let mut names = match &options.named {
+            _ if intent.caller == Caller::Commit => {
+                unfinished(project, before, self.follows_attempt)
+            }
+            Some(named) => {
+                let named: Vec<String> = named.iter().map(|name| project.full_name(name)).collect();
+                scope::with_needed(status, &named)
+            }
+            None => scope::of_project(status, project),
+        };
+        names.retain(|name| draft.concerns(&project.short_name(name)));
+        let mut wait = Wait::after_change(project, before, status, names.clone());
+        if options.named.is_some() && status.knows_conditions {
+            let is_optional =
+                |name: &&String| draft.concerns(&project.short_name(name)) && !names.contains(name);
+            wait.optional = wait.changed.iter().filter(is_optional).cloned().collect();
+        }
+        Wait { retries: options.retries, ..wait }
+    }
+}
+
+/// Waits for the end of the services that the project has lost between the two statuses.
+async fn until_removed(
+    session: &mut ClusterSession,
+    project: &ProjectName,
+    before: &v1::Status,
+    status: &v1::Status,
+) -> Result<(), Failure> {
+    let ending = scope::declared(before, project)
+        .filter(|service| status.ending_services.contains(&service.name));
+    let removed = v1::Status { services: ending.cloned().collect(), ..Default::default() };
+    if removed.services.is_empty() {
+        return Ok(());
+    }
+    let left = |status: &v1::Status| {
+        selection::ending_tasks(status, |name| scope::find(&removed, name).is_some())
+    };
+    selection::until_ended(session, &removed, left).await
+}
+
+/// What a commit answers for beside its changes: what a commit that has failed or was cut short has
+/// left behind. Any other service that was broken before is not its fault.
+fn unfinished(project: &ProjectName, before: &v1::Status, follows_attempt: bool) -> Vec<String> {
+    let in_force = rollout::script_of(before, project).number;
+    // After an undo, a service may have stayed at the failed version.
+    let unproven = scope::declared(before, project).filter(|service| {
+        !service.has_worked && (follows_attempt || service.project_version != in_force)
+    });
+    unproven.map(|service| service.name.clone()).collect()
+}
+
+/// Names the project's troubles that have not made the command fail.
+fn warn_of_the_rest(out: Out, project: &ProjectName, status: &v1::Status) {
+    crate::cluster::mirrors::warn_of_postponed(out, status, |name| project.owns(name));
+    for problem in ports_in_use(project, status) {
+        out.say(format!("warning: {problem}"));
+    }
+    let troubled =
+        scope::declared(status, project).filter(|service| service.condition().trouble().is_some());
+    let names: Vec<&str> = troubled.map(|service| service.name.as_str()).collect();
+    if !names.is_empty() {
+        let names = names.join(", ");
+        out.say(format!(
+            "warning: other services do not run as declared: {names}; see `disco status`"
+        ));
+    }
+}
+
+fn ports_in_use(project: &ProjectName, status: &v1::Status) -> impl Iterator<Item = Problem> {
+    let problems = status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
+    problems.filter(
+        |problem| matches!(problem, Problem::PortInUse { service, .. } if project.owns(service)),
+    )
+}
+
+/// A node that has found a public port in use tries it again only when a person asks.
+async fn retry_ports(
+    session: &mut ClusterSession,
+    planner: &Planner,
+    status: &v1::Status,
+) -> Result<(), Failure> {
+    let Planner { project, intent, .. } = planner;
+    if intent.caller != Caller::Commit && ports_in_use(project, status).next().is_some() {
+        session
+            .out
+            .say("trying the public ports again that were in use; `disco status` shows the result");
+        session
+            .client
+            .change(project, Change::PortsRetry(v1::Done {}))
+            .await
+            .map_err(|e| e.failure(CANNOT))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::render::samples;
+
+    #[test]
+    fn a_commit_answers_for_what_it_changes_and_for_what_a_failed_one_has_left() {
+        let project = ProjectName::FIRST;
+        let service = |name, has_worked| v1::Service {
+            has_worked,
+            project_version: None,
+            ..samples::service(name, 1, "stopped", &[])
+        };
+        let services = vec![
+            service("web", false),
+            service("broke", true),
+            service("never", false),
+            service("other/web", false),
+        ];
+        let before = v1::Status { services, ..samples::status() };
+        let mut status = before.clone();
+        status.services[0].version += 1;
+        let wait =
+            Wait::after_change(&project, &before, &status, unfinished(&project, &before, true));
+        assert_eq!(wait.changed, ["web"]);
+        assert_eq!(wait.unchanged, ["never"]);
+        assert!(unfinished(&project, &before, false).is_empty());
+    }
+}

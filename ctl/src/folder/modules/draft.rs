@@ -1,0 +1,123 @@
+//! A version before it is sent: what the folder has, what the command has chosen of it, and what
+//! was packed for it.
+
+use super::Modules;
+use crate::compose::{ServiceImage, script::OPTIONS_OF_KIND_10};
+use disco_model::{
+    projects::{
+        project::ProjectName,
+        scope::{self, VersionScope},
+    },
+    volumes::local_files::{FileList, LIST},
+};
+use proto::v1;
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Clone, Default)]
+pub struct Draft {
+    pub modules: Modules,
+    pub scope: VersionScope,
+    pub files: FileList,
+    /// The stacks to which `TakenOver::lay_over` has been applied.
+    pub taken_over: BTreeSet<String>,
+}
+
+impl Draft {
+    pub fn new(modules: Modules) -> Draft {
+        Draft { scope: modules.file_scope.clone(), modules, ..Draft::default() }
+    }
+
+    /// All other services stay as they are. `with_dependencies`: the choice includes the services
+    /// that these wait for.
+    pub fn choose(&mut self, names: impl IntoIterator<Item = String>, with_dependencies: bool) {
+        let mut open = Vec::from_iter(names);
+        let mut chosen = BTreeSet::new();
+        while let Some(name) = open.pop() {
+            if let Some(needs) = self.modules.needs.get(&name)
+                && !chosen.contains(&name)
+            {
+                let after = needs
+                    .after
+                    .iter()
+                    .filter(|other| with_dependencies && self.modules.needs.contains_key(*other));
+                open.extend(after.chain(&needs.mounts_of).cloned());
+            }
+            chosen.insert(name);
+        }
+        self.scope.only = chosen;
+        self.scope.ignores_order = !with_dependencies;
+    }
+
+    /// Whether it is about this service of the project.
+    pub fn concerns(&self, service: &str) -> bool {
+        if self.scope.only.is_empty() {
+            !self.scope.stay.contains(service)
+        } else {
+            self.scope.only.contains(service)
+        }
+    }
+
+    /// Those of the services that it starts.
+    pub fn concerned_images(&self) -> impl Iterator<Item = &ServiceImage> {
+        self.modules.images().filter(|one| {
+            self.modules.needs.contains_key(&one.service) && self.concerns(&one.service)
+        })
+    }
+
+    /// Whether the service runs what a `build` makes.
+    pub fn is_built(&self, service: &str) -> bool {
+        self.modules.needs.get(service).is_some_and(|needs| needs.builds)
+            && !self.scope.published.contains_key(service)
+    }
+
+    /// See `Stack::unprotected`.
+    pub fn unprotected(&self) -> impl Iterator<Item = &(String, String)> {
+        self.modules.unprotected.iter().filter(|(service, _)| self.concerns(service))
+    }
+
+    /// Those of the chosen services.
+    pub fn secrets(&self) -> BTreeMap<String, Vec<u8>> {
+        let needs = || self.scope.only.iter().filter_map(|name| self.modules.needs.get(name));
+        let mut secrets = self.modules.secrets.clone();
+        if !self.scope.only.is_empty() {
+            secrets.retain(|name, _| needs().any(|needs| needs.secrets.contains(name)));
+        }
+        secrets
+    }
+
+    /// Whether an earlier release would skip a part of the Compose files.
+    pub fn needs_kind_10(&self) -> bool {
+        let mut services = self.modules.stacks.iter().flat_map(|stack| &stack.services);
+        self.concerned_images().any(|image| image.policy.is_some())
+            || !self.scope.published.is_empty()
+            || services
+                .any(|(_, options)| OPTIONS_OF_KIND_10.iter().any(|it| options.contains_key(*it)))
+    }
+
+    /// See `ModuleSet::variables`.
+    pub fn manifest(&self) -> String {
+        let Modules { known, variables, .. } = &self.modules;
+        let secrets = self.secrets();
+        let is_sent = |name: &String| secrets.contains_key(name);
+        let manifest = known.next_manifest(variables, self.scope.only.is_empty(), is_sent);
+        serde_json::json!(manifest).to_string()
+    }
+
+    /// The scope and the list of files travel as modules, which every release stores.
+    pub fn request(&self, project: &ProjectName) -> v1::PlanRequest {
+        let secret = |(name, value): (String, Vec<u8>)| v1::StackSecret {
+            stack: self.modules.secret_owners.get(&name).cloned().unwrap_or_default(),
+            composition: self.modules.composition(&name).unwrap_or_default(),
+            name,
+            value,
+        };
+        let added = [(scope::MODULE.into(), self.scope.text()), (LIST.into(), self.files.text())];
+        let added = added.into_iter().filter(|(_, text)| !text.is_empty());
+        v1::PlanRequest {
+            files: self.modules.texts.clone().into_iter().chain(added).collect(),
+            secrets: self.secrets().into_iter().map(secret).collect(),
+            project: project.name().to_owned(),
+            ..Default::default()
+        }
+    }
+}

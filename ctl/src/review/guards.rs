@@ -1,0 +1,222 @@
+//! Every guard of a plan, once. These functions do no I/O.
+
+use super::{
+    concern::{Caller, Command, Concern, Guard, Message},
+    plan::{Intent, Limit, Plan},
+};
+use crate::{
+    folder::modules::{DO_WITHOUT, Draft, Modules},
+    render::plan::{service, summary},
+    terminal::message::Failure,
+};
+use disco_model::projects::plan_line::PlannedChange;
+use proto::wire::to_proto::planned;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
+    let mut concerns = Vec::from_iter(failed_script(plan, draft, intent));
+    let mut add = |guard: Guard, message| concerns.extend(guard.concern(intent.command, message));
+    if let Some(failure) = &plan.second_writer {
+        add(Guard::SecondWriter, Message::Failure(failure.clone()));
+    }
+    for (name, why) in draft.unprotected() {
+        let mut added = plan.lines.iter().filter(|line| line.shown.sign == "+");
+        // A service that runs already is no safer for a refusal.
+        if intent.command == Command::Run
+            || added.any(|line| service(&line.shown).as_ref() == Some(name))
+        {
+            add(Guard::Unprotected, Message::Failure(unprotected(name, why)));
+        } else {
+            add(Guard::Notice, Message::Warning(why.clone()));
+        }
+    }
+    if plan.awaits_build {
+        add(Guard::NodeBuild, Message::Implied("a node builds an image, as root"));
+    }
+    for line in &plan.shared_folders {
+        add(Guard::Notice, Message::Line(line.clone()));
+    }
+    if plan.stores_nothing(intent) {
+        return concerns;
+    }
+
+    for line in &plan.lines {
+        add(line.guard(intent, plan.is_remote), Message::Line(line.shown.clone()));
+    }
+    if let Some(failure) = plan.changes().find_map(|change| side_effect(change, intent.limit?)) {
+        add(Guard::SideEffect, Message::Failure(failure));
+    }
+    for warning in &plan.reply.warnings {
+        add(Guard::Notice, Message::Warning(warning.clone()));
+    }
+    let drift = plan.drift.iter().map(|what| PlannedChange::Drift { what: what.clone() });
+    for remark in plan.price.clone().into_iter().chain(reads(&draft.modules)).chain(drift) {
+        add(Guard::Notice, Message::Remark(planned(&remark)));
+    }
+    let secrets = Vec::from_iter(draft.secrets().into_keys()).join(", ");
+    if !plan.reply.knows_versions && !secrets.is_empty() {
+        let text = format!(
+            "this sets the secrets of the Compose files: {secrets}; a service restarts if one of \
+             its secrets changes"
+        );
+        // Otherwise the lines decide whether there is a question.
+        let guard = if plan.lines.is_empty() { Guard::SecretsNotCompared } else { Guard::Notice };
+        add(guard, Message::Warning(text));
+    }
+    if plan.is_remote && !plan.opened_ports.is_empty() {
+        let text = format!("this opens {} to everybody", plan.opened_ports.join(", "));
+        add(Guard::PublicPort, Message::Warning(text));
+    }
+    for name in &draft.modules.variables.emptied {
+        let text =
+            format!("the empty line `{name}=` clears the stored value; without it, that stays");
+        add(Guard::VariableCleared, Message::Warning(text));
+    }
+    if let Some(unseen) = &plan.unseen {
+        add(Guard::UnseenVersion, Message::Warning(unseen.clone()));
+    }
+    add(Guard::Rollback, Message::Implied("an earlier version comes into force"));
+    concerns
+}
+
+/// The one question for the concerns of [`review`].
+pub fn question(plan: &Plan, intent: &Intent) -> String {
+    let what = match (plan.lines.is_empty(), plan.awaits_build) {
+        (true, true) => "the new image".to_owned(),
+        (true, false) => "this folder".to_owned(),
+        (false, _) => summary(&plan.shown()),
+    };
+    match (intent.command, intent.returns_to) {
+        (Command::Rollback, Some(number)) => format!("Return to version {number}?"),
+        (Command::Rollback, None) => "Return to the previous modules?".to_owned(),
+        (Command::Bootstrap, _) => format!("Also apply cluster.js: {what}?"),
+        (Command::Run | Command::Build, _) => "Build on a node?".to_owned(),
+        _ if plan.awaits_build => format!("Build on a node, and apply {what}?"),
+        _ => format!("Apply {what}?"),
+    }
+}
+
+pub fn failed_script(plan: &Plan, draft: &Draft, intent: &Intent) -> Option<Concern> {
+    if plan.reply.error.is_empty() {
+        return None;
+    }
+    let what = match intent.command {
+        Command::Rollback => "cannot find out what would change",
+        _ => "the script failed",
+    };
+    // An earlier release does not know the options into which Compose files are turned.
+    let hint = if draft.modules.has_stacks && !plan.reply.knows_compose {
+        "Compose files need the cluster on this release: run `disco upgrade`"
+    } else {
+        "nothing was changed"
+    };
+    let failure = Failure::negative(what).because(&plan.reply.error).hint(hint);
+    Guard::ScriptFailed.concern(intent.command, Message::Failure(failure))
+}
+
+/// For a command that starts each service of the draft anew, before it has a plan.
+pub fn check_protections(draft: &Draft) -> Result<(), Failure> {
+    draft.unprotected().next().map_or(Ok(()), |(name, why)| Err(unprotected(name, why)))
+}
+
+fn unprotected(service: &str, why: &str) -> Failure {
+    let what = format!("service `{service}` would run without a protection that it asks for");
+    Failure::negative(what).because(why).hint(DO_WITHOUT)
+}
+
+/// A new service may share an edited variable or mount with one that exists. A version also carries
+/// the folder's options for the cluster, and `--yes` lets a renamed service replace the old one.
+fn side_effect(change: &PlannedChange, limit: Limit) -> Option<Failure> {
+    use PlannedChange::*;
+    let restart = |service: &str| {
+        Failure::negative(format!(
+            "nothing was applied: the new services would change {service} too"
+        ))
+    };
+    let failure = match (limit, change) {
+        (Limit::NoBucket, BucketAdded { bucket }) => {
+            Failure::negative(format!("cluster.js adds bucket {bucket}"))
+        }
+        (Limit::NoBucket, _) => return None,
+        (_, ServiceChanged { service, options, .. }) if !options.is_empty() => restart(service),
+        (_, SecretsChanged { restarts, .. }) => restart(restarts.last()?),
+        (
+            Limit::OnlyNewServices,
+            ServiceRemoved { .. }
+            | VolumeShared { .. }
+            | VolumeResized { restarts: true, .. }
+            | ClusterChanged { .. }
+            | CopiesChanged { .. }
+            | KeyChanged { .. },
+        ) => Failure::negative("nothing was applied: more than new services would change")
+            .because(format!("{} {}  {}", change.sign(), change.subject(), change.detail())),
+        _ => return None,
+    };
+    Some(failure.hint(match limit {
+        Limit::NoRestarts => "leave out --no-recreate; `disco plan` shows the changes",
+        Limit::OnlyNewServices => {
+            "`disco up` deploys the folder; `disco run --no-deps` starts nothing else"
+        }
+        Limit::NoBucket => "`disco apply` shows and makes it",
+    }))
+}
+
+/// What the modules take from outside of the project folder.
+fn reads(modules: &Modules) -> impl Iterator<Item = PlannedChange> {
+    let variables = Vec::from_iter(modules.shell_variables.iter().cloned());
+    let shell = (!variables.is_empty()).then_some(PlannedChange::ShellRead { variables });
+    let files = modules.outside_files.iter().map(|path| path.display().to_string());
+    let files = files.map(|path| PlannedChange::FileRead { path });
+    shell.into_iter().chain(modules.variables.notes()).chain(files)
+}
+
+/// By the tag. A new image may migrate data for good. After a no, the rest is applied without it.
+pub fn moved_tags(plan: &Plan, intent: &Intent) -> Vec<(String, Concern)> {
+    let mut users = BTreeMap::<&String, BTreeSet<&str>>::new();
+    for (service, tag) in &plan.reply.moved_tags {
+        users.entry(tag).or_default().insert(service);
+    }
+    let concerns = users.into_iter().filter_map(|(tag, services)| {
+        let services = Vec::from_iter(services).join(" and ");
+        let text = format!("{tag} is a newer image now. Run it on the data of {services}?");
+        Some((tag.clone(), Guard::TagMoved.concern(intent.command, Message::Question(text))?))
+    });
+    if intent.asks_about_tags { concerns.collect() } else { Vec::new() }
+}
+
+/// `--yes` does not answer it: a script may have a personal login, or one that ends in an hour.
+pub fn login(registry: &str, user: &str, intent: &Intent) -> Option<Concern> {
+    let text = format!(
+        "An image of {registry} cannot be read. Give the cluster your `docker login` as {user}?"
+    );
+    Guard::RegistryLogin.concern(intent.command, Message::Question(text))
+}
+
+/// A commit only warns, because its failure would take it back.
+pub fn overwritten_files(intent: &Intent) -> Option<Concern> {
+    if intent.caller == Caller::Commit {
+        return None;
+    }
+    let text = "Give up the service's version of these files?".to_owned();
+    Guard::FilesOverwritten.concern(intent.command, Message::Question(text))
+}
+
+/// `older_images`: the services whose data may be newer than their image.
+pub fn restore(older_images: &[String], sets_dns: bool) -> Vec<Concern> {
+    let mut concerns = Vec::new();
+    let mut add = |guard: Guard, message| concerns.extend(guard.concern(Command::Restore, message));
+    if !older_images.is_empty() {
+        let text = format!(
+            "The data of {} may be of a newer image than this backup has, and an older image can \
+             damage it. Start the backup's images on it?",
+            older_images.join(", ")
+        );
+        add(Guard::OlderImage, Message::Question(text));
+    }
+    if sets_dns {
+        let text = "the new cluster at once points the DNS records of all public names to itself";
+        add(Guard::Notice, Message::Warning(text.to_owned()));
+    }
+    add(Guard::Restore, Message::Implied("a new cluster gets all data"));
+    concerns
+}

@@ -1,0 +1,128 @@
+//! What the guards decide on: what the command wants, and what that would change.
+
+use super::concern::{Caller, Command, Guard};
+use crate::terminal::message::Failure;
+use disco_model::projects::plan_line::PlannedChange;
+use proto::v1;
+
+#[derive(Clone, Copy, Default)]
+pub struct Intent {
+    pub command: Command,
+    pub caller: Caller,
+    /// Nothing is built or sent.
+    pub is_dry_run: bool,
+    /// It is a step of another command: it prints no document, and stores no version that changes
+    /// nothing.
+    pub is_step: bool,
+    /// The script is not loaded again if nothing has changed.
+    pub skips_reload: bool,
+    /// `--no-build`: services run the builds that the cluster has.
+    pub skips_builds: bool,
+    pub asks_about_tags: bool,
+    pub removes_orphans: bool,
+    pub overwrites: bool,
+    pub limit: Option<Limit>,
+    /// The version of a rollback. `None`: the cluster has no history.
+    pub returns_to: Option<u32>,
+}
+
+impl Intent {
+    pub fn new(command: Command, caller: Caller) -> Intent {
+        Intent { command, caller, ..Intent::default() }
+    }
+}
+
+/// What a command has promised to leave alone.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Limit {
+    NoRestarts,
+    OnlyNewServices,
+    NoBucket,
+}
+
+#[derive(Default)]
+pub struct Plan {
+    /// It names the base, and the images.
+    pub reply: v1::PlanReply,
+    /// The changes in the cluster and at its provider.
+    pub lines: Vec<Line>,
+    /// What changes by itself afterwards, such as a service's Unix user.
+    pub later: Vec<v1::PlannedChange>,
+    pub price: Option<PlannedChange>,
+    pub shared_folders: Vec<v1::PlannedChange>,
+    pub second_writer: Option<Failure>,
+    pub drift: Vec<String>,
+    /// Set if one of the lines changes the nodes' role.
+    pub disks: Option<v1::WantedDisks>,
+    pub is_remote: bool,
+    pub opened_ports: Vec<String>,
+    /// See `version::unseen`.
+    pub unseen: Option<String>,
+    /// The plan is not complete before a node has built an image, which nobody has allowed yet.
+    pub awaits_build: bool,
+}
+
+impl Plan {
+    pub fn new(mut reply: v1::PlanReply) -> Plan {
+        let later = reply.changes.extract_if(.., |change| change.sign == "!").collect();
+        let lines = reply.changes.iter().map(Line::read).collect();
+        Plan { reply, lines, later, ..Plan::default() }
+    }
+
+    pub fn changes(&self) -> impl Iterator<Item = &PlannedChange> {
+        self.lines.iter().flat_map(|line| &line.change)
+    }
+
+    pub fn shown(&self) -> Vec<v1::PlannedChange> {
+        self.lines.iter().map(|line| line.shown.clone()).collect()
+    }
+
+    pub fn stores_nothing(&self, intent: &Intent) -> bool {
+        matches!(intent.command, Command::Run | Command::Build)
+            || intent.is_step && self.reply.changes.is_empty()
+    }
+}
+
+pub struct Line {
+    pub shown: v1::PlannedChange,
+    /// `None`: the leader's release has no codes, or newer ones.
+    pub change: Option<PlannedChange>,
+}
+
+impl Line {
+    pub fn read(shown: &v1::PlannedChange) -> Line {
+        let change = shown.coded.as_ref().and_then(|coded| PlannedChange::read(&coded.into()));
+        Line { shown: shown.clone(), change }
+    }
+
+    pub fn guard(&self, intent: &Intent, is_remote: bool) -> Guard {
+        use PlannedChange::*;
+        let Some(change) = &self.change else { return Guard::MajorChange };
+        match change {
+            ServiceChanged { lost: Some(_), .. }
+            | ServiceRemoved { lost: Some(_), .. }
+            | VolumeLeft { .. }
+            | VolumeShared { .. } => Guard::DataAtRisk,
+            ServiceRemoved { .. } if intent.removes_orphans => Guard::Update,
+            SecretsChanged { by_hand, .. } if !by_hand.is_empty() => Guard::MajorChange,
+            SecretsChanged { changed, removed, restarts, .. } => {
+                let only_adds = changed.is_empty() && removed.is_empty() && restarts.is_empty();
+                if is_remote && !only_adds { Guard::SecretChanged } else { Guard::Update }
+            }
+            ServiceAdded { .. }
+            | ServiceChanged { .. }
+            | SourceChanged { .. }
+            | KeyAdded { .. }
+            | FilesHeld { .. } => Guard::Update,
+            _ => Guard::MajorChange,
+        }
+    }
+
+    /// The orphan on whose volume this line starts another service.
+    pub fn sharing_orphan(&self) -> Option<String> {
+        match &self.change {
+            Some(PlannedChange::VolumeShared { orphan, .. }) => Some(orphan.clone()),
+            _ => None,
+        }
+    }
+}
