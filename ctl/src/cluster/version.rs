@@ -51,7 +51,7 @@ pub async fn send(
             commit_author,
             commit_subject,
             sender: Vec::new(),
-            variables: Some(draft.manifest()),
+            variables: Some(serde_json::json!(draft.manifest()).to_string()),
             base: planned.base,
             evaluation: planned.evaluation.clone(),
         };
@@ -71,11 +71,14 @@ pub async fn send(
 pub async fn repeated(
     client: &mut Client,
     project: &ProjectName,
-    modules: &Modules,
+    draft: &Draft,
     planned: &v1::PlanReply,
     script: &v1::Project,
 ) -> Option<u64> {
-    if planned.same_as_version != Some(script.version) {
+    let modules = &draft.modules;
+    if planned.same_as_version != Some(script.version)
+        || modules.known.is_changed_by(&draft.manifest())
+    {
         return None;
     }
     let stored = client.look_up(false, project, Query::VersionFiles(script.number?)).await;

@@ -5,7 +5,7 @@ use super::{
     plan::{Intent, Limit, Plan},
 };
 use crate::{
-    folder::modules::{DO_WITHOUT, Draft, Modules},
+    folder::modules::{DO_WITHOUT, Draft},
     render::plan::{service, summary},
     terminal::message::Failure,
 };
@@ -50,7 +50,7 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
         add(Guard::Notice, Message::Warning(warning.clone()));
     }
     let drift = plan.drift.iter().map(|what| PlannedChange::Drift { what: what.clone() });
-    for remark in plan.price.clone().into_iter().chain(reads(&draft.modules)).chain(drift) {
+    for remark in plan.price.clone().into_iter().chain(reads(draft)).chain(drift) {
         add(Guard::Notice, Message::Remark(planned(&remark)));
     }
     let secrets = Vec::from_iter(draft.secrets().into_keys()).join(", ");
@@ -162,12 +162,13 @@ fn side_effect(change: &PlannedChange, limit: Limit) -> Option<Failure> {
 }
 
 /// What the modules take from outside of the project folder.
-fn reads(modules: &Modules) -> impl Iterator<Item = PlannedChange> {
+fn reads(draft: &Draft) -> impl Iterator<Item = PlannedChange> {
+    let modules = &draft.modules;
     let variables = Vec::from_iter(modules.shell_variables.iter().cloned());
     let shell = (!variables.is_empty()).then_some(PlannedChange::ShellRead { variables });
     let files = modules.outside_files.iter().map(|path| path.display().to_string());
     let files = files.map(|path| PlannedChange::FileRead { path });
-    shell.into_iter().chain(modules.variables.notes()).chain(files)
+    shell.into_iter().chain(draft.variables().notes()).chain(files)
 }
 
 /// By the tag. A new image may migrate data for good. After a no, the rest is applied without it.

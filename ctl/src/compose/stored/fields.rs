@@ -2,20 +2,35 @@
 //! value never fills them.
 
 use super::{Ledger, Obstacle};
-use crate::compose::yaml::{Entry, Map, Node, Value};
+use crate::compose::{
+    full_name,
+    yaml::{Entry, Map, Node, Value},
+};
 use disco_script::{SERVICE_OPTIONS, ScalarKind};
 
 /// # Errors
 /// Such a field needs a stored value.
-pub fn check_fields(ledger: &Ledger, top: &Map, started: &[&Entry]) -> Result<(), String> {
+pub fn check_fields(
+    ledger: &Ledger,
+    stack: &str,
+    top: &Map,
+    started: &[&Entry],
+) -> Result<(), String> {
     for section in top.0.iter().filter(|section| section.name != "services") {
-        check(ledger, &section.value, &mut vec![&section.name])?;
+        check(ledger, None, &section.value, &mut vec![&section.name])?;
     }
-    started.iter().try_for_each(|service| check(ledger, &service.value, &mut vec!["services"]))
+    started.iter().try_for_each(|service| {
+        check(ledger, Some(&full_name(stack, &service.name)), &service.value, &mut vec!["services"])
+    })
 }
 
 /// `path` leaves out the name of a service.
-fn check<'a>(ledger: &Ledger, node: &'a Node, path: &mut Vec<&'a str>) -> Result<(), String> {
+fn check<'a>(
+    ledger: &Ledger,
+    service: Option<&str>,
+    node: &'a Node,
+    path: &mut Vec<&'a str>,
+) -> Result<(), String> {
     if let [field] | ["services", field] = path[..]
         && field.starts_with("x-")
         && field != "x-disco"
@@ -24,11 +39,13 @@ fn check<'a>(ledger: &Ledger, node: &'a Node, path: &mut Vec<&'a str>) -> Result
     }
     match &node.value {
         Value::Null => {}
-        Value::List(items) => items.iter().try_for_each(|item| check(ledger, item, path))?,
+        Value::List(items) => {
+            items.iter().try_for_each(|item| check(ledger, service, item, path))?
+        }
         Value::Map(map) => {
             for entry in &map.0 {
                 path.push(&entry.name);
-                check(ledger, &entry.value, path)?;
+                check(ledger, service, &entry.value, path)?;
                 path.pop();
             }
         }
@@ -44,6 +61,9 @@ fn check<'a>(ledger: &Ledger, node: &'a Node, path: &mut Vec<&'a str>) -> Result
             let unset = text.unset.iter().map(|unset| &unset.variable);
             for name in text.private.iter().map(|part| &part.variable).chain(unset) {
                 ledger.note(name, Obstacle::NoSecret);
+                if let Some(service) = service {
+                    ledger.note_shown(name, service);
+                }
             }
         }
     }

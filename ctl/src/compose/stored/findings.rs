@@ -13,12 +13,14 @@ pub struct Findings {
     pub removed: Vec<Entry>,
     pub verdicts: BTreeSet<(String, Verdict)>,
     pub unreached: BTreeSet<(String, Obstacle)>,
+    /// Each variable in a field that takes no secret, with the service that has the field.
+    pub shown_in: BTreeSet<(String, String)>,
     /// For `Memory::digests`.
     pub digests: BTreeSet<(String, String)>,
     /// The digest of each line of `.env`, whether it is used or not.
     pub lines: BTreeMap<String, String>,
     /// The folder's edited value replaces that of `disco secret set`.
-    pub replaced: BTreeMap<String, u64>,
+    pub ended_overrides: BTreeMap<String, u64>,
     /// An empty line, which nobody has edited here, clears the stored values of these.
     pub emptied: BTreeSet<String>,
     /// The variables and files that the folder lacks, in stacks of which the manifest says nothing.
@@ -51,7 +53,8 @@ impl Findings {
         self.unreached.extend(other.unreached);
         self.digests.extend(other.digests);
         self.lines.extend(other.lines);
-        self.replaced.extend(other.replaced);
+        self.ended_overrides.extend(other.ended_overrides);
+        self.shown_in.extend(other.shown_in);
         self.emptied.extend(other.emptied);
         self.unknown.extend(other.unknown);
         self.gaps.extend(other.gaps);

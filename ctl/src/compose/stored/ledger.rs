@@ -287,7 +287,7 @@ impl Ledger {
             let earlier = self.known.manifest.removed.iter().filter(|entry| entry.name == *name);
             self.found.borrow_mut().removed.extend(earlier.cloned());
             if let Some(set_ms) = self.set_ms(name) {
-                self.found.borrow_mut().replaced.insert(name.clone(), set_ms);
+                self.found.borrow_mut().ended_overrides.insert(name.clone(), set_ms);
             }
         }
         let mut found = self.found.borrow().clone();
@@ -314,12 +314,11 @@ impl Ledger {
             return None;
         }
         if self.set_ms(name).is_none() {
-            let memory = &self.known.memory;
-            let had_line = memory.digests.contains_key(name);
+            let had_line = self.known.memory.digests.contains_key(name);
             let mut is_taken_out = entry.giver == self.known.folder;
             if had_line && file != INTERPOLATED && file_exists {
                 self.found.borrow_mut().digests.insert((name.into(), DELETED.into()));
-                is_taken_out |= !memory.is_outdated(name, DELETED, entry.given_ms);
+                is_taken_out |= !self.known.is_outdated(DELETED, entry);
             }
             if is_taken_out {
                 self.take_out(entry, had_line);
@@ -358,6 +357,11 @@ impl Ledger {
         self.found.borrow_mut().lines.extend(digests);
     }
 
+    /// See `Findings::shown_in`.
+    pub fn note_shown(&self, name: &str, service: &str) {
+        self.found.borrow_mut().shown_in.insert((name.into(), service.into()));
+    }
+
     pub fn note_gap(&self, name: &str) {
         self.found.borrow_mut().gaps.insert(name.into());
     }
@@ -386,12 +390,12 @@ impl Ledger {
 
     /// Whether the cluster has another value that is newer than the line, or has removed it since.
     fn is_held_back(&self, file: &str, name: &str, own: &str) -> bool {
-        let Known { manifest, memory, flags, folder, .. } = &self.known;
+        let Known { manifest, flags, folder, .. } = &self.known;
         let Some(digest) = self.known.digest(name, own) else { return false };
         if flags.send.contains(name) || self.comes_from_shell(file, name, own) {
             return false;
         }
-        let is_newer = |old: &Entry| memory.is_outdated(name, &self.line_digest(own), old.given_ms);
+        let is_newer = |old: &Entry| self.known.is_outdated(&self.line_digest(own), old);
         let Some((old, _)) = self.counterpart(file, name) else {
             let key = (self.stack.as_str(), file, name);
             return manifest.removed.iter().any(|old| old.key() == key && is_newer(old));
@@ -445,12 +449,9 @@ impl Ledger {
         let key = if is_of_shell { format!("${name}") } else { name.to_owned() };
         let digest = self.line_digest(own);
         let clears = self.clears(file, name, own);
-        let is_edited = match memory.digests.get(&key) {
-            _ if self.known.flags.send.contains(name) => true,
-            Some(earlier) => !earlier.contains(&digest),
-            // An empty line in a new checkout is usually that of a copied sample.
-            None => clears && is_of_shell,
-        };
+        // An empty line in a new checkout is usually that of a copied sample.
+        let is_edited = self.known.flags.send.contains(name)
+            || memory.is_edited(&key, &digest).unwrap_or(clears && is_of_shell);
         let mut found = self.found.borrow_mut();
         found.digests.insert((key, digest));
         if clears && !is_edited && !is_of_shell && self.set_ms(name).is_none() {
@@ -458,7 +459,7 @@ impl Ledger {
         }
         let Some(set_ms) = self.set_ms(name) else { return false };
         if is_edited || memory.replaced.get(name) >= Some(&set_ms) {
-            found.replaced.insert(name.into(), set_ms);
+            found.ended_overrides.insert(name.into(), set_ms);
             return false;
         }
         found.verdicts.insert((name.into(), Verdict::Overridden));
@@ -492,7 +493,7 @@ impl Ledger {
 fn cannot_hold_back(name: &str) -> String {
     format!(
         "the line {name} is held back, because the project has a newer value, but the cluster \
-         cannot fill that in here: write the new value into the line, or send yours with `disco up \
-         --send-var {name}`"
+         cannot fill that in here: write the new value into the line, or set {name} in the shell; \
+         `disco up --send-var {name}` deploys your older value"
     )
 }

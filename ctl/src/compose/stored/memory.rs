@@ -26,13 +26,12 @@ impl Memory {
         super::digest(&self.salt, text)
     }
 
-    /// The main rule: whether the line is unedited, and older than a value from `given_ms`.
-    pub(super) fn is_outdated(&self, name: &str, digest: &str, given_ms: u64) -> bool {
-        let is_unedited = match self.digests.get(name) {
-            Some(earlier) => earlier.contains(digest),
-            None => self.unused.get(name).is_some_and(|earlier| earlier == digest),
-        };
-        is_unedited && given_ms > self.counted_ms.get(name).copied().unwrap_or(0)
+    /// `None`: the folder did not have the line.
+    pub(super) fn is_edited(&self, name: &str, digest: &str) -> Option<bool> {
+        match self.digests.get(name) {
+            Some(earlier) => Some(!earlier.contains(digest)),
+            None => self.unused.get(name).map(|earlier| earlier != digest),
+        }
     }
 
     /// The memory after an apply that has read the cluster's variables at `read_ms`.
@@ -56,11 +55,11 @@ impl Memory {
         }
         // Nothing that the folder itself gives or removes is newer than its lines.
         for entry in found.entries.iter().chain(&found.removed) {
-            if entry.given_ms > read_ms && !found.keeps(&entry.name) {
+            if entry.given_ms == read_ms + 1 && !found.keeps(&entry.name) {
                 memory.note_counted(&entry.name, entry.given_ms);
             }
         }
-        memory.replaced.extend(found.replaced.clone());
+        memory.replaced.extend(found.ended_overrides.clone());
         memory
     }
 

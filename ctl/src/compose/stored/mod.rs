@@ -102,9 +102,13 @@ pub enum Obstacle {
 impl Manifest {
     pub fn of(stored: &StoredVariables) -> Option<Manifest> {
         let mut manifest: Manifest = serde_json::from_str(stored.manifest.as_ref()?).ok()?;
-        // Releases up to 5608299a note no times.
+        // Releases up to 5608299a note no times, and a cluster's clock can be set back.
         if let Some(comparison) = &stored.comparison {
-            for entry in manifest.entries.iter_mut().filter(|entry| entry.given_ms == 0) {
+            for entry in manifest
+                .entries
+                .iter_mut()
+                .filter(|entry| entry.given_ms == 0 || entry.given_ms > comparison.now_ms + 1)
+            {
                 entry.given_ms = comparison.applied_ms;
             }
         }
@@ -141,6 +145,44 @@ impl Known {
         self.cluster.comparison.as_ref().map_or(0, |comparison| comparison.now_ms + 1)
     }
 
+    /// The main rule: whether the line with this digest is unedited, and older than `stored`.
+    fn is_outdated(&self, digest: &str, stored: &Entry) -> bool {
+        let counted_ms = match self.memory.counted_ms.get(&stored.name) {
+            // A later time says nothing, because the clock has been set back.
+            Some(ms) if *ms <= self.given_ms() => *ms,
+            _ => 0,
+        };
+        self.memory.is_edited(&stored.name, digest) == Some(false) && stored.given_ms > counted_ms
+    }
+
+    /// Whether the manifest of a new version gives or removes a value.
+    pub fn is_changed_by(&self, next: &Manifest) -> bool {
+        let mut entries = next.entries.iter().chain(&next.removed);
+        self.cluster.comparison.is_some() && entries.any(|entry| entry.given_ms == self.given_ms())
+    }
+
+    /// Leaves out the changes that reach none of the `chosen` services. `is_sent`: whether they
+    /// have this secret.
+    pub fn narrow(
+        &self,
+        found: &mut Findings,
+        chosen: &BTreeSet<String>,
+        is_sent: impl Fn(&String) -> bool,
+    ) {
+        let reaches = |entry: &Entry| {
+            let shown = || found.shown_in.iter().filter(|(name, _)| *name == entry.name);
+            shown().any(|(_, service)| chosen.contains(service))
+                || entry.secret().map_or(shown().next().is_none(), &is_sent)
+        };
+        found.verdicts.retain(|(name, verdict)| {
+            !matches!(verdict, Verdict::Replaces | Verdict::Adds)
+                || found.entries.iter().any(|entry| entry.name == *name && reaches(entry))
+        });
+        let is_new =
+            |entry: &Entry| self.manifest.entries.iter().all(|old| old.key() != entry.key());
+        found.entries.retain(|entry| reaches(entry) || is_new(entry));
+    }
+
     /// See `Entry::digest`.
     fn digest(&self, name: &str, value: &str) -> Option<String> {
         let salt = hex::encode(self.cluster.comparison.as_ref()?.salt);
@@ -149,7 +191,7 @@ impl Known {
 
     /// See `VariableUse::replaced_ms`.
     pub fn replaced_ms(&self, found: &Findings, name: &str) -> u64 {
-        found.replaced.get(name).or(self.manifest.replaced.get(name)).copied().unwrap_or(0)
+        found.ended_overrides.get(name).or(self.manifest.replaced.get(name)).copied().unwrap_or(0)
     }
 
     /// The manifest of a new version. `is_sent`: whether the version has this secret. One that names
@@ -179,8 +221,9 @@ impl Known {
                     .is_none_or(|old| old.place == Place::Nowhere && entry.place == Place::Nowhere)
             {
                 entries.insert(entry.key(), entry);
-                replaced
-                    .extend(found.replaced.get(&entry.name).map(|ms| (entry.name.clone(), *ms)));
+                replaced.extend(
+                    found.ended_overrides.get(&entry.name).map(|ms| (entry.name.clone(), *ms)),
+                );
             }
         }
         let mut removed: BTreeMap<_, _> =
@@ -188,8 +231,9 @@ impl Known {
         if is_whole {
             for entry in &found.removed {
                 removed.insert(entry.key(), entry);
-                replaced
-                    .extend(found.replaced.get(&entry.name).map(|ms| (entry.name.clone(), *ms)));
+                replaced.extend(
+                    found.ended_overrides.get(&entry.name).map(|ms| (entry.name.clone(), *ms)),
+                );
             }
         }
         removed.retain(|key, _| !entries.contains_key(key));

@@ -107,7 +107,7 @@ fn only_an_edit_replaces_a_value_by_hand() {
         ("K=", &ann, true),
     ] {
         let found = stack(fields, Some(env), known).expect(env).variables;
-        assert_eq!(found.replaced.contains_key("K"), replaces, "{env}");
+        assert_eq!(found.ended_overrides.contains_key("K"), replaces, "{env}");
         assert_eq!(
             found.names(Verdict::Kept).len() + found.names(Verdict::Overridden).len(),
             usize::from(!replaces),

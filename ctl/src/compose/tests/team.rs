@@ -22,6 +22,8 @@ struct Team {
     fields: &'static str,
     cluster: StoredVariables,
     now_ms: u64,
+    /// The apply names another service.
+    is_for_other: bool,
     memories: BTreeMap<String, Memory>,
     /// The secrets of the last apply.
     sent: String,
@@ -75,13 +77,18 @@ impl Team {
         let files = |path: &Path| {
             Ok(if path.ends_with(".env") { lines.join("\n") } else { text.clone() }.into_bytes())
         };
-        let stack = read(Path::new("/project"), "s.yaml", &reading, shell, &files)?;
+        let mut stack = read(Path::new("/project"), "s.yaml", &reading, shell, &files)?;
+        if self.is_for_other {
+            stack.secrets.clear();
+            known.narrow(&mut stack.variables, &["other".into()].into(), |_| false);
+        }
         let found = &stack.variables;
         known.flags.check(found, false)?;
 
-        let manifest = known.next_manifest(found, true, |name| stack.secrets.contains_key(name));
+        let manifest =
+            known.next_manifest(found, !self.is_for_other, |name| stack.secrets.contains_key(name));
         // As in a cluster, the clock stands still while nothing changes.
-        if manifest.entries.iter().chain(&manifest.removed).any(|entry| entry.given_ms > now_ms) {
+        if known.is_changed_by(&manifest) {
             self.now_ms += 10;
         }
         self.cluster.manifest = Some(serde_json::json!(manifest).to_string());
@@ -228,4 +235,24 @@ fn a_value_from_an_earlier_release_is_protected_too() {
         ("ann", "K=new", ""),
         ("bob", "K=old", "HeldBack K"),
     ]);
+}
+
+#[test]
+fn an_edit_counts_only_once_its_service_is_applied() {
+    for fields in [FORMS[0], "user: $K"] {
+        let mut team = Team::new(fields, "K=1");
+        team.is_for_other = true;
+        team.play(&[("ann", "K=2", "")]);
+        team.is_for_other = false;
+        team.play(&[("bob", "K=1", ""), ("ann", "K=2", "Replaces K")]);
+    }
+}
+
+#[test]
+fn a_clock_that_is_set_back_makes_no_line_newer() {
+    let mut team = Team::new(FORMS[0], "K=old");
+    team.now_ms = 1_000;
+    team.play(&[("bob", "K=old", "")]);
+    team.now_ms = 30;
+    team.play(&[("ann", "K=new", "Replaces K"), ("bob", "K=old", "HeldBack K")]);
 }

@@ -2,7 +2,11 @@
 //! was packed for it.
 
 use super::Modules;
-use crate::compose::{ServiceImage, script::OPTIONS_OF_KIND_10};
+use crate::compose::{
+    ServiceImage,
+    script::OPTIONS_OF_KIND_10,
+    stored::{Findings, Manifest},
+};
 use disco_model::{
     projects::{
         project::ProjectName,
@@ -94,13 +98,23 @@ impl Draft {
                 .any(|(_, options)| OPTIONS_OF_KIND_10.iter().any(|it| options.contains_key(*it)))
     }
 
+    /// Those of the chosen services.
+    pub fn variables(&self) -> Findings {
+        let mut found = self.modules.variables.clone();
+        if !self.scope.only.is_empty() {
+            let secrets = self.secrets();
+            self.modules
+                .known
+                .narrow(&mut found, &self.scope.only, |name| secrets.contains_key(name));
+        }
+        found
+    }
+
     /// See `ModuleSet::variables`.
-    pub fn manifest(&self) -> String {
-        let Modules { known, variables, .. } = &self.modules;
+    pub fn manifest(&self) -> Manifest {
         let secrets = self.secrets();
         let is_sent = |name: &String| secrets.contains_key(name);
-        let manifest = known.next_manifest(variables, self.scope.only.is_empty(), is_sent);
-        serde_json::json!(manifest).to_string()
+        self.modules.known.next_manifest(&self.variables(), self.scope.only.is_empty(), is_sent)
     }
 
     /// The scope and the list of files travel as modules, which every release stores.

@@ -208,14 +208,9 @@ impl Settled {
             };
             client.change(project, back).await.map_err(|e| e.failure(CANNOT_RETURN))?.index
         } else if intent.skips_reload
-            && let Some(index) = version::repeated(
-                client,
-                project,
-                &draft.modules,
-                &plan.reply,
-                &script_of(before, project),
-            )
-            .await
+            && let Some(index) =
+                version::repeated(client, project, draft, &plan.reply, &script_of(before, project))
+                    .await
         {
             index
         } else {
