@@ -15,7 +15,7 @@ use disco_model::{
         variables::{Composition, KeptValue, VariableUse},
         version::StackSecret,
     },
-    query::{Principal, WriteOp},
+    query::{Principal, Query, QueryResult, Request, WriteOp},
     services::{
         container::{Mount, MountSource},
         service::ServiceSpec,
@@ -183,4 +183,20 @@ fn a_generated_secret_stays_as_long_as_the_data_of_its_removed_project() {
         world.advance(5_000);
     }
     assert_eq!(world.replica.state().secrets, None);
+}
+
+#[test]
+fn only_who_may_apply_a_project_gets_the_salt_of_its_digests() {
+    let world = &mut World::new();
+    let salts =
+        [blog(), ProjectName::FIRST].map(|project| match world.read(Query::Variables(project)) {
+            QueryResult::Variables(Some(stored)) => stored.comparison.expect("it has the key").salt,
+            other => panic!("{other:?}"),
+        });
+    assert_ne!(salts[0], salts[1]);
+    let node = world.status(Query::Status).leader.expect("it leads");
+    for principal in [Principal::Reader, Principal::Node(node), deployer(&blog(), "")] {
+        let read = Request::Read { stale: false, query: Query::Variables(ProjectName::FIRST) };
+        assert_eq!(written(world.request(principal, read)), Err("denied"));
+    }
 }

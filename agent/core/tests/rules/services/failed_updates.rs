@@ -351,6 +351,24 @@ fn a_healthy_service_keeps_the_new_image_that_has_run_on_its_volume() {
 }
 
 #[test]
+fn what_has_not_gone_back_is_known_after_any_number_of_failures() {
+    let not_restored = |site: &Site| site.cluster.state.not_restored(&ProjectName::FIRST);
+    let mut site = Site::new(1);
+    let after = Some([("db".into(), disco_model::services::health::WaitCondition::Healthy)].into());
+    let broken = ServiceSpec { after, ..container("broken", 1) };
+    site.apply(&[("db", &database("a")), ("web", &container("a", 1))]);
+    site.apply(&[("db", &database("a")), ("web", &broken)]);
+    assert_eq!((site.programs(), not_restored(&site)), ("a a".into(), vec![]));
+    let update = [("db", &database("b")), ("web", &broken)];
+    for _ in 0..2 {
+        site.apply(&update);
+        assert_eq!((site.programs(), not_restored(&site)), ("b a".into(), vec!["db".into()]));
+    }
+    site.apply(&[("db", &database("b")), ("web", &container("b", 1))]);
+    assert!(not_restored(&site).is_empty());
+}
+
+#[test]
 fn a_service_that_has_not_run_yet_stays_with_the_image_that_has_changed_their_volume() {
     let mut site = Site::new(1);
     let idle = |program| ServiceSpec { replicas: Replicas::Count(0), ..database(program) };
