@@ -27,6 +27,7 @@ HABITS = {
     "<reshape> (<edit>|) <up>": 3,
     "<command>": 5,
     "(mend|) (<edit>|<reshape>|stop|down|) colleague (<command>|)": 3,
+    "(toggle:worker|) mend overtake:(yes|no)": 2,
     "mend rotate:(x|y|z)": 1,
     "stage (<edit> <up>|<command>|down up) (stage|) unstage": 2,
     "(stop|stop:<server>|down) <edit> (run|) (<up>|start)": 3,

@@ -91,14 +91,15 @@ class Site:
             (self.lan.project / name).write_text(text)
 
     @contextmanager
-    def in_checkout(self) -> Iterator[None]:
-        """Commands run in a colleague's folder, which gets all files but .env."""
+    def in_checkout(self, stack: Stack) -> Iterator[None]:
+        """Commands run in a colleague's folder, which gets all files of this stack but .env."""
         checkout = self.lan.folder / "checkout"
         if not checkout.exists():
             checkout.mkdir()
             run(programs() / "disco", "connect", "-", cwd=checkout, stdin=self.lan.disco("ca", "issue", "-").encode())
-        for name in ("cluster.js", "compose.yaml"):
-            (checkout / name).write_text((self.folder / name).read_text())
+        for name, text in self.files(stack).items():
+            if name != ".env":
+                (checkout / name).write_text(text)
         self.folder = checkout
         try:
             yield
@@ -109,10 +110,12 @@ class Site:
         """What stands before each command."""
         return ["env", f"HOME={self.lan.folder}"]
 
-    def spawn(self, words: list[str], errors: int = subprocess.STDOUT) -> subprocess.Popen[str]:
+    def spawn(self, words: list[str], errors: int = subprocess.STDOUT, terminal: int | None = None) -> subprocess.Popen[str]:
         # A program in the background inherits that SIGINT is ignored.
         command = [*self.shell(), "env", "--default-signal", "-C", str(self.folder), str(programs() / "disco"), *words]
         env = {"PATH": os.environ["PATH"], "NO_COLOR": "1"}
+        if terminal is not None:
+            return subprocess.Popen(command, env=env, stdin=terminal, stdout=terminal, stderr=terminal, text=True, start_new_session=True)
         with open(self.passphrase if words[0] in ("backup", "restore") else os.devnull) as typed:
             return subprocess.Popen(command, env=env, stdin=typed, stdout=subprocess.PIPE, stderr=errors, text=True, start_new_session=True)
 

@@ -13,7 +13,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -21,7 +21,7 @@ import random_rules as rules
 from random_app import RUN_EXIT_CODE, running
 from random_site import SECOND_DISK, Laptop, network_of, send
 from random_stack import BROKEN_TAGS, NEEDS, Service, Stack, needed_by, role_of, scope_of
-from random_user import HANG_SECONDS, Outcome, User
+from random_user import HANG_SECONDS, Dialogue, Outcome, User
 from world import eventually
 
 Step = Callable[..., None]
@@ -186,7 +186,7 @@ def colleague(user: User) -> None:
     if not user.site.form.is_compose or not user.site.form.servers or not any(role_of(one.name) == "web" for one in user.deployed):
         return
     own = user.file
-    with user.site.in_checkout():
+    with user.site.in_checkout(own):
         if "web" in user.declared:
             user.file = own | {"web": replace(own["web"], setting=user.declared["web"].setting)}
             outcome = deploy(user, "up -d --yes", user.file)
@@ -202,6 +202,36 @@ def colleague(user: User) -> None:
     user.file = own
     if any(not process.version.setting.isalpha() for process in outcome.after):
         user.alarm("lost-variable", outcome.after)
+
+
+@step
+def overtake(user: User, second_answer: str) -> None:
+    """A colleague deploys the worker while the question of an `apply` is open. The yes covers only the plan that was shown."""
+    if not user.site.form.servers or user.declared != user.file or user.unsound(user.file):
+        return
+    if set(user.status.states.values()) != {"ready"}:
+        return
+    worker = user.file.get("worker", Service("worker"))
+    theirs = user.file | {"worker": replace(worker, setting=worker.setting + "o")}
+    setting(user, "web", user.file["web"].setting + "q")
+    with closing(Dialogue(user.site, "apply")) as dialogue:
+        if not dialogue.asks():
+            user.alarm("no-question", dialogue.said)
+            return
+        user.stopped.discard("worker")
+        with user.site.in_checkout(theirs):
+            rules.exit_code_is_true(user, user.disco("apply --yes"), theirs, retries=False)
+        dialogue.answer("yes")
+        while dialogue.asks():
+            dialogue.answer(second_answer)
+    has_agreed = dialogue.answers > 1 and second_answer == "yes"
+    expected = {service.version for role, service in (user.file if has_agreed else theirs).items() if role != "job"}
+    found = {process.version for process in running() if process.mode == "serve"}
+    if found != expected:
+        user.alarm("unseen-plan", f"after {dialogue.answers} answers, {found} runs in place of {expected}")
+    elif dialogue.command.returncode != (0 if has_agreed else 1):
+        user.alarm("false-failure" if has_agreed else "false-success", dialogue.said[-300:])
+    user.forget_versions()
 
 
 @step

@@ -5,14 +5,17 @@ It does not model Disco. It knows little, and forgets whatever an interrupted or
 
 from __future__ import annotations
 
+import os
+import pty
 import re
+import select
 import signal
 import socket
 import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -105,6 +108,40 @@ class Visitor(Witness):
         if any(start.version.tag in BROKEN_TAGS for start in last_start):
             return {"the site has never listened"}
         return status.problems
+
+
+class Dialogue:
+    """A command at a terminal."""
+
+    def __init__(self, site: Site, line: str) -> None:
+        self.keyboard, terminal = pty.openpty()
+        self.command = site.spawn(line.split(), terminal=terminal)
+        os.close(terminal)
+        self.line = line
+        self.said = ""
+        self.answers = 0
+
+    def asks(self) -> bool:
+        """Reads up to the next question, or to the end."""
+        # Reading fails when the command has closed the terminal.
+        with suppress(OSError):
+            while self.said.count("[yes/no]") == self.answers:
+                if not select.select([self.keyboard], [], [], HANG_SECONDS)[0]:
+                    raise Failed(f"`disco {self.line}` hangs")
+                self.said += os.read(self.keyboard, 65536).decode(errors="replace")
+            return True
+        self.command.wait(HANG_SECONDS)
+        return False
+
+    def answer(self, word: str) -> None:
+        self.answers += 1
+        os.write(self.keyboard, f"{word}\n".encode())
+
+    def close(self) -> None:
+        self.command.kill()
+        os.close(self.keyboard)
+        print(f"    $ disco {self.line}", *self.said.splitlines(), sep="\n    | ")
+        print(f"    exit {self.command.wait()}")
 
 
 class User:
