@@ -98,6 +98,7 @@ pub struct FormerContainer {
     pub id: String,
     /// As `--restart` takes it.
     pub restart: String,
+    /// It starts when Docker gets the stack back.
     pub runs: bool,
     pub started_at: String,
     /// Docker's `Ports`, which it forgets at a stop.

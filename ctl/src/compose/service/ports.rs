@@ -116,6 +116,15 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         service.set("ports", ports.into_iter().map(option).collect::<Json>());
     }
     if let Some(port) = behind_ingress {
+        if let Some(at) = port.at
+            && !service.shared.at_localhost
+        {
+            let why = format!(
+                "port 80 is not limited to {at}: `port_80: \"ingress\"` in cluster.js gives it to \
+                 the public names"
+            );
+            service.shared.notes.warn(&node.place, why);
+        }
         public::put_first(service, port.inside);
     }
     Ok(())

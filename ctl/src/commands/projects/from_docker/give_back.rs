@@ -15,7 +15,7 @@ use super::{
 use crate::{
     cluster::{
         client::mismatched,
-        taken_over::{Phase, TakenOver},
+        taken_over::{CopiedVolume, Phase, TakenOver},
     },
     commands::{projects::selection, volumes::volume::look},
     terminal::message::Failure,
@@ -24,7 +24,7 @@ use disco_model::{
     base::codec,
     services::service::{is_detached, single_of},
 };
-use proto::v1::{project_read::Query, read_reply};
+use proto::v1::{project_read::Query, project_write::Change, read_reply};
 
 impl Move<'_> {
     pub async fn give_back(mut self, mut record: TakenOver) -> Result<(), Failure> {
@@ -42,11 +42,12 @@ impl Move<'_> {
         let resumed = groups.iter().flatten().map(|it| it.former.clone()).collect();
         if record.has_data() {
             self.check_may_swap(&deployed, &record, &found, &list).await?;
-            let returns = self.ask_back(&deployed, &record, &found, &list).await?;
+            let (returns, pairs) = self.ask_back(&deployed, &record, &found, &list).await?;
             record.containers = list.to_record();
             let copied = async {
                 self.copy_back(&mut record, &found, &returns).await?;
                 record.containers = resumed;
+                record.volumes = pairs;
                 // Those that have come since the move must stay stopped too.
                 for (name, _) in &deployed.stack.services {
                     record.services.entry(name.clone()).or_default();
@@ -59,13 +60,19 @@ impl Move<'_> {
                 )
             })?;
         } else {
+            if list.has_new(&record) {
+                self.check_may_swap(&deployed, &record, &found, &list).await?;
+                self.ask_back(&deployed, &record, &found, &list).await?;
+            }
             record.containers = resumed;
             docker::stop(&self.host, &in_start_order(self.stack, list.stopped())).await?;
         }
-        if port_conflicts::must_end_ingress(&list, &deployed) {
-            steps::remove_services(self.session, self.modules, self.stack).await?;
-        } else {
-            steps::stop_services(self.session, self.modules, self.stack).await?;
+        steps::stop_services(self.session, self.modules, self.stack).await?;
+        let sites = port_conflicts::sites_to_remove(&list, &deployed);
+        if !sites.is_empty() {
+            self.progress
+                .line(format!("removing {}, to free the ports 80 and 443", sites.join(", ")));
+            selection::change(self.session, &sites, Change::ServicesRemove).await?;
         }
         self.progress.line("starting Docker's containers");
         let resumed = steps::resume_docker(self.session, &self.host, &mut record).await;
@@ -125,14 +132,15 @@ impl Move<'_> {
         port_conflicts::check(list, deployed, record, found, &services, &sockets)
     }
 
-    /// Shows what would happen, and asks. It changes nothing.
+    /// Shows what would happen, and asks. It changes nothing. Returns the copies to make, and
+    /// where Docker then has each volume.
     async fn ask_back<'d>(
         &mut self,
         deployed: &'d Deployed,
         record: &TakenOver,
         found: &Inventory,
         list: &StartList<'_>,
-    ) -> Result<Vec<Return<'d>>, Failure> {
+    ) -> Result<(Vec<Return<'d>>, Vec<CopiedVolume>), Failure> {
         let direction = Direction::ToDocker { deployed, list };
         let mut survey = Survey::new(&deployed.stack, found, record.clone(), direction)?;
         let returns = returns::plan(&mut survey, deployed, record, found);
@@ -155,13 +163,17 @@ impl Move<'_> {
         }
         lines.extend(self.check_dockers_room(record, &returns).await?);
         lines.extend(list.lines());
-        let fate = if port_conflicts::must_end_ingress(list, deployed) {
-            "is removed with its files outside of volumes, to free the ports 80 and 443"
-        } else {
-            "stays stopped; its files outside of volumes are not copied"
-        };
+        let sites = port_conflicts::sites_to_remove(list, deployed);
         for service in &deployed.status.services {
             let name = deployed.project.short_name(&service.name);
+            let fate = if sites.contains(&service.name) {
+                for path in &service.own_data {
+                    differences.add("data", format!("what {name} has written to {path} is lost"));
+                }
+                "is removed with its files outside of volumes, to free the ports 80 and 443"
+            } else {
+                "stays stopped; its files outside of volumes are not copied"
+            };
             lines.insert((format!("service {name}"), fate.into()));
             for name in &service.public {
                 let fate = "loses Disco's reverse proxy, and with it its HTTPS";
@@ -173,7 +185,7 @@ impl Move<'_> {
         if !confirm(self.session.out, &lines, &differences, self.args, self.yes, &question).await? {
             return Err(Failure::negative("nothing was moved"));
         }
-        Ok(returns)
+        Ok((returns, present.volumes))
     }
 
     /// Returns the lines for [`confirm`].

@@ -187,7 +187,11 @@ pub async fn back(
     yes: bool,
 ) -> Result<Exit, Failure> {
     let _lock = lock(&session)?;
-    let modules = &session.modules().await?;
+    // Nothing is applied, so a folder whose variables a deploy would refuse will do.
+    let modules = &match session.modules().await {
+        Ok(modules) => modules,
+        Err(failure) => Modules::collect(&session.context).or(Err(failure))?,
+    };
     let mut names = Vec::new();
     for record in records(&mut session).await? {
         let Some(stack) = modules.stacks.iter().find(|it| it.name == record.stack) else {

@@ -13,9 +13,12 @@ use proto::v1;
 use std::net::IpAddr;
 
 /// The ingress keeps its ports while a service with a public name exists, even a stopped one.
-pub fn must_end_ingress(list: &StartList<'_>, deployed: &Deployed) -> bool {
-    deployed.status.services.iter().any(|service| !service.public.is_empty())
-        && list.starting().flat_map(wanted_by).any(HostPort::is_of_ingress)
+pub fn sites_to_remove(list: &StartList<'_>, deployed: &Deployed) -> Vec<String> {
+    if !list.starting().flat_map(wanted_by).any(HostPort::is_of_ingress) {
+        return Vec::new();
+    }
+    let sites = deployed.status.services.iter().filter(|service| !service.public.is_empty());
+    sites.map(|service| service.name.clone()).collect()
 }
 
 /// `services`: all of the cluster. `sockets`: the machine's tables, from `docker::sockets`.
@@ -51,7 +54,7 @@ pub fn check(
         }
         match others().find(|service| !service.public.is_empty()) {
             Some(site) if port.is_of_ingress() => Some(format!("the public name of {}", site.name)),
-            None if port.is_of_ingress() && must_end_ingress(list, deployed) => None,
+            None if port.is_of_ingress() && !sites_to_remove(list, deployed).is_empty() => None,
             _ => Some("another program".to_owned()),
         }
     };

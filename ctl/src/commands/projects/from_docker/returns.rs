@@ -36,6 +36,16 @@ pub fn plan<'a>(
         let name = &pair.name;
         let to = &pair.in_docker;
         let shown = shown_volume(to);
+        // Docker has the data already, but a new container may not mount it.
+        if !moved.has_data() {
+            if let Some(old) =
+                moved.volumes.iter().find(|it| it.name == *name && it.in_docker != *to)
+            {
+                let old = shown_volume(&old.in_docker);
+                differences.add("data", format!("the data of {name} is in {old}, not in {shown}"));
+            }
+            continue;
+        }
         let Some(from) = deployed.volume(name) else {
             differences
                 .add("data", format!("Disco has no volume {name}, so {shown} keeps its files"));

@@ -2,6 +2,10 @@
 //!
 //! Compose leaves the container of a renamed service beside the new one, on the same volume. A
 //! database's lock does not hold across containers, so only one of them may ever run.
+//!
+//! 1. The containers of the stack's services start.
+//! 2. Those that the move has left out become as they were.
+//! 3. All others stay stopped, and so does the second of two writers.
 
 use super::{
     deployed::Deployed,
@@ -34,7 +38,7 @@ pub fn mark_wanted(found: &mut Inventory, deployed: &Deployed, record: &TakenOve
     {
         let name = service_of(container, deployed);
         let known = record.container(&container.former.id);
-        let is_new = known.is_none() && is_declared(&name, deployed);
+        let is_new = known.is_none() && is_in_file(&deployed.stack, &name);
         let runs_in_disco = record.has_data()
             && deployed.service(&name).is_some_and(|it| it.running + it.asleep > 0);
         let former = &mut container.former;
@@ -85,10 +89,15 @@ impl<'a> StartList<'a> {
                 None => list.resumed.push(container),
             }
         }
-        if record.has_data() {
+        if record.has_data() || list.has_new(record) {
             list.check_outsiders(found, record)?;
         }
         Ok(list)
+    }
+
+    /// Whether a container would start that the record does not know.
+    pub fn has_new(&self, record: &TakenOver) -> bool {
+        self.starting().any(|container| record.container(&container.former.id).is_none())
     }
 
     pub fn starting(&self) -> impl Iterator<Item = &'a Container> {
@@ -122,7 +131,7 @@ impl<'a> StartList<'a> {
             add(container, if runs { "starts again" } else { "stays stopped, as it was" });
         }
         for container in &self.orphans {
-            add(container, "stays stopped, because the stack no longer has its service");
+            add(container, "stays stopped, because its service is not part of the stack now");
         }
         for (container, other) in &self.second_writers {
             add(container, &format!("stays stopped, because {} has its data", other.name()));

@@ -88,7 +88,7 @@ impl<'a> Survey<'a> {
             if let Some(volume) = deployed.uploads.get(source) {
                 return self.add_upload(volume, path, service, target);
             } else if source.starts_with('.') {
-                fate += &format!(", in place of the uploaded {source}");
+                fate += &format!(", and may differ from the uploaded {source}");
                 if !self.docker.content(path).has_files() {
                     self.add_missing(path);
                 }

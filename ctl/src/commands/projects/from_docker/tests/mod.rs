@@ -66,6 +66,7 @@ fn inventory(containers: &[Value], stopped: &[FormerContainer]) -> Inventory {
         volumes: vec![
             json!({ "Name": "shop_rows", "Labels": labels }),
             json!({ "Name": "f00" }),
+            json!({ "Name": "ba2" }),
             json!({ "Name": "nas", "Options": { "type": "cifs", "device": "//nas/pg" } }),
         ],
         images: vec![

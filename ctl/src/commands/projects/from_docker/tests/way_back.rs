@@ -184,6 +184,15 @@ fn the_image_and_the_mounts_that_run_count_and_not_the_tag_or_the_file() {
 }
 
 #[test]
+fn after_an_interrupted_move_a_new_container_is_compared_and_nothing_is_copied() {
+    let new = created("db").to_string().replace("f00", "ba2").replace("sha256:abc", "sha256:new");
+    let mut sides = Sides { containers: vec![new.parse().unwrap()], ..Sides::usual() };
+    sides.record.phase = Phase::Between;
+    let decision = sides.decide().unwrap();
+    assert_eq!((&*decision.words, decision.filled.len()), ("data images", 0));
+}
+
+#[test]
 fn a_later_folder_is_filled_unless_that_would_replace_other_data() {
     for (source, path, content, filled, words) in [
         ("./more", "/srv/more", PathContent::Missing, true, ""),
