@@ -1,6 +1,6 @@
 //! The published ports of a service.
 
-use super::{Service, public};
+use super::Service;
 use crate::compose::yaml::{FilePosition, Node, Value};
 use disco_model::base::limits::PORTS_PER_SERVICE_MAX;
 use serde_json::{Value as Json, json};
@@ -125,9 +125,23 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             );
             service.shared.notes.warn(&node.place, why);
         }
-        public::put_first(service, port.inside);
+        put_first(service, port.inside);
     }
     Ok(())
+}
+
+/// Visitors reach the first of `ports`. A port that only routes need is closed to other machines,
+/// as it is with Docker.
+pub fn put_first(service: &mut Service, port: u16) {
+    let mut all =
+        service.options.get("ports").and_then(Json::as_array).cloned().unwrap_or_default();
+    let is_it =
+        |known: &Json| *known == port || known["port"] == port && known.get("protocol").is_none();
+    let added =
+        if service.is_on_host() { json!(port) } else { json!({ "port": port, "private": false }) };
+    let first = all.iter().position(is_it).map_or(added, |at| all.remove(at));
+    all.insert(0, first);
+    service.set("ports", all);
 }
 
 /// Warns of what the entry does not get. Returns false if that is everything.

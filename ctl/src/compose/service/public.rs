@@ -68,7 +68,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     let mut ports: Vec<u16> =
         routes.iter().filter_map(|route| route["port"].as_u64()?.try_into().ok()).collect();
     ports.dedup();
-    ports.iter().rev().for_each(|port| put_first(service, *port));
+    ports.iter().rev().for_each(|port| ports::put_first(service, *port));
     let routes: Vec<Json> =
         routes.into_iter().map(|route| shortened(route, ports.first())).collect();
     service.at_port_of_image = names_no_port;
@@ -107,18 +107,4 @@ pub fn prepare(public: &mut Json, full: &dyn Fn(&str) -> String) {
         .into_iter()
         .flatten()
         .for_each(|route| prepare(route, full));
-}
-
-/// Visitors reach the first of `ports`. A port that only routes need is closed to other machines,
-/// as it is with Docker.
-pub fn put_first(service: &mut Service, port: u16) {
-    let mut all =
-        service.options.get("ports").and_then(Json::as_array).cloned().unwrap_or_default();
-    let is_it =
-        |known: &Json| *known == port || known["port"] == port && known.get("protocol").is_none();
-    let added =
-        if service.is_on_host() { json!(port) } else { json!({ "port": port, "private": false }) };
-    let first = all.iter().position(is_it).map_or(added, |at| all.remove(at));
-    all.insert(0, first);
-    service.set("ports", all);
 }

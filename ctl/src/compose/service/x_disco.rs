@@ -1,7 +1,7 @@
 //! `x-disco`: options of `cluster.service()` inside the Compose file. They are merged as the second
 //! argument of `cluster.stack()` is. In a volume, it has the options of `cluster.volume()`.
 
-use super::{Service, full_name, public};
+use super::{Service, full_name, ports, public};
 use crate::compose::{
     scalar,
     yaml::{Node, TextStyle, Value},
@@ -57,7 +57,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     if service.options.contains_key("public")
         && let Some(port) = service.exposed()
     {
-        public::put_first(service, port);
+        ports::put_first(service, port);
     }
     // A check without a port needs one also before cluster.js makes the service public.
     if let Some(port) = service.exposed()

@@ -1,10 +1,9 @@
 //! A stack as Disco has it today. The Compose file alone does not tell: it may have edits that were
 //! never applied, and cluster.js may add to it.
 
-use super::steps;
 use crate::{
     cluster::taken_over::{TakenOver, list},
-    compose::{Stack, plain_path},
+    compose::{Stack, full_name, plain_path},
     folder::modules::{Draft, Modules},
 };
 use disco_model::{
@@ -88,7 +87,7 @@ impl Deployed {
     }
 
     pub fn volume(&self, name: &str) -> Option<&v1::Volume> {
-        steps::volume(&self.status, &self.project.full_name(name))
+        find_volume(&self.status, &self.project.full_name(name))
     }
 
     fn take_spec(&mut self, options: &mut Map<String, Value>, spec: &ServiceSpec) {
@@ -158,4 +157,20 @@ impl Deployed {
 fn port_option(port: &PortSpec) -> Value {
     let protocol = if port.udp { "udp" } else { "tcp" };
     json!({ "port": port.port, "public": port.public, "protocol": protocol, "at": port.at })
+}
+
+/// The volume that has this full name, or had it before a rename.
+pub fn find_volume<'a>(status: &'a v1::Status, name: &String) -> Option<&'a v1::Volume> {
+    let named = status.volumes.iter().find(|volume| volume.name == *name);
+    named.or(status.volumes.iter().find(|volume| volume.former_names.contains(name)))
+}
+
+/// With an active profile, also those that Disco leaves out. By their names in the project.
+pub fn services_in_file(stack: &Stack) -> impl Iterator<Item = String> {
+    let all = stack.document["services"].as_object().into_iter().flat_map(Map::keys);
+    all.map(|name| full_name(&stack.name, name))
+}
+
+pub fn is_in_file(stack: &Stack, service: &str) -> bool {
+    services_in_file(stack).any(|name| name == service)
 }

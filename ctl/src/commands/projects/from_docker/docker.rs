@@ -2,16 +2,13 @@
 
 use super::{
     host::{Host, free_bytes, quoted},
-    inventory::{Container, Inventory, PathContent},
+    inventory::{Container, HELPER, Inventory, PathContent},
 };
 use crate::{cluster::taken_over::FormerContainer, terminal::message::Failure};
 use disco_model::volumes::local_files::PLACEHOLDERS;
 use proto::v1;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// With the id of the node, the name of the container and the image that copy volumes.
-pub const HELPER: &str = "disco-transfer-";
 
 /// Prints four lists. An object may vanish between two calls, which then still print the others.
 const INSPECT: &str = r#"docker version >/dev/null

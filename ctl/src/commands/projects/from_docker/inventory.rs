@@ -1,6 +1,5 @@
 //! What Docker has, as `docker inspect` prints it.
 
-use super::docker::HELPER;
 use crate::cluster::taken_over::{FormerContainer, list};
 use disco_model::{
     services::{container::contains, docker::is_socket},
@@ -11,6 +10,9 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
 };
+
+/// With the id of the node, the name of the container and the image that copy volumes.
+pub const HELPER: &str = "disco-transfer-";
 
 #[derive(Debug, Default)]
 pub struct Inventory {

@@ -8,9 +8,8 @@
 //! 3. All others stay stopped, and so does the second of two writers.
 
 use super::{
-    deployed::Deployed,
+    deployed::{Deployed, is_in_file},
     inventory::{Container, Inventory, text},
-    survey::is_in_file,
 };
 use crate::{
     cluster::taken_over::{FormerContainer, TakenOver, mounts},

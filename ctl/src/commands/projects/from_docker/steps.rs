@@ -48,12 +48,6 @@ impl Move<'_> {
     }
 }
 
-/// The volume that has this full name, or had it before a rename.
-pub fn volume<'a>(status: &'a v1::Status, name: &String) -> Option<&'a v1::Volume> {
-    let named = status.volumes.iter().find(|volume| volume.name == *name);
-    named.or(status.volumes.iter().find(|volume| volume.former_names.contains(name)))
-}
-
 pub async fn status(session: &mut ClusterSession) -> Result<v1::Status, Failure> {
     session.client.status(false).await.map_err(|e| e.failure("cannot look at the cluster"))
 }

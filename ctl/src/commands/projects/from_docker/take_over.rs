@@ -4,6 +4,7 @@
 //! has the data, and a repeated command begins anew.
 
 use super::{
+    deployed::find_volume,
     docker,
     inventory::{Inventory, label},
     recovery::after_start,
@@ -48,7 +49,7 @@ impl Move<'_> {
         let is_moved = earlier.as_ref().is_some_and(TakenOver::has_data);
         let project = self.session.project()?;
         let present = steps::status(self.session).await?;
-        let exists = |name: &str| steps::volume(&present, &project.full_name(name)).is_some();
+        let exists = |name: &str| find_volume(&present, &project.full_name(name)).is_some();
         if let Some(mut record) = earlier.clone()
             && is_moved
             && record.volumes.iter().all(|copied| exists(&copied.name))

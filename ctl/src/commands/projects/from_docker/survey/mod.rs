@@ -9,7 +9,7 @@ mod published;
 mod settings;
 
 use super::{
-    deployed::Deployed,
+    deployed::{Deployed, is_in_file, services_in_file},
     inventory::{Container, Inventory, Origin, is_plain, label, text},
     start_list::StartList,
 };
@@ -308,16 +308,6 @@ impl<'a> Survey<'a> {
             }
         }
     }
-}
-
-/// With an active profile, also those that Disco leaves out. By their names in the project.
-fn services_in_file(stack: &Stack) -> impl Iterator<Item = String> {
-    let all = stack.document["services"].as_object().into_iter().flat_map(Map::keys);
-    all.map(|name| full_name(&stack.name, name))
-}
-
-pub fn is_in_file(stack: &Stack, service: &str) -> bool {
-    services_in_file(stack).any(|name| name == service)
 }
 
 pub fn check_may_stop(container: &Container) -> Result<(), Failure> {
