@@ -15,7 +15,9 @@ use disco_model::{
         task::{ProcessExit, TaskEvent, TaskNumber, TaskOrder},
     },
 };
-use disco_os::{folder, plain_file, process, process::ProcessRecord, reserve::DiskReserve};
+use disco_os::{
+    folder, plain_file, process, process::ProcessRecord, reserve::DiskReserve, syscall::SIGKILL,
+};
 use minicbor::{Decode, Encode};
 use std::{
     collections::BTreeMap,
@@ -126,6 +128,24 @@ pub struct StopRecord {
     /// When to kill what is left of the task, in milliseconds on the clock CLOCK_MONOTONIC.
     #[n(1)]
     pub until_ms: u64,
+}
+
+/// A request to end the task.
+#[derive(Clone, Debug)]
+pub(crate) struct StopRequest {
+    pub signal: u32,
+    pub timeout_ms: u64,
+    /// If set, the task is reported as failed with this reason, whatever its exit code is. `None`:
+    /// this is an ordinary stop.
+    pub failure: Option<String>,
+    /// Whether to wait, before sending the signal, until the task's clients have closed their
+    /// connections. See `TaskCall::Stop`.
+    pub drains: bool,
+}
+
+impl StopRequest {
+    pub(crate) const KILL: StopRequest =
+        StopRequest { signal: SIGKILL as u32, timeout_ms: 0, failure: None, drains: false };
 }
 
 impl TaskFile {

@@ -1,8 +1,10 @@
 //! What the runner knows about a running task.
 
 use super::{
-    cgroups::pause, health::check::Checks, record::TaskFile, setup::ports::ReservedPorts,
-    tasks::watch::StopRequest,
+    cgroups::pause,
+    health::check::Checks,
+    record::{StopRequest, TaskFile},
+    setup::ports::ReservedPorts,
 };
 use async_channel::Sender;
 use disco_model::{

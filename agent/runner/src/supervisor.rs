@@ -11,7 +11,7 @@ use super::{
     memory::Workload,
     message,
     message::{Message, Shutdown, StopCause},
-    record::{TAKES_OVER, TaskFile},
+    record::{StopRequest, TAKES_OVER, TaskFile},
     renewal::RenewRequest,
     running_task,
     running_task::RunningTask,
@@ -25,13 +25,7 @@ use super::{
         packets::LostOutput,
         pipe,
     },
-    tasks::{
-        exec::ExecTarget,
-        open_ports,
-        pending::PendingTask,
-        start,
-        watch::{StopRequest, WatchedTask},
-    },
+    tasks::{exec::ExecTarget, open_ports, pending::PendingTask, start, watch::WatchedTask},
 };
 use crate::task_logs;
 use async_channel::{Receiver, Sender};

@@ -8,12 +8,11 @@ use super::{
 };
 use crate::{
     cgroups::groups::{self, OomCounts},
-    record::TaskFile,
-    tasks::{kill, watch::StopRequest},
+    record::{StopRequest, TaskFile},
 };
 use async_channel::Sender;
 use disco_model::{base::units, services::task::TaskNumber};
-use disco_os::syscall::{self, SIGKILL, SIGTERM};
+use disco_os::syscall::{self, ProcessHandle, SIGKILL, SIGTERM};
 use std::{fs, path::PathBuf};
 
 /// The most time between the stop signal and SIGKILL.
@@ -133,9 +132,10 @@ impl Workload {
     /// Unlike an ordinary stop, this does not wait for a disk.
     pub(super) fn kill(&self) {
         if self.group.as_deref().is_none_or(|group| groups::kill(group).is_err()) {
-            let with_start = |pid| Some((pid, syscall::process_started(pid)?));
-            let all: Vec<_> = self.processes().into_iter().filter_map(with_start).collect();
-            kill::signal_each(&all, SIGKILL, None);
+            let open = |pid| ProcessHandle::open(pid, syscall::process_started(pid)?).ok()?;
+            for process in self.processes().into_iter().filter_map(open) {
+                let _ = process.signal(SIGKILL);
+            }
         }
     }
 }

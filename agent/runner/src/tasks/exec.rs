@@ -6,13 +6,13 @@
 //! kills the program with all that it has started. If a program of `disco exec` ends by itself,
 //! what it has started in the background stays (see `background`).
 
-use super::{background, start, watch::StopRequest};
+use super::{background, start};
 use crate::{
     cgroups::groups::{self, EXEC, OomCounts},
     container,
     error::{RunnerError, cannot},
     memory::{GuardHandle, Workload},
-    record::TaskFile,
+    record::{StopRequest, TaskFile},
     setup::{
         context,
         context::{BESIDE, RunnerContext},

@@ -12,7 +12,7 @@ use crate::{
     cgroups::groups::{Cgroups, OomCounts},
     container,
     memory::{GRACE_MS, GuardHandle},
-    record::{StopRecord, TaskFile, TaskRecords},
+    record::{StopRecord, StopRequest, TaskFile, TaskRecords},
     task_logs::output::TaskOutput,
 };
 use async_channel::Receiver;
@@ -61,24 +61,6 @@ const SEARCHES_MAX: usize = 8;
 /// The value of `StopRecord::signal` while the task is draining. A draining task gets no signal
 /// until its clients have closed their connections.
 const NO_SIGNAL_YET: i32 = 0;
-
-/// A request to end the task.
-#[derive(Clone, Debug)]
-pub(crate) struct StopRequest {
-    pub signal: u32,
-    pub timeout_ms: u64,
-    /// If set, the task is reported as failed with this reason, whatever its exit code is. `None`:
-    /// this is an ordinary stop.
-    pub failure: Option<String>,
-    /// Whether to wait, before sending the signal, until the task's clients have closed their
-    /// connections. See `TaskCall::Stop`.
-    pub drains: bool,
-}
-
-impl StopRequest {
-    pub(crate) const KILL: StopRequest =
-        StopRequest { signal: SIGKILL as u32, timeout_ms: 0, failure: None, drains: false };
-}
 
 pub(crate) struct WatchedTask {
     pub task: TaskFile,
