@@ -4,6 +4,7 @@
 //! version stores the result that its plan has shown, and later runs only find the hooks again.
 
 use super::{script::Declaration, secret::SecretValue};
+use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode, bytes::ByteVec};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -11,6 +12,8 @@ pub struct Evaluation {
     /// As the script wrote it. Images, files and volumes are resolved each time it takes effect, so
     /// that a rollback finds the data where it is by then.
     pub declaration: Declaration,
+    /// For the plan of a rollback.
+    pub warnings: Vec<String>,
     /// Equal for runs that declare the same, and register the same hooks.
     pub fingerprint: u64,
     pub has_hooks: bool,

@@ -1,8 +1,8 @@
 //! Loads the hooks of a version again, whatever has become of the APIs that its `configure()` asks.
 //!
 //! The host records what `fetch` and `run` return, and replays that. A response may have a token
-//! that expires, so old responses are renewed. But they stay if the script then fails, or declares
-//! something else: the hooks must fit the services that run.
+//! that expires, so old responses are renewed. But they stay if the script then fails, or registers
+//! other hooks.
 
 use super::{Declarations, Exports, HostOps, NoAnswer, ScriptHost};
 use crate::frame::{Response, ToChild};
@@ -65,6 +65,7 @@ impl ScriptHost {
         let Responses(responses) = &self.recording.responses;
         Evaluation {
             declaration: declared.declaration.clone(),
+            warnings: declared.warnings.clone(),
             fingerprint: declared.fingerprint(),
             has_hooks: self.has_hooks(declared),
             responses: (!responses.is_empty()).then(|| SecretValue::new(responses.clone())),
@@ -87,18 +88,41 @@ impl ScriptHost {
     ) -> Result<(String, Declarations), NoAnswer> {
         let can_replay = !self.recording.responses.0.is_empty();
         let is_fresh = self.recording.asked_at.is_some_and(|at| at.elapsed() < FRESH);
-        if !(can_replay && is_fresh) {
-            self.make_fresh();
-            let outcome = self.configure_once(ops).await;
-            self.recording.asked_at = Some(Instant::now());
-            if let Ok((_, declared)) = &outcome {
-                self.record(declared);
-            }
-            let is_repeated = outcome.is_ok() && !self.recording.has_drifted;
-            if is_repeated || !can_replay {
-                return outcome;
-            }
+        if can_replay && is_fresh {
+            return self.replay(ops).await;
         }
+        self.make_fresh();
+        let outcome = self.configure_once(ops).await;
+        self.recording.asked_at = Some(Instant::now());
+        let Ok((_, declared)) = &outcome else {
+            return if can_replay { self.replay(ops).await } else { outcome };
+        };
+        let executor = self.executor.as_mut().expect("it has just answered");
+        let responses = mem::take(&mut executor.responses);
+        let fingerprint = declared.fingerprint();
+        self.recording.has_drifted =
+            *self.recording.fingerprint.get_or_insert(fingerprint) != fingerprint;
+        if !self.recording.has_drifted
+            || self.registrations.as_ref() == Some(&declared.registrations)
+        {
+            if self.has_hooks(declared) {
+                self.recording.responses = responses;
+            }
+            return outcome;
+        }
+        if !can_replay {
+            return outcome;
+        }
+        // In a new host, only a replay tells which hooks the version has.
+        let (name, recorded) = self.replay(ops).await?;
+        if recorded.registrations != declared.registrations {
+            return Ok((name, recorded));
+        }
+        self.recording.responses = responses;
+        self.replay(ops).await
+    }
+
+    async fn replay(&mut self, ops: &dyn HostOps) -> Result<(String, Declarations), NoAnswer> {
         self.stop();
         self.spawn().await.map_err(NoAnswer::Error)?;
         let executor = self.executor.as_mut().expect("it was just spawned");
@@ -106,16 +130,5 @@ impl ScriptHost {
         executor.send_in_time(&replay).await.map_err(|_| NoAnswer::Idled)?;
         drop(replay);
         self.configure_once(ops).await
-    }
-
-    /// Called after a run that has made its requests.
-    fn record(&mut self, declared: &Declarations) {
-        let responses = self.executor.as_mut().map(|executor| mem::take(&mut executor.responses));
-        let fingerprint = declared.fingerprint();
-        self.recording.has_drifted =
-            *self.recording.fingerprint.get_or_insert(fingerprint) != fingerprint;
-        if !self.recording.has_drifted && self.has_hooks(declared) {
-            self.recording.responses = responses.unwrap_or_default();
-        }
     }
 }

@@ -44,6 +44,11 @@ const HIDDEN_VARIABLES: [&str; 2] = ["DISCO_TOKEN", "NOTIFY_SOCKET"];
 /// The error of a call whose executor was ended because the node had too little memory.
 const OUT_OF_MEMORY: &str = "the node has too little memory left, so it ended the script";
 
+/// What a script declares after it has caught that refusal is only its fallback.
+const PLAN_LACKS_SECRETS: &str = "fetch() got no secret for this plan, so the apply runs the \
+                                  script again, and may declare something else; a certificate \
+                                  with the permission `run` gets an exact plan";
+
 enum LaneMessage {
     Call {
         id: u64,
@@ -357,6 +362,7 @@ impl Runner {
                 let mut declaration = match &call.evaluation {
                     Some(stored) => {
                         load_hooks(host, call, stored, ops, &mut report).await;
+                        report.warnings = stored.warnings.clone();
                         stored.declaration.clone()
                     }
                     None => {
@@ -372,9 +378,13 @@ impl Runner {
                                  is `{own}`"
                             )));
                         }
-                        report.evaluation = Some(Box::new(host.evaluation(&declared)));
+                        if ops.has_hidden_secrets() {
+                            report.warnings.push(PLAN_LACKS_SECRETS.into());
+                        } else {
+                            report.evaluation = Some(Box::new(host.evaluation(&declared)));
+                        }
                         report.registrations = declared.to_be_called();
-                        report.warnings = declared.warnings;
+                        report.warnings.extend(declared.warnings);
                         report.builds = declared.builds;
                         declared.declaration
                     }
@@ -543,10 +553,6 @@ async fn load_hooks(
     match host.configure(ops).await {
         Ok((_, declared)) if stored.has_hooks => report.registrations = declared.to_be_called(),
         Ok(_) => {}
-        Err(error) if stored.has_hooks => report.hooks_error = Some(error.in_words()),
-        Err(error) => {
-            let (project, error) = (&call.project, error.in_words());
-            log::warn!("project {project} stays as it was applied, but its script fails: {error}");
-        }
+        Err(error) => report.hooks_error = Some(error.in_words()),
     }
 }

@@ -61,6 +61,7 @@ pub(super) struct ScriptFunctions {
     permissions: Option<Permissions>,
     /// A plan leaves no trace, and pipelines make plans for changes that nobody has read yet.
     hides_secrets: bool,
+    has_hidden_secrets: Cell<bool>,
     images: Arc<Images>,
     known_images: KnownImages,
     files: FileList,
@@ -90,6 +91,7 @@ impl ScriptFunctions {
             is_by_hand: matches!(call.hook, ScriptHook::Eval { .. }),
             permissions: call.modules.permissions,
             hides_secrets: is_plan(call) && is_confined(call),
+            has_hidden_secrets: Cell::new(false),
             images: node_facts.images.clone(),
             known_images: KnownImages { stay: true, ..call.images.clone() },
             files: FileList::of(&call.modules.files),
@@ -101,6 +103,11 @@ impl ScriptFunctions {
 
     pub(crate) fn last_sequence(&self) -> u64 {
         self.sequence.get()
+    }
+
+    /// Whether a `fetch` has failed only because this is a plan.
+    pub(super) fn has_hidden_secrets(&self) -> bool {
+        self.has_hidden_secrets.get()
     }
 
     /// Numbers of the `every` timers that the script has stopped during this call.
@@ -167,6 +174,7 @@ impl ScriptFunctions {
                 Ok(Value::Null)
             }
             "fetch.secrets" if self.hides_secrets => {
+                self.has_hidden_secrets.set(true);
                 Err(Permission::Run.missing("fetch() sends a secret while the plan is made"))
             }
             "fetch.secrets" => self.secrets(&args["names"]).await,

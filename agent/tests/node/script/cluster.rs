@@ -754,12 +754,13 @@ fn the_option_storage_names_the_own_bucket_and_makes_it_the_default() {
 }
 
 #[test]
-fn hooks_load_with_the_recorded_responses_unless_new_ones_declare_the_same() {
+fn hooks_load_with_the_recorded_responses_unless_new_ones_give_the_same_hooks() {
     let folder = tempfile::tempdir().expect("a folder can be made");
     let api = folder.path().join("api");
     let source = format!(
         "export async function configure(cluster) {{
            const {{ tenants, token }} = JSON.parse((await run('/bin/cat', [{api:?}])).stdout);
+           cluster.key('tenants').set(tenants.join());
            for (const name of tenants) every('1s', () => console.log(name, token));
          }}"
     );
@@ -772,6 +773,7 @@ fn hooks_load_with_the_recorded_responses_unless_new_ones_declare_the_same() {
         for (text, line, has_drifted) in [
             (r#"{ "tenants": ["acme"], "token": "new" }"#, "log: acme new", false),
             (r#"{ "tenants": [], "token": "new" }"#, "log: acme old", true),
+            (r#"{ "tenants": ["bolt"], "token": "new" }"#, "log: bolt new", true),
             ("503", "log: acme old", false),
         ] {
             answer(text);

@@ -30,7 +30,8 @@ fn evaluation(program: &str) -> Evaluation {
     }
     let fingerprint = codec::fingerprint_of(&declaration);
     let responses = Some(SecretValue::new(PLAIN.into()));
-    Evaluation { declaration, fingerprint, has_hooks: true, responses }
+    let warnings = vec!["it has an unused export".into()];
+    Evaluation { declaration, warnings, fingerprint, has_hooks: true, responses }
 }
 
 /// What the daemon reports for the next call, if the script has the result `now`.
@@ -207,6 +208,25 @@ fn a_reload_and_an_apply_without_a_plan_take_effect_and_are_stored() {
         configure(world, "c");
         assert_eq!(world.programs(), ["b"]);
     }
+}
+
+#[test]
+fn a_reload_that_keeps_failing_is_given_up() {
+    let world = &mut applied(&["a"]);
+    world.input(Input::ReloadScript);
+    for _ in 0..3 {
+        world.answer(Err("503"));
+        world.advance(5_000);
+    }
+    configure(world, "");
+    assert_eq!(world.programs(), ["a"]);
+}
+
+#[test]
+fn other_responses_alone_make_no_other_apply() {
+    let world = &mut applied(&["a"]);
+    let now = Evaluation { responses: None, ..evaluation("a") };
+    assert!(plan(world, unplanned().files.into(), now).same_as_version.is_some());
 }
 
 #[test]

@@ -29,7 +29,7 @@ impl Replica {
         let cipher = SecretCipher::new(&self.config.keyring.as_ref()?.secrets_key);
         let Evaluation { fingerprint, has_hooks, .. } = *evaluation;
         let [of_declaration, of_responses] = names(project, files, fingerprint, has_hooks);
-        let declaration = cipher.seal(&of_declaration, &encode(&evaluation.declaration));
+        let declaration = cipher.seal(&of_declaration, &encode(evaluation));
         let responses = (evaluation.responses.as_ref())
             .map(|responses| cipher.seal(&of_responses, responses.as_bytes()).into());
         let declaration = declaration.into();
@@ -47,28 +47,30 @@ pub(super) fn open_evaluation(
     let cipher = SecretCipher::new(&keyring.secrets_key);
     let SealedEvaluation { fingerprint, has_hooks, .. } = *sealed;
     let [of_declaration, of_responses] = names(project, files, fingerprint, has_hooks);
-    let declaration = decode(&cipher.open(&of_declaration, &sealed.declaration)?)?;
+    let (declaration, warnings) = decode(&cipher.open(&of_declaration, &sealed.declaration)?)?;
     let responses = match &sealed.responses {
         Some(responses) => Some(SecretValue::new(cipher.open(&of_responses, responses)?)),
         None => None,
     };
-    Some(Box::new(Evaluation { declaration, fingerprint, has_hooks, responses }))
+    Some(Box::new(Evaluation { declaration, warnings, fingerprint, has_hooks, responses }))
 }
 
 /// The encoding of a spec lacks `if_exposed`, because the state has only resolved specs.
-fn encode(declaration: &Declaration) -> Vec<u8> {
+fn encode(evaluation: &Evaluation) -> Vec<u8> {
+    let Evaluation { declaration, warnings, .. } = evaluation;
     let publics = declaration.services.values().filter_map(|spec| spec.public.as_ref());
     let if_exposed: Vec<bool> = publics.map(|public| public.if_exposed).collect();
-    codec::encode(&(declaration, if_exposed))
+    codec::encode(&(declaration, if_exposed, warnings))
 }
 
-fn decode(bytes: &[u8]) -> Option<Declaration> {
-    let (mut declaration, if_exposed): (Declaration, Vec<bool>) = codec::decode(bytes).ok()?;
+fn decode(bytes: &[u8]) -> Option<(Declaration, Vec<String>)> {
+    let (mut declaration, if_exposed, warnings): (Declaration, Vec<bool>, Vec<String>) =
+        codec::decode(bytes).ok()?;
     let publics = declaration.services.values_mut().filter_map(|spec| spec.public.as_mut());
     for (public, if_exposed) in publics.zip(if_exposed) {
         public.if_exposed = if_exposed;
     }
-    Some(declaration)
+    Some((declaration, warnings))
 }
 
 /// What the cipher authenticates along with the declaration, and with the responses.

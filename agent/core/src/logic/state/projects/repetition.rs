@@ -31,7 +31,9 @@ impl State {
         let script = self.script_of(project)?;
         let current = script.current()?;
         let index = script.version;
+        let fingerprint = |evaluation: &SealedEvaluation| evaluation.fingerprint;
         if current.files != set.files
+            || current.evaluation.as_deref().map(fingerprint) != evaluation.map(fingerprint)
             || self.services_of(project).any(|service| service.roll != Rollout::Done)
             || codec::encoded_len(self) > COPIED_BYTES_MAX
         {
@@ -42,7 +44,7 @@ impl State {
             secrets: set.secrets.clone(),
             images: Some(declared.images().map(|(name, digest)| (name.clone(), digest)).collect()),
             permissions: set.permissions,
-            evaluation: evaluation.cloned().map(Box::new),
+            evaluation: current.evaluation.clone(),
             ..ProjectVersion::default()
         };
         let mut after = Box::new(self.clone());

@@ -34,6 +34,9 @@ use std::sync::Arc;
 const TOO_EARLY: &str = "Compose files and the newest options of services and backups need a \
                          finished upgrade: run `disco upgrade --finish`";
 
+const NOT_STORED: &str = "this version has not stored what it declared, so its script runs again; \
+                          if that asks an API, it may declare something else";
+
 pub(super) struct ScriptQuery {
     pub ticket: RequestTicket,
     pub project: ProjectName,
@@ -292,6 +295,9 @@ impl Replica {
         let mut shared = Vec::new();
         if question.is_return {
             of_return = plan::not_restored(state, project, &declared, set, &secrets);
+            if evaluation.is_some() {
+                of_return.push(NOT_STORED.into());
+            }
             let scope = state.rollback_scope(project, set.number);
             state.narrow_return(project, scope.as_ref(), &mut declared, &mut secrets);
         } else {

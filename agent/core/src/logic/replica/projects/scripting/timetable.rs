@@ -35,6 +35,8 @@ const RETRY_MS_MIN: u64 = 1_000;
 const RETRY_MS_MAX: u64 = 60_000;
 /// The pause after the first failure of a timer's function. It doubles after each further failure.
 const REST_MS_MIN: u64 = 200;
+/// A reload that succeeded hours later would change services with nobody there.
+const RELOAD_FAILURES_MAX: u32 = 3;
 
 #[derive(Default)]
 pub(super) struct HookTimetable {
@@ -365,6 +367,12 @@ impl Replica {
             timetable.failures += 1;
             timetable.retry_at = self.now.mono
                 + (RETRY_MS_MIN << (timetable.failures - 1).min(10)).min(RETRY_MS_MAX);
+        }
+        if timetable.is_reloading && timetable.failures >= RELOAD_FAILURES_MAX {
+            timetable.is_reloading = false;
+            let text =
+                format!("{} is not reloaded: it stays as it was applied", timetable.script());
+            self.outbox.log(LogLevel::Warn, text);
         }
         if let ScriptHook::Registered { number, .. } = hook
             && let Some(due) = timetable.timers.get_mut(&number)
