@@ -3,13 +3,13 @@
 use super::{
     builds::BuildOptions,
     claim::Claim,
-    evaluation::{Evaluation, SealedEvaluation},
+    evaluation::SealedEvaluation,
     permissions::Permissions,
     project::ProjectName,
     rollback::{FailedVersion, PriorServices, VersionEffect},
     scope,
     scope::{UntouchedServices, VersionScope},
-    secret::GeneratedSecrets,
+    secret::{GeneratedSecrets, SecretValue},
     version::SealedSecrets,
 };
 use crate::{
@@ -403,6 +403,22 @@ impl Declaration {
         }
         Declaration { services, backups, ..self }
     }
+}
+
+/// The result of one run of `configure`. A version stores it as a [`SealedEvaluation`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Evaluation {
+    /// As the script wrote it. Images, files and volumes are resolved each time it takes effect, so
+    /// that a rollback finds the data where it is by then.
+    pub declaration: Declaration,
+    /// For the plan of a rollback.
+    pub warnings: Vec<String>,
+    /// Equal for runs that declare the same, and register the same hooks.
+    pub fingerprint: u64,
+    pub has_hooks: bool,
+    /// What `fetch` and `run` have returned, in a form that only the script's host reads. With
+    /// these, the hooks load while an API is down.
+    pub responses: Option<SecretValue>,
 }
 
 /// A function that the script registered with the daemon, numbered in the order of registration.

@@ -8,7 +8,7 @@ use super::{Declarations, Exports, HostOps, NoAnswer, ScriptHost};
 use crate::frame::{Response, ToChild};
 use disco_model::{
     base::limits::{SCRIPT_RESPONSES_BYTES_KEPT, SCRIPT_RESPONSES_FRESH_MS},
-    projects::{evaluation::Evaluation, secret::SecretValue},
+    projects::{script::Evaluation, secret::SecretValue},
 };
 use std::{
     mem,

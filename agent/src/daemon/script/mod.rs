@@ -20,10 +20,9 @@ use disco_model::{
     base::ids::{ClusterId, NodeId},
     io::Input,
     projects::{
-        evaluation::Evaluation,
         permissions::{Permission, Permissions},
         project::ProjectName,
-        script::{Declaration, ScriptCall, ScriptHook, ScriptReport},
+        script::{Declaration, Evaluation, ScriptCall, ScriptHook, ScriptReport},
     },
     volumes::local_files::FileList,
 };

@@ -11,9 +11,9 @@ use disco_model::{
     io::Input,
     problem::Problem,
     projects::{
-        evaluation::{Evaluation, SealedEvaluation},
+        evaluation::SealedEvaluation,
         project::ProjectName,
-        script::{Declaration, ScriptHook, ScriptReport},
+        script::{Declaration, Evaluation, ScriptHook, ScriptReport},
         secret::SecretValue,
         version::{PlanSubject, ProjectVersion, VersionDraft, VersionStatus},
     },

@@ -15,9 +15,8 @@ use disco_model::{
     base::{codec, ids::RequestId},
     command::{Command, ProjectChange},
     projects::{
-        evaluation::Evaluation,
         project::ProjectName,
-        script::{Declaration, ScriptCall, ScriptReport},
+        script::{Declaration, Evaluation, ScriptCall, ScriptReport},
         version::{PlanSubject, VersionDraft},
     },
     query::{Answer, Query, Request, WriteOp},

@@ -5,10 +5,10 @@ use disco_model::{
     base::codec,
     io::Keyring,
     projects::{
-        evaluation::{Evaluation, SealedEvaluation},
+        evaluation::SealedEvaluation,
         project::ProjectName,
         scope,
-        script::Declaration,
+        script::{Declaration, Evaluation},
         secret::SecretValue,
     },
     volumes::local_files,

@@ -25,9 +25,8 @@ use disco_model::{
     event::Event,
     io::{Effect, LogLevel},
     projects::{
-        evaluation::Evaluation,
         project::ProjectName,
-        script::{KnownImages, ModuleSet, ScriptCall, ScriptHook, ScriptReport},
+        script::{Evaluation, KnownImages, ModuleSet, ScriptCall, ScriptHook, ScriptReport},
     },
     query::Answer,
 };
