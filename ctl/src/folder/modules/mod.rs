@@ -337,7 +337,7 @@ impl Modules {
     /// Names the modules in a message, like `cluster.js and 2 more`.
     pub fn summary(&self) -> String {
         match self.texts.keys().filter(|name| *name != LOCAL_RUN).count() {
-            1 => ENTRY.to_owned(),
+            0 | 1 => ENTRY.to_owned(),
             many => format!("{ENTRY} and {} more", many - 1),
         }
     }
