@@ -71,7 +71,9 @@ fn admin_gets_through(node: &Daemon, admin: &Intruder) {
 fn property_a_damaged_client_hello_gets_tls_or_nothing_and_harms_nobody() {
     let node = leader();
     let admin = Intruder::let_in(&node);
-    let config = rustls::ClientConfig::builder()
+    let config = rustls::ClientConfig::builder_with_provider(proto::crypto_provider())
+        .with_safe_default_protocol_versions()
+        .expect("ring has them")
         .with_root_certificates(rustls::RootCertStore::empty())
         .with_no_client_auth();
     let name = proto::SERVER_NAME.try_into().expect("a valid name");

@@ -44,7 +44,9 @@ fn proxy(pebble: &Pebble) -> CertificateAuthority {
         generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a valid name");
     let key = PrivateKeyDer::Pkcs8(signing_key.serialize_der().into());
     let server = Arc::new(
-        ServerConfig::builder()
+        ServerConfig::builder_with_provider(proto::crypto_provider())
+            .with_safe_default_protocol_versions()
+            .expect("ring has them")
             .with_no_client_auth()
             .with_single_cert(vec![cert.der().clone()], key)
             .expect("they fit"),
@@ -53,8 +55,13 @@ fn proxy(pebble: &Pebble) -> CertificateAuthority {
     roots
         .add(pem::parse(&pebble.root).expect("it is PEM").into_contents().into())
         .expect("it is a certificate");
-    let client =
-        Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+    let client = Arc::new(
+        ClientConfig::builder_with_provider(proto::crypto_provider())
+            .with_safe_default_protocol_versions()
+            .expect("ring has them")
+            .with_root_certificates(roots)
+            .with_no_client_auth(),
+    );
     let listener =
         TcpListener::bind("127.0.0.1:14001").expect("the port is free in these namespaces");
     thread::spawn(move || {
