@@ -301,7 +301,7 @@ pub enum Input {
     /// and the line.
     Scripted {
         id: u64,
-        outcome: Result<ScriptReport, String>,
+        outcome: Result<Box<ScriptReport>, String>,
     },
     /// Answer to `Effect::Notify`. The error is a message for the user, without the secret parts of
     /// the URL.

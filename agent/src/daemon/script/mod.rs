@@ -304,7 +304,9 @@ impl Runner {
         let outcome = or(async { Ok(self.carry_out(call, &ops).await) }, interrupted).await;
         self.sequence = ops.last_sequence();
         match outcome {
-            Ok(outcome) => self.replica.report(Input::Scripted { id, outcome }),
+            Ok(outcome) => {
+                self.replica.report(Input::Scripted { id, outcome: outcome.map(Box::new) })
+            }
             Err(LaneMessage::EndForMemory) => {
                 self.stop();
                 self.replica.report(Input::Scripted { id, outcome: Err(OUT_OF_MEMORY.to_owned()) });

@@ -331,7 +331,9 @@ impl Replica {
             Input::TasksFound { orders } => self.tasks.handle_found(orders, self.now.mono),
             Input::HeartbeatSent { url, outcome } => self.handle_heartbeat_sent(&url, outcome),
             Input::Notified { id, outcome } => self.handle_notified(id, outcome),
-            Input::Scripted { id, outcome } => self.handle_scripted(id, outcome),
+            Input::Scripted { id, outcome } => {
+                self.handle_scripted(id, outcome.map(|report| *report))
+            }
             Input::ReloadScript => self.handle_reload(),
             Input::ReportAnswered {
                 leader,

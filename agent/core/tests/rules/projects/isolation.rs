@@ -187,7 +187,7 @@ fn a_hook_that_loops_delays_no_other_project() {
         world.advance(50);
         if let Some(at) = world.calls.iter().position(|(_, call)| call.project == project("well")) {
             let (id, _) = world.calls.remove(at).expect("just found");
-            world.input(Input::Scripted { id, outcome: Ok(ScriptReport::default()) });
+            world.input(Input::Scripted { id, outcome: Ok(Box::<ScriptReport>::default()) });
             calls += 1;
         }
     }

@@ -459,7 +459,7 @@ impl World {
 
     pub fn answer(&mut self, outcome: Result<ScriptReport, &str>) {
         let (id, _) = self.calls.pop_front().expect("the script was called");
-        self.input(Input::Scripted { id, outcome: outcome.map_err(str::to_string) });
+        self.input(Input::Scripted { id, outcome: outcome.map(Box::new).map_err(str::to_string) });
     }
 
     pub fn send(&mut self, request: Request) -> u64 {

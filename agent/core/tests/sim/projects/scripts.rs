@@ -283,7 +283,7 @@ impl World {
                 life,
                 project,
                 generation,
-                input: Box::new(Input::Scripted { id, outcome }),
+                input: Box::new(Input::Scripted { id, outcome: outcome.map(Box::new) }),
             },
         );
     }
