@@ -1,6 +1,6 @@
 //! What a folder remembers of its last apply, by which it tells an edited line from an outdated one.
 
-use super::Findings;
+use super::{Entry, Findings};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,8 +34,8 @@ impl Memory {
         }
     }
 
-    /// The memory after an apply that has read the cluster's variables at `read_ms`.
-    pub(super) fn after(&self, found: &Findings, read_ms: u64) -> Memory {
+    /// The memory after an apply that has read the `stored` variables at `read_ms`.
+    pub(super) fn after(&self, found: &Findings, stored: &[Entry], read_ms: u64) -> Memory {
         let mut memory = self.clone();
         for (name, _) in &found.digests {
             memory.digests.remove(name);
@@ -53,9 +53,15 @@ impl Memory {
                 memory.note_counted(name, read_ms);
             }
         }
-        // Nothing that the folder itself gives or removes is newer than its lines.
+        // Nothing that the folder itself gives or removes is newer than its lines. But a value from
+        // the shell does not bring an outdated line up to date.
         for entry in found.entries.iter().chain(&found.removed) {
-            if entry.given_ms == read_ms + 1 && !found.keeps(&entry.name) {
+            let counted_ms = memory.counted_ms.get(&entry.name);
+            let is_outdated = counted_ms.is_some_and(|ms| {
+                *ms < read_ms
+                    && stored.iter().any(|old| old.name == entry.name && old.given_ms > *ms)
+            });
+            if entry.given_ms == read_ms + 1 && !found.keeps(&entry.name) && !is_outdated {
                 memory.note_counted(&entry.name, entry.given_ms);
             }
         }

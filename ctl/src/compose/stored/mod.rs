@@ -297,6 +297,6 @@ impl Known {
     }
 
     pub fn next_memory(&self, found: &Findings) -> Memory {
-        self.memory.after(found, self.now_ms())
+        self.memory.after(found, &self.manifest.entries, self.now_ms())
     }
 }

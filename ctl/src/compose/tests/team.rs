@@ -153,6 +153,15 @@ fn the_shell_always_counts_and_in_its_own_folder_only_once() {
 }
 
 #[test]
+fn the_shell_revives_no_outdated_line() {
+    Team::new(FORMS[0], "K=old").play(&[
+        ("ann", "K=new", "Replaces K"),
+        ("bob", "K=old $K=once", "Replaces K"),
+        ("bob", "K=old", "HeldBack K"),
+    ]);
+}
+
+#[test]
 fn an_owner_repairs_what_a_development_file_has_done() {
     let mut team = Team::new("env_file: .env", "K=live");
     team.play(&[
