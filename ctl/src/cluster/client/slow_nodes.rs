@@ -27,6 +27,15 @@ impl Client {
         self.is_overloaded
     }
 
+    /// Keeps calls to the present node open while it is silent for a while. A request that it does
+    /// not answer still goes to the next node as soon as before.
+    pub fn tolerate_stalls(&mut self) {
+        if let Some(endpoint) = self.endpoints.get_mut(self.good) {
+            endpoint.channel = endpoint.channel.with_patience(PATIENCE);
+            endpoint.grpc = endpoint.channel.admin_client();
+        }
+    }
+
     /// Which of these endpoints run, and merely need more time.
     pub(super) async fn slow_among(&self, timed_out: &BTreeSet<usize>) -> Vec<usize> {
         let mut slow = Vec::new();
