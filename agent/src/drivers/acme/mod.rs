@@ -72,7 +72,7 @@ pub fn carry_out(call: &CertificateCall, evaluate: ScriptEvaluator) -> (String, 
 /// Generates the account's key. The account itself is registered later, when the first order is
 /// placed with each authority.
 fn make_account() -> CertificateResult {
-    match KeyPair::generate() {
+    match p256_key() {
         Ok(key) => CertificateResult::AccountMade {
             thumbprint: thumbprint(key.public_key_raw()),
             key: SecretValue::new(key.serialize_der()),
@@ -99,6 +99,11 @@ fn is_problem(error: &Error, name: &str) -> bool {
     let Error::Api(problem) = error else { return false };
     problem.r#type.as_deref().and_then(|kind| kind.strip_prefix("urn:ietf:params:acme:error:"))
         == Some(name)
+}
+
+/// rcgen's default is P-384. `instant_acme` cannot sign with that, and it makes handshakes slower.
+fn p256_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 fn not_now(why: &str) -> CertificateResult {
@@ -157,8 +162,7 @@ impl Session {
     }
 
     fn order(&self, name: &str) -> Result<CertificateResult, CertificateResult> {
-        let key =
-            KeyPair::generate().map_err(|error| not_now(&format!("cannot make a key: {error}")))?;
+        let key = p256_key().map_err(|error| not_now(&format!("cannot make a key: {error}")))?;
         let names = [Identifier::Dns(name.to_owned())];
         let order = block_on(self.account.new_order(&NewOrder::new(&names)))
             .map_err(|error| self.failed(error))?;
