@@ -237,7 +237,7 @@ fn read_with(
     }
     let (started, inactive) =
         overrides::split_by_profiles(services, &name, &reading.adjustments, &variables, &notes)?;
-    stored::check_fields(ledger, &name, &top, &started)?;
+    stored::check_fields(ledger, |service| full_name(&name, service), &top, &started)?;
     let document =
         config::document(&top, &name, |service| started.iter().any(|entry| entry.name == service));
     let (started, left_out) = side_services::split(&started, &budget, &notes)?;

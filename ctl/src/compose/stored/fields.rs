@@ -2,17 +2,14 @@
 //! value never fills them.
 
 use super::{Ledger, Obstacle};
-use crate::compose::{
-    full_name,
-    yaml::{Entry, Map, Node, Value},
-};
+use crate::compose::yaml::{Entry, Map, Node, Value};
 use disco_script::{SERVICE_OPTIONS, ScalarKind};
 
 /// # Errors
 /// Such a field needs a stored value.
 pub fn check_fields(
     ledger: &Ledger,
-    stack: &str,
+    full_name: impl Fn(&str) -> String,
     top: &Map,
     started: &[&Entry],
 ) -> Result<(), String> {
@@ -20,7 +17,7 @@ pub fn check_fields(
         check(ledger, None, &section.value, &mut vec![&section.name])?;
     }
     started.iter().try_for_each(|service| {
-        check(ledger, Some(&full_name(stack, &service.name)), &service.value, &mut vec!["services"])
+        check(ledger, Some(&full_name(&service.name)), &service.value, &mut vec!["services"])
     })
 }
 
