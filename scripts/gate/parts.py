@@ -377,6 +377,7 @@ LONG = [
     longer("old-mirrors", "mirrors", "mirrors upgraded"),
     longer("old-mirrors-killed", "mirrors", "mirrors upgraded_and_killed"),
     longer("old-volumes", "docker:kept", "kept upgrade"),
+    longer("old-rootless", "rootless:scenes", "rootless upgrade"),
     longer("old-network", "network", "network upgrade"),
 ]
 

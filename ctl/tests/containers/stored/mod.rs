@@ -94,6 +94,8 @@ fn says_the_same(then: &str, now: &str) -> bool {
 /// Starts a node as the provider does. `disco bootstrap` would start all nodes at once.
 fn start(instance: &Path) {
     let log = fs::File::create(instance.join("discod.log")).expect("the disk works");
+    // It has the folder of the last start, and `disco` refuses nodes that run in another one.
+    let _ = fs::remove_file(instance.join("started-in"));
     let mut command = Command::new(instance.join("discod"));
     let started = command
         .env_clear()
