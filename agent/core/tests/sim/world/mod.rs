@@ -97,10 +97,6 @@ pub struct Origin {
     pub mutant: Option<Mutant>,
 }
 
-#[expect(
-    clippy::large_enum_variant,
-    reason = "most events are inputs, and a box for each would only cost time"
-)]
 pub enum Event {
     /// The replica's deadline has come.
     Wake {
