@@ -381,11 +381,12 @@ pub(crate) fn start(
                 || !request.order.had_data.is_empty()
                 || request.order.spec.host_paths().next().is_some();
             let is_ready = !has_data && request.order.follows.is_empty();
+            // This comes first, because a child that fails at its errand ends at once.
+            let (mut task, process) =
+                stage.describe(node, request, child.0.unwrap_or_default(), ports)?;
             if let Some(errand) = errand.take_if(|_| is_ready) {
                 tell(&control, &errand)?;
             }
-            let (mut task, process) =
-                stage.describe(node, request, child.0.unwrap_or_default(), ports)?;
             task.switched = switched;
             task.network = link.as_ref().map(|link| TaskNetwork {
                 link: link.number,
