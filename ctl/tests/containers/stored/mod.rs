@@ -251,6 +251,8 @@ fn the_folders_of_5608299a_open_whole() {
     wait_until(SOON, "the stored script's hook", has_run_once, calls);
     // The stack from Docker keeps its folder, image and port.
     let moved = project.path().join("moved");
-    assert_eq!(project.ok(&["--dir", &moved.to_string_lossy(), "plan", "--json"]).trim(), "[]");
+    let plan = Command::new(programs::disco()).current_dir(moved).args(["plan", "--json"]).output();
+    let plan = plan.expect("disco starts");
+    assert_eq!(text(&plan.stdout).trim(), "[]", "{}", text(&plan.stderr));
     project.ok(&["destroy", "--yes"]);
 }
