@@ -72,8 +72,6 @@ pub async fn build(
         let mut pauses = PAUSES.into_iter();
         digest = loop {
             let (pieces, sent) = async_channel::bounded(AHEAD);
-            // A build that fills its node must fail for memory, and not begin again.
-            client.tolerate_stalls();
             let replies = client
                 .push_image(&first, sent)
                 .await

@@ -29,7 +29,7 @@ impl Client {
 
     /// Keeps calls to the present node open while it is silent for a while. A request that it does
     /// not answer still goes to the next node as soon as before.
-    pub fn tolerate_stalls(&mut self) {
+    pub(super) fn tolerate_stalls(&mut self) {
         if let Some(endpoint) = self.endpoints.get_mut(self.good) {
             endpoint.channel = endpoint.channel.with_patience(PATIENCE);
             endpoint.grpc = endpoint.channel.admin_client();
