@@ -335,6 +335,7 @@ fn expressions_are_evaluated_one_by_one_or_line_by_line() {
         "strings must be printed unquoted"
     );
     assert_eq!(json(&project, &["eval", "1 + 1", "--json"])["value"], 2);
+    assert_eq!(json(&project, &["eval", "'abc'.substr(1)", "--json"])["value"], "bc", "Annex B");
     assert_eq!(
         json(&project, &["eval", "cluster.services()", "--json"])["value"][0]["name"],
         "tick"
