@@ -48,6 +48,8 @@ pub struct ComposeFlags {
     pub spares_orphans: bool,
     /// See `VersionScope::shared`.
     pub shared: Vec<String>,
+    /// The paths that are uploaded with what a local run has written there.
+    pub sent_files: Vec<String>,
 }
 
 impl ComposeFlags {
@@ -213,6 +215,7 @@ fn global(words: &ParsedArguments, before: &ParsedArguments) -> GlobalFlags {
         compose: ComposeFlags {
             spares_orphans: false,
             shared: words.values("share").to_vec(),
+            sent_files: words.values("send-files").to_vec(),
             files: before.values("file").to_vec(),
             env_files: before.values("env-file").to_vec(),
             name: before.value("project-name").map(str::to_owned),

@@ -5,13 +5,14 @@
 //! their digests along with the modules (cluster.js and its imports). With these digests,
 //! `disco plan` can report a changed file without sending it, and `disco apply` sends only what the
 //! cluster lacks. If the nodes run on this machine, nothing is sent: they mount the paths
-//! themselves.
+//! themselves. What a local run has written there is not sent to a server.
 
 use super::{archive::Archive, client::Client};
 use crate::{
     folder::{
         context::Context,
         guard,
+        local_run::{self, LocalRun},
         modules::{Draft, ENTRY},
         upload::{PackedFiles, place},
     },
@@ -19,8 +20,8 @@ use crate::{
 };
 use disco_model::{
     base::codec,
-    projects::{builds::PlannedBuilds, project::ProjectName},
-    services::container::image_name,
+    projects::{builds::PlannedBuilds, plan_line::PlannedChange, project::ProjectName},
+    services::container::{contains, image_name},
     volumes::local_files::{FileList, LocalPathContent, volume_name},
 };
 use proto::v1;
@@ -36,9 +37,13 @@ const ENDINGS: &str = "alloy bak bash cer cfg cnf conf config crt css csv db der
                        secret sh sock sql sqlite sqlite3 svg tar template tmpl toml tpl \
                        truststore ts txt vcl xml yaml yml zip";
 
-/// The packed files and folders, each with its path in cluster.js.
 #[derive(Default)]
-pub struct LocalFiles(Vec<(String, Arc<PackedFiles>)>);
+pub struct LocalFiles {
+    /// Each with its path in cluster.js.
+    packed: Vec<(String, Arc<PackedFiles>)>,
+    /// The paths that this local run mounts, and may write to.
+    lent: Vec<String>,
+}
 
 impl LocalFiles {
     /// Packs the paths that the cluster asks for, and adds the list of their digests to the
@@ -56,11 +61,21 @@ impl LocalFiles {
         let mut list = FileList::default();
         let mut all = Vec::new();
         let is_here = are_nodes_here(context, planned)?;
+        let mut lent = Vec::new();
+        let mut unsent = Vec::new();
+        let mut local_run = None;
+        if !context.is_local_run {
+            local_run = LocalRun::open(&context.folder)?;
+        }
+        let sent = sent_paths(context, planned)?;
         for v1::WantedFiles { path, written, has_volume } in planned.local_files.iter().cloned() {
             let mounted_at = modules.mounts.get(&path).map_or(ENTRY, String::as_str);
             let is_above = path.starts_with("./..");
             if is_here && (!has_volume || is_above) {
                 name_on_node(context, &path, mounted_at, &mut list)?;
+                if context.is_local_run && written && !is_above {
+                    lent.push(path);
+                }
                 continue;
             } else if is_above {
                 let failure = Failure::negative(format!(
@@ -82,7 +97,22 @@ impl LocalFiles {
             }
             let folder = context.folder.clone();
             let name = path.clone();
-            let packed = match smol::unblock(move || PackedFiles::of(&folder, &name)).await {
+            let mut copies = Vec::new();
+            if let Some(local_run) = &local_run
+                && !sent.iter().any(|sent| contains(sent, &path))
+            {
+                copies = local_run.copies();
+                if let Some(files) = local_run.written_in(&path) {
+                    unsent.push(PlannedChange::FilesUnsent { path: path.clone(), files });
+                }
+            }
+            let is_unsent = matches!(unsent.last(), Some(PlannedChange::FilesUnsent { path: it, .. }) if *it == path);
+            let pack = move || PackedFiles::with_copies(&folder, &name, &copies);
+            let packed = match smol::unblock(pack).await {
+                Ok(None) if is_unsent && (!written || is_named_like_a_file(&path)) => {
+                    let what = format!("a local run has made {path}, so it is not sent");
+                    return Err(Failure::negative(what).hint(format!("add `--send-files {path}`")));
+                }
                 // The folder may hold the large or foreign files of a trial on this machine. The
                 // service has its own.
                 Err(failure)
@@ -111,7 +141,7 @@ impl LocalFiles {
             };
             let found = match packed {
                 None if written && !is_named_like_a_file(&path) => {
-                    if !has_volume {
+                    if !has_volume && !is_unsent {
                         out.say(format!(
                             "{path} does not exist, so the volume for it begins empty"
                         ));
@@ -163,12 +193,25 @@ impl LocalFiles {
             list.found.insert(path, found);
         }
         draft.files = list;
-        Ok(LocalFiles(all))
+        draft.unsent_files = unsent;
+        Ok(LocalFiles { packed: all, lent })
+    }
+
+    /// Call it before the services get these files.
+    ///
+    /// # Errors
+    /// The folder's record of its local runs cannot be written.
+    pub fn note_in_folder(&self, context: &Context) -> Result<(), Failure> {
+        if context.is_local_run {
+            return local_run::begin(&context.folder, &self.lent);
+        }
+        let sent = Vec::from_iter(context.call.flags.sent_files.iter().map(|it| as_mounted(it)));
+        local_run::adopt(&context.folder, &sent)
     }
 
     /// Each archive, with the name of its image in the project.
     pub fn archives(&self) -> impl Iterator<Item = (String, &PackedFiles)> {
-        self.0.iter().map(|(path, packed)| (image_name(path), &**packed))
+        self.packed.iter().map(|(path, packed)| (image_name(path), &**packed))
     }
 
     /// Sends what the cluster lacks.
@@ -176,12 +219,12 @@ impl LocalFiles {
     /// # Errors
     /// The cluster refuses a file, or a file has changed since it was packed.
     pub async fn send(
-        self,
+        &self,
         client: &mut Client,
         out: Out,
         project: &ProjectName,
     ) -> Result<(), Failure> {
-        if self.0.is_empty() {
+        if self.packed.is_empty() {
             return Ok(());
         }
         let there = client
@@ -189,7 +232,7 @@ impl LocalFiles {
             .await
             .map_err(|e| e.failure("cannot see which files the cluster has"))?
             .images;
-        for (path, packed) in self.0 {
+        for (path, packed) in self.packed.iter().cloned() {
             let name = project.image_name(&image_name(&path));
             let digest = packed.digests.image.to_string();
             if there.iter().any(|image| image.name == name && image.digest == digest) {
@@ -203,6 +246,23 @@ impl LocalFiles {
         }
         Ok(())
     }
+}
+
+/// The paths of `--send-files`.
+fn sent_paths(context: &Context, planned: &v1::PlanReply) -> Result<Vec<String>, Failure> {
+    let sent = Vec::from_iter(context.call.flags.sent_files.iter().map(|it| as_mounted(it)));
+    let mounted = Vec::from_iter(planned.local_files.iter().map(|wanted| wanted.path.as_str()));
+    match sent.iter().find(|sent| !mounted.iter().any(|path| contains(sent, path))) {
+        Some(path) => Err(Failure::negative(format!("--send-files: no service mounts {path}"))
+            .hint(format!("name one of: {}", mounted.join(", ")))),
+        None => Ok(sent),
+    }
+}
+
+/// `data/` is `./data`.
+fn as_mounted(typed: &str) -> String {
+    let parts = typed.split('/').filter(|part| !["", "."].contains(part));
+    format!("./{}", Vec::from_iter(parts).join("/"))
 }
 
 /// Whether the nodes run on this machine, and the client may give them its folders.

@@ -14,14 +14,14 @@ use crate::{
         PROJECT_NAME,
         read_options::{Naming, ReadOptions, stack_name},
     },
-    folder::{context::Context, modules},
+    folder::{context::Context, local_run, modules},
     terminal::{
         message::Failure,
         out::{Out, suggest_local_commands},
         text::{host_of, plain},
     },
 };
-use std::io::IsTerminal as _;
+use std::{io::IsTerminal as _, path::PathBuf};
 
 /// Follows `--local`.
 ///
@@ -49,6 +49,47 @@ pub fn choose(global: &GlobalFlags, command: &Command) -> Result<(), Failure> {
         }
     };
     Err(Failure::error("--local does not fit this command").hint(way))
+}
+
+/// What a command without a plan means for the record of the files that a local run writes.
+pub enum LocalRunStep {
+    Resumes(PathBuf),
+    Ends(PathBuf),
+    Nothing,
+}
+
+impl LocalRunStep {
+    pub fn of(global: &GlobalFlags, command: &Command) -> LocalRunStep {
+        use EverydayCommand::{Down, Restart, Scale, Start, Stop};
+        let step = match command {
+            // With other Compose files or another name, the folder may have further local runs.
+            Command::Destroy { .. } if !global.compose.choose_files() => LocalRunStep::Ends,
+            Command::Everyday(Down { services, .. } | Stop { services, wait: true, .. })
+                if services.is_empty() && !global.compose.choose_files() =>
+            {
+                LocalRunStep::Ends
+            }
+            Command::Everyday(Start { .. } | Restart { .. } | Scale(..)) => LocalRunStep::Resumes,
+            Command::Service(_) if may_change(command) => LocalRunStep::Resumes,
+            _ => return LocalRunStep::Nothing,
+        };
+        match Context::new(global) {
+            Ok(context) if context.is_local_run => step(context.folder),
+            _ => LocalRunStep::Nothing,
+        }
+    }
+
+    pub fn before(&self) -> Result<(), Failure> {
+        if let LocalRunStep::Resumes(folder) = self {
+            local_run::begin(folder, &[])
+        } else {
+            Ok(())
+        }
+    }
+
+    pub fn after(&self) -> Result<(), Failure> {
+        if let LocalRunStep::Ends(folder) = self { local_run::end(folder) } else { Ok(()) }
+    }
 }
 
 /// # Errors

@@ -39,7 +39,9 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
     if let Some(done) = projects::everyday::before_first_up(&global, out, &command)? {
         return Ok(done);
     }
-    match command {
+    let local_run = destination::LocalRunStep::of(&global, &command);
+    local_run.before()?;
+    let exit = match command {
         Command::Help(words) => out.data(help::text(&words)).map(|()| Exit::Done),
         Command::Version => {
             out.data(format!("disco {}\n", env!("DISCO_VERSION"))).map(|()| Exit::Done)
@@ -167,5 +169,6 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Events { all, follow, stale } => {
             cluster::events::run(session()?, all, follow, stale).await
         }
-    }
+    }?;
+    local_run.after().map(|()| exit)
 }

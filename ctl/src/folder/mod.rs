@@ -7,6 +7,7 @@ pub mod context;
 pub mod files;
 pub mod guard;
 pub mod journal;
+pub mod local_run;
 pub mod machine;
 pub mod modules;
 pub mod other_nodes;

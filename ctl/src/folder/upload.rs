@@ -94,9 +94,19 @@ impl PackedFiles {
     /// # Errors
     /// A file cannot be read or must not be sent, or all files together are too large.
     pub fn of(folder: &Path, path: &str) -> Result<Option<PackedFiles>, Failure> {
+        PackedFiles::with_copies(folder, path, &[])
+    }
+
+    /// Like [`PackedFiles::of`], but it reads the second path of each pair in place of the first.
+    pub fn with_copies(
+        folder: &Path,
+        path: &str,
+        copies: &[(PathBuf, PathBuf)],
+    ) -> Result<Option<PackedFiles>, Failure> {
         let own = fs::metadata(folder.join(OWN)).ok().map(|own| (own.dev(), own.ino()));
-        let mut found = Found { own, ..Found::default() };
-        let place = place(folder, path)?;
+        let mut found = Found { own, copies: copies.to_vec(), ..Found::default() };
+        let original = place(folder, path)?;
+        let place = found.copy_of(&original).unwrap_or_else(|| original.clone());
         // If the path itself is a symbolic link, follow it, as Docker does.
         let about = match fs::metadata(&place) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -106,7 +116,8 @@ impl PackedFiles {
             Failure::negative(format!("{path} cannot be sent to the cluster"))
                 .because(error.to_string())
         };
-        let outside = outside(folder, &place).map_err(refused)?;
+        let outside = if original.exists() { outside(folder, &original) } else { Ok(None) };
+        let outside = outside.map_err(refused)?;
         found.add(place, CONTENT.into(), &about, 0)?;
         if found.bytes > LOCAL_FILES_BYTES_MAX {
             let bytes = size(found.bytes);
@@ -293,6 +304,8 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
 struct Found {
     /// The device and inode of `.disco`, which may be a link to a folder with another name.
     own: Option<(u64, u64)>,
+    /// See [`PackedFiles::with_copies`].
+    copies: Vec<(PathBuf, PathBuf)>,
     entries: Vec<Entry>,
     left_out: Vec<PathBuf>,
     private: Vec<PathBuf>,
@@ -300,6 +313,16 @@ struct Found {
 }
 
 impl Found {
+    fn copy_of(&self, path: &Path) -> Option<PathBuf> {
+        // A copy lies in the project folder too.
+        if self.copies.iter().any(|(_, copy)| path.starts_with(copy)) {
+            return None;
+        }
+        self.copies.iter().find_map(|(original, copy)| {
+            Some(copy.join(path.strip_prefix(original).ok()?).components().collect())
+        })
+    }
+
     fn add(
         &mut self,
         path: PathBuf,
@@ -343,9 +366,16 @@ impl Found {
             // keys.
             inside.retain(|entry| !has_keys(&entry.path()));
             for entry in inside {
-                let about = entry.metadata().map_err(|error| unreadable(&entry.path(), &error))?;
+                let copy =
+                    if entry.path().is_symlink() { None } else { self.copy_of(&entry.path()) };
+                if copy.as_ref().is_some_and(|copy| !copy.exists()) {
+                    continue;
+                }
+                let path = copy.unwrap_or_else(|| entry.path());
+                let about =
+                    fs::symlink_metadata(&path).map_err(|error| unreadable(&path, &error))?;
                 self.add(
-                    entry.path(),
+                    path,
                     [&name, &b"/"[..], entry.file_name().as_bytes()].concat(),
                     &about,
                     depth + 1,

@@ -36,6 +36,9 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
     for line in &plan.shared_folders {
         add(Guard::Notice, Message::Line(line.clone()));
     }
+    for line in &draft.unsent_files {
+        add(Guard::Notice, Message::Remark(planned(line)));
+    }
     if plan.stores_nothing(intent) {
         return concerns;
     }

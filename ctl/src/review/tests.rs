@@ -24,11 +24,17 @@ const COMMANDS: [(Command, &str); 9] = [
 const CALLERS: [Caller; 5] =
     [Caller::Terminal, Caller::YesAtTerminal, Caller::Yes, Caller::Script, Caller::Commit];
 const GUARDS: &[(Guard, &str)] = &[
-    (Guard::Notice, "a warning, a price, drift, or a value from outside of the folder"),
+    (
+        Guard::Notice,
+        "a warning, a price, drift, a value from outside of the folder, or a local run's files",
+    ),
     (Guard::Update, "a service is added or updated, or `--remove-orphans` removes it"),
     (Guard::SecretChanged, "on a server, a secret of a Compose file changes or goes"),
     (Guard::MajorChange, "any other change, like a removed service or a resized volume"),
-    (Guard::DataAtRisk, "a service loses files, leaves its volume, or shares it with an orphan"),
+    (
+        Guard::DataAtRisk,
+        "a service loses files, gets other data in a mount, or shares it with an orphan",
+    ),
     (Guard::VariableCleared, "an empty `KEY=` clears a stored value"),
     (Guard::SecretsNotCompared, "the plan is empty, but the cluster is too old to compare secrets"),
     (Guard::PublicPort, "a port of a server opens to everybody"),

@@ -155,6 +155,8 @@ pub(crate) const VARIABLES: u32 = 10;
 pub(crate) const MEASURED_MEMORY: u32 = 11;
 /// A version stores what its plan has shown, and a write names the state that it was planned against.
 pub(crate) const SAVED_PLANS: u32 = 11;
+/// A deleted folder withdraws an upload that was held back, and the node keeps what an upload replaces.
+pub const WITHDRAWN_UPLOADS: u32 = 11;
 /// A hook's rollback counts as a failed update.
 pub(crate) const REJECTIONS: u32 = 11;
 /// A build gets the memory that is free, and Compose files set `swap` and `oom_score_adj`.

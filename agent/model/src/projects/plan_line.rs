@@ -40,6 +40,8 @@ coded! {
         /// A file outside of the project folder.
         FileRead = "file_read" { path: String },
         FilesHeld = "files_held" { path: String, files: String },
+        /// A local run has written these files in `path`.
+        FilesUnsent = "files_unsent" { path: String, files: String },
         /// What `disco apply` makes this image from has changed since it was sent.
         SourceChanged = "source_changed" { image: String },
         KeyAdded = "key_added" { key: String, value: String },
@@ -48,9 +50,10 @@ coded! {
         /// Where the backups of projects without a place of their own go. `None`: to another node.
         DefaultPlaceChanged = "default_place_changed" { projects: Vec<String>, place: Option<String> },
         VolumeCopiesChanged = "volume_copies_changed" { volume: String, options: String },
-        /// The service has data in `volume`, and would begin on `new`: a volume that does not exist
-        /// yet, or a path of its node.
-        VolumeLeft = "volume_left" { volume: String, service: String, new: String },
+        /// The service has data in `volume`, and would begin on `new`. Each is a volume, a part of
+        /// one, a share or a path of the node. `is_rename`: both are volumes, and `new` does not
+        /// exist yet. Earlier releases leave it out.
+        VolumeLeft = "volume_left" { volume: String, service: String, new: String, is_rename: Option<bool> },
         /// The service would begin to write to `volume` beside `orphan`, which is no longer declared.
         VolumeShared = "volume_shared" { volume: String, service: String, orphan: String },
         /// `other`, which is not of the cluster, writes to a bind mount of the service.
@@ -101,6 +104,7 @@ impl PlannedChange {
             | VariablesHeldBack { .. }
             | VariablesGiven { .. }
             | FolderShared { .. }
+            | FilesUnsent { .. }
             | FileRead { .. }
             | HighestPrice { .. } => '!',
             _ => '~',
@@ -125,7 +129,7 @@ impl PlannedChange {
             HighestPrice { .. } => "highest price".into(),
             FileRead { .. } => "from outside of the folder".into(),
             FolderShared { path, .. } => format!("folder {path}"),
-            FilesHeld { path, .. } => format!("files {path}"),
+            FilesHeld { path, .. } | FilesUnsent { path, .. } => format!("files {path}"),
             SourceChanged { image } => format!("image {image}"),
             KeyAdded { key, .. } | KeyChanged { key, .. } => format!("key {key}"),
             CopiesChanged { .. } => "backups of volumes".into(),
@@ -228,6 +232,9 @@ impl PlannedChange {
                 )
             }
             FilesHeld { files, .. } => format!("held back, because they would replace {files}"),
+            FilesUnsent { path, files } => format!(
+                "what a local run has written is not sent: {files}; `--send-files {path}` sends it"
+            ),
             SourceChanged { .. } => "its source has changed".into(),
             KeyChanged { from, to, .. } => format!("{from} -> {to}"),
             DefaultPlaceChanged { place: Some(place), .. } => {
@@ -256,7 +263,11 @@ impl PlannedChange {
                 "{service} LEAVES this data behind, and begins on the bind mount {new}; `disco \
                  cp` can copy it first"
             ),
-            VolumeLeft { volume, service, new } => format!(
+            VolumeLeft { service, new, is_rename: Some(false), .. } => format!(
+                "{service} LEAVES this data behind, and begins on `{new}`; `disco cp` can copy it \
+                 first"
+            ),
+            VolumeLeft { volume, service, new, .. } => format!(
                 "{service} LEAVES this data behind, and begins on the new volume `{new}`; to take \
                  it along, first run `disco volume rename {volume} {new}`"
             ),

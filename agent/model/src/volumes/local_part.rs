@@ -4,6 +4,9 @@ use crate::base::digest::Digest;
 use alloc::string::String;
 use minicbor::{Decode, Encode};
 
+/// The folder at the top of a volume that keeps the service's files which an upload has replaced.
+pub const REPLACED: &str = ".disco-replaced";
+
 /// Where a file or folder beside cluster.js lies in its volume. The node brings changes of the
 /// packed content there before a task starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]

@@ -10,7 +10,7 @@ pub mod host_paths;
 pub mod image_volumes;
 pub mod lease;
 pub mod local_files;
-pub(super) mod local_part;
+pub mod local_part;
 pub mod local_volumes;
 pub mod mirror;
 pub mod mirror_support;

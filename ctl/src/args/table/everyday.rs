@@ -1,7 +1,7 @@
 //! The commands that users of Docker Compose know.
 
 use super::{
-    Command, ComposeFiles, PROFILE, REMOVE_VAR, SEND_VAR, SHARE, STALE, Spec, YES,
+    Command, ComposeFiles, PROFILE, REMOVE_VAR, SEND_FILES, SEND_VAR, SHARE, STALE, Spec, YES,
     folder::{ENV_FILE, FILE, NO_WAIT, typed_files},
     may_have, needs, switch, valued,
 };
@@ -331,6 +331,7 @@ pub const SPECS: &[Spec] = &[
             ENV_FILE,
             PROFILE,
             SHARE,
+            SEND_FILES,
             SEND_VAR,
             REMOVE_VAR,
             UP_YES,

@@ -1,8 +1,8 @@
 //! The commands that create, show, change and remove a project folder's cluster.
 
 use super::{
-    Command, ComposeFiles, REMOVE_VAR, SEND_VAR, SHARE, STALE, Spec, YES, may_have, needs, switch,
-    valued,
+    Command, ComposeFiles, REMOVE_VAR, SEND_FILES, SEND_VAR, SHARE, STALE, Spec, YES, may_have,
+    needs, switch, valued,
 };
 use crate::args::spec::{Flag, ParsedArguments};
 use crate::terminal::message::Failure;
@@ -203,7 +203,7 @@ a bug report. The exit status is 1 if there is an error, and 0 if there are at m
     Spec {
         words: &["plan"],
         operands: &[],
-        flags: &[SHARE, SEND_VAR, REMOVE_VAR],
+        flags: &[SHARE, SEND_FILES, SEND_VAR, REMOVE_VAR],
         summary: "show what `disco apply` would change",
         about: "The leader runs configure(cluster) of this folder's cluster.js without changing anything.
 The exit status is 0 if nothing would change, 2 if something would, and 1 if the script fails or no node answers.
@@ -220,8 +220,9 @@ others have changed in the cluster's AWS resources.",
                 "rollback",
                 "bring back the version that was in force before, or VERSION of `disco history`",
             ),
-            switch("overwrite", "let changed files replace what services have written to them"),
+            switch("overwrite", "let changed files replace a service's own, which its volume keeps"),
             SHARE,
+            SEND_FILES,
             SEND_VAR,
             REMOVE_VAR,
             NO_WAIT,
@@ -234,6 +235,10 @@ service has failed or the script fails; a failed script changes nothing. If you 
             if has_variables && w.switch("rollback") {
                 return Err(Failure::error("a rollback takes the variables of its version")
                     .hint("leave out --send-var and --remove-var"));
+            }
+            if !w.values("send-files").is_empty() && w.switch("rollback") {
+                return Err(Failure::error("a rollback takes the files of its version")
+                    .hint("leave out --send-files"));
             }
             let version = match w.operand(0) {
                 Some(text) if !w.switch("rollback") => {

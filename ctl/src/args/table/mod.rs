@@ -241,6 +241,8 @@ pub(super) const PROFILE: Flag =
     valued("profile", "NAME...", "also the services with this profile");
 pub(super) const SHARE: Flag =
     valued("share", "NAME...", "let staging and production share this volume, path or host name");
+const SEND_FILES: Flag =
+    valued("send-files", "PATH...", "also upload what a local run has written to this path");
 const SEND_VAR: Flag =
     valued("send-var", "NAME...", "send this variable, although the cluster has a newer value");
 const REMOVE_VAR: Flag =

@@ -9,6 +9,7 @@ use crate::compose::{
 };
 use disco_model::{
     projects::{
+        plan_line::PlannedChange,
         project::ProjectName,
         scope::{self, VersionScope},
     },
@@ -22,6 +23,8 @@ pub struct Draft {
     pub modules: Modules,
     pub scope: VersionScope,
     pub files: FileList,
+    /// What the plan says about the files that are not sent.
+    pub unsent_files: Vec<PlannedChange>,
     /// The stacks to which `TakenOver::lay_over` has been applied.
     pub taken_over: BTreeSet<String>,
 }

@@ -12,10 +12,10 @@ use disco_core::logic::{plan, state::CommandOutcome};
 use disco_model::{
     base::digest::Digest,
     command::Command,
-    projects::{project::ProjectName, script::Declaration},
+    projects::{plan_line::PlannedChange, project::ProjectName, script::Declaration},
     services::{
         container::{LocalFiles, Mount, MountSource, OverwriteConsent, PackedContent},
-        task::TaskState,
+        task::{HeldFiles, TaskState},
     },
     volumes::local_files::{FileList, LocalPathContent},
 };
@@ -29,16 +29,22 @@ struct Sent {
     content: u8,
     checkout: u8,
     overwrite: bool,
+    is_deleted: bool,
 }
 
-/// Reads services like `a=./data b=/mnt:ro,./data`, as the leader would.
+/// Reads services like `a=./data b=/mnt:ro,./data`, as the leader would. `SOURCE@x` is mounted at
+/// `/x`.
 fn declaration(cluster: &Cluster, services: &str, sent: Sent) -> Declaration {
     let mut declaration = Declaration::default();
     let mut list = FileList::default();
     for (name, mounts) in services.split(' ').filter_map(|service| service.split_once('=')) {
         let mut spec = with("a", &[]);
         for mount in mounts.split(',') {
-            let path = mount.trim_end_matches(":ro").to_owned();
+            let path = mount.trim_end_matches(":ro");
+            let (path, at) = match path.split_once('@') {
+                Some((path, at)) => (path.to_owned(), format!("/{at}")),
+                None => (path.to_owned(), format!("/in/{path}")),
+            };
             let layer = Digest::new([sent.content * 16 + sent.checkout; 32]);
             list.found.insert(
                 path.clone(),
@@ -49,14 +55,20 @@ fn declaration(cluster: &Cluster, services: &str, sent: Sent) -> Declaration {
                 sent.overwrite
                     .then(|| (path.clone(), OverwriteConsent { id: 1, newest_volume: 9 })),
             );
+            if sent.is_deleted {
+                list.found.insert(path.clone(), LocalPathContent::Folder(None));
+                list.fingerprints.remove(&path);
+            }
             let source = if path.starts_with('/') {
                 MountSource::Node(path.clone())
+            } else if !path.starts_with('.') {
+                MountSource::Volume(path.clone())
             } else {
                 MountSource::Local(LocalFiles::new(path.clone()))
             };
             spec.container.as_mut().expect("it has one").mounts.push(Mount::new(
                 source,
-                format!("/in/{path}"),
+                at,
                 mount.ends_with(":ro"),
             ));
         }
@@ -140,12 +152,71 @@ fn only_an_edit_restarts_a_service_and_an_agreement_holds_for_one_content() {
         (0, 2, false, true, false),
     ] {
         let before = wanted(&cluster, "a")[0].number;
-        apply(&mut cluster, services, Sent { content, checkout, overwrite });
+        apply(&mut cluster, services, Sent { content, checkout, overwrite, is_deleted: false });
         assert_eq!(
             (wanted(&cluster, "a")[0].number != before, overwrites(&cluster)),
             (restarts, may_overwrite),
             "{content} {checkout} {overwrite}"
         );
+    }
+}
+
+#[test]
+fn the_plan_names_each_written_mount_that_gets_other_data() {
+    // `;` removes the services first, as `disco down` does.
+    for (before, next, expected) in [
+        ("a=/srv/data@x", "a=./rows@x", "/srv/data -> rows"),
+        ("a=/srv/data@x", "a=/srv/rows@x", "/srv/data -> /srv/rows"),
+        ("a=/srv/data@x", "a=rows@y", "/srv/data -> rows"),
+        ("a=./data@x", "a=/srv/data@x", "data -> /srv/data"),
+        ("a=./data@x", "a=./rows@x", "data -> rows by a rename"),
+        ("a=data@x,rows@y", "a=rows@x,data@y", "data -> rows, rows -> data"),
+        ("a=data@x b=rows@x", "a=rows@x", "data -> rows"),
+        ("a=./d/one@x b=./d@x", "a=./d/two@x b=./d@x", "d/one -> d/two"),
+        ("a=/srv/data@x", "b=/srv/rows@x", "/srv/data -> /srv/rows"),
+        ("a=/srv/data@x;", "a=/srv/rows@x", "/srv/data -> /srv/rows"),
+        ("a=data@x;", "a=/srv/rows@x", "data -> /srv/rows"),
+        ("a=/srv/data@x", "a=/srv/data@y,rows@z", ""),
+        ("a=/srv/data@x", "a=/srv/data@x:ro,rows@y", ""),
+        ("a=/srv/conf@x:ro", "a=./conf@x:ro", ""),
+        ("a=/run/docker.sock@x", "a=/run/other.sock@x", ""),
+        ("a=./data@x", "a=data@x", ""),
+        ("a=./d/one@x", "a=./d/one@x b=./d@x", ""),
+    ] {
+        let mut cluster = Cluster::new(1);
+        apply(&mut cluster, before.trim_end_matches(';'), Sent::default());
+        if before.ends_with(';') {
+            cluster.apply(Command::ServiceRemove("a".into()));
+            cluster.settle();
+        }
+        let declared = declaration(&cluster, next, Sent::default());
+        let changes = plan::changes(&cluster.state, &FIRST, &declared, &Default::default(), false);
+        let left = changes.into_iter().filter_map(|change| match change {
+            PlannedChange::VolumeLeft { volume, new, is_rename, .. } => {
+                let how = if is_rename == Some(true) { " by a rename" } else { "" };
+                Some(format!("{volume} -> {new}{how}"))
+            }
+            _ => None,
+        });
+        assert_eq!(Vec::from_iter(left).join(", "), expected, "{before} to {next}");
+    }
+}
+
+#[test]
+fn a_deleted_folder_withdraws_only_an_upload_that_was_held_back() {
+    for is_held in [false, true] {
+        let mut cluster = Cluster::new(1);
+        apply(&mut cluster, "a=./data", Sent::default());
+        if is_held {
+            let held = HeldFiles { path: "./data".into(), count: 1, names: Vec::new() };
+            cluster.state.services.get_mut("a").expect("it runs").held_files = Some(vec![held]);
+        }
+        let deleted = Sent { is_deleted: true, ..Sent::default() };
+        apply(&mut cluster, "a=./data", deleted);
+        let container = cluster.service("a").spec().container.as_ref().expect("it has one");
+        let MountSource::Local(files) = &container.mounts[0].source else { unreachable!() };
+        assert_eq!(files.packed.is_none(), is_held);
+        assert_eq!(planned(&cluster, "a=./data", deleted), "");
     }
 }
 

@@ -512,7 +512,7 @@ fn the_plan_names_the_data_that_a_service_leaves_behind() {
             false,
         );
         let line = |change| match change {
-            PlannedChange::VolumeLeft { volume, service, new } => {
+            PlannedChange::VolumeLeft { volume, service, new, .. } => {
                 Some(format!("{service}: {volume} -> {new}"))
             }
             _ => None,

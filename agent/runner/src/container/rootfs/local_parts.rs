@@ -17,6 +17,7 @@ use crate::container::{
 use disco_model::{
     base::codec,
     services::{container::VolumePart, task::HeldFiles},
+    volumes::local_part::REPLACED,
 };
 use rustix::{
     fs::{Mode, OFlags, ResolveFlags, XattrFlags, lgetxattr, lsetxattr, openat2},
@@ -25,7 +26,10 @@ use rustix::{
 use std::{
     fs::{self, File},
     io::{self, Write},
-    os::{fd::OwnedFd, unix::fs::MetadataExt},
+    os::{
+        fd::OwnedFd,
+        unix::fs::{MetadataExt, PermissionsExt},
+    },
     path::{Path, PathBuf},
 };
 
@@ -171,11 +175,8 @@ impl OpenPart<'_> {
                 .note_arrived(&mut last)?;
         }
         let delivery = UploadDelivery { from, to: &to, last: &last, new: &new };
-        let lost = if used.as_ref().is_some_and(|used| !used.exists()) {
-            Vec::new()
-        } else {
-            delivery.losses()?
-        };
+        let lost = delivery.losses()?;
+        let is_agreed = used.as_ref().is_some_and(|used| !used.exists());
         let mut write_listing = |listing: &FileListing| {
             all.remove(below);
             all.add(below, listing.clone());
@@ -183,7 +184,7 @@ impl OpenPart<'_> {
         };
         write_listing(&last)?;
         write_note(note, b"")?;
-        if !lost.is_empty() {
+        if !lost.is_empty() && !is_agreed {
             let shown =
                 |name: &PathBuf| join(Path::new(self.written), name).to_string_lossy().into_owned();
             let names = lost.iter().take(HeldFiles::NAMES_MAX).map(shown).collect();
@@ -193,6 +194,9 @@ impl OpenPart<'_> {
                 names,
             }));
         }
+        if !lost.is_empty() {
+            delivery.keep(&lost, &join(&folder_for_replaced(place.volume)?, below))?;
+        }
         write_note(&begun, &codec::encode(&new))?;
         delivery.carry_out()?;
         // Without extended attributes, the user is asked more often after a move.
@@ -201,6 +205,22 @@ impl OpenPart<'_> {
         used.map_or(Ok(()), |used| write_note(&used, b""))?;
         write_note(note, layer.as_bytes()).and_then(|()| fs::remove_file(begun))?;
         Ok(None)
+    }
+}
+
+/// Makes the next of the numbered folders in [`REPLACED`]. Only the volume's owner may look into
+/// it, because its files leave the folders that have protected them.
+fn folder_for_replaced(volume: &Path) -> io::Result<PathBuf> {
+    let mut number = 1;
+    loop {
+        let below = Path::new(REPLACED).join(number.to_string());
+        let folder = volume.join(&below);
+        if fs::symlink_metadata(&folder).is_err() {
+            make_folders(volume, &below)?;
+            fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
+            return Ok(folder);
+        }
+        number += 1;
     }
 }
 

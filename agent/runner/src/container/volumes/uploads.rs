@@ -197,6 +197,31 @@ impl UploadDelivery<'_> {
         Ok(lost)
     }
 
+    /// Gives the folder `kept`, on the same file system, what the volume has at the paths of
+    /// [`Self::losses`].
+    pub(in crate::container) fn keep(&self, lost: &[PathBuf], kept: &Path) -> io::Result<()> {
+        for name in lost {
+            // What lies behind a link stays, so only the link is lost.
+            let mut names = Vec::from_iter(name.ancestors());
+            names.reverse();
+            let is_folder = |name: &Path| {
+                fs::symlink_metadata(join(self.to, name)).is_ok_and(|about| about.is_dir())
+            };
+            let name = names.into_iter().find(|name| !is_folder(name)).unwrap_or(name);
+            let (from, to) = (join(self.to, name), join(kept, name));
+            let Ok(about) = fs::symlink_metadata(&from) else { continue };
+            if fs::symlink_metadata(&to).is_ok() {
+                continue;
+            }
+            let folder = to.parent().unwrap_or(kept);
+            fs::create_dir_all(folder)?;
+            // The delivery never writes into a file, and takes the rights from the one in its place.
+            if about.is_dir() { fs::rename(from, &to) } else { fs::hard_link(from, &to) }?;
+            File::open(folder)?.sync_all()?;
+        }
+        Ok(())
+    }
+
     /// What the volume has at this path. Something that lies behind a link or a file of the service
     /// counts as `Other`.
     fn now(&self, name: &Path) -> io::Result<Option<Content>> {
@@ -466,8 +491,16 @@ mod tests {
             let losses: Vec<_> =
                 delivery.losses().unwrap().iter().map(|path| path.display().to_string()).collect();
             assert_eq!(losses.join(" "), lost, "{last} | {volume} | {new}");
+            let own = FileListing::of(&to).unwrap();
+            let kept = top.path().join("kept");
+            delivery.keep(&delivery.losses().unwrap(), &kept).unwrap();
             for _ in 0..2 {
                 delivery.carry_out().unwrap();
+                for name in &losses {
+                    let name = Path::new(name.split('/').next().unwrap());
+                    let kept = FileListing::of(&kept.join(name)).unwrap();
+                    assert!(kept.is_like(&own.part(name)), "{last} | {volume} | {new}");
+                }
                 assert_eq!(FileListing::of(&to).unwrap(), expected, "{last} | {volume} | {new}");
             }
         }

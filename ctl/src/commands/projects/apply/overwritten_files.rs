@@ -17,7 +17,11 @@ use crate::{
     review::{Consent, guards},
     terminal::{message::Failure, progress::Progress, text::plain},
 };
-use disco_model::{projects::project::ProjectName, services::container::OverwriteConsent};
+use disco_core::logic::kinds;
+use disco_model::{
+    projects::project::ProjectName, services::container::OverwriteConsent,
+    volumes::local_part::REPLACED,
+};
 use disco_pki::random_bytes;
 use proto::v1;
 
@@ -84,8 +88,8 @@ pub async fn settle(
         plain(&kept.join(", "))
     ))
     .hint(
-        "`disco apply --overwrite` replaces their files; to keep them, first fetch them with \
-         `disco cp`, or undo your change",
+        "undo your change, or delete your folder, which deletes nothing there; `disco apply \
+         --overwrite` replaces their files",
     );
     if agreed.is_empty() {
         return Err(refusal);
@@ -95,6 +99,11 @@ pub async fn settle(
     if rollout::script_of(&before, project).version != script.version {
         return Err(stale(project));
     }
+    session.out.say(if before.kinds_allowed >= kinds::WITHDRAWN_UPLOADS {
+        format!("the service's versions stay in {REPLACED}/, at the top of their volume")
+    } else {
+        "warning: before `disco upgrade`, the node keeps no copy of the service's versions".into()
+    });
     let newest_volume = before.volumes.iter().map(|volume| volume.number).max().unwrap_or(0);
     let consent = OverwriteConsent { id: u64::from_le_bytes(random_bytes()), newest_volume };
     draft.files.overwrite.extend(agreed.into_iter().map(|path| (path, consent)));

@@ -180,13 +180,14 @@ impl Settled {
 
     pub async fn send(self, session: &mut ClusterSession) -> Result<Sent, Failure> {
         let Settled { mut planner, plan } = self;
-        std::mem::take(&mut planner.files)
-            .send(&mut session.client, session.out, &planner.project)
-            .await?;
+        let files = std::mem::take(&mut planner.files);
+        files.send(&mut session.client, session.out, &planner.project).await?;
         if plan.stores_nothing(&planner.intent) {
+            files.note_in_folder(&session.context)?;
             return Ok(Sent { planner, plan, index: None, follows_attempt: false });
         }
         planner.check_current(session).await?;
+        files.note_in_folder(&session.context)?;
         let Planner { project, draft, intent, before, .. } = &planner;
         let ClusterSession { client, context, out } = session;
         let follows_attempt =

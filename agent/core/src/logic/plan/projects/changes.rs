@@ -2,7 +2,7 @@
 //! (`disco plan`).
 
 use super::{
-    data_notes::{KeptData, is_moved_volume},
+    data_notes::{KeptData, is_moved_volume, moved_folders},
     exposure,
 };
 use crate::logic::state::State;
@@ -74,10 +74,11 @@ pub fn changes(
     let is_of_earlier_release = in_force.is_some_and(|set| set.kind.is_none());
     let merges = state.merges_for(project, declaration);
     let kept = KeptData::new(state, project, declaration, &merges);
+    let moved = moved_folders(in_force, set);
     let mut left = Vec::new();
     for (name, spec) in declaration.services.iter().filter(|(name, _)| !declaration.leaves(name)) {
         let new = new_data(state, name, spec, &merges);
-        left.extend(kept.left_volumes(name, &new));
+        left.extend(kept.left_volumes(name, &new, &moved));
         let empty =
             earlier_data(state, project, &new).into_iter().chain(kept.empty_volumes(name, &new));
         let missing = spec.secrets().find(|secret| {

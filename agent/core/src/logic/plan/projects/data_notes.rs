@@ -11,12 +11,18 @@ use disco_model::{
         limits::COPY_UNASKED_BYTES_MAX,
         units::{duration, size},
     },
-    projects::{plan_line::PlannedChange, project::ProjectName, script::Declaration},
+    projects::{
+        plan_line::PlannedChange,
+        project::ProjectName,
+        script::{Declaration, ModuleSet},
+    },
     services::{
         container::{ContainerSpec, ImageVolumes, Mount, MountContent, MountSource, contains},
         service::ServiceSpec,
     },
-    volumes::{image_volumes, local_volumes::VolumeMerge},
+    volumes::{
+        host_paths::is_system, image_volumes, local_files::FileList, local_volumes::VolumeMerge,
+    },
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -161,49 +167,116 @@ impl<'a> KeptData<'a> {
         }
     }
 
-    /// A line for each volume with data that a declared service exchanges for one of `new`.
+    /// A line for each place with data that a declared service exchanges for another one. `new`:
+    /// its volumes that do not exist yet. `moved`: see [`moved_folders`].
     pub(in crate::logic::plan) fn left_volumes(
         &self,
         name: &str,
         new: &[&str],
+        moved: &[(String, String)],
     ) -> Vec<PlannedChange> {
+        let mut pairs = self.swapped_sources(name);
         // With a volume's former name, the service waits.
-        let mut new: Vec<&str> =
-            new.iter().copied().filter(|new| self.state.renamed_to(new).is_none()).collect();
-        if new.is_empty() {
-            return Vec::new();
-        }
+        let is_free = |new: &&str| {
+            self.state.renamed_to(new).is_none()
+                && !is_system(new)
+                && pairs.iter().all(|(_, paired)| paired != new)
+        };
+        let mut unpaired: Vec<&str> = new.iter().copied().filter(is_free).collect();
         let spec = &self.declaration.services[name];
-        let mut pairs = Vec::new();
         let mut others = Vec::new();
         for (old, path) in self.former_volumes(name) {
             let there = mounts(spec).find(|mount| Some(mount.path.as_str()) == path);
-            let there =
-                there.map(|mount| mount.source.volume().unwrap_or(mount.source.as_declared()));
-            match new.iter().position(|new| Some(*new) == there) {
-                Some(at) => pairs.push((old, new.remove(at))),
-                None => others.push(old),
+            match unpaired.iter().position(|new| Some(*new) == there.map(store_of)) {
+                Some(at) => pairs.push((old, unpaired.remove(at))),
+                None => others.push((old, path)),
             }
         }
         // The path may have changed too, as a new image may demand.
-        others.retain(|old| pairs.iter().all(|(paired, _)| paired != old));
+        others.retain(|(old, _)| pairs.iter().all(|(paired, _)| paired != old));
+        // A new bind mount at another path is mostly for something else.
+        if others.iter().all(|(old, path)| path.is_some() && !old.starts_with('/')) {
+            unpaired.retain(|new| !new.starts_with('/'));
+        }
+        let mut others = Vec::from_iter(others.into_iter().map(|(old, _)| old));
         others.dedup();
-        new.retain(|new| !new.starts_with('/'));
-        while !others.is_empty() && !new.is_empty() {
+        while !others.is_empty() && !unpaired.is_empty() {
             let ending = |old: &str, new: &str| {
                 old.bytes().rev().zip(new.bytes().rev()).take_while(|(a, b)| a == b).count()
             };
             // `git_data` belongs to `gitea_data`, not to `gitea_logs`.
-            let all = (0..others.len()).flat_map(|old| (0..new.len()).map(move |to| (old, to)));
+            let all =
+                (0..others.len()).flat_map(|old| (0..unpaired.len()).map(move |to| (old, to)));
             let (old, to) = all
-                .max_by_key(|(old, to)| ending(others[*old], new[*to]))
+                .max_by_key(|(old, to)| ending(others[*old], unpaired[*to]))
                 .expect("neither list is empty");
-            pairs.push((others.remove(old), new.remove(to)));
+            pairs.push((others.remove(old), unpaired.remove(to)));
         }
-        let line = |(old, new): (&str, &str)| PlannedChange::VolumeLeft {
-            volume: self.project.short_name(old).into_owned(),
+        pairs.retain(|(old, new)| !moved.iter().any(|(from, to)| from == old && to == new));
+        let line = |(old, to): (&str, &str)| {
+            let is_volume = !old.starts_with('/') && self.state.volume(old).is_some();
+            PlannedChange::VolumeLeft {
+                volume: self.project.short_volume_name(old).into_owned(),
+                service: self.project.short_name(name).into_owned(),
+                new: self.project.short_volume_name(to).into_owned(),
+                is_rename: Some(is_volume && !to.starts_with('/') && new.contains(&to)),
+            }
+        };
+        let mut lines = Vec::from_iter(pairs.into_iter().map(line));
+        lines.extend(self.swapped_parts(name));
+        lines
+    }
+
+    /// The mounts in which a service has written data, each with the one that is declared at its path.
+    fn written_mounts(&self, name: &str) -> Vec<(&'a Mount, &'a Mount)> {
+        let Some(service) = self.state.services.get(name) else { return Vec::new() };
+        let has_run = self.state.tasks_of(name).any(|task| task.has_run());
+        let has_data = |old: &&Mount| {
+            let volume = self.state.volume(store_of(old));
+            let is_kept = match &old.source {
+                MountSource::Node(path) => !is_system(path),
+                MountSource::Nfs(_) => true,
+                MountSource::Volume(_) | MountSource::Local(_) => volume.is_some(),
+            };
+            let is_filled = volume.is_some_and(|volume| volume.is_filled.is_some());
+            is_kept && !old.read_only && old.tmpfs.is_none() && (has_run || is_filled)
+        };
+        let spec = &self.declaration.services[name];
+        let with_next =
+            |old: &'a Mount| Some((old, mounts(spec).find(|next| next.path == old.path)?));
+        mounts(service.spec()).filter(has_data).filter_map(with_next).collect()
+    }
+
+    /// The old and the new source of each written mount that gets another one.
+    fn swapped_sources(&self, name: &str) -> Vec<(&'a str, &'a str)> {
+        let pairs = self.written_mounts(name).into_iter();
+        let mut pairs = Vec::from_iter(pairs.map(|(old, next)| (store_of(old), store_of(next))));
+        pairs.retain(|(old, next)| {
+            old != next
+                && self.state.renamed_to(next).is_none()
+                && self.merges.iter().all(|merge| merge.from != *old || merge.into != *next)
+        });
+        pairs.dedup();
+        pairs
+    }
+
+    /// A line for each written mount that shows another folder of the same volume.
+    fn swapped_parts(&self, name: &str) -> Vec<PlannedChange> {
+        let inside = |mount: &'a Mount| {
+            let below = mount.part().map(|part| part.below.as_str()).or(mount.subpath.as_deref());
+            below.unwrap_or_default().trim_matches('/')
+        };
+        let shown = |mount: &'a Mount| {
+            let whole = self.project.short_volume_name(store_of(mount));
+            format!("{whole}/{}", inside(mount)).trim_end_matches('/').to_owned()
+        };
+        let mut pairs = self.written_mounts(name);
+        pairs.retain(|(old, next)| store_of(old) == store_of(next) && inside(old) != inside(next));
+        let line = |(old, next): (&'a Mount, &'a Mount)| PlannedChange::VolumeLeft {
+            volume: shown(old),
             service: self.project.short_name(name).into_owned(),
-            new: self.project.short_volume_name(new).into_owned(),
+            new: shown(next),
+            is_rename: Some(false),
         };
         pairs.into_iter().map(line).collect()
     }
@@ -214,7 +287,12 @@ impl<'a> KeptData<'a> {
         let state = self.state;
         let declared = &self.declaration.services;
         let spec = &declared[name];
-        let with_path = |mount: &'a Mount| Some((mount.source.volume()?, Some(&*mount.path)));
+        let with_path = |mount: &'a Mount| {
+            let is_written_folder =
+                matches!(mount.source, MountSource::Node(_)) && !mount.read_only;
+            let holds_data = is_written_folder || mount.source.volume().is_some();
+            holds_data.then(|| (store_of(mount), Some(&*mount.path)))
+        };
         let mut found: Vec<_> = match state.services.get(name) {
             Some(service) => mounts(service.spec()).filter_map(with_path).collect(),
             None => {
@@ -240,8 +318,9 @@ impl<'a> KeptData<'a> {
                 volume.is_filled.is_some() || state.tasks_of(name).any(|task| task.has_run())
             });
             has_data
-                && !old.starts_with('/')
+                && !is_system(old)
                 && spec.data().all(|used| used != *old)
+                && mounts(spec).all(|mount| store_of(mount) != *old)
                 && self.merges.iter().all(|merge| merge.from != *old)
         });
         found
@@ -393,6 +472,20 @@ fn dropped_volumes<'a>(before: &'a ContainerSpec, next: &ContainerSpec) -> Vec<&
             && next.mounts.iter().all(|mount| mount.source != old.source)
     };
     before.mounts.iter().filter(is_dropped).map(|old| old.path.as_str()).collect()
+}
+
+/// Where the node had and has each path of a project folder on its own machine. If that folder is
+/// moved, its data goes with it.
+pub(super) fn moved_folders(before: Option<&ModuleSet>, next: &ModuleSet) -> Vec<(String, String)> {
+    let Some(before) = before else { return Vec::new() };
+    let mut next = FileList::of(&next.files).on_node;
+    let before = FileList::of(&before.files).on_node.into_iter();
+    before.filter_map(|(path, there)| Some((there, next.remove(&path)?))).collect()
+}
+
+/// The volume, the share or the path on the node.
+fn store_of(mount: &Mount) -> &str {
+    mount.source.volume().unwrap_or(mount.source.as_declared())
 }
 
 fn mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {

@@ -46,7 +46,14 @@ impl State {
                     .find(|before| before.path == files.path);
                 let has_volume =
                     files.volume.as_ref().is_some_and(|volume| self.volume(volume).is_some());
-                keep_content(files, before, has_volume);
+                let mut held = self
+                    .services
+                    .values()
+                    .filter(|service| project.owns(&service.name))
+                    .flat_map(|service| service.held_files.iter().flatten());
+                let is_held = self.allows(kinds::WITHDRAWN_UPLOADS)
+                    && held.any(|held| held.path == files.written_path());
+                keep_content(files, before, has_volume, is_held);
             }
         }
         if self.has_rules_of_kind_8(project, is_plan) {
@@ -298,14 +305,20 @@ impl State {
 }
 
 /// Lets a mount keep the content that it has, unless the user has changed it. Otherwise each
-/// `disco apply` would restart the service.
-fn keep_content(files: &mut LocalFiles, before: Option<&LocalFiles>, has_volume: bool) {
+/// `disco apply` would restart the service. `is_held`: that content has never reached the volume,
+/// so a folder that is gone withdraws it.
+fn keep_content(
+    files: &mut LocalFiles,
+    before: Option<&LocalFiles>,
+    has_volume: bool,
+    is_held: bool,
+) {
     if files.part.is_none() && has_volume {
         // Declared with an earlier release: the volume got its content when it was made.
         files.packed = before.and_then(|before| before.packed);
         return;
     }
-    let is_unsent = has_volume && files.packed.is_none();
+    let is_unsent = has_volume && files.packed.is_none() && !is_held;
     let kept = before.filter(|before| {
         is_unsent || (files.fingerprint.is_some() && files.fingerprint == before.fingerprint)
     });

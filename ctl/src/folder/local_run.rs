@@ -1,0 +1,456 @@
+//! Tells the files that a local run has written from the user's own, so that a server gets only
+//! those.
+//!
+//! A local run mounts the project's folders themselves, and no file says who has written it. So
+//! `.disco/local-run/` keeps a copy of each writable path without the run's changes. While the run
+//! may be active, a change counts as the run's, unless it looks like an edit (`Comparison::is_edit`).
+
+use super::{
+    files::replace_file,
+    guard::{OWN, has_keys, hide_from_git},
+};
+use crate::terminal::message::Failure;
+use disco_model::{
+    base::{codec, limits::LOCAL_FILES_BYTES_MAX},
+    services::{container::contains, task::HeldFiles},
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet},
+    ffi::OsStr,
+    fs::{self, File, Metadata},
+    io::{self, ErrorKind, Read as _},
+    os::unix::{
+        ffi::OsStrExt as _,
+        fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, lchown, symlink},
+    },
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+const HOME: &str = "local-run";
+const RECORD: &str = "record.json";
+const COPIES: &str = "files";
+/// The endings of programs and settings, which people edit and services rarely write.
+const EDITED: &str = "bash c cfg cnf conf cpp cs css erb ex go h hcl htm html ini java js jsx lua \
+                      md mjs php pl properties py rb rs scss sh sql svelte template tmpl toml tpl \
+                      ts tsx twig vcl vue yaml yml";
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Record {
+    is_active: bool,
+    /// The paths that have a copy, like `./data`. None lies inside another.
+    roots: BTreeSet<String>,
+    /// The [`stamp`] of what the run has made, changed or deleted, by [`key`].
+    written: BTreeMap<String, u64>,
+}
+
+/// The record of a project folder, up to date and locked.
+pub struct LocalRun {
+    folder: PathBuf,
+    record: Record,
+    _lock: File,
+}
+
+/// Call it before a local run starts services. `paths`: those that they may write to from now on.
+pub fn begin(folder: &Path, paths: &[String]) -> Result<(), Failure> {
+    if !paths.is_empty() {
+        let own = folder.join(OWN);
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(own.join(HOME));
+        match made.and_then(|()| hide_from_git(&own)) {
+            // A folder that cannot be written can be run too.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => return Ok(()),
+            made => made.map_err(failed)?,
+        }
+    }
+    let Some(mut run) = LocalRun::open(folder)? else { return Ok(()) };
+    for path in paths {
+        if !run.record.roots.iter().any(|root| contains(root, path))
+            && run.compare(path, Author::User).map_err(failed)?
+        {
+            run.record.roots.retain(|root| !contains(path, root));
+            run.record.roots.insert(path.clone());
+        }
+    }
+    run.record.is_active = true;
+    run.save().map_err(failed)
+}
+
+/// Call it when all services of the local run have ended.
+pub fn end(folder: &Path) -> Result<(), Failure> {
+    let Some(mut run) = LocalRun::open(folder)? else { return Ok(()) };
+    run.record.is_active = false;
+    if run.record.written.is_empty() {
+        return fs::remove_dir_all(run.home()).map_err(failed);
+    }
+    run.save().map_err(failed)
+}
+
+/// What a local run has written in these paths is the user's from now on.
+pub fn adopt(folder: &Path, paths: &[String]) -> Result<(), Failure> {
+    if paths.is_empty() {
+        return Ok(());
+    }
+    let Some(mut run) = LocalRun::open(folder)? else { return Ok(()) };
+    for root in run.record.roots.clone() {
+        for path in paths {
+            let inner = if contains(path, &root) { &root } else { path };
+            if contains(&root, inner) {
+                run.record.written.retain(|name, _| !is_in(inner, name));
+                run.compare(inner, Author::User).map_err(failed)?;
+            }
+        }
+    }
+    run.save().map_err(failed)
+}
+
+fn failed(error: io::Error) -> Failure {
+    Failure::error("cannot note which files a local run has written")
+        .caused_by(&error)
+        .hint(format!("without {OWN}/{HOME}, all files count as yours"))
+}
+
+impl LocalRun {
+    /// `None`: no local run has had a writable path of this folder.
+    pub fn open(folder: &Path) -> Result<Option<LocalRun>, Failure> {
+        let home = folder.join(OWN).join(HOME);
+        if !home.exists() {
+            return Ok(None);
+        }
+        let open = || {
+            let lock = File::open(&home)?;
+            lock.lock()?;
+            let record = match fs::read(home.join(RECORD)) {
+                Err(error) if error.kind() == ErrorKind::NotFound => Record::default(),
+                bytes => serde_json::from_slice(&bytes?)?,
+            };
+            let mut run = LocalRun { folder: folder.to_owned(), record, _lock: lock };
+            let author = if run.record.is_active { Author::Unknown } else { Author::User };
+            for root in run.record.roots.clone() {
+                if !run.compare(&root, author)? {
+                    run.record.roots.remove(&root);
+                    run.forget(&root)?;
+                }
+            }
+            run.save().map(|()| Some(run))
+        };
+        open().map_err(failed)
+    }
+
+    /// The paths with changes of the run, each with its copy without them.
+    pub fn copies(&self) -> Vec<(PathBuf, PathBuf)> {
+        let is_written = |root: &&String| self.record.written.keys().any(|name| is_in(root, name));
+        let pair = |root: &String| (under(&self.folder, root), under(&self.copy_folder(), root));
+        self.record.roots.iter().filter(is_written).map(pair).collect()
+    }
+
+    /// Names the files in this path that the run has written.
+    pub fn written_in(&self, path: &str) -> Option<String> {
+        let mut names = Vec::from_iter(self.record.written.keys().filter(|it| is_in(path, it)));
+        // A folder that cannot be read stands for its files.
+        names.retain(|name| fs::read_dir(self.folder.join(path_of(name))).is_err());
+        let shown = |name: &&String| format!("./{}", path_of(name).display());
+        let first = names.iter().take(HeldFiles::NAMES_MAX).map(shown).collect();
+        let files = HeldFiles { path: path.into(), count: names.len() as u64, names: first };
+        (!names.is_empty()).then(|| files.list())
+    }
+
+    fn home(&self) -> PathBuf {
+        self.folder.join(OWN).join(HOME)
+    }
+
+    fn copy_folder(&self) -> PathBuf {
+        self.home().join(COPIES)
+    }
+
+    fn save(&self) -> io::Result<()> {
+        replace_file(&self.home().join(RECORD), &serde_json::to_vec(&self.record)?, 0o600)
+    }
+
+    fn forget(&mut self, path: &str) -> io::Result<()> {
+        self.record.written.retain(|name, _| !is_in(path, name));
+        remove(&under(&self.copy_folder(), path))
+    }
+
+    /// Gives each change in this path to the user or to the run. Returns false, and changes nothing,
+    /// if the user's files are too large to be sent anyway.
+    fn compare(&mut self, path: &str, mut author: Author) -> io::Result<bool> {
+        let top = under(&self.folder, path);
+        // Only the user can delete the path itself. An empty one is a new beginning too.
+        if !top.exists() || fs::read_dir(&top).is_ok_and(|mut all| all.next().is_none()) {
+            self.forget(path)?;
+            author = Author::User;
+        }
+        let copies = self.copy_folder();
+        let mut comparison = Comparison {
+            folder: &self.folder,
+            copies: &copies,
+            author,
+            known: &self.record.written,
+            git: OnceCell::new(),
+            written: BTreeMap::new(),
+            edited: Vec::new(),
+            own_bytes: 0,
+        };
+        comparison.visit(&under(Path::new(""), path), fs::metadata(&top).ok());
+        let Comparison { written, edited, own_bytes, .. } = comparison;
+        if own_bytes > LOCAL_FILES_BYTES_MAX {
+            return Ok(false);
+        }
+        self.record.written.retain(|name, _| !is_in(path, name));
+        self.record.written.extend(written);
+        for (name, about) in edited {
+            let [from, to] = [&self.folder, &copies].map(|top| join(top, &name));
+            match copy(&from, &to, about.as_ref()) {
+                // It belongs to a user of a container, or has just been deleted.
+                Err(error)
+                    if File::open(&from).is_err() && error.kind() != ErrorKind::StorageFull =>
+                {
+                    self.record.written.insert(key(&name), stamp(&from, about.as_ref()));
+                }
+                copied => copied?,
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Who has made the changes since the last comparison.
+#[derive(Clone, Copy, PartialEq)]
+enum Author {
+    User,
+    Unknown,
+}
+
+struct Comparison<'a> {
+    folder: &'a Path,
+    copies: &'a Path,
+    author: Author,
+    known: &'a BTreeMap<String, u64>,
+    /// For each file that git tracks, whether it differs from the index.
+    git: OnceCell<BTreeMap<PathBuf, bool>>,
+    written: BTreeMap<String, u64>,
+    /// What the copy must get. `None`: it is deleted.
+    edited: Vec<(PathBuf, Option<Metadata>)>,
+    own_bytes: u64,
+}
+
+impl Comparison<'_> {
+    fn visit(&mut self, name: &Path, about: Option<Metadata>) {
+        let [real, copy] = [self.folder, self.copies].map(|top| join(top, name));
+        let is_other =
+            |about: &Metadata| !about.is_dir() && !about.is_file() && !about.is_symlink();
+        if self.own_bytes > LOCAL_FILES_BYTES_MAX
+            || about
+                .as_ref()
+                .is_some_and(|about| is_other(about) || about.is_dir() && has_keys(&real))
+        {
+            return;
+        }
+        let own = fs::symlink_metadata(&copy).ok();
+        let is_folder = |about: &Option<Metadata>| about.as_ref().is_some_and(Metadata::is_dir);
+        let now = stamp(&real, about.as_ref());
+        let entries = if is_folder(&about) { entries(&real) } else { Some(BTreeSet::new()) };
+        let is_same = now == stamp(&copy, own.as_ref());
+        let is_users = entries.is_some()
+            && (is_same
+                || self.author == Author::User && self.known.get(&key(name)) != Some(&now)
+                || self.is_edit(name, about.as_ref(), own.is_some()));
+        if !is_users {
+            self.written.insert(key(name), now);
+        } else if !is_same {
+            self.edited.push((name.to_owned(), about.clone()));
+        }
+        let counted = if is_users { &about } else { &own };
+        self.own_bytes += counted.as_ref().filter(|it| it.is_file()).map_or(0, Metadata::len);
+
+        let Some(mut names) = entries else { return };
+        if is_folder(&own) && (!is_users || is_folder(&about)) {
+            names.extend(self::entries(&copy).unwrap_or_default());
+        } else if own.is_some() && !is_users {
+            return;
+        }
+        let (written, edited) = (self.written.len(), self.edited.len());
+        for inner in names {
+            let about = fs::symlink_metadata(real.join(&inner)).ok();
+            self.visit(&name.join(inner), about);
+        }
+        // A folder goes with the last of its files.
+        if about.is_none() && self.written.len() == written && self.edited.len() > edited {
+            self.written.remove(&key(name));
+            self.edited.push((name.to_owned(), None));
+        }
+    }
+
+    /// Whether a change is the user's although the run was active. `existed`: it had the file before.
+    fn is_edit(&self, name: &Path, about: Option<&Metadata>, existed: bool) -> bool {
+        if about.is_some_and(Metadata::is_dir) {
+            return false;
+        }
+        let is_mine = about.is_none_or(|about| about.uid() == rustix::process::geteuid().as_raw());
+        let ending = name.extension().and_then(OsStr::to_str).unwrap_or_default();
+        match self.git.get_or_init(|| tracked(self.folder)).get(name) {
+            Some(false) => true,
+            Some(true) => is_mine && !is_binary(&self.folder.join(name)),
+            None => is_mine && existed && EDITED.split_whitespace().any(|known| known == ending),
+        }
+    }
+}
+
+/// See `Comparison::git`. It is empty without git or a repository.
+fn tracked(folder: &Path) -> BTreeMap<PathBuf, bool> {
+    let mut git = Command::new("git");
+    git.args(["-c", "core.fsmonitor=false", "ls-files", "-z", "-t", "--cached", "--modified"]);
+    let listed = git.current_dir(folder).stdin(Stdio::null()).output();
+    let mut files = BTreeMap::new();
+    for line in listed.map(|it| it.stdout).unwrap_or_default().split(|byte| *byte == 0) {
+        if let [tag, b' ', name @ ..] = line {
+            *files.entry(OsStr::from_bytes(name).into()).or_default() |= *tag == b'C';
+        }
+    }
+    files
+}
+
+/// As git decides it.
+fn is_binary(path: &Path) -> bool {
+    let mut start = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(8000).read_to_end(&mut start));
+    read.is_ok() && start.contains(&0)
+}
+
+/// `None`: the folder cannot be read.
+fn entries(folder: &Path) -> Option<BTreeSet<PathBuf>> {
+    fs::read_dir(folder).ok()?.map(|entry| Some(entry.ok()?.file_name().into())).collect()
+}
+
+/// Differs after each change, and is the same for a copy.
+fn stamp(path: &Path, about: Option<&Metadata>) -> u64 {
+    let facts = match about {
+        None => return 0,
+        Some(about) if about.is_dir() => format!("{}", about.mode() | 0o700),
+        Some(about) if about.is_symlink() => format!("{:?}", fs::read_link(path).ok()),
+        Some(about) => {
+            format!("{} {} {} {}", about.mode(), about.len(), about.mtime(), about.mtime_nsec())
+        }
+    };
+    codec::fingerprint(facts.as_bytes())
+}
+
+/// Makes `to` like `from`, without the entries of a folder.
+fn copy(from: &Path, to: &Path, about: Option<&Metadata>) -> io::Result<()> {
+    if !(about.is_some_and(Metadata::is_dir) && to.symlink_metadata().is_ok_and(|it| it.is_dir())) {
+        remove(to)?;
+    }
+    let Some(about) = about else { return Ok(()) };
+    fs::create_dir_all(if about.is_dir() { to } else { to.parent().unwrap_or(to) })?;
+    if about.is_symlink() {
+        return symlink(fs::read_link(from)?, to);
+    }
+    if about.is_file() {
+        fs::copy(from, to)?;
+        File::open(to)?.set_modified(about.modified()?)?;
+    }
+    // Only root can keep other owners.
+    let _ = lchown(to, Some(about.uid()), Some(about.gid()));
+    let mode = about.mode() | if about.is_dir() { 0o700 } else { 0 };
+    fs::set_permissions(to, fs::Permissions::from_mode(mode))
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match fs::symlink_metadata(path) {
+        Ok(about) if about.is_dir() => fs::remove_dir_all(path),
+        Ok(_) => fs::remove_file(path),
+        Err(_) => Ok(()),
+    }
+}
+
+/// `path`: as cluster.js has it.
+fn under(top: &Path, path: &str) -> PathBuf {
+    join(top, Path::new(path.trim_start_matches("./")))
+}
+
+/// Unlike `Path::join`, it adds no slash for an empty name.
+fn join(top: &Path, name: &Path) -> PathBuf {
+    top.join(name).components().collect()
+}
+
+fn is_in(path: &str, key: &str) -> bool {
+    path_of(key).starts_with(under(Path::new(""), path))
+}
+
+/// A name need not be UTF-8, so each byte becomes a character.
+fn key(name: &Path) -> String {
+    name.as_os_str().as_bytes().iter().copied().map(char::from).collect()
+}
+
+fn path_of(key: &str) -> PathBuf {
+    OsStr::from_bytes(&Vec::from_iter(key.chars().map(|it| it as u8))).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::folder::upload::PackedFiles;
+
+    fn sh(folder: &Path, script: &str) {
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", script]).current_dir(folder).stdout(Stdio::null());
+        assert!(shell.status().unwrap().success(), "{script}");
+    }
+
+    #[test]
+    fn a_server_gets_the_folder_as_it_would_be_without_the_local_run() {
+        const FIRST: &str =
+            "mkdir -p d/sub; echo 1 >d/seed; echo 1 >d/a.html; echo 1 >d/sub/b.json";
+        const GIT: &str = "git init -q; git add d/sub";
+        // Before the run, during it, and after it; the files named, and the user's own changes.
+        for (before, during, after, named, own) in [
+            (":", "mkdir d/db; echo 2 >d/db/rows", ":", "./d/db/rows", ":"),
+            (":", "echo 22 >d/seed; rm d/sub/b.json", ":", "./d/seed, ./d/sub/b.json", ":"),
+            (":", "chmod 750 d; echo 2 >d/new.conf", ":", "./d/new.conf", ":"),
+            (":", "echo 2 >d/rows; echo 22 >d/a.html", ":", "./d/rows", "echo 22 >d/a.html"),
+            (
+                ":",
+                "echo 2 >d/rows",
+                "echo 3 >d/new; rm d/seed",
+                "./d/rows",
+                "echo 3 >d/new; rm d/seed",
+            ),
+            (":", "echo 2 >d/rows", "echo 33 >d/rows", "", "echo 33 >d/rows"),
+            (":", "echo 2 >d/rows", "rm d/rows", "", ":"),
+            (":", "echo 2 >d/rows; rm -r d; mkdir d", ":", "", "rm -r d; mkdir d"),
+            (GIT, "echo 22 >d/sub/b.json; : >d/rows", ":", "./d/rows", "echo 22 >d/sub/b.json"),
+            (GIT, "rm -r d/sub; : >d/rows", ":", "./d/rows", "rm -r d/sub"),
+            (GIT, "printf 'a\\0b' >d/sub/b.json", ":", "./d/sub/b.json", ":"),
+            (GIT, ": >d/new; : >d/rows", "git add d/new", "./d/rows", ": >d/new"),
+        ] {
+            let [folder, expected] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+            let folder = folder.path();
+            sh(folder, &format!("{FIRST}; {before}"));
+            sh(expected.path(), &format!("{FIRST}; {own}"));
+            begin(folder, &["./d".into()]).unwrap();
+            sh(folder, during);
+            if after != ":" {
+                end(folder).unwrap();
+                sh(folder, after);
+            }
+            let upload = |folder: &Path, path: &str| {
+                let run = LocalRun::open(folder).unwrap();
+                let copies = run.as_ref().map(LocalRun::copies).unwrap_or_default();
+                let packed = PackedFiles::with_copies(folder, path, &copies).unwrap();
+                (packed.map(|it| it.fingerprint), run.and_then(|run| run.written_in(path)))
+            };
+            assert_eq!(upload(folder, "./d").1.unwrap_or_default(), named, "{during}");
+            let around = if before == GIT { "./d" } else { "./" };
+            for path in ["./d", "./d/sub", around] {
+                assert_eq!(upload(folder, path).0, upload(expected.path(), path).0, "{during}");
+            }
+            adopt(folder, &["./d".into()]).unwrap();
+            let whole = PackedFiles::of(folder, "./d").unwrap().map(|it| it.fingerprint);
+            assert_eq!(upload(folder, "./d"), (whole, None), "{during}");
+        }
+    }
+}
