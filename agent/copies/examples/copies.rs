@@ -37,6 +37,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                 host: "bench".to_owned(),
                 tags: Vec::new(),
                 skip: Vec::new(),
+                only: None,
                 pause_max: Duration::from_secs(10),
                 parent: None,
             };

@@ -214,6 +214,7 @@ impl<'a> Copy<'a> {
                 chunker,
                 held,
                 skip,
+                only: options.only.as_deref(),
                 old,
                 new: &mut new,
                 since,

@@ -59,7 +59,7 @@ pub use prune::{ExpiredSnapshots, prune};
 pub use restore::{
     SnapshotOwner, UnfinishedRestore,
     browse::{Selection, StoredFile, StoredKind, browse},
-    restore, snapshot_owner,
+    restore, snapshot_owner, snapshot_tags,
 };
 
 /// The maximum number of bytes that [`RepositoryStorage::get`] returns.
@@ -87,6 +87,8 @@ pub struct CopyOptions {
     /// a `/`. A pattern that contains `/` is a path from the top of the volume. A pattern without
     /// `/` matches a name in any folder.
     pub skip: Vec<String>,
+    /// If set, only the entry with this name is backed up.
+    pub only: Option<std::ffi::OsString>,
     /// How long the services may be paused. If reading the changed files takes longer, the backup
     /// fails. If the value is zero, the files are read once, without a pause.
     pub pause_max: Duration,

@@ -38,6 +38,7 @@ pub(crate) struct Walk<'r, 'p> {
     pub chunker: &'r mut Chunker,
     pub held: &'r mut HeldChanges<'p>,
     pub skip: &'r [String],
+    pub only: Option<&'r OsStr>,
     /// What the earlier pass has found.
     pub old: &'r mut Draft<'p>,
     pub new: &'r mut DraftWriter<'p>,
@@ -120,7 +121,8 @@ impl Walk<'_, '_> {
         let length = self.path.len();
         self.path.extend((length > 0).then_some(b'/'));
         self.path.extend(&name);
-        if !is_skipped(self.skip, &self.path) {
+        let is_wanted = self.only.is_none_or(|only| only.as_bytes() == self.path);
+        if is_wanted && !is_skipped(self.skip, &self.path) {
             match statat(folder, &*name, AtFlags::SYMLINK_NOFOLLOW) {
                 Ok(stat) => {
                     self.entry(folder, DraftEntry::new(depth, name, describe(&stat)), old)?

@@ -46,6 +46,9 @@ coded! {
         NodeDiskSlow = "node_disk_slow" { node: String, took_ms: u64, max_ms: u64 },
         NodeNetworkFails = "node_network_fails" { node: String, why: String },
         SecondWriter = "second_writer" { node: String, service: String, path: String, other: String },
+        /// The stack moves from or to Docker, or that command was interrupted.
+        MoveUnfinished = "move_unfinished" { stack: String },
+        DockerRunsStack = "docker_runs_stack" { node: String, stack: String },
         DockerSilent = "docker_silent" { node: String, socket: String, why: String },
         DockerContainerUnreachable = "docker_container_unreachable" { service: String, container: String, why: String },
         ConnectionTableFull = "connection_table_full" { node: String, max: u64 },
@@ -203,6 +206,8 @@ impl Problem {
             NodeDiskSlow { node, .. } => format!("slow disk of {node}"),
             NodeNetworkFails { node, .. } => format!("network of {node}"),
             SecondWriter { node, service, path, .. } => format!("{path} of {service} on {node}"),
+            MoveUnfinished { stack } => format!("move of {stack}"),
+            DockerRunsStack { stack, .. } => format!("{stack} in Docker"),
             DockerSilent { node, .. } => format!("Docker of {node}"),
             DockerContainerUnreachable { service, .. } => format!("container of {service}"),
             ConnectionTableFull { node, .. } => format!("connections of {node}"),
@@ -521,6 +526,16 @@ impl fmt::Display for Problem {
                 f,
                 "service {service} and {other} both write to {path} on {node}, which can destroy \
                  the data: end one of them, or allow it with the option `other_writers`"
+            ),
+            MoveUnfinished { stack } => write!(
+                f,
+                "the move of {stack} is not finished, so it may run nowhere: `disco up \
+                 --from-docker` runs it here, and `disco down --to-docker` in Docker"
+            ),
+            DockerRunsStack { node, stack } => write!(
+                f,
+                "Docker on {node} runs {stack} again, with the volumes of the day of its move: run \
+                 `docker compose stop` there, or go back with `disco down --to-docker`"
             ),
             DockerSilent { node, socket, why } => {
                 write!(f, "node {node} gets no list of containers from Docker at {socket}: {why}")

@@ -39,6 +39,7 @@ use super::{
         copy_progress::CopyProgress,
         disk::{DiskRecord, WantedDisks},
         local_files::WantedFiles,
+        neighbours::MovedStack,
         volume::{OrphanedCopies, TrashedVolume, VolumeView},
     },
 };
@@ -149,6 +150,8 @@ pub enum Request {
     /// The nodes from which this node can fetch the image with this digest. Only the daemon itself
     /// may ask.
     ImageSources(Digest),
+    /// The stacks that have come from the Docker of this node. Only the daemon itself may ask.
+    MovedStacks,
 }
 
 /// A change that a client asks for.
@@ -339,6 +342,7 @@ pub enum Answer {
     /// The error says why the repository cannot be reached.
     CopiesAccess(Result<Box<(SecretValue, RepositoryAccess)>, String>),
     ImageSources(ImageSources),
+    MovedStacks(Vec<MovedStack>),
     /// Queues are full; nothing was changed. Try again.
     Busy,
     /// There is no leader or no quorum now; `why` names the missing members, as far as they are

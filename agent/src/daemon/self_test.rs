@@ -15,6 +15,7 @@ use disco_model::{
     },
     cluster::condition::{DiskState, NodeCondition, NodeDisk},
     io::Input,
+    query::{Answer, Principal, Request},
     services::runner::ResidentProcess,
     volumes::neighbours::{NeighbourQuery, SharedFolder},
 };
@@ -212,14 +213,27 @@ impl SelfTest {
     }
 
     async fn second_writers(&self) -> Option<Vec<NodeCondition>> {
-        let query = NeighbourQuery { of_running_tasks: true, ..NeighbourQuery::default() };
+        let has_docker =
+            Path::new("/var/run/docker.sock").exists() || std::env::var_os("DOCKER_HOST").is_some();
+        let mut moved = Vec::new();
+        if has_docker {
+            let answer = self.replica.ask(Principal::Admin, Request::MovedStacks);
+            if let Answer::MovedStacks(stacks) = with_timeout(ANSWERS_WITHIN, answer).await? {
+                moved = stacks;
+            }
+        }
+        let stacks = moved.iter().map(|stack| stack.docker_project.clone()).collect();
+        let query = NeighbourQuery { of_running_tasks: true, stacks, ..NeighbourQuery::default() };
         let report = with_timeout(ANSWERS_WITHIN, self.runner.neighbours(query)).await?.ok()?;
         let condition = |SharedFolder { service, path, other, .. }| NodeCondition::SecondWriter {
             service,
             path,
             other,
         };
-        Some(report.shared.into_iter().filter(|it| it.is_second_writer).map(condition).collect())
+        moved.retain(|stack| stack.runs_in(&report));
+        let twins = moved.into_iter().map(|stack| NodeCondition::DockerRunsStack(stack.name));
+        let writers = report.shared.into_iter().filter(|it| it.is_second_writer).map(condition);
+        Some(writers.chain(twins).collect())
     }
 
     fn free(&self) -> u64 {

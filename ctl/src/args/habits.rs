@@ -4,13 +4,22 @@
 /// The habits, separated by `,`, and their hint. A flag or operand follows its command. `a:*`
 /// stands for Heroku's other commands of the topic `a`.
 const HINTS: &[(&str, &str)] = &[
-    ("compose,docker,stack,container", "leave this word out: `disco up`, `disco ps`, `disco down`"),
+    ("compose,stack,container", "leave this word out: `disco up`, `disco ps`, `disco down`"),
+    ("docker", "leave this word out: `disco up`, `disco ps`; or use `disco add docker run …`"),
     (
         "create,up --no-start",
         "`disco up SERVICE` starts one service, and leaves the others as they are",
     ),
     ("up --dry-run", "`disco plan` checks the files, and shows what would change"),
-    ("run --name", "the cluster names the task, and `disco run -d` prints that name"),
+    (
+        "run --name",
+        "the cluster names the task, and `disco run -d` prints that name; for an image, use `disco \
+         add docker run …`",
+    ),
+    (
+        "run --restart,run --network,run --net,run --mount,run --hostname,run --device",
+        "`disco run` takes a service; `disco add docker run …` makes one of an image",
+    ),
     (
         "setup,server,machine",
         "`disco init --host USER@HOST` names your server, and `disco up` installs Disco there",

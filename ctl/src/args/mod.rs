@@ -113,10 +113,9 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
                 match spec {
                     Some(found) => {
                         words.operands.push(word);
-                        if found
-                            .operands
-                            .get(words.operands.len())
-                            .is_some_and(|next| next.takes_rest)
+                        let next = found.operands.get(words.operands.len());
+                        if next.is_some_and(|next| next.takes_rest)
+                            || found.words == ["add"] && table::is_docker_line(&words.operands)
                         {
                             take_rest(&mut words, &mut parser)?;
                         }

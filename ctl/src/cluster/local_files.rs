@@ -58,7 +58,8 @@ impl LocalFiles {
         draft: &mut Draft,
     ) -> Result<LocalFiles, Failure> {
         let modules = &draft.modules;
-        let mut list = FileList::default();
+        let FileList { moved, backed_up, .. } = draft.files.clone();
+        let mut list = FileList { moved, backed_up, ..FileList::default() };
         let mut all = Vec::new();
         let is_here = are_nodes_here(context, planned)?;
         let mut lent = Vec::new();
@@ -67,7 +68,8 @@ impl LocalFiles {
         if !context.is_local_run {
             local_run = LocalRun::open(&context.folder)?;
         }
-        let sent = sent_paths(context, planned)?;
+        let sent = sent_paths(context);
+        check_are_mounted(&sent, planned)?;
         for v1::WantedFiles { path, written, has_volume } in planned.local_files.iter().cloned() {
             let mounted_at = modules.mounts.get(&path).map_or(ENTRY, String::as_str);
             let is_above = path.starts_with("./..");
@@ -205,8 +207,7 @@ impl LocalFiles {
         if context.is_local_run {
             return local_run::begin(&context.folder, &self.lent);
         }
-        let sent = Vec::from_iter(context.call.flags.sent_files.iter().map(|it| as_mounted(it)));
-        local_run::adopt(&context.folder, &sent)
+        local_run::adopt(&context.folder, &sent_paths(context))
     }
 
     /// Each archive, with the name of its image in the project.
@@ -249,18 +250,21 @@ impl LocalFiles {
 }
 
 /// The paths of `--send-files`.
-fn sent_paths(context: &Context, planned: &v1::PlanReply) -> Result<Vec<String>, Failure> {
-    let sent = Vec::from_iter(context.call.flags.sent_files.iter().map(|it| as_mounted(it)));
+pub fn sent_paths(context: &Context) -> Vec<String> {
+    context.call.flags.sent_files.iter().map(|typed| as_mounted(typed)).collect()
+}
+
+fn check_are_mounted(sent: &[String], planned: &v1::PlanReply) -> Result<(), Failure> {
     let mounted = Vec::from_iter(planned.local_files.iter().map(|wanted| wanted.path.as_str()));
     match sent.iter().find(|sent| !mounted.iter().any(|path| contains(sent, path))) {
         Some(path) => Err(Failure::negative(format!("--send-files: no service mounts {path}"))
             .hint(format!("name one of: {}", mounted.join(", ")))),
-        None => Ok(sent),
+        None => Ok(()),
     }
 }
 
 /// `data/` is `./data`.
-fn as_mounted(typed: &str) -> String {
+pub fn as_mounted(typed: &str) -> String {
     let parts = typed.split('/').filter(|part| !["", "."].contains(part));
     format!("./{}", Vec::from_iter(parts).join("/"))
 }

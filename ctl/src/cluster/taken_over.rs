@@ -2,17 +2,19 @@
 //! stack's declarations.
 //!
 //! The record is a key of the project, so each checkout and each deploy finds the same folders,
-//! ports and images.
+//! ports and images. The cluster reads a part of it too (`docker_moves.rs` in the core).
 
 use super::client::{CallError, Client};
 use crate::{
     compose::{Stack, full_name, script},
-    folder::{guard, modules::Draft},
+    folder::{context::Context, guard, modules::Draft},
     terminal::message::{ErrorCode, Failure},
 };
+pub use disco_core::logic::state::MovePhase as Phase;
 use disco_model::{
-    projects::{project::ProjectName, scope::PullPolicy},
-    services::{docker::TAKEN_OVER_KEYS, image},
+    projects::{plan_line::PlannedChange, project::ProjectName, scope::PullPolicy},
+    services::{container::contains, docker::TAKEN_OVER_KEYS, image},
+    volumes::local_files::PLACEHOLDERS,
 };
 use proto::v1::{self, project_read::Query, project_write::Change, read_reply};
 use serde::{Deserialize, Serialize};
@@ -27,6 +29,8 @@ use std::{
 pub struct TakenOver {
     pub stack: String,
     pub phase: Phase,
+    /// The way back has begun, while Disco has the data.
+    pub is_returning: bool,
     pub docker_project: String,
     /// Its id.
     pub node: String,
@@ -39,6 +43,9 @@ pub struct TakenOver {
     pub filled_ms: u64,
     /// Where the node has each bind mount, by its [`portable`] source.
     pub folders: BTreeMap<String, String>,
+    /// Those of `folders` that stand for a written `./` path are backed up, as its volume would be.
+    /// The moves of 5608299a have not begun that.
+    pub backs_up: bool,
     /// By the names in the project.
     pub services: BTreeMap<String, TakenService>,
     pub volumes: Vec<CopiedVolume>,
@@ -46,19 +53,6 @@ pub struct TakenOver {
     pub containers: Vec<FormerContainer>,
     /// The volumes of Docker in which the way back has saved what it replaces.
     pub saved: BTreeSet<String>,
-}
-
-/// Says who has the newest data. It is written before the step that makes it true for good.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Phase {
-    /// Docker has it, but its containers may be stopped. So begins a move, and so ends the way back.
-    #[default]
-    Between,
-    /// Disco has it, and its services may have started.
-    Starting,
-    AtDisco,
-    AtDocker,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -172,6 +166,74 @@ pub async fn request(
     Ok(changed.request(project))
 }
 
+/// The plan's lines about the paths of this folder that are not sent, although they have files.
+pub async fn kept_paths(
+    client: &mut Client,
+    context: &Context,
+    project: &ProjectName,
+    draft: &Draft,
+) -> Vec<PlannedChange> {
+    let mut lines = Vec::new();
+    if !draft.modules.has_stacks || !draft.taken_over.is_empty() {
+        return lines;
+    }
+    let has_files = |path: &Path| match std::fs::read_dir(path) {
+        Ok(all) => all.flatten().any(|it| PLACEHOLDERS.iter().all(|name| it.file_name() != *name)),
+        Err(_) => path.exists(),
+    };
+    // The plan has read them already, and has reported a failure.
+    for mut record in read_all(client, project).await.unwrap_or_default() {
+        record.release(&draft.sent_paths);
+        let stacks = draft.modules.stacks.iter().filter(|stack| stack.name == record.stack);
+        let services = stacks.flat_map(|stack| &stack.services);
+        let all = Vec::from_iter(services.flat_map(|(_, options)| mounts(options)));
+        for path in record.folders.keys().filter(|path| path.starts_with("./")) {
+            let inside = || all.iter().filter(|(source, ..)| contains(path, source));
+            let own = context.folder.join(path);
+            if let Some(there) = record.folder_for(path)
+                && inside().next().is_some()
+                && has_files(&own)
+                && !(record.is_local && there == own)
+            {
+                lines.push(PlannedChange::PathKept {
+                    path: path.clone(),
+                    on_node: there.display().to_string(),
+                    is_written: inside().any(|(.., is_written)| *is_written),
+                });
+            }
+        }
+    }
+    lines
+}
+
+/// Call it when a version is stored. Its `--send-files` lasts, and it ends an unfinished way back.
+pub async fn note_applied(
+    client: &mut Client,
+    project: &ProjectName,
+    draft: &Draft,
+) -> Result<(), Failure> {
+    if !draft.modules.has_stacks || !draft.taken_over.is_empty() {
+        return Ok(());
+    }
+    let records = match read_all(client, project).await {
+        Err(_) if draft.sent_paths.is_empty() => Vec::new(),
+        read => read.map_err(|e| e.failure("cannot note which paths are uploaded"))?,
+    };
+    for before in records {
+        let mut record = before.clone();
+        let is_released = record.release(&draft.sent_paths);
+        record.is_returning &= !draft.scope.only.is_empty();
+        if record != before {
+            let written = record.write(client, project, before.phase).await;
+            // A deploy certificate may not write it, and the rest is only for the status.
+            if is_released {
+                written?;
+            }
+        }
+    }
+    Ok(())
+}
+
 /// # Errors
 /// Docker has newer data than one of the services with these full names.
 pub async fn check_services(
@@ -231,7 +293,14 @@ impl TakenOver {
     }
 
     pub fn has_data(&self) -> bool {
-        matches!(self.phase, Phase::Starting | Phase::AtDisco)
+        self.phase.is_at_disco()
+    }
+
+    /// Makes the folders in these paths ordinary uploads. Returns whether it has had one.
+    fn release(&mut self, paths: &[String]) -> bool {
+        let before = self.folders.len();
+        self.folders.retain(|source, _| !paths.iter().any(|path| contains(path, source)));
+        self.folders.len() < before
     }
 
     pub fn check_has_data(&self) -> Result<(), CallError> {
@@ -243,9 +312,7 @@ impl TakenOver {
                  `disco down --to-docker` in Docker"
             ),
             Phase::AtDocker => format!(
-                "Docker has the newest data of `{stack}`: `disco up --from-docker` takes it over, \
-                 and `disco kv del {}` forgets that",
-                self.key()
+                "Docker has the newest data of `{stack}`: `disco up --from-docker` takes it over"
             ),
         };
         let coded = ErrorCode::own("at_docker");
@@ -259,8 +326,19 @@ impl TakenOver {
             return;
         };
         let before = stack.clone();
+        let mut kept = self.clone();
+        kept.release(&draft.sent_paths);
         for (name, options) in &mut stack.services {
-            self.move_folders(options);
+            let own = mounts(options).filter(|(source, ..)| source.starts_with("./"));
+            for (source, _, is_written) in own {
+                let Some(there) = kept.folder_for(source) else { continue };
+                let there = there.display().to_string();
+                if is_written && self.backs_up {
+                    draft.files.backed_up.insert(there.clone());
+                }
+                draft.files.moved.insert(source.into(), there);
+            }
+            kept.move_folders(options);
             let tag = tag_of(&before, name);
             if let Some(tag) = tag {
                 draft.scope.pull_policies.entry(tag.into()).or_insert(PullPolicy::Missing);

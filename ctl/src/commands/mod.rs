@@ -68,7 +68,10 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
             projects::add::init(&global, out, &provider, &files, eject)
         }
         Command::Init { provider, .. } => projects::add::init_plain(&global, out, &provider),
-        Command::Add { files, eject } => projects::add::run(&global, out, &files, eject),
+        Command::Add { docker_run, .. } if !docker_run.is_empty() => {
+            projects::add::docker_run::run(&global, out, &docker_run)
+        }
+        Command::Add { files, eject, .. } => projects::add::run(&global, out, &files, eject),
         Command::Bootstrap { yes, .. } if global.local || Context::new(&global)?.node.is_some() => {
             projects::everyday::up::run(
                 &global,
@@ -153,7 +156,13 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
             network::forward::run(session()?, spawner, &service, port, local).await
         }
         Command::Exec(args) => services::exec::run(session()?, args).await,
-        Command::Run(args) => services::run::run(&global, out, spawner, args).await,
+        Command::Run(args) => {
+            let name = args.service.clone();
+            let ran = services::run::run(&global, out, spawner, args).await;
+            ran.map_err(|failure| {
+                projects::add::docker_run::hint_at_images(&global, &name, failure)
+            })
+        }
         Command::Eval(expression) => projects::eval::run(session()?, &expression).await,
         Command::Repl => projects::repl::run(session()?).await,
         Command::Names(kind) => completion_names::run(session()?, &kind).await,

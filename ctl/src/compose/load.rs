@@ -169,6 +169,14 @@ impl Loader<'_> {
     /// # Errors
     /// A file is missing or invalid. The message names the file and line.
     pub fn stack(&self, documents: Vec<Node>, variables: &Variables) -> Result<Map, String> {
+        let manifest =
+            documents.iter().find_map(|top| top.field("kind").and(top.field("apiVersion")));
+        if let Some(version) = manifest {
+            return Err(version.place.error(
+                "this is a Kubernetes manifest, but Disco reads Compose files: look for the app's \
+                 compose.yaml, or for its `docker run` line, which `disco add docker run …` takes",
+            ));
+        }
         let mut top = self.complete(self.merged(documents, variables)?, variables, 0)?;
         merge::drop_resets(&mut top);
         Ok(top)

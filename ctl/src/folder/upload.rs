@@ -189,6 +189,34 @@ impl PackedFiles {
         Ok(packed)
     }
 
+    /// A digest of the names, the contents, the links, and which files may be run. A shell script
+    /// makes the same of a server's files (`from_docker::docker::listing`).
+    ///
+    /// # Errors
+    /// A file cannot be read.
+    pub fn listing(&self) -> io::Result<String> {
+        let mut lines = Vec::new();
+        for Entry { path, name, mode, what, .. } in &self.entries {
+            let name = [b".", &name[CONTENT.len()..]].concat();
+            match what {
+                EntryKind::Folder => {}
+                EntryKind::Link { target } => lines.push([b"l ", &name[..], b" ", target].concat()),
+                EntryKind::File { .. } => {
+                    let mut content =
+                        Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
+                    io::copy(&mut File::open(path)?, &mut content)?;
+                    lines.push([content.digest().hex().as_bytes(), b"  ", &name].concat());
+                    if mode & 0o100 != 0 {
+                        lines.push([b"x ", &name[..]].concat());
+                    }
+                }
+            }
+        }
+        lines.sort();
+        lines.iter_mut().for_each(|line| line.push(b'\n'));
+        Ok(hex::encode(disco_pki::sha256(&lines.concat())))
+    }
+
     /// Whether these files have the content that the mount names, whatever their times are.
     pub fn matches(mut self, mount: &LocalFiles) -> bool {
         if let Some(fingerprint) = mount.fingerprint {

@@ -36,7 +36,7 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
     for line in &plan.shared_folders {
         add(Guard::Notice, Message::Line(line.clone()));
     }
-    for line in &draft.unsent_files {
+    for line in draft.unsent_files.iter().chain(&plan.kept_paths) {
         add(Guard::Notice, Message::Remark(planned(line)));
     }
     if plan.stores_nothing(intent) {

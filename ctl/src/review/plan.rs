@@ -50,6 +50,8 @@ pub struct Plan {
     pub later: Vec<v1::PlannedChange>,
     pub price: Option<PlannedChange>,
     pub shared_folders: Vec<v1::PlannedChange>,
+    /// See `taken_over::kept_paths`.
+    pub kept_paths: Vec<PlannedChange>,
     pub second_writer: Option<Failure>,
     pub drift: Vec<String>,
     /// Set if one of the lines changes the nodes' role.

@@ -1,5 +1,6 @@
 //! Input and output on the terminal. This module knows nothing about clusters.
 
+pub mod interrupt;
 pub mod live;
 pub mod local_time;
 pub mod message;

@@ -120,6 +120,7 @@ pub fn into_status(answer: Answer) -> Status {
         | Answer::ScriptSecret(_)
         | Answer::CopiesSecret(_)
         | Answer::CopiesAccess(_)
+        | Answer::MovedStacks(_)
         | Answer::ImageSources(_) => {
             refuse("internal", "internal error: the answer belongs to another request")
         }

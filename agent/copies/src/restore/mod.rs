@@ -206,6 +206,20 @@ pub fn snapshot_owner(
     })
 }
 
+/// See [`CopyOptions::tags`](crate::CopyOptions::tags).
+///
+/// # Errors
+/// An operation on `place` failed, or the snapshot is damaged.
+pub fn snapshot_tags(
+    place: &mut dyn RepositoryStorage,
+    secret: &RepositorySecret,
+    snapshot: &str,
+) -> Result<Vec<String>, Error> {
+    let mut repository = Repository::without_config(place, secret);
+    let id = id_of(&mut repository, snapshot)?;
+    Ok(repository.snapshot(&id)?.tags)
+}
+
 fn id_of(repository: &mut Repository<'_>, snapshot: &str) -> Result<String, Error> {
     if snapshot == "latest" { Ok(latest(repository)?.to_string()) } else { Ok(snapshot.to_owned()) }
 }

@@ -44,6 +44,7 @@ fn options(spool: &Path) -> CopyOptions {
         host: "n1".to_owned(),
         tags: vec!["night".to_owned()],
         skip: vec!["*.skipped".to_owned()],
+        only: None,
         pause_max: Duration::from_secs(60),
         parent: None,
     }

@@ -157,6 +157,10 @@ pub(crate) const MEASURED_MEMORY: u32 = 11;
 pub(crate) const SAVED_PLANS: u32 = 11;
 /// A deleted folder withdraws an upload that was held back, and the node keeps what an upload replaces.
 pub const WITHDRAWN_UPLOADS: u32 = 11;
+/// Nodes report a moved stack that Docker runs again, and volumes that have gone back get no backup.
+pub(crate) const MOVE_PHASES: u32 = 11;
+/// A backup says that it is that of a single file.
+pub(crate) const FILE_BACKUPS: u32 = 11;
 /// A hook's rollback counts as a failed update.
 pub(crate) const REJECTIONS: u32 = 11;
 /// A build gets the memory that is free, and Compose files set `swap` and `oom_score_adj`.

@@ -59,6 +59,9 @@ pub enum NodeCondition {
         #[n(2)]
         other: String,
     },
+    /// See `MovedStack` (kind 11).
+    #[n(21)]
+    DockerRunsStack(#[n(0)] String),
 }
 
 /// A file system that the node or its tasks write to.
@@ -132,6 +135,7 @@ impl NodeCondition {
             | NodeCondition::PortClosed(why)
             | NodeCondition::StoreDamaged(why)
             | NodeCondition::NetworkBlocked(why) => vec![why],
+            NodeCondition::DockerRunsStack(stack) => vec![stack],
             NodeCondition::SecondWriter { service, path, other } => vec![service, path, other],
             NodeCondition::RoomWanted(_) | NodeCondition::RoomFreed(_) => vec![],
         };
@@ -158,6 +162,7 @@ impl NodeCondition {
             NodeCondition::SecondWriter { service, path, other } => {
                 Problem::SecondWriter { node, service, path, other }
             }
+            NodeCondition::DockerRunsStack(stack) => Problem::DockerRunsStack { node, stack },
             NodeCondition::RoomWanted(_) | NodeCondition::RoomFreed(_) => return None,
         })
     }

@@ -42,6 +42,8 @@ coded! {
         FilesHeld = "files_held" { path: String, files: String },
         /// A local run has written these files in `path`.
         FilesUnsent = "files_unsent" { path: String, files: String },
+        /// A move from Docker has left the services on the node's own files, in place of `path`.
+        PathKept = "path_kept" { path: String, on_node: String, is_written: bool },
         /// What `disco apply` makes this image from has changed since it was sent.
         SourceChanged = "source_changed" { image: String },
         KeyAdded = "key_added" { key: String, value: String },
@@ -105,6 +107,7 @@ impl PlannedChange {
             | VariablesGiven { .. }
             | FolderShared { .. }
             | FilesUnsent { .. }
+            | PathKept { .. }
             | FileRead { .. }
             | HighestPrice { .. } => '!',
             _ => '~',
@@ -129,7 +132,9 @@ impl PlannedChange {
             HighestPrice { .. } => "highest price".into(),
             FileRead { .. } => "from outside of the folder".into(),
             FolderShared { path, .. } => format!("folder {path}"),
-            FilesHeld { path, .. } | FilesUnsent { path, .. } => format!("files {path}"),
+            FilesHeld { path, .. } | FilesUnsent { path, .. } | PathKept { path, .. } => {
+                format!("files {path}")
+            }
             SourceChanged { image } => format!("image {image}"),
             KeyAdded { key, .. } | KeyChanged { key, .. } => format!("key {key}"),
             CopiesChanged { .. } => "backups of volumes".into(),
@@ -234,6 +239,13 @@ impl PlannedChange {
             FilesHeld { files, .. } => format!("held back, because they would replace {files}"),
             FilesUnsent { path, files } => format!(
                 "what a local run has written is not sent: {files}; `--send-files {path}` sends it"
+            ),
+            PathKept { on_node, is_written: true, .. } => {
+                format!("not sent: the services write to the node's {on_node}")
+            }
+            PathKept { path, on_node, .. } => format!(
+                "not sent: the services read the node's {on_node}; `--send-files {path}` uploads \
+                 yours from now on"
             ),
             SourceChanged { .. } => "its source has changed".into(),
             KeyChanged { from, to, .. } => format!("{from} -> {to}"),

@@ -62,6 +62,9 @@ pub struct CopyFacts {
     /// Set if the backup is stored, but its bucket did not give it back (kind 10).
     #[n(5)]
     pub is_unverified: Option<bool>,
+    /// Set if a bind mount is a single file. The backup has it under its name (kind 11).
+    #[n(6)]
+    pub is_file: Option<bool>,
 }
 
 /// A compact record of a backup. It must be small, because the state lists many backups.

@@ -73,6 +73,10 @@ pub struct FileList {
     pub on_node: BTreeMap<String, String>,
     /// The folders with keys below those of `on_node`. Containers find them empty.
     pub hidden: BTreeSet<String>,
+    /// Where a server has a path since a move from Docker. The modules mount that in its place.
+    pub moved: BTreeMap<String, String>,
+    /// The server's paths of `moved` that are backed up like the volumes that they stand for.
+    pub backed_up: BTreeSet<String>,
 }
 
 impl FileList {
@@ -100,11 +104,12 @@ impl FileList {
             "file" => _ = self.found.insert(path, LocalPathContent::File(packed()?)),
             "folder" if image == "-" => _ = self.found.insert(path, LocalPathContent::Folder(None)),
             "folder" => _ = self.found.insert(path, LocalPathContent::Folder(Some(packed()?))),
-            "on-node" => {
-                _ = path
-                    .split_once('\t')
-                    .map(|(path, there)| self.on_node.insert(path.to_owned(), there.to_owned()))
+            "on-node" | "moved" => {
+                let (path, there) = path.split_once('\t')?;
+                let paths = if kind == "moved" { &mut self.moved } else { &mut self.on_node };
+                paths.insert(path.to_owned(), there.to_owned());
             }
+            "backup" => _ = self.backed_up.insert(path),
             "hidden" => _ = self.hidden.insert(path),
             "fingerprint" => _ = self.fingerprints.insert(path, layer.parse().ok()?),
             "overwrite" => {
@@ -157,6 +162,8 @@ impl FileList {
         let on_node =
             self.on_node.iter().map(|(path, there)| format!("on-node - - {path}\t{there}\n"));
         let hidden = self.hidden.iter().map(|path| format!("hidden - - {path}\n"));
+        let moved = self.moved.iter().map(|(path, there)| format!("moved - - {path}\t{there}\n"));
+        let backed_up = self.backed_up.iter().map(|path| format!("backup - - {path}\n"));
         self.found
             .iter()
             .map(line)
@@ -164,6 +171,8 @@ impl FileList {
             .chain(overwrite)
             .chain(on_node)
             .chain(hidden)
+            .chain(moved)
+            .chain(backed_up)
             .collect()
     }
 
@@ -171,7 +180,7 @@ impl FileList {
     /// for this path.
     pub fn resolve_options(&self, options: &mut BackupOptions) {
         for (name, how) in core::mem::take(&mut options.volumes) {
-            let name = match self.on_node.get(&name) {
+            let name = match self.on_node.get(&name).or(self.moved.get(&name)) {
                 Some(there) => there.clone(),
                 None if name.starts_with("./") => volume_name(&name),
                 None => name,
@@ -356,6 +365,8 @@ mod tests {
             overwrite,
             on_node,
             hidden,
+            moved: [("./up".into(), "/srv/up".into())].into(),
+            backed_up: ["/srv/up".into()].into(),
         }
     }
 

@@ -62,6 +62,28 @@ pub struct NeighbourReport {
     /// One of `containers` runs.
     #[n(3)]
     pub is_running: bool,
+    /// Compose's project and service of each of those.
+    #[n(4)]
+    #[cbor(default)]
+    pub running: Vec<(String, String)>,
+}
+
+/// A stack that has come from Docker, which must not run it any more.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MovedStack {
+    /// With its project.
+    pub name: String,
+    pub docker_project: String,
+    /// Without the name of the stack. Those that the move has left out may run in Docker.
+    pub services: Vec<String>,
+}
+
+impl MovedStack {
+    pub fn runs_in(&self, report: &NeighbourReport) -> bool {
+        report.running.iter().any(|(project, service)| {
+            *project == self.docker_project && self.services.contains(&service.replace('.', "-"))
+        })
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

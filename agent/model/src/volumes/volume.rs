@@ -492,6 +492,9 @@ impl VolumeChange {
     pub(crate) fn kind(&self) -> u32 {
         use self::VolumeChange::*;
         match self {
+            Copied { copy: backup, .. } if backup.facts.is_some_and(|it| it.is_file.is_some()) => {
+                11
+            }
             PasswordSaved(_) => 10,
             Copied { copy: backup, .. }
                 if backup.facts.is_some_and(|facts| facts.is_unverified.is_some()) =>

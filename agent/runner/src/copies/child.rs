@@ -9,7 +9,7 @@ use super::{
     files::{FOLDER, RemoteRepository},
     fill::{fill, fill_bind_mount},
     message::{ChildOrder, FromChild},
-    node_folder::NodeFolder,
+    node_folder::{FILE_TAG, NodeFolder},
 };
 use crate::{
     copies::process::{PAUSE, RESUME, YES, enter_group},
@@ -111,12 +111,19 @@ fn carry_out(
     if order.fill_from.is_none() {
         owners::enter_to_read(path).map_err(cannot("get access to the files of containers"))?;
     }
+    let mut only = None;
     let (path, hidden) = &match (&order.fill_from, of_node) {
         (Some(snapshot), Some(folder)) => {
             return fill_bind_mount(&folder, snapshot, path, files, &secret);
         }
         (Some(snapshot), None) => return fill(order, snapshot, path, files, &secret),
-        (None, Some(folder)) => folder.enter()?,
+        (None, Some(folder)) => match folder.around_file() {
+            Some((around, name)) => {
+                only = Some(name);
+                around.enter()?
+            }
+            None => folder.enter()?,
+        },
         (None, None) => (loop_volume::enter(path, None)?, Vec::new()),
     };
     if !path.exists() {
@@ -127,13 +134,20 @@ fn carry_out(
         .into());
     }
     let room = File::open(around).and_then(free_space::left).map_err(cannot("look at the disk"))?;
+    let measure = || match &only {
+        Some(name) => {
+            let bytes = path.join(name).metadata()?.len();
+            Ok(VolumeData { exists: true, files: 1, bytes, ..VolumeData::default() })
+        }
+        None => look(path),
+    };
     if (order.is_planned || order.is_move) && order.parent.is_none() {
-        check_size(order, path, files)?;
+        check_size(order, measure, files)?;
     }
     // A move counts only in `check_size`: during its later copies, the services are down.
     if order.reports_progress
         && !order.is_move
-        && let Ok(data) = look(path)
+        && let Ok(data) = measure()
     {
         files.will_back_up(&data);
     }
@@ -153,7 +167,11 @@ fn carry_out(
         spool: around.to_owned(),
         spool_bytes_max: (room / 4).min(COPY_SPOOL_BYTES_MAX),
         host: "disco".into(),
-        tags: vec![order.name.clone()],
+        tags: [order.name.clone()]
+            .into_iter()
+            .chain(only.is_some().then(|| FILE_TAG.into()))
+            .collect(),
+        only: only.clone(),
         skip: order.skip.iter().chain(hidden).cloned().collect(),
         pause_max: Duration::from_millis(order.pause_ms),
         parent: order.parent.clone(),
@@ -197,6 +215,7 @@ fn carry_out(
             is_cloned: copied.is_cloned,
             is_share_read: share.is_some() && is_read,
             is_unverified: (!is_read).then_some(true),
+            is_file: only.is_some().then_some(true),
             read_until_ms: None,
         }),
     }))
@@ -207,7 +226,7 @@ fn carry_out(
 /// and the user has not requested it.
 fn check_size(
     order: &ChildOrder,
-    path: &Path,
+    measure: impl Fn() -> io::Result<VolumeData>,
     files: &mut RemoteRepository,
 ) -> Result<(), RunnerError> {
     let unreached = || cannot("reach the backups");
@@ -215,7 +234,7 @@ fn check_size(
         return Ok(());
     }
     let room = files.room().map_err(unreached())?;
-    let data = look(path)?;
+    let data = measure()?;
     files.will_back_up(&data);
     let Some((why, is_full)) = size_refusal(&order.name, &data, room, order.is_first) else {
         return Ok(());

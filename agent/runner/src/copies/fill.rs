@@ -7,7 +7,7 @@
 use super::{
     files::{FOLDER, RemoteRepository},
     message::ChildOrder,
-    node_folder::NodeFolder,
+    node_folder::{FILE_TAG, NodeFolder},
 };
 use crate::{
     error::{RunnerError, cannot},
@@ -105,15 +105,16 @@ pub(super) fn fill_bind_mount(
         };
         owners::enter_to_fill(path, map).map_err(unwritten)?;
     }
+    let id = whole_id(files, snapshot)?;
+    // The fill itself reports a damaged snapshot.
+    let tags = disco_copies::snapshot_tags(files, secret, &id).unwrap_or_default();
+    if tags.iter().any(|tag| tag == FILE_TAG) {
+        fill_file(target, &id, files, secret)?;
+        return fs::write(finished, []).map(|()| CopyOutcome::Filled).map_err(unwritten);
+    }
     fs::create_dir_all(&target.path).map_err(cannot(format!("make the folder {shown}")))?;
     let (top, _) = target.enter()?;
-    let work = Work { folder: top.join(WORK_INSIDE), size: None, lost: None, is_move: false };
-    // Someone who may write to the folder could have prepared a link that leads elsewhere.
-    if fs::symlink_metadata(&work.folder)
-        .is_ok_and(|about| !about.is_dir() || about.uid() != Owner::current().uid)
-    {
-        return Err(format!("{shown}/{WORK_INSIDE} is in the way: remove it").into());
-    }
+    let work = Work::inside(&top, WORK_INSIDE, &target.path)?;
     let complete = work.folder.join("complete");
     if !complete.exists() {
         let mut entries = fs::read_dir(&top).map_err(unwritten)?.flatten();
@@ -133,6 +134,38 @@ pub(super) fn fill_bind_mount(
         .and_then(|()| work.delete())
         .map_err(unwritten)?;
     Ok(CopyOutcome::Filled)
+}
+
+/// Like [`fill_bind_mount`], for a single file.
+fn fill_file(
+    target: &NodeFolder,
+    snapshot: &str,
+    files: &mut RemoteRepository,
+    secret: &RepositorySecret,
+) -> Result<(), RunnerError> {
+    let shown = target.path.display();
+    let (around, name) =
+        target.path.parent().zip(target.path.file_name()).ok_or("it is no file")?;
+    fs::create_dir_all(around).map_err(cannot(format!("make the folder of {shown}")))?;
+    let (top, _) = target.at(around.to_owned()).enter()?;
+    let work = Work::inside(&top, &format!("{WORK_INSIDE}-{}", name.display()), around)?;
+    let to = top.join(name);
+    // Docker leaves an empty folder in the place of a missing file.
+    let _ = fs::remove_dir(&to);
+    if fs::symlink_metadata(&to).is_ok_and(|about| !about.is_file() || about.len() > 0) {
+        return Err(format!(
+            "the file exists, and no backup replaces it: move it away, or go on with it by `disco \
+             volume accept {shown}`"
+        )
+        .into());
+    }
+    work.catch_up(files, secret, snapshot)?;
+    let only = fs::read_dir(work.volume()).map_err(unwritten)?.next();
+    let only = only.ok_or("the backup lacks the file")?.map_err(unwritten)?;
+    fs::rename(only.path(), &to)
+        .and_then(|()| File::open(&top)?.sync_all())
+        .and_then(|()| work.delete())
+        .map_err(unwritten)
 }
 
 /// Gives `to` the entries, the owner and the mode of `from`. It can be repeated after a crash.
@@ -176,6 +209,18 @@ struct Work<'a> {
 }
 
 impl Work<'_> {
+    /// In a folder of the node, which people know as `shown`.
+    fn inside(top: &Path, name: &str, shown: &Path) -> Result<Work<'static>, RunnerError> {
+        let folder = top.join(name);
+        // Someone who may write to the folder could have prepared a link that leads elsewhere.
+        if fs::symlink_metadata(&folder)
+            .is_ok_and(|about| !about.is_dir() || about.uid() != Owner::current().uid)
+        {
+            return Err(format!("{}/{name} is in the way: remove it", shown.display()).into());
+        }
+        Ok(Work { folder, size: None, lost: None, is_move: false })
+    }
+
     fn volume(&self) -> PathBuf {
         self.folder.join(FOLDER)
     }

@@ -2,7 +2,10 @@
 //! would see: none of Disco's own folders.
 
 use crate::error::{RunnerError, cannot};
-use std::{env, ffi::OsString, path::PathBuf};
+use std::{env, ffi::OsString, fs, path::PathBuf};
+
+/// The tag of a snapshot that stands for a single file.
+pub(super) const FILE_TAG: &str = "single file";
 
 pub(super) struct NodeFolder {
     pub path: PathBuf,
@@ -15,6 +18,16 @@ impl NodeFolder {
     pub(super) fn from_arguments(arguments: impl Iterator<Item = OsString>) -> Option<NodeFolder> {
         let mut paths = arguments.map(PathBuf::from);
         Some(NodeFolder { path: paths.next()?, own: paths.collect() })
+    }
+
+    /// For a single file: the folder around it, and its name there.
+    pub(super) fn around_file(&self) -> Option<(NodeFolder, OsString)> {
+        let real = fs::canonicalize(&self.path).ok().filter(|real| real.is_file())?;
+        Some((self.at(real.parent()?.to_owned()), real.file_name()?.to_owned()))
+    }
+
+    pub(super) fn at(&self, path: PathBuf) -> NodeFolder {
+        NodeFolder { path, own: self.own.clone() }
     }
 
     /// Makes it the current folder of this process, so that a link on its path cannot be changed

@@ -59,7 +59,7 @@ pub(crate) async fn look_again(
 ) -> io::Result<NeighbourReport> {
     static CLEAR_ONCE: AtomicU64 = AtomicU64::new(0);
     static CLEAR_TWICE: AtomicU64 = AtomicU64::new(0);
-    let mut present = 0_u64;
+    let mut present = fingerprint(query.stacks.join(" ").as_bytes());
     for (namespace, pid) in helpers::unblock(namespaces).await? {
         present = present.wrapping_add(namespace ^ u64::from(pid));
     }
@@ -67,7 +67,8 @@ pub(crate) async fn look_again(
         return Ok(NeighbourReport::default());
     }
     let report = look(runner, cluster, query).await?;
-    let is_clear = report.shared.iter().all(|shared| !shared.is_second_writer);
+    let is_clear =
+        !report.is_running && report.shared.iter().all(|shared| !shared.is_second_writer);
     let before = CLEAR_ONCE.swap(if is_clear { present } else { 0 }, Relaxed);
     CLEAR_TWICE.store(if is_clear && before == present { present } else { 0 }, Relaxed);
     Ok(report)

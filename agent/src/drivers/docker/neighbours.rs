@@ -100,6 +100,7 @@ fn answer(
     report.shared.truncate(FINDINGS_MAX);
     report.containers.truncate(FINDINGS_MAX);
     report.volumes.truncate(FINDINGS_MAX);
+    report.running.truncate(FINDINGS_MAX);
     Ok(report)
 }
 
@@ -151,7 +152,12 @@ async fn ask_docker(socket: &Path, query: &NeighbourQuery) -> io::Result<DockerA
         found.ids.push(id.into());
         if is_of_stack(container) {
             found.report.containers.push(name.clone());
-            found.report.is_running |= container["State"] == "running";
+            if container["State"] == "running" {
+                let [project, service] = ["project", "service"]
+                    .map(|it| label(container, it).unwrap_or_default().into());
+                found.report.is_running = true;
+                found.report.running.push((project, service));
+            }
             let mounted = items(&container["Mounts"]).iter().filter_map(|it| it["Name"].as_str());
             found.report.volumes.extend(mounted.map(str::to_owned));
         }

@@ -232,6 +232,7 @@ fn a_copy_of_a_large_volume_clones_what_has_changed() {
         host: "n1".into(),
         tags: vec![],
         skip: vec![],
+        only: None,
         pause_max: BOUND,
         parent: None,
     };

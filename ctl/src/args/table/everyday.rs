@@ -112,6 +112,7 @@ impl UpArgs {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DockerArgs {
     pub accepted: Vec<String>,
+    pub kept_paths: Vec<String>,
     pub project: Option<String>,
     pub node: Option<String>,
     pub login: Option<String>,
@@ -220,7 +221,8 @@ const SSH: Flag = valued("ssh", "USER@HOST", "for a move: the login there, if ho
 fn docker_args(w: &ParsedArguments, switch: &str) -> Result<DockerArgs, Failure> {
     let [project, node, login] =
         ["docker-project", "node", "ssh"].map(|flag| w.value(flag).map(str::to_owned));
-    let args = DockerArgs { accepted: w.values("accept").to_vec(), project, node, login };
+    let [accepted, kept_paths] = ["accept", "keep-path"].map(|flag| w.values(flag).to_vec());
+    let args = DockerArgs { accepted, kept_paths, project, node, login };
     if args != DockerArgs::default() && !w.switch(switch) {
         return Err(Failure::error(format!("the flags of a move need --{switch}")));
     }
@@ -361,6 +363,7 @@ pub const SPECS: &[Spec] = &[
             switch("remove-orphans", "remove the services that the Compose file no longer has"),
             switch("from-docker", "take the stack over from Docker, with its data and images"),
             valued("docker-project", "NAME", "for a move: its name in Docker, if that differs"),
+            valued("keep-path", "PATH...", "for a move: mount the server's files, and upload none"),
             ACCEPT,
             DOCKER_NODE,
             SSH,

@@ -149,18 +149,31 @@ cluster.js of an earlier `disco up` on this machine is adapted, and `disco --loc
     },
     Spec {
         words: &["add"],
-        operands: &[may_have("COMPOSE_FILE")],
+        operands: &[may_have("COMPOSE_FILE"), may_have("ARGUMENT...")],
         flags: &[FILE, ENV_FILE, EJECT],
         summary: "add the services of a Compose file to cluster.js",
         about: "cluster.js then imports the file, so later changes to the file take effect, too. \
-                Run `disco apply` afterwards.",
+                Run `disco apply` afterwards.
+`disco add docker run -d -p 8080:80 nginx` writes that container as a new Compose file, also in an empty folder.",
         parse: |w| {
+            let docker_run = w.rest(0);
+            if super::is_docker_line(&docker_run) {
+                if w.switch("eject") || !w.values("file").is_empty() || !w.values("env-file").is_empty() {
+                    return Err(Failure::error("the flags of `disco add` are for Compose files"));
+                }
+                return Ok(Command::Add { files: Default::default(), docker_run, eject: false });
+            }
+            if let Some(extra) = w.operand(1) {
+                return Err(Failure::error(format!("`disco add` does not take `{extra}`"))
+                    .hint("name several files with -f"));
+            }
             let missing = || {
                 Failure::error("`disco add` needs COMPOSE_FILE")
                     .hint("name it: `disco add compose.yaml`")
             };
             Ok(Command::Add {
                 files: compose_files(w)?.ok_or_else(missing)?,
+                docker_run: Vec::new(),
                 eject: w.switch("eject"),
             })
         },
@@ -440,7 +453,11 @@ mod tests {
             ),
             (
                 "add web/compose.yaml",
-                Command::Add { files: files("web/compose.yaml"), eject: false },
+                Command::Add {
+                    files: files("web/compose.yaml"),
+                    docker_run: Vec::new(),
+                    eject: false,
+                },
             ),
             (
                 "add -f a.yaml -f b.yaml --env-file c",
@@ -450,6 +467,15 @@ mod tests {
                         env_files: vec!["c".into()],
                         ..files("a.yaml")
                     },
+                    docker_run: Vec::new(),
+                    eject: false,
+                },
+            ),
+            (
+                "add docker run -h a --json b",
+                Command::Add {
+                    files: ComposeFiles::default(),
+                    docker_run: ["docker", "run", "-h", "a", "--json", "b"].map(Into::into).into(),
                     eject: false,
                 },
             ),

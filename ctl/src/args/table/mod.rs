@@ -59,9 +59,10 @@ pub enum Command {
         eject: bool,
     },
     /// Adds the services of a Compose file to cluster.js. `eject`: declare them in JavaScript
-    /// instead of importing the file.
+    /// instead of importing the file. `docker_run`: a line that stands for the file.
     Add {
         files: ComposeFiles,
+        docker_run: Vec<String>,
         eject: bool,
     },
     /// `take_over`: the id of a cluster that was created from another project folder. This folder
@@ -366,6 +367,11 @@ const HIDDEN: &[Spec] = &[Spec {
 /// The command with exactly these words.
 pub fn find(words: &[String]) -> Option<&'static Spec> {
     commands().chain(HIDDEN).find(|s| s.words.iter().eq(words.iter()))
+}
+
+/// Whether the operands of `disco add` begin a command of Docker.
+pub fn is_docker_line(operands: &[String]) -> bool {
+    operands.first().is_some_and(|first| ["docker", "podman", "sudo"].contains(&first.as_str()))
 }
 
 /// Whether these words are a prefix of longer commands. For example, `node` is a prefix of

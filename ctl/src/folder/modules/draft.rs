@@ -27,6 +27,8 @@ pub struct Draft {
     pub unsent_files: Vec<PlannedChange>,
     /// The stacks to which `TakenOver::lay_over` has been applied.
     pub taken_over: BTreeSet<String>,
+    /// The paths of `--send-files`.
+    pub sent_paths: Vec<String>,
 }
 
 impl Draft {

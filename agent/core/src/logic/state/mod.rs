@@ -41,6 +41,7 @@ pub(crate) use services::{
     declarations::has_labels,
 };
 pub use services::{task_table::TaskTable, users::ServiceUsers};
+pub use volumes::docker_moves::MovePhase;
 pub use volumes::update_copies::FROM_DOCKER_REGISTRY;
 pub use volumes::{disks::DiskVolume, records::Volumes};
 pub(crate) use volumes::{on_loss::LossRecovery, update_copies::UpdateCopyPlan};

@@ -422,7 +422,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 37] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 33] {
+fn volume_changes() -> [(&'static str, VolumeChange); 34] {
     use VolumeChange::*;
     let facts = CopyFacts {
         files: 3,
@@ -431,6 +431,7 @@ fn volume_changes() -> [(&'static str, VolumeChange); 33] {
         is_share_read: true,
         read_until_ms: Some(6),
         is_unverified: None,
+        is_file: None,
     };
     let changes = [
         Remove { name: "data".into(), used: true },
@@ -506,6 +507,16 @@ fn volume_changes() -> [(&'static str, VolumeChange); 33] {
         Mirror { parts: vec![(3, 7)], change: MirrorChange::Loaded },
         MoveMirror { name: "data".into(), node: NodeId(1) },
         Promote { name: "data".into(), node: NodeId(1) },
+        Copied {
+            repository: 2,
+            copy: CopyRecord {
+                snapshot: "ab".into(),
+                at_ms: 7,
+                bytes: 9,
+                is_proved: true,
+                facts: Some(CopyFacts { is_file: Some(true), ..facts }),
+            },
+        },
     ];
     changes.map(|change| {
         let name = match change {

@@ -80,7 +80,7 @@ fn nodes(cluster: &Cluster) -> Vec<u64> {
 #[test]
 fn the_volumes_of_a_service_are_restored_together_and_the_old_data_keeps_its_node() {
     let mut cluster = lost([Some(AFTER_MS / 2), Some(AFTER_MS)]);
-    assert_eq!(arriving_after(&mut cluster, AFTER_MS - 1_000), []);
+    assert!(arriving_after(&mut cluster, AFTER_MS - 1_000).is_empty());
     assert_eq!(
         cluster.notes()[0],
         "volume data is not restored yet: its node may still return; the restore begins in 1 s"
@@ -145,7 +145,7 @@ fn a_failed_restore_begins_again_whole_after_a_while() {
         why: "no room".into(),
         is_full: false,
     }));
-    assert_eq!(arriving_after(&mut cluster, 1_000), []);
+    assert!(arriving_after(&mut cluster, 1_000).is_empty());
     assert_eq!(
         cluster.notes()[0],
         "volume data is not restored yet: the last attempt has failed: no room"
@@ -169,7 +169,7 @@ fn options_that_the_lost_node_does_not_know_shorten_no_wait() {
 
     let mut cluster = lost([None; 2]);
     declare(&mut cluster, [Some(AFTER_MS); 2]);
-    assert_eq!(arriving_after(&mut cluster, 100 * AFTER_MS), []);
+    assert!(arriving_after(&mut cluster, 100 * AFTER_MS).is_empty());
     assert!(
         cluster.notes()[0].ends_with("task db.1 may write to it, and does not stop by itself"),
         "{:?}",
@@ -180,7 +180,7 @@ fn options_that_the_lost_node_does_not_know_shorten_no_wait() {
 #[test]
 fn the_status_says_why_a_volume_would_not_be_restored() {
     let mut cluster = lost([Some(AFTER_MS), None]);
-    assert_eq!(arriving_after(&mut cluster, 100 * AFTER_MS), []);
+    assert!(arriving_after(&mut cluster, 100 * AFTER_MS).is_empty());
     let way_out = "node n1 is lost: silent; its services may still run and write there. Only if \
                    its machine is off and will not return, `disco volume restore data` continues \
                    with the newest backup of volume data, which is 1 h old";
@@ -198,7 +198,7 @@ fn the_status_says_why_a_volume_would_not_be_restored() {
 
     let mut cluster = lost([Some(AFTER_MS); 2]);
     cluster.mark_lost(2);
-    assert_eq!(arriving_after(&mut cluster, AFTER_MS), []);
+    assert!(arriving_after(&mut cluster, AFTER_MS).is_empty());
     assert_eq!(
         cluster.notes()[0],
         "volume data is not restored yet: the newest backup of data is on n2, which is lost"

@@ -4,7 +4,7 @@
 use crate::{
     cluster::{
         docker_logins,
-        local_files::LocalFiles,
+        local_files::{self, LocalFiles},
         local_images::{self, BuildPolicy, Outcome},
         neighbours, taken_over, version,
     },
@@ -54,6 +54,7 @@ impl Planner {
             })?;
         }
         let consent = Consent::new(intent.caller, session.out);
+        let draft = Draft { sent_paths: local_files::sent_paths(&session.context), ..draft };
         Ok(Planner { project, draft, intent, consent, files: LocalFiles::default(), before })
     }
 
@@ -135,6 +136,7 @@ impl Planner {
             Ok(lines) => plan.shared_folders = lines,
             Err(failure) => plan.second_writer = Some(failure),
         }
+        plan.kept_paths = taken_over::kept_paths(client, context, project, draft).await;
         if plan.stores_nothing(intent) || !plan.reply.error.is_empty() {
             return;
         }

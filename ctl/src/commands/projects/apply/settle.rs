@@ -5,7 +5,7 @@ use crate::{
     cluster::{
         client::{CallError, Client},
         rollout::{scope, script_of},
-        variables, version,
+        taken_over, variables, version,
     },
     commands::{
         projects::{deploy, history, selection},
@@ -218,6 +218,7 @@ impl Settled {
             version::send(client, project, draft, &plan.reply).await.map_err(not_stored)?
         };
         if intent.command != Command::Rollback {
+            taken_over::note_applied(&mut session.client, project, draft).await?;
             session.note_pushed(draft);
         }
         version::note_seen(&mut session.client, &session.context, session.out, project, None).await;

@@ -1,11 +1,11 @@
 //! All that a move asks of Docker, through its own client.
 
 use super::{
-    host::{Host, free_bytes, quoted},
+    host::{Host, PIPES, free_bytes, quoted},
     inventory::{Container, HELPER, Inventory, PathContent},
 };
 use crate::{cluster::taken_over::FormerContainer, terminal::message::Failure};
-use disco_model::volumes::local_files::PLACEHOLDERS;
+use disco_model::{base::limits::LOCAL_FILES_BYTES_MAX, volumes::local_files::PLACEHOLDERS};
 use proto::v1;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ done"#;
 /// programs. So it needs no image and no root, and sees the owners that the stack's containers see.
 const TOOLS: &str = r#"docker rm -f $name >/dev/null 2>&1 || true
 docker rmi $name >/dev/null 2>&1 || true
-work=$(mktemp -d)
+work=$(mktemp -d -p "$pipes" disco-pipe.XXXXXX)
 trap 'rm -r "$work"; docker rmi $name >/dev/null 2>&1 || true' EXIT
 head -c 1024 /dev/zero | docker import - $name >/dev/null
 tools() {
@@ -49,12 +49,47 @@ pub async fn inventory(host: &Host, stopped: &[FormerContainer]) -> Result<Inven
     })
 }
 
-/// Whether the firewall keeps some visitors from Docker's containers. Only root can tell.
-pub async fn has_own_rules(host: &Host) -> Result<bool, Failure> {
-    let script = "PATH=$PATH:/usr/sbin; iptables -S DOCKER-USER 2>/dev/null || true";
-    let rules = host.run("look at the firewall", script).await?;
-    let mut targets = rules.lines().filter_map(|rule| Some(rule.rsplit_once(" -j ")?.1));
-    Ok(targets.any(|target| !["RETURN", "ACCEPT"].contains(&target)))
+/// The output of `iptables -S`. Only root gets one.
+pub async fn firewall(host: &Host) -> Result<String, Failure> {
+    host.run("look at the firewall", "PATH=$PATH:/usr/sbin; iptables -S 2>/dev/null || true").await
+}
+
+/// See `PackedFiles::listing`. Empty: the path is missing, or too large for an upload.
+pub async fn listing(host: &Host, path: &str) -> Result<String, Failure> {
+    let script = format!(
+        r#"path={}
+        [ -e "$path" ] && [ "$(du -sbHl "$path" | cut -f1)" -le {} ] || exit 0
+        if [ -d "$path" ]; then
+            cd "$path"
+            find . -name .disco -prune -o -type l -printf 'l %p %l\n' -o -type f -perm -100 -printf 'x %p\n'
+            find . -name .disco -prune -o -type f -exec sha256sum {{}} +
+        else
+            find -H "$path" -perm -100 -printf 'x .\n'
+            sha256sum <"$path" | sed 's/-$/./'
+        fi | LC_ALL=C sort | sha256sum | cut -c-64"#,
+        quoted(path),
+        2 * LOCAL_FILES_BYTES_MAX
+    );
+    Ok(host.run(&format!("compare {path}"), &script).await?.trim().to_owned())
+}
+
+/// Those of the paths in which Docker's containers have files, if Docker shifts their owners
+/// (`userns-remap`). Disco's containers would see these as the files of strangers.
+pub async fn shifted_paths<'a>(host: &Host, paths: &[&'a str]) -> Result<Vec<&'a str>, Failure> {
+    const SHIFTS: &str = "docker info -f '{{.SecurityOptions}}' | grep name=userns || true";
+    if paths.is_empty() || host.run("ask Docker", SHIFTS).await?.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut options = String::new();
+    let mut inside = String::new();
+    for (at, path) in paths.iter().enumerate() {
+        options += &format!(" -v {}:/{at}:ro", quoted(path));
+        // An owner that the container does not have appears as 65534.
+        inside += &format!("[ -z \"$(find /{at} ! -uid 65534 -print -quit)\" ] || echo {at}\n");
+    }
+    let script = with_tools(host, &inside, &format!("tools{options}"));
+    let said = host.run("look at the owners of the bind mounts", &script).await?;
+    Ok(said.lines().filter_map(|at| paths.get(at.parse::<usize>().ok()?).copied()).collect())
 }
 
 /// The SHA-256 of each file that can be read.
@@ -119,7 +154,7 @@ pub async fn sizes(host: &Host, volumes: &[&str]) -> Result<(Vec<u64>, u64), Fai
 
 pub async fn push_image(host: &Host, id: &str, name: &str) -> Result<(), Failure> {
     let save = format!("docker save {}", quoted(id));
-    host.transfer(&format!("copy the image {name}"), ["image", name, "", &save]).await
+    host.transfer(&format!("copy the image {name}"), ["image", name, "", &save]).await.map(drop)
 }
 
 /// Makes the volume with this full name. `from`: a volume of Docker; without one, it is empty.
@@ -129,19 +164,55 @@ pub async fn copy_out(
     name: &str,
     replaces: bool,
 ) -> Result<(), Failure> {
-    // A pipe of our own, because Docker drops the end of an output whose reader is slow.
-    let pack = |volume: &str| {
-        let call = format!(
-            "docker volume inspect {volume} >/dev/null; mkfifo -m 666 \"$work/pipe\"
-            {{ cat || {{ docker kill $name >&2; exit 1; }}; }} <\"$work/pipe\" &
-            tools -v {volume}:/0:ro -v \"$work/pipe\":/pipe >&2 3>\"$work/pipe\"; wait $!",
-            volume = quoted(volume)
-        );
-        with_tools(host, &format!("{TAR} -C /0 -b 128 -cf /pipe ."), &call)
-    };
-    let script = from.map_or("head -c 1024 /dev/zero".into(), pack);
+    let script = from.map_or("head -c 1024 /dev/zero".into(), |volume| pack(host, volume));
     let work = if replaces { "replace" } else { "fill" };
-    host.transfer(&format!("fill volume {name}"), [work, name, &host.node.id, &script]).await
+    let words = [work, name, &host.node.id, &script];
+    host.transfer(&format!("fill volume {name}"), words).await.map(drop)
+}
+
+/// The script that writes a volume of Docker as an archive.
+fn pack(host: &Host, volume: &str) -> String {
+    // A pipe of our own, because Docker drops the end of an output whose reader is slow.
+    let call = format!(
+        "docker volume inspect {volume} >/dev/null; mkfifo -m 666 \"$work/pipe\"
+        {{ cat || {{ docker kill $name >&2; exit 1; }}; }} <\"$work/pipe\" &
+        tools -v {volume}:/0:ro -v \"$work/pipe\":/pipe >&2 3>\"$work/pipe\"; wait $!",
+        volume = quoted(volume)
+    );
+    with_tools(host, &format!("{TAR} -C /0 -b 128 -cf /pipe ."), &call)
+}
+
+/// Packs an empty volume as [`copy_out`] will pack the real ones, and so finds a place for the pipe.
+pub async fn rehearse(host: &mut Host) -> Result<(), Failure> {
+    let volume = helper(host);
+    let mut first = None;
+    for pipes in PIPES {
+        host.pipes = pipes;
+        let script = format!(
+            "docker volume create {volume} >/dev/null; trap 'docker volume rm {volume} >/dev/null' EXIT
+            [ \"$(sh -ec {} | tar -tf -)\" = ./ ]",
+            quoted(&pack(host, &volume))
+        );
+        match host.run("copy an empty volume of Docker", &script).await {
+            Ok(_) => return Ok(()),
+            Err(failure) => first = first.or(Some(failure)),
+        }
+    }
+    Err(first.expect("there are places for the pipe").inside("nothing was moved"))
+}
+
+/// Ends the copy of an interrupted command, for which the next script would wait.
+pub async fn cancel_copy(host: &Host) -> Result<(), Failure> {
+    let name = quoted(&helper(host));
+    let script = format!("docker rm -f {name}; docker rmi {name}; true");
+    host.run_at_once("end the copy", format!("sh -c {}", quoted(&script))).await.map(drop)
+}
+
+/// The bytes that [`copy_back`] writes, which fills the holes of files.
+pub async fn archive_size(host: &Host, from: &v1::Volume) -> Result<u64, Failure> {
+    let words = ["read", &from.name, &from.number.to_string(), "wc -c"];
+    let said = host.transfer(&format!("read volume {}", from.name), words).await?;
+    said.trim().parse().map_err(|_| Failure::error("`wc` names no size").because(said.trim()))
 }
 
 /// Copies a volume of Docker, a folder or a file into a new volume.
@@ -162,7 +233,7 @@ pub async fn copy_back(host: &Host, from: &v1::Volume, volume: &str) -> Result<(
     );
     let script = with_tools(host, &unpack, &format!("tools -i -v {}:/0", quoted(volume)));
     let words = ["read", &from.name, &from.number.to_string(), &script];
-    host.transfer(&format!("fill Docker's volume {volume}"), words).await
+    host.transfer(&format!("fill Docker's volume {volume}"), words).await.map(drop)
 }
 
 /// Stops the containers for good, the last group first.
@@ -204,6 +275,10 @@ pub async fn start(host: &Host, containers: &[FormerContainer]) -> Result<(), Fa
 
 /// `call` uses `tools`, which then runs `inside`.
 fn with_tools(host: &Host, inside: &str, call: &str) -> String {
-    let name = quoted(&format!("{HELPER}{}", host.node.id));
-    format!("name={name} script={}\n{TOOLS}\n{call}", quoted(inside))
+    let name = quoted(&helper(host));
+    format!("name={name} pipes={} script={}\n{TOOLS}\n{call}", host.pipes, quoted(inside))
+}
+
+fn helper(host: &Host) -> String {
+    format!("{HELPER}{}", host.node.id)
 }

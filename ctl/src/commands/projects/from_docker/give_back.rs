@@ -17,7 +17,7 @@ use crate::{
         client::mismatched,
         taken_over::{CopiedVolume, Phase, TakenOver},
     },
-    commands::{projects::selection, volumes::volume::look},
+    commands::projects::selection,
     terminal::message::Failure,
 };
 use disco_model::{
@@ -48,6 +48,7 @@ impl Move<'_> {
                 self.copy_back(&mut record, &found, &returns).await?;
                 record.containers = resumed;
                 record.volumes = pairs;
+                record.is_returning = false;
                 // Those that have come since the move must stay stopped too.
                 for (name, _) in &deployed.stack.services {
                     record.services.entry(name.clone()).or_default();
@@ -202,14 +203,14 @@ impl Move<'_> {
         let (sizes, room) = docker::sizes(&self.host, &names).await?;
         let mut needed = 0;
         for (volume, in_docker) in volumes.iter().zip(sizes) {
-            needed += look(self.session, volume.from).await?.bytes.max(in_docker);
+            needed += docker::archive_size(&self.host, volume.from).await?.max(in_docker);
         }
         if needed > 0 {
             lines.push(check_room(needed, room, "Docker")?);
         }
         // They add up, because all of them may be on one disk.
         for Return { from, to, .. } in paths {
-            needed += look(self.session, from).await?.bytes;
+            needed += docker::archive_size(&self.host, from).await?;
             lines.push(check_room(needed, self.host.room_at(to).await?, to)?);
         }
         Ok(lines)
@@ -225,6 +226,7 @@ impl Move<'_> {
         let Move { session, host, modules, stack, progress, .. } = self;
         let project = session.project()?;
         let groups = in_start_order(stack, found.of_project(&record.docker_project));
+        record.is_returning = true;
         record.write(&mut session.client, &project, record.phase).await?;
         docker::stop(host, &groups).await?;
         for Return { to, saved, .. } in returns {

@@ -2,7 +2,7 @@
 
 use crate::{
     folder::context::Context,
-    install::{machine::Machine, ssh_config::HostConfig},
+    install::{machine::Machine, ssh_config::HostConfig, target::SshTarget},
     provider,
     terminal::{message::Failure, text::host_of},
 };
@@ -19,10 +19,16 @@ use std::{
 const INSTALLED: &str = "/usr/local/lib/disco/discod";
 const INSTALLED_VOLUMES: &str = "/var/lib/disco-runner/volumes";
 
+const LOG_IN_AGAIN_WITHIN: Duration = Duration::from_secs(120);
+/// Docker's snap has a /tmp of its own, but sees the home folders.
+pub const PIPES: [&str; 3] = ["\"${TMPDIR:-/tmp}\"", "\"$HOME\"", "/run"];
+
 pub struct Host {
     pub node: v1::Node,
     /// `None`: it is this machine.
-    server: Option<Machine>,
+    server: Option<(Machine, SshTarget)>,
+    /// Where Docker's containers can open a pipe, as a word of `sh`. See `docker::rehearse`.
+    pub pipes: &'static str,
     discod: PathBuf,
     data_dir: PathBuf,
 }
@@ -45,7 +51,13 @@ impl Host {
         let here = of_socket.and_then(|socket| Some(socket.parent()?.to_owned()));
         let here = here.or(of_instance.map(|folder| folder.join("data")));
         if let Some(data_dir) = here.filter(|folder| folder.exists() && login.is_none()) {
-            return Ok(Host { node, server: None, discod: context.discod()?, data_dir });
+            return Ok(Host {
+                node,
+                server: None,
+                pipes: PIPES[0],
+                discod: context.discod()?,
+                data_dir,
+            });
         }
         let target = match (login, provider::login_of(context, &node)?) {
             (None, Some(listed)) => listed,
@@ -57,14 +69,24 @@ impl Host {
         };
         let cannot = format!("cannot log in to the machine of node {}", node.name);
         let way = "name a login that can become root there: --ssh USER@HOST";
-        let connected = Machine::connect(target, Duration::ZERO).await;
+        let connected = Machine::connect(target.clone(), Duration::ZERO).await;
         let server = connected.map_err(|e| e.failure(&cannot).hint(way))?;
         if server.look().await.map_err(|e| e.failure(&cannot))?.node.as_ref() != Some(&node.id) {
             let why = format!("{} does not have this node", server.shown());
             return Err(Failure::negative(cannot).because(why).hint(way));
         }
         let data_dir = unit::DATA_DIR.into();
-        Ok(Host { node, server: Some(server), discod: INSTALLED.into(), data_dir })
+        let server = Some((server, target));
+        Ok(Host { node, server, pipes: PIPES[0], discod: INSTALLED.into(), data_dir })
+    }
+
+    /// For a connection that may be lost.
+    pub async fn log_in_again(&mut self) -> Result<(), Failure> {
+        if let Some((server, target)) = &mut self.server {
+            let connected = Machine::connect(target.clone(), LOG_IN_AGAIN_WITHIN).await;
+            *server = connected.map_err(|e| e.failure("cannot log in again"))?;
+        }
+        Ok(())
     }
 
     pub fn is_here(&self) -> bool {
@@ -83,11 +105,15 @@ impl Host {
     /// could otherwise replace a volume that is in use again.
     pub async fn run(&self, what: &str, script: &str) -> Result<String, Failure> {
         let locked = format!("flock {} sh -ec {}", path(&self.data_dir), quoted(script));
+        self.run_at_once(what, locked).await
+    }
+
+    pub async fn run_at_once(&self, what: &str, command: String) -> Result<String, Failure> {
         let cannot = format!("cannot {what}");
-        if let Some(server) = &self.server {
-            return server.work_as_root(what, &locked).await.map_err(|e| e.failure(cannot));
+        if let Some((server, _)) = &self.server {
+            return server.work_as_root(what, &command).await.map_err(|e| e.failure(cannot));
         }
-        let run = move || Command::new("sh").args(["-c", &locked]).stdin(Stdio::null()).output();
+        let run = move || Command::new("sh").args(["-c", &command]).stdin(Stdio::null()).output();
         let output =
             smol::unblock(run).await.map_err(|e| Failure::negative(&cannot).caused_by(&e))?;
         if !output.status.success() {
@@ -98,12 +124,10 @@ impl Host {
     }
 
     /// `words`: the last four arguments of `discod __transfer`.
-    pub async fn transfer(&self, what: &str, words: [&str; 4]) -> Result<(), Failure> {
+    pub async fn transfer(&self, what: &str, words: [&str; 4]) -> Result<String, Failure> {
         let socket = path(&self.data_dir.join("control.sock"));
         let words = words.map(quoted).join(" ");
-        self.run(what, &format!("{} __transfer {socket} {words}", path(&self.discod)))
-            .await
-            .map(drop)
+        self.run(what, &format!("{} __transfer {socket} {words}", path(&self.discod))).await
     }
 
     /// The free bytes on the disk of the node's volumes.

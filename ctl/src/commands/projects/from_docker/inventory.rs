@@ -59,7 +59,7 @@ impl Origin<'_> {
         !matches!(self, Origin::Folder(path) if !may_have_data(path) || is_socket(path))
     }
 
-    fn overlaps(self, other: Self) -> bool {
+    pub fn overlaps(self, other: Self) -> bool {
         match (self, other) {
             _ if !self.may_have_data() || !other.may_have_data() => false,
             (Origin::Folder(one), Origin::Folder(other)) => {

@@ -11,6 +11,7 @@ mod host;
 mod inventory;
 mod port_conflicts;
 mod ports;
+mod reach;
 mod recovery;
 mod returns;
 mod start_list;
@@ -19,6 +20,7 @@ mod survey;
 mod take_over;
 #[cfg(test)]
 mod tests;
+mod uploads;
 
 use crate::{
     args::table::{DockerArgs, UpArgs},
@@ -63,7 +65,6 @@ pub async fn before_up(session: &mut ClusterSession, args: &UpArgs) -> Result<bo
         let record = records.iter().find(|record| record.stack == stack.name);
         if !args.from_docker {
             if let Some(record) = record {
-                say_folders(session, record);
                 warn_of_two_copies(session, record).await?;
                 continue;
             }
@@ -226,19 +227,6 @@ pub async fn warn_of_older_data(session: &mut ClusterSession) {
                  back with the newest data, first run `disco down --to-docker`",
                 record.stack
             ));
-        }
-    }
-}
-
-/// Whoever edits such a file in a checkout expects it to arrive.
-fn say_folders(session: &ClusterSession, record: &TakenOver) {
-    for source in record.folders.keys().filter(|source| source.starts_with('.')) {
-        if let Some(there) = record.folder_for(source)
-            && record.has_data()
-            && !(record.is_local && there == session.context.folder.join(source))
-        {
-            let there = there.display();
-            session.out.say(plain(&format!("{source} is not sent: it stays the node's {there}")));
         }
     }
 }

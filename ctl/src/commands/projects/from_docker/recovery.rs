@@ -2,6 +2,8 @@
 //! the data.
 
 use super::{
+    docker,
+    inventory::Container,
     steps::{self, Move},
     survey::anchor,
 };
@@ -26,10 +28,26 @@ pub fn after_start(failure: Failure) -> Failure {
 }
 
 impl Move<'_> {
-    /// For a failure while Docker has the data.
-    pub async fn resume(&mut self, record: &mut TakenOver, failure: Failure) -> Failure {
+    /// For a failure while Docker has the data. `stopping`: the containers that may still be on
+    /// their way down, which a start would not reach.
+    pub async fn resume(
+        &mut self,
+        record: &mut TakenOver,
+        stopping: &[Vec<&Container>],
+        failure: Failure,
+    ) -> Failure {
         let verb = if record.containers.iter().any(|it| it.runs) { "runs" } else { "has" };
-        match steps::resume_docker(self.session, &self.host, record).await {
+        self.progress.line("giving the stack back to Docker");
+        let resumed = async {
+            if docker::cancel_copy(&self.host).await.is_err() {
+                self.host.log_in_again().await?;
+                docker::cancel_copy(&self.host).await?;
+            }
+            // If it fails again, the others must start nevertheless.
+            let _ = docker::stop(&self.host, stopping).await;
+            steps::resume_docker(self.session, &self.host, record).await
+        };
+        match resumed.await {
             Ok(()) => (failure
                 .inside(format!("the move has failed, and Docker {verb} the stack again")))
             .hint("correct this, and repeat the command"),

@@ -137,10 +137,21 @@ pub fn has_run_since(record: &TakenOver, found: &Inventory) -> bool {
     })
 }
 
-/// The owners of a folder and of its entries.
+/// The owners of a path and of all below it, as far as that can be read.
 pub fn owners(path: &str) -> impl Iterator<Item = u32> {
-    let inside = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.metadata());
-    inside.chain([fs::metadata(path)]).flatten().map(|about| about.uid())
+    let mut open = Vec::from_iter(fs::canonicalize(path));
+    std::iter::from_fn(move || {
+        loop {
+            let path = open.pop()?;
+            let Ok(about) = fs::symlink_metadata(&path) else { continue };
+            if about.is_dir() {
+                open.extend(
+                    fs::read_dir(&path).into_iter().flatten().flatten().map(|it| it.path()),
+                );
+            }
+            return Some(about.uid());
+        }
+    })
 }
 
 /// The bind mounts in which containers without root have left an id from /etc/subuid.

@@ -6,7 +6,9 @@
 use super::{
     deployed::find_volume,
     docker,
-    inventory::{Inventory, label},
+    inventory::{Inventory, label, text},
+    ports::HostPort,
+    reach,
     recovery::after_start,
     steps::{self, Move, check_room, confirm, remove_services, services_of, shown_volume},
     survey::{Direction, Survey, anchor},
@@ -14,7 +16,7 @@ use super::{
 use crate::{
     cluster::{
         rollout::{self, Wait},
-        taken_over::{Phase, TakenOver},
+        taken_over::{Phase, TakenOver, list},
     },
     commands::projects::{
         apply::{Planner, WaitOptions, until_current},
@@ -23,7 +25,7 @@ use crate::{
     compose::is_override,
     folder::modules::{self, Draft},
     review::{Caller, Command, Guard, Intent, guards, review},
-    terminal::{message::Failure, out::now_ms, text::size},
+    terminal::{interrupt::Interruption, message::Failure, out::now_ms, text::size},
 };
 use disco_model::{base::codec, projects::project::ProjectName, services::service::ServiceSpec};
 use proto::v1;
@@ -63,7 +65,9 @@ impl Move<'_> {
             if record.phase == Phase::AtDisco || has_moved_on {
                 return self.until_running(&status).await;
             }
-            self.start(&mut record).await.map_err(after_start)?;
+            let index =
+                self.start(&mut record, &Interruption::catch()).await.map_err(after_start)?;
+            self.finish(&record, index, BTreeSet::new()).await?;
             return Ok(Outcome::Moved);
         }
         let is_docker_newer = earlier.is_some() && !is_moved;
@@ -71,55 +75,104 @@ impl Move<'_> {
             Ok(name) => name,
             Err(failure) => return Ok(Outcome::NotFound(failure)),
         };
+        // The containerd store lists an image whose blobs it has lost, without its settings.
+        found.images.retain(|image| !list(image["RootFS"].get("Layers")).is_empty());
         found.digests = docker::digests(&self.host, &self.given_files(&found)).await?;
         let status = steps::status(self.session).await?;
+        let is_local = self.host.is_here() && self.session.context.socket.is_none();
         let record = TakenOver {
             stack: self.stack.name.clone(),
             docker_project,
             node: self.host.node.id.clone(),
-            is_local: self.host.is_here() && self.session.context.socket.is_none(),
+            is_local,
+            backs_up: !is_local,
             project_folder: self.session.context.folder.display().to_string(),
             at_ms: now_ms(),
             ..TakenOver::default()
         };
         let direction = Direction::ToDisco { has_other_nodes: status.nodes.len() > 1 };
         let mut survey = Survey::new(self.stack, &found, record, direction)?;
-        let has_ports = survey
-            .record
-            .services
-            .values()
-            .flat_map(|service| &service.ports)
-            .flat_map(|ports| &ports.opened)
-            .any(|port| port.get("public").is_some());
-        if has_ports && docker::has_own_rules(&self.host).await? {
-            let what = "the firewall's rules in DOCKER-USER may not cover Disco's ports";
-            survey.differences.add("networks", what.into());
-        }
+        self.choose_uploads(&mut survey, &found).await?;
+        self.rehearse(&mut survey).await?;
         self.compare_override(&mut survey);
         if !self.ask(&mut survey, is_docker_newer).await? {
             return Ok(Outcome::Declined);
         }
-        self.prepare(&survey).await?;
+        self.prepare(&mut survey).await?;
+        let answering = reach::answering(&self.host, &survey).await;
         let Survey { mut record, groups, .. } = survey;
+        let interruption = Interruption::catch();
         record.write(&mut self.session.client, &project, Phase::Between).await?;
+        let mut stopping = &groups[..0];
         let copied = async {
             remove_services(self.session, self.modules, self.stack).await?;
             self.progress
                 .line("stopping Docker's containers; after an interruption, repeat this command");
+            stopping = &groups;
             docker::stop(&self.host, &groups).await?;
+            stopping = &[];
             self.copy(&mut record).await?;
             steps::status(self.session).await
         };
-        let before = match copied.await {
+        let before = match interruption.ends(copied).await {
             Ok(status) => status,
-            Err(failure) => return Err(self.resume(&mut record, failure).await),
+            Err(failure) => return Err(self.resume(&mut record, stopping, failure).await),
         };
         record.filled_ms = before.volumes.iter().map(|volume| volume.made_ms).max().unwrap_or(0);
-        let Err(failure) = self.start(&mut record).await else { return Ok(Outcome::Moved) };
+        let failure = match self.start(&mut record, &interruption).await {
+            Ok(index) => {
+                drop(interruption);
+                return self.finish(&record, index, answering).await.map(|()| Outcome::Moved);
+            }
+            Err(failure) => failure,
+        };
         if record.has_data() && self.withdraw(&mut record, &before).await != Ok(true) {
             return Err(after_start(failure));
         }
-        Err(self.resume(&mut record, failure).await)
+        Err(self.resume(&mut record, &[], failure).await)
+    }
+
+    /// Tries what would otherwise show only when the stack is down: the copy, the owners of bind
+    /// mounts, and the firewall.
+    async fn rehearse(&mut self, survey: &mut Survey<'_>) -> Result<(), Failure> {
+        let Survey { record, differences, groups, written, .. } = survey;
+        if !record.volumes.is_empty() {
+            docker::rehearse(&mut self.host).await?;
+        }
+        if let Some(user) = self.host.ordinary_user() {
+            for path in written.iter().filter(|path| steps::owners(path).any(|uid| uid != user)) {
+                let what = format!(
+                    "{path} has files of another user, which only root's node can keep: `disco \
+                     destroy` takes this folder off yours, and `sudo disco up --from-docker` moves it"
+                );
+                differences.add("owners", what);
+            }
+        }
+        let paths = Vec::from_iter(record.folders.values().map(String::as_str));
+        for path in docker::shifted_paths(&self.host, &paths).await? {
+            let what = format!(
+                "Docker shifts the owners in {path} (`userns-remap`), but Disco does not: after \
+                 the move, give its files to the ids that the containers use"
+            );
+            differences.add("owners", what);
+        }
+        let rules = docker::firewall(&self.host).await?;
+        let opened = record.services.values().flat_map(|it| &it.ports).flat_map(|it| &it.opened);
+        let mut opened = opened.filter(|port| port.get("public").is_some());
+        if opened.next().is_some() && reach::has_rules_for_docker(&rules) {
+            let what = "the firewall's rules in DOCKER-USER may not cover Disco's ports";
+            differences.add("networks", what.into());
+        }
+        let mut bound = groups.iter().flatten().flat_map(|it| HostPort::all_in(&it.former.ports));
+        if self.stack.ingress_has_port_80
+            && bound.any(|port| port.number == 80 && !port.is_udp)
+            && reach::closes(&rules, 80)
+        {
+            let what = "the firewall closes port 80, which Docker's containers get past: allow the \
+                        ports 80 and 443, as with `ufw allow 80,443/tcp`";
+            differences.add("networks", what.into());
+        }
+        Ok(())
     }
 
     /// Repeats a finished move. An `up` would replace Docker's images with new builds.
@@ -204,7 +257,7 @@ impl Move<'_> {
         let project = self.session.project()?;
         let status = steps::status(self.session).await?;
         let own = selection::names(&services_of(self.session, self.modules, self.stack).await?);
-        let Survey { record, lines, differences, images, groups, written, .. } = survey;
+        let Survey { record, lines, differences, images, groups, .. } = survey;
         record.volumes.retain(|copied| {
             let name = &copied.name;
             let is_shared = self.stack.shared_volumes.contains(name);
@@ -220,15 +273,6 @@ impl Move<'_> {
             }
             !is_of_others
         });
-        if let Some(user) = self.host.ordinary_user() {
-            for path in written.iter().filter(|path| steps::owners(path).any(|uid| uid != user)) {
-                let what = format!(
-                    "{path} has files of another user, which only root's node can keep: `disco \
-                     destroy` takes this folder off yours, and `sudo disco up --from-docker` moves it"
-                );
-                differences.add("owners", what);
-            }
-        }
         let names: Vec<&str> = record.volumes.iter().map(|it| it.in_docker.as_str()).collect();
         let (sizes, _) = docker::sizes(&self.host, &names).await?;
         for (copied, bytes) in record.volumes.iter().zip(&sizes) {
@@ -286,11 +330,27 @@ impl Move<'_> {
     }
 
     /// Sends and builds the images, and makes sure that the services will mount the copies.
-    async fn prepare(&mut self, survey: &Survey<'_>) -> Result<(), Failure> {
+    async fn prepare(&mut self, survey: &mut Survey<'_>) -> Result<(), Failure> {
         for (name, image) in &survey.images {
             self.progress
                 .line(format!("copying image {}", name.rsplit('/').next().unwrap_or(name)));
-            docker::push_image(&self.host, super::inventory::text(&image["Id"]), name).await?;
+            let Err(failure) = docker::push_image(&self.host, text(&image["Id"]), name).await
+            else {
+                continue;
+            };
+            if self.args.accepted.iter().all(|word| word != "images") {
+                return Err(failure.inside("nothing was moved").hint(
+                    "if Docker has lost a part of the image, `docker pull` it there; `--accept \
+                     images` fetches or builds it anew",
+                ));
+            }
+            let why = failure.in_one_line();
+            self.session.out.say(format!("warning: {why}; it is fetched or built anew"));
+            for service in survey.record.services.values_mut() {
+                if service.image.take_if(|image| image == name).is_some() {
+                    service.stands_for = None;
+                }
+            }
         }
         let project = self.session.project()?;
         let mut planner = self.planner(&survey.record, Caller::Yes).await?;
@@ -341,19 +401,49 @@ impl Move<'_> {
         Ok(())
     }
 
-    async fn start(&mut self, record: &mut TakenOver) -> Result<(), Failure> {
+    /// Returns the index of the version.
+    async fn start(
+        &mut self,
+        record: &mut TakenOver,
+        interruption: &Interruption,
+    ) -> Result<u64, Failure> {
         let project = self.session.project()?;
         let index = until_current(self.session.out, async || {
-            let settled = self.planner(record, Caller::Yes).await?.settle(self.session).await?;
+            let planned =
+                async { self.planner(record, Caller::Yes).await?.settle(self.session).await };
+            let settled = interruption.ends(planned).await?;
+            // A write that was dropped could still arrive, when Docker runs the stack again.
             record.write(&mut self.session.client, &project, Phase::Starting).await?;
             self.progress.line("starting the services");
             let mut sent = settled.send(self.session).await?;
-            sent.wait(self.session, &mut WaitOptions { retries: true, ..Default::default() })
-                .await?;
+            let mut options = WaitOptions { retries: true, ..Default::default() };
+            interruption.ends(sent.wait(self.session, &mut options)).await?;
             Ok(sent.index.unwrap_or(0))
         })
         .await?;
-        record.write(&mut self.session.client, &project, Phase::AtDisco).await?;
+        record.is_returning = false;
+        record.write(&mut self.session.client, &project, Phase::AtDisco).await.map(|()| index)
+    }
+
+    /// `answering`: see [`reach::answering`].
+    async fn finish(
+        &mut self,
+        record: &TakenOver,
+        index: u64,
+        answering: BTreeSet<u16>,
+    ) -> Result<(), Failure> {
+        let lost = reach::lost(&self.host, answering).await;
+        if !lost.is_empty() {
+            let ports = Vec::from_iter(lost.iter().map(u16::to_string)).join(", ");
+            let what = format!("port {ports} has answered before the move, and now does not");
+            if self.args.accepted.iter().all(|word| word != "networks") {
+                return Err(Failure::negative(what).hint(
+                    "the services run here: open it in the firewall (see `disco doctor`), or go \
+                     back with `disco down --to-docker`",
+                ));
+            }
+            self.session.out.say(format!("warning: {what}"));
+        }
         let words = format!(
             "{} runs here now; Docker keeps all that it had, and `disco down --to-docker` goes back",
             record.stack

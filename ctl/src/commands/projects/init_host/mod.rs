@@ -72,6 +72,19 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
             stacks.push(stack);
             *text = script::with_reading(text, &before, &reading)?;
         }
+        let is_in_docker = stacks.iter().any(|stack| in_docker.contains_key(&stack.name));
+        let mut others = Vec::from_iter(in_docker.keys().map(String::as_str));
+        others.retain(|name| !name.is_empty() && stacks.iter().all(|stack| stack.name != *name));
+        if !others.is_empty() {
+            let way = if is_in_docker {
+                ""
+            } else {
+                "; if one is this stack, a plain `disco up` would start it without its data: run \
+                 `disco up --from-docker --docker-project NAME`"
+            };
+            notes
+                .push(format!("Docker on the server has other stacks: {}{way}", others.join(", ")));
+        }
         if let Some(site) = site {
             notes.push(publish(out, site, &stacks, text).await?);
         }

@@ -28,6 +28,7 @@ pub(in crate::logic::plan) fn problems(
 ) {
     problems.extend(input.state.port_problems());
     problems.extend(input.state.rollback_problems());
+    problems.extend(input.state.move_problems());
     let conditions = conditions(input, unplaced);
     // Skip the services that `disco run` creates, because that command reports their problems
     // itself.

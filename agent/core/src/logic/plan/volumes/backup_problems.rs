@@ -244,6 +244,18 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         "the data of some volumes has no backup yet",
         "it comes at the usual time, or now with `disco volume backup NAME`",
     );
+    let frozen = state.frozen_volumes();
+    name(
+        frozen.iter().map(String::as_str).collect(),
+        "Docker has newer data than some volumes, so these get no backups",
+        "back it up by other means, or take it over with `disco up --from-docker`",
+    );
+    name(
+        state.paths_left_by_moves().into_iter().collect(),
+        "a restore would lack files that a move from Docker has left on their server",
+        "`disco up --send-files ./PATH` uploads yours in their place, and `cluster.volume(PATH, \
+         { backup: false })` ends this note",
+    );
     let (single, shared) =
         uncopied_folders(state).into_iter().partition(|path| state.volume(path).is_some());
     name(

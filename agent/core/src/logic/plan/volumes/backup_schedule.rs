@@ -70,7 +70,8 @@ pub(in crate::logic::plan) fn wanted<'a>(
 ) -> impl Iterator<Item = (&'a str, &'a VolumeRecord, u64)> {
     let volumes = input.state.volumes().filter(|(_, volume)| input.has_alive(volume.node));
     let volumes = volumes.filter(|(_, volume)| input.state.is_usable(volume.number));
-    volumes.filter_map(|(name, volume)| {
+    let frozen = input.state.frozen_volumes();
+    volumes.filter(move |(name, _)| !frozen.contains(*name)).filter_map(|(name, volume)| {
         Some((name, volume, allowed_by_pause(input, volume, input.state.backup_of(name).every_ms?)))
     })
 }

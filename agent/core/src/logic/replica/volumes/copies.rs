@@ -175,6 +175,11 @@ impl Replica {
         self.outbox.reply(ticket, Answer::CopiesSecret(secret));
     }
 
+    pub(in crate::logic::replica) fn handle_moved_stacks(&mut self, ticket: RequestTicket) {
+        let stacks = self.state.moved_stacks(self.config.node);
+        self.outbox.reply(ticket, Answer::MovedStacks(stacks));
+    }
+
     pub(in crate::logic::replica) fn handle_copies_access(
         &mut self,
         ticket: RequestTicket,
@@ -283,6 +288,11 @@ impl Replica {
             (CopyOutcome::Copied(backup), None) => {
                 let with_time = |facts: CopyFacts| CopyFacts {
                     read_until_ms: if facts.is_share_read { ordered.reads_until_ms } else { None },
+                    is_file: if self.state.allows(kinds::FILE_BACKUPS) {
+                        facts.is_file
+                    } else {
+                        None
+                    },
                     ..facts
                 };
                 let facts = if self.state.allows(kinds::HISTORY) {

@@ -39,11 +39,19 @@ impl State {
         self.dns_names = None;
         // These options name the places, the cloud's disks and the mirrors.
         self.scripts_mut().for_each(|script| script.backups = None);
+        let is_file = |name: &str, number| {
+            let mut backups = self.repositories_of(number).flat_map(|(_, all)| &all.newest);
+            backups
+                .any(|backup| backup.facts.is_some_and(|it| it.is_file.is_some()))
+                .then(|| name.to_owned())
+        };
+        let files =
+            Vec::from_iter(self.volumes().filter_map(|(name, it)| is_file(name, it.number)));
         let volumes = self.turn_host_paths_into_volumes();
         for service in self.services.values_mut() {
             service.served_ports = None;
             service.ports_in_use = None;
-            service.specs.values_mut().for_each(|spec| confine(spec, &volumes));
+            service.specs.values_mut().for_each(|spec| confine(spec, &volumes, &files));
         }
         volumes
     }
@@ -102,8 +110,8 @@ impl State {
     }
 }
 
-/// `volumes`: those that stand for host paths, by path.
-fn confine(spec: &mut ServiceSpec, volumes: &BTreeMap<String, String>) {
+/// `volumes`: those that stand for host paths, by path. `files`: the paths of single files.
+fn confine(spec: &mut ServiceSpec, volumes: &BTreeMap<String, String>, files: &[String]) {
     spec.logs = None;
     spec.public = None;
     // The drill's nodes stand in for any of the original's.
@@ -126,6 +134,9 @@ fn confine(spec: &mut ServiceSpec, volumes: &BTreeMap<String, String>) {
         let MountSource::Node(path) = &mount.source else { continue };
         mount.read_only |= CLOCK_FILES.contains(&path.as_str());
         if let Some(name) = volumes.get(path) {
+            if files.contains(path) {
+                mount.subpath = path.rsplit('/').next().map(str::to_owned);
+            }
             mount.source = MountSource::Volume(name.clone());
             mount.filling = Some(MountContent::Nothing);
         }

@@ -87,6 +87,11 @@ impl State {
         let Some(volume) = self.volume(name).cloned() else {
             return CommandOutcome::because(RefusalReason::NoVolume { volume: short.to_owned() });
         };
+        let frozen = self.frozen_volumes();
+        if frozen.contains(name) {
+            let why = format!("Docker has newer data than volume {short}, so it gets no backup");
+            return CommandOutcome::refused("invalid", why);
+        }
         let keeper = match node {
             Some(node) if node == volume.node => {
                 return CommandOutcome::refused(
@@ -118,7 +123,8 @@ impl State {
                 format!("there are backups in {repositories_max} places, the most a cluster keeps"),
             );
         }
-        let linked = self.copied_with(name);
+        let mut linked = self.copied_with(name);
+        linked.retain(|(other, _)| !frozen.contains(other));
         let first = linked.first().map_or(volume.number, |(_, first)| first.number);
         let place = linked.iter().position(|(other, _)| other == name).unwrap_or(0);
         self.make_due(name, &volume, keeper, is_planned, (first, place as u32));

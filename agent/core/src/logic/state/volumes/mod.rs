@@ -8,6 +8,7 @@ pub(super) mod copy_moves;
 pub(super) mod copy_restore;
 pub(super) mod disk_space;
 pub(super) mod disks;
+pub(super) mod docker_moves;
 pub(super) mod image_history;
 pub(super) mod local_volumes;
 pub(super) mod mirrors;

@@ -13,7 +13,10 @@ use disco_model::{
         project::ProjectName,
         script::{Declaration, ModuleSet, ScriptRecord},
     },
-    volumes::backup_options::{BackupOptions, BackupPlace, Bucket},
+    volumes::{
+        backup_options::{BackupOptions, BackupPlace, Bucket, NIGHTLY},
+        local_files::FileList,
+    },
 };
 use std::collections::BTreeSet;
 
@@ -137,6 +140,10 @@ impl State {
         let is_plan = set.version == 0;
         let has_new_rules =
             if is_plan { self.allows(kinds::PLACES) } else { set.kind >= Some(kinds::PLACES) };
+        for path in FileList::of(&set.files).backed_up {
+            let options = declaration.backups.get_or_insert_default();
+            options.volumes.entry(path).or_insert_with(|| NIGHTLY.clone());
+        }
         // `disco up SERVICE` does not resolve the paths like `./data` of the other services.
         if has_new_rules
             && let (Some(known), Some(options)) =

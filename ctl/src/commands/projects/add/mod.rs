@@ -1,6 +1,8 @@
 //! `disco add COMPOSE_FILE` and `disco init COMPOSE_FILE`: add the services of a Compose file to
 //! the cluster.js of an existing or a new project folder.
 
+pub mod docker_run;
+
 use super::init;
 use crate::{
     args::{GlobalFlags, table::ComposeFiles},

@@ -1,0 +1,158 @@
+//! What the cluster concludes from the records of stacks that have come from Docker.
+//!
+//! `disco` writes such a record as JSON into a key of the project, and has more in it.
+
+use crate::logic::{kinds, state::State};
+use disco_model::{
+    base::ids::NodeId,
+    problem::Problem,
+    projects::project::ProjectName,
+    services::{container::contains, docker::TAKEN_OVER_KEYS, halt::ManualStop},
+    volumes::neighbours::MovedStack,
+};
+use serde::{Deserialize, Serialize, de::IgnoredAny};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Says who has the newest data. It is written before the step that makes it true for good.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MovePhase {
+    /// Docker has it, but its containers may be stopped. So begins a move, and so ends the way back.
+    #[default]
+    Between,
+    /// Disco has it, and its services may have started.
+    Starting,
+    AtDisco,
+    AtDocker,
+}
+
+impl MovePhase {
+    pub fn is_at_disco(self) -> bool {
+        matches!(self, MovePhase::Starting | MovePhase::AtDisco)
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct DockerMove {
+    stack: String,
+    phase: MovePhase,
+    is_returning: bool,
+    docker_project: String,
+    node: String,
+    is_local: bool,
+    folders: BTreeMap<String, String>,
+    services: BTreeMap<String, IgnoredAny>,
+    volumes: Vec<CopiedVolume>,
+}
+
+#[derive(Deserialize)]
+struct CopiedVolume {
+    name: String,
+}
+
+impl State {
+    fn docker_moves(&self) -> impl Iterator<Item = (&ProjectName, DockerMove)> {
+        self.projects().flat_map(|project| {
+            let keys = self.keys_of(project).into_iter().flatten();
+            let records = keys
+                .skip_while(|(key, _)| key.as_str() < TAKEN_OVER_KEYS)
+                .take_while(|(key, _)| key.starts_with(TAKEN_OVER_KEYS));
+            records.filter_map(move |(_, key)| {
+                Some((project, serde_json::from_slice(&key.value).ok()?))
+            })
+        })
+    }
+
+    /// The services that the stack has now. They may have been renamed since its move.
+    fn services_of_move(&self, project: &ProjectName, moved: &DockerMove) -> Vec<&str> {
+        let prefix = project.full_name(&format!("{}-", moved.stack));
+        let all = self.services.keys().map(String::as_str);
+        all.filter(|name| name.starts_with(&prefix)).collect()
+    }
+
+    fn is_halted(&self, service: &str) -> bool {
+        self.services.get(service).is_none_or(|service| {
+            matches!(service.halt, Some(ManualStop::Stopping | ManualStop::Stopped))
+        })
+    }
+
+    /// The moves that are not finished, so that their stacks may run nowhere.
+    pub(crate) fn move_problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for (project, moved) in self.docker_moves() {
+            let services = self.services_of_move(project, &moved);
+            let is_open = match moved.phase {
+                MovePhase::Between => true,
+                MovePhase::AtDocker => false,
+                MovePhase::Starting if services.is_empty() => true,
+                MovePhase::Starting | MovePhase::AtDisco => {
+                    let is_down =
+                        services.is_empty() || services.iter().any(|it| self.is_halted(it));
+                    moved.is_returning && is_down
+                }
+            };
+            // No command could finish it without that node.
+            if is_open && self.nodes.keys().any(|node| node.to_string() == moved.node) {
+                let stack = project.full_name(&moved.stack);
+                problems.push(Problem::MoveUnfinished { stack });
+            }
+        }
+        problems
+    }
+
+    /// The stacks that the Docker of this node must not run.
+    pub fn moved_stacks(&self, node: NodeId) -> Vec<MovedStack> {
+        let mut stacks = Vec::new();
+        for (project, moved) in self.docker_moves() {
+            if self.allows(kinds::MOVE_PHASES)
+                && moved.phase.is_at_disco()
+                && moved.node == node.to_string()
+            {
+                let present = self.services_of_move(project, &moved);
+                let present = present.iter().map(|name| project.short_name(name).into_owned());
+                let prefix = format!("{}-", moved.stack);
+                let services = present.chain(moved.services.into_keys());
+                stacks.push(MovedStack {
+                    name: project.full_name(&moved.stack),
+                    docker_project: moved.docker_project,
+                    services: services
+                        .filter_map(|name| Some(name.strip_prefix(&prefix)?.to_owned()))
+                        .collect(),
+                });
+            }
+        }
+        stacks
+    }
+
+    /// The volumes whose data goes on in Docker. A new backup of one would only look fresh.
+    pub(crate) fn frozen_volumes(&self) -> BTreeSet<String> {
+        let mut frozen = BTreeSet::new();
+        for (project, moved) in self.docker_moves() {
+            if self.allows(kinds::MOVE_PHASES) && !moved.phase.is_at_disco() {
+                frozen.extend(moved.volumes.iter().map(|copied| project.full_name(&copied.name)));
+            }
+        }
+        frozen.retain(|name| {
+            self.volume(name).is_some() && self.users_of_volume(name).all(|it| self.is_halted(it))
+        });
+        frozen
+    }
+
+    /// The paths that services only read, and that a move has left on its server. No backup has them.
+    pub(crate) fn paths_left_by_moves(&self) -> BTreeSet<&str> {
+        let mut left = BTreeSet::new();
+        for (project, moved) in self.docker_moves().filter(|(_, moved)| !moved.is_local) {
+            let is_left = |path: &&str| {
+                moved.folders.values().any(|folder| contains(folder, path))
+                    && self.volumes().all(|(name, _)| !contains(name, path))
+                    && self.backup_options(project).is_none_or(|all| all.declared(path).is_none())
+            };
+            let services = self.services_of_move(project, &moved).into_iter();
+            let paths = services.flat_map(|name| self.services[name].spec().host_paths());
+            let read = paths.filter(|(_, is_written)| !is_written).map(|(path, _)| path);
+            left.extend(read.filter(is_left));
+        }
+        left
+    }
+}

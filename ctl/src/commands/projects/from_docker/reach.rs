@@ -1,0 +1,113 @@
+//! Makes sure that the ports which have answered under Docker also answer after a move.
+//!
+//! Docker forwards its ports past the firewall's rules for the machine itself, but Disco's reverse
+//! proxy is an ordinary program.
+
+use super::{host::Host, ports::HostPort, survey::Survey};
+use crate::{compose::full_name, terminal::text::host_of};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// A program may listen some time after its task counts as running.
+const OPEN_WITHIN: Duration = Duration::from_secs(30);
+
+/// The TCP ports of the moving services at which their machine answers this one.
+pub async fn answering(host: &Host, survey: &Survey<'_>) -> BTreeSet<u16> {
+    let record = &survey.record;
+    let mut ports = BTreeSet::new();
+    for container in survey.groups.iter().flatten().filter(|it| it.former.runs) {
+        if record.services.contains_key(&full_name(&record.stack, container.label("service"))) {
+            let all = HostPort::all_in(&container.former.ports).into_iter();
+            ports.extend(all.filter(|port| !port.is_udp).map(|port| port.number));
+        }
+    }
+    &ports - &silent(host, &ports).await
+}
+
+/// Those of the ports that do not answer, even after some time.
+pub async fn lost(host: &Host, mut ports: BTreeSet<u16>) -> BTreeSet<u16> {
+    let began = Instant::now();
+    loop {
+        ports = silent(host, &ports).await;
+        if ports.is_empty() || began.elapsed() > OPEN_WITHIN {
+            return ports;
+        }
+        async_io::Timer::after(Duration::from_millis(500)).await;
+    }
+}
+
+async fn silent(host: &Host, ports: &BTreeSet<u16>) -> BTreeSet<u16> {
+    let name = host_of(&host.node.address).trim_matches(['[', ']']);
+    let mut silent = BTreeSet::new();
+    // A range may have thousands of ports, and each probe needs a file.
+    for some in Vec::from_iter(ports).chunks(128) {
+        let probe = |port: &&u16| {
+            let connect = smol::net::TcpStream::connect((name.to_owned(), **port));
+            smol::spawn(proto::with_timeout(ANSWER_WITHIN, connect))
+        };
+        let probes = Vec::from_iter(some.iter().map(probe));
+        for (port, probe) in some.iter().zip(probes) {
+            if !matches!(probe.await, Some(Ok(_))) {
+                silent.insert(**port);
+            }
+        }
+    }
+    silent
+}
+
+/// `rules`: the output of `iptables -S`. Whether they keep some visitors from Docker's containers.
+pub fn has_rules_for_docker(rules: &str) -> bool {
+    let own = rules.lines().filter(|rule| rule.starts_with("-A DOCKER-USER "));
+    own.filter_map(target).any(|target| !["RETURN", "ACCEPT"].contains(&target))
+}
+
+/// Whether they drop what is not allowed, and do not allow this TCP port of the machine itself.
+pub fn closes(rules: &str, port: u16) -> bool {
+    let drops = rules.lines().any(|rule| {
+        ["-P INPUT DROP", "-A INPUT -j DROP", "-A INPUT -j REJECT"]
+            .iter()
+            .any(|it| rule.starts_with(it))
+    });
+    let has_port = |ports: &str| {
+        let (first, last) = ports.split_once(':').unwrap_or((ports, ports));
+        first.parse().is_ok_and(|it: u16| it <= port)
+            && last.parse().is_ok_and(|it: u16| it >= port)
+    };
+    let allows = |rule: &str| {
+        let mut words = rule.split(' ').skip_while(|word| !word.starts_with("--dport"));
+        !rule.starts_with("-A DOCKER")
+            && !rule.contains("-p udp")
+            && target(rule).is_some_and(|target| !["DROP", "REJECT"].contains(&target))
+            && words.nth(1).is_some_and(|ports| ports.split(',').any(has_port))
+    };
+    drops && !rules.lines().any(allows)
+}
+
+fn target(rule: &str) -> Option<&str> {
+    rule.rsplit_once(" -j ")?.1.split(' ').next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_firewall_closes_a_port_unless_a_rule_of_its_own_allows_it() {
+        const DOCKER: &str = "-A DOCKER -d 172.18.0.2/32 -p tcp -m tcp --dport 80 -j ACCEPT";
+        for (rules, is_closed) in [
+            ("-P INPUT ACCEPT", false),
+            ("-P INPUT DROP\n-A INPUT -p tcp -m tcp --dport 8080 -j ACCEPT", true),
+            ("-P INPUT DROP\n-A INPUT -p udp -m udp --dport 80 -j ACCEPT", true),
+            ("-A INPUT -j REJECT --reject-with icmp-host-prohibited", true),
+            ("-P INPUT DROP\n-A ufw-user-input -p tcp -m tcp --dport 80 -j ACCEPT", false),
+            ("-P INPUT DROP\n-A INPUT -p tcp -m multiport --dports 22,79:81 -j ACCEPT", false),
+        ] {
+            assert_eq!(closes(&format!("{rules}\n{DOCKER}"), 80), is_closed, "{rules}");
+        }
+        assert!(!has_rules_for_docker("-A DOCKER-USER -j RETURN\n-A INPUT -j DROP"));
+        assert!(has_rules_for_docker("-A DOCKER-USER -s 203.0.113.1/32 -j DROP"));
+    }
+}
