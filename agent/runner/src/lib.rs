@@ -538,7 +538,10 @@ async fn serve_neighbours(
     messages: &Sender<Message>,
 ) -> io::Result<()> {
     // An idle node asks this all the time.
-    if query.of_running_tasks && !written(messages).await.iter().any(|it| it.has_bind_mount()) {
+    if query.of_running_tasks
+        && query.stacks.is_empty()
+        && !written(messages).await.iter().any(|it| it.has_bind_mount())
+    {
         return disco_os::frame::send(&mut &*stream, &NeighbourReport::default()).await;
     }
     let _ = messages.send(Message::Unpacking).await;

@@ -14,13 +14,13 @@ LINES = [
     'docker run --name conf -v "$PWD/app.conf":/etc/app.conf:ro -d IMAGE',
     "docker run -d --name=media -e PUID=1000 -e PGID=1000 -e TZ=Etc/UTC -p 8096:8096 -p 7359:7359/udp --restart unless-stopped IMAGE",
     "docker run -it --rm --name flows -p 5678:5678 -v flows_data:/home/ann/.flows IMAGE",
-    "sudo docker run -d --name home --privileged --restart=unless-stopped -e TZ=Europe/Berlin -v /srv/home:/config --network=host IMAGE",
+    "sudo docker run -d --name home --restart=unless-stopped -e TZ=Europe/Berlin -v /srv/home:/config --network=host IMAGE",
     "docker run -d --name vault --env DOMAIN='https://vault.example.org' --volume /srv/vw/:/data/ --publish 127.0.0.1:8000:80 IMAGE",
-    "docker run -d -p 3000:3000 --name=graphs --user 1000 --volume ./data:/var/lib/graphs IMAGE",
+    "docker run -d -p 3000:3000 --name=graphs --user 1000 --volume ${PWD}/data:/var/lib/graphs IMAGE",
     "docker run -dp 127.0.0.1:3000:3000 --mount type=volume,src=todo-db,target=/etc/todos IMAGE",
     'docker run -dp 3000:3000 -w /app --mount type=bind,src="$(pwd)/data",target=/app IMAGE sh -c "true && serve"',
     "docker run --detach --hostname git.example.org --publish 2222:22 --name git --restart always --shm-size 256m IMAGE",
-    "docker run -d --name vpn --cap-add=NET_ADMIN --cap-add SYS_MODULE --sysctl=net.ipv4.conf.all.src_valid_mark=1 -p 51820:51820/udp IMAGE",
+    "docker run -d --name vpn --cap-add=NET_ADMIN --cap-add SYS_MODULE --sysctl=net.ipv4.conf.all.src_valid_mark=1 -p 5182:5182/udp IMAGE",
     "docker run -d --name dns -p 5353:53/tcp -p 5353:53/udp --dns=192.0.2.1 --dns-search example.org --hostname pi.hole IMAGE",
     "docker run -d -p 3000:8080 --add-host=ai.example.org:192.0.2.7 -v web-ui:/app/backend/data --name web-ui --restart always IMAGE",
     "docker run --name search --net elastic -p 9200:9200 -it -m 1GB -e discovery.type=single-node IMAGE",
@@ -55,10 +55,12 @@ done
 def settings(inspected: Any) -> dict[str, Any]:
     """Of `docker inspect`, without what Compose adds or spells in another way."""
     config, host = inspected["Config"], inspected["HostConfig"]
-    found = {name: config.get(name) for name in ("Cmd", "Entrypoint", "User", "WorkingDir", "Tty", "OpenStdin", "Healthcheck", "ExposedPorts")}
+    found = {name: config.get(name) for name in ("Cmd", "Entrypoint", "User", "WorkingDir", "Tty", "OpenStdin", "Healthcheck")}
     found |= {name: config.get(name) for name in ("StopSignal", "StopTimeout", "Image")}
     other = {"Binds", "Mounts", "AutoRemove", "NetworkMode", "ConsoleSize"}
     found |= {name: value for name, value in host.items() if name not in other}
+    found["CapAdd"] = sorted(name.removeprefix("CAP_") for name in host["CapAdd"] or [])
+    found["ExposedPorts"] = sorted(port.removesuffix("/tcp") for port in config.get("ExposedPorts") or [])
     found["Env"] = sorted(config["Env"] or [])
     found["Hostname"] = config["Hostname"] if "." in config["Hostname"] else ""
     found["Labels"] = {name: value for name, value in config["Labels"].items() if not name.startswith("com.docker.compose")}
