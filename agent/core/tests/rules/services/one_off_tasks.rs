@@ -6,7 +6,11 @@ use crate::support::cluster::{Cluster, spec};
 use disco_model::{
     base::digest::Digest,
     command::Command,
-    projects::script::Declaration,
+    projects::{
+        change::{ProjectChange, RunRequest},
+        project::ProjectName,
+        script::Declaration,
+    },
     services::{
         container::{ContainerSpec, Image, Mount, MountSource},
         service::{PortSpec, Replicas, ServiceSpec, single_name},
@@ -69,6 +73,39 @@ fn a_single_task_runs_beside_the_service_on_the_node_with_its_volume() {
     assert_eq!(cluster.plan()[0], Command::ServiceRemove(name.clone()));
     cluster.settle();
     assert!(!cluster.state.services.contains_key(&name) && cluster.state.tasks.len() == 1);
+}
+
+#[test]
+fn a_single_task_gets_the_ports_of_its_service_only_while_that_is_stopped() {
+    let mut cluster = Cluster::new(1);
+    cluster.set("db", with_volume());
+    cluster.settle();
+    let run = |cluster: &mut Cluster, service: &str| {
+        let request = RunRequest {
+            service: service.into(),
+            spec: with_volume(),
+            secrets: Default::default(),
+            has_ports: true,
+            is_detached: None,
+        };
+        cluster.apply(Command::within(ProjectName::FIRST, ProjectChange::Run(request.into())));
+        let name = single_name(service, cluster.index);
+        // No node reports, so the stopped task stays held.
+        cluster.plan();
+        let count = cluster.tasks(&name).len();
+        if count == 0 {
+            cluster.apply(Command::ServiceRemove(name));
+        }
+        count
+    };
+    assert_eq!(run(&mut cluster, "db"), 0, "beside the running service");
+    let task = cluster.newest("db").number;
+    let stop = ProjectChange::ServicesStop(vec!["db".into()]);
+    cluster.apply(Command::within(ProjectName::FIRST, stop));
+    cluster.report_change(task, |seen| (seen.state, seen.pid) = (TaskState::Held, 0));
+    assert_eq!(run(&mut cluster, "other"), 0, "a run of another service");
+    assert_eq!(run(&mut cluster, "db"), 1);
+    assert_eq!(run(&mut cluster, "db"), 0, "a second run");
 }
 
 #[test]

@@ -22,7 +22,7 @@ use disco_model::{
     cluster::{condition::NodeCondition, node::NodeRecord},
     projects::project::ProjectName,
     services::{
-        service::{PortSpec, Reservation, ServiceSpec},
+        service::{PortSpec, Reservation, ServiceSpec, single_of},
         service_record::{Rollout, ServiceRecord},
         task::{TaskRecord, TaskState},
     },
@@ -425,6 +425,15 @@ impl<'a> FreeCapacity<'a> {
         }
     }
 
+    /// For a task of `disco run`: the ports that its service holds on this node, if that is stopped.
+    fn lent_ports<'s>(&'s self, run: &'s str, node: NodeId) -> Vec<&'s PortSpec> {
+        let state = self.state;
+        let stopped = single_of(run).filter(|service| state.has_stopped(service));
+        let tasks = stopped.into_iter().flat_map(|service| state.tasks_of(service));
+        let held = tasks.filter(|task| task.node == node && !task.seen.state.ended());
+        held.filter_map(|task| state.spec_of(task)).flat_map(fixed_ports).collect()
+    }
+
     /// For each node whose disk is too small for the sizes of its volumes and those that this spec
     /// would add: the missing bytes.
     fn lacking_disk(&self, spec: &ServiceSpec, slots: &[&Slot]) -> BTreeMap<NodeId, u64> {
@@ -610,12 +619,14 @@ impl<'a> FreeCapacity<'a> {
             }
         }
         for port in fixed_ports(spec) {
-            fit.retain(|s| !s.ports.iter().any(|used| used.collides_with(port)));
-            // Nodes on one machine have their own addresses, but share each that `at` names.
-            let has_it = |s: &Slot| {
-                s.shares_machine()
-                    && s.ports.iter().any(|used| used.at.is_some() && used.collides_with(port))
+            let is_taken = |s: &Slot, counts: &dyn Fn(&PortSpec) -> bool| {
+                let is_rival = |used: &&PortSpec| counts(used) && used.collides_with(port);
+                let lent = self.lent_ports(service, s.node.id).into_iter().filter(is_rival).count();
+                s.ports.iter().copied().filter(is_rival).count() > lent
             };
+            fit.retain(|s| !is_taken(s, &|_| true));
+            // Nodes on one machine have their own addresses, but share each that `at` names.
+            let has_it = |s: &Slot| s.shares_machine() && is_taken(s, &|used| used.at.is_some());
             if port.at.is_some() && self.slots.values().any(has_it) {
                 fit.retain(|s| !s.shares_machine());
             }

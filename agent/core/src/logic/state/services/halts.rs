@@ -153,7 +153,7 @@ impl State {
     }
 
     /// No node listens for such a service, so that another engine can run it in the meantime.
-    pub(in crate::logic::state) fn has_stopped(&self, name: &str) -> bool {
+    pub(crate) fn has_stopped(&self, name: &str) -> bool {
         self.services.get(name).is_some_and(|service| service.halt == Some(ManualStop::Stopped))
             && self.tasks_of(name).all(|task| task.seen.pid == 0)
     }
