@@ -2,7 +2,7 @@
 """A node builds the image that BuildKit builds, also after a change.
 
 Each case of dockerfiles.toml is built, changed and built again. dockerfiles.json has what BuildKit's images had each time.
-Run this file to record that again. It needs root, and Docker 27.3 or later with buildx; it starts a `dockerd` of its own.
+Run this file to record that again. It needs root and `scripts/tools docker`; it starts a `dockerd` of its own.
 """
 
 from __future__ import annotations
@@ -22,11 +22,12 @@ from engines import Docker
 from forge import write_files
 from scene import same
 from shipyard import BASE, Ship
+from sites import TOOLS
 from world import Failed, enter_world, exit_with, run
 
 CASES: dict[str, dict[str, Any]] = tomllib.loads(Path(__file__).with_name("dockerfiles.toml").read_text())
 ANSWERS = Path(__file__).with_name("dockerfiles.json")
-SETTINGS = ("Env", "User", "WorkingDir", "Labels", "ExposedPorts", "Volumes", "StopSignal", "Entrypoint")
+SETTINGS = ("Env", "User", "WorkingDir", "Labels", "ExposedPorts", "Volumes", "StopSignal", "Entrypoint", "Cmd")
 SECRET = "it's \"a\" $ecret\n"
 
 
@@ -109,7 +110,7 @@ def further_dockerfiles_give_the_images_of_buildkit(s: Ship) -> None:
 def record() -> bool:
     with ExitStack() as stack:
         work = enter_world(stack)
-        Docker(stack, work)
+        Docker(stack, work, TOOLS)
         os.environ["TOKEN"] = SECRET
         run("docker", "load", stdin=image("box", {}))
         run("docker", "tag", "box", BASE)
