@@ -134,6 +134,9 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
                 help = true;
                 continue;
             }
+            Short('V') if find(&|f| f.short == Some('V')).is_some() => {
+                ("-V".into(), find(&|f| f.short == Some('V')))
+            }
             Long("version") | Short('V') => {
                 version = true;
                 continue;

@@ -19,6 +19,9 @@ pub fn each_line_means<const N: usize>(table: [(&str, Command); N]) {
 fn each_line_means_its_command() {
     each_line_means([
         ("--version", Command::Version),
+        ("-V up", Command::Version),
+        ("status -V", Command::Version),
+        ("up -V", Command::Up(table::UpArgs { renews_volumes: true, ..Default::default() })),
         ("", Command::Help(vec![])),
         ("node", Command::Help(vec!["node".into()])),
         ("node ls --help", Command::Help(vec!["node".into(), "ls".into()])),

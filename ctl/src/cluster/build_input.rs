@@ -5,17 +5,21 @@ use super::builder::{BuildRecipe, Builder};
 use crate::{
     folder::{
         files::read_whole,
-        sources::Sources,
+        sources::{Difference, Listing, Listings, Sources},
         tar::{END, Header, Kind},
     },
     terminal::message::Failure,
 };
 use disco_model::projects::builds::{CACHE, given_file, secret_path};
+use disco_os::digest::digest_of;
+use disco_pki::random_bytes;
 use disco_script::{BuildSpec, BuildValue};
 use flate2::{Compression, write::GzEncoder};
 use std::{
     io::{self, Write},
-    path::Path,
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
 };
 
 /// Where the node keeps the given files, in memory.
@@ -27,22 +31,81 @@ const GIVEN_BYTES_MAX: u64 = 1 << 20;
 
 pub struct BuildInput {
     given: Vec<u8>,
-    sources: Vec<Sources>,
+    folders: Vec<Folder>,
     /// See `BuildOrder::secrets`.
     pub secrets: Vec<String>,
 }
 
+/// A context. The node keeps it, so that the next build sends only what differs.
+struct Folder {
+    /// See `Sources::key`.
+    key: PathBuf,
+    /// The key of the listing that the node has got last.
+    sent_key: PathBuf,
+    /// What the node calls the folder, and this version of it.
+    name: String,
+    version: String,
+    listing: Arc<Listing>,
+    /// The version from which `difference` leads here. `None`: an empty folder.
+    base: Option<String>,
+    difference: Difference,
+}
+
 impl BuildInput {
+    /// `is_whole`: it does not rely on what the node has kept.
+    ///
     /// # Errors
     /// A file or a variable is missing.
-    pub fn of(recipe: &BuildRecipe, architecture: &str) -> Result<BuildInput, Failure> {
-        let mut input = BuildInput { given: Vec::new(), sources: Vec::new(), secrets: Vec::new() };
+    pub fn of(
+        recipe: &BuildRecipe,
+        architecture: &str,
+        is_whole: bool,
+    ) -> Result<BuildInput, Failure> {
+        let mut input = BuildInput { given: Vec::new(), folders: Vec::new(), secrets: Vec::new() };
+        for sources in recipe.bases.iter().chain([recipe]).flat_map(BuildRecipe::sources) {
+            if input.number_of(&sources).is_none() {
+                let folder = Folder::of(recipe, &sources, architecture, is_whole);
+                input.folders.push(folder.map_err(|error| recipe.cannot().caused_by(&error))?);
+            }
+        }
         for (number, base) in recipe.bases.iter().enumerate() {
             input.add(base, architecture, &format!("base{number:04}-"))?;
         }
         input.add(recipe, architecture, "")?;
+        if recipe.listings.are_stored() {
+            input.ask_to_keep();
+        }
         input.given.push(b'\n');
         Ok(input)
+    }
+
+    fn number_of(&self, sources: &Sources) -> Option<usize> {
+        self.folders.iter().position(|folder| folder.key == sources.key())
+    }
+
+    fn ask_to_keep(&mut self) {
+        let mut lines = String::new();
+        for (number, Folder { name, version, base, difference, .. }) in
+            self.folders.iter().enumerate()
+        {
+            lines += &format!("{number} {name} {version} {}\n", base.as_deref().unwrap_or("none"));
+            let paths = difference.deleted.iter().map(|path| path.as_os_str().as_bytes());
+            let paths = Vec::from_iter(paths.flat_map(|path| [path, b"\0"])).concat();
+            self.given.extend(given_file(&format!("deleted.{number}"), &paths));
+        }
+        self.given.extend(given_file("folders", lines.as_bytes()));
+    }
+
+    /// Whether the node must have kept a folder.
+    pub fn is_partial(&self) -> bool {
+        self.folders.iter().any(|folder| folder.base.is_some())
+    }
+
+    /// Call this when the node has said that it keeps the folders.
+    pub fn note_kept(&self, listings: &Listings) {
+        for folder in &self.folders {
+            listings.save(&folder.sent_key, &folder.version, &folder.listing);
+        }
     }
 
     /// Adds one build. The names of its files begin with `prefix`.
@@ -56,6 +119,7 @@ impl BuildInput {
             read_whole(path, GIVEN_BYTES_MAX)
                 .map_err(|error| recipe.cannot().because(format!("{}: {error}", path.display())))
         };
+        let numbers = Vec::from_iter(recipe.sources().iter().map(|it| self.number_of(it)));
         let mut given = Vec::new();
         let secrets = &mut self.secrets;
         let mut give = |kind: &str, content: Vec<u8>| {
@@ -76,7 +140,9 @@ impl BuildInput {
             .into_iter()
             .chain(build.contexts.values_mut())
             .filter(|place| !BuildSpec::is_address(place));
-        for (place, number) in folders.zip(self.sources.len()..) {
+        for (place, number) in folders.zip(numbers) {
+            let changed = || recipe.cannot().because("its .dockerignore has changed meanwhile");
+            let number = number.ok_or_else(changed)?;
             *place = format!("{CACHE}/work/{number}");
         }
         for value in build.secrets.values_mut() {
@@ -116,7 +182,6 @@ impl BuildInput {
         let line = format!("{check}exec env{} \"$@\"{}\n", quoted(variables), quoted(words));
         given.push(given_file(&format!("{prefix}command"), line.as_bytes()));
         self.given.extend(given.concat());
-        self.sources.extend(recipe.sources());
         Ok(())
     }
 
@@ -125,13 +190,42 @@ impl BuildInput {
     pub fn write(&self, mut to: impl Write) -> io::Result<()> {
         to.write_all(&self.given)?;
         let mut archive = GzEncoder::new(to, Compression::fast());
-        for (number, sources) in self.sources.iter().enumerate() {
-            sources.pack(Path::new(&number.to_string()), &mut archive)?;
+        for (number, Folder { listing, difference, .. }) in self.folders.iter().enumerate() {
+            listing.pack(&difference.changed, Path::new(&number.to_string()), &mut archive)?;
         }
-        Header { name: b"complete", kind: Kind::Folder, mode: 0o755, owner: (0, 0), modified: 0 }
+        // A builder that keeps nothing must not take a part for the whole.
+        let name: &[u8] = if self.is_partial() { b"partial" } else { b"complete" };
+        Header { name, kind: Kind::Folder, mode: 0o755, owner: (0, 0), modified: 0 }
             .write(&mut archive)?;
         archive.write_all(&END)?;
         archive.finish()?.flush()
+    }
+}
+
+impl Folder {
+    fn of(
+        recipe: &BuildRecipe,
+        sources: &Sources,
+        architecture: &str,
+        is_whole: bool,
+    ) -> io::Result<Folder> {
+        let key = sources.key().to_owned();
+        let listing = recipe.listings.of(sources)?;
+        // All checkouts of a project share one folder, so that none leaves files behind.
+        let place = key.strip_prefix(recipe.folder).unwrap_or(&key);
+        let name = digest_of(place.as_os_str().as_bytes()).hex()[..16].to_owned();
+        // Each architecture has a node of its own.
+        let sent_key = key.join(architecture).join("sent");
+        let sent = if is_whole { None } else { recipe.listings.load(&sent_key) };
+        let (base, earlier) = sent.unzip();
+        let difference = listing.since(earlier.as_ref());
+        // The node holds these names in memory.
+        let deleted_bytes: usize = difference.deleted.iter().map(|it| it.as_os_str().len()).sum();
+        if deleted_bytes as u64 > GIVEN_BYTES_MAX {
+            return Folder::of(recipe, sources, architecture, true);
+        }
+        let version = hex::encode(random_bytes::<16>());
+        Ok(Folder { key, sent_key, name, version, listing, base, difference })
     }
 }
 

@@ -4,9 +4,9 @@ use crate::{
     compose::{images_of_dockerfile, steps_of_dockerfile},
     folder::{
         guard::outside,
-        modules::Draft,
-        private_files::{is_private, reaches_image},
-        sources::Sources,
+        modules::{BuildFlags, Draft},
+        private_files::reaches_image,
+        sources::{Listings, Sources},
     },
     terminal::{message::Failure, out::Out, text::plain},
 };
@@ -18,7 +18,7 @@ use std::{
     env::{self, temp_dir},
     fs,
     io::{self, ErrorKind, Write as _, stderr},
-    os::fd::AsFd as _,
+    os::{fd::AsFd as _, unix::fs::DirBuilderExt as _},
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -65,15 +65,33 @@ impl Builder {
         Err(failure
             .hint("install or start one of them, or name an archive: `image: \"./app.tar\"`"))
     }
+
+    /// Whether a build can write an OCI layout, and leaves out the files that it finds there. That is
+    /// far faster than `docker save`, but needs buildx and the containerd image store.
+    pub async fn writes_layouts(self) -> bool {
+        if self.0 != "docker" || env::var("DOCKER_BUILDKIT").is_ok_and(|is_on| is_on != "1") {
+            return false;
+        }
+        let mut info = Command::new(self.0);
+        let facts =
+            "{{.DriverStatus}}{{range .ClientInfo.Plugins}}{{if not .Err}} {{.Name}}{{end}}{{end}}";
+        info.args(["info", "--format", facts]).stdin(Stdio::null());
+        smol::unblock(move || info.output()).await.is_ok_and(|output| {
+            let facts = String::from_utf8_lossy(&output.stdout);
+            facts.contains("io.containerd.snapshotter") && facts.contains(" buildx")
+        })
+    }
 }
 
-/// An image in a builder's store.
+/// An image in a builder's store, or in a folder.
 pub struct BuiltImage {
     builder: Builder,
     pub id: String,
     /// A name of its own, which lasts as long as this value. With the containerd image store, Docker
     /// does not know the id that it has given.
     tag: Option<String>,
+    /// An OCI layout, without the layers that the cluster has. It lasts as long as this value.
+    pub layout: Option<PathBuf>,
 }
 
 impl BuiltImage {
@@ -93,6 +111,9 @@ impl Drop for BuiltImage {
         if let Some(tag) = &self.tag {
             let _ = Command::new(self.builder.0).args(["rmi", "--no-prune", tag]).output();
         }
+        if let Some(layout) = &self.layout {
+            let _ = fs::remove_dir_all(layout);
+        }
     }
 }
 
@@ -105,6 +126,8 @@ pub struct BuildRecipe<'a> {
     /// The project folder.
     pub folder: &'a Path,
     pub draft: &'a Draft,
+    pub listings: &'a Listings,
+    pub flags: BuildFlags,
     /// The processors that may run it, as Rust names them; at least one. An empty name: an earlier
     /// release does not say.
     pub architectures: Vec<String>,
@@ -134,8 +157,13 @@ impl<'a> BuildRecipe<'a> {
         for name in self.named_images() {
             let Some(other) = self.draft.modules.builder_of(&name) else { continue };
             let Some(Ok((_, build))) = other.build.as_ref().map(BuildSpec::read) else { continue };
-            let mut base =
-                BuildRecipe { name: &other.service, build, tag: Some(other.tag()), ..self.clone() };
+            let mut base = BuildRecipe {
+                name: &other.service,
+                build,
+                flags: self.draft.asked_build.unwrap_or_default(),
+                tag: Some(other.tag()),
+                ..self.clone()
+            };
             // With `image: nginx` and `FROM nginx`, the name means the registry's image.
             let is_other = |name: &String| self.draft.modules.builder_of(name) == Some(other);
             if self.draft.scope.published.contains_key(base.name)
@@ -145,6 +173,7 @@ impl<'a> BuildRecipe<'a> {
             }
             // A registry has at best an older image of that name.
             self.build.pull = false;
+            self.flags.pull = false;
             if chain.contains(&base.name) {
                 let circle = chain.join(" and ");
                 return Err(self.cannot().because(format!("{circle} are built FROM each other")));
@@ -193,7 +222,8 @@ impl<'a> BuildRecipe<'a> {
             let list = sources.ignore_file();
             let list = list.strip_prefix(self.folder).unwrap_or(list).display();
             // The build itself reports a folder that cannot be read.
-            for file in sources.find(is_private).unwrap_or_default() {
+            let Ok(listing) = self.listings.of(&sources) else { continue };
+            for file in listing.private_files() {
                 if reaches_image(&steps, self.build.target.as_deref(), context, &file) {
                     out.say(plain(&format!(
                         "warning: the build of {} copies {file} into the image, where its secrets \
@@ -297,6 +327,11 @@ impl<'a> BuildRecipe<'a> {
     /// # Errors
     /// A file is missing or cannot be read.
     pub fn fingerprint(&self) -> io::Result<Option<String>> {
+        self.fingerprint_without(&[])
+    }
+
+    /// The same without these absolute paths. The Dockerfile always counts.
+    pub fn fingerprint_without(&self, left_out: &[PathBuf]) -> io::Result<Option<String>> {
         if self.build.no_cache || BuildSpec::is_address(&self.build.context) {
             return Ok(None);
         }
@@ -305,11 +340,11 @@ impl<'a> BuildRecipe<'a> {
         let mut hasher = Hasher::default();
         hasher.update(self.architectures.concat().as_bytes());
         for base in &self.bases {
-            let Some(sources) = base.fingerprint()? else { return Ok(None) };
+            let Some(sources) = base.fingerprint_without(left_out)? else { return Ok(None) };
             hasher.update(format!("{sources} {:?}", base.build).as_bytes());
         }
         for sources in self.sources() {
-            sources.hash(&mut hasher)?;
+            self.listings.of(&sources)?.hash(&mut hasher, left_out)?;
         }
         // `.dockerignore` may leave out the Dockerfile.
         if let Some(path) = self.dockerfile().filter(|path| path.is_file()) {
@@ -323,8 +358,25 @@ impl<'a> BuildRecipe<'a> {
         Ok(Some(hasher.finish().as_str().to_owned()))
     }
 
-    /// Builds the image. Returns it, and the fingerprint of its sources. The builder's output
-    /// goes to standard error.
+    /// Comes before [`Self::run`], and before the fingerprint that belongs to it.
+    ///
+    /// # Errors
+    /// A list cannot be changed.
+    pub fn hide_keys(&self, out: Out) -> Result<(), Failure> {
+        for sources in self.bases.iter().chain([self]).flat_map(Self::sources) {
+            let changed = sources.hide_keys(self.listings);
+            for list in changed.map_err(|error| self.cannot().caused_by(&error))? {
+                out.say(format!(
+                    "added .disco to {}, so that no image gets the cluster's keys",
+                    list.display()
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Builds the image. The builder's output goes to standard error. `known`: the image becomes a
+    /// layout without the layers that have these hexadecimal digests.
     ///
     /// # Errors
     /// The build fails.
@@ -332,33 +384,28 @@ impl<'a> BuildRecipe<'a> {
         &self,
         builder: Builder,
         architecture: &str,
-        out: Out,
-    ) -> Result<(BuiltImage, Option<String>), Failure> {
-        let failed = |error: io::Error| self.cannot().caused_by(&error);
-        for sources in self.bases.iter().chain([self]).flat_map(Self::sources) {
-            for list in sources.hide_keys().map_err(failed)? {
-                out.say(format!(
-                    "added .disco to {}, so that no image gets the cluster's keys",
-                    list.display()
-                ));
-            }
-        }
-        // Taken first, so that a file that changes during the build counts as changed.
-        let fingerprint = self.fingerprint().ok().flatten();
+        known: Option<&[String]>,
+    ) -> Result<BuiltImage, Failure> {
         for base in &self.bases {
-            base.run_alone(builder, architecture).await?;
+            base.run_alone(builder, architecture, None).await?;
         }
-        Ok((self.run_alone(builder, architecture).await?, fingerprint))
+        self.run_alone(builder, architecture, known).await
     }
 
-    async fn run_alone(&self, builder: Builder, architecture: &str) -> Result<BuiltImage, Failure> {
+    async fn run_alone(
+        &self,
+        builder: Builder,
+        architecture: &str,
+        known: Option<&[String]>,
+    ) -> Result<BuiltImage, Failure> {
         let failed = |error: io::Error| self.cannot().caused_by(&error);
         let unique = format!("disco-image-{}", hex::encode(random_bytes::<8>()));
         // The builder writes the image's id into this new file.
         let note = temp_dir().join(&unique);
         let mut tags = Vec::from_iter(self.tag.clone());
-        let mut image = BuiltImage { builder, id: String::new(), tag: None };
-        if builder.0 == "docker" && tags.is_empty() {
+        let layout = known.and_then(|_| new_layout(&format!("{unique}.oci")));
+        let mut image = BuiltImage { builder, id: String::new(), tag: None, layout };
+        if builder.0 == "docker" && tags.is_empty() && image.layout.is_none() {
             // Docker deletes an image with its last name, and the cache needs it for the next build.
             let BuildSpec { context, dockerfile, target, .. } = &self.build;
             let place = format!("{:?}", (self.folder, context, dockerfile, target, architecture));
@@ -367,6 +414,15 @@ impl<'a> BuildRecipe<'a> {
             image.tag = Some(unique);
         }
         let mut command = self.command(builder, architecture, &note, &tags)?;
+        let mut placeholders: Vec<PathBuf> = Vec::new();
+        if let (Some(layout), Some(known)) = (&image.layout, known) {
+            command.arg(format!("--output=type=oci,tar=false,dest={}", layout.display()));
+            // Docker looks only at the names.
+            let blobs = layout.join("blobs/sha256");
+            placeholders.extend(known.iter().map(|hex| blobs.join(hex)));
+            fs::create_dir_all(blobs).map_err(failed)?;
+            placeholders.iter().try_for_each(|path| fs::write(path, "")).map_err(failed)?;
+        }
         command
             .stdin(Stdio::piped())
             .stdout(stderr().as_fd().try_clone_to_owned().map_err(failed)?);
@@ -392,6 +448,11 @@ impl<'a> BuildRecipe<'a> {
             } else {
                 failure
             });
+        }
+        for path in placeholders {
+            if path.metadata().is_ok_and(|about| about.len() == 0) {
+                fs::remove_file(path).map_err(failed)?;
+            }
         }
         image.id = id.map_err(failed)?.trim().to_owned();
         Ok(image)
@@ -478,7 +539,8 @@ impl<'a> BuildRecipe<'a> {
         command
             .envs(private)
             .args(flags.into_iter().map(|(flag, value)| format!("--{flag}={value}")));
-        command.args(build.pull.then_some("--pull")).args(build.no_cache.then_some("--no-cache"));
+        command.args((build.pull || self.flags.pull).then_some("--pull"));
+        command.args((build.no_cache || self.flags.no_cache).then_some("--no-cache"));
         command.arg(self.context().unwrap_or_else(|| build.context.clone().into()));
         Ok(command)
     }
@@ -583,6 +645,14 @@ impl<'a> BuildRecipe<'a> {
     }
 }
 
+/// A new folder for an image. `None`: there is no place that Docker's flag can name.
+fn new_layout(name: &str) -> Option<PathBuf> {
+    // /tmp is often in memory, and the first build writes all layers.
+    let folder = env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from).join(name);
+    let is_plain = folder.is_absolute() && !folder.to_str()?.contains([',', '"']);
+    (is_plain && fs::DirBuilder::new().mode(0o700).create(&folder).is_ok()).then_some(folder)
+}
+
 /// Whether a variable of this name would change what the builder itself does. Such an argument has
 /// to stand in the command line.
 fn steers_builders(name: &str) -> bool {
@@ -644,6 +714,8 @@ mod tests {
             build,
             folder: &top.path().join("app"),
             draft: &draft,
+            listings: &Listings::default(),
+            flags: BuildFlags::default(),
             architectures: Vec::new(),
             bases: Vec::new(),
             tag: None,

@@ -6,15 +6,17 @@
 //! that `disco plan` can name a changed one without a builder.
 
 use super::{
-    archive::Archive,
+    archive::{Archive, layers_in_cluster},
     build_site::{self, BuildSite, has_usual_builder},
     builder::{BuildRecipe, Builder, BuiltImage},
     builder_image,
     client::Client,
     node_builder,
+    version::is_commit,
 };
 use crate::{
-    folder::{context::Context, guard::outside, modules::Draft},
+    compose::plain_path,
+    folder::{context::Context, guard::outside, modules::Draft, sources::Listings},
     terminal::{message::Failure, out::Out, text::plain},
 };
 use disco_model::{
@@ -51,6 +53,9 @@ struct Sent {
     /// See [`BuildRecipe::fingerprint`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     fingerprint: Option<String>,
+    /// The same without the paths that its services mount, if there are any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unmounted: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -98,16 +103,14 @@ pub async fn send_changed(
     if plan.local_images.is_empty() {
         return Ok(Outcome { is_any_new, ..Outcome::default() });
     }
-    let sources = LocalImageSource::all(context, out, draft, plan)?;
+    let listings = listings(context);
+    let sources = LocalImageSource::all(context, out, draft, &listings, plan)?;
     let mut sent: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
     let pushed = pushed(client).await?;
     for (name, source) in plan.local_images.iter().zip(sources) {
         let full = project.image_name(name);
-        let known = |id: &str| {
-            sent.get(&full)
-                .filter(|known| known.source == id && pushed.get(&full) == Some(&known.digest))
-                .cloned()
-        };
+        let last = sent.get(&full).filter(|last| pushed.get(&full) == Some(&last.digest));
+        let known = |id: &str| last.filter(|last| last.source == id).cloned();
         let record = match source {
             LocalImageSource::Archive(path) => {
                 let id = archive_id(&path).map_err(|error| unreadable(&path, &error))?;
@@ -117,6 +120,7 @@ pub async fn send_changed(
                         digest: send_file(client, out, &full, &path).await?,
                         source: id,
                         fingerprint: None,
+                        unmounted: None,
                     },
                 }
             }
@@ -131,13 +135,19 @@ pub async fn send_changed(
                 .await?
             {
                 BuildSite::Here(builder) => {
+                    recipe.hide_keys(out)?;
                     recipe.warn_of_private_files(out);
+                    // Taken first, so that a file that changes during the build counts as changed.
+                    let fingerprint = recipe.fingerprint().ok().flatten();
+                    let unmounted = compare_unmounted(&recipe, fingerprint.as_ref(), last, out);
+                    let layers = if builder.writes_layouts().await {
+                        Some(layers_in_cluster(client, &full).await)
+                    } else {
+                        None
+                    };
                     let mut images = Vec::new();
-                    let mut fingerprint = None;
                     for architecture in &recipe.architectures {
-                        let (image, now) = recipe.run(builder, architecture, out).await?;
-                        images.push(image);
-                        fingerprint = fingerprint.or(now);
+                        images.push(recipe.run(builder, architecture, layers.as_deref()).await?);
                     }
                     let ids: String = images.iter().map(|image| image.id.as_str()).collect();
                     let is_mixed = on_nodes.as_ref().is_some_and(|planned| {
@@ -151,20 +161,22 @@ pub async fn send_changed(
                                     .await?;
                         }
                     }
-                    Sent { digest, source: ids, fingerprint }
+                    Sent { digest, source: ids, fingerprint, unmounted }
                 }
                 BuildSite::Nodes(planned) => {
                     let fingerprint = recipe.fingerprint().ok().flatten();
-                    let looks_outside = recipe.build.pull
+                    let is_due = draft.asked_build.is_some()
+                        || recipe.build.pull
                         || recipe.bases.iter().any(|base| base.build.pull)
                         || recipe.build.contexts.values().any(|place| BuildSpec::is_address(place));
-                    if !looks_outside
+                    if !is_due
                         && fingerprint.is_some()
                         && known("").is_some_and(|known| known.fingerprint == fingerprint)
                     {
                         continue;
                     }
                     recipe.warn_of_private_files(out);
+                    let unmounted = compare_unmounted(&recipe, fingerprint.as_ref(), last, out);
                     out.say(built_on_node(&recipe));
                     if policy == BuildPolicy::AskForNodes && planned.options.is_none() {
                         return Ok(Outcome { is_any_new, awaits_build: true, changes: Vec::new() });
@@ -176,6 +188,7 @@ pub async fn send_changed(
                         digest: node_builder::build(client, out, project, &recipe, planned).await?,
                         source: String::new(),
                         fingerprint,
+                        unmounted,
                     }
                 }
             },
@@ -201,6 +214,42 @@ pub async fn send_changed(
     Ok(Outcome { is_any_new, ..Outcome::default() })
 }
 
+/// Returns `Sent::unmounted`. Says so if the services see all edits since the `last` build without
+/// a new one. A step may need the edited files too, so only the person can tell.
+fn compare_unmounted(
+    recipe: &BuildRecipe,
+    fingerprint: Option<&String>,
+    last: Option<&Sent>,
+    out: Out,
+) -> Option<String> {
+    let mounted = recipe.draft.mounted_beside(recipe.name);
+    if mounted.is_empty() {
+        return None;
+    }
+    let paths = Vec::from_iter(mounted.iter().map(|path| plain_path(&recipe.folder.join(path))));
+    let unmounted = recipe.fingerprint_without(&paths).ok()??;
+    let is_covered = last.is_some_and(|last| {
+        last.fingerprint.as_ref() != fingerprint && last.unmounted.as_ref() == Some(&unmounted)
+    });
+    if is_covered && recipe.draft.asked_build.is_none() {
+        out.say(plain(&format!(
+            "a mount covers the edits to the image {}; unless a step of its Dockerfile needs them, \
+             `disco up --no-build` is enough",
+            recipe.name
+        )));
+    }
+    Some(unmounted)
+}
+
+/// A deploy from git has a new checkout each time, so nothing of it is worth keeping.
+fn listings(context: &Context) -> Listings {
+    if context.socket.is_some() || is_commit() {
+        Listings::default()
+    } else {
+        Listings::stored_in(&context.disco())
+    }
+}
+
 /// A line of the plan for each local image whose source differs from what the cluster has. Builds
 /// nothing, and names the images about which it cannot tell.
 ///
@@ -217,7 +266,8 @@ pub async fn changed(
     if plan.local_images.is_empty() {
         return Ok(Outcome::default());
     }
-    let sources = LocalImageSource::all(context, out, draft, plan)?;
+    let listings = listings(context);
+    let sources = LocalImageSource::all(context, out, draft, &listings, plan)?;
     let sent: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
     let pushed = pushed(client).await?;
     let mut changes = Vec::new();
@@ -285,9 +335,9 @@ pub async fn save(
     plan: &v1::PlanReply,
     mut create: impl FnMut(&str) -> Result<File, Failure>,
 ) -> Result<(), Failure> {
-    for (name, source) in
-        plan.local_images.iter().zip(LocalImageSource::all(context, out, draft, plan)?)
-    {
+    let listings = listings(context);
+    let sources = LocalImageSource::all(context, out, draft, &listings, plan)?;
+    for (name, source) in plan.local_images.iter().zip(sources) {
         let mut to = create(name)?;
         match source {
             LocalImageSource::Archive(path) => {
@@ -298,7 +348,8 @@ pub async fn save(
             LocalImageSource::Built(recipe) => {
                 recipe.warn_of_private_files(out);
                 let builder = Builder::find().await?;
-                let (image, _) = recipe.run(builder, &plan.architecture, out).await?;
+                recipe.hide_keys(out)?;
+                let image = recipe.run(builder, &plan.architecture, None).await?;
                 let status = image
                     .save()
                     .stdin(Stdio::null())
@@ -351,6 +402,7 @@ impl<'a> LocalImageSource<'a> {
         context: &'a Context,
         out: Out,
         draft: &'a Draft,
+        listings: &'a Listings,
         plan: &'a v1::PlanReply,
     ) -> Result<Vec<LocalImageSource<'a>>, Failure> {
         let source = |name: &'a String| {
@@ -387,6 +439,8 @@ impl<'a> LocalImageSource<'a> {
                         build,
                         folder,
                         draft,
+                        listings,
+                        flags: draft.asked_build.unwrap_or_default(),
                         architectures,
                         bases: Vec::new(),
                         tag: None,
@@ -453,6 +507,12 @@ async fn send_built(
     joins: Option<String>,
 ) -> Result<String, Failure> {
     let cannot = || Failure::negative(format!("cannot read the image {name} from its builder"));
+    if let Some(layout) = &image.layout {
+        let file = Archive::file(layout).map_err(|e| cannot().caused_by(&e))?;
+        let archive = Archive::of(file).await.map_err(|e| cannot().caused_by(&e))?;
+        let archive = archive.ok_or_else(cannot)?.joining(joins);
+        return Ok(archive.send(client, out, name).await?.digest);
+    }
     let mut saving = image
         .save()
         .stdin(Stdio::null())

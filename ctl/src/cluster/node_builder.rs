@@ -41,6 +41,16 @@ const PAUSES: [u64; 4] = [1, 2, 5, 10];
 /// How often to say how much of a large folder is sent.
 const TELL_EVERY: Duration = Duration::from_secs(5);
 
+/// With this line of its log, `disco-build` says that it has the folders and keeps them.
+const KEPT: &str = "\u{1e}kept";
+
+/// What the log of one attempt has told.
+#[derive(Default)]
+struct Log {
+    last_line: Option<String>,
+    is_kept: bool,
+}
+
 /// Builds for one architecture after the other. Returns the digest of the image that has them all.
 ///
 /// # Errors
@@ -54,7 +64,7 @@ pub async fn build(
 ) -> Result<String, Failure> {
     let mut digest = String::new();
     for architecture in &recipe.architectures {
-        let input = Arc::new(BuildInput::of(recipe, architecture)?);
+        let mut input = Arc::new(BuildInput::of(recipe, architecture, false)?);
         let options = Some(planned.options.clone().unwrap_or_default());
         let order = BuildOrder {
             project: project.clone(),
@@ -76,15 +86,23 @@ pub async fn build(
                 .push_image(&first, sent)
                 .await
                 .map_err(|error| error.failure(recipe.cannot().what()))?;
-            let mut last_line = None;
-            let status =
-                match follow(replies, out, recipe, input.clone(), pieces, &mut last_line).await? {
-                    Ok(digest) => break digest,
-                    Err(status) => status,
-                };
+            let mut log = Log::default();
+            let outcome = follow(replies, out, recipe, input.clone(), pieces, &mut log).await?;
+            let status = match outcome {
+                Ok(digest) => break digest,
+                Err(status) => status,
+            };
             let failure = recipe.cannot().because_of(&status);
             if status.code() != Code::Unavailable && !matches!(code_of(&status), "" | "busy") {
-                return Err(last_line.into_iter().fold(failure, Failure::because));
+                // The node has lost the folder or has another version, or its builder keeps none.
+                if input.is_partial() && log.last_line.is_some() && !log.is_kept {
+                    input = Arc::new(BuildInput::of(recipe, architecture, true)?);
+                    continue;
+                }
+                return Err(log.last_line.into_iter().fold(failure, Failure::because));
+            }
+            if log.is_kept {
+                input = Arc::new(BuildInput::of(recipe, architecture, false)?);
             }
             let pause =
                 pauses.next().ok_or_else(|| failure.coded(ErrorCode::own("interrupted")))?;
@@ -102,12 +120,13 @@ async fn follow(
     recipe: &BuildRecipe<'_>,
     input: Arc<BuildInput>,
     pieces: Sender<Vec<u8>>,
-    last_line: &mut Option<String>,
+    log: &mut Log,
 ) -> Result<Result<String, Status>, Failure> {
+    let written = input.clone();
     let send = async {
         let to =
             BufWriter::with_capacity(PIECE, Upload { pieces, out, bytes: 0, told: Instant::now() });
-        match smol::unblock(move || input.write(to)).await {
+        match smol::unblock(move || written.write(to)).await {
             Err(error) if error.kind() != ErrorKind::BrokenPipe => {
                 Err(recipe.cannot().caused_by(&error))
             }
@@ -132,8 +151,12 @@ async fn follow(
                         )
                         .collect();
                     // A slow reader must not keep the connection from answering pings.
-                    *last_line =
-                        smol::unblock(move || show(out, &lines)).await.or(last_line.take());
+                    let Log { last_line, is_kept } = smol::unblock(move || show(out, &lines)).await;
+                    log.last_line = last_line.or(log.last_line.take());
+                    // At once, because the person may interrupt the build.
+                    if is_kept && !std::mem::replace(&mut log.is_kept, true) {
+                        input.note_kept(recipe.listings);
+                    }
                 }
                 Ok(Some(Progress::Copied(_))) => {}
                 Ok(Some(Progress::Done(pushed))) => return Ok(Ok(pushed.digest)),
@@ -151,15 +174,17 @@ async fn follow(
     last
 }
 
-/// Returns the last line.
-fn show(out: Out, log: &[u8]) -> Option<String> {
-    String::from_utf8_lossy(log).split(['\r', '\n']).filter(|line| !line.is_empty()).fold(
-        None,
-        |_, line| {
+fn show(out: Out, text: &[u8]) -> Log {
+    let mut log = Log::default();
+    for line in String::from_utf8_lossy(text).split(['\r', '\n']).filter(|line| !line.is_empty()) {
+        if line == KEPT {
+            log.is_kept = true;
+        } else {
             out.say(line);
-            Some(plain(line))
-        },
-    )
+            log.last_line = Some(plain(line));
+        }
+    }
+    log
 }
 
 struct Upload {

@@ -39,7 +39,7 @@ pub use env_file::read_env_file;
 pub use files::ReadFile;
 pub use load::{DEFAULTS, OVERRIDES, is_override, plain_path};
 pub use secrets::secrets_of;
-pub use service::{ServiceImage, WatchRule, full_name};
+pub use service::{NamelessVolume, ServiceImage, WatchRule, full_name, mounts_of};
 pub use stored::PROJECT_NAME;
 
 use budget::{SizeBudget, VALUE_BYTES};
@@ -89,6 +89,7 @@ pub struct Stack {
     /// Maps the names that Docker would give to containers to their services in the project.
     pub container_names: BTreeMap<String, String>,
     pub watched: Vec<WatchRule>,
+    pub nameless_volumes: Vec<NamelessVolume>,
     /// Whether a service has a `restart` with which Docker starts it at boot.
     pub restarts: bool,
     pub runs_traefik: bool,
@@ -130,12 +131,8 @@ pub struct Stack {
 impl Stack {
     /// The volumes that belong to this stack alone: their names begin with the name of the stack.
     pub fn own_volumes(&self) -> impl Iterator<Item = &str> {
-        let mounts = self
-            .services
-            .iter()
-            .filter_map(|(_, options)| options.get("volumes")?.as_array())
-            .flatten();
-        let sources = mounts.filter_map(|mount| mount.as_str()?.split(':').next());
+        let mounts = self.services.iter().flat_map(|(_, options)| mounts_of(options));
+        let sources = mounts.map(|(source, _)| source);
         sources.filter(|source| {
             source.strip_prefix(&*self.name).is_some_and(|rest| rest.starts_with('-'))
         })
@@ -296,6 +293,8 @@ fn read_with(
         declared.iter().flat_map(|service| service.shared_volumes.clone()).collect();
     let volumes = declared.iter().flat_map(|service| service.volume_options.clone()).collect();
     let watched = declared.iter().flat_map(|service| service.watched.clone()).collect();
+    let nameless_volumes =
+        declared.iter().flat_map(|service| service.nameless_volumes.clone()).collect();
     let descriptions =
         services.0.iter().map(|entry| (full_name(&name, &entry.name), describe(entry))).collect();
     let restart_of = |entry: &&Entry| entry.value.field("restart")?.string().ok();
@@ -327,6 +326,7 @@ fn read_with(
         images,
         container_names,
         watched,
+        nameless_volumes,
         restarts,
         runs_traefik,
         ingress_has_port_80: reading.ingress_has_port_80,

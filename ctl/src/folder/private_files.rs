@@ -3,31 +3,11 @@
 //! A file is followed through the stages, because many builds read `.env` in one stage and ship
 //! only the result. What `RUN` does with a file is unknown.
 
-use super::{files::read_whole, sources::fits};
-use std::{collections::BTreeSet, fs::Metadata, path::Path};
+use super::sources::fits;
+use std::collections::BTreeSet;
 
-/// These words mark an env file without real values.
-const SAMPLES: [&str; 6] = ["example", "sample", "template", "dist", "defaults", "test"];
-const LOGIN_BYTES_MAX: u64 = 16 * 1024;
 /// Each `COPY --from` can double the copies of a file.
 const COPIES_MAX: usize = 64;
-
-/// Whether this is an env file, a copy of the key in `.disco`, or a line of `disco ca issue`.
-pub fn is_private(path: &Path, metadata: &Metadata) -> bool {
-    if metadata.len() == 0 || path.iter().any(|name| name == "node_modules") {
-        return false;
-    }
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    if name.ends_with(".env") || name.starts_with(".env.") {
-        return !name.split(['.', '-', '_']).any(|word| SAMPLES.contains(&word));
-    }
-    if metadata.len() > LOGIN_BYTES_MAX {
-        return false;
-    }
-    let bytes = read_whole(path, LOGIN_BYTES_MAX).unwrap_or_default();
-    (name == "admin.key" || bytes.starts_with(b"{\"cluster\":"))
-        && String::from_utf8_lossy(&bytes).contains("PRIVATE KEY-----")
-}
 
 /// The names on the way to a file.
 type Names = Vec<String>;
@@ -137,7 +117,10 @@ fn resolve(workdir: &[String], path: &str) -> Names {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{compose::steps_of_dockerfile, folder::sources::Sources};
+    use crate::{
+        compose::steps_of_dockerfile,
+        folder::sources::{Listings, Sources},
+    };
     use std::fs;
 
     #[test]
@@ -176,9 +159,10 @@ mod tests {
         }
         write("line", r#"{"cluster":{},"key":"PRIVATE KEY-----"}"#);
         let sources = Sources::new(folder.path(), "Dockerfile");
-        let found = sources.find(is_private).unwrap();
+        let find = || Vec::from_iter(Listings::default().of(&sources).unwrap().private_files());
+        let found = find();
         assert_eq!(found, [".env", ".env.latest", "db.env", "line"]);
         fs::write(sources.ignore_file(), found.join("\n")).unwrap();
-        assert!(sources.find(is_private).unwrap().is_empty());
+        assert!(find().is_empty());
     }
 }

@@ -10,12 +10,14 @@ import socket
 import subprocess
 import time
 from pathlib import Path
+from unittest.mock import patch
 from urllib.request import urlopen
 
+from box import FILES, image
 from forge import write_files
 from pages import type_in
 from scene import becomes, not_run, outcome, same, says
-from shipyard import BASE, LOGIN, PRIVATE_REGISTRY, Ship
+from shipyard import BASE, LOGIN, PRIVATE_REGISTRY, REGISTRY, Ship
 from world import MACHINE, Failed, run, start
 
 SITE = f'FROM {BASE}\nCOPY . /www\nCMD ["serve"]\n'
@@ -154,6 +156,63 @@ def a_node_builds_the_base_of_another_service_first(s: Ship) -> None:
         s.expect("web", "cat /www/index.html /part", f"{word} {word}")
 
 
+def a_build_that_a_person_asks_for_reaches_the_service(s: Ship) -> None:
+    def publish_base(version: str) -> None:
+        with patch.dict(FILES, version=(0o644, 0, f"{version} ")):
+            s.cluster.forge.publish(f"{s.project}:latest", image("box", {}))
+
+    def after(*lines: str) -> list[str]:
+        for line in lines:
+            s.disco(*line.split(), DISCO_BUILD_ON="cluster")
+        return s.sh("web", "cat /version /unique").split()
+
+    s.write({"web": "build: app, stop_signal: SIGKILL, volumes: ['./app/src:/src:ro']"})
+    s.files({"app/Dockerfile": f"FROM {REGISTRY}/{s.project}\nRUN cat /proc/sys/kernel/random/uuid >/unique", "app/src/main": "1"})
+    publish_base("old")
+    first = after("up -d")
+    says(s.disco("up", "-d", "--build", DISCO_BUILD_ON="cluster"), "building on", "nothing to change")
+    publish_base("patched")
+    patched = after("build --pull", "up -d")
+    same("the bases", (first[0], patched[0]), ("old", "patched"))
+    same("the step is from the cache", after("build --no-cache", "up -d") == patched, False)
+    for path, is_covered in (("app/src/main", True), ("app/lock", False)):
+        s.files({path: "2"})
+        same(f"the hint after {path}", "--no-build" in s.disco("up", "-d", DISCO_BUILD_ON="cluster"), is_covered)
+
+
+def a_node_keeps_the_folder_and_a_sound_cache(s: Ship) -> None:
+    def build(edit: str) -> tuple[str, str]:
+        s.host(f"cd app; {edit}")
+        return s.apply(web('context: "app"')), inside(s, "cd /app; find . -mindepth 1 | sort | cut -c3-")
+
+    def reboot() -> None:
+        for mark in cache.glob("boot-*"):
+            mark.unlink()
+
+    s.files({"app/Dockerfile": f'FROM {BASE}\nRUN echo step-$((6*7))\nCOPY . /app\nCMD ["serve"]', "app/.dockerignore": "*ocker*\n"})
+    build("mkdir gone kind; touch same gone/a kind/a private; ln -s same link")
+    [same_file] = (path for each in caches(s) for path in each.glob(f"cache/project-{s.project}/contexts/*/files/same"))
+    cache, arrived = same_file.parents[4], same_file.stat().st_ctime_ns
+    files = build("rm -r gone kind link; touch kind; mkdir link; touch link/a; echo private >>.dockerignore")[1]
+    same("the files", files, "kind link link/a same")
+    same("the node's files", sorted(os.listdir(same_file.parent)), files.replace("link/a", "").split())
+    same("an unchanged file was sent", same_file.stat().st_ctime_ns != arrived, False)
+    reboot()
+    same("the cache is lost at a reboot", "step-42" in build("touch one")[0], False)
+    reboot()
+    (cache / "synced").unlink()
+    said, files = build("touch two")
+    says(said, "needs all of it", "step-42")
+    same("the files after a power cut", files, "kind link link/a one same two")
+
+
+def errors_and_known_differences_name_their_line(s: Ship) -> None:
+    s.files({"Dockerfile": f"FROM {BASE} AS base\n\nARG A\nFROM base\nRUN --network=none true\n# why\nRUN false\nCMD serve"})
+    says(fails(s, web()), "warning: line 5 of the Dockerfile", "line 7 of the Dockerfile has failed")
+    s.files({"Dockerfile": f"FROM {BASE}\nRNU true"})
+    says(fails(s, web()), "line 2 of the Dockerfile: there is no instruction RNU")
+
+
 def a_deploy_certificate_needs_a_permission_to_build(s: Ship) -> None:
     s.admin("cluster.builds();")
     s.files({"Dockerfile": SITE})
@@ -267,8 +326,11 @@ TOGETHER = [
     a_compose_file_builds_a_git_address,
     a_node_builds_the_base_of_another_service_first,
     projects_share_no_build_cache,
+    a_build_that_a_person_asks_for_reaches_the_service,
+    errors_and_known_differences_name_their_line,
 ]
 ALONE = [
+    a_node_keeps_the_folder_and_a_sound_cache,
     a_missing_builder_image_is_explained,
     a_deploy_certificate_needs_a_permission_to_build,
     a_build_ends_at_its_limits_and_costs_no_request,

@@ -82,6 +82,7 @@ pub struct UpArgs {
     pub yes: bool,
     pub no_deps: bool,
     pub recreates: bool,
+    pub renews_volumes: bool,
     pub rebuilds: bool,
     pub no_recreate: bool,
     pub no_build: bool,
@@ -104,7 +105,7 @@ impl UpArgs {
             && self.exit_code_from.is_none()
             && self.timeout.is_none()
             && self.pull != Some(Pull::Always)
-            && !(self.aborts || self.watches || self.rebuilds)
+            && !(self.aborts || self.watches || self.rebuilds || self.renews_volumes)
     }
 }
 
@@ -234,6 +235,7 @@ fn up(w: &ParsedArguments) -> Result<UpArgs, Failure> {
         ("no-build", "build"),
         ("no-build", "watch"),
         ("no-recreate", "force-recreate"),
+        ("no-recreate", "renew-anon-volumes"),
         ("no-recreate", "exit-code-from"),
         ("no-recreate", "abort-on-container-exit"),
     ] {
@@ -249,6 +251,7 @@ fn up(w: &ParsedArguments) -> Result<UpArgs, Failure> {
         yes: w.switch("yes"),
         no_deps: w.switch("no-deps"),
         recreates: w.switch("force-recreate"),
+        renews_volumes: w.switch("renew-anon-volumes"),
         rebuilds: w.switch("build"),
         no_recreate: w.switch("no-recreate"),
         no_build: w.switch("no-build"),
@@ -269,7 +272,7 @@ fn up(w: &ParsedArguments) -> Result<UpArgs, Failure> {
     };
     if up.from_docker && !up.fits_a_move() {
         return Err(Failure::error("--from-docker moves a whole stack as it runs, and then ends")
-            .hint("name no service, and leave out the flags that build, pull, watch or time out"));
+            .hint("name no service, and leave out the flags that build, pull, renew, watch or time out"));
     }
     if [up.detach, up.watches, up.aborts || up.exit_code_from.is_some()]
         .iter()
@@ -341,6 +344,13 @@ pub const SPECS: &[Spec] = &[
             valued("wait-timeout", "SECONDS", "fail if the services do not run by then; builds and questions do not count"),
             NO_DEPS,
             switch("force-recreate", "make new containers, even if nothing has changed"),
+            Flag {
+                short: Some('V'),
+                ..switch(
+                    "renew-anon-volumes",
+                    "make new containers with new nameless volumes; the old ones go to the trash",
+                )
+            },
             switch("no-recreate", "only add and start services; those that exist stay as they are"),
             switch("no-build", "run the last build, or else the `image` beside `build`"),
             Flag {
@@ -357,8 +367,7 @@ pub const SPECS: &[Spec] = &[
             Flag { short: Some('w'), ..switch("watch", "send each edit to the services") },
             switch(
                 "build",
-                "forget the --build-arg of `disco build`; an image is built whenever its source \
-                 has changed",
+                "build even if no source has changed, without the --build-arg of `disco build`",
             ),
             switch("remove-orphans", "remove the services that the Compose file no longer has"),
             switch("from-docker", "take the stack over from Docker, with its data and images"),

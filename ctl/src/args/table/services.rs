@@ -46,6 +46,7 @@ pub struct RunArgs {
     /// The program gets a terminal if `disco` itself runs in one.
     pub terminal: bool,
     pub no_deps: bool,
+    pub rebuilds: bool,
     pub yes: bool,
     pub changes: RunChanges,
 }
@@ -360,7 +361,7 @@ to another place in the cluster, they keep their owners.",
             NO_DEPS,
             YES,
             switch("rm", "accepted: the task is always removed"),
-            switch("build", "accepted: an image is built whenever its source has changed"),
+            switch("build", "build even if no source has changed"),
             switch("remove-orphans", "accepted"),
             super::SHARE,
             QUIET_PULL,
@@ -432,6 +433,7 @@ fn run(w: &ParsedArguments) -> Result<Command, Failure> {
         command: w.rest(1),
         terminal,
         no_deps,
+        rebuilds: w.switch("build"),
         yes,
         changes,
     }))

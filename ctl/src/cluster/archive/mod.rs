@@ -270,6 +270,21 @@ impl Archive {
     }
 }
 
+/// The hexadecimal digests of the layers that a push of this name may leave out. An error shows in
+/// the push itself.
+pub async fn layers_in_cluster(client: &mut Client, name: &str) -> Vec<String> {
+    // The first reply has them. Without any data, the push changes nothing.
+    let (_pieces, nothing) = async_channel::bounded(1);
+    let first = v1::ImagePiece { name: name.to_owned(), ..Default::default() };
+    let Ok(mut replies) = client.push_image(&first, nothing).await else { return Vec::new() };
+    match replies.message().await {
+        Ok(Some(v1::PushProgress { progress: Some(Progress::Ready(ready)) })) => {
+            ready.known_layers.iter().map(|layer| hex::encode(&layer.digest)).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
 /// Reads an archive, and lets the person and the node know that it goes on.
 struct Source<'a> {
     from: File,

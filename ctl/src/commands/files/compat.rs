@@ -41,7 +41,7 @@ mv -fT "$new/$2" "$to""#;
 
 /// `what`: the first line of a failure.
 pub(super) async fn upload(
-    mut session: ClusterSession,
+    session: ClusterSession,
     file: &Path,
     task: &str,
     path: &Path,
@@ -51,7 +51,31 @@ pub(super) async fn upload(
     let (folder, name) = parts(file).map_err(|why| failed(why.into()))?;
     let packed = pack(&folder, &name);
     let local = spawn("tar", &packed[1..], Stdio::null(), Stdio::piped()).map_err(failed)?;
-    let start = start(session.service_name(task).await?, unpack(path, &name));
+    feed(session, task, unpack(path, &name), move |to| send(local, to), what).await
+}
+
+/// Unpacks an archive in the folder `path`.
+pub(super) async fn extract(
+    session: ClusterSession,
+    archive: Vec<u8>,
+    task: &str,
+    path: &Path,
+    what: &str,
+) -> Result<Exit, Failure> {
+    let send = move |to: &Sender<Input>| send_all(&archive[..], to).map_err(ProgramError::Archive);
+    feed(session, task, unpack(path, "."), send, what).await
+}
+
+/// Runs the command beside the task, with the input that `send` writes.
+async fn feed(
+    mut session: ClusterSession,
+    task: &str,
+    command: Vec<String>,
+    send: impl FnOnce(&Sender<Input>) -> Result<(), ProgramError> + Send + 'static,
+    what: &str,
+) -> Result<Exit, Failure> {
+    let failed = |error: ProgramError| Failure::negative(what).because(error);
+    let start = start(session.service_name(task).await?, command);
     let (input, inputs) = async_channel::bounded(AHEAD);
     let outputs = session.client.exec(start, inputs).await.map_err(|error| error.failure(what))?;
     // The request stays open until `input` is dropped.
@@ -62,7 +86,7 @@ pub(super) async fn upload(
         input.close();
         received
     };
-    let (sent, received) = zip(smol::unblock(move || send(local, &to)), received).await;
+    let (sent, received) = zip(smol::unblock(move || send(&to)), received).await;
     received.map_err(ProgramError::Other).and(sent).map(|()| Exit::Done).map_err(failed)
 }
 

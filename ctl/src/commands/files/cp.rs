@@ -11,6 +11,7 @@ use super::{
 use crate::{
     args::table::{BackupChoice, CopyOptions},
     commands::session::ClusterSession,
+    folder::sources,
     terminal::{
         message::{Exit, Failure},
         meter::ProgressBar,
@@ -43,6 +44,8 @@ enum Operand {
     /// `-`: a tar archive on standard input or output.
     Stream,
     There(Holder, String),
+    /// Paths on this machine, each with its name in the archive. A folder comes without its content.
+    Listed(Vec<(PathBuf, PathBuf)>),
 }
 
 impl Operand {
@@ -102,6 +105,25 @@ pub async fn into_task(
     copy(session, (Operand::Here(file.into()), to), CopyOptions::default(), Shape::One, &what).await
 }
 
+/// Copies each file to its path in the task, and makes the folders that are missing. These paths are
+/// all absolute, or all relative.
+pub async fn files_into_task(
+    session: ClusterSession,
+    mut files: Vec<(PathBuf, PathBuf)>,
+    task: &str,
+) -> Result<Exit, Failure> {
+    let what = format!("cannot copy the edits to `{task}`");
+    let mut top = ".";
+    for (_, to) in &mut files {
+        if let Ok(name) = to.strip_prefix("/") {
+            *to = name.to_owned();
+            top = "/";
+        }
+    }
+    let to = Operand::There(Holder::Task(task.into()), top.into());
+    copy(session, (Operand::Listed(files), to), CopyOptions::default(), Shape::Any, &what).await
+}
+
 /// `backup`: `None` for the volume itself.
 pub async fn export(
     session: ClusterSession,
@@ -139,7 +161,8 @@ async fn copy(
         return Err(Failure::error("`-` writes a tar archive, but this is a terminal")
             .hint("add `> FILE.tar`, or `| tar -xO` to see the content"));
     }
-    let action = if from == Operand::Stream { FilesAction::Extract } else { FilesAction::Write };
+    let is_archive = matches!(from, Operand::Stream | Operand::Listed(_));
+    let action = if is_archive { FilesAction::Extract } else { FilesAction::Write };
     let mut source = remote(&mut session, &from, &options, FilesAction::Read, what).await?;
     let mut target = remote(&mut session, &to, &options, action, what).await?;
     if let (Some(source), Some(target)) = (&mut source, &mut target) {
@@ -229,6 +252,11 @@ async fn with_older_node(
         (Operand::Here(file), Operand::There(Holder::Task(task), path)) => {
             compat::upload(session, &file, &task, Path::new(&path), what).await
         }
+        (Operand::Listed(files), Operand::There(Holder::Task(task), path)) => {
+            let mut archive = Vec::new();
+            pack_listed(&files, &mut archive).map_err(|e| Failure::negative(what).caused_by(&e))?;
+            compat::extract(session, archive, &task, Path::new(&path), what).await
+        }
         (Operand::There(Holder::Task(task), path), Operand::Here(file)) => {
             compat::download(session, &task, Path::new(&path), &file, what).await
         }
@@ -260,6 +288,8 @@ fn send(from: &Operand, follows_link: bool, to: Sender<Input>) -> io::Result<u64
             pack::write(&mut archive, entry, content)
         })?;
         archive.write_all(&pack::END)?;
+    } else if let Operand::Listed(files) = from {
+        pack_listed(files, &mut archive)?;
     } else {
         let mut input = io::stdin().lock();
         match input.fill_buf()? {
@@ -271,6 +301,11 @@ fn send(from: &Operand, follows_link: bool, to: Sender<Input>) -> io::Result<u64
         };
     }
     archive.flush().map(|()| left_out)
+}
+
+fn pack_listed(files: &[(PathBuf, PathBuf)], to: &mut impl Write) -> io::Result<()> {
+    files.iter().try_for_each(|(path, name)| sources::pack(path, name, to))?;
+    to.write_all(&pack::END)
 }
 
 fn keep(mut archive: Incoming, to: &Operand, shape: Shape, owners: Owners) -> io::Result<u64> {

@@ -158,17 +158,19 @@ pub async fn without_input(
     mut session: ClusterSession,
     task: &str,
     command: Vec<String>,
+    user: Option<&str>,
 ) -> Result<(), Failure> {
     let what = format!("`{}` has failed in {task}", command.join(" "));
     let start =
         v1::ExecStart { task: session.service_name(task).await?, command, ..Default::default() };
+    let start = match user {
+        Some(user) => Input::StartAs(v1::ExecStartAs { start: Some(start), user: user.into() }),
+        None => Input::Start(start),
+    };
     let (input, inputs) = async_channel::bounded(1);
     let _ = input.try_send(Input::End(v1::Done {}));
-    let mut outputs = session
-        .client
-        .exec(Input::Start(start), inputs)
-        .await
-        .map_err(|error| error.failure(what.as_str()))?;
+    let mut outputs =
+        session.client.exec(start, inputs).await.map_err(|error| error.failure(what.as_str()))?;
     while let Ok(Some(v1::ExecOutput { output: Some(output) })) = outputs.message().await {
         match print(output)? {
             Some(Exit::Program(0)) => return Ok(()),

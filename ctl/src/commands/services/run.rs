@@ -169,6 +169,7 @@ async fn declared(
         return Ok(None);
     }
     draft.choose([name.clone()], false);
+    draft.asked_build = args.rebuilds.then(Default::default);
     guards::check_protections(&draft)?;
     if let Some(needs) = needs.filter(|needs| !args.no_deps && !needs.after.is_empty()) {
         others.scope.keeps_images = true;

@@ -1,7 +1,8 @@
 //! `develop.watch`: what `disco up --watch` does after an edit.
 
-use super::{Service, full_name};
+use super::{Service, full_name, mounts_of};
 use crate::compose::{load::plain_path, yaml::Node};
+use disco_script::BuildSpec;
 use std::path::{Path, PathBuf};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,8 +17,16 @@ pub struct WatchRule {
     pub restarts: bool,
     /// Runs in the container afterwards, unless it is empty.
     pub command: Vec<String>,
-    ignored: Vec<String>,
-    included: Vec<String>,
+    /// Whether all files are copied when the watch begins.
+    pub syncs_at_first: bool,
+    /// Patterns as in `.dockerignore`, from `path` on.
+    pub ignored: Vec<String>,
+    /// Empty: all.
+    pub included: Vec<String>,
+    /// The context and the Dockerfile of the service. Their `.dockerignore` holds for the rule too.
+    pub build: Option<(PathBuf, String)>,
+    /// Whether the service mounts `path` at `target`.
+    pub is_mounted: bool,
 }
 
 impl WatchRule {
@@ -25,33 +34,6 @@ impl WatchRule {
     pub fn of_upload(path: PathBuf) -> WatchRule {
         WatchRule { path, rebuilds: true, ..WatchRule::default() }
     }
-
-    /// `inside`: the way from `path` to a file or folder.
-    pub fn ignores(&self, inside: &Path) -> bool {
-        inside != Path::new("") && self.ignored.iter().any(|pattern| is_match(pattern, inside))
-    }
-
-    pub fn covers(&self, inside: &Path) -> bool {
-        !self.ignores(inside)
-            && (self.included.is_empty()
-                || self.included.iter().any(|pattern| is_match(pattern, inside)))
-    }
-}
-
-/// A pattern is a path, or a name with at most one `*`.
-fn is_match(pattern: &str, inside: &Path) -> bool {
-    let pattern = pattern
-        .trim_start_matches("./")
-        .trim_start_matches("**/")
-        .trim_end_matches("/**")
-        .trim_end_matches('/');
-    let is_name = |name: &str| {
-        pattern
-            .split_once('*')
-            .map_or(name == pattern, |(start, end)| name.starts_with(start) && name.ends_with(end))
-    };
-    inside.starts_with(pattern)
-        || inside.iter().chain([inside.as_os_str()]).any(|name| is_name(&name.to_string_lossy()))
 }
 
 /// Only `--watch` needs the rules, so a faulty one is a warning.
@@ -84,14 +66,29 @@ fn rule(service: &Service, node: &Node) -> Result<WatchRule, String> {
     }
     let command =
         node.field("exec").and_then(|exec| exec.field("command")).map(Node::words).transpose()?;
+    let path = plain_path(&node.place.file.folder.join(text("path")?));
+    let target = action.starts_with("sync").then(|| text("target")).transpose()?;
+    let absolute = |path: &str| plain_path(&service.shared.project.join(path));
+    let build = service.options.get("build").and_then(|build| BuildSpec::read(build).ok());
+    let build = build.filter(|(_, it)| !BuildSpec::is_address(&it.context)).map(|(_, it)| {
+        (absolute(&it.context), it.dockerfile.unwrap_or_else(|| "Dockerfile".into()))
+    });
+    let is_mounted = mounts_of(&service.options).any(|(source, at)| {
+        let below = path.strip_prefix(absolute(source)).map(|below| Path::new(at).join(below));
+        source.starts_with('.') && below.is_ok_and(|at| Some(at) == target.as_ref().map(Into::into))
+    });
+    let at_first = node.field("initial_sync").or_else(|| node.field("x-initialSync"));
     Ok(WatchRule {
         service: full_name(service.shared.stack, service.name),
-        path: plain_path(&node.place.file.folder.join(text("path")?)),
-        target: action.starts_with("sync").then(|| text("target")).transpose()?,
         rebuilds: action == "rebuild",
         restarts: action.ends_with("restart"),
         command: command.into_iter().flat_map(|(words, _)| words).map(|word| word.text).collect(),
+        syncs_at_first: at_first.map_or(Ok(false), Node::boolean)? && target.is_some(),
         ignored: texts("ignore")?,
         included: texts("include")?,
+        build,
+        is_mounted,
+        target,
+        path,
     })
 }

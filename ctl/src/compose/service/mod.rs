@@ -48,6 +48,7 @@ use std::{
 pub use check::order as check_order;
 pub use develop::WatchRule;
 pub use image::ServiceImage;
+pub use mounts::{NamelessVolume, mounts_of};
 
 /// How Disco treats a field of a Compose service.
 enum Effect {
@@ -203,6 +204,7 @@ pub struct Service<'a> {
     /// One of its networks that is `external` or has a `name`.
     named_network: Option<String>,
     pub watched: Vec<WatchRule>,
+    pub nameless_volumes: Vec<NamelessVolume>,
     pub at_port_of_image: bool,
     pub image: ServiceImage,
 }
@@ -291,6 +293,7 @@ impl<'a> Service<'a> {
             volume_options: Vec::new(),
             named_network: None,
             watched: Vec::new(),
+            nameless_volumes: Vec::new(),
             at_port_of_image: false,
         })
     }

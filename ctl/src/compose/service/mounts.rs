@@ -33,6 +33,24 @@ struct Mount {
     binds: Vec<BindOption>,
 }
 
+/// An entry of `volumes` with only a path in the container. The names are those in the project.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NamelessVolume {
+    pub service: String,
+    pub name: String,
+    /// Where it gets the image's files from. `None`: it has `nocopy`.
+    pub filled_from: Option<String>,
+}
+
+/// The source and the target of each volume and folder in a declaration.
+pub fn mounts_of(options: &Options<String, Json>) -> impl Iterator<Item = (&str, &str)> {
+    let mounts = options.get("volumes").and_then(Json::as_array).into_iter().flatten();
+    mounts.filter_map(|mount| {
+        let mut parts = mount.as_str()?.split(':');
+        parts.next().zip(parts.next())
+    })
+}
+
 enum Named {
     /// Its name in the declaration, and whether another project may have it.
     Volume(String, bool),
@@ -100,7 +118,14 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             }
             path if is_path => service.path(path, &item.place)?,
             "" => {
-                fitting(full_name(service.shared.stack, service.name) + &plain_name(&mount.target))
+                let owner = full_name(service.shared.stack, service.name);
+                let name = fitting(format!("{owner}{}", plain_name(&mount.target)));
+                service.nameless_volumes.push(NamelessVolume {
+                    service: owner,
+                    name: name.clone(),
+                    filled_from: (!mount.no_copy).then(|| mount.target.clone()),
+                });
+                name
             }
             name => match volume(service, name, &item.place)? {
                 Named::Folder(path) => {

@@ -3,7 +3,7 @@
 
 use super::Modules;
 use crate::compose::{
-    ServiceImage,
+    ServiceImage, mounts_of,
     script::OPTIONS_OF_KIND_10,
     stored::{Findings, Manifest},
 };
@@ -29,6 +29,17 @@ pub struct Draft {
     pub taken_over: BTreeSet<String>,
     /// The paths of `--send-files`.
     pub sent_paths: Vec<String>,
+    /// `Some`: a person asks for the builds, so they go to the builder even if no file has changed.
+    pub asked_build: Option<BuildFlags>,
+    /// The services that get new nameless volumes.
+    pub renewed: BTreeSet<String>,
+}
+
+/// They belong to one call. As options, they would give the image another name.
+#[derive(Clone, Copy, Default)]
+pub struct BuildFlags {
+    pub pull: bool,
+    pub no_cache: bool,
 }
 
 impl Draft {
@@ -77,6 +88,21 @@ impl Draft {
     pub fn is_built(&self, service: &str) -> bool {
         self.modules.needs.get(service).is_some_and(|needs| needs.builds)
             && !self.scope.published.contains_key(service)
+    }
+
+    /// The paths of the project folder that each service with this built image mounts.
+    pub fn mounted_beside(&self, image: &str) -> BTreeSet<&str> {
+        let users = self
+            .concerned_images()
+            .filter(|one| self.modules.name_of_build(one).is_some_and(|name| name == image));
+        let mounted = |user: &ServiceImage| {
+            let services = self.modules.stacks.iter().flat_map(|stack| &stack.services);
+            let own = services.filter(|(name, _)| *name == user.service);
+            let mounts = own.flat_map(|(_, options)| mounts_of(options));
+            let sources = mounts.map(|(source, _)| source);
+            BTreeSet::from_iter(sources.filter(|source| source.starts_with('.')))
+        };
+        users.map(mounted).reduce(|one, other| &one & &other).unwrap_or_default()
     }
 
     /// See `Stack::unprotected`.

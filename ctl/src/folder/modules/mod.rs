@@ -16,7 +16,7 @@ mod stacks;
 pub mod staging;
 mod syntax;
 
-pub use draft::Draft;
+pub use draft::{BuildFlags, Draft};
 pub use project::project;
 pub(super) use stacks::script_for;
 pub use stacks::{folder_name, is_imported, stack, stack_name_in, stacks_of};

@@ -179,7 +179,7 @@ impl Settled {
     }
 
     pub async fn send(self, session: &mut ClusterSession) -> Result<Sent, Failure> {
-        let Settled { mut planner, plan } = self;
+        let Settled { mut planner, mut plan } = self;
         let files = std::mem::take(&mut planner.files);
         files.send(&mut session.client, session.out, &planner.project).await?;
         if plan.stores_nothing(&planner.intent) {
@@ -188,6 +188,7 @@ impl Settled {
         }
         planner.check_current(session).await?;
         files.note_in_folder(&session.context)?;
+        planner.renew_volumes(session, &mut plan).await?;
         let Planner { project, draft, intent, before, .. } = &planner;
         let ClusterSession { client, context, out } = session;
         let follows_attempt =

@@ -4,7 +4,10 @@ use super::prepare;
 use crate::{
     args::{GlobalFlags, table::BuildArgs},
     commands::{projects::apply::Planner, session::ClusterSession},
-    folder::{context::Context, modules, modules::Modules},
+    folder::{
+        context::Context,
+        modules::{self, BuildFlags, Modules},
+    },
     review::{Caller, Command, Intent},
     terminal::{
         message::{Exit, Failure},
@@ -12,7 +15,6 @@ use crate::{
     },
 };
 use proto::Spawner;
-use serde_json::json;
 
 pub async fn run(
     global: &GlobalFlags,
@@ -46,20 +48,13 @@ pub async fn run(
         arguments.extend(built.iter().map(|service| (service.clone(), args.arguments.clone())));
     }
     context.write_build_arguments(&modules::project(&context)?, &arguments)?;
-    let flags = [("no_cache", args.no_cache), ("pull", args.pull)]
-        .into_iter()
-        .filter(|(_, is_set)| *is_set);
-    global
-        .compose
-        .adjustments
-        .overrides
-        .extend(flags.map(|(flag, _)| ("*".to_owned(), json!({ "build": { flag: true } }))));
 
     let mut session = ClusterSession::open(&global, out, spawner)?;
     let mut draft = session.draft().await?;
     if !names.is_empty() {
         draft.choose(names, false);
     }
+    draft.asked_build = Some(BuildFlags { pull: args.pull, no_cache: args.no_cache });
     draft.scope.keeps_images = true;
     draft.scope.published.clear();
     let intent = Intent::new(Command::Build, Caller::detect(args.yes));

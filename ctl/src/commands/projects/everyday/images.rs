@@ -30,6 +30,7 @@ pub fn follow_flags(
 ) {
     if args.rebuilds {
         draft.scope.published.clear();
+        draft.asked_build = Some(Default::default());
     }
     if args.no_build {
         let has_build = |name: String| {

@@ -170,6 +170,8 @@ async fn start(
     let ended: Vec<String> = ended.map(|service| service.name.clone()).collect();
     let mut chosen = selection::names(&before);
     chosen.retain(|name| draft.concerns(&project.short_name(name)));
+    let mut recreated = chosen.clone();
+    recreated.retain(|name| args.recreates || draft.renewed.contains(&*project.short_name(name)));
     intent.skips_reload = ended.is_empty();
 
     let session = &mut session;
@@ -177,7 +179,7 @@ async fn start(
     let mut sent = settled.without(session, &ended).await?.send(session).await?;
     let index = sent.index.unwrap_or_default();
     // Before the wait, because a service may fail for the files in its container.
-    if args.recreates {
+    if !recreated.is_empty() {
         let status = wait
             .deadline
             .limit(rollout::until_loaded(&mut session.client, &project, index))
@@ -185,7 +187,7 @@ async fn start(
         let due = status
             .services
             .iter()
-            .filter(|it| chosen.contains(&it.name) && has_same_tasks(it, &before));
+            .filter(|it| recreated.contains(&it.name) && has_same_tasks(it, &before));
         let due: Vec<String> = due.map(|service| service.name.clone()).collect();
         selection::change(session, &due, Change::ServicesRecreate).await?;
     }
@@ -247,6 +249,17 @@ async fn draft(
             names = planner.dependencies(session, names).await?;
         }
         draft.choose(names, !args.no_deps);
+    }
+    if args.renews_volumes {
+        // As in Compose, the services that the named ones need stay as they are.
+        draft.renewed = if is_whole {
+            draft.modules.needs.keys().cloned().collect()
+        } else {
+            args.services
+                .iter()
+                .map(|name| draft.modules.service(name))
+                .collect::<Result<_, _>>()?
+        };
     }
     images::follow_flags(&mut draft, args, &project, before, session.out);
     images::warn_of_newer_ones_in_docker(&draft, before, session.out).await;

@@ -1,6 +1,8 @@
 //! Gathers a plan: asks the leader, the nodes and the provider, and sends the images without which
 //! the plan is not complete.
 
+mod nameless_volumes;
+
 use crate::{
     cluster::{
         docker_logins,
@@ -9,7 +11,7 @@ use crate::{
         neighbours, taken_over, version,
     },
     commands::{projects::selection, session::ClusterSession},
-    folder::modules::Draft,
+    folder::{context::Context, modules::Draft},
     provider,
     render::plan::opened_ports,
     review::{Command, Consent, Guard, Intent, Line, Plan, guards},
@@ -33,6 +35,8 @@ pub struct Planner {
     pub files: LocalFiles,
     /// The status from before the change.
     pub(super) before: v1::Status,
+    /// The volumes that the last plan renews.
+    renewed: Vec<nameless_volumes::Found>,
 }
 
 impl Planner {
@@ -55,7 +59,8 @@ impl Planner {
         }
         let consent = Consent::new(intent.caller, session.out);
         let draft = Draft { sent_paths: local_files::sent_paths(&session.context), ..draft };
-        Ok(Planner { project, draft, intent, consent, files: LocalFiles::default(), before })
+        let files = LocalFiles::default();
+        Ok(Planner { project, draft, intent, consent, files, before, renewed: Vec::new() })
     }
 
     /// All that the guards need.
@@ -69,8 +74,36 @@ impl Planner {
             self.draft.scope.removed.extend(orphans);
             plan = self.request(session).await?;
         }
+        if is_up {
+            let is_own = is_own_machine(&session.context);
+            self.renewed = nameless_volumes::add_to_plan(
+                &self.project,
+                &self.draft,
+                &self.before,
+                &mut plan,
+                is_own,
+            );
+        }
         self.inspect(session, &mut plan).await;
         Ok(plan)
+    }
+
+    /// The last step before the version is sent. The plan gets the base that results.
+    pub(super) async fn renew_volumes(
+        &mut self,
+        session: &mut ClusterSession,
+        plan: &mut Plan,
+    ) -> Result<(), Failure> {
+        if self.renewed.is_empty() {
+            return Ok(());
+        }
+        let stopped = nameless_volumes::move_to_trash(session, &self.before, &self.renewed).await?;
+        for service in &mut self.before.services {
+            service.stopped |= stopped.contains(&service.name);
+        }
+        self.intent.skips_reload = false;
+        plan.reply.base = self.request(session).await?.reply.base;
+        self.check_current(session).await
     }
 
     /// The leader's plan, with the files and images of this folder.
@@ -87,7 +120,11 @@ impl Planner {
         }
         let policy = if intent.skips_builds {
             BuildPolicy::Never
-        } else if self.consent.allows_build() || Guard::NodeBuild.level(intent.command).is_none() {
+        } else if self.consent.allows_build()
+            || Guard::NodeBuild.level(intent.command).is_none()
+            // `apply` has a question anyway, which then covers the build.
+            || is_own_machine(context) && intent.command != Command::Apply
+        {
             BuildPolicy::Anywhere
         } else {
             BuildPolicy::AskForNodes
@@ -231,4 +268,9 @@ impl Planner {
         }
         Ok(plan)
     }
+}
+
+/// Whether the nodes run on the person's own machine. A socket may be that of a server.
+fn is_own_machine(context: &Context) -> bool {
+    context.socket.is_none() && context.remote_cluster().is_none()
 }

@@ -1,0 +1,149 @@
+//! Nameless volumes: an entry of `volumes` with only a path, or a `VOLUME` of an image. `up` keeps
+//! them, and `up -V` renews them.
+
+use crate::{
+    commands::{projects::selection, session::ClusterSession},
+    compose::mounts_of,
+    folder::modules::Draft,
+    review::{Line, Plan},
+    terminal::message::Failure,
+};
+use disco_model::{
+    base::limits::NAME_BYTES_MAX,
+    projects::{plan_line::PlannedChange, project::ProjectName},
+};
+use proto::{
+    v1::{self, project_write::Change, write_request::Op},
+    wire::to_proto::planned,
+};
+
+/// A nameless volume that exists. The names are those in the project.
+pub struct Found {
+    service: String,
+    volume: String,
+}
+
+/// Adds a line for each volume that the draft renews, and returns these. Warns of the others if
+/// they hide the files of a new image.
+pub fn add_to_plan(
+    project: &ProjectName,
+    draft: &Draft,
+    status: &v1::Status,
+    plan: &mut Plan,
+    is_own_machine: bool,
+) -> Vec<Found> {
+    let mut renewed = Vec::new();
+    for record in status.volumes.iter().filter(|it| project.owns(&it.name)) {
+        let volume = project.short_name(&record.name).into_owned();
+        let users = record.used_by.iter().map(|user| project.short_name(user).into_owned());
+        let Some((service, hidden)) = owner_of(draft, &volume, users) else { continue };
+        let gets_image = |change: &PlannedChange| {
+            matches!(change, PlannedChange::ServiceChanged { service: changed, options, .. }
+                if *changed == service && options.iter().any(|option| option == "image"))
+        };
+        if draft.renewed.contains(&service) {
+            plan.lines.push(line(&service, &volume, is_own_machine));
+            renewed.push(Found { service, volume });
+        } else if let Some(hidden) = hidden
+            && plan.changes().any(gets_image)
+        {
+            plan.reply.warnings.push(format!(
+                "{service} keeps its nameless volume {volume}, which hides {hidden} of the new \
+                 image; `disco up -V {service}` moves it to the trash, and fills a new one"
+            ));
+        }
+    }
+    renewed
+}
+
+/// The service whose nameless volume this is, and what the volume hides of its image, if that is
+/// likely to matter. The `VOLUME` of a pulled image is usually a database's.
+fn owner_of(
+    draft: &Draft,
+    volume: &str,
+    mut users: impl Iterator<Item = String>,
+) -> Option<(String, Option<String>)> {
+    let modules = &draft.modules;
+    // `data: { name: shop-web-data }` may give a volume the name that `/data` of `web` gets.
+    let services = modules.stacks.iter().flat_map(|stack| &stack.services);
+    let mounts = services.flat_map(|(_, options)| mounts_of(options));
+    let mounted = mounts.filter(|(source, _)| *source == volume).count();
+    if mounted > 1 || modules.private_volumes.iter().any(|name| name == volume) {
+        return None;
+    }
+    let mut declared = modules.stacks.iter().flat_map(|stack| &stack.nameless_volumes);
+    if let Some(nameless) = declared.find(|it| it.name == volume) {
+        return Some((nameless.service.clone(), nameless.filled_from.clone()));
+    }
+    // See `image_volumes::volume_name`, which ends a long name with a digest.
+    let service = users.find(|user| {
+        let start = format!("{user}--");
+        mounted == 0 && volume.starts_with(&start[..start.len().min(NAME_BYTES_MAX - 9)])
+    })?;
+    let hidden = draft.is_built(&service).then(|| "a `VOLUME`".to_owned());
+    Some((service, hidden))
+}
+
+fn line(service: &str, volume: &str, is_own_machine: bool) -> Line {
+    let left = PlannedChange::VolumeLeft {
+        volume: volume.into(),
+        service: service.into(),
+        new: volume.into(),
+        is_rename: Some(false),
+    };
+    let detail = format!("goes to the TRASH for 7 days, and {service} begins on a new one");
+    let shown = v1::PlannedChange { detail, ..planned(&left) };
+    if !is_own_machine {
+        return Line { shown, change: Some(left) };
+    }
+    // There the flag is consent enough, so the line weighs as much as any new container.
+    let restart = PlannedChange::ServiceChanged {
+        service: service.into(),
+        options: Vec::new(),
+        changes: Vec::new(),
+        notes: Vec::new(),
+        lost: None,
+    };
+    Line { shown, change: Some(restart) }
+}
+
+/// Moves the volumes to the trash, and returns the full names of their services. These are stopped
+/// until the next version starts them: the old image would fill the new volumes otherwise.
+pub async fn move_to_trash(
+    session: &mut ClusterSession,
+    status: &v1::Status,
+    renewed: &[Found],
+) -> Result<Vec<String>, Failure> {
+    let project = session.project()?;
+    let mut services = selection::names(status);
+    services.retain(|name| renewed.iter().any(|it| project.full_name(&it.service) == *name));
+    let mut writes = selection::writes(&services, Change::ServicesStop);
+    writes.extend(renewed.iter().map(|it| {
+        Op::VolumeRemove(v1::VolumeRemove { name: project.full_name(&it.volume), used: true })
+    }));
+    let written = session.client.write_all(writes).await;
+    written.map_err(|error| error.failure("cannot renew the nameless volumes"))?;
+    for record in &status.volumes {
+        if renewed.iter().any(|it| project.full_name(&it.volume) == record.name) {
+            session.out.say(format!(
+                "removed volume {}; for 7 days, `disco volume restore {}` brings it back",
+                record.name,
+                crate::render::volumes::numbered(record)
+            ));
+        }
+    }
+    Ok(services)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::review::{Caller, Command, Guard, Intent};
+
+    #[test]
+    fn only_a_server_asks_before_a_volume_is_renewed() {
+        let intent = Intent::new(Command::Up, Caller::Script);
+        let guard = |is_own| line("web", "web-modules", is_own).guard(&intent, !is_own);
+        assert_eq!([guard(true), guard(false)], [Guard::Update, Guard::DataAtRisk]);
+    }
+}

@@ -1,0 +1,313 @@
+//! What one walk through a build's folder has found. Listings are kept in `.disco`, so that a later
+//! command reads only the files that have changed, and sends only those to a node.
+
+use super::{Sources, named, pack, secrets::is_private, walk};
+use crate::folder::files::replace_file;
+use disco_model::base::codec;
+use disco_os::digest::{Digest, Hasher, digest_of};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    ffi::{OsStr, OsString},
+    fs,
+    io::{self, Write},
+    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+/// A larger file counts by its size and its ctime, so that a plan stays fast. Its mtime would not do:
+/// reproducible builds give each file the same.
+const READ_BYTES_MAX: u64 = 1024 * 1024;
+/// A file that is younger than a tick of its file system's clock could change again and keep its
+/// times. These bound that tick, with and without fractions of a second.
+const FINE_TICK: Duration = Duration::from_millis(50);
+const COARSE_TICK: Duration = Duration::from_secs(2);
+/// Begins a stored listing, and changes with its form.
+const FORM: &[u8] = b"listing 1\0";
+/// The bits of a mode with the type, and two of the types.
+const TYPE: u32 = 0o170_000;
+const FOLDER: u32 = 0o040_000;
+const FILE: u32 = 0o100_000;
+
+pub struct Listing {
+    folder: PathBuf,
+    /// In the order of the walk.
+    entries: Vec<Entry>,
+    /// The folders with keys that the list does not leave out.
+    pub(super) keys: Vec<PathBuf>,
+}
+
+#[derive(Clone)]
+struct Entry {
+    /// Inside the folder.
+    path: OsString,
+    mode: u32,
+    /// It differs after each change. 0: the file is too young for that.
+    stamp: u64,
+    /// What stands for the content. `None`: it cannot be read.
+    content: Option<String>,
+    is_private: bool,
+}
+
+/// How a listing differs from an earlier one.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Difference {
+    /// These must go first, each with all in it.
+    pub deleted: Vec<PathBuf>,
+    pub changed: Vec<PathBuf>,
+}
+
+/// Walks through each folder once.
+#[derive(Default)]
+pub struct Listings {
+    /// Where they are stored. `None`: nowhere.
+    store: Option<PathBuf>,
+    walked: Mutex<BTreeMap<PathBuf, Arc<Listing>>>,
+}
+
+impl Listings {
+    /// `disco`: the folder `.disco`, which need not exist.
+    pub fn stored_in(disco: &Path) -> Listings {
+        Listings { store: disco.is_dir().then(|| disco.join("sources")), ..Listings::default() }
+    }
+
+    pub fn are_stored(&self) -> bool {
+        self.store.is_some()
+    }
+
+    /// # Errors
+    /// The folder or its list cannot be read.
+    pub fn of(&self, sources: &Sources) -> io::Result<Arc<Listing>> {
+        let mut walked = self.walked.lock().expect("no walk has panicked");
+        let key = sources.key();
+        if let Some(listing) = walked.get(key) {
+            return Ok(listing.clone());
+        }
+        let stored = self.load(key);
+        let earlier = stored.as_ref().map_or(&[][..], |(_, listing)| &listing.entries);
+        let (listing, has_news) = Listing::take(sources, earlier, SystemTime::now())?;
+        if has_news {
+            self.save(key, "", &listing);
+        }
+        Ok(walked.entry(key.into()).or_insert(Arc::new(listing)).clone())
+    }
+
+    pub(super) fn forget(&self) {
+        self.walked.lock().expect("no walk has panicked").clear();
+    }
+
+    /// What `save` has stored under this key, with its label.
+    pub fn load(&self, key: &Path) -> Option<(String, Listing)> {
+        let bytes = fs::read(self.file(key)?).ok()?;
+        let mut fields = bytes.strip_prefix(FORM)?.split(|byte| *byte == 0);
+        let label = str::from_utf8(fields.next()?).ok()?.to_owned();
+        let mut entries = Vec::new();
+        loop {
+            let path = fields.next()?;
+            if path.is_empty() {
+                break;
+            }
+            let mut words = str::from_utf8(fields.next()?).ok()?.splitn(4, ' ');
+            entries.push(Entry {
+                path: OsStr::from_bytes(path).into(),
+                mode: words.next()?.parse().ok()?,
+                stamp: words.next()?.parse().ok()?,
+                is_private: words.next()?.parse().ok()?,
+                content: words.next().map(str::to_owned),
+            });
+        }
+        Some((label, Listing { folder: PathBuf::new(), entries, keys: Vec::new() }))
+    }
+
+    /// A failure costs only time.
+    pub fn save(&self, key: &Path, label: &str, listing: &Listing) {
+        let (Some(store), Some(file)) = (&self.store, self.file(key)) else { return };
+        let mut bytes = [FORM, label.as_bytes(), b"\0"].concat();
+        for Entry { path, mode, stamp, content, is_private } in &listing.entries {
+            bytes.extend_from_slice(path.as_bytes());
+            let _ = match content {
+                Some(content) => write!(bytes, "\0{mode} {stamp} {is_private} {content}\0"),
+                None => write!(bytes, "\0{mode} {stamp} {is_private}\0"),
+            };
+        }
+        let _ = fs::create_dir(store);
+        let _ = replace_file(&file, &bytes, 0o600);
+    }
+
+    fn file(&self, key: &Path) -> Option<PathBuf> {
+        Some(self.store.as_ref()?.join(&digest_of(key.as_os_str().as_bytes()).hex()[..32]))
+    }
+}
+
+impl Listing {
+    /// Also returns whether it knows more than `earlier`.
+    fn take(sources: &Sources, earlier: &[Entry], now: SystemTime) -> io::Result<(Listing, bool)> {
+        let folder = sources.folder.clone();
+        let earlier = by_path(earlier);
+        let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let mut entries = Vec::new();
+        let mut has_news = false;
+        let keys = walk(&folder, &[sources.ignored()?], &mut |path, about| {
+            let inside = path.strip_prefix(&folder).unwrap_or(path).as_os_str();
+            let is_settled = is_settled(about, now);
+            let stamp = if is_settled { stamp_of(about) } else { 0 };
+            entries.push(match earlier.get(inside) {
+                Some(known) if is_settled && known.stamp == stamp && known.content.is_some() => {
+                    Entry::clone(known)
+                }
+                _ => {
+                    has_news |= is_settled;
+                    Entry {
+                        path: inside.into(),
+                        mode: about.mode(),
+                        stamp,
+                        content: content_of(path, about).ok(),
+                        is_private: about.is_file() && is_private(path, about),
+                    }
+                }
+            });
+            Ok(())
+        });
+        let keys = keys.map_err(|error| named(&folder, &error))?;
+        Ok((Listing { folder, entries, keys }, has_news))
+    }
+
+    /// Adds the names, permissions and contents of the files to `hasher`, except for those at or
+    /// below the absolute paths `left_out`.
+    ///
+    /// # Errors
+    /// A file cannot be read.
+    pub fn hash(&self, hasher: &mut Hasher, left_out: &[PathBuf]) -> io::Result<()> {
+        if left_out.iter().any(|path| self.folder.starts_with(path)) {
+            return Ok(());
+        }
+        let left_out =
+            Vec::from_iter(left_out.iter().filter_map(|path| path.strip_prefix(&self.folder).ok()));
+        for Entry { path, mode, content, .. } in &self.entries {
+            if left_out.iter().any(|top| Path::new(path).starts_with(top)) {
+                continue;
+            }
+            let unreadable = || io::Error::other(format!("cannot read {}", path.display()));
+            let content = content.as_ref().ok_or_else(unreadable)?;
+            hasher.update(path.as_bytes());
+            hasher.update(format!("\0{mode:o} {content}\0").as_bytes());
+        }
+        Ok(())
+    }
+
+    /// The paths of the files with secrets.
+    pub fn private_files(&self) -> impl Iterator<Item = String> {
+        let private = self.entries.iter().filter(|entry| entry.is_private);
+        private.map(|entry| entry.path.display().to_string())
+    }
+
+    /// `earlier`: `None` for an empty folder.
+    pub fn since(&self, earlier: Option<&Listing>) -> Difference {
+        let earlier = earlier.map_or(&[][..], |listing| &listing.entries);
+        let (old, new) = (by_path(earlier), by_path(&self.entries));
+        let is_same = |one: &Entry, other: &Entry| one.stamp != 0 && one.stamp == other.stamp;
+        let mut deleted = BTreeSet::<PathBuf>::new();
+        let goes = |deleted: &BTreeSet<PathBuf>, entry: &Entry| {
+            !deleted.is_empty() && Path::new(&entry.path).ancestors().any(|it| deleted.contains(it))
+        };
+        for entry in earlier {
+            // `tar` replaces only a file by a file, and a folder by a folder.
+            let kind = entry.mode & TYPE;
+            let stays = new.get(&*entry.path).is_some_and(|now| {
+                is_same(entry, now) || [FOLDER, FILE].contains(&kind) && now.mode & TYPE == kind
+            });
+            if !stays && !goes(&deleted, entry) {
+                deleted.insert(entry.path.clone().into());
+            }
+        }
+        // A folder that is now ignored may have an exception in it.
+        let changed = self.entries.iter().filter(|entry| {
+            goes(&deleted, entry) || old.get(&*entry.path).is_none_or(|it| !is_same(it, entry))
+        });
+        let changed = changed.map(|entry| entry.path.clone().into()).collect();
+        Difference { deleted: Vec::from_iter(deleted), changed }
+    }
+
+    /// Adds these of its paths to an archive, below the folder `top`.
+    ///
+    /// # Errors
+    /// A file cannot be read, or the archive cannot be written.
+    pub fn pack(&self, paths: &[PathBuf], top: &Path, to: &mut impl Write) -> io::Result<()> {
+        // The folder itself may be named by a link.
+        pack(&self.folder.join("."), top, to)?;
+        paths.iter().try_for_each(|path| pack(&self.folder.join(path), &top.join(path), to))
+    }
+}
+
+fn by_path(entries: &[Entry]) -> HashMap<&OsStr, &Entry> {
+    entries.iter().map(|entry| (&*entry.path, entry)).collect()
+}
+
+/// `now`: since 1970.
+fn is_settled(about: &fs::Metadata, now: Duration) -> bool {
+    let fraction = Duration::from_nanos(about.ctime_nsec().cast_unsigned());
+    let tick = if fraction.is_zero() { COARSE_TICK } else { FINE_TICK };
+    now.saturating_sub(fraction + tick) > Duration::from_secs(about.ctime().cast_unsigned())
+}
+
+fn stamp_of(about: &fs::Metadata) -> u64 {
+    let times = [about.mtime(), about.mtime_nsec(), about.ctime(), about.ctime_nsec()];
+    codec::fingerprint_of(&(about.ino(), about.len(), about.mode(), times))
+}
+
+fn content_of(path: &Path, about: &fs::Metadata) -> io::Result<String> {
+    Ok(match about.file_type() {
+        kind if kind.is_symlink() => fs::read_link(path)?.display().to_string(),
+        kind if !kind.is_file() => String::new(),
+        _ if about.len() > READ_BYTES_MAX => {
+            format!("{} {}.{}", about.len(), about.ctime(), about.ctime_nsec())
+        }
+        _ => Digest::of_file(path)?.as_str().to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::process::Command;
+
+    #[test]
+    fn only_what_differs_from_a_stored_listing_is_sent() {
+        let top = tempfile::tempdir().unwrap();
+        let folder = top.path().join("app");
+        let sh = |script: &str| {
+            let mut command = Command::new("sh");
+            command.args(["-ec", script]).current_dir(top.path());
+            assert!(command.status().unwrap().success(), "{script}");
+        };
+        let sources = Sources::new(&folder, "Dockerfile");
+        let take = |now| Listing::take(&sources, &[], now).unwrap().0;
+        let later = SystemTime::now() + Duration::from_secs(3600);
+        sh(
+            "mkdir -p app/gone/in app/kind; cd app; touch gone/in/a kind/a same edited .env 'a b'; ln -s same link",
+        );
+        let listings = Listings::stored_in(top.path());
+        listings.save(Path::new("key"), "label", &take(later));
+        let (label, stored) = listings.load(Path::new("key")).unwrap();
+        assert_eq!(label, "label");
+        assert_eq!(take(later).since(Some(&stored)), Difference::default());
+
+        sh(
+            "cd app; rm -r gone kind; touch kind; echo 1 >edited; ln -sf edited link; echo .env >.dockerignore",
+        );
+        let paths = |words: &str| Vec::from_iter(words.split(' ').map(PathBuf::from));
+        let deleted = paths(".env gone kind link");
+        let changed = paths(".dockerignore edited kind link");
+        assert_eq!(take(later).since(Some(&stored)), Difference { deleted, changed });
+
+        sh("cd app; mkdir half; touch half/a half/b");
+        let whole = take(later);
+        sh("cd app; printf 'half\\n!half/a' >>.dockerignore");
+        let (deleted, changed) = (paths("half"), paths(".dockerignore half/a"));
+        assert_eq!(take(later).since(Some(&whole)), Difference { deleted, changed });
+
+        let young = take(UNIX_EPOCH);
+        assert_eq!(young.since(Some(&young)).changed.len(), 7, "their times prove nothing");
+    }
+}

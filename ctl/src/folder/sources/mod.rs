@@ -1,0 +1,247 @@
+//! The files from which an image is built: those of a folder, without what its `.dockerignore`
+//! leaves out. Builds, their warnings and `watch` share this walker and its patterns.
+
+mod listing;
+mod patterns;
+mod secrets;
+
+pub use listing::{Difference, Listing, Listings};
+pub use patterns::{Patterns, fits};
+
+use super::{
+    guard::{self, OWN, outside},
+    tar::{Header, Kind, padding},
+};
+use std::{
+    collections::BTreeSet,
+    fs::{self, File, OpenOptions},
+    io::{self, ErrorKind, Read as _, Write},
+    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
+    path::{Path, PathBuf},
+};
+
+/// The header of a file in an archive has eleven octal digits for its size.
+const PACKED_BYTES_MAX: u64 = 1 << 33;
+
+pub struct Sources {
+    folder: PathBuf,
+    /// The files in which builders look for what to leave out. Each builder takes the first that it
+    /// knows and finds.
+    lists: [PathBuf; 3],
+}
+
+impl Sources {
+    pub fn new(folder: &Path, dockerfile: &str) -> Sources {
+        let lists = [&format!("{dockerfile}.dockerignore"), ".containerignore", ".dockerignore"]
+            .map(|name| folder.join(name));
+        Sources { folder: folder.to_owned(), lists }
+    }
+
+    /// The list that counts. Docker does not know `.containerignore`, so that one comes last.
+    pub fn ignore_file(&self) -> &Path {
+        let [own, other, usual] = &self.lists;
+        [own, usual, other].into_iter().find(|list| list.exists()).unwrap_or(usual)
+    }
+
+    /// Builds with the same key get the same files.
+    pub fn key(&self) -> &Path {
+        let [own, _, usual] = &self.lists;
+        if own.exists() { own } else { usual }
+    }
+
+    /// # Errors
+    /// The list cannot be read.
+    pub fn ignored(&self) -> io::Result<Patterns> {
+        Patterns::read(&self.folder, self.ignore_file())
+    }
+
+    /// Keeps the keys of clusters from the builder: `COPY . .` would put them into the image.
+    /// Returns the files to which it added a line.
+    ///
+    /// # Errors
+    /// A list cannot be read or written.
+    pub fn hide_keys(&self, listings: &Listings) -> io::Result<Vec<&Path>> {
+        let mut changed = Vec::new();
+        for list in self.lists.iter().filter(|list| list.exists() || **list == self.lists[2]) {
+            let keys = if list == self.ignore_file() {
+                listings.of(self)?.keys.clone()
+            } else {
+                walk(&self.folder, &[Patterns::read(&self.folder, list)?], &mut |_, _| Ok(()))?
+            };
+            let line = |path: &PathBuf| {
+                if path.ends_with(OWN) {
+                    format!("**/{OWN}")
+                } else {
+                    path.strip_prefix(&self.folder).unwrap_or(path).display().to_string()
+                }
+            };
+            let missing = BTreeSet::from_iter(keys.iter().map(line));
+            let Some(first) = missing.first() else { continue };
+            if list.is_symlink() || outside(&self.folder, list).is_ok_and(|real| real.is_some()) {
+                return Err(io::Error::other(format!(
+                    "{} must have the line {first}",
+                    list.display()
+                )));
+            }
+            let lines = format!(
+                "\n# The keys of a cluster belong in no image.\n{}\n",
+                Vec::from_iter(missing).join("\n")
+            );
+            OpenOptions::new().create(true).append(true).open(list)?.write_all(lines.as_bytes())?;
+            listings.forget();
+            changed.push(list.as_path());
+        }
+        Ok(changed)
+    }
+}
+
+type Visit<'a> = dyn FnMut(&Path, &fs::Metadata) -> io::Result<()> + 'a;
+
+/// Visits all in `folder` that none of the lists leaves out, sorted, and a folder before its content.
+/// It enters no link. Returns the folders with keys that the lists let through; it skips those.
+///
+/// # Errors
+/// A folder cannot be read, or `visit` fails.
+pub fn walk(folder: &Path, ignored: &[Patterns], visit: &mut Visit) -> io::Result<Vec<PathBuf>> {
+    let mut entries = match fs::read_dir(folder) {
+        // For example a database's folder. The builder says so if it needs what is in there.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(Vec::new()),
+        entries => entries?.collect::<io::Result<Vec<_>>>()?,
+    };
+    entries.sort_by_cached_key(fs::DirEntry::file_name);
+    let mut keys = Vec::new();
+    for entry in entries {
+        let path = entry.path();
+        let mut is_ignored = false;
+        let mut may_enter = true;
+        for (matches, has_exception) in ignored.iter().map(|list| list.decide(&path)) {
+            is_ignored |= matches;
+            may_enter &= !matches || has_exception;
+        }
+        if !may_enter {
+            continue;
+        }
+        let visited = entry.metadata().and_then(|about| {
+            if is_ignored && !about.is_dir() {
+                return Ok(());
+            }
+            if !about.is_file() && guard::has_keys(&path) {
+                keys.push(path.clone());
+                return Ok(());
+            }
+            if !is_ignored {
+                visit(&path, &about)?;
+            }
+            if about.is_dir() {
+                keys.extend(walk(&path, ignored, visit)?);
+            }
+            Ok(())
+        });
+        match visited {
+            // A running program has deleted it.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            visited => visited?,
+        }
+    }
+    Ok(keys)
+}
+
+/// Adds a file, a link, or a folder without its content to an archive, unless it has gone
+/// meanwhile. It belongs to root there, as with Docker.
+///
+/// # Errors
+/// It cannot be read, or the archive cannot be written.
+pub fn pack(path: &Path, name: &Path, to: &mut impl Write) -> io::Result<()> {
+    let mut add = || {
+        let about = fs::symlink_metadata(path)?;
+        let name = name.as_os_str().as_bytes();
+        let mode = about.mode() & 0o7777;
+        let modified = about.mtime().try_into().unwrap_or(0);
+        let header = Header { name, kind: Kind::Folder, mode, owner: (0, 0), modified };
+        match about.file_type() {
+            // `walk` would pass over a folder that it cannot read.
+            kind if kind.is_dir() => fs::read_dir(path).and_then(|_| header.write(to)),
+            kind if kind.is_symlink() => Header {
+                kind: Kind::Link { target: fs::read_link(path)?.as_os_str().as_bytes() },
+                ..header
+            }
+            .write(to),
+            kind if !kind.is_file() => Ok(()),
+            _ if about.len() >= PACKED_BYTES_MAX => {
+                Err(io::Error::other("a file must be smaller than 8 GiB"))
+            }
+            _ => {
+                let mut content = File::open(path)?.take(about.len());
+                Header { kind: Kind::File { bytes: about.len() }, ..header }.write(to)?;
+                if io::copy(&mut content, to)? < about.len() {
+                    return Err(io::Error::other("it changed while it was read"));
+                }
+                to.write_all(padding(about.len()))
+            }
+        }
+    };
+    match add() {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(named(path, &error)),
+        _ => Ok(()),
+    }
+}
+
+fn named(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use disco_os::digest::Hasher;
+
+    #[test]
+    fn only_what_the_builder_gets_counts_and_it_gets_no_keys() {
+        let folder = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| {
+            let path = folder.path().join(name);
+            fs::create_dir_all(path.parent().unwrap())
+                .and_then(|()| fs::write(path, text))
+                .unwrap();
+        };
+        let sources = Sources::new(folder.path(), "Dockerfile");
+        let hash = || {
+            let mut hasher = Hasher::default();
+            Listings::default().of(&sources).unwrap().hash(&mut hasher, &[]).unwrap();
+            hasher.finish()
+        };
+        let hide_keys = || sources.hide_keys(&Listings::default()).unwrap();
+        write(".dockerignore", "out\n!out/keep\n.disco\n!**/*.key");
+        for name in ["main", "out/keep", "out/junk", ".disco/admin.key"] {
+            write(name, "1");
+        }
+        assert_eq!(
+            hide_keys(),
+            [folder.path().join(".dockerignore")],
+            "the exception brings the key back"
+        );
+        assert!(hide_keys().is_empty());
+        for (name, text, counts) in [
+            ("main", "1", false),
+            ("out/junk", "2", false),
+            (".disco/a", "2", false),
+            ("out/keep", "2", true),
+        ] {
+            let before = hash();
+            write(name, text);
+            assert_eq!(hash() != before, counts, "{name}");
+        }
+
+        let with_large_file = |letter: &str| {
+            // Some file systems count time in steps of 10 ms.
+            std::thread::sleep(std::time::Duration::from_millis(20));
+            write("large", &letter.repeat(2 << 20));
+            File::open(folder.path().join("large"))
+                .unwrap()
+                .set_modified(std::time::UNIX_EPOCH)
+                .unwrap();
+            hash()
+        };
+        assert_ne!(with_large_file("a"), with_large_file("b"));
+    }
+}

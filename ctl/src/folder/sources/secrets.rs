@@ -1,0 +1,25 @@
+//! Recognises the files that hold secrets.
+
+use crate::folder::files::read_whole;
+use std::{fs::Metadata, path::Path};
+
+/// These words mark an env file without real values.
+const SAMPLES: [&str; 6] = ["example", "sample", "template", "dist", "defaults", "test"];
+const LOGIN_BYTES_MAX: u64 = 16 * 1024;
+
+/// Whether this is an env file, a copy of the key in `.disco`, or a line of `disco ca issue`.
+pub(super) fn is_private(path: &Path, metadata: &Metadata) -> bool {
+    if metadata.len() == 0 || path.iter().any(|name| name == "node_modules") {
+        return false;
+    }
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    if name.ends_with(".env") || name.starts_with(".env.") {
+        return !name.split(['.', '-', '_']).any(|word| SAMPLES.contains(&word));
+    }
+    if metadata.len() > LOGIN_BYTES_MAX {
+        return false;
+    }
+    let bytes = read_whole(path, LOGIN_BYTES_MAX).unwrap_or_default();
+    (name == "admin.key" || bytes.starts_with(b"{\"cluster\":"))
+        && String::from_utf8_lossy(&bytes).contains("PRIVATE KEY-----")
+}
