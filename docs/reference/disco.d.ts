@@ -3,12 +3,11 @@
 // Scripts are ECMAScript modules. The names below are globals; `import { Cluster } from "disco"` gives the same ones
 // (or `{ Cluster } from "@disco/cluster"`, `{ Provider } from "@disco/provider"`).
 // A script may import other files of its own folder by relative name.
+// The standard globals, like `console`, `URL` and `crypto`, have their types from your editor; docs/reference/scripting.md lists those
+// that exist. Nothing here collides with the types of browsers or of Node, so an app may be in the same folder.
 
 /** Waits `ms` milliseconds. Resolves with the number of seconds that passed. */
 declare function delay(ms: number): Promise<number>;
-/** Calls `body` after `ms` milliseconds, unless the hook has ended by then. clearTimeout() takes the returned number. */
-declare function setTimeout(body: (...args: any[]) => unknown, ms?: number, ...args: any[]): number;
-declare function clearTimeout(id: number): void;
 /**
  * Asks the user a yes/no question. Resolves with true if the answer is "yes" or "y", or if `disco` runs with `--yes`. Without a terminal it
  * resolves with false and prints a note. (client.js)
@@ -16,24 +15,32 @@ declare function clearTimeout(id: number): void;
 declare function ask(question: string): Promise<boolean>;
 /**
  * Sends an HTTP(S) request. Limits: a body of 1 MiB, 30 s (`timeout` changes this), and 8 requests at once; further requests wait. In
- * cluster.js, a header can be a secret, or a list like ["Bearer ", secret("token")]; such a request follows no redirect.
+ * cluster.js, the host can be a service of the project, like "http://web:8080/". The URL, the headers and the body can have secrets;
+ * such a request follows no redirect.
  */
-declare function fetch(url: string, options?: { method?: string; headers?: Record<string, string | Secret | (string | Secret)[]>; body?: string; timeout?: Duration }): Promise<{ status: number; ok: boolean; headers: AnswerHeaders; text(): Promise<string>; json(): Promise<any> }>;
-/** The names are in lower case; get() and has() take them in any case. */
-interface AnswerHeaders extends Iterable<[string, string]> { get(name: string): string | null; has(name: string): boolean }
+declare function fetch(url: string | URL | Request | Secret, options?: FetchOptions): Promise<Response>;
+interface FetchOptions extends Omit<RequestInit, "headers" | "body"> {
+  headers?: RequestInit["headers"] | Record<string, string | Secret | (string | Secret)[]>;
+  body?: RequestInit["body"] | Secret;
+  timeout?: Duration;
+}
 /**
  * Runs a program without a shell. Limits: 1 MiB of output, 60 s (`timeout` changes this), and 16 programs at once (on a node:
  * `external_commands_max`); further programs wait. Modules of a deploy certificate need the permission `run` (docs/concepts/access.md).
  */
-declare function run(program: string, args?: string[], options?: { stdin?: string; timeout?: Duration; cwd?: string }): Promise<{ status: number | null; signal: number | null; stdout: string; stderr: string }>;
+declare function run(program: string, args?: string[], options?: ExecOptions & { cwd?: string }): Promise<ProgramResult>;
+interface ExecOptions { stdin?: string; timeout?: Duration }
+interface ProgramResult { status: number | null; signal: number | null; stdout: string; stderr: string }
 /**
- * Calls `body` at this interval (at least 100 ms) while this node leads, until stop(). Call every() only while cluster.js loads, in init()
+ * Calls `body` at this interval (at least 100 ms), or at the times of a schedule like "0 3 * * *", until stop().
+ * Call every() only while cluster.js loads, in init()
  * or in configure(). The reason is that the script's process may end between two calls. The cluster keeps the timer, and the next process
  * must register `body` again while it starts. (cluster.js)
  */
-declare function every(interval: Duration, body: () => unknown | Promise<unknown>): { stop(): void };
+declare function every(interval: Duration | { cron: string; zone?: string }, body: () => unknown | Promise<unknown>): { stop(): void };
 /**
  * Names a secret of the project, which users set with `disco secret set NAME`. Scripts never see its value. (cluster.js)
+ * It can be part of a text in `env`, `files` and fetch(), like `postgres://app:${secret("db")}@db/app`.
  * `generate`: if the secret has no value, the cluster makes one, of this many letters and digits (16 to 256).
  */
 declare function secret(name: string, options?: { generate?: number }): Secret;
@@ -45,17 +52,6 @@ interface Secret { readonly secret: string; readonly generate?: number }
  * value. For modules of a deploy certificate without the permission `run`, ENV is empty.
  */
 declare const ENV: Readonly<Record<string, string>>;
-/**
- * Limits: 200 lines a second, and 1 MiB for each hook (a function of the script that Disco calls). A node's log accepts the first 200
- * lines, and then 20 lines a second. Further lines are dropped, and their number is reported.
- */
-declare const console: {
-  log(...values: any[]): void;
-  info(...values: any[]): void;
-  warn(...values: any[]): void;
-  error(...values: any[]): void;
-  debug(...values: any[]): void;
-};
 
 /** A text with a number and the unit ms, s, m, h or d: "250ms", "30s", "1.5h". Or a number of milliseconds. */
 type Duration = string | number;
@@ -248,12 +244,12 @@ declare class Cluster {
   scale(nodes: number): Promise<void>;
 
   // ---- the present state
-  nodes(): Promise<Node[]>;
+  nodes(): Promise<ClusterNode[]>;
   /** the services of this project */
   services(): Promise<ServiceStatus[]>;
   /** what the nodes, and this project's tasks, use during the next second; not in configure() */
   usage(): Promise<NodeUsage[]>;
-  leader(): Promise<Node | null>;
+  leader(): Promise<ClusterNode | null>;
   /** a key of this project in the replicated key-value store */
   key(name: string): Key;
 
@@ -380,6 +376,16 @@ type Changes<T> = T extends Secret | unknown[] ? T : T extends object ? { [Name 
  * (cluster.js)
  */
 declare module "disco/env";
+declare module "disco" {
+  const all: typeof globalThis & { disco: typeof disco; ENV: typeof ENV; Provider: typeof Provider; FileStorage: typeof FileStorage } & { Cluster: typeof Cluster; LocalProvider: typeof LocalProvider; AwsProvider: typeof AwsProvider; HostsProvider: typeof HostsProvider; ScriptProvider: typeof ScriptProvider };
+  export = all;
+}
+declare module "@disco/cluster" { import all = require("disco"); export = all }
+declare module "@disco/provider" { import all = require("disco"); export = all }
+declare module "@disco/storage" { import all = require("disco"); export = all }
+/** with { type: "text" } */
+declare module "*.txt" { const text: string; export default text }
+declare module "*.conf" { const text: string; export default text }
 declare module "*.yaml" { const stack: Stack; export default stack }
 declare module "*.yml" { const stack: Stack; export default stack }
 declare module "*Dockerfile" { const stack: Stack; export default stack }
@@ -421,7 +427,7 @@ interface ClusterEvent { id: number; at: number; name: EventName; subject: strin
  * `disco node ls --json` prints the same objects. `joined_ms`: when the node joined; `since_ms`: when its state last changed; `reason`: why
  * it is lost or unreachable. An unreachable node runs and can connect to other nodes, but they cannot connect to it.
  */
-interface Node {
+interface ClusterNode {
   id: string; name: string; address: string; role: "manager" | "worker"; state: "joining" | "ready" | "unreachable" | "draining" | "lost" | "left"; leader: boolean;
   cpus: number; memory: number; labels: Record<string, string>; instance: string | null; joined_ms: number; since_ms: number;
   reason: string | null; preference: "manager" | "worker" | null; clock_ahead_ms: number; task_users: "own" | "daemon" | "former" | null; toString(): string;
@@ -685,10 +691,10 @@ interface ServiceSpec {
 }
 /**
  * In a hook, rollback() marks the version as failed. It throws if the service has gone back already, or would return to a failed version.
- * scale(), restart(), rollback() and remove() work only after configure(). The effect of scale() lasts until the next `disco apply`. For a
+ * exec() runs a program in one task, like run() on the leader. scale(), restart(), rollback(), remove() and exec() work only after configure(). The effect of scale() lasts until the next `disco apply`. For a
  * service with a schedule, restart() begins a run now, and scale(0) pauses it.
  */
-interface Service { readonly name: string; toString(): string; scale(replicas: number): Promise<void>; restart(): Promise<void>; rollback(): Promise<void>; remove(): Promise<void>; status(): Promise<ServiceStatus>; logs(options?: LogsOptions): Promise<LogLine[]> }
+interface Service { readonly name: string; toString(): string; scale(replicas: number): Promise<void>; restart(): Promise<void>; rollback(): Promise<void>; remove(): Promise<void>; status(): Promise<ServiceStatus>; logs(options?: LogsOptions): Promise<LogLine[]>; exec(program: string, args?: string[], options?: ExecOptions): Promise<ProgramResult>; exec(command: string[], options?: ExecOptions): Promise<ProgramResult> }
 /** `tail`: how many of the newest lines (default 100, at most 1000). `since`: only lines younger than this. */
 interface LogsOptions { tail?: number; since?: Duration }
 /** `task` is null if the line says that a node did not answer. */
@@ -733,12 +739,12 @@ declare const disco: {
   start(cluster: Cluster, hooks?: Hooks): void;
   readonly cluster: Cluster;
   /** Like the exports leader() and follower(). (cluster.js) */
-  readonly node: { on(event: "leader" | "follower", body: (node: Node) => unknown): void };
+  readonly node: { on(event: "leader" | "follower", body: (node: ClusterNode) => unknown): void };
 };
 type Hook<Argument = void> = (cluster: Cluster, argument: Argument) => unknown;
 /** docs/reference/scripting.md says when each one runs. `bootstrap` and `teardown` belong in client.js, the others in cluster.js. */
 interface Hooks {
-  configure?: Hook; start?: Hook<Node>; stop?: Hook<Node>; metrics?: Hook<Awaited<ReturnType<Cluster["usage"]>>>;
+  configure?: Hook; start?: Hook<ClusterNode>; stop?: Hook<ClusterNode>; metrics?: Hook<Awaited<ReturnType<Cluster["usage"]>>>;
   deploy?: Hook<ClusterEvent>; undeploy?: Hook<ClusterEvent>; scale?: Hook<ClusterEvent>; status?: Hook<ClusterEvent>; events?: Hook<ClusterEvent>;
   bootstrap?: Hook; teardown?: Hook;
 }

@@ -148,6 +148,8 @@ CLIPPY = "cargo clippy --workspace --locked --keep-going"
 CHECKS = cheap(
     # Checks Python and shell scripts, except the older ones in scripts/lint/older.txt, and the workflows.
     Job("lint:scripts", ["scripts/lint/run"], needs=["git", "python3-venv", "shellcheck"], patient=True),
+    # Checks the manual's examples against disco.d.ts, and lints the JavaScript inside the programs.
+    Job("lint:javascript", ["scripts/lint/javascript"], needs=["nodejs", "npm"], patient=True),
     Job("lint:workflow", shell("conda_tool actionlint; actionlint .github/workflows/*.yml"), needs=["micromamba"], patient=True),
     # The advisories need the internet, so only the workflow checks them.
     Job("lint:deny", shell("conda_tool cargo-deny; cargo-deny --locked check bans licenses sources"), needs=["micromamba"], patient=True),
@@ -174,7 +176,7 @@ FULL = [
     Job(
         "node",
         after=["compile:node", "tools:busybox", "tools:clouds", "tools:crates"],
-        needs=[*DAEMONS, "root", "e2fsprogs", "mount"],
+        needs=[*DAEMONS, "root", "e2fsprogs", "mount", "nodejs"],
         apart=True,
         expand=tests(),
     ),

@@ -130,6 +130,8 @@ coded! {
         DnsNeedsAddress = "dns_needs_address" { node: String },
         /// `project` is `/` for the first one.
         ScriptFailed = "script_failed" { project: String, why: String },
+        /// An earlier release has put `[object Object]` into this option, like `env.URL`.
+        SecretNotFilled = "secret_not_filled" { service: String, option: String },
         GitFails = "git_fails" { project: String, git: String, why: String },
         DeployFailed = "deploy_failed" { project: String, commit: String, why: String },
         PreviewsRefused = "previews_refused" { project: String, branches: String, why: String },
@@ -283,6 +285,7 @@ impl Problem {
             DnsFails { name, .. } => format!("dns of {name}"),
             DnsNeedsAddress { node } => format!("dns of node {node}"),
             ScriptFailed { project, .. } => format!("script{}", of_project(project)),
+            SecretNotFilled { service, .. } => format!("secret of {service}"),
             GitFails { project, .. } => format!("git of {project}"),
             DeployFailed { project, commit, .. } => format!("commit {commit:.12} of {project}"),
             PreviewsRefused { project, .. } => format!("previews of {project}"),
@@ -910,6 +913,12 @@ impl fmt::Display for Problem {
             ScriptFailed { project, why } => {
                 write!(f, "the script{} failed: {why}", of_project(project))
             }
+            SecretNotFilled { service, option } => write!(
+                f,
+                "service `{service}` has the text [object Object] in `{option}`, probably in place \
+                 of a secret, so anybody can guess that password; change the password in the \
+                 database to the secret's value too, then edit cluster.js and run `disco apply`"
+            ),
             GitFails { project, git, why } => {
                 write!(f, "project `{project}` gets no commits from {git}: {why}")
             }

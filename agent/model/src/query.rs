@@ -18,6 +18,7 @@ use super::{
     problem::Problem,
     projects::{
         evaluation::SealedEvaluation,
+        hook::HookView,
         permissions::Permissions,
         plan_line::PlannedChange,
         project::ProjectName,
@@ -115,6 +116,15 @@ pub enum Request {
     Eval {
         project: ProjectName,
         expression: String,
+    },
+    /// What a project's script has registered.
+    Hooks(ProjectName),
+    /// Calls one of these now. A hook of an event gets one with this `subject`. The answer is
+    /// `Evaluated`, when the call has ended.
+    RunHook {
+        project: ProjectName,
+        name: String,
+        subject: String,
     },
     /// Recover the cluster on this node, without the managers in `lost`, which are gone for good.
     /// If the list is empty, the answer only names the managers that this node cannot reach. Never
@@ -329,7 +339,10 @@ pub enum Answer {
     Evaluated {
         value: String,
         error: String,
+        /// What the script has printed.
+        output: String,
     },
+    Hooks(Vec<HookView>),
     /// The data from which this node would continue after the loss of the majority.
     Recover(Box<RecoverView>),
     Backup(Box<PlainBackup>),
@@ -385,6 +398,8 @@ pub struct ApplyPlan {
     /// Why the script has failed, or why the cluster would refuse what it declares.
     pub error: String,
     pub warnings: Vec<String>,
+    /// What the script has printed.
+    pub output: String,
     /// See `ScriptReport::unresolved`.
     pub registry_without_login: String,
     /// The services with data whose tags have moved without a `disco pull`, and those tags.

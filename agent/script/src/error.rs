@@ -62,13 +62,8 @@ impl ScriptError {
     pub fn in_words(&self) -> String {
         let text = match self {
             ScriptError::Failed { place, message, stack } if !stack.is_empty() => {
-                let (first, rest) = stack.split_once('\n').unwrap_or((stack, ""));
-                let at = first
-                    .rsplit_once('(')
-                    .map_or(first, |(_, at)| at)
-                    .trim()
-                    .trim_start_matches("at ")
-                    .trim_end_matches(')');
+                let at = first_place(stack);
+                let rest = stack.split_once('\n').map_or("", |(_, rest)| rest);
                 let within =
                     place.hook.as_ref().map(|hook| format!("in {hook}: ")).unwrap_or_default();
                 format!("{at}: {within}{message}\n{rest}").trim_end().to_owned()
@@ -80,6 +75,13 @@ impl ScriptError {
             None => text,
         }
     }
+}
+
+/// The `file:line:column` in the first line of a stack.
+pub(crate) fn first_place(stack: &str) -> &str {
+    let first = stack.lines().next().unwrap_or_default();
+    let place = first.rsplit_once('(').map_or(first, |(_, at)| at);
+    place.trim().trim_start_matches("at ").trim_end_matches(')')
 }
 
 /// Formats a duration, like `5 min`, `10 s` or `700 ms`.

@@ -95,7 +95,7 @@ pub(crate) struct Response {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToChild {
     /// The first frame: the modules, and the limits that the child itself enforces. If `rehearsal`
-    /// is set, the child refuses the script's calls of `run` and `fetch`. For `confined`, see
+    /// is set, the child refuses the script's calls of `run` and `fetch`. For the last two, see
     /// `ScriptOptions`.
     Start {
         modules: Modules,
@@ -105,6 +105,7 @@ pub(crate) enum ToChild {
         commands_max: usize,
         rehearsal: bool,
         confined: bool,
+        converts_values: bool,
     },
     /// Before `Load`: answer these requests without making them.
     Replay(Vec<Response>),

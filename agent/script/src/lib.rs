@@ -23,6 +23,7 @@
 mod child;
 mod error;
 mod frame;
+mod globals;
 mod host;
 mod modules;
 mod spec;
@@ -30,11 +31,14 @@ mod spec;
 pub use child::child_main;
 pub use error::ScriptError;
 pub use frame::{Arg, Modules, ProjectContext};
+pub use globals::globals;
 pub use host::{
     Declarations, Exports, HostOps, Limits, ProviderModule, ProviderScript, ProviderScriptError,
     ScriptHost, ScriptOptions,
 };
-pub use modules::{CALLERS_ENV, LOCAL_RUN, ModuleError, is_built_in, read_file, resolve};
+pub use modules::{
+    CALLERS_ENV, LOCAL_RUN, ModuleError, data_type, is_built_in, read_file, resolve,
+};
 pub use spec::{
     SpecError,
     build::{BuildSpec, BuildValue},

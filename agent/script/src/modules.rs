@@ -27,7 +27,8 @@ pub const LOCAL_RUN: &str = ".local-run";
 pub enum ModuleError {
     #[error(
         "{importer} cannot import \"{specifier}\": a module is \"disco\", \"@disco/provider\", \
-         \"@disco/storage\", \"@disco/cluster\" or a file by its relative name (\"./{specifier}\")"
+         \"@disco/storage\", \"@disco/cluster\" or a file by its relative name; {}",
+        way_to_import(.specifier)
     )]
     NotRelative { importer: String, specifier: String },
     #[error("{importer} cannot import \"{specifier}\": it is outside the script's folder")]
@@ -49,6 +50,33 @@ impl From<ModuleError> for String {
 /// Whether this is one of Disco's built-in modules, which are not read from a folder.
 pub fn is_built_in(specifier: &str) -> bool {
     matches!(specifier, "disco" | "@disco/provider" | "@disco/storage" | "@disco/cluster")
+}
+
+fn way_to_import(specifier: &str) -> String {
+    match specifier.strip_prefix("node:").unwrap_or(specifier) {
+        "crypto" => "for digests, HMAC and random values, there is the global `crypto`".into(),
+        "fs" | "fs/promises" => "to read a file, import it `with { type: \"text\" }`".into(),
+        "child_process" => "to start a program, call run(), or exec() of a service".into(),
+        "timers/promises" => "to wait, call delay()".into(),
+        _ if specifier.starts_with("node:") => "Node's own modules do not exist here".into(),
+        _ if specifier.ends_with(".js") => format!("write \"./{specifier}\""),
+        _ => {
+            let file = specifier.rsplit('/').next().unwrap_or_default();
+            format!(
+                "bundle a package with `npx esbuild {specifier} --bundle --format=esm --minify \
+                 --outfile=lib/{file}.js`, and import \"./lib/{file}.js\""
+            )
+        }
+    }
+}
+
+/// `json` or `text` if the import is one of data. `given`: the `type` in its `with { … }`.
+pub fn data_type(name: &str, given: Option<&str>) -> Option<&'static str> {
+    match given {
+        Some("text") => Some("text"),
+        Some("json") => Some("json"),
+        _ => name.ends_with(".json").then_some("json"),
+    }
 }
 
 /// Resolves an import: returns the name of the module to which `specifier` refers. `from` is the

@@ -25,7 +25,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         "Projects",
         &[
             "init", "add", "config", "plan", "apply", "build", "pull", "history", "deploy",
-            "connect", "project",
+            "connect", "project", "hook",
         ],
     ),
     (

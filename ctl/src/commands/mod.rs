@@ -164,6 +164,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
             })
         }
         Command::Eval(expression) => projects::eval::run(session()?, &expression).await,
+        Command::Hook(command) => projects::hook::run(session()?, command).await,
         Command::Repl => projects::repl::run(session()?).await,
         Command::Names(kind) => completion_names::run(session()?, &kind).await,
         Command::Instance(command) => machines::instance::run(&global, out, spawner, command).await,

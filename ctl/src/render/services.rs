@@ -289,9 +289,13 @@ fn declared(spec: &ServiceSpec) -> Vec<(&'static str, String)> {
 
 /// Adds the same to a service's JSON. Without `spec`, the fields are null.
 pub fn add_declared(document: &mut Value, spec: Option<&ServiceSpec>) {
+    use disco_model::projects::secret_text;
     let env = |spec: &ServiceSpec| -> Value {
         let secrets = spec.env_secrets.iter().flatten();
-        let secrets = secrets.map(|(name, secret)| (name, json!({ "secret": secret })));
+        let secrets = secrets.map(|(name, secret)| match secret_text::is_text(secret) {
+            true => (name, json!(secret_text::shown(secret))),
+            false => (name, json!({ "secret": secret })),
+        });
         spec.env.iter().map(|(name, value)| (name, json!(value))).chain(secrets).collect()
     };
     let mount = |mount: &Mount| {

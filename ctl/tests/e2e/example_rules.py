@@ -120,6 +120,12 @@ RULES: dict[str, dict[str, Rule]] = {
         "volume backup": Rule(bucket=True, before=f"""echo ann:key | disco secret set s3
             sed -i '/function configure/a {TO_BUCKET}' cluster.js; disco apply --yes"""),
     },
+    "docs/guides/automate.md": {
+        "web:8000/": Rule(swap={"web:8000/": "web:8000/cgi-bin/name"}),
+        "audit.example.org": Rule(api="audit.example.org"),
+        "hook run audit": Rule(then="grep 'POST /deploys Bearer ann:password' ../calls"),
+        "service ls": Rule(then="disco exec shop-bolt env | grep -E '^DATABASE_URL=postgres://bolt:[[:alnum:]]{32}@db/bolt$'"),
+    },
     "docs/guides/jobs.md": {"services:": Rule(needs=guides.empty_shop, swap={"./manage.py": "serve"})},
     "docs/guides/local.md": {"name: site": Rule(needs=guides.on_laptop), "8001:8000": Rule(needs=guides.running_shop)},
     "docs/guides/maintenance.md": {

@@ -113,6 +113,7 @@ pub fn into_status(answer: Answer) -> Status {
         | Answer::Leaderless { .. }
         | Answer::Planned(_)
         | Answer::Evaluated { .. }
+        | Answer::Hooks(_)
         | Answer::Recover(_)
         | Answer::Backup(_)
         | Answer::TaskSecrets(_)

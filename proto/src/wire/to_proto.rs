@@ -650,6 +650,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
         same_as_version,
         error,
         warnings,
+        output,
         registry_without_login,
         moved_tags,
         local_images,
@@ -691,6 +692,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
             .map(|(name, digest)| (name, digest.to_string()))
             .collect(),
         warnings,
+        output,
         registry_without_login,
         changes: changes.iter().map(planned).collect(),
         error,

@@ -163,5 +163,9 @@ pub(crate) const MOVE_PHASES: u32 = 11;
 pub(crate) const FILE_BACKUPS: u32 = 11;
 /// A hook's rollback counts as a failed update.
 pub(crate) const REJECTIONS: u32 = 11;
+/// The state knows how far each hook has got, so its calls outlast a leader.
+pub(crate) const HOOK_RECORDS: u32 = 11;
+/// A script cannot turn a secret into `[object Object]`, or declare other than plain data.
+pub(crate) const PLAIN_VALUES: u32 = 11;
 /// A build gets the memory that is free, and Compose files set `swap` and `oom_score_adj`.
 pub(crate) const MEMORY_OPTIONS: u32 = 11;

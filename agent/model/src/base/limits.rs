@@ -219,7 +219,8 @@ pub const SCRIPT_CONFIGURE_MS_MAX: u64 = 30_000;
 /// Maximum time, from start to end, for `leader()`, for a function that `every` or `on` calls, and
 /// for `disco eval`.
 pub const SCRIPT_HOOK_MS_MAX: u64 = 300_000;
-/// Maximum size of the output of `disco eval`.
+/// Maximum size of the value that `disco eval` shows, and of what a script prints for that command,
+/// for `disco plan` or for `disco hook run`.
 pub const SCRIPT_PRINTED_BYTES_MAX: usize = 128 * 1024;
 /// An executor exits after it has been idle for this long.
 pub const SCRIPT_IDLE_MS: u64 = 5_000;
@@ -424,6 +425,11 @@ pub const VERSIONS_BYTES_KEPT: usize = 2 * 1024 * 1024;
 pub const REGISTRATIONS_MAX: usize = 64;
 /// The shortest interval of `every`.
 pub const EVERY_MS_MIN: u64 = 100;
+/// The cluster stores the runs of timers with this interval or a longer one. Shorter timers write
+/// nothing to the disk.
+pub const TIMER_STORED_MS_MIN: u64 = 300_000;
+/// The most that a node keeps of the output of one project's script.
+pub const SCRIPT_LOG_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// Maximum number of script calls that wait for their turn. If there are more, the oldest events
 /// are dropped and counted.
 pub const SCRIPT_CALLS_MAX: usize = 64;

@@ -2,6 +2,7 @@
 
 use super::{
     deploy::{DeployCertificate, DeployReport, DeployRequest},
+    hook::HookRecord,
     permissions::Permissions,
     project::ProjectName,
     script::Declaration,
@@ -97,6 +98,9 @@ pub enum ProjectChange {
     /// A hook rolls this service back, which makes its update a failed one.
     #[n(16)]
     ServiceReject(#[n(0)] String),
+    /// New records by the names of their hooks; `None` removes one.
+    #[n(17)]
+    Hooks(#[n(0)] BTreeMap<String, Option<HookRecord>>),
     /// These three follow the order of `after` among the services.
     #[n(260)]
     ServicesStop(#[n(0)] Vec<String>),
@@ -196,6 +200,7 @@ impl ProjectChange {
             Remove | SecretRemove(_) | SecretsRollback(_) | Links { .. } => CommandTopic::Cluster,
             ScriptError(_)
             | ScriptLed(_)
+            | Hooks(_)
             | SecretSet { .. }
             | SecretsSet(_)
             | SecretsGenerated(_)
@@ -222,7 +227,7 @@ impl ProjectChange {
             DeployReport(super::deploy::DeployReport::Branches(_)) | PreviewsDue => 9,
             DeployReport(_) | DeployWish(_) | DeployPass(_) => 8,
             SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
-            PlannedReturn { .. } | ServiceReject(_) => 11,
+            PlannedReturn { .. } | ServiceReject(_) | Hooks(_) => 11,
             Apply(version) if version.base.is_some() || version.evaluation.is_some() => 11,
             Apply(version) if version.has_variables() => 10,
             Apply(version) if version.author.is_some() || version.subject.is_some() => 9,
@@ -261,6 +266,7 @@ impl ProjectChange {
             | ReturnTo(_)
             | PlannedReturn { .. }
             | ServiceReject(_)
+            | Hooks(_)
             | LimitedReturn { .. } => false,
         }
     }

@@ -4,6 +4,7 @@ use super::{
     builds::BuildOptions,
     claim::Claim,
     evaluation::SealedEvaluation,
+    hook::HookRecords,
     permissions::Permissions,
     project::ProjectName,
     rollback::{FailedVersion, PriorServices, VersionEffect},
@@ -13,9 +14,9 @@ use super::{
     version::SealedSecrets,
 };
 use crate::{
-    base::digest::Digest,
+    base::{digest::Digest, units},
     cluster::settings::SettingsChange,
-    services::service::ServiceSpec,
+    services::{schedule::Schedule, service::ServiceSpec},
     volumes::{
         backup_options::{BackupOptions, Bucket},
         local_volumes::LocalVolumes,
@@ -27,6 +28,7 @@ use alloc::{
     string::String,
     vec::Vec,
 };
+use core::fmt;
 use minicbor::{Decode, Encode};
 
 /// A stored version of a project (see `version`). Before kind 8 it has only the modules.
@@ -183,6 +185,9 @@ pub struct ScriptRecord {
     /// services are gone. Oldest first (kind 10).
     #[n(24)]
     pub kept_tags: Option<Vec<(String, Digest)>>,
+    /// Kind 11.
+    #[n(18)]
+    pub hooks: Option<HookRecords>,
 }
 
 impl ScriptRecord {
@@ -426,16 +431,39 @@ pub struct Evaluation {
 pub struct HookRegistration {
     pub number: u32,
     pub kind: RegistrationKind,
+    /// The name of the function; empty if it has none.
+    pub function: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegistrationKind {
     /// `every(interval, …)`.
     Every { interval_ms: u64 },
+    /// `every("0 3 * * *", …)`.
+    Schedule(Box<Schedule>),
     /// `cluster.on(event, …)`.
     On { event: String },
     /// `cluster.key(name).on("change", …)`.
     Key { name: String },
+}
+
+/// About as the script's author wrote it. The state knows hooks by these names.
+impl fmt::Display for RegistrationKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Every { interval_ms: ms } => {
+                let larger = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min")];
+                match larger.into_iter().find(|(unit, _)| *ms > 60_000 && ms.is_multiple_of(*unit))
+                {
+                    Some((unit, name)) => write!(f, "every({} {name})", ms / unit),
+                    None => write!(f, "every({})", units::duration(*ms)),
+                }
+            }
+            Self::Schedule(schedule) => write!(f, "every({schedule})"),
+            Self::On { event } => write!(f, "on(\"{event}\")"),
+            Self::Key { name } => write!(f, "key(\"{name}\").on(\"change\")"),
+        }
+    }
 }
 
 /// One call of a project's script. The leader makes all calls except `follower()`, which runs on
@@ -447,6 +475,13 @@ pub struct ScriptCall {
     /// The script's writes carry this term: `apply` refuses them if the entry has another term.
     pub term: u64,
     pub hook: ScriptHook,
+    /// What the script's log calls the hook.
+    pub name: String,
+    /// A person waits for the result, and gets `ScriptReport::output`.
+    pub is_awaited: bool,
+    /// The modules were applied before kind 11. They keep declaring what they declared then, even
+    /// `[object Object]` for a secret.
+    pub converts_values: bool,
     pub images: KnownImages,
     /// For `Configure`: what it must report as declared, whatever the script says now.
     pub evaluation: Option<Box<Evaluation>>,
@@ -525,6 +560,10 @@ pub struct ScriptReport {
     /// A plan has failed at an image of a registry for which the project has no login: the
     /// registry, and the error.
     pub unresolved: Option<(String, String)>,
+    /// What the script has printed, if `ScriptCall::is_awaited`.
+    pub output: String,
+    /// The call has failed after it had printed `output`. The other fields are empty.
+    pub error: Option<String>,
     /// JSON (or, for `eval`, a printed form).
     pub value: String,
 }

@@ -5,7 +5,7 @@
 //! encrypted form only (`logic/seal.rs`). The leader decrypts those that a node's tasks need, and
 //! sends them together with the node's orders.
 
-use super::project::ProjectName;
+use super::{project::ProjectName, secret_text};
 use crate::{
     base::limits::{GENERATED_SECRET_BYTES_MAX, GENERATED_SECRET_BYTES_MIN, NAME_BYTES_MAX},
     services::{container::TextOrSecret, service::ServiceSpec},
@@ -139,7 +139,8 @@ impl fmt::Debug for SecretValue {
 /// The secrets that the tasks of one node need.
 pub type NodeSecrets = BTreeMap<SecretName, SecretValue>;
 
-/// The secrets that one task uses, by their names within its project.
+/// The secrets that one task uses, by their names within its project, and its texts with secrets
+/// by their references (`secret_text`).
 pub type TaskSecrets = BTreeMap<String, SecretValue>;
 
 /// Selects the secrets that a service's tasks need. `service` is the service's full name.
@@ -159,6 +160,11 @@ pub fn of_task(
             name.into(),
             known.get(&key).ok_or_else(|| SecretError::Missing(key.clone()))?.clone(),
         );
+    }
+    for text in spec.secret_references().filter(|reference| secret_text::is_text(reference)) {
+        let filled = secret_text::fill(text, |name| secrets.get(name)?.as_text())
+            .map_err(|name| SecretError::NotTextForText(name.into()))?;
+        secrets.insert(text.into(), SecretValue::new(filled.into()));
     }
     for (variable, name) in spec.env_secrets.iter().flatten() {
         if secrets[name].as_text().is_none() {
@@ -218,6 +224,7 @@ pub fn bytes_of<'a>(file: &'a TextOrSecret, secrets: &'a TaskSecrets) -> Option<
 pub enum SecretError {
     NotTextForVariable { name: String, variable: String },
     NotTextForArgument(String),
+    NotTextForText(String),
     Missing(SecretName),
 }
 
@@ -232,6 +239,9 @@ impl fmt::Display for SecretError {
             }
             Self::NotTextForArgument(name) => {
                 write!(f, "the secret `{name}` is not text, so it cannot be an argument")
+            }
+            Self::NotTextForText(name) => {
+                write!(f, "the secret `{name}` is not text, so it cannot be part of a text")
             }
             Self::Missing(secret) => f.write_str(&secret.missing()),
         }

@@ -114,7 +114,7 @@ pub enum ImageVolumes {
 pub enum TextOrSecret {
     #[n(0)]
     Text(#[n(0)] String),
-    /// The name of a secret of the service's project.
+    /// The name of a secret of the service's project; in `files`, also a `secret_text`.
     #[n(1)]
     Secret(#[n(0)] String),
 }
@@ -124,7 +124,7 @@ impl fmt::Display for TextOrSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             TextOrSecret::Text(text) => f.write_str(text),
-            TextOrSecret::Secret(name) => write!(f, "secret(\"{name}\")"),
+            TextOrSecret::Secret(name) => f.write_str(&crate::projects::secret_text::shown(name)),
         }
     }
 }

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     base::{codec, ids::NodeId, limits::NAME_BYTES_MAX, units, units::option},
     network::public::PublicSpec,
-    projects::{deploy_record::DeploySource, key_socket::KeyAccess},
+    projects::{deploy_record::DeploySource, key_socket::KeyAccess, secret_text},
 };
 use alloc::{
     borrow::ToOwned,
@@ -138,7 +138,7 @@ pub struct ServiceSpec {
     #[n(15)]
     pub container: Option<Box<ContainerSpec>>,
     /// Environment variables whose values are secrets of the service's project. Maps the variable's
-    /// name to the secret's name.
+    /// name to the secret's name, or to a text with secrets (`secret_text`).
     #[n(16)]
     pub env_secrets: Option<BTreeMap<String, String>>,
     /// How its tasks are checked. `None`: use the image's check. If the image has none, `grace_ms`
@@ -261,6 +261,7 @@ impl ServiceSpec {
     /// that is set here.
     pub fn kind(&self) -> u32 {
         if self.update.written_start_first.is_some()
+            || self.secret_references().any(secret_text::is_text)
             || self.surroundings().is_some_and(ContainerOptions::is_of_kind_11)
         {
             return 11;
@@ -384,6 +385,11 @@ impl ServiceSpec {
 
     /// The names of the secrets that a node needs for each task.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
+        self.secret_references().flat_map(secret_text::names)
+    }
+
+    /// See [`secret_text`].
+    pub fn secret_references(&self) -> impl Iterator<Item = &str> {
         let files = self.container.iter().flat_map(|container| container.files.values());
         let files = files.filter_map(|content| {
             if let TextOrSecret::Secret(name) = content { Some(name) } else { None }

@@ -48,7 +48,11 @@ const LOOK_MAX: Duration = Duration::from_millis(400);
 
 /// The name of the folder with a task's log.
 pub fn folder_name(order: &TaskOrder) -> String {
-    format!("{}.{}", order.number.0, order.service.replace('/', &SLASH.to_string()))
+    name_of(order.number, &order.service)
+}
+
+fn name_of(number: TaskNumber, service: &str) -> String {
+    format!("{}.{}", number.0, service.replace('/', &SLASH.to_string()))
 }
 
 /// A task's log on the disk. The cluster may have forgotten the task itself.
@@ -90,6 +94,10 @@ impl Logs {
     pub fn new(folder: PathBuf) -> Arc<Logs> {
         let followers = Arc::new(Semaphore::new(limits::LOG_STREAMS_MAX));
         Arc::new(Logs { folder, followers, turn: Arc::new(Semaphore::new(1)) })
+    }
+
+    pub fn folder_of(&self, number: TaskNumber, service: &str) -> PathBuf {
+        self.folder.join(name_of(number, service))
     }
 
     /// Runs `work`, which accesses the log files, on a helper thread. Only one such piece of work

@@ -9,7 +9,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     env,
     rc::Rc,
     sync::mpsc::Sender,
@@ -17,11 +17,11 @@ use std::{
 };
 
 use boa_engine::{
-    Context, JsArgs, JsError, JsNativeError, JsResult, JsString, JsValue, NativeFunction,
+    Context, JsArgs, JsError, JsNativeError, JsResult, JsString, JsValue,
     builtins::promise::ResolvingFunctions,
     js_string,
     object::{
-        FunctionObjectBuilder, JsObject,
+        JsObject,
         builtins::{JsFunction, JsPromise},
     },
 };
@@ -35,8 +35,11 @@ use super::{
     fetch,
     job_queue::JobQueue,
     jobs::Jobs,
+    loader::Loader,
+    natives::{Native, functions, raw_string, string},
+    prelude,
     replay::Replay,
-    run,
+    run, secrets, web,
 };
 use crate::{
     frame::{ProjectContext, Response, ScriptMode, ToHost},
@@ -73,6 +76,10 @@ pub(super) struct BindingState {
     pub home: Option<ProjectContext>,
     /// See [`crate::LOCAL_RUN`].
     pub is_local_run: bool,
+    /// See `ScriptOptions::converts_values`.
+    pub converts_values: bool,
+    /// The warnings that were printed.
+    warned: RefCell<BTreeSet<String>>,
     started: Instant,
 }
 
@@ -80,10 +87,21 @@ struct Request {
     /// The name of the call in error messages, for example `cluster.scale()` or `fetch()`.
     what: String,
     resolvers: ResolvingFunctions,
-    /// A `fetch` that starts when the host has sent the secrets for its headers.
-    fetch: Option<fetch::Request>,
+    promise: JsPromise,
+    /// What goes on when the host has answered.
+    next: Option<Step>,
     /// `Response::request`, if the host records the result.
     recorded_as: Option<u64>,
+}
+
+/// What a request waits for before this process can carry it out.
+enum Step {
+    /// The values of its secrets.
+    Fetch(fetch::Request),
+    /// The proxy that leads to a service; null if the host name is not that of one.
+    Connect(fetch::Prepared),
+    /// The values of its secrets.
+    Sign(web::Signing),
 }
 
 impl BindingState {
@@ -111,6 +129,8 @@ impl BindingState {
             confined,
             home,
             is_local_run: false,
+            converts_values: false,
+            warned: RefCell::default(),
             started: Instant::now(),
         }
     }
@@ -129,12 +149,12 @@ impl BindingState {
         result: Result<Value, String>,
         context: &mut Context,
     ) -> JsResult<()> {
-        let waiting =
-            self.requests.borrow_mut().get_mut(&id).and_then(|request| request.fetch.take());
-        if let (Some(request), Ok(secrets)) = (waiting, &result) {
-            self.fetch(id, request, secrets.clone());
-            return Ok(());
-        }
+        let next = self.requests.borrow_mut().get_mut(&id).and_then(|request| request.next.take());
+        let result = match (next, result) {
+            (Some(step), Ok(answer)) => self.take_step(id, step, answer).transpose(),
+            (_, result) => Some(result),
+        };
+        let Some(result) = result else { return Ok(()) };
         let Some(Request { resolvers, recorded_as, .. }) = self.requests.borrow_mut().remove(&id)
         else {
             return Ok(());
@@ -151,11 +171,45 @@ impl BindingState {
         function.call(&JsValue::undefined(), &[value], context).map(|_| ())
     }
 
-    fn fetch(&self, id: u64, request: fetch::Request, secrets: Value) {
+    /// Goes on with the host's answer. Returns the result, if there is one now.
+    fn take_step(&self, id: u64, step: Step, answer: Value) -> Result<Option<Value>, String> {
+        let request = match step {
+            Step::Sign(signing) => return signing.sign(&answer).map(Some),
+            Step::Fetch(request) => {
+                let request = request.prepare(answer)?;
+                if self.home.is_some()
+                    && let Some((host, port)) = request.service()
+                {
+                    let args = serde_json::json!({ "host": host, "port": port });
+                    return self.ask(id, "fetch.service", args, Step::Connect(request));
+                }
+                request
+            }
+            Step::Connect(mut request) => {
+                request.proxy = answer.as_str().map(str::to_owned);
+                request
+            }
+        };
         let events = self.events.clone();
         let confined = self.confined;
         let done = move |result| drop(events.send(Event::Fetched { id, result }));
-        self.fetches.start(Box::new(move || fetch::start(request, secrets, confined, done)));
+        self.fetches.start(id, Box::new(move || request.start(confined, done)));
+        Ok(None)
+    }
+
+    fn ask(&self, id: u64, op: &str, args: Value, next: Step) -> Result<Option<Value>, String> {
+        let asked = ToHost::Operation { id, op: op.into(), args };
+        self.line.try_send(&asked).map_err(|e| format!("{op}: {e}"))?;
+        if let Some(open) = self.requests.borrow_mut().get_mut(&id) {
+            open.next = Some(next);
+        }
+        Ok(None)
+    }
+
+    pub(super) fn print(&self, level: &'static str, text: String) {
+        let text = secrets::without_marks(text);
+        let lines = self.console.borrow_mut().handle_line(level, text, Instant::now());
+        self.show(lines);
     }
 
     /// Forgets all open requests, so that `settle` ignores later answers to them.
@@ -184,14 +238,11 @@ impl BindingState {
         self.last_request.set(self.last_request.get() + 1);
         requests.insert(
             self.last_request.get(),
-            Request { what, resolvers, fetch: None, recorded_as: None },
+            Request { what, resolvers, promise: promise.clone(), next: None, recorded_as: None },
         );
         Ok((self.last_request.get(), promise))
     }
 }
-
-/// The function type that Boa requires.
-type Native = fn(&JsValue, &[JsValue], &mut Context) -> JsResult<JsValue>;
 
 fn bridge(context: &Context) -> Rc<BindingState> {
     context
@@ -202,32 +253,34 @@ fn bridge(context: &Context) -> Rc<BindingState> {
 
 /// Creates the object `native` for the prelude.
 pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
-    let native = JsObject::with_object_proto(context.intrinsics());
-    let functions: [(&str, Native); _] = [
+    let all: [(&str, Native); _] = [
         ("host", host),
         ("fetch", fetch_url),
+        ("cancel", cancel),
+        ("sign", sign),
         ("run", run_program),
         ("set_timer", set_timer),
         ("clear_timer", clear_timer),
         ("now", now),
         ("console", console),
+        ("warn", warn),
         ("env", environment),
         ("mode", mode),
+        ("load", load),
+        ("web", web::web),
+        ("expect_marks", expect_marks),
+        ("has_mark", has_mark),
+        ("is_in_source", is_in_source),
         ("check_service", check_service),
         ("check_key", check_key),
         ("check_builds", check_builds),
         ("check_backups", check_backups),
         ("check_deploy", check_deploy),
+        ("check_schedule", check_schedule),
         ("display", display),
         ("duration_ms", duration),
     ];
-    for (name, function) in functions {
-        let function =
-            FunctionObjectBuilder::new(context.realm(), NativeFunction::from_fn_ptr(function))
-                .name(js_string!(name))
-                .build();
-        native.set(js_string!(name), function, true, context)?;
-    }
+    let native = functions(&all, context)?;
     for (name, limit) in [
         ("nodes_max", NODES_MAX),
         ("tasks_max", TASKS_MAX),
@@ -250,7 +303,10 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
         true,
         context,
     )?;
+    let on_demand = JsString::from(prelude::GLOBALS_ON_DEMAND);
+    native.set(js_string!("on_demand"), on_demand, true, context)?;
     let bridge = bridge(context);
+    native.set(js_string!("converts_values"), bridge.converts_values, true, context)?;
     let project = bridge.home.as_ref().map_or("", |home| home.project.as_str());
     native.set(js_string!("project"), JsString::from(project), true, context)?;
     if let Some(home) = &bridge.home
@@ -310,21 +366,42 @@ fn fetch_url(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<J
         .map_err(|e| JsNativeError::typ().with_message(format!("fetch(): {e}")))?;
     outside("fetch()", args, context, |bridge, id| {
         let names = request.secrets();
-        if names.is_empty() {
-            bridge.fetch(id, request, Value::Null);
-            return Ok(());
-        }
-        let asked = ToHost::Operation {
-            id,
-            op: "fetch.secrets".into(),
-            args: serde_json::json!({ "names": names }),
+        let begun = if names.is_empty() {
+            bridge.take_step(id, Step::Fetch(request), Value::Null)
+        } else {
+            let args = serde_json::json!({ "names": names });
+            bridge.ask(id, "fetch.secrets", args, Step::Fetch(request))
         };
-        bridge.line.try_send(&asked).map_err(|e| format!("fetch(): {e}"))?;
-        if let Some(open) = bridge.requests.borrow_mut().get_mut(&id) {
-            open.fetch = Some(request);
-        }
-        Ok(())
+        begun.map(drop)
     })
+}
+
+/// `cancel(promise)`: rejects the promise of a `fetch`. Its thread ends at the request's timeout.
+fn cancel(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let promise = args.get_or_undefined(0);
+    let bridge = bridge(context);
+    let is_it = |(_, request): &(&u64, &Request)| {
+        JsValue::from(request.promise.clone()).strict_equals(promise)
+    };
+    let id = bridge.requests.borrow().iter().find(is_it).map(|(id, _)| *id);
+    if let Some(id) = id {
+        bridge.fetches.finish(id);
+        bridge.settle(id, Err("the request was aborted".into()), context)?;
+    }
+    Ok(JsValue::undefined())
+}
+
+/// `sign(JSON of a web::Signing)`: returns a promise of the HMAC.
+fn sign(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let signing: web::Signing = serde_json::from_value(json(args, 0, context)?)
+        .map_err(|e| JsNativeError::typ().with_message(format!("sign(): {e}")))?;
+    let bridge = bridge(context);
+    let (id, promise) = bridge.request("crypto.subtle.sign()".into(), context)?;
+    let args = serde_json::json!({ "names": Vec::from_iter(signing.key.secrets()) });
+    if let Err(why) = bridge.ask(id, "fetch.secrets", args, Step::Sign(signing)) {
+        bridge.settle(id, Err(why), context)?;
+    }
+    Ok(promise.into())
 }
 
 fn run_program(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
@@ -334,9 +411,12 @@ fn run_program(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult
             return Err(Permission::Run.missing("run() starts a program on the leader"));
         }
         let events = bridge.events.clone();
-        bridge.commands.start(Box::new(move || {
-            run::start(request, move |result| drop(events.send(Event::Ran { id, result })))
-        }));
+        bridge.commands.start(
+            id,
+            Box::new(move || {
+                run::start(request, move |result| drop(events.send(Event::Ran { id, result })))
+            }),
+        );
         Ok(())
     })
 }
@@ -349,7 +429,8 @@ fn set_timer(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<J
     let ms = args.get_or_undefined(1).to_number(context)?;
     // NaN and negative numbers mean "now", as in browsers. The longest delay is a year.
     let delay = Duration::from_secs_f64((ms / 1000.0).clamp(0.0, 366.0 * 86_400.0).max(0.0));
-    bridge(context).jobs.set_timer(body, delay, Instant::now()).map(JsValue::from)
+    let is_deadline = args.get_or_undefined(2).to_boolean();
+    bridge(context).jobs.set_timer(body, is_deadline, delay, Instant::now()).map(JsValue::from)
 }
 
 fn clear_timer(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
@@ -373,9 +454,41 @@ fn console(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsV
     };
     let bridge = bridge(context);
     let words: Vec<String> = args.iter().skip(1).map(|value| shown(value, context)).collect();
-    let lines = bridge.console.borrow_mut().handle_line(level, words.join(" "), Instant::now());
-    bridge.show(lines);
+    bridge.print(level, words.join(" "));
     Ok(JsValue::undefined())
+}
+
+/// `warn(text, error)`: prints a warning with the line that made the error, once.
+fn warn(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let stack = describe(JsError::from_opaque(args.get_or_undefined(1).clone()), context).stack;
+    let place = crate::error::first_place(&stack);
+    let colon = if place.is_empty() { "" } else { ": " };
+    let text = format!("warning: {place}{colon}{}", raw_string(args, 0, context)?);
+    let bridge = bridge(context);
+    if bridge.warned.borrow_mut().insert(text.clone()) {
+        bridge.print("warn", text);
+    }
+    Ok(JsValue::undefined())
+}
+
+/// `load(name)`: the function of a file in `prelude/on_demand/`.
+fn load(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    prelude::compile(&string(args, 0, context)?, context)
+}
+
+/// Returns the word that each mark of a secret has.
+fn expect_marks(_: &JsValue, _: &[JsValue], _: &mut Context) -> JsResult<JsValue> {
+    secrets::expect_marks();
+    Ok(JsString::from(secrets::WORD).into())
+}
+
+fn has_mark(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    Ok(secrets::has_mark(&raw_string(args, 0, context)?).into())
+}
+
+fn is_in_source(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let text = string(args, 0, context)?;
+    Ok(context.downcast_module_loader::<Loader>().is_some_and(|all| all.contains(&text)).into())
 }
 
 fn shown(value: &JsValue, context: &mut Context) -> String {
@@ -450,6 +563,13 @@ fn check_deploy(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResul
     Ok(JsValue::undefined())
 }
 
+/// `check_schedule(JSON)`: throws if the schedule of `every()` is wrong.
+fn check_schedule(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    spec::schedule::of_timer(&json(args, 0, context)?)
+        .map_err(|why| JsNativeError::typ().with_message(why))?;
+    Ok(JsValue::undefined())
+}
+
 /// `check_key(key)`, `check_key(key, value)`: throws if the key or the value is not allowed.
 fn check_key(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let key = string(args, 0, context)?;
@@ -469,10 +589,6 @@ fn display(_: &JsValue, args: &[JsValue], _: &mut Context) -> JsResult<JsValue> 
 /// `duration_ms(text)`: `undefined` if the text is not a duration.
 fn duration(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     Ok(duration_ms(&string(args, 0, context)?).map_or_else(JsValue::undefined, JsValue::from))
-}
-
-fn string(args: &[JsValue], index: usize, context: &mut Context) -> JsResult<String> {
-    Ok(args.get_or_undefined(index).to_string(context)?.to_std_string_lossy())
 }
 
 /// Parses an argument that is JSON text. The nesting depth is checked here, before the value is

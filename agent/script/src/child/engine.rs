@@ -28,6 +28,7 @@ use super::{
     jobs::Hooks,
     loader::Loader,
     prelude::{self, object},
+    secrets,
 };
 use crate::frame::{Arg, CallTarget, Modules, ScriptMode};
 use disco_model::base::limits::SCRIPT_PRINTED_BYTES_MAX;
@@ -385,7 +386,7 @@ impl Engine {
             .map_err(|e| describe(e, &mut self.context))?;
         let text = text.as_string().map(|text| text.to_std_string_lossy());
         if let CallTarget::Expression { .. } = target {
-            let mut printed = text.unwrap_or_default();
+            let mut printed = secrets::without_marks(text.unwrap_or_default());
             console::truncate(&mut printed, SCRIPT_PRINTED_BYTES_MAX);
             return Ok(printed.into());
         }
@@ -397,6 +398,9 @@ impl Engine {
                 )));
             }
             self.cluster = Some(value);
+        }
+        if text.as_deref().is_some_and(secrets::has_mark) {
+            return Err(ScriptException::new(secrets::MISPLACED));
         }
         let json: Value = serde_json::from_str(text.as_deref().unwrap_or("null")).map_err(|e| {
             ScriptException::new(format!("the result cannot be converted to JSON: {e}"))

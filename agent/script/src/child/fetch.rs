@@ -2,136 +2,285 @@
 //! and size.
 
 use std::{
-    collections::BTreeMap,
     io::{self, Read},
     net::IpAddr,
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
+use base64::Engine as _;
+use flate2::read::{MultiGzDecoder, ZlibDecoder};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use ureq::{
+    Body,
     config::Config,
-    http::Uri,
+    http::{Response, Uri},
     unversioned::{
         resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver},
         transport::{DefaultConnector, NextTimeout},
     },
 };
+use url::{Host, Url, form_urlencoded};
 
-use super::channel::THREAD_STACK_BYTES;
+use super::{
+    channel::THREAD_STACK_BYTES,
+    secrets::{Parts, without_values},
+    web::BASE64,
+};
 use disco_model::{
     base::limits::{FETCH_BODY_BYTES_MAX, FETCH_TIMEOUT_MS},
     projects::permissions::{Permission, is_of_node},
 };
 
+/// As in the Fetch standard, like the rest of `Prepared::redirect_to`.
+const REDIRECTS_MAX: usize = 20;
+const OF_ORIGIN: [&str; 4] = ["authorization", "proxy-authorization", "cookie", "host"];
+
 /// A request, as the prelude describes it.
 #[derive(Deserialize)]
 pub(super) struct Request {
-    url: String,
+    url: Parts,
     method: String,
-    headers: Vec<(String, Vec<Part>)>,
-    body: Option<String>,
+    /// The names are in lower case.
+    headers: Vec<(String, Parts)>,
+    body: Option<Parts>,
+    /// A body in base64.
+    bytes: Option<String>,
+    redirect: Redirect,
     timeout_ms: Option<u64>,
 }
 
-/// A part of a header's value.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Part {
-    Text(String),
-    Secret { secret: String },
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Redirect {
+    Follow,
+    Manual,
+    Error,
+}
+
+/// A request with the values of its secrets.
+pub(super) struct Prepared {
+    url: Url,
+    /// The URL without them.
+    shown: String,
+    method: String,
+    headers: Vec<(String, String)>,
+    body: Option<Vec<u8>>,
+    redirect: Redirect,
+    timeout: Duration,
+    /// Null if it has none.
+    secrets: Value,
+    /// The URL of the proxy that leads to the service which the host name stands for.
+    pub proxy: Option<String>,
 }
 
 impl Request {
-    /// The names of the secrets in its headers.
     pub(super) fn secrets(&self) -> Vec<&str> {
-        let parts = self.headers.iter().flat_map(|(_, parts)| parts);
-        parts
-            .filter_map(|part| {
-                if let Part::Secret { secret } = part { Some(secret.as_str()) } else { None }
-            })
-            .collect()
+        let headers = self.headers.iter().map(|(_, parts)| parts);
+        headers.chain([&self.url]).chain(&self.body).flat_map(Parts::secrets).collect()
+    }
+
+    /// `secrets` has the values of its secrets by their names.
+    pub(super) fn prepare(self, secrets: Value) -> Result<Prepared, String> {
+        let shown = self.url.shown();
+        let refused = |why: &str| format!("cannot fetch {shown}: {why}");
+        let url = Url::parse(&self.url.filled_url(&secrets)).ok().filter(is_http);
+        let mut url = url.ok_or_else(|| refused("it is not a URL that begins with http(s)://"))?;
+        let mut headers: Vec<_> =
+            self.headers.into_iter().map(|(name, parts)| (name, parts.filled(&secrets))).collect();
+        if let Some(login) = take_login(&mut url)
+            && headers.iter().all(|(name, _)| name != "authorization")
+        {
+            headers.push(("authorization".into(), format!("Basic {}", BASE64.encode(login))));
+        }
+        let bytes = self.bytes.map(|bytes| BASE64.decode(bytes)).transpose();
+        let bytes = bytes.map_err(|error| refused(&error.to_string()))?;
+        Ok(Prepared {
+            url,
+            method: self.method,
+            headers,
+            body: self.body.map(|parts| parts.filled(&secrets).into_bytes()).or(bytes),
+            // A redirect would take a secret to a server that the script has not named.
+            redirect: match self.redirect {
+                Redirect::Follow if !secrets.is_null() => Redirect::Manual,
+                other => other,
+            },
+            timeout: Duration::from_millis(self.timeout_ms.unwrap_or(FETCH_TIMEOUT_MS)),
+            shown,
+            secrets,
+            proxy: None,
+        })
     }
 }
 
-/// Starts a request. `secrets` has the values of its secrets by their names. `done` is called with
-/// `{ status, headers, body }`, or with the reason why the request failed.
-pub(super) fn start(
-    request: Request,
-    secrets: Value,
-    confined: bool,
-    done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static,
-) {
-    let spare = done.clone();
-    let spawned = thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || {
-        let url = request.url.clone();
-        done(
-            fetch(request, &secrets, confined).map_err(|why| format!("cannot fetch {url}: {why}")),
-        );
-    });
-    if let Err(e) = spawned {
-        spare(Err(format!("cannot fetch: {e}")));
-    }
+fn is_http(url: &Url) -> bool {
+    matches!(url.scheme(), "http" | "https")
 }
 
-fn fetch(request: Request, secrets: &Value, confined: bool) -> Result<Value, String> {
-    let timeout = Duration::from_millis(request.timeout_ms.unwrap_or(FETCH_TIMEOUT_MS));
-    let mut config =
-        disco_http::config().timeout_global(Some(timeout)).allow_non_standard_methods(true);
-    // A redirect would take a secret to a server that the script has not named.
-    if request.secrets().is_empty() {
-        config = config.max_redirects(disco_http::REDIRECTS_MAX);
+/// Removes `user:password` from the URL, and returns it decoded.
+fn take_login(url: &mut Url) -> Option<String> {
+    if url.username().is_empty() && url.password().is_none() {
+        return None;
     }
-    let agent = match confined {
-        // A proxy would resolve the name itself.
-        true => ureq::Agent::with_parts(
-            config.proxy(None).build(),
-            DefaultConnector::default(),
-            Confined(DefaultResolver::default()),
-        ),
-        false => config.build().new_agent(),
-    };
-    let mut described =
-        ureq::http::Request::builder().method(request.method.as_str()).uri(&request.url);
-    for (name, parts) in &request.headers {
-        let texts = parts.iter().map(|part| match part {
-            Part::Text(text) => text.as_str(),
-            // A value from a file or a pipe often ends with a newline, which no header can have.
-            Part::Secret { secret } => {
-                secrets[secret].as_str().unwrap_or_default().trim_end_matches(['\r', '\n'])
+    // Only in a query do these signs mean something.
+    let login = format!("={}:{}", url.username(), url.password().unwrap_or_default());
+    let login = login.replace('+', "%2B").replace('&', "%26");
+    url.set_username("").and(url.set_password(None)).ok()?;
+    form_urlencoded::parse(login.as_bytes()).next().map(|(_, login)| login.into_owned())
+}
+
+impl Prepared {
+    /// The host and the port, if the host could be the name of a service.
+    pub(super) fn service(&self) -> Option<(&str, u16)> {
+        match self.url.host()? {
+            Host::Domain(name) if !name.contains('.') && name != "localhost" => {
+                Some((name, self.url.port_or_known_default()?))
             }
-        });
-        described = described.header(name, texts.collect::<String>());
+            _ => None,
+        }
     }
-    let answer = match request.body {
-        Some(body) => agent.run(described.body(body).map_err(|e| e.to_string())?),
-        None => agent.run(described.body(()).map_err(|e| e.to_string())?),
-    };
-    let mut answer = answer.map_err(|e| reason(&e))?;
-    let mut body = Vec::new();
-    answer
-        .body_mut()
-        .as_reader()
-        .take(FETCH_BODY_BYTES_MAX as u64 + 1)
-        .read_to_end(&mut body)
+
+    /// Starts the request. `done` gets what `received` in response.js takes, or the reason why the
+    /// request failed.
+    pub(super) fn start(
+        mut self,
+        confined: bool,
+        done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static,
+    ) {
+        let spare = done.clone();
+        let spawned = thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || {
+            let result = self.fetch(confined);
+            done(result.map_err(|why| {
+                format!("cannot fetch {}: {}", self.shown, without_values(why, &self.secrets))
+            }));
+        });
+        if let Err(e) = spawned {
+            spare(Err(format!("cannot fetch: {e}")));
+        }
+    }
+
+    fn fetch(&mut self, confined: bool) -> Result<Value, String> {
+        let deadline = Instant::now() + self.timeout;
+        for redirects in 0..=REDIRECTS_MAX {
+            self.url.set_fragment(None);
+            let answer = self.send(confined, deadline).map_err(|e| self.reason(&e))?;
+            let status = answer.status().as_u16();
+            let is_redirect = matches!(status, 301..=303 | 307 | 308);
+            match answer.headers().get("location") {
+                Some(_) if is_redirect && self.redirect == Redirect::Error => {
+                    return Err("unexpected redirect".into());
+                }
+                Some(location) if is_redirect && self.redirect == Redirect::Follow => {
+                    self.redirect_to(&String::from_utf8_lossy(location.as_bytes()), status)?;
+                }
+                _ => return self.describe(answer, redirects > 0),
+            }
+        }
+        Err(format!("there are more than {REDIRECTS_MAX} redirects"))
+    }
+
+    fn send(&self, confined: bool, deadline: Instant) -> Result<Response<Body>, ureq::Error> {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let config =
+            disco_http::config().timeout_global(Some(timeout)).allow_non_standard_methods(true);
+        let agent = match &self.proxy {
+            Some(proxy) => config.proxy(Some(ureq::Proxy::new(proxy)?)).build().new_agent(),
+            // A proxy would resolve the name itself.
+            None if confined => ureq::Agent::with_parts(
+                config.proxy(None).build(),
+                DefaultConnector::default(),
+                Confined(DefaultResolver::default()),
+            ),
+            None => config.build().new_agent(),
+        };
+        let mut request =
+            ureq::http::Request::builder().method(self.method.as_str()).uri(self.url.as_str());
+        for (name, value) in &self.headers {
+            request = request.header(name, value);
+        }
+        let needs_length = matches!(self.method.as_str(), "POST" | "PUT" | "PATCH");
+        match self.body.as_deref() {
+            Some(body) => agent.run(request.body(body)?),
+            None if needs_length => agent.run(request.body("")?),
+            None => agent.run(request.body(())?),
+        }
+    }
+
+    fn redirect_to(&mut self, location: &str, status: u16) -> Result<(), String> {
+        let next = self.url.join(location).ok().filter(is_http);
+        let next = next.ok_or_else(|| format!("it redirects to {location}, which is no URL"))?;
+        if status == 303 && self.method != "HEAD" || status < 303 && self.method == "POST" {
+            self.method = "GET".into();
+            self.body = None;
+            self.headers.retain(|(name, _)| !name.starts_with("content-"));
+        }
+        if next.origin() != self.url.origin() {
+            self.headers.retain(|(name, _)| !OF_ORIGIN.contains(&name.as_str()));
+            self.proxy = None;
+        }
+        self.url = next;
+        Ok(())
+    }
+
+    fn describe(&self, answer: Response<Body>, redirected: bool) -> Result<Value, String> {
+        let (head, body) = answer.into_parts();
+        let mut bytes = read_all(body.into_reader())?;
+        match head.headers.get("content-encoding").map(|coding| coding.as_bytes()) {
+            _ if bytes.is_empty() => {}
+            Some(b"gzip" | b"x-gzip") => bytes = read_all(MultiGzDecoder::new(&bytes[..]))?,
+            Some(b"deflate") => bytes = read_all(ZlibDecoder::new(&bytes[..]))?,
+            Some(b"br" | b"zstd") => {
+                return Err("Disco unpacks only gzip and deflate: name no other coding in \
+                            `accept-encoding`"
+                    .into());
+            }
+            _ => {}
+        }
+        let headers = head.headers.iter().map(|(name, value)| {
+            let mut value = String::from_utf8_lossy(value.as_bytes()).into_owned();
+            if name == "location" {
+                value = without_values(value, &self.secrets);
+            }
+            json!([name.as_str(), value])
+        });
+        let mut described = json!({
+            "status": head.status.as_u16(),
+            "statusText": head.status.canonical_reason().unwrap_or_default(),
+            "url": if self.secrets.is_null() { self.url.as_str() } else { &self.shown },
+            "redirected": redirected,
+            "headers": Value::from_iter(headers),
+        });
+        match String::from_utf8(bytes) {
+            Ok(_) if self.method == "HEAD" || matches!(head.status.as_u16(), 204 | 205 | 304) => {}
+            Ok(text) => described["body"] = text.into(),
+            Err(binary) => described["bytes"] = BASE64.encode(binary.as_bytes()).into(),
+        }
+        Ok(described)
+    }
+
+    /// ureq prints I/O errors like `io: Connection refused (os error 111)`, and this function omits
+    /// the prefix `io: `.
+    fn reason(&self, e: &ureq::Error) -> String {
+        match e {
+            ureq::Error::ConnectProxyFailed(_) if self.proxy.is_some() => {
+                "no task of this service accepts a connection at this port".into()
+            }
+            ureq::Error::Io(e) => e.to_string(),
+            other => other.to_string(),
+        }
+    }
+}
+
+fn read_all(from: impl Read) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    from.take(FETCH_BODY_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut bytes)
         .map_err(|e| e.to_string())?;
-    if body.len() > FETCH_BODY_BYTES_MAX {
+    if bytes.len() > FETCH_BODY_BYTES_MAX {
         return Err(format!("the answer is larger than {} KiB", FETCH_BODY_BYTES_MAX / 1024));
     }
-    let mut headers: BTreeMap<&str, String> = BTreeMap::new();
-    for (name, value) in answer.headers() {
-        let value = String::from_utf8_lossy(value.as_bytes());
-        // RFC 9110, 5.3: lines with the same name are one list.
-        headers
-            .entry(name.as_str())
-            .and_modify(|known| *known = format!("{known}, {value}"))
-            .or_insert_with(|| value.to_string());
-    }
-    Ok(
-        json!({ "status": answer.status().as_u16(), "headers": headers, "body": String::from_utf8_lossy(&body) }),
-    )
+    Ok(bytes)
 }
 
 /// Refuses the addresses that only this machine reaches. The check is in the resolver, because it
@@ -160,15 +309,6 @@ fn check(mut addresses: impl Iterator<Item = IpAddr>) -> Result<(), String> {
             Err(Permission::Run.missing(&format!("only the leader itself reaches {address}")))
         }
         None => Ok(()),
-    }
-}
-
-/// Formats an error. ureq prints I/O errors like `io: Connection refused (os error 111)`, and this
-/// function omits the prefix `io: `.
-fn reason(e: &ureq::Error) -> String {
-    match e {
-        ureq::Error::Io(e) => e.to_string(),
-        other => other.to_string(),
     }
 }
 

@@ -1,41 +1,44 @@
 //! Limits how many `fetch` or `run` jobs run at once. The others wait in order.
 
 use std::{
-    cell::{Cell, RefCell},
-    collections::VecDeque,
+    cell::RefCell,
+    collections::{BTreeSet, VecDeque},
 };
 
 type Job = Box<dyn FnOnce()>;
 
-/// Starts up to `max` jobs at once. The caller must call `handle_finished` when a job has finished.
-/// The queue needs no limit of its own, because each job belongs to a request of the script, and
-/// `Bridge` limits the number of open requests.
+/// Starts up to `max` jobs at once. The caller must call `finish` when a job has finished. The queue
+/// needs no limit of its own, because each job belongs to a request of the script, and
+/// `BindingState` limits the number of open requests.
 pub(super) struct JobQueue {
     max: usize,
-    running: Cell<usize>,
-    waiting: RefCell<VecDeque<Job>>,
+    running: RefCell<BTreeSet<u64>>,
+    waiting: RefCell<VecDeque<(u64, Job)>>,
 }
 
 impl JobQueue {
     /// With `max` 0, one job runs at a time.
     pub(super) fn new(max: usize) -> JobQueue {
-        JobQueue { max: max.max(1), running: Cell::new(0), waiting: RefCell::default() }
+        JobQueue { max: max.max(1), running: RefCell::default(), waiting: RefCell::default() }
     }
 
-    pub(super) fn start(&self, job: Job) {
-        if self.running.get() == self.max {
-            self.waiting.borrow_mut().push_back(job);
+    pub(super) fn start(&self, id: u64, job: Job) {
+        if self.running.borrow().len() == self.max {
+            self.waiting.borrow_mut().push_back((id, job));
         } else {
-            self.running.set(self.running.get() + 1);
+            self.running.borrow_mut().insert(id);
             job();
         }
     }
 
-    pub(crate) fn handle_finished(&self) {
-        let next = self.waiting.borrow_mut().pop_front();
-        match next {
-            Some(job) => job(),
-            None => self.running.set(self.running.get().saturating_sub(1)),
+    /// The job has ended, or nobody waits for it any more.
+    pub(crate) fn finish(&self, id: u64) {
+        self.waiting.borrow_mut().retain(|(waiting, _)| *waiting != id);
+        if self.running.borrow_mut().remove(&id) {
+            let next = self.waiting.borrow_mut().pop_front();
+            if let Some((id, job)) = next {
+                self.start(id, job);
+            }
         }
     }
 
@@ -55,18 +58,17 @@ mod tests {
     fn jobs_beyond_the_maximum_wait_in_order() {
         let lane = JobQueue::new(2);
         let started = Rc::new(RefCell::new(Vec::new()));
-        let job = |i| {
+        let start = |id| {
             let started = Rc::clone(&started);
-            Box::new(move || started.borrow_mut().push(i))
+            lane.start(id, Box::new(move || started.borrow_mut().push(id)));
         };
-        (0..4).for_each(|i| lane.start(job(i)));
+        (0..5).for_each(start);
         assert_eq!(*started.borrow(), [0, 1]);
-        lane.handle_finished();
+        // A job that was aborted ends a second time when its thread does.
+        [3, 0, 0].into_iter().for_each(|id| lane.finish(id));
         assert_eq!(*started.borrow(), [0, 1, 2]);
-        lane.handle_finished();
-        lane.handle_finished();
-        lane.handle_finished();
-        lane.start(job(9));
-        assert_eq!(*started.borrow(), [0, 1, 2, 3, 9]);
+        [1, 2].into_iter().for_each(|id| lane.finish(id));
+        start(9);
+        assert_eq!(*started.borrow(), [0, 1, 2, 4, 9]);
     }
 }

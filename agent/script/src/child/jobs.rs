@@ -34,13 +34,19 @@ use disco_model::base::limits::SCRIPT_TIMERS_MAX;
 /// thousands of promises must not fill our memory.
 const REJECTIONS_KEPT: usize = 64;
 
+struct Timer {
+    body: JsFunction,
+    /// It only limits the time of something else, and so need not run.
+    is_deadline: bool,
+}
+
 #[derive(Default)]
 pub(super) struct Jobs {
     reactions: RefCell<VecDeque<PromiseJob>>,
     generic: RefCell<VecDeque<GenericJob>>,
     loads: RefCell<VecDeque<NativeAsyncJob>>,
     /// Sorted by time, then by the order in which they were set.
-    timers: RefCell<BTreeMap<(Instant, u32), JsFunction>>,
+    timers: RefCell<BTreeMap<(Instant, u32), Timer>>,
     last_timer: Cell<u32>,
     rejections: RefCell<Vec<JsObject<Promise>>>,
 }
@@ -110,6 +116,7 @@ impl Jobs {
     pub(crate) fn set_timer(
         &self,
         body: JsFunction,
+        is_deadline: bool,
         delay: Duration,
         now: Instant,
     ) -> JsResult<u32> {
@@ -121,12 +128,16 @@ impl Jobs {
         }
         self.last_timer.set(self.last_timer.get().wrapping_add(1));
         let id = self.last_timer.get();
-        timers.insert((now + delay, id), body);
+        timers.insert((now + delay, id), Timer { body, is_deadline });
         Ok(id)
     }
 
     pub(crate) fn clear_timer(&self, id: u32) {
         self.timers.borrow_mut().retain(|(_, known), _| *known != id);
+    }
+
+    pub(super) fn has_timers(&self) -> bool {
+        self.timers.borrow().values().any(|timer| !timer.is_deadline)
     }
 
     pub(super) fn poll_deadline(&self) -> Option<Instant> {
@@ -136,7 +147,7 @@ impl Jobs {
     fn take_due(&self) -> Option<JsFunction> {
         let mut timers = self.timers.borrow_mut();
         let first = timers.first_entry()?;
-        (first.key().0 <= Instant::now()).then(|| first.remove())
+        (first.key().0 <= Instant::now()).then(|| first.remove().body)
     }
 
     // ---- rejections

@@ -8,16 +8,19 @@ use std::{
 };
 
 use boa_engine::{
-    Context, JsError, JsNativeError, JsResult, JsString, Module, Source,
+    Context, JsError, JsNativeError, JsResult, JsString, JsValue, Module, Source,
     module::{ModuleLoader, ModuleRequest, Referrer, SyntheticModuleInitializer},
     object::JsObject,
 };
 
 use crate::{
     frame::Modules,
-    modules::{CALLERS_ENV, is_built_in, read_file, resolve},
+    modules::{CALLERS_ENV, data_type, is_built_in, read_file, resolve},
 };
 use disco_model::base::limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX};
+
+const TYPESCRIPT: &str = "; Disco runs no TypeScript: compile it first, like `npx esbuild FILE.ts \
+                          --bundle --format=esm --outfile=FILE.js`, or write types as JSDoc";
 
 pub(super) struct Loader {
     source: Modules,
@@ -71,10 +74,37 @@ impl Loader {
         let parsed =
             Module::parse(Source::from_bytes(&text).with_path(Path::new(name)), None, context);
         let module = parsed.map_err(|e| {
-            JsNativeError::syntax().with_message(locate(name, &text, &parser_message(&e)))
+            let hint = if name.ends_with(".ts") { TYPESCRIPT } else { "" };
+            JsNativeError::syntax().with_message(locate(name, &text, &parser_message(&e)) + hint)
         })?;
         self.loaded.borrow_mut().insert(name.to_owned(), module.clone());
         Ok(module)
+    }
+
+    /// The module of a file that is no JavaScript. Its default export is the file's content.
+    fn load_data(&self, name: &str, kind: &str, context: &mut Context) -> JsResult<Module> {
+        let key = format!("{name}\0{kind}");
+        if let Some(module) = self.loaded.borrow().get(&key) {
+            return Ok(module.clone());
+        }
+        let text = self.read(name).map_err(|why| JsNativeError::typ().with_message(why))?;
+        let module = if kind == "text" {
+            Module::from_value_as_default(JsValue::from(JsString::from(text.as_str())), context)
+        } else {
+            let json = JsString::from(text.trim_start_matches('\u{FEFF}'));
+            Module::parse_json(json, context).map_err(|e| {
+                JsNativeError::syntax().with_message(format!("{name}: {}", parser_message(&e)))
+            })?
+        };
+        self.loaded.borrow_mut().insert(key, module.clone());
+        Ok(module)
+    }
+
+    /// Whether a loaded file has this text.
+    pub(super) fn contains(&self, text: &str) -> bool {
+        let loaded = self.loaded.borrow();
+        let names = loaded.keys().filter_map(|key| key.split('\0').next());
+        names.filter_map(|name| self.text(name).ok()).any(|source| source.contains(text))
     }
 
     /// Searches module `name` for `word` as a whole word, starting at the line and column `from`.
@@ -141,7 +171,11 @@ impl ModuleLoader for Loader {
         let specifier = request.specifier().to_std_string_lossy();
         let name = resolve(&specifier, referrer.path())
             .map_err(|why| JsNativeError::typ().with_message(why.to_string()))?;
-        self.load(&name, &mut context.borrow_mut())
+        let given = request.get_attribute("type").map(JsString::to_std_string_lossy);
+        match data_type(&name, given.as_deref()) {
+            Some(kind) => self.load_data(&name, kind, &mut context.borrow_mut()),
+            None => self.load(&name, &mut context.borrow_mut()),
+        }
     }
 }
 

@@ -15,9 +15,14 @@ mod fetch;
 mod job_queue;
 mod jobs;
 mod loader;
+mod natives;
 mod prelude;
 mod replay;
 mod run;
+mod secrets;
+mod web;
+
+pub(crate) use prelude::GLOBALS_ON_DEMAND;
 
 use std::{
     io,
@@ -56,6 +61,9 @@ const CODE_KEPT: Duration = Duration::from_secs(1);
 const WORK_PER_COLLECTION: u32 = 5;
 /// Scripts have a lower priority than normal processes (nice(2)).
 const NICE: i32 = 10;
+
+const PENDING_TIMER: &str = "warning: a delay() or setTimeout() was still pending at the end, so \
+                             what follows it does not run; is an `await` or a clearTimeout() missing?";
 
 /// The main function of `disco` and `discod` when their first argument is `__script`. It never
 /// returns. The process exits with 0 when it is idle or its host has ended, with 1 if the executor
@@ -136,6 +144,7 @@ impl Executor {
             commands_max,
             rehearsal,
             confined,
+            converts_values,
         } = first
         else {
             return Err(io::Error::new(
@@ -160,6 +169,7 @@ impl Executor {
             confined,
         );
         bridge.is_local_run = modules.has(crate::LOCAL_RUN);
+        bridge.converts_values = converts_values;
         let bridge = Rc::new(bridge);
         let engine = Engine::new(Rc::clone(&bridge), modules)
             .map_err(|e| io::Error::other(e.to_string()))?;
@@ -227,11 +237,11 @@ impl Executor {
                 Ok(())
             }
             Event::Fetched { id, result } => {
-                self.bridge.fetches.handle_finished();
+                self.bridge.fetches.finish(id);
                 self.engine.settle(id, result)
             }
             Event::Ran { id, result } => {
-                self.bridge.commands.handle_finished();
+                self.bridge.commands.finish(id);
                 self.engine.settle(id, result)
             }
         };
@@ -293,6 +303,12 @@ impl Executor {
         // The node is about to carry out what the script has declared, and needs the memory.
         let has_declared = matches!(answer, Ok(ToHost::Done { .. })) && self.is_configuring;
         self.current = None;
+        if answer.is_ok()
+            && self.bridge.mode.get() != ScriptMode::Client
+            && self.bridge.jobs.has_timers()
+        {
+            self.bridge.print("warn", PENDING_TIMER.into());
+        }
         self.bridge.jobs.clear();
         self.bridge.forget_requests();
         self.bridge.fetches.clear();
@@ -300,7 +316,7 @@ impl Executor {
         let last = self.bridge.console.borrow_mut().finish();
         self.bridge.show(last);
         let failed = |trouble: ScriptException| ToHost::Failed {
-            message: trouble.message,
+            message: secrets::without_marks(trouble.message),
             stack: trouble.stack,
         };
         let answer = answer.unwrap_or_else(failed);

@@ -8,7 +8,7 @@
 //! registration. So a script must register the same functions in the same order each time, or the
 //! host cannot call them. `recording.rs` keeps the answers of an API from changing that.
 
-use std::{pin::Pin, time::Duration};
+use std::pin::Pin;
 
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ use super::{
     options::{HostOps, ScriptOptions},
 };
 use crate::{
-    error::{ScriptError, ScriptLocation, seconds},
+    error::{ScriptError, ScriptLocation},
     frame::{Arg, CallTarget, ScriptMode},
 };
 use disco_model::projects::script::RegistrationKind;
@@ -96,7 +96,10 @@ impl ScriptHost {
         argument: Value,
         ops: &dyn HostOps,
     ) -> Result<(), ScriptError> {
-        let is_timer = matches!(self.kind(number), Some(RegistrationKind::Every { .. }));
+        let is_timer = matches!(
+            self.kind(number),
+            Some(RegistrationKind::Every { .. } | RegistrationKind::Schedule(_))
+        );
         let args = if is_timer { Vec::new() } else { vec![Arg::Json(argument)] };
         self.live(CallTarget::Registered(number), args, State::Configured, ops).await.map(drop)
     }
@@ -206,14 +209,7 @@ impl ScriptHost {
 
     /// The registration as the script's author wrote it, for error messages.
     pub(super) fn label(&self, number: u32) -> String {
-        match self.kind(number) {
-            Some(RegistrationKind::Every { interval_ms }) => {
-                format!("every({})", seconds(Duration::from_millis(*interval_ms)))
-            }
-            Some(RegistrationKind::On { event }) => format!("on(\"{event}\")"),
-            Some(RegistrationKind::Key { name }) => format!("key(\"{name}\").on(\"change\")"),
-            None => format!("registration {number}"),
-        }
+        self.kind(number).map_or_else(|| format!("registration {number}"), ToString::to_string)
     }
 }
 

@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 
 use crate::spec;
 use disco_model::{
-    base::{codec::fingerprint_of, limits::REGISTRATIONS_MAX},
+    base::{
+        codec::fingerprint_of,
+        limits::{NAME_BYTES_MAX, REGISTRATIONS_MAX},
+    },
     cluster::{
         seeds,
         seeds::Seeds,
@@ -30,6 +33,8 @@ pub struct Declarations {
     /// In the order in which they were registered; `None` stands for a timer that the script has
     /// stopped.
     pub registrations: Vec<Option<RegistrationKind>>,
+    /// The names of their functions.
+    functions: Vec<String>,
     /// What has no effect, for the plan.
     pub warnings: Vec<String>,
 }
@@ -96,6 +101,7 @@ impl Declarations {
             declaration,
             builds,
             registrations: kinds.collect::<Result<_, _>>()?,
+            functions: registrations.iter().map(function_name).collect(),
             warnings,
         })
     }
@@ -104,6 +110,7 @@ impl Declarations {
     pub(super) fn fingerprint(&self) -> u64 {
         let describe = |kind: &RegistrationKind| match kind {
             RegistrationKind::Every { interval_ms } => format!("every {interval_ms}"),
+            RegistrationKind::Schedule(schedule) => format!("every {schedule}"),
             RegistrationKind::On { event } => format!("on {event}"),
             RegistrationKind::Key { name } => format!("key {name}"),
         };
@@ -114,9 +121,11 @@ impl Declarations {
 
     /// The registrations that were not stopped, with their numbers.
     pub fn to_be_called(&self) -> Vec<HookRegistration> {
-        let numbered = (0..).zip(&self.registrations);
+        let numbered = (0..).zip(&self.registrations).zip(self.functions.iter().cloned());
         numbered
-            .filter_map(|(number, kind)| Some(HookRegistration { number, kind: kind.clone()? }))
+            .filter_map(|((number, kind), function)| {
+                Some(HookRegistration { number, kind: kind.clone()?, function })
+            })
             .collect()
     }
 }
@@ -124,11 +133,25 @@ impl Declarations {
 fn registration(value: &Value) -> Option<Option<RegistrationKind>> {
     Some(match value["kind"].as_str()? {
         "every" if value["stopped"] == true => None,
+        "every" if value.get("schedule").is_some() => Some(RegistrationKind::Schedule(
+            spec::schedule::of_timer(&value["schedule"]).ok()?.into(),
+        )),
         "every" => Some(RegistrationKind::Every { interval_ms: value["interval_ms"].as_u64()? }),
         "on" => Some(RegistrationKind::On { event: value["event"].as_str()?.to_owned() }),
         "key" => Some(RegistrationKind::Key { name: value["key"].as_str()?.to_owned() }),
         _ => return None,
     })
+}
+
+/// The hooks of `disco.start` and functions without a name have none that people would know.
+fn function_name(registration: &Value) -> String {
+    let name = registration["function"].as_str().unwrap_or_default();
+    let is_plain = |c: char| c.is_alphanumeric() || c == '_' || c == '$';
+    if name.len() <= NAME_BYTES_MAX && name.chars().all(is_plain) {
+        name.into()
+    } else {
+        String::new()
+    }
 }
 
 fn node_range(value: &Value) -> Option<NodeRange> {

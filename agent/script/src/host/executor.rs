@@ -351,6 +351,7 @@ mod tests {
             commands_max: 0,
             rehearsal: false,
             confined: false,
+            converts_values: false,
         };
         let greeting = future::block_on(future::poll_once(executor.handshake(&start)));
         assert!(greeting.is_none() && Path::new(&process).exists());

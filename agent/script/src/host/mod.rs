@@ -303,6 +303,7 @@ impl ScriptHost {
             commands_max: limits.commands_max,
             rehearsal: self.options.rehearsal,
             confined: self.options.confined,
+            converts_values: self.options.converts_values,
         };
         let mut executor = Executor::spawn(&self.options).map_err(failed)?;
         if let Err(e) = executor.handshake(&start).await {

@@ -41,6 +41,9 @@ pub struct ScriptOptions {
     /// Keep the script from the machine that runs it: refuse `run`, and `fetch` of the addresses
     /// that only this machine reaches.
     pub confined: bool,
+    /// For modules that an earlier release has stored: a secret in a text is `[object Object]`, and
+    /// a declaration loses what JSON cannot hold.
+    pub converts_values: bool,
 }
 
 impl ScriptOptions {
@@ -53,6 +56,7 @@ impl ScriptOptions {
             limits: Limits::default(),
             rehearsal: false,
             confined: false,
+            converts_values: false,
         }
     }
 

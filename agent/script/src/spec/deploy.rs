@@ -78,7 +78,10 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
     let previews = fields.inner("previews", PREVIEWS, &[])?;
     let mut variables = Vec::new();
     for (prefix, fields) in [(APPLY_PREFIX, Some(&fields)), (PREVIEW_PREFIX, previews.as_ref())] {
-        let env = fields.map(|fields| fields.read("env", environment)).transpose()?.flatten();
+        let env = fields
+            .map(|fields| fields.read("env", |at, value| environment(at, value, content)))
+            .transpose()?
+            .flatten();
         let named = |(name, value)| (format!("{prefix}{name}"), value);
         variables.extend(env.into_iter().flatten().map(named));
     }

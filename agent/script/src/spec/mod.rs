@@ -21,10 +21,10 @@ mod placement;
 mod process;
 mod resources;
 mod restart;
-mod schedule;
+pub(crate) mod schedule;
 mod secrets;
 mod update;
-mod zone;
+pub(crate) mod zone;
 
 use serde_json::Value;
 

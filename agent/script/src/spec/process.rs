@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{
     fields::{Fields, cut, duration, shown, text},
-    secrets::{contents, words},
+    secrets::{Reader, contents, joined, words},
 };
 use disco_model::{
     base::limits::COMMAND_ARGUMENTS_MAX,
@@ -55,7 +55,9 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     }
     spec.user = fields.read("user", text)?;
     let mut secrets = BTreeMap::new();
-    for (name, content) in fields.read("env", environment)?.unwrap_or_default() {
+    for (name, content) in
+        fields.read("env", |at, value| environment(at, value, joined))?.unwrap_or_default()
+    {
         match content {
             TextOrSecret::Text(text) => spec.env.insert(name, text),
             TextOrSecret::Secret(secret) => secrets.insert(name, secret),
@@ -76,8 +78,9 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
 pub(super) fn environment(
     at: &str,
     value: &Value,
+    read: Reader,
 ) -> Result<BTreeMap<String, TextOrSecret>, String> {
-    let variables = contents(at, value)?;
+    let variables = contents(at, value, read)?;
     // environ(7): the name ends at the first `=`.
     match variables.keys().find(|name| name.is_empty() || name.contains(['=', '\0'])) {
         Some(name) => Err(format!(

@@ -10,26 +10,31 @@ use disco_model::services::{
 };
 use serde_json::Value;
 
-pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    let schedule = match fields.get("schedule") {
-        None => return Ok(()),
-        Some(cron @ Value::String(_)) => {
-            Schedule { cron: expression("schedule", cron)?, zone: None, overlap: false }
-        }
-        Some(_) => {
-            let inner = fields
-                .inner("schedule", &["cron", "zone", "overlap"], &[])?
-                .expect("the field is there");
-            let cron = inner
-                .read("cron", expression)?
-                .ok_or("`schedule.cron` is missing: five fields like \"0 3 * * *\"")?;
-            let zone = inner.read("zone", |at, value| {
-                zone::find(&text(at, value)?).map_err(|why| format!("`{at}`: {why}"))
-            })?;
-            Schedule { cron, zone, overlap: inner.read("overlap", boolean)?.unwrap_or_default() }
-        }
+fn schedule(at: &str, value: &Value, fields: &[&str]) -> Result<Schedule, String> {
+    let schedule = if value.is_string() {
+        Schedule { cron: expression(at, value)?, zone: None, overlap: false }
+    } else {
+        let inner = Fields::of(value, &format!("{at}."), fields, &[])?;
+        let cron = inner
+            .read("cron", expression)?
+            .ok_or_else(|| format!("`{at}.cron` is missing: five fields like \"0 3 * * *\""))?;
+        let zone = inner.read("zone", |at, value| {
+            zone::find(&text(at, value)?).map_err(|why| format!("`{at}`: {why}"))
+        })?;
+        Schedule { cron, zone, overlap: inner.read("overlap", boolean)?.unwrap_or_default() }
     };
-    schedule.check().map_err(|why| format!("`schedule`: {why}"))?;
+    schedule.check().map_err(|why| format!("`{at}`: {why}"))?;
+    Ok(schedule)
+}
+
+/// The first argument of `every`. Its calls never overlap.
+pub(crate) fn of_timer(value: &Value) -> Result<Schedule, String> {
+    schedule("schedule", value, &["cron", "zone"]).map_err(|why| format!("every(): {why}"))
+}
+
+pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+    let Some(value) = fields.get("schedule") else { return Ok(()) };
+    let schedule = schedule("schedule", value, &["cron", "zone", "overlap"])?;
     if spec.replicas != Replicas::Count(1) {
         return Err(
             "`replicas` cannot be used together with `schedule`: each run is one task".into()

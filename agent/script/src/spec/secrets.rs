@@ -4,16 +4,29 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::fields::{Fields, cut, shown, text};
-use disco_model::{projects::secret::is_secret_name, services::container::TextOrSecret};
+use super::fields::{Fields, cut, integer, shown, text};
+use disco_model::{
+    projects::{
+        secret::is_secret_name,
+        secret_text::{self, Part},
+    },
+    services::container::TextOrSecret,
+};
 
-pub(super) fn contents(at: &str, value: &Value) -> Result<BTreeMap<String, TextOrSecret>, String> {
+/// [`content`] or [`joined`].
+pub(super) type Reader = fn(&str, &Value) -> Result<TextOrSecret, String>;
+
+pub(super) fn contents(
+    at: &str,
+    value: &Value,
+    read: Reader,
+) -> Result<BTreeMap<String, TextOrSecret>, String> {
     let Value::Object(entries) = value else {
         return Err(format!("`{at}` must be an object of strings, not {}", shown(value)));
     };
     entries
         .iter()
-        .map(|(name, value)| Ok((name.clone(), content(&format!("{at}.{}", cut(name)), value)?)))
+        .map(|(name, value)| Ok((name.clone(), read(&format!("{at}.{}", cut(name)), value)?)))
         .collect()
 }
 
@@ -23,6 +36,24 @@ pub(super) fn words(at: &str, value: &Value) -> Result<Vec<TextOrSecret>, String
         return Err(format!("`{at}` must be a list of strings, not {}", shown(value)));
     };
     items.iter().enumerate().map(|(i, item)| content(&format!("{at}[{i}]"), item)).collect()
+}
+
+/// Like [`content`], but also reads a text with secrets in it, which is a list of its parts.
+pub(super) fn joined(at: &str, value: &Value) -> Result<TextOrSecret, String> {
+    let Some(items) = value.as_array().filter(|items| items.iter().any(Value::is_object)) else {
+        return content(at, value);
+    };
+    let mut reference = String::new();
+    for item in items {
+        let mut item = item.clone();
+        let depth = item.as_object_mut().and_then(|secret| secret.remove("json"));
+        let json_depth = depth.map_or(Ok(0), |depth| integer(at, &depth, 0_u8, 4))?.into();
+        reference += &match &content(at, &item)? {
+            TextOrSecret::Text(text) => secret_text::join([Part::Text(text)]),
+            TextOrSecret::Secret(name) => secret_text::join([Part::Secret { name, json_depth }]),
+        };
+    }
+    Ok(TextOrSecret::Secret(reference))
 }
 
 pub(super) fn content(at: &str, value: &Value) -> Result<TextOrSecret, String> {

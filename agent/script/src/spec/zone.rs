@@ -16,7 +16,7 @@ use jiff::{
 use std::{fs, path::Path};
 
 /// Where Linux systems keep the files of the `tzdata` package.
-const ZONES: &str = "/usr/share/zoneinfo";
+pub(crate) const ZONES: &str = "/usr/share/zoneinfo";
 /// Clock changes count from 2026-12-01 on. The day is fixed, because the same declaration must give
 /// the same spec on every day.
 const FROM_S: i64 = 1_796_083_200;

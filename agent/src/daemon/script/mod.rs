@@ -13,6 +13,7 @@
 
 mod images;
 mod ops;
+mod script_log;
 
 use crate::drivers::{images::Images, inbox::ReplicaHandle};
 use async_channel::{Receiver, Sender};
@@ -33,6 +34,7 @@ use disco_script::{Limits, Modules, ProjectContext, ScriptError, ScriptHost, Scr
 use futures_lite::future::or;
 use images::Registries;
 use ops::ScriptFunctions;
+use script_log::ScriptLog;
 use smol::LocalExecutor;
 use std::{collections::BTreeMap, env, path::PathBuf, sync::Arc};
 
@@ -155,6 +157,7 @@ struct Runner {
     client: u64,
     sequence: u64,
     loaded: Option<LoadedScript>,
+    log: Option<ScriptLog>,
 }
 
 /// The script host for the current modules. The host outlives its executor process, because it
@@ -228,6 +231,7 @@ impl Runner {
             client: u64::from_be_bytes(disco_pki::random_bytes()),
             sequence: 0,
             loaded: None,
+            log: None,
         }
     }
 
@@ -277,10 +281,13 @@ impl Runner {
     }
 
     async fn call(&mut self, id: u64, call: &ScriptCall) {
+        let new_log = || ScriptLog::new(self.node_facts.api.clone(), call.project.clone());
+        let log = self.log.get_or_insert_with(new_log).clone();
         let ops = ScriptFunctions::new(
             self.replica.clone(),
             &self.node_facts,
             call,
+            log,
             self.client,
             self.sequence,
         );
@@ -303,16 +310,30 @@ impl Runner {
         };
         let outcome = or(async { Ok(self.carry_out(call, &ops).await) }, interrupted).await;
         self.sequence = ops.last_sequence();
-        match outcome {
-            Ok(outcome) => {
-                self.replica.report(Input::Scripted { id, outcome: outcome.map(Box::new) })
-            }
+        let mut outcome = match outcome {
+            Ok(outcome) => outcome,
             Err(LaneMessage::EndForMemory) => {
                 self.stop();
-                self.replica.report(Input::Scripted { id, outcome: Err(OUT_OF_MEMORY.to_owned()) });
+                Err(OUT_OF_MEMORY.to_owned())
             }
-            Err(_) => self.stop(),
+            Err(_) => {
+                if let ScriptHook::Registered { .. } = call.hook {
+                    ops.log(
+                        "this call was cut off by a new version or leader, and is not repeated",
+                    );
+                }
+                return self.stop();
+            }
+        };
+        if let Err(error) = &outcome {
+            ops.log(error);
         }
+        let output = ops.take_output();
+        if !output.is_empty() {
+            let failed = |error| ScriptReport { error: Some(error), ..ScriptReport::default() };
+            outcome = Ok(ScriptReport { output, ..outcome.unwrap_or_else(failed) });
+        }
+        self.replica.report(Input::Scripted { id, outcome: outcome.map(Box::new) });
     }
 
     async fn carry_out(
@@ -338,7 +359,10 @@ impl Runner {
             _ => LoadedScript { version, host: self.host_of(call) },
         };
         let mut outcome = self.once(&mut loaded.host, call, ops).await;
-        if let Err(ScriptError::Killed { .. }) = outcome {
+        // The functions of `every` and `on` may not be safe to repeat.
+        if matches!(outcome, Err(ScriptError::Killed { .. }))
+            && !matches!(call.hook, ScriptHook::Registered { .. })
+        {
             // Another process or the kernel has killed the executor. Repeat the call once, because
             // the script may not be the cause. If the executor is killed again, report the error,
             // because the script may be using too much memory.
@@ -526,6 +550,7 @@ impl Runner {
             .collect();
         ScriptHost::for_cluster(ScriptOptions {
             confined,
+            converts_values: call.converts_values,
             environment: Some(environment),
             home: Some(ProjectContext {
                 cluster: self.node_facts.cluster.clone(),

@@ -6,17 +6,24 @@ use super::{
     NodeFacts,
     images::{self, Registries},
     is_confined, is_plan,
+    script_log::ScriptLog,
 };
 use crate::{
     daemon::process::telemetry,
     drivers::{
-        api::{Api, tasks::script_queries},
+        api::{
+            Api,
+            tasks::{script_proxy::ServiceProxy, script_queries},
+        },
         images::Images,
         inbox::ReplicaHandle,
     },
 };
 use disco_model::{
-    base::ids::{NodeId, RequestId},
+    base::{
+        ids::{NodeId, RequestId},
+        limits::SCRIPT_PRINTED_BYTES_MAX,
+    },
     cluster::node::NodeState,
     command::{Command, ProjectChange},
     projects::{
@@ -33,6 +40,7 @@ use proto::wire::{json, to_proto};
 use serde_json::Value;
 use std::{
     cell::{Cell, RefCell},
+    collections::{BTreeMap, btree_map::Entry},
     pin::Pin,
     sync::Arc,
     time::Duration,
@@ -68,6 +76,12 @@ pub(super) struct ScriptFunctions {
     request_client: u64,
     sequence: Cell<u64>,
     stopped_timers: RefCell<Vec<u32>>,
+    /// The script's log, and the name of the hook there. Plans and expressions leave no trace in it.
+    log: Option<(ScriptLog, String)>,
+    /// See `ScriptReport::output`.
+    output: Option<RefCell<String>>,
+    /// By service and port.
+    proxies: RefCell<BTreeMap<(String, u32), ServiceProxy>>,
 }
 
 impl ScriptFunctions {
@@ -77,9 +91,11 @@ impl ScriptFunctions {
         replica: ReplicaHandle,
         node_facts: &NodeFacts,
         call: &ScriptCall,
+        log: ScriptLog,
         request_client: u64,
         sequence: u64,
     ) -> ScriptFunctions {
+        let is_by_hand = matches!(call.hook, ScriptHook::Eval { .. });
         ScriptFunctions {
             replica,
             node: node_facts.node,
@@ -88,7 +104,7 @@ impl ScriptFunctions {
             project: call.project.clone(),
             has_provider: node_facts.has_provider,
             in_configure: call.hook == ScriptHook::Configure,
-            is_by_hand: matches!(call.hook, ScriptHook::Eval { .. }),
+            is_by_hand,
             permissions: call.modules.permissions,
             hides_secrets: is_plan(call) && is_confined(call),
             has_hidden_secrets: Cell::new(false),
@@ -98,7 +114,21 @@ impl ScriptFunctions {
             request_client,
             sequence: Cell::new(sequence),
             stopped_timers: RefCell::default(),
+            log: (!is_by_hand && !is_plan(call)).then(|| (log, call.name.clone())),
+            output: call.is_awaited.then(RefCell::default),
+            proxies: RefCell::default(),
         }
+    }
+
+    /// Adds to the script's log.
+    pub(super) fn log(&self, text: &str) {
+        if let Some((log, hook)) = &self.log {
+            log.write(hook, text);
+        }
+    }
+
+    pub(super) fn take_output(&self) -> String {
+        self.output.as_ref().map(RefCell::take).unwrap_or_default()
     }
 
     pub(crate) fn last_sequence(&self) -> u64 {
@@ -178,6 +208,9 @@ impl ScriptFunctions {
                 Err(Permission::Run.missing("fetch() sends a secret while the plan is made"))
             }
             "fetch.secrets" => self.secrets(&args["names"]).await,
+            "fetch.service" => {
+                self.proxy_for(&text_argument("host"), number_argument("port")).await
+            }
             "ask" => Err("ask() works only in client.js: cluster.js runs on a node, where no \
                           user can answer"
                 .into()),
@@ -239,6 +272,13 @@ impl ScriptFunctions {
                 })
                 .await
             }
+            "service.exec" if !self.project.owns(&service()) => {
+                Err(format!("service `{}` belongs to another project", service()))
+            }
+            "service.exec" => {
+                self.may_enter_tasks("exec() runs a program in a task")?;
+                script_queries::exec(&self.api, self.principal(), &service(), args).await
+            }
             "service.restart" => self.write(Command::ServiceRestart(service())).await,
             "service.rollback" if self.is_by_hand => {
                 self.write(Command::ServiceRollback(service())).await
@@ -249,7 +289,61 @@ impl ScriptFunctions {
         }
     }
 
-    /// The values of secrets by their names, for the headers of a `fetch`.
+    /// A deploy certificate allows neither `disco exec` nor `disco forward`. With `run`, a script
+    /// could call both on the leader.
+    fn may_enter_tasks(&self, what: &str) -> Result<(), String> {
+        match self.permissions {
+            Some(permissions) => Ok(permissions.need(Permission::Run, || what.into())?),
+            None => Ok(()),
+        }
+    }
+
+    /// The URL of a proxy to the project's service with this host name; null if there is none.
+    async fn proxy_for(&self, host: &str, port: u32) -> Result<Value, String> {
+        let Some(service) = self.service_at(host).await? else { return Ok(Value::Null) };
+        self.may_enter_tasks("fetch() connects to a service by its name")?;
+        let mut proxies = self.proxies.borrow_mut();
+        let proxy = match proxies.entry((service.clone(), port)) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(free) => {
+                let proxy = ServiceProxy::open(&self.api, self.principal(), service, port);
+                free.insert(proxy.map_err(|e| format!("cannot fetch from {host}: {e}"))?)
+            }
+        };
+        Ok(proxy.url.as_str().into())
+    }
+
+    /// A service of a stack also has the name that its Compose file gives it.
+    async fn service_at(&self, host: &str) -> Result<Option<String>, String> {
+        let suffix = format!("-{host}");
+        let mut of_stacks = Vec::new();
+        for service in self.services().await? {
+            let name = service["name"].as_str().unwrap_or_default();
+            // The host of a URL is in lower case.
+            if name.eq_ignore_ascii_case(host) {
+                return Ok(Some(self.project.full_name(name)));
+            } else if name.to_lowercase().ends_with(&suffix) {
+                of_stacks.push(self.project.full_name(name));
+            }
+        }
+        let mut found = Vec::new();
+        for name in of_stacks {
+            if let QueryResult::ServiceSpec(Some(spec)) =
+                self.read(Query::ServiceSpec(name.clone())).await?
+                && let Some(networks) = &spec.networks
+                && networks.values().flatten().any(|alias| alias.eq_ignore_ascii_case(host))
+            {
+                found.push(self.project.short_name(&name).into_owned());
+            }
+        }
+        match &found[..] {
+            [] => Ok(None),
+            [only] => Ok(Some(self.project.full_name(only))),
+            _ => Err(format!("cannot fetch from {host}: write {}", found.join(" or "))),
+        }
+    }
+
+    /// The values of secrets by their names, for a `fetch` or an HMAC.
     async fn secrets(&self, names: &Value) -> Result<Value, String> {
         let mut values = serde_json::Map::new();
         for name in names.as_array().into_iter().flatten().filter_map(Value::as_str) {
@@ -260,7 +354,7 @@ impl ScriptFunctions {
                 other => return Err(refusal(other)),
             };
             let text = value.as_text().ok_or_else(|| {
-                format!("the secret `{name}` is not text, so it cannot be in a header")
+                format!("the secret `{name}` is not text, so a script cannot use it")
             })?;
             values.insert(name.to_owned(), text.into());
         }
@@ -345,6 +439,15 @@ impl HostOps for ScriptFunctions {
     }
 
     fn console(&self, level: &str, text: &str) {
+        self.log(text);
+        if let Some(mut output) = self.output.as_ref().map(RefCell::borrow_mut)
+            && output.len() <= SCRIPT_PRINTED_BYTES_MAX
+        {
+            *output += &format!("{text}\n");
+            if output.len() > SCRIPT_PRINTED_BYTES_MAX {
+                *output += "… the rest of the output is left out\n";
+            }
+        }
         let level = match level {
             "error" => log::Level::Error,
             "warn" => log::Level::Warn,

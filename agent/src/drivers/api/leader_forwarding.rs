@@ -9,6 +9,7 @@ use super::Api;
 use crate::drivers::file_access;
 use disco_model::{
     base::{
+        codec,
         ids::NodeId,
         limits::{
             REQUEST_TIMEOUT_MS, SCRIPT_CONFIGURE_MS_MAX, SCRIPT_HOOK_MS_MAX, SCRIPT_INIT_MS_MAX,
@@ -121,6 +122,12 @@ impl Api {
                 Request::Read { stale: read.stale, query: from_proto::query(read)? }
             }
             Wire::Plan(plan) => projects::plan(plan)?,
+            Wire::Eval(eval) if eval.lists_hooks => Request::Hooks(projects::named(&eval.project)?),
+            Wire::Eval(eval) if !eval.run_hook.is_empty() => Request::RunHook {
+                project: projects::named(&eval.project)?,
+                name: eval.run_hook,
+                subject: eval.subject,
+            },
             Wire::Eval(eval) => Request::Eval {
                 project: projects::named(&eval.project)?,
                 expression: eval.expression,
@@ -193,7 +200,13 @@ impl Api {
                 }
                 Ok(Reply::Plan(to_proto::plan_reply(*plan)))
             }
-            Answer::Evaluated { value, error } => Ok(Reply::Eval(v1::EvalReply { value, error })),
+            Answer::Evaluated { value, error, output } => {
+                Ok(Reply::Eval(v1::EvalReply { value, error, output, hooks: None }))
+            }
+            Answer::Hooks(hooks) => {
+                let hooks = Some(codec::encode(&hooks));
+                Ok(Reply::Eval(v1::EvalReply { hooks, ..Default::default() }))
+            }
             Answer::Joined(admission) => Ok(Reply::Join(self.certify(admission)?)),
             other => Err(refusal::into_status(other)),
         }

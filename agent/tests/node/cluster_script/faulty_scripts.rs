@@ -92,7 +92,7 @@ fn a_script_over_its_limits_is_stopped_and_reported_while_the_node_answers() {
         ),
         (
             "every('100ms', async () => { await fetch('http://127.0.0.1:1/'); });",
-            "in every(100 ms): Error: ",
+            "in every(100 ms): TypeError: cannot fetch",
         ),
         ("const f = () => f() + f(); every('100ms', f);", "maximum number of recursive calls"),
     ];

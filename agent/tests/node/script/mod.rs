@@ -4,7 +4,9 @@
 mod cluster;
 mod correct_scripts;
 mod harmful_scripts;
+mod like_node;
 mod mistakes;
 mod outside;
 mod session;
 mod types;
+mod values;

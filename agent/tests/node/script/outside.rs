@@ -137,11 +137,8 @@ fn fetch_sends_a_secret_only_where_the_script_says_and_a_confined_script_stays_o
         ),
         (false, get("/moved", bearer, "[r.status, r.headers.get('location')]"), "302,/login"),
         (false, get("/moved", "'plain'", "r.status"), "200"),
-        (
-            false,
-            get("/login", "'Bearer ' + secret('token')", "1"),
-            "join a text and a secret with a list",
-        ),
+        (false, get("/login", "'Bearer ' + secret('token')", "await r.text()"), "true"),
+        (false, get("/login", "'Bearer ' + {}", "1"), "has an object in its text"),
         (
             true,
             get("/json", "'plain'", "1"),
@@ -183,7 +180,7 @@ fn fetch_reads_answers_within_its_bounds() {
         format!("await fetch({}, {{ timeout: '100ms' }});", at("/hang")),
         format!("await fetch('http://{dead}/');"),
         "await fetch('ftp://127.0.0.1/');".to_owned(),
-        "await fetch('http://127.0.0.1/', { tiemout: 1 });".to_owned(),
+        "await fetch('http://127.0.0.1/', { redirect: 'never' });".to_owned(),
         format!(
             "return (await Promise.all(Array.from({{ length: 20 }}, () => fetch({})))).map(r => \
              r.status).join('');",
@@ -204,8 +201,9 @@ fn fetch_reads_answers_within_its_bounds() {
         (&statements[6], Err("cannot fetch ftp://127.0.0.1/: ")),
         (
             &statements[7],
-            Err("TypeError: fetch() has no option `tiemout` (it knows method, headers, body, \
-                 timeout)\n    at bootstrap (client.js:2:"),
+            Err(
+                "TypeError: `redirect` must be \"follow\", \"manual\" or \"error\"\n    at bootstrap (client.js:2:",
+            ),
         ),
         (&statements[8], Ok(json!("200".repeat(20)))),
     ]);

@@ -12,6 +12,9 @@ const TYPES: &str = include_str!("../../../../docs/reference/disco.d.ts");
 /// mistakes.rs). `disco.d.ts` does not declare these names.
 const REFUSED: [&str; 1] = ["Cluster.link"];
 
+/// The editor has their types. Ours would collide with those of an app in the same folder.
+const STANDARD: [&str; 3] = ["console", "setTimeout", "clearTimeout"];
+
 const INIT: &str = "export function init() { return new Cluster({ name: 'c', provider: new \
                     Provider.Local({ name: 'l' }) }); }\n";
 
@@ -113,6 +116,7 @@ fn the_types_declare_exactly_what_the_bindings_have() {
     let refused = |name: &String| {
         !REFUSED
             .iter()
+            .chain(&STANDARD)
             .any(|r| name == r || name.strip_prefix(r).is_some_and(|rest| rest.starts_with('.')))
     };
     let bound = bound();
@@ -134,6 +138,15 @@ fn the_types_declare_exactly_what_the_bindings_have() {
         undeclared.is_empty() && unbound.is_empty(),
         "not declared: {undeclared:?}; not bound: {unbound:?}"
     );
+}
+
+#[test]
+fn the_plan_knows_exactly_the_globals_that_exist() {
+    let names = "return Object.getOwnPropertyNames(globalThis).filter((name) => globalThis[name] \
+                 !== undefined || name === 'undefined');";
+    let found: BTreeSet<String> = serde_json::from_value(super::session::returns(names)).unwrap();
+    let listed: BTreeSet<String> = disco_script::globals().map(String::from).collect();
+    assert_eq!(Vec::from_iter(found.symmetric_difference(&listed)), [""; 0]);
 }
 
 #[test]

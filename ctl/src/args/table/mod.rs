@@ -22,7 +22,7 @@ pub use folder::{HostArgs, NodeImage, RestoreArgs};
 pub use images::ImageCommand;
 pub use links::LinkCommand;
 pub use machines::{CaCommand, InstanceCommand, NodeCommand, TokenCommand, UpgradeArgs};
-pub use projects::{FetchArgs, ProjectCommand};
+pub use projects::{FetchArgs, HookCommand, ProjectCommand};
 pub use services::{CopyOptions, ExecArgs, LogsArgs, RunArgs, ServiceCommand};
 pub use values::{KvCommand, SecretCommand};
 pub use volumes::{BackupChoice, VolumeCommand};
@@ -174,6 +174,7 @@ pub enum Command {
     Exec(ExecArgs),
     Run(RunArgs),
     Eval(String),
+    Hook(HookCommand),
     Repl,
     Destroy {
         yes: bool,

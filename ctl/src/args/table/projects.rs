@@ -11,6 +11,12 @@ pub enum ProjectCommand {
     Rm { name: String, yes: bool },
 }
 
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HookCommand {
+    Ls,
+    Run { hook: String, subject: String },
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FetchArgs {
     /// `None`: the folder's project.
@@ -82,6 +88,26 @@ or if new commits cannot arrive.",
             Ok(Command::Project(ProjectCommand::Rm { name: w.required(0), yes: w.switch("yes") }))
         },
     },
+    Spec {
+        words: &["hook", "ls"],
+        operands: &[],
+        flags: &[],
+        summary: "list the hooks and timers of cluster.js, with their last and next runs",
+        about: "`disco logs cluster.js` shows what they have printed.",
+        parse: |_| Ok(Command::Hook(HookCommand::Ls)),
+    },
+    Spec {
+        words: &["hook", "run"],
+        operands: &[needs("HOOK")],
+        flags: &[valued("subject", "TEXT", "the `subject` of the event, for a hook of cluster.on()")],
+        summary: "call a hook or timer now, and wait for its result",
+        about: "HOOK is its number in `disco hook ls`, or the name of its function. The hook of a \
+                key gets the present value. A timer keeps its next turn.",
+        parse: |w| {
+            let subject = w.value("subject").unwrap_or_default().into();
+            Ok(Command::Hook(HookCommand::Run { hook: w.required(0), subject }))
+        },
+    },
 ];
 
 fn deploy(words: &ParsedArguments) -> Result<Command, Failure> {
@@ -124,6 +150,11 @@ mod tests {
             (
                 "deploy --commit ab12",
                 Command::Deploy { request: Some(DeployRequest::Pin("ab12".into())), wait: true },
+            ),
+            ("hook ls", Command::Hook(HookCommand::Ls)),
+            (
+                "hook run 2 --subject web",
+                Command::Hook(HookCommand::Run { hook: "2".into(), subject: "web".into() }),
             ),
             ("connect -", Command::Connect("-".into())),
         ]);

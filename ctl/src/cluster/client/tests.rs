@@ -116,7 +116,7 @@ impl Disco for FalseNode {
             "the request must have its own time limit"
         );
         self.next_scripted()
-            .map(|value| Response::new(v1::EvalReply { value: value.into(), error: String::new() }))
+            .map(|value| Response::new(v1::EvalReply { value: value.into(), ..Default::default() }))
     }
     async fn recover(
         &self,

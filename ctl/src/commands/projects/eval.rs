@@ -3,7 +3,11 @@
 use crate::{
     cluster::client::Client,
     commands::session::ClusterSession,
-    terminal::message::{Exit, Failure},
+    terminal::{
+        message::{Exit, Failure},
+        out::Out,
+        text::{Paint, log_text},
+    },
 };
 use disco_model::{base::limits::SCRIPT_PRINTED_BYTES_MAX, projects::project::ProjectName};
 use proto::v1::EvalRequest;
@@ -53,13 +57,19 @@ pub async fn evaluate(
     project: &ProjectName,
     expression: &str,
 ) -> Result<String, Failure> {
-    let asked =
-        EvalRequest { expression: expression.to_owned(), project: project.name().to_owned() };
+    let project = project.name().to_owned();
+    let asked = EvalRequest { expression: expression.to_owned(), project, ..Default::default() };
     let reply = client.eval(asked).await.map_err(|e| e.failure(CANNOT))?;
+    show_output(Out::new(false), &reply.output);
     if reply.error.is_empty() {
         return Ok(reply.value);
     }
     Err(Failure::negative("the expression failed").because(reply.error))
+}
+
+/// Prints what a script has printed, on standard error.
+pub fn show_output(out: Out, output: &str) {
+    output.lines().for_each(|line| out.say(log_text(line, Paint::stderr())));
 }
 
 #[cfg(test)]

@@ -50,6 +50,8 @@ const COMMON: [(&str, &str); 2] = [
     (GITIGNORE, ".disco/\n"),
 ];
 const GITIGNORE: &str = ".gitignore";
+/// Editors read these lines only at the top of a file.
+pub(super) const TYPES_HEADER: &str = "// @ts-check\n/// <reference path=\"./disco.d.ts\" />\n";
 
 pub fn run(global: &GlobalFlags, out: Out, provider: &str) -> Result<Exit, Failure> {
     let (own, next) = files(global, provider)?;
@@ -117,8 +119,10 @@ pub fn write(
         })?;
     }
     let context = Context::new(global)?;
-    let own: Vec<(&str, String)> =
-        own.iter().map(|(name, text)| (*name, for_own_programs(&context, name, text))).collect();
+    let own: Vec<(&str, String)> = own
+        .iter()
+        .map(|(name, text)| (*name, with_types(name, for_own_programs(&context, name, text))))
+        .collect();
     let files: Vec<(&str, &str)> =
         own.iter().map(|(name, text)| (*name, text.as_str())).chain(COMMON).collect();
     // If the folder has a .gitignore or the types already, these files stay as they are.
@@ -164,6 +168,22 @@ pub fn write(
     Ok(Exit::Done)
 }
 
+/// Lets an editor check a script against disco.d.ts. A jsconfig.json would also change the settings
+/// of an app in the same folder.
+fn with_types(name: &str, text: String) -> String {
+    if !["client.js", "cluster.js"].contains(&name) {
+        return text;
+    }
+    let mut typed = String::from(TYPES_HEADER);
+    for line in text.lines() {
+        if line.starts_with("export ") && line.contains("(cluster)") {
+            typed += "/** @param {Cluster} cluster */\n";
+        }
+        typed += &format!("{line}\n");
+    }
+    typed
+}
+
 /// The example for AWS has ARM machines, which cost least. A user who has no `discod` for them gets
 /// another instance type.
 fn for_own_programs(context: &Context, name: &str, text: &str) -> String {
@@ -185,6 +205,11 @@ mod tests {
         let out = Out { json: false, paint: crate::terminal::text::Paint::off() };
         run(&global, out, "local").unwrap();
         let client = dir.path().join("new/client.js");
+        let text = fs::read_to_string(&client).unwrap();
+        assert!(
+            text.starts_with(TYPES_HEADER) && text.contains("cluster */\nexport async"),
+            "{text}"
+        );
         fs::write(&client, "mine").unwrap();
         fs::remove_file(dir.path().join("new/cluster.js")).unwrap();
         let refused = run(&global, out, "hosts").expect_err("client.js is there");

@@ -9,6 +9,7 @@ pub(super) mod everyday;
 pub(super) mod fetch;
 pub mod from_docker;
 pub mod history;
+pub mod hook;
 pub mod init;
 pub mod init_host;
 pub mod kv;

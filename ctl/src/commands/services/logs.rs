@@ -25,6 +25,7 @@ use disco_model::{
     base::limits::TASK_LOGS_KEPT_MS,
     projects::{
         deploy::{SERVICE_PREFIX, service_of},
+        hook::is_script_log,
         project::ProjectName,
     },
 };
@@ -74,15 +75,20 @@ pub async fn of_deploys(mut session: ClusterSession, wanted: LogsArgs) -> Result
 
 pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, Failure> {
     let mut request = logs_request(&session.project()?, &wanted, now_ms());
-    request.service = session.service_name(&wanted.service).await?;
+    let is_script = is_script_log(&request.service);
+    if !is_script {
+        request.service = session.service_name(&wanted.service).await?;
+    }
     let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
-    let unknown = service::find(&status.services, &request.service).err();
+    let unknown =
+        if is_script { None } else { service::find(&status.services, &request.service).err() };
     request.removed = unknown.is_some() && !request.requests;
-    let task_is_known = !request.removed && is_known_task(&status, &request)?;
+    let task_is_known = is_script || !request.removed && is_known_task(&status, &request)?;
     // A task that the cluster has forgotten writes no new lines, so do not wait for any.
     request.follow &= task_is_known;
     session.remember(&status).await;
-    let idle_nodes = if task_is_known { idle_nodes(&status, &request) } else { BTreeSet::new() };
+    let idle_nodes =
+        if task_is_known && !is_script { idle_nodes(&status, &request) } else { BTreeSet::new() };
     let until_ms = wanted.until.map_or(u64::MAX, |until| until.end_ms(request.since_ms, now_ms()));
     if until_ms < request.since_ms {
         session.out.say("warning: --until is before --since, so no line can match");
@@ -144,7 +150,7 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
             }
         }
         if let Ok(status) = session.client.status(false).await {
-            if service::find(&status.services, &request.service).is_err() {
+            if !is_script && service::find(&status.services, &request.service).is_err() {
                 // Ask once more, for the lines that had not arrived yet, and for a last line
                 // without a line feed.
                 (request.follow, request.removed) = (false, true);
@@ -420,7 +426,7 @@ fn for_terminal(text: &[u8], paint: Paint) -> Vec<u8> {
 }
 
 /// Records how much of each task's log was printed, so that the command can skip lines that arrive
-/// a second time. For visitors' requests, the position is kept per node, not per task.
+/// a second time. For visitors' requests and scripts, the position is kept per node.
 #[derive(Default)]
 struct PrintedOffsets {
     printed_to: BTreeMap<String, u64>,
@@ -432,7 +438,8 @@ struct PrintedOffsets {
 
 impl PrintedOffsets {
     fn is_new(&mut self, line: &v1::LogLine) -> bool {
-        let log = if line.request.is_some() { &line.node } else { &line.task };
+        let is_of_node = line.request.is_some() || is_script_log(&line.task);
+        let log = if is_of_node { &line.node } else { &line.task };
         if self.skip_to.get(log).is_some_and(|known| line.end <= *known) {
             return false;
         }

@@ -252,15 +252,13 @@ fn change(
         .iter_mut()
         .flat_map(BTreeMap::values_mut)
         .chain(spec.command_secrets.iter_mut().flat_map(BTreeMap::values_mut));
-    for name in files.chain(others) {
-        if let Some((number, value)) = values
-            .iter()
-            .enumerate()
-            .find_map(|(number, (own, value))| (own == name).then_some((number, value)))
-        {
-            let old = std::mem::replace(name, format!("run-{run}-{number}"));
-            renamed.insert(old, v1::SecretSet { name: name.clone(), value: value.clone() });
-        }
+    for reference in files.chain(others) {
+        *reference = disco_model::projects::secret_text::renamed(reference, |old| {
+            let (number, (_, value)) = values.iter().enumerate().find(|(_, own)| own.0 == old)?;
+            let name = format!("run-{run}-{number}");
+            renamed.insert(old.into(), v1::SecretSet { name: name.clone(), value: value.clone() });
+            Some(name)
+        });
     }
     renamed
 }

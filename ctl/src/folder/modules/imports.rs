@@ -28,6 +28,14 @@ pub struct Import {
     pub attributes: Vec<(String, String)>,
 }
 
+impl Import {
+    /// Whether it is one of JSON or of a text.
+    pub fn is_data(&self) -> bool {
+        let given = self.attributes.iter().find(|(key, _)| key == "type");
+        disco_script::data_type(&self.specifier, given.map(|(_, kind)| kind.as_str())).is_some()
+    }
+}
+
 /// All imports of these forms, in order: `import … from "x"`, `import "x"`, `import("x")` and
 /// `export … from "x"`.
 ///

@@ -8,6 +8,7 @@
 mod choice;
 mod draft;
 mod environment;
+mod globals;
 mod images;
 mod imports;
 mod project;
@@ -194,6 +195,7 @@ impl Modules {
                 Failure::negative(format!("cannot send {ENTRY}"))
                     .because(format!("{importer}: {why}"))
             };
+            found.warnings.extend(globals::warnings(&importer, &modules[&importer]));
             for import in imports::imports(&modules[&importer]).map_err(unparsed)? {
                 if is_built_in(&import.specifier) {
                     continue;
@@ -218,7 +220,12 @@ impl Modules {
                     }
                     continue;
                 }
-                if is_compose(&name) {
+                let is_data = import.is_data();
+                let is_stack = readings.contains_key(&name);
+                if is_compose(&name) && modules.contains_key(&name) && is_data == is_stack {
+                    return Err(refuse(format!("{name} cannot be both a stack and a text")));
+                }
+                if is_compose(&name) && !is_data {
                     let reading = ReadOptions::of_attributes(&import.attributes).map_err(refuse)?;
                     match readings.insert(name.clone(), reading.clone()) {
                         Some(earlier) if earlier == reading => continue,
@@ -264,7 +271,9 @@ impl Modules {
                         )));
                     }
                     modules.insert(name.clone(), module(context, &name).map_err(refuse)?);
-                    open.push_back(name);
+                    if !is_data {
+                        open.push_back(name);
+                    }
                 }
                 check(&modules)?;
             }

@@ -75,7 +75,7 @@ pub fn stacks_of(text: &str) -> Vec<(String, ReadOptions)> {
     let stack = |import: imports::Import| {
         let name = resolve(&import.specifier, Some(Path::new(ENTRY)))
             .ok()
-            .filter(|name| is_compose(name))?;
+            .filter(|name| is_compose(name) && !import.is_data())?;
         Some((name, ReadOptions::of_attributes(&import.attributes).ok()?))
     };
     imports::imports(text).into_iter().flatten().filter_map(stack).collect()

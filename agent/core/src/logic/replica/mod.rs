@@ -442,8 +442,8 @@ impl Replica {
                 continue;
             }
             self.update_tasks();
-            self.call_due_scripts();
-            let has_proposed = self.lead();
+            let has_saved_hooks = self.call_due_scripts();
+            let has_proposed = self.lead() || has_saved_hooks;
             self.ask_for_own_lease();
             let has_asked = self.pending.reads.ask(&self.config, &mut self.seat, self.now.mono);
             if !has_proposed && !has_asked {

@@ -137,6 +137,12 @@ impl Replica {
             (Request::Eval { project, expression }, Principal::Admin) => {
                 self.handle_eval(ticket, project, expression)
             }
+            (Request::Hooks(project), Principal::Admin) => {
+                self.handle_hooks(ticket, &project, None)
+            }
+            (Request::RunHook { project, name, subject }, Principal::Admin) => {
+                self.handle_hooks(ticket, &project, Some((name, subject)))
+            }
             (Request::Recover { lost }, Principal::Admin) => self.handle_recover(ticket, &lost),
             (Request::Backup { index }, Principal::Admin) => self.handle_backup(ticket, index),
             (Request::Restore { content, nodes }, Principal::Admin) => {

@@ -96,6 +96,7 @@ impl Replica {
         status.problems = problems;
         status.notes.extend(of_previews.iter().map(Problem::to_string));
         status.problems.extend(self.notices_fail());
+        status.problems.extend(self.state.unfilled_secrets());
         // A slow disk is only a note while there is a leader. Without a leader it is a problem,
         // because it may be preventing the election.
         let slow = self.monitors.disks.slow_disks(
@@ -128,6 +129,7 @@ impl Replica {
         status.notes.extend(self.state.share_notes());
         status.notes.extend(self.state.deploy_notes());
         status.notes.extend(self.script.drift_notes());
+        status.notes.extend(self.script.lost_call_notes());
         status.notes.extend(self.state.sharing_notes());
         status.notes.extend(self.backup_note());
         status.notes.extend(self.with_plan_input(plan::backup_notes).unwrap_or_default());

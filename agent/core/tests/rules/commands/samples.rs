@@ -273,7 +273,7 @@ fn in_project(change: ProjectChange) -> Command {
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
-fn project_changes() -> [(&'static str, ProjectChange); 37] {
+fn project_changes() -> [(&'static str, ProjectChange); 38] {
     use ProjectChange::*;
     let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
     let declaration = Declaration {
@@ -336,6 +336,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 37] {
         ReturnTo(1),
         PlannedReturn { number: 1, base: 7, permissions: Some(Permissions::default()) },
         ServiceReject("blog/web".into()),
+        Hooks(hook_records()),
         Apply(Box::new(ProjectVersion {
             files: texts("cluster.js"),
             base: Some(7),
@@ -405,6 +406,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 37] {
             DeployPass(_) => "ProjectChange::DeployPass",
             PlannedReturn { .. } => "ProjectChange::PlannedReturn",
             ServiceReject(_) => "ProjectChange::ServiceReject",
+            Hooks(_) => "ProjectChange::Hooks",
             ReturnTo(_) => "ProjectChange::ReturnTo",
             SecretsSet(_) => "ProjectChange::SecretsSet",
             SecretsGenerated(_) => "ProjectChange::SecretsGenerated",
@@ -826,4 +828,13 @@ fn offer(mirrors: Option<MirrorSupport>) -> disco_model::cluster::share::ShareOf
         trouble: ShareProblem { is_uncapped: true, is_full: true },
         mirrors,
     }
+}
+
+fn hook_records() -> BTreeMap<String, Option<disco_model::projects::hook::HookRecord>> {
+    use disco_model::projects::hook::{HookRecord, HookResult::*, HookRun};
+    let record = |result| {
+        let last_run = Some(HookRun { began_ms: 1, version: 2, result });
+        (format!("{last_run:?}"), Some(HookRecord { position: 3, last_run }))
+    };
+    [Running, Succeeded, Failed("no".into()), CutOff].map(record).into()
 }

@@ -40,7 +40,11 @@ fn declares(services: &[(&str, ServiceSpec)], keys: &[(&str, &str)]) -> ScriptRe
 fn registering(kinds: &[RegistrationKind]) -> ScriptReport {
     let registrations = (0..)
         .zip(kinds)
-        .map(|(number, kind)| HookRegistration { number, kind: kind.clone() })
+        .map(|(number, kind)| HookRegistration {
+            number,
+            kind: kind.clone(),
+            function: String::new(),
+        })
         .collect();
     ScriptReport { registrations, ..declares(&[], &[]) }
 }

@@ -4,6 +4,7 @@ pub mod builds;
 pub mod deploy_permissions;
 pub mod deploys;
 pub mod environments;
+mod hooks;
 mod isolation;
 pub mod previews;
 mod saved_plans;

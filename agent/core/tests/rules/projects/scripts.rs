@@ -18,7 +18,7 @@ fn modules(text: &str) -> BTreeMap<String, String> {
     BTreeMap::from([("cluster.js".to_string(), text.to_string())])
 }
 
-fn declares(services: &[(&str, ServiceSpec)]) -> ScriptReport {
+pub fn declares(services: &[(&str, ServiceSpec)]) -> ScriptReport {
     let services = services.iter().map(|(name, spec)| (name.to_string(), spec.clone())).collect();
     ScriptReport {
         declared: Some(Declaration {
@@ -30,12 +30,16 @@ fn declares(services: &[(&str, ServiceSpec)]) -> ScriptReport {
     }
 }
 
-fn registering(mut report: ScriptReport, kinds: &[RegistrationKind]) -> ScriptReport {
+pub fn registering(mut report: ScriptReport, kinds: &[RegistrationKind]) -> ScriptReport {
     report.registrations = kinds
         .iter()
         .cloned()
         .enumerate()
-        .map(|(number, kind)| HookRegistration { number: number as u32, kind })
+        .map(|(number, kind)| HookRegistration {
+            number: number as u32,
+            kind,
+            function: String::new(),
+        })
         .collect();
     report
 }
@@ -55,12 +59,12 @@ fn load(mut world: World, report: ScriptReport) -> World {
     world
 }
 
-fn push(world: &mut World, text: &str) {
+pub fn push(world: &mut World, text: &str) {
     let answer = world.ask(Principal::Admin, WriteOp::Command(Command::ModulesPut(modules(text))));
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
 }
 
-fn fired(world: &World) -> Option<(u32, String)> {
+pub fn fired(world: &World) -> Option<(u32, String)> {
     match world.hook() {
         Some(ScriptHook::Registered { number, argument }) => Some((number, argument)),
         None => None,

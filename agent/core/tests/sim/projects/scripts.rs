@@ -387,7 +387,7 @@ impl World {
 
     pub fn onlooker_hears(&mut self, answer: Option<Answer>) {
         match answer {
-            Some(Answer::Evaluated { value, error }) => {
+            Some(Answer::Evaluated { value, error, .. }) => {
                 assert!(
                     !error.is_empty() || value == "1 + 1",
                     "violation: `disco eval` returned the wrong value {value}"
@@ -407,5 +407,8 @@ fn registrations() -> Vec<HookRegistration> {
         RegistrationKind::On { event: "task.exited".into() },
         RegistrationKind::Key { name: WATCHED.into() },
     ];
-    (0..).zip(kinds).map(|(number, kind)| HookRegistration { number, kind }).collect()
+    (0..)
+        .zip(kinds)
+        .map(|(number, kind)| HookRegistration { number, kind, function: String::new() })
+        .collect()
 }

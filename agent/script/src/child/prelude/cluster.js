@@ -3,7 +3,7 @@
 
 (function ({
   native, body_of, changes, clearTimeout, clusterOptions, dns, host, inner, integer, Key, known, leave_networks, not_in_client, oneOf,
-  only_in_client, recorded, register, Service, services_of, setTimeout, show, size, spec_text, text,
+  only_in_client, plain, recorded, register, Service, services_of, setTimeout, show, size, spec_text, text,
 }) {
   const events = native.events.split(" ");
 
@@ -141,14 +141,14 @@
       text("the volume's name", name);
       // These options are merged into the volume's `x-disco`, before or after cluster.stack().
       const own = [...recorded.stacks.values()].find((stack) => stack.volumes?.[name])?.volumes[name];
-      const json = JSON.stringify((own && options ? { ...own, ...options } : options) ?? null);
+      const json = JSON.stringify(plain(own && options ? { ...own, ...plain(options) } : options) ?? null);
       native.check_backups(JSON.stringify({ volumes: { [name]: JSON.parse(json) } }));
       recorded.volumes.set(name, JSON.parse(json));
     }
     builds(options = {}) {
       not_in_client("cluster.builds()");
       if (native.mode() === "live") throw new Error("cluster.builds() works in configure(), not later");
-      const json = JSON.stringify(options) ?? "null";
+      const json = JSON.stringify(plain(options)) ?? "null";
       native.check_builds(json);
       recorded.builds = JSON.parse(json);
     }
@@ -157,14 +157,14 @@
       if (native.mode() === "live") throw new Error("cluster.deploy() works in configure(), not later");
       text("the project's name", project);
       if (recorded.deploys.has(project)) throw new Error(`cluster.deploy("${project}") is called twice: a project has one repository`);
-      const json = JSON.stringify(from ?? null);
+      const json = JSON.stringify(plain(from) ?? null);
       native.check_deploy(project, json);
       recorded.deploys.set(project, JSON.parse(json));
     }
     backups(options) {
       not_in_client("cluster.backups()");
       if (native.mode() === "live") throw new Error("cluster.backups() works in configure(), not later");
-      const json = JSON.stringify({ backups: options ?? null });
+      const json = JSON.stringify({ backups: plain(options) ?? null });
       native.check_backups(json);
       recorded.backups = JSON.parse(json).backups;
     }

@@ -3,7 +3,7 @@
 
 (function ({
   native, ask, AwsProvider, clearTimeout, Cluster, console, delay, disco, every, fetch, FileStorage, hook, HostsProvider, inner,
-  join_old_stacks, Key, LocalProvider, named, optionsOf, prefer_own_stacks, Provider, recorded, run, ScriptProvider, secret, Service,
+  join_old_stacks, Key, LocalProvider, named, need, optionsOf, prefer_own_stacks, Provider, recorded, run, ScriptProvider, secret, Service,
   setTimeout, started,
 }) {
   /** Converts a value to the text that `disco eval` prints. */
@@ -23,6 +23,21 @@
   const ENV = Object.freeze(native.env());
   const names = { Cluster, Provider, LocalProvider, AwsProvider, HostsProvider, ScriptProvider, FileStorage, console, delay, ask, ENV, fetch, run, setTimeout, clearTimeout, every, disco, secret };
   for (const name of Object.keys(names)) Object.defineProperty(globalThis, name, { value: names[name], writable: true, configurable: true });
+
+  // What most scripts never use is compiled at its first use.
+  for (const entry of native.on_demand.split(" ")) {
+    const [file, name] = entry.split(".");
+    // It stays an accessor: Boa's inline cache would call the value of a property that its getter has replaced.
+    let own;
+    Object.defineProperty(globalThis, name, { get: () => (own ? own.value : need(file)[name]), set: (value) => (own = { value }), configurable: true });
+  }
+  for (const [type, name] of [[Date, "toLocaleString"], [Date, "toLocaleDateString"], [Date, "toLocaleTimeString"], [Number, "toLocaleString"], [String, "localeCompare"]])
+    type.prototype[name] = function (...values) {
+      return need("locale")[type.name][name](this, ...values);
+    };
+  const parse = (Date.parse = (text) => need("dates").parse(String(text)));
+  const construct = (type, values, target) => Reflect.construct(type, values.length === 1 && typeof values[0] === "string" ? [parse(values[0])] : values, target);
+  globalThis.Date = Date.prototype.constructor = new Proxy(Date, { construct });
 
   return {
     modules: { disco: names, "@disco/provider": { Provider, LocalProvider, AwsProvider, HostsProvider, ScriptProvider }, "@disco/storage": { FileStorage }, "@disco/cluster": { Cluster } },

@@ -1,7 +1,7 @@
 // The global functions.
 "use strict";
 
-(function ({ native, body_of, duration, host, is_secret, known, not_in_client, register, show, text }) {
+(function ({ native, body_of, duration, host, known, loaded, need, register, show, text }) {
   function ask(question) {
     return host("ask", { question: String(question) }).then((answer) => answer === true);
   }
@@ -12,7 +12,8 @@
   }
 
   function clearTimeout(id) {
-    if (typeof id === "number") native.clear_timer(id);
+    if (loaded.runtime) loaded.runtime.clearInterval(id);
+    else if (typeof id === "number") native.clear_timer(id);
   }
 
   function delay(ms) {
@@ -20,44 +21,7 @@
     return new Promise((resolve) => native.set_timer(() => resolve((native.now() - start) / 1000), Number(ms)));
   }
 
-  /** The headers of an answer. */
-  class Headers extends Map {
-    get(name) {
-      return super.get(String(name).toLowerCase()) ?? null;
-    }
-    has(name) {
-      return super.has(String(name).toLowerCase());
-    }
-  }
-
-  /** The value of a header as a list of texts and secrets. The secrets' values are filled in outside of the script (fetch.rs). */
-  function header_parts(name, value) {
-    const parts = Array.isArray(value) && value.some(is_secret) ? value : [value];
-    return parts.map((part) => {
-      if (is_secret(part)) {
-        not_in_client("secret()");
-        return { secret: part.secret };
-      }
-      if (String(part).includes("[object Object]")) throw new TypeError(`the header \`${name}\` has an object in its text: join a text and a secret with a list, like ["Bearer ", secret("token")]`);
-      return String(part);
-    });
-  }
-
-  async function fetch(url, options = {}) {
-    const o = known("fetch()", options, ["method", "headers", "body", "timeout"]);
-    const request = { url: String(url), method: String(o.method ?? "GET").toUpperCase(), headers: [] };
-    for (const name of Object.keys(o.headers ?? {})) request.headers.push([name, header_parts(name, o.headers[name])]);
-    if (o.body !== undefined) request.body = String(o.body);
-    if (o.timeout !== undefined) request.timeout_ms = duration("`timeout`", o.timeout);
-    const failure = new Error();
-    try {
-      const { status, headers, body } = await native.fetch(JSON.stringify(request));
-      return { status, ok: status >= 200 && status < 300, headers: new Headers(Object.entries(headers)), text: async () => body, json: async () => JSON.parse(body) };
-    } catch (reason) {
-      failure.message = String(reason);
-      throw failure;
-    }
-  }
+  const fetch = (url, options) => need("fetch").fetch(url, options);
 
   async function run(program, args = [], options = {}) {
     const o = known("run()", options, ["stdin", "timeout", "cwd"]);
@@ -76,9 +40,10 @@
   }
 
   function every(interval, body) {
-    const interval_ms = duration("every()'s interval", interval);
-    if (interval_ms < native.every_ms_min) throw new RangeError(`every()'s interval is at least ${native.every_ms_min} ms, not ${interval_ms}`);
-    const registration = { kind: "every", interval_ms, stopped: false };
+    const registration = { kind: "every", stopped: false };
+    if (typeof interval === "object" || /^\s*@|\S\s+\S+\s+\S/.test(interval)) native.check_schedule(JSON.stringify((registration.schedule = interval)));
+    else registration.interval_ms = duration("every()'s interval", interval);
+    if (registration.interval_ms < native.every_ms_min) throw new RangeError(`every()'s interval is at least ${native.every_ms_min} ms, not ${registration.interval_ms}`);
     const number = register("every()", registration, body_of("every()", body));
     return {
       stop() {
@@ -89,7 +54,7 @@
   }
 
   const console = {};
-  for (const level of ["log", "info", "warn", "error", "debug"]) console[level] = (...values) => native.console(level, ...values);
+  for (const level of ["log", "info", "warn", "error", "debug"]) console[level] = (...values) => native.console(level, ...(values.length > 1 && typeof values[0] === "string" && values[0].includes("%") ? need("runtime").formatted(values) : values));
 
   return { ask, setTimeout, clearTimeout, delay, fetch, run, every, console };
 });

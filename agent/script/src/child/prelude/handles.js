@@ -1,7 +1,7 @@
 // What cluster.service() and cluster.key() return.
 "use strict";
 
-(function ({ native, body_of, changes, duration, host, inner, integer, known, oneOf, recorded, register, show }) {
+(function ({ native, body_of, changes, duration, host, inner, integer, known, need, oneOf, recorded, register, show }) {
   class Service {
     #args;
     #set;
@@ -39,6 +39,13 @@
       if (o.since !== undefined) args.since = duration("`since`", o.since);
       await this.#set;
       return host("service.logs", args);
+    }
+    async exec(...given) {
+      changes("the service's exec()");
+      const request = need("exec").request_of(...given);
+      // Waiting would take the caller's line off the stack.
+      if (this.#set) await this.#set;
+      return host("service.exec", { ...this.#args, ...request });
     }
     async status() {
       await this.#set;

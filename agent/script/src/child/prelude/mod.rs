@@ -2,7 +2,10 @@
 //!
 //! Each file is a function. Its argument has `native` (bindings.rs) and all that the files before it
 //! have returned. They are compiled one by one, because Boa needs about 60 bytes of memory for each
-//! byte of a file while it compiles it.
+//! byte of a file while it compiles it. The files in `on_demand/` are compiled at their first use.
+//!
+//! These thin layers take the place of the crate `boa_runtime`. It builds its classes when the engine
+//! starts, and they would know nothing of secrets.
 
 use super::exception::PRELUDE_NAME;
 use boa_engine::{Context, JsNativeError, JsObject, JsResult, JsValue, Source, js_string};
@@ -23,6 +26,39 @@ const FILES: [&str; 12] = [
     include_str!("engine.js"),
 ];
 
+const ON_DEMAND: [(&str, &str); 15] = [
+    ("abort", include_str!("on_demand/abort.js")),
+    ("crypto", include_str!("on_demand/crypto.js")),
+    ("date_formats", include_str!("on_demand/date_formats.js")),
+    ("dates", include_str!("on_demand/dates.js")),
+    ("encoding", include_str!("on_demand/encoding.js")),
+    ("exec", include_str!("on_demand/exec.js")),
+    ("fetch", include_str!("on_demand/fetch.js")),
+    ("headers", include_str!("on_demand/headers.js")),
+    ("locale", include_str!("on_demand/locale.js")),
+    ("request", include_str!("on_demand/request.js")),
+    ("response", include_str!("on_demand/response.js")),
+    ("runtime", include_str!("on_demand/runtime.js")),
+    ("secrets", include_str!("on_demand/secrets.js")),
+    ("texts", include_str!("on_demand/texts.js")),
+    ("url", include_str!("on_demand/url.js")),
+];
+
+/// The globals that these files define, each after the name of its file.
+pub(crate) const GLOBALS_ON_DEMAND: &str = "abort.AbortController abort.AbortSignal \
+    abort.DOMException crypto.crypto crypto.CryptoKey encoding.TextEncoder encoding.TextDecoder \
+    encoding.atob encoding.btoa headers.Headers locale.Intl request.Request response.Response \
+    runtime.structuredClone runtime.queueMicrotask runtime.performance runtime.setInterval \
+    runtime.clearInterval url.URL url.URLSearchParams";
+
+/// The function of a file in `on_demand/`.
+pub(super) fn compile(name: &str, context: &mut Context) -> JsResult<JsValue> {
+    let file = ON_DEMAND.iter().find(|(known, _)| *known == name);
+    let (_, file) =
+        file.ok_or_else(|| JsNativeError::typ().with_message("the prelude: no such file"))?;
+    context.eval(Source::from_bytes(file).with_path(Path::new(PRELUDE_NAME)))
+}
+
 /// Returns what the last file returns.
 ///
 /// # Errors
@@ -30,6 +66,7 @@ const FILES: [&str; 12] = [
 pub(super) fn run(native: JsObject, context: &mut Context) -> JsResult<JsObject> {
     let known = JsObject::with_null_proto();
     known.set(js_string!("native"), native, true, context)?;
+    known.set(js_string!("all"), known.clone(), true, context)?;
     let mut returned = known.clone();
     for file in FILES {
         let source = Source::from_bytes(file).with_path(Path::new(PRELUDE_NAME));

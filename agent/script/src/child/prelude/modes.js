@@ -1,7 +1,14 @@
 // What a script may do where it runs, and what it has declared.
 "use strict";
 
-(function ({ native, show }) {
+(function ({ native, all, show }) {
+  /** What the files of on_demand/ have returned, and the functions of web.rs. */
+  const loaded = {};
+  const need = (name) => (loaded[name] ??= name === "web" ? native.web() : native.load(name)(all));
+
+  /** Warns once, with the caller's line. */
+  const warn = (text) => native.warn(text, new Error());
+
   /** Sends a request to the parent process. The error is created before the `await`, while the caller's line is still on the stack. */
   async function host(op, args) {
     const failure = new Error();
@@ -42,11 +49,11 @@
     if (native.mode() === "client") throw new Error(`${verb} works only in cluster.js`);
     if (native.mode() === "live") throw new Error(`${verb} works while cluster.js loads, in init() and in configure(), not later`);
     if (recorded.bodies.length === native.registrations_max) throw new RangeError(`${verb}: a script may register at most ${native.registrations_max} functions`);
-    recorded.registrations.push(registration);
+    recorded.registrations.push(Object.assign(registration, { function: body.name }));
     return recorded.bodies.push(body) - 1;
   }
 
   const inner = Symbol("made by init()");
 
-  return { host, only_in_client, not_in_client, changes, body_of, recorded, register, inner };
+  return { loaded, need, warn, host, only_in_client, not_in_client, changes, body_of, recorded, register, inner };
 });

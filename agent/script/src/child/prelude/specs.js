@@ -1,7 +1,16 @@
 // Makes the specs of services from stacks and options.
 "use strict";
 
-(function ({ native, integer, is_generated, is_object, is_secret, known, link_map, recorded, show, text }) {
+(function ({ native, integer, is_generated, is_object, is_secret, known, link_map, loaded, need, recorded, show, text }) {
+  class Secret {
+    toString() {
+      return need("secrets").mark(this.secret, false);
+    }
+    toJSON() {
+      return need("secrets").mark(this.secret, true);
+    }
+  }
+
   /** Names a secret of the project, as a value in `env`, `files` or a header of fetch(). Scripts never see the value of a secret. */
   function secret(name, options, list) {
     text("secret()'s name", name);
@@ -9,7 +18,7 @@
     // Releases ignored further arguments, and `names.map(secret)` passes two.
     if (is_object(options)) generate(what, name, known(what, options, ["generate"]).generate);
     else if (options !== undefined && list === undefined && native.mode() === "recording") recorded.warnings.push(`${what} ignores ${show(options)}: its options look like { generate: 32 }`);
-    return Object.freeze({ secret: name });
+    return Object.freeze(Object.assign(native.converts_values ? {} : new Secret(), { secret: name }));
   }
 
   function generate(what, name, length) {
@@ -107,7 +116,7 @@
         recorded.warnings.push(`cluster.js opens port ${port.public} of \`${name}\`, which ${stack.file} keeps closed: \`ports\` in cluster.stack() replaces the file's list, so close it there`);
       }
       const had = protections(services.get(service));
-      services.set(service, with_options(services.get(service), given, (other) => in_stack(other) ?? other));
+      services.set(service, with_options(services.get(service), plain(given, `${name}.`, (text) => text), (other) => in_stack(other) ?? other));
       const exposed = stack.exposed?.[service];
       if (given.public && exposed && !services.get(service).ports) services.set(service, { ...services.get(service), ports: [exposed] });
       if (given.public && protections(services.get(service)) < had) recorded.warnings.push(`\`public\` of \`${name}\` in cluster.stack() replaces routes that ${stack.file} protects with \`password\`, \`allow\`, \`deny\` or \`auth\``);
@@ -118,6 +127,25 @@
   /** The service options that are maps whose keys the user chooses. */
   const maps = { env: (spec) => spec.env, files: (spec) => spec.files, links: (spec) => spec.links, networks: (spec) => spec.networks, after: (spec) => spec.after, hosts: (spec) => spec.hosts, "logs.headers": (spec) => spec.logs?.headers, "health.headers": (spec) => spec.health?.headers, "place.labels": (spec) => spec.place?.labels };
 
+  /** A copy of a declaration. Throws for all but plain data and secrets. `path` ends with a dot. */
+  function plain(given, path = "", text_of = declared_text) {
+    if (native.converts_values) return given;
+    if (given instanceof Secret) return { ...given };
+    const value = typeof given?.toJSON === "function" ? given.toJSON() : given;
+    if (typeof value === "string") return text_of(value, path);
+    if (typeof value !== "object" || value === null) return value;
+    if (path.length > 4096) throw new TypeError(`\`${path.slice(0, 40)}…\` contains itself`);
+    if (Array.isArray(value)) return Array.from(value, (item, at) => plain(item, `${path}${at}.`, text_of));
+    const [type, entries] = [Object.prototype.toString.call(value).slice(8, -1), Object.entries(value)];
+    if (["String", "Number", "Boolean"].includes(type)) return plain(value.valueOf(), path, text_of);
+    // JSON would drop what a Map, a promise or a service's handle holds.
+    if (entries.length === 0 ? ![Object.prototype, null].includes(Object.getPrototypeOf(value)) && (type !== "Object" || `${value}` !== "[object Object]") : ArrayBuffer.isView(value))
+      throw new TypeError(`${path ? `\`${path.slice(0, -1)}\`` : "a declaration"} must be plain data, not a ${value.constructor?.name ?? type}${type === "Promise" ? ": is an `await` missing?" : ""}`);
+    return Object.fromEntries(entries.map(([name, item]) => [name, plain(item, `${path}${name}.`, text_of)]));
+  }
+
+  const declared_text = (text, path) => (text.includes("[object ") || (loaded.secrets && native.has_mark(text)) ? need("texts").declared(text, path.slice(0, -1)) : text);
+
   /** Converts a spec to JSON. Throws for values that JSON.stringify would silently drop or replace, but skips undefined options. */
   function spec_text(spec) {
     if (spec === null || typeof spec !== "object" || Array.isArray(spec)) throw new TypeError(`a service's spec must be an object like { command: ["…"] }, not ${show(spec)}`);
@@ -125,15 +153,15 @@
       const missing = Object.entries(map_of(spec) ?? {}).find(([, value]) => value === undefined);
       if (missing !== undefined) throw new TypeError(`\`${path}.${missing[0]}\` of a service is undefined: give it a value, or leave it out`);
     }
-    return JSON.stringify(spec, function (field, value) {
+    return JSON.stringify(plain(spec), function (field, value) {
       if (value === undefined && Array.isArray(this)) throw new TypeError(`a list in a service's spec has an undefined value at position ${field}`);
       if (typeof value === "number" && !Number.isFinite(value)) throw new TypeError(`\`${field}\` of a service cannot be ${value}`);
       if (typeof value === "function" && field !== "script") throw new TypeError(`\`${field}\` of a service cannot be a function`);
       if (typeof value === "bigint" || typeof value === "symbol") throw new TypeError(`\`${field}\` of a service cannot be a ${typeof value}`);
-      if (is_generated(value)) return secret(value.secret, { generate: value.generate });
+      if (is_generated(value)) return { ...secret(value.secret, { generate: value.generate }) };
       return typeof value === "function" ? {} : value;
     });
   }
 
-  return { secret, services_of, spec_text };
+  return { plain, secret, services_of, spec_text };
 });

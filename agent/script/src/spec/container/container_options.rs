@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::spec::{
     fields::{Fields, boolean, cut, inside, integer, one_of, shown, texts},
     resources,
-    secrets::content,
+    secrets::joined,
 };
 use disco_model::{
     projects::key_socket::KeyAccess,
@@ -81,7 +81,7 @@ pub(in crate::spec) fn read(
             }
             None => value,
         };
-        container.files.insert(path, content(&at, value)?);
+        container.files.insert(path, joined(&at, value)?);
     }
     container.surroundings = (around != ContainerOptions::default()).then(|| around.into());
     Ok(())

@@ -12,7 +12,10 @@
 use super::{requests, usage};
 use crate::drivers::api::Api;
 use async_channel::{Receiver, Sender, TryRecvError};
-use disco_model::{base::ids::NodeId, network::ingress::INGRESS_LABEL, query::Principal};
+use disco_model::{
+    base::ids::NodeId, network::ingress::INGRESS_LABEL, projects::hook::is_script_log,
+    query::Principal,
+};
 use disco_os::wall_clock::wall_ms;
 use disco_runner::task_logs::{
     Follower, Logs,
@@ -72,11 +75,15 @@ pub(crate) async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Li
         follow: request.follow,
     };
     let node = api.node.to_string();
+    // The number of a script's log means nothing to people.
+    let script = is_script_log(&request.service).then(|| request.service.clone());
     let lines = stream::unfold(reading, move |mut reading| {
         let node = node.clone();
+        let script = script.clone();
         async move {
             let line = reading.next().await.transpose()?;
             let sent = line.map_err(failed).map(|LogLine { at_ms, task, text, end, deleted }| {
+                let task = script.unwrap_or(task);
                 v1::LogLine { at_ms, task, node, text, end, deleted, request: None }
             });
             Some((sent, reading))
@@ -207,7 +214,7 @@ async fn nodes_of(
     let has_failed = found.as_ref().is_some_and(|found| !found.roll_problem.is_empty());
     let tasks = match found {
         Some(found) => found.tasks,
-        None if request.removed => Vec::new(),
+        None if request.removed || is_script_log(service) => Vec::new(),
         None => return Err(refuse("not_found", format!("there is no service `{service}`"))),
     };
     let asks_for_forgotten =
@@ -218,6 +225,8 @@ async fn nodes_of(
         true => is_labelled(node) || !any_labelled,
         false => {
             request.removed
+                // Any node may have led once.
+                || (is_script_log(service) && node.state != "lost")
                 || (asks_for_forgotten && node.state != "lost")
                 || tasks.iter().any(|task| task.node == node.id)
         }

@@ -8,6 +8,7 @@ pub(crate) mod load;
 pub(super) mod logs;
 pub(crate) mod polls;
 mod requests;
+pub(crate) mod script_proxy;
 pub(crate) mod script_queries;
 pub(super) mod tunnel;
 pub(super) mod usage;

@@ -1,14 +1,24 @@
-//! `cluster.usage()` and `service.logs()`: what `disco top` and `disco logs` show, within the
-//! script's project.
+//! `cluster.usage()`, `service.logs()` and `service.exec()`: what `disco top`, `disco logs` and
+//! `disco exec` do, within the script's project.
 
-use super::{logs, usage};
+use super::{exec, logs, tunnel::PIECE, usage};
 use crate::drivers::api::Api;
-use disco_model::{projects::project::ProjectName, query::Principal};
+use disco_model::{
+    base::{
+        limits::{EXTERNAL_COMMAND_OUTPUT_BYTES_MAX, EXTERNAL_COMMAND_TIMEOUT_MS},
+        units,
+    },
+    projects::project::ProjectName,
+    query::Principal,
+};
 use disco_os::wall_clock::wall_ms;
-use futures_lite::StreamExt;
-use proto::{v1, wire};
+use futures_lite::{FutureExt, StreamExt, stream};
+use proto::{
+    v1::{self, exec_input::Input, exec_output::Output},
+    wire,
+};
 use serde_json::{Value, json};
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 /// The leader holds all lines at once.
 const LINES_MAX: u64 = 1_000;
@@ -65,4 +75,54 @@ pub(crate) async fn logs(
         json!({ "at_ms": line.at_ms, "task": task, "node": line.node, "text": String::from_utf8_lossy(&line.text) })
     };
     Ok(lines.into_iter().chain(failures).map(shown).collect())
+}
+
+/// Runs a program in one task of a service, and returns what `run()` would.
+pub(crate) async fn exec(
+    api: &Arc<Api>,
+    principal: Principal,
+    service: &str,
+    args: &Value,
+) -> Result<Value, String> {
+    let words = args["command"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let command: Vec<String> = words.map(String::from).collect();
+    let program = command.first().cloned().unwrap_or_default();
+    let timeout_ms = args["timeout_ms"].as_u64().unwrap_or(EXTERNAL_COMMAND_TIMEOUT_MS);
+    let stdin = args["stdin"].as_str().unwrap_or_default().as_bytes().chunks(PIECE);
+    let inputs =
+        stdin.map(|data| Input::Data(data.to_vec())).chain([Input::End(Default::default())]);
+    let inputs = Vec::from_iter(inputs.map(|input| v1::ExecInput { input: Some(input) }));
+    let cannot = |status: tonic::Status| format!("cannot run `{program}`: {}", status.message());
+    let run = async {
+        let found = exec::find(api, principal, service).await.map_err(cannot)?;
+        let start = v1::ExecStart { task: found.task, command, ..Default::default() };
+        // The program is ended when its input ends.
+        let (_open, rest) = async_channel::bounded(1);
+        let input = stream::iter(inputs).chain(rest);
+        let outputs = exec::on_node(api, found.node, &found.address, start, input).await;
+        let mut outputs = outputs.map_err(cannot)?;
+        let mut stdout = Vec::new();
+        let mut stderr = Vec::new();
+        let (status, signal) = loop {
+            match outputs.try_next().await.map_err(cannot)?.map(|next| next.output) {
+                Some(Some(Output::Out(data))) => stdout.extend(data),
+                Some(Some(Output::Err(data))) => stderr.extend(data),
+                Some(Some(Output::ExitCode(code))) => break (Some(code), None),
+                Some(Some(Output::ExitSignal(signal))) => break (None, Some(signal)),
+                Some(None) => {}
+                None => return Err(format!("the task has ended while `{program}` ran")),
+            }
+            if stdout.len() + stderr.len() > EXTERNAL_COMMAND_OUTPUT_BYTES_MAX {
+                let most = EXTERNAL_COMMAND_OUTPUT_BYTES_MAX / 1024;
+                return Err(format!("`{program}` wrote more than {most} KiB and was stopped"));
+            }
+        };
+        let [stdout, stderr] = [&stdout, &stderr].map(|bytes| String::from_utf8_lossy(bytes));
+        Ok(json!({ "status": status, "signal": signal, "stdout": stdout, "stderr": stderr }))
+    };
+    let late = async {
+        async_io::Timer::after(Duration::from_millis(timeout_ms)).await;
+        Err(format!("`{program}` took longer than {} and was stopped", units::duration(timeout_ms)))
+    };
+    run.or(late).await
 }

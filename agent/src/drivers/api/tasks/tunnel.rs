@@ -6,7 +6,7 @@ use super::{
 };
 use crate::drivers::{api::Api, peers::keeping};
 use disco_model::{query::Principal, services::task::TaskNumber};
-use futures_lite::{AsyncReadExt, AsyncWriteExt, StreamExt, stream};
+use futures_lite::{AsyncReadExt, AsyncWriteExt, Stream, StreamExt, stream};
 use proto::{
     v1,
     wire::refusal::{invalid, refuse},
@@ -21,7 +21,7 @@ use tonic::{Status, Streaming};
 pub(crate) type TunnelStream = Replies<v1::TunnelPiece>;
 
 /// The maximum number of data bytes in one message.
-const PIECE: usize = 16 * 1024;
+pub(super) const PIECE: usize = 16 * 1024;
 
 /// Serves a user's request. The task can be on any node.
 ///
@@ -34,6 +34,16 @@ pub(crate) async fn anywhere(
     mut input: Streaming<v1::TunnelPiece>,
 ) -> Result<TunnelStream, Status> {
     let start = start_of(&mut input).await?;
+    open(api, principal, start, input).await
+}
+
+/// Like `anywhere`, after the first piece.
+pub(super) async fn open(
+    api: &Arc<Api>,
+    principal: Principal,
+    start: v1::TunnelPiece,
+    input: impl Stream<Item = Result<v1::TunnelPiece, Status>> + Send + Unpin + 'static,
+) -> Result<TunnelStream, Status> {
     let FoundTask { task, node, address, unreachable } = find(api, principal, &start.task).await?;
     let start = v1::TunnelPiece { task, ..start };
     if node == api.node {
@@ -87,7 +97,7 @@ struct Reading {
 async fn connect(
     api: &Arc<Api>,
     start: &v1::TunnelPiece,
-    mut input: Streaming<v1::TunnelPiece>,
+    mut input: impl Stream<Item = Result<v1::TunnelPiece, Status>> + Send + Unpin + 'static,
 ) -> Result<TunnelStream, Status> {
     let number =
         start.task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);

@@ -1,7 +1,10 @@
 //! Makes a server's cluster.js out of that of a local run, and keeps what a person has added.
 
 use crate::{
-    commands::projects::add::{CONFIGURE, identifier},
+    commands::projects::{
+        add::{CONFIGURE, identifier},
+        init::TYPES_HEADER,
+    },
     compose::{
         Stack,
         read_options::{Naming, ReadOptions},
@@ -72,6 +75,9 @@ pub fn with_options(text: &str, service: &str, options: Value) -> Result<String,
 pub fn as_first_project(text: &str, stack: &str) -> String {
     if !text.contains(&export(stack)) || text.contains("new Cluster") {
         return text.to_owned();
+    }
+    if let Some(rest) = text.strip_prefix(TYPES_HEADER) {
+        return TYPES_HEADER.to_owned() + &as_first_project(rest, stack);
     }
     let (head, _) = OF_SERVER.split_once(CONFIGURE).expect("the example has this line");
     let (imports, init) = head.split_at(head.find("\nexport").expect("the example has init()"));

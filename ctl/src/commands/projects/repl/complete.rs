@@ -8,7 +8,8 @@ use proto::v1;
 /// `disco.d.ts`).
 const CLUSTER: [&str; 8] =
     ["key(", "leader()", "name", "nodes()", "scale(", "service(", "services()", "usage()"];
-const SERVICE: [&str; 6] = ["logs(", "remove()", "restart()", "rollback()", "scale(", "status()"];
+const SERVICE: [&str; 7] =
+    ["exec(", "logs(", "remove()", "restart()", "rollback()", "scale(", "status()"];
 const KEY: [&str; 3] = ["delete()", "get()", "set("];
 const GLOBALS: [&str; 10] =
     ["Array", "ENV", "JSON", "Math", "Object", "await", "cluster", "delay(", "fetch(", "run("];

@@ -70,6 +70,8 @@ impl ClusterBackup {
         secrets_key: SecretValue,
     ) -> ClusterBackup {
         state.forget_first_contents();
+        // This cluster makes the calls that still wait, so a restored one must not.
+        state.scripts_mut().for_each(|script| script.hooks = None);
         ClusterBackup { index, at_ms, secrets_key, state }
     }
 

@@ -18,6 +18,7 @@ pub(super) mod returns;
 pub(super) mod scopes;
 pub(super) mod script;
 pub(super) mod secrets;
+mod unfilled_secrets;
 mod variables;
 mod version_diff;
 pub(super) mod versions;

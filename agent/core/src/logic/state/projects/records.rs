@@ -188,6 +188,7 @@ impl State {
                 self.declare(project, index, version, *declaration)
             }
             ProjectChange::ScriptError(error) => self.script_error(project, &error),
+            ProjectChange::Hooks(changes) => self.store_hooks(project, changes),
             ProjectChange::ScriptLed(term) => self.script_led(project, term),
             ProjectChange::ServiceSet { name, spec } => {
                 self.service_set_by_script(project, name, *spec)

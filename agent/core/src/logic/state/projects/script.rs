@@ -16,6 +16,7 @@ use disco_model::{
     },
     cluster::settings::SettingsChange,
     projects::{
+        hook::{HookRecord, HookResult},
         project::ProjectName,
         script::{Declaration, ModuleSet, ScriptRecord},
     },
@@ -254,6 +255,7 @@ impl State {
             self.check_service(project, name, spec)?;
         }
         self.check_copies(project, declaration)?;
+        self.check_keeps_passwords(project, declaration, set)?;
         self.check_previews(project, declaration)?;
         self.check_separation(project, set, &declaration.services)?;
         set.permissions.into_iter().try_for_each(|permissions| {
@@ -327,14 +329,43 @@ impl State {
         error: &str,
     ) -> CommandOutcome {
         let error = bounded(error, SCRIPT_ERROR_BYTES_MAX);
+        let lists_all = self.allows(kinds::HOOK_RECORDS);
         let Some(script) = self.script_mut(project) else { return no_project(project) };
-        if error != script.error {
-            script.error = error.clone();
-            if !error.is_empty() {
-                // The event gets only the first line, which contains the error and its position.
-                // The status contains the whole stack.
-                let line = error.lines().next().unwrap_or_default();
-                self.event("script.failed", project.name(), &bounded(line, EVENT_TEXT_BYTES_MAX));
+        // The event gets only the first line, which contains the error and its position. The status
+        // contains the whole stack, and then the errors of other hooks.
+        let line = error.lines().next().unwrap_or_default();
+        let is_known =
+            error == script.error || lists_all && script.error.lines().any(|known| known == line);
+        script.error = error.clone();
+        if !error.is_empty() && !is_known {
+            self.event("script.failed", project.name(), &bounded(line, EVENT_TEXT_BYTES_MAX));
+        }
+        CommandOutcome::Done
+    }
+
+    pub(super) fn store_hooks(
+        &mut self,
+        project: &ProjectName,
+        changes: BTreeMap<String, Option<HookRecord>>,
+    ) -> CommandOutcome {
+        for (name, record) in changes {
+            let Some(script) = self.script_mut(project) else { return no_project(project) };
+            let records = script.hooks.get_or_insert_default();
+            let has_no_end =
+                record.as_ref().is_none_or(|record| record.result() == Some(&HookResult::CutOff));
+            let before = match record {
+                Some(record) => records.insert(name.clone(), record),
+                None => records.remove(&name),
+            };
+            if records.is_empty() {
+                script.hooks = None;
+            }
+            if has_no_end && before.is_some_and(|it| it.result() == Some(&HookResult::Running)) {
+                let text = format!(
+                    "a call of the hook {name} was cut off by a new version or leader, and is not \
+                     repeated"
+                );
+                self.event("script.failed", project.name(), &text);
             }
         }
         CommandOutcome::Done

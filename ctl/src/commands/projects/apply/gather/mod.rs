@@ -37,6 +37,8 @@ pub struct Planner {
     pub(super) before: v1::Status,
     /// The volumes that the last plan renews.
     renewed: Vec<nameless_volumes::Found>,
+    /// What the script has printed for the last plan.
+    output: String,
 }
 
 impl Planner {
@@ -59,8 +61,8 @@ impl Planner {
         }
         let consent = Consent::new(intent.caller, session.out);
         let draft = Draft { sent_paths: local_files::sent_paths(&session.context), ..draft };
-        let files = LocalFiles::default();
-        Ok(Planner { project, draft, intent, consent, files, before, renewed: Vec::new() })
+        let (files, renewed, output) = Default::default();
+        Ok(Planner { project, draft, intent, consent, files, before, renewed, output })
     }
 
     /// All that the guards need.
@@ -210,6 +212,11 @@ impl Planner {
             request.version = self.intent.returns_to;
             let cannot = if request.rollback { CANNOT_RETURN } else { CANNOT };
             let reply = session.client.plan(request).await.map_err(|e| e.failure(cannot))?;
+            // One command asks for several plans.
+            if reply.output != self.output {
+                crate::commands::projects::eval::show_output(session.out, &reply.output);
+                self.output.clone_from(&reply.output);
+            }
             let registry = &reply.registry_without_login;
             if !(offered.insert(registry.clone()) && self.offer_login(session, registry).await?) {
                 return self.checked(reply);

@@ -8,15 +8,18 @@
 //! Each change that a script makes carries the term in which the script ran, so that the script of
 //! a former leader cannot change anything.
 //! - `timetable.rs`: what is due in one project, and how its results are handled
+//! - `hooks.rs`: the functions that a script has registered, and their calls
 //! - `declarations.rs`: which runs of `configure` change what is declared
 
 mod declarations;
+mod hooks;
 mod json;
 mod questions;
 mod timetable;
 
 use super::evaluations::open_evaluation;
 use crate::logic::{
+    kinds,
     replica::{Config, Replica, outbox::Outbox},
     state::State,
 };
@@ -73,7 +76,8 @@ impl HookScheduler {
             .filter_map(|timetable| self.timetable_deadline(timetable, state, now));
         let waits = |timetable: &HookTimetable| {
             timetable.running.is_none()
-                && (!timetable.queue.is_empty() || self.due_once(timetable, state, now).is_some())
+                && (timetable.next_call(state).is_some()
+                    || self.due_once(timetable, state, now).is_some())
         };
         let next_turn = match self.hooks_turn_ends(now) {
             Some(at) if self.timetables.iter().any(waits) => Some(at),
@@ -82,8 +86,26 @@ impl HookScheduler {
         own.chain(next_turn).chain(self.questions_deadline(now)).min()
     }
 
+    pub(in crate::logic::replica) fn lost_call_notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        for timetable in &self.timetables {
+            notes.extend(timetable.hooks.cut_off().map(|hook| {
+                format!(
+                    "the last call of {hook} in {} was cut off, and is not repeated; `disco hook \
+                     run` calls it again",
+                    timetable.script()
+                )
+            }));
+            if timetable.hooks.dropped > 0 {
+                notes.push(timetable.too_slow());
+            }
+        }
+        notes
+    }
+
     fn begin_term(&mut self, term: Option<u64>, state: &State, outbox: &mut Outbox) {
-        // Scripts get only the events of this term. The first event of a term is named `leader`.
+        // A hook without a record gets only the events of this term. The first event of a term is
+        // named `leader`.
         let first = state
             .events
             .iter()
@@ -105,8 +127,11 @@ impl HookScheduler {
     /// Abandons all running calls. Only the `follower` hooks remain to be called, with the old
     /// term.
     fn end_term(&mut self, old: u64, config: &Config, now: Now, outbox: &mut Outbox) {
-        let script = std::mem::take(self);
+        let mut script = std::mem::take(self);
         self.ids = script.ids;
+        for timetable in &mut script.timetables {
+            timetable.hooks.abandon("the leader has changed before the call had ended", outbox);
+        }
         for question in
             script.answering.into_iter().map(|running| running.request).chain(script.questions)
         {
@@ -144,7 +169,8 @@ impl HookScheduler {
             let timetable = at.map_or_else(new, |at| known.swap_remove(at));
             self.timetables.push(timetable);
         }
-        for removed in known {
+        for mut removed in known {
+            removed.hooks.abandon("the project was removed", outbox);
             self.end_executors(removed.project, outbox);
         }
     }
@@ -172,10 +198,11 @@ impl HookScheduler {
                 Some(_) => None,
                 None => self
                     .due_once(&self.timetables[at], state, now)
-                    .or_else(|| self.timetables[at].queue.pop_front()),
+                    .or_else(|| self.timetables[at].next_call(state)),
             };
             if let Some(hook) = hook {
                 self.last = at;
+                self.timetables[at].last_calls.pop_front();
                 return self.call_hook(at, hook, state, config, now, outbox);
             }
         }
@@ -195,6 +222,11 @@ impl HookScheduler {
         let modules = timetable.loaded.clone().unwrap_or_default();
         let term = timetable.term_over.or(self.term).unwrap_or(0);
         let mut call = script_call(project, modules, term, hook.clone(), state);
+        if let ScriptHook::Registered { .. } = hook
+            && let Some(described) = timetable.hooks.describe_call()
+        {
+            (call.name, call.is_awaited) = described;
+        }
         if hook == ScriptHook::Configure && !timetable.is_reloading {
             // A reload may have changed it since the modules were loaded.
             let stored = state.script_of(&call.project).and_then(|script| script.current());
@@ -228,7 +260,7 @@ impl Replica {
         }
         for at in 0..self.script.timetables.len() {
             self.with_timetable(at, |replica, timetable| {
-                replica.script.reset_script(timetable, &mut replica.outbox);
+                replica.script.reset_script(timetable, replica.now, &mut replica.outbox);
                 // A version that still waits must take effect as its plan has shown it.
                 let script = replica.state.script_of(&timetable.project);
                 timetable.is_reloading = script
@@ -238,8 +270,8 @@ impl Replica {
     }
 
     /// Called in each round of `settle`: starts or stops the scripts if the leadership has changed,
-    /// and makes the calls that are due.
-    pub(in crate::logic::replica) fn call_due_scripts(&mut self) {
+    /// and makes the calls that are due. Returns whether it has proposed something.
+    pub(in crate::logic::replica) fn call_due_scripts(&mut self) -> bool {
         // Even `configure` may call out, so a drill runs no script at all.
         let runs_scripts = self.leads_settled() && !self.state.is_drill();
         let term = if runs_scripts { self.seat.consensus().map(|c| c.term()) } else { None };
@@ -251,6 +283,7 @@ impl Replica {
                 self.script.begin_term(term, &self.state, &mut self.outbox);
             }
         }
+        let mut has_proposed = false;
         if term.is_some() {
             self.script.match_projects(&self.state, &mut self.outbox);
             for at in 0..self.script.timetables.len() {
@@ -258,18 +291,16 @@ impl Replica {
                     replica.script.notice_new_modules(
                         timetable,
                         &replica.state,
+                        replica.now,
                         &mut replica.outbox,
                     );
-                    timetable.queue_due_calls(
-                        &replica.state,
-                        replica.now.mono,
-                        &mut replica.outbox,
-                    );
+                    has_proposed |= replica.advance_hooks(timetable);
                 });
             }
         }
         self.script.call_next_hook(&self.state, &self.config, self.now.mono, &mut self.outbox);
         self.script.ask_next_question(&self.state, &self.config, self.now.mono, &mut self.outbox);
+        has_proposed
     }
 
     /// Runs `work` on one project's timetable, which is taken out of the list meanwhile.
@@ -287,24 +318,33 @@ impl Replica {
     pub(in crate::logic::replica) fn handle_scripted(
         &mut self,
         id: u64,
-        outcome: Result<ScriptReport, String>,
+        mut outcome: Result<ScriptReport, String>,
     ) {
+        let mut output = String::new();
+        if let Ok(report) = &mut outcome {
+            output = std::mem::take(&mut report.output);
+            if let Some(error) = report.error.take() {
+                outcome = Err(error);
+            }
+        }
         if let Some(at) = self.script.answering.iter().position(|running| running.id == id) {
             let question = self.script.answering.swap_remove(at).request;
-            return self.answer_question(question, outcome);
+            return self.answer_question(question, outcome, output);
         }
         let is_called = |timetable: &HookTimetable| {
             timetable.running.as_ref().is_some_and(|running| running.id == id)
         };
         // Ignore the result of any other call, because that call was abandoned.
         let Some(at) = self.script.timetables.iter().position(is_called) else { return };
-        self.with_timetable(at, |replica, timetable| replica.hook_ended(timetable, outcome));
+        self.with_timetable(at, |replica, timetable| {
+            replica.hook_ended(timetable, outcome, output)
+        });
         // Once this node has stopped leading, keep only the projects whose `follower` hooks have
         // not finished.
         let is_done = |timetable: &HookTimetable| {
             timetable.term_over.is_some()
                 && timetable.running.is_none()
-                && timetable.queue.is_empty()
+                && timetable.last_calls.is_empty()
         };
         self.script.timetables.retain(|timetable| !is_done(timetable));
     }
@@ -357,7 +397,23 @@ fn script_call(
             .map(|(name, image)| (name.to_owned(), image.digest))
             .collect(),
     };
-    ScriptCall { project, modules, term, hook, images, evaluation: None }
+    let name = match hook {
+        ScriptHook::Configure => timetable::CONFIGURE,
+        ScriptHook::Leader => timetable::LEADER,
+        ScriptHook::Follower | ScriptHook::Registered { .. } => "follower()",
+        ScriptHook::Eval { .. } => "eval",
+    };
+    ScriptCall {
+        name: name.into(),
+        is_awaited: false,
+        converts_values: modules.kind < Some(kinds::PLAIN_VALUES),
+        project,
+        modules,
+        term,
+        hook,
+        images,
+        evaluation: None,
+    }
 }
 
 fn evaluation_of(

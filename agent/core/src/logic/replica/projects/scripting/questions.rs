@@ -34,6 +34,9 @@ use std::sync::Arc;
 const TOO_EARLY: &str = "Compose files and the newest options of services and backups need a \
                          finished upgrade: run `disco upgrade --finish`";
 
+const DRILL: &str = "this cluster is a drill, which runs no cluster.js and takes no new version; \
+                     `disco destroy` in its folder ends it";
+
 const NOT_STORED: &str = "this version has not stored what it declared, so its script runs again; \
                           if that asks an API, it may declare something else";
 
@@ -84,8 +87,12 @@ impl HookScheduler {
             let term = self.term.unwrap_or(0);
             let mut call =
                 script_call(question.project.clone(), modules, term, question.hook.clone(), state);
+            call.is_awaited = true;
             if question.is_return {
                 call.evaluation = evaluation_of(config, &call.project, &call.modules);
+            } else {
+                // Also before the upgrade is finished, nothing new gets a wrong value.
+                call.converts_values = false;
             }
             let id = self.call_script(call, outbox);
             self.answering.push(RunningHook { id, since: now, request: question });
@@ -193,15 +200,53 @@ impl Replica {
         });
     }
 
+    /// Lists a project's hooks, or calls the one in `run`: its name, and the subject of its event.
+    pub(in crate::logic::replica) fn handle_hooks(
+        &mut self,
+        ticket: RequestTicket,
+        project: &ProjectName,
+        run: Option<(String, String)>,
+    ) {
+        if self.leading.is_none() {
+            let answer = self.redirect();
+            return self.outbox.reply(ticket, answer);
+        }
+        if self.state.is_drill() {
+            return self.outbox.refuse(ticket, "invalid", DRILL.into());
+        }
+        if self.script.term.is_none() {
+            return self.outbox.reply(ticket, Answer::Busy);
+        }
+        let Some(timetable) = self.script.timetables.iter_mut().find(|it| it.project == *project)
+        else {
+            let why = format!("there is no project `{project}`");
+            return self.outbox.refuse(ticket, "not_found", why);
+        };
+        let is_loading = timetable.loaded.is_some() && timetable.configured.is_none();
+        let answer = match run {
+            _ if is_loading && timetable.failures == 0 => Answer::Busy,
+            _ if is_loading => {
+                let why = "cluster.js does not load, so no hook runs; `disco status` says why";
+                return self.outbox.refuse(ticket, "invalid", why.into());
+            }
+            None => Answer::Hooks(timetable.hooks.views(self.now)),
+            Some(run) => {
+                match timetable.hooks.queue_by_hand(ticket, run, project, &self.state, self.now) {
+                    Ok(()) => return,
+                    Err(refusal) => refusal,
+                }
+            }
+        };
+        self.outbox.reply(ticket, answer);
+    }
+
     fn ask_script(&mut self, question: ScriptQuery) {
         if self.leading.is_none() {
             let answer = self.redirect();
             return self.outbox.reply(question.ticket, answer);
         }
         if self.state.is_drill() {
-            let why = "this cluster is a drill, which runs no cluster.js and takes no new version; \
-                       `disco destroy` in its folder ends it";
-            return self.outbox.refuse(question.ticket, "invalid", why.into());
+            return self.outbox.refuse(question.ticket, "invalid", DRILL.into());
         }
         if !self.leads_settled() || self.script.questions.len() >= SCRIPT_CALLS_MAX {
             return self.outbox.reply(question.ticket, Answer::Busy);
@@ -213,6 +258,7 @@ impl Replica {
         &mut self,
         question: ScriptQuery,
         outcome: Result<ScriptReport, String>,
+        output: String,
     ) {
         let mut registry_without_login = String::new();
         let outcome = outcome.and_then(|mut report| {
@@ -221,19 +267,23 @@ impl Replica {
             Err(error)
         });
         let answer = match (&question.modules, outcome) {
-            (Some(set), Ok(report)) => {
-                Answer::Planned(Box::new(self.plan_of(&question, set, report)))
-            }
+            (Some(set), Ok(report)) => Answer::Planned(Box::new(ApplyPlan {
+                output,
+                ..self.plan_of(&question, set, report)
+            })),
             (Some(_), Err(error)) => Answer::Planned(Box::new(ApplyPlan {
                 error,
+                output,
                 base: question.base,
                 registry_without_login,
                 images: self.state.allows(kinds::VERSIONS).then(Default::default),
                 chosen: self.state.allows(kinds::SCOPES).then(Default::default),
                 ..ApplyPlan::default()
             })),
-            (None, Ok(report)) => Answer::Evaluated { value: report.value, error: String::new() },
-            (None, Err(error)) => Answer::Evaluated { value: String::new(), error },
+            (None, Ok(report)) => {
+                Answer::Evaluated { value: report.value, error: String::new(), output }
+            }
+            (None, Err(error)) => Answer::Evaluated { value: String::new(), error, output },
         };
         self.outbox.reply(question.ticket, answer);
     }
@@ -339,6 +389,7 @@ impl Replica {
                 of_return,
             ]
             .concat(),
+            output: String::new(),
             registry_without_login: String::new(),
             node_builds: state.allows(kinds::BUILDS).then(|| PlannedBuilds {
                 may_build: set.permissions.is_none_or(Permissions::may_build),

@@ -1,0 +1,74 @@
+//! How far the hooks of a script have got, so that a new leader goes on from there (kind 11).
+
+use alloc::{collections::BTreeMap, string::String};
+use minicbor::{Decode, Encode};
+
+/// `disco logs` shows a script's output under this name, which no service can have.
+pub const SCRIPT_LOG: &str = "cluster.js";
+
+pub fn is_script_log(full_name: &str) -> bool {
+    full_name.rsplit('/').next() == Some(SCRIPT_LOG)
+}
+
+/// By the names of the hooks, like `every(7 d)`; a second one of a kind is `every(7 d)#2`. Timers
+/// that are due more often than `TIMER_STORED_MS_MIN` have no record.
+pub type HookRecords = BTreeMap<String, HookRecord>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct HookRecord {
+    /// What its last call was for: the time of a timer's turn, the id of an event, or the version of
+    /// a key (0: there is none).
+    #[n(0)]
+    pub position: u64,
+    #[n(1)]
+    pub last_run: Option<HookRun>,
+}
+
+impl HookRecord {
+    pub fn result(&self) -> Option<&HookResult> {
+        self.last_run.as_ref().map(|run| &run.result)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct HookRun {
+    #[n(0)]
+    pub began_ms: u64,
+    /// See `ModuleSet::version`.
+    #[n(1)]
+    pub version: u64,
+    #[n(2)]
+    pub result: HookResult,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum HookResult {
+    /// This is stored before the call is made, so that no call is made twice.
+    #[n(0)]
+    Running,
+    #[n(1)]
+    Succeeded,
+    /// The first line of the error.
+    #[n(2)]
+    Failed(#[n(0)] String),
+    /// Other modules or another leader came before it had ended.
+    #[n(3)]
+    CutOff,
+}
+
+/// A row of `disco hook ls`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct HookView {
+    #[n(0)]
+    pub name: String,
+    /// See `HookRegistration::function`.
+    #[n(1)]
+    pub function: String,
+    #[n(2)]
+    pub last_run: Option<HookRun>,
+    #[n(3)]
+    pub next_ms: Option<u64>,
+    /// How many of its calls wait.
+    #[n(4)]
+    pub waiting: u32,
+}

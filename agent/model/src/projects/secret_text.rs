@@ -1,0 +1,125 @@
+//! Texts with secrets in them, like `postgres://app:${secret("db")}@db`.
+//!
+//! Wherever `env` and `files` refer to a secret, the *reference* is its name or such a text (kind
+//! 11). In a text, a NUL stands before and after each name; no name and no declared text has one.
+//! A node makes the value of each reference, so whatever starts a task only looks references up.
+
+use alloc::{format, string::String};
+
+const SEPARATOR: char = '\0';
+/// Stands before a name once for each JSON string around the secret.
+const IN_JSON: char = '"';
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part<'a> {
+    Text(&'a str),
+    Secret { name: &'a str, json_depth: usize },
+}
+
+pub fn is_text(reference: &str) -> bool {
+    reference.contains(SEPARATOR)
+}
+
+/// The reference for a text with these parts.
+pub fn join<'a>(parts: impl IntoIterator<Item = Part<'a>>) -> String {
+    let written = |part| match part {
+        Part::Text(text) => String::from(text),
+        Part::Secret { name, json_depth } => {
+            let quotes = String::from(IN_JSON).repeat(json_depth);
+            format!("{SEPARATOR}{quotes}{name}{SEPARATOR}")
+        }
+    };
+    parts.into_iter().map(written).collect()
+}
+
+pub fn parts(reference: &str) -> impl Iterator<Item = Part<'_>> {
+    let is_text = is_text(reference);
+    reference.split(SEPARATOR).enumerate().map(move |(at, piece)| {
+        if is_text && at.is_multiple_of(2) {
+            return Part::Text(piece);
+        }
+        let name = piece.trim_start_matches(IN_JSON);
+        Part::Secret { name, json_depth: piece.len() - name.len() }
+    })
+}
+
+/// The names of the secrets.
+pub fn names(reference: &str) -> impl Iterator<Item = &str> {
+    parts(reference).filter_map(|part| match part {
+        Part::Secret { name, .. } => Some(name),
+        Part::Text(_) => None,
+    })
+}
+
+/// # Errors
+/// The name of a secret for which `value_of` has no text.
+pub fn fill<'a, 'v>(
+    reference: &'a str,
+    value_of: impl Fn(&str) -> Option<&'v str>,
+) -> Result<String, &'a str> {
+    let filled = |part| match part {
+        Part::Text(text) => Ok(String::from(text)),
+        Part::Secret { name, json_depth } => Ok(in_json(value_of(name).ok_or(name)?, json_depth)),
+    };
+    parts(reference).map(filled).collect()
+}
+
+/// As in cluster.js: `secret("db")`, or `user:${secret("db")}`.
+pub fn shown(reference: &str) -> String {
+    let shown = |part| match part {
+        Part::Text(text) => String::from(text),
+        Part::Secret { name, .. } if is_text(reference) => format!("${{secret(\"{name}\")}}"),
+        Part::Secret { name, .. } => format!("secret(\"{name}\")"),
+    };
+    parts(reference).map(shown).collect()
+}
+
+/// The reference with each name replaced for which `new_name` has another.
+pub fn renamed(reference: &str, mut new_name: impl FnMut(&str) -> Option<String>) -> String {
+    if !is_text(reference) {
+        return new_name(reference).unwrap_or_else(|| reference.into());
+    }
+    let renamed = |part| match part {
+        Part::Text(_) => join([part]),
+        Part::Secret { name, json_depth } => {
+            let new = new_name(name);
+            join([Part::Secret { name: new.as_deref().unwrap_or(name), json_depth }])
+        }
+    };
+    parts(reference).map(renamed).collect()
+}
+
+/// Escapes a text for the inside of `depth` JSON strings (RFC 8259, section 7).
+pub fn in_json(text: &str, depth: usize) -> String {
+    if depth == 0 {
+        return text.into();
+    }
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            '"' => escaped.push_str("\\\""),
+            '\\' => escaped.push_str("\\\\"),
+            c if c < ' ' => escaped.push_str(&format!("\\u{:04x}", c as u32)),
+            c => escaped.push(c),
+        }
+    }
+    in_json(&escaped, depth - 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_text_gets_the_values_of_its_secrets_and_shows_only_their_names() {
+        let secret = |name, json_depth| Part::Secret { name, json_depth };
+        let text = join([secret("a", 0), Part::Text(":"), secret("b", 1), secret("b", 2)]);
+        assert!(names(&text).eq(["a", "b", "b"]) && names("a").eq(["a"]));
+        assert_eq!(fill(&text, |_| Some("x\"")).as_deref(), Ok(r#"x":x\"x\\\""#));
+        assert_eq!(fill(&text, |name| (name == "a").then_some("x")), Err("b"));
+        assert_eq!(shown("a"), r#"secret("a")"#);
+        let other = renamed(&text, |name| (name == "b").then(|| "c".into()));
+        assert_eq!(shown(&other), r#"${secret("a")}:${secret("c")}${secret("c")}"#);
+        assert_eq!(fill(&other, |_| Some("\"")), fill(&text, |_| Some("\"")));
+    }
+}

@@ -1,0 +1,120 @@
+// Writes dates as Intl.DateTimeFormat does, for a few locales. The data for all would take 10 MB.
+"use strict";
+
+(function ({ need, warn }) {
+  const MONTHS = "January February March April May June July August September October November December".split(" ");
+  const DAYS = "Sunday Monday Tuesday Wednesday Thursday Friday Saturday".split(" ");
+  /** `order` and `between` are for dates in numbers; `periods` follow a time of 12 hours. */
+  const LOCALES = {
+    "en-US": { order: ["month", "day", "year"], between: "/", has_12_hours: true, periods: ["AM", "PM"] },
+    "en-CA": { order: ["year", "month", "day"], between: "-", has_12_hours: true, periods: ["a.m.", "p.m."], pads: true },
+    "en-GB": { order: ["day", "month", "year"], between: "/", periods: ["am", "pm"], pads: true },
+    "de-DE": { order: ["day", "month", "year"], between: ".", periods: ["AM", "PM"] },
+    "sv-SE": { order: ["year", "month", "day"], between: "-", periods: ["fm", "em"], pads: true },
+  };
+  const DATE = ["weekday", "year", "month", "day"];
+  const TIME = ["hour", "minute", "second"];
+  const OPTIONS = [...DATE, ...TIME, "timeZone", "timeZoneName", "hour12", "hourCycle", "dateStyle", "timeStyle"];
+  const numeric = (fields) => Object.fromEntries(fields.map((field) => [field, "numeric"]));
+  const DATE_STYLES = { full: { weekday: "long", month: "long" }, long: { month: "long" }, medium: { month: "short" }, short: {} };
+  const TIME_STYLES = { full: { timeZoneName: "long" }, long: { timeZoneName: "short" }, medium: {}, short: { second: undefined } };
+
+  function locale_of(given) {
+    const wanted = [given].flat()[0] ?? "en-US";
+    const found = Object.keys(LOCALES).find((name) => [name, name.slice(0, 2), "default"].includes(wanted));
+    if (found === undefined) warn(`dates are written as in en-US, because Disco lacks the locale ${wanted} (it has ${Object.keys(LOCALES).join(", ")})`);
+    return found ?? "en-US";
+  }
+
+  /** `needs`: the parts that are shown if the options name none. */
+  function options_of(locale, given, needs) {
+    for (const name of Object.keys(given)) if (given[name] !== undefined && !OPTIONS.includes(name)) warn(`a date is written without the option \`${name}\`, which Disco lacks`);
+    const o = { ...given };
+    if (o.dateStyle) Object.assign(o, numeric(DATE.slice(1)), DATE_STYLES[o.dateStyle], o.dateStyle === "short" && /US|DE/.test(locale) ? { year: "2-digit" } : {});
+    if (o.timeStyle) Object.assign(o, numeric(TIME), TIME_STYLES[o.timeStyle]);
+    const has = (fields) => fields.some((field) => o[field] !== undefined);
+    const is_empty = !has(DATE) && !has(TIME);
+    if (needs === "date" ? !has(DATE) : needs !== "time" && is_empty) Object.assign(o, numeric(DATE.slice(1)));
+    if (needs === "time" ? !has(TIME) : needs === "both" && is_empty) Object.assign(o, numeric(TIME));
+    if (!locale.startsWith("en") && (o.weekday || /long|short|narrow/.test(o.month))) warn(`days and months have their English names, because Disco lacks those of ${locale}`);
+    if (o.timeZoneName && o.timeZoneName !== "short") warn('the time zone is written as with `timeZoneName: "short"`');
+    return o;
+  }
+
+  const part = (type, value) => ({ type, value: String(value) });
+  /** Joins the lists of parts that are not empty. */
+  const join = (between, ...lists) => lists.filter((list) => list.length > 0).flatMap((list, at) => (at === 0 ? list : [part("literal", between), ...list]));
+  const two = (number) => String(number % 100).padStart(2, "0");
+  const word = (name, style) => name.slice(0, { short: 3, narrow: 1 }[style]);
+
+  function date_parts(locale, o, date) {
+    const { order, between, pads } = LOCALES[locale];
+    const values = { year: date.getUTCFullYear(), month: date.getUTCMonth() + 1, day: date.getUTCDate() };
+    const is_named = /long|short|narrow/.test(o.month);
+    const asks_padding = o.month === "2-digit" || o.day === "2-digit";
+    const is_padded = !is_named && o.month && (o.year || (o.day && locale !== "sv-SE")) && ((pads && !(asks_padding && locale !== "en-GB")) || (o.dateStyle && locale === "de-DE"));
+    const field = (name) => (o[name] ? [part(name, o[name] === "2-digit" || (is_padded && name !== "year") ? two(values[name]) : values[name])] : []);
+    const weekday = o.weekday ? [part("weekday", word(DAYS[date.getUTCDay()], o.weekday))] : [];
+    if (!is_named) {
+      const numbers = locale === "sv-SE" && !o.year ? join("/", field("day"), field("month")) : join(between, ...order.map(field));
+      return join(", ", weekday, locale === "de-DE" && o.month && o.day && !o.year ? [...numbers, part("literal", ".")] : numbers);
+    }
+    const name = MONTHS[values.month - 1];
+    const month = [part("month", locale === "en-GB" && o.month === "short" && values.month === 9 ? "Sept" : word(name, o.month))];
+    if (/US|CA/.test(locale)) return join(", ", weekday, join(o.day ? ", " : " ", join(" ", month, field("day")), field("year")));
+    return join(o.year ? ", " : " ", weekday, join(" ", field("day"), month, field("year")));
+  }
+
+  function time_parts(locale, o, date) {
+    const { has_12_hours, periods } = LOCALES[locale];
+    const is_12 = o.hour12 ?? (o.hourCycle ? o.hourCycle < "h2" : has_12_hours);
+    const cycle = o.hour12 === undefined ? o.hourCycle : undefined;
+    const hours = date.getUTCHours();
+    const hour = is_12 ? hours % 12 || (cycle === "h11" ? 0 : 12) : hours || (cycle === "h24" ? 24 : 0);
+    const is_padded = o.hour === "2-digit" || (!is_12 && (has_12_hours || o.minute !== "2-digit" || o.timeZoneName));
+    const clock = join(
+      ":",
+      o.hour ? [part("hour", is_padded ? two(hour) : hour)] : [],
+      o.minute ? [part("minute", o.hour || o.second ? two(date.getUTCMinutes()) : date.getUTCMinutes())] : [],
+      o.second ? [part("second", o.minute ? two(date.getUTCSeconds()) : date.getUTCSeconds())] : [],
+    );
+    if (locale === "de-DE" && o.hour && !o.minute && !is_12) clock.push(part("literal", " Uhr"));
+    return join(" ", clock, o.hour && is_12 ? [part("dayPeriod", periods[Number(hours >= 12)])] : []);
+  }
+
+  /** A locale abbreviates only the zones of its own region. */
+  function zone_name(locale, offset, abbreviation, zone) {
+    const own = /US|CA/.test(locale) ? /^(America|US|Pacific)\/.* (AK|[ECMPAH])[SD]T$/ : locale === "en-GB" ? /^Europe\/.* (BST|[CEW]ES?T)$/ : /^Europe\/.* [CEW]ES?T$/;
+    if (abbreviation === "UTC" || own.test(`${zone} ${abbreviation}`)) return locale === "de-DE" ? abbreviation.replace(/^([CEW])(ES?)T$/, (_, side, rest) => `${{ C: "M", E: "O" }[side] ?? side}${rest}Z`) : abbreviation;
+    const minutes = Math.abs(offset) / 60;
+    const sign = offset > 0 ? "+" : locale === "sv-SE" ? "−" : "-";
+    return offset === 0 ? "GMT" : `GMT${sign}${Math.floor(minutes / 60)}${minutes % 60 ? `:${two(minutes % 60)}` : ""}`;
+  }
+
+  function zone_at(name, ms) {
+    const offset = name === undefined ? -60 * new Date(ms).getTimezoneOffset() : undefined;
+    const found = name === undefined ? [offset, offset === 0 ? "UTC" : "", offset === 0 ? "UTC" : undefined] : need("web").zone_at(String(name), ms);
+    if (found === undefined) throw new RangeError(`Invalid time zone specified: ${name}`);
+    return found;
+  }
+
+  function formatter(locales, given, needs) {
+    const locale = locale_of(locales);
+    const o = options_of(locale, given ?? {}, needs);
+    const timeZone = zone_at(o.timeZone, 0)[2];
+    function formatToParts(when = Date.now()) {
+      const ms = Number(when);
+      if (!Number.isFinite(ms)) throw new RangeError("Invalid time value");
+      const [offset, abbreviation] = zone_at(o.timeZone, ms);
+      const shifted = new Date(ms + offset * 1000);
+      const zone = o.timeZoneName ? [part("timeZoneName", zone_name(locale, offset, abbreviation, timeZone))] : [];
+      const is_weekday_alone = !o.year && !o.month && !o.day;
+      const between = locale === "sv-SE" || (is_weekday_alone && o.hour && !(o.minute && o.timeZoneName)) ? " " : o.month === "long" ? " at " : ", ";
+      return join(between, date_parts(locale, o, shifted), join(" ", time_parts(locale, o, shifted), zone));
+    }
+    const format = (when) => formatToParts(when).map(({ value }) => value).join("");
+    return { format, formatToParts, resolvedOptions: () => ({ locale, calendar: "gregory", numberingSystem: "latn", ...given, timeZone }) };
+  }
+
+  return { formatter };
+});

@@ -1,0 +1,83 @@
+// Between texts and bytes: `TextEncoder`, `TextDecoder`, `atob` and `btoa`.
+"use strict";
+
+(function ({ native, loaded, need }) {
+  const web = need("web");
+  const invalid = (message) => new (need("abort").DOMException)(message, "InvalidCharacterError");
+
+  function bytes_of(what, value) {
+    if (value instanceof ArrayBuffer) return new Uint8Array(value);
+    if (ArrayBuffer.isView(value)) return new Uint8Array(value.buffer, value.byteOffset, value.byteLength);
+    if (loaded.secrets?.SecretBytes.text_of(value) !== undefined) throw new TypeError(`${what} cannot have a secret`);
+    throw new TypeError(`${what} must be an ArrayBuffer or a typed array, like new TextEncoder().encode(text)`);
+  }
+
+  function from_units(units) {
+    let text = "";
+    for (let at = 0; at < units.length; at += 1024) text += String.fromCharCode(...units.subarray(at, at + 1024));
+    return text;
+  }
+
+  class TextEncoder {
+    get encoding() {
+      return "utf-8";
+    }
+    encode(given = "") {
+      const text = String(given);
+      return native.has_mark(text) ? new loaded.secrets.SecretBytes(text) : web.encode(text);
+    }
+    encodeInto(text, target) {
+      const all = web.encode(text);
+      let written = Math.min(all.length, target.length);
+      while (written < all.length && all[written] >> 6 === 2) written--;
+      target.set(all.subarray(0, written));
+      return { read: web.decode(all.subarray(0, written), false).length, written };
+    }
+  }
+
+  /** How many bytes at the end begin a character that is not complete. */
+  function unfinished(bytes) {
+    for (let count = 1; count <= Math.min(3, bytes.length); count++) {
+      const byte = bytes[bytes.length - count];
+      if (byte >> 6 !== 2) return count < Math.clz32(~byte << 24) ? count : 0;
+    }
+    return 0;
+  }
+
+  class TextDecoder {
+    #rest = new Uint8Array();
+    #has_begun = false;
+    constructor(label = "utf-8", { fatal = false, ignoreBOM = false } = {}) {
+      if (!/^\s*(unicode-1-1-)?utf-?8\s*$/i.test(label)) throw new RangeError(`The "${label}" encoding is not supported: Disco decodes only UTF-8`);
+      Object.assign(this, { encoding: "utf-8", fatal, ignoreBOM });
+    }
+    decode(given = new Uint8Array(), { stream = false } = {}) {
+      const fresh = bytes_of("what decode() gets", given);
+      const bytes = new Uint8Array(this.#rest.length + fresh.length);
+      bytes.set(this.#rest);
+      bytes.set(fresh, this.#rest.length);
+      const end = bytes.length - (stream ? unfinished(bytes) : 0);
+      this.#rest = bytes.slice(end);
+      const text = web.decode(bytes.subarray(0, end), this.fatal);
+      const has_bom = !this.#has_begun && !this.ignoreBOM && text.startsWith("\uFEFF");
+      this.#has_begun = stream && (this.#has_begun || text !== "");
+      return has_bom ? text.slice(1) : text;
+    }
+  }
+
+  function btoa(given) {
+    const text = String(given);
+    if (native.has_mark(text)) throw new TypeError("btoa() cannot encode a secret, because a script never has its value; for basic authentication, write fetch(`https://user:${password}@host/`)");
+    if (/[\u0100-\uFFFF]/.test(text)) throw invalid("Invalid character");
+    return web.to_base64(new Uint8Array(text.length).map((_, at) => text.charCodeAt(at)));
+  }
+
+  function atob(given) {
+    const text = String(given).replace(/[\t\n\f\r ]/g, "");
+    const bytes = web.from_base64(text.length % 4 === 0 ? text.replace(/==?$/, "") : text);
+    if (bytes === undefined) throw invalid("The string to be decoded is not correctly encoded.");
+    return from_units(bytes);
+  }
+
+  return { TextEncoder, TextDecoder, atob, btoa, bytes_of };
+});

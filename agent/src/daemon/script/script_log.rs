@@ -1,0 +1,64 @@
+//! Keeps what a project's script prints beside the logs of tasks, so that `disco logs` reads it and
+//! the node deletes it like those.
+
+use crate::drivers::api::Api;
+use disco_model::{
+    base::{
+        codec::fingerprint,
+        ids::TaskNumber,
+        limits::{SCRIPT_CONSOLE_BYTES_MAX, SCRIPT_LOG_BYTES_MAX},
+    },
+    projects::{hook::SCRIPT_LOG, project::ProjectName},
+};
+use disco_os::wall_clock::wall_ms;
+use disco_runner::task_logs::file::LogFile;
+use std::{
+    io::{self, Seek, SeekFrom, Write},
+    mem,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+#[derive(Clone)]
+pub(super) struct ScriptLog {
+    api: Arc<Api>,
+    project: ProjectName,
+    /// If this is not empty, a task is about to write it.
+    unwritten: Arc<Mutex<String>>,
+}
+
+impl ScriptLog {
+    pub(super) fn new(api: Arc<Api>, project: ProjectName) -> ScriptLog {
+        ScriptLog { api, project, unwritten: Arc::default() }
+    }
+
+    /// Returns at once: a slow disk must not hold the daemon up.
+    pub(super) fn write(&self, hook: &str, text: &str) {
+        let mut unwritten = self.unwritten.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_first = unwritten.is_empty();
+        if unwritten.len() < SCRIPT_CONSOLE_BYTES_MAX {
+            unwritten.extend(text.split('\n').map(|line| format!("{hook}: {line}\n")));
+        }
+        if is_first {
+            let log = self.clone();
+            let logs = self.api.logs.clone();
+            let writing = async move {
+                if let Err(error) = logs.on_disk(move || log.flush()).await {
+                    log::warn!("cannot write the log of a script: {error}");
+                }
+            };
+            self.api.peers.spawner().0.spawn(writing).detach();
+        }
+    }
+
+    fn flush(&self) -> io::Result<()> {
+        let text = mem::take(&mut *self.unwritten.lock().unwrap_or_else(PoisonError::into_inner));
+        // Readers tell logs apart by their numbers, and no task gets one this large.
+        let number = TaskNumber(fingerprint(self.project.name().as_bytes()) | 1 << 63);
+        let folder = self.api.logs.folder_of(number, &self.project.full_name(SCRIPT_LOG));
+        let log = LogFile::in_folder(&folder);
+        let mut file = log.create(Some(SCRIPT_LOG_BYTES_MAX))?;
+        file.seek(SeekFrom::End(0))?;
+        file.write_all(text.as_bytes())?;
+        log.look(wall_ms()).map(drop)
+    }
+}

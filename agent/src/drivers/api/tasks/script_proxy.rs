@@ -1,0 +1,113 @@
+//! Lets a script's `fetch` reach a service by its name, as `disco forward` would.
+//!
+//! The executor gets the address of a proxy on the loopback (RFC 9110, CONNECT). It leads to one port
+//! of one service, lasts for one call, and has a password, because other programs can connect too.
+
+use super::tunnel::{self, PIECE};
+use crate::drivers::api::Api;
+use async_io::{Async, Timer};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use disco_model::query::Principal;
+use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt, StreamExt, stream};
+use proto::v1;
+use smol::Task;
+use std::{
+    io,
+    net::{Ipv4Addr, Shutdown, TcpListener, TcpStream},
+    sync::Arc,
+    time::Duration,
+};
+
+const HEAD_BYTES_MAX: usize = 2048;
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Further connections are closed.
+const CONNECTIONS_MAX: usize = 64;
+
+/// Dropping it closes its connections.
+pub(crate) struct ServiceProxy {
+    pub url: String,
+    _accepting: Task<()>,
+}
+
+struct Target {
+    api: Arc<Api>,
+    principal: Principal,
+    service: String,
+    port: u32,
+    /// What a request must have in `Proxy-Authorization`.
+    credentials: String,
+}
+
+impl ServiceProxy {
+    pub(crate) fn open(
+        api: &Arc<Api>,
+        principal: Principal,
+        service: String,
+        port: u32,
+    ) -> io::Result<ServiceProxy> {
+        let listener = Async::<TcpListener>::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let login = format!("script:{:x}", u128::from_be_bytes(disco_pki::random_bytes()));
+        let url = format!("http://{login}@{}", listener.get_ref().local_addr()?);
+        let credentials = STANDARD.encode(login);
+        let target = Arc::new(Target { api: api.clone(), principal, service, port, credentials });
+        let accepting = api.peers.spawner().0.spawn(async move {
+            let mut connections: Vec<Task<io::Result<()>>> = Vec::new();
+            while let Ok((socket, _)) = listener.accept().await {
+                connections.retain(|connection| !connection.is_finished());
+                if connections.len() < CONNECTIONS_MAX {
+                    let carrying = target.clone().carry(Arc::new(socket));
+                    connections.push(target.api.peers.spawner().0.spawn(carrying));
+                }
+            }
+        });
+        Ok(ServiceProxy { url, _accepting: accepting })
+    }
+}
+
+impl Target {
+    async fn carry(self: Arc<Self>, socket: Arc<Async<TcpStream>>) -> io::Result<()> {
+        let late = async {
+            Timer::after(HEAD_TIMEOUT).await;
+            Err(io::ErrorKind::TimedOut.into())
+        };
+        let head = read_head(&socket).or(late).await?;
+        if !String::from_utf8_lossy(&head).contains(&self.credentials) {
+            return (&*socket)
+                .write_all(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n")
+                .await;
+        }
+        let input = stream::unfold(socket.clone(), |socket| async move {
+            let mut data = vec![0; PIECE];
+            let bytes = (&*socket).read(&mut data).await.ok().filter(|bytes| *bytes > 0)?;
+            data.truncate(bytes);
+            Some((Ok(v1::TunnelPiece { data, ..Default::default() }), socket))
+        });
+        let start =
+            v1::TunnelPiece { task: self.service.clone(), port: self.port, ..Default::default() };
+        let opened = tunnel::open(&self.api, self.principal.clone(), start, Box::pin(input)).await;
+        let Ok(mut output) = opened else {
+            return (&*socket).write_all(b"HTTP/1.1 502 Bad Gateway\r\n\r\n").await;
+        };
+        (&*socket).write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?;
+        while let Some(Ok(piece)) = output.next().await {
+            if piece.data.is_empty() {
+                break;
+            }
+            (&*socket).write_all(&piece.data).await?;
+        }
+        socket.get_ref().shutdown(Shutdown::Both)
+    }
+}
+
+/// The client sends nothing more until it has an answer.
+async fn read_head(mut socket: &Async<TcpStream>) -> io::Result<Vec<u8>> {
+    let mut head = vec![0; HEAD_BYTES_MAX];
+    let mut length = 0;
+    while !head[..length].ends_with(b"\r\n\r\n") {
+        match socket.read(&mut head[length..]).await? {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            bytes => length += bytes,
+        }
+    }
+    Ok(head)
+}

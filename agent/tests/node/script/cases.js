@@ -1,0 +1,175 @@
+// Runs under Node and under Disco, and must give the same answers. like_node.rs has the server.
+
+const hex = (buffer) => Array.from(new Uint8Array(buffer), (byte) => byte.toString(16).padStart(2, "0")).join("");
+const utf8 = (text) => new TextEncoder().encode(text);
+const fields = (url) => ["href", "origin", "protocol", "username", "password", "host", "hostname", "port", "pathname", "search", "hash"].map((name) => url[name]);
+const each = (values, answer) => values.map((value) => () => answer(value));
+const winter = new Date("2027-01-15T03:30:09Z");
+const summer = new Date("2027-07-04T13:05:00Z");
+const hmacKey = (hash, usages) => crypto.subtle.importKey("raw", utf8("key"), { name: "HMAC", hash }, false, usages);
+
+const urls = [
+  ...each(
+    ["postgres://app:p%40ss@db:5432/app?ssl=1", "HTTP://Example.ORG:80/a/../b c?q=ü \"x\"#top", "http://[::1]:8080", "mailto:a@b", "http://0x7f.1/", "nothing", "http://a b/"],
+    (text) => [URL.canParse(text), fields(new URL(text))],
+  ),
+  () => new URL("../c?d", "https://example.org/a/b/").href,
+  () => fields(Object.assign(new URL("http://a/"), { protocol: "https", hostname: "b", port: "x", pathname: "p q", search: "r=1", hash: "s", password: "@" })),
+  () => {
+    const url = new URL("http://a/?x=1&y=2&x=3");
+    url.searchParams.set("x", "a b&c");
+    url.searchParams.append("z", "ü!'()~*");
+    const before = url.href;
+    url.search = "?k=v+w%zz";
+    return [before, [...url.searchParams], JSON.stringify({ url }), `${url}`];
+  },
+  () => {
+    const params = new URLSearchParams({ b: 1, a: [2, 3], c: "" });
+    params.sort();
+    params.delete("c");
+    return [`${params}`, params.size, params.get("none"), params.has("b", "1"), params.getAll("a"), Object.fromEntries(new URLSearchParams("?a&b==&=c"))];
+  },
+];
+
+const encodings = [
+  () => [[...utf8("aü€😀\uD800")], new TextDecoder().decode(new Uint8Array([0xef, 0xbb, 0xbf, 0x61, 0xff, 0xe2, 0x82]))],
+  () => new TextDecoder("utf-8", { fatal: true }).decode(new Uint8Array([0xff])),
+  () => {
+    const decoder = new TextDecoder();
+    return [...utf8("a€😀")].map((byte) => decoder.decode(new Uint8Array([byte]), { stream: true }));
+  },
+  () => [new TextDecoder().decode(utf8("abcd").subarray(1, 3)), new TextEncoder().encodeInto("a€b", new Uint8Array(3))],
+  ...each(["", "a:b", "ÿ\0", "€"], btoa),
+  ...each(["YTpi", " YQ ", "YQ==", "YR", "Y", "a-b_"], atob),
+  () => ["abc".substr(1), escape("ü"), unescape("%FC")],
+];
+
+const cryptography = [
+  ...each(["SHA-1", "SHA-256", "sha-384", { name: "SHA-512" }, "MD5"], async (hash) => hex(await crypto.subtle.digest(hash, utf8("abc")))),
+  ...each(["SHA-1", "SHA-256"], async (hash) => hex(await crypto.subtle.sign("HMAC", await hmacKey(hash, ["sign"]), utf8("text")))),
+  async () => {
+    const key = await hmacKey({ name: "SHA-512" }, ["sign", "verify"]);
+    const signature = await crypto.subtle.sign({ name: "HMAC" }, key, utf8("a"));
+    return Promise.all(["a", "b"].map((text) => crypto.subtle.verify("HMAC", key, signature, utf8(text))));
+  },
+  async () => crypto.subtle.sign("HMAC", await hmacKey("SHA-256", ["verify"]), utf8("a")),
+  () => crypto.subtle.digest("SHA-256", "a text"),
+  () => [/^[\da-f]{8}-[\da-f]{4}-4[\da-f]{3}-[89ab][\da-f]{3}-[\da-f]{12}$/.test(crypto.randomUUID()), new Set(crypto.getRandomValues(new Uint32Array(4))).size > 1],
+  () => crypto.getRandomValues(new Float32Array(1)),
+];
+
+const runtime = [
+  () => {
+    const value = { at: winter, map: new Map([[1, new Set([2])]]), bytes: utf8("ab"), pattern: /a/g, error: new RangeError("no"), list: [undefined] };
+    value.self = value;
+    const copy = structuredClone(value);
+    return [copy.self === copy, copy.map !== value.map, copy.at.toJSON(), [...copy.map.get(1)], [...copy.bytes], `${copy.pattern}`, `${copy.error}`, copy.list];
+  },
+  () => structuredClone({ f() {} }),
+  async () => {
+    const order = [];
+    queueMicrotask(() => order.push("microtask"));
+    await new Promise((resolve) => {
+      const id = setInterval(() => order.push("tick") === 4 && resolve(clearInterval(id)), 1);
+    });
+    return [order, performance.now() > 0];
+  },
+  () => {
+    const controller = new AbortController();
+    const both = AbortSignal.any([controller.signal, AbortSignal.timeout(60000)]);
+    const heard = [];
+    both.addEventListener("abort", (event) => heard.push(event.type));
+    controller.abort();
+    return [heard, both.aborted, both.reason.name, both.reason.message, both.reason instanceof Error, AbortSignal.abort("why").reason];
+  },
+  () => {
+    const headers = new Headers([["B", " 1 "], ["a", "2"], ["b", "3"], ["Set-Cookie", "x"], ["set-cookie", "y"]]);
+    headers.delete("A");
+    return [[...headers], headers.get("B"), headers.get("a"), headers.getSetCookie(), [...new Headers(headers).keys()]];
+  },
+  () => new Headers({ "a b": "c" }),
+  async () => {
+    const response = Response.json({ a: 1 }, { status: 404 });
+    return [response.ok, [...response.headers], await response.clone().text(), await response.json(), response.bodyUsed, [...new Response("a").headers]];
+  },
+];
+
+const dates = [
+  ...each(
+    [
+      "2026-12-01T10:00:00.123456Z", "2026-12-01", "2026-12-01T10:00", "2026-12-01 10:00:00.5+02", "2026-12-01T10:00:00+0200", "2026-12-01 10:00:00 +0000 UTC",
+      "Tue, 01 Dec 2026 10:00:00 GMT", "Dec  1 10:00:00 2026 GMT", "December 1, 2026 10:00 PM EST", "12/01/2026", "2026/12/1", "2026-13-01", "2026-12-01T25:00", "soon",
+    ],
+    (text) => [Date.parse(text), new Date(text).getTime()],
+  ),
+  () => {
+    class Deadline extends Date {}
+    return [new Deadline("Dec 1, 2026 00:00 UTC") instanceof Deadline, winter.constructor === Date, new Date(winter).getTime(), typeof Date(), Date.UTC(2026, 0)];
+  },
+  ...each(
+    [
+      {}, { hour: "numeric" }, { hour: "numeric", hour12: false }, { hour: "2-digit", minute: "2-digit", hourCycle: "h23" }, { weekday: "short" },
+      { year: "numeric", month: "2-digit", day: "2-digit" }, { dateStyle: "medium", timeStyle: "short" }, { dateStyle: "full" }, { timeZoneName: "short" },
+    ],
+    (options) => ["America/New_York", "Asia/Kolkata", "UTC"].flatMap((timeZone) => [winter, summer].map((date) => date.toLocaleString("en-US", { timeZone, ...options }))),
+  ),
+  ...each(["en-US", "en-GB", "en-CA", "de-DE", "sv-SE"], (locale) =>
+    ["toLocaleString", "toLocaleDateString", "toLocaleTimeString"].map((method) => summer[method](locale, { timeZone: "Europe/Berlin" })),
+  ),
+  () => new Intl.DateTimeFormat("en-US", { timeZone: "Asia/Tokyo", hour: "numeric", minute: "numeric", hour12: false }).formatToParts(winter),
+  () => winter.toLocaleString("en-US", { timeZone: "Mars/Olympus" }),
+];
+
+const texts = [
+  ...each([{}, { numeric: true }, { sensitivity: "base" }], (options) =>
+    ["v1.10", "v1.9", "b", "B", "ä", "a", "A", "web-2", "web_1", "web10", "é", "z", "ß", "st", ""].sort((a, b) => a.localeCompare(b, "en", options)),
+  ),
+  ...each([{}, { maximumFractionDigits: 1 }, { style: "percent" }, { style: "currency", currency: "USD" }], (options) =>
+    [0, 1.005, -1234567.891].map((number) => number.toLocaleString("en-US", options)),
+  ),
+];
+
+function requests(server) {
+  const echo = async (path, options) => (await fetch(server + path, options)).text();
+  const post = (body) => echo("/echo", { method: "POST", body });
+  const secret = { method: "PUT", body: "x", headers: { authorization: "a" } };
+  return [
+    ...each([null, undefined, "ü", new Uint8Array([104, 105]), utf8("abc").buffer, new URLSearchParams({ a: "b c" })], post),
+    ...each([{ "X-Test": 1 }, [["x-test", "1"]], new Map([["x-test", "1"]]), new Headers({ "x-test": "1" })], (headers) => echo("/echo", { headers })),
+    ...[301, 302, 303, 307, 308].flatMap((status) => each(["POST", "PUT", "DELETE"], (method) => echo(`/redirect/${status}`, { ...secret, method }))),
+    () => echo("/elsewhere", secret),
+    () => echo('/echo?q=a b"ü|{}#top'),
+    () => echo("/loop"),
+    () => echo("/redirect/302", { redirect: "error" }),
+    () => echo("/gzip", { headers: { "accept-encoding": "gzip" } }),
+    async () => (await fetch(new Request(`${server}/echo`, secret))).text(),
+    ...each([["/redirect/302"], ["/redirect/302", { redirect: "manual" }], ["/none"], ["/echo", { method: "HEAD", cache: "no-store" }]], async ([path, options]) => {
+      const response = await fetch(new URL(path, server), options);
+      return [response.status, response.statusText, response.ok, response.url, response.redirected, response.headers.get("Location"), await response.text(), response instanceof Response];
+    }),
+    async () => hex(await (await fetch(`${server}/binary`)).arrayBuffer()),
+    async () => (await fetch(`${server}/none`)).json(),
+    () => echo("/hang", { signal: AbortSignal.timeout(50) }),
+    () => echo("/echo", { signal: AbortSignal.abort() }),
+    // More than may run at once: aborted requests must make room.
+    async () => {
+      const controller = new AbortController();
+      const hanging = Promise.allSettled(Array.from({ length: 10 }, () => echo("/hang", { signal: controller.signal })));
+      setTimeout(() => controller.abort(new RangeError()), 50);
+      return [(await hanging).map(({ reason }) => reason.name), await echo("/echo", { signal: AbortSignal.timeout(20000) })];
+    },
+    () => fetch("/relative"),
+  ];
+}
+
+/** Each answer as JSON. Of an error, only the name counts. */
+export async function answers(server) {
+  const found = [];
+  for (const [topic, cases] of Object.entries({ urls, encodings, cryptography, runtime, dates, texts, requests: requests(server) }))
+    for (const [number, run] of cases.entries()) {
+      const answer = await (async () => JSON.stringify(await run()))().catch((error) => `throws ${error.name}`);
+      // Some releases of Node put a narrow space before AM and PM.
+      found.push(`${topic} ${number}: ${answer}`.replaceAll("\u202F", " "));
+    }
+  return found;
+}
