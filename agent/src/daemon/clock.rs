@@ -1,7 +1,7 @@
 //! Reads the monotonic clock and the wall clock. Code in `logic/` never reads a clock, but gets the
 //! time as an argument.
 
-use disco_model::base::ids::Now;
+use disco_model::base::{duration::DAY_MS, ids::Now};
 use disco_os::wall_clock::wall_ms;
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,6 @@ impl Clock {
     pub(crate) fn instant(&self, mono: u64) -> Instant {
         // A deadline that means "never" may be too large for the platform's clock. We therefore
         // limit the wait to one day. The caller then wakes up and computes its deadline again.
-        const DAY_MS: u64 = 24 * 3_600_000;
         let now = self.now().mono;
         self.start + Duration::from_millis(mono.min(now + DAY_MS))
     }

@@ -4,7 +4,7 @@ use crate::terminal::{
     local_time::{self, LocalTime},
     message::Failure,
 };
-use disco_model::base::duration::duration_ms;
+use disco_model::base::duration::{DAY_MS, duration_ms};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 /// A start time, relative to now or absolute.
@@ -30,7 +30,6 @@ impl Since {
     /// Like `at_ms`, for the end of a span. A time without a date usually means the last such time,
     /// but here it means none before the span's beginning.
     pub fn end_ms(self, begin_ms: u64, now_ms: u64) -> u64 {
-        const DAY_MS: u64 = 86_400_000;
         let end_ms = self.at_ms(now_ms);
         if end_ms < begin_ms && matches!(self, Since::At(_)) {
             return self.at_ms(begin_ms + DAY_MS);

@@ -10,7 +10,10 @@ use crate::{
     },
     terminal::message::Failure,
 };
-use disco_model::projects::builds::{CACHE, given_file, secret_path};
+use disco_model::{
+    base::shell,
+    projects::builds::{CACHE, given_file, secret_path},
+};
 use disco_os::digest::digest_of;
 use disco_pki::random_bytes;
 use disco_script::{BuildSpec, BuildValue};
@@ -231,5 +234,5 @@ impl Folder {
 
 /// The words for a shell, each after a space.
 fn quoted(words: impl Iterator<Item = String>) -> String {
-    words.map(|word| format!(" '{}'", word.replace('\'', r"'\''"))).collect()
+    words.map(|word| format!(" {}", shell::quoted(&word))).collect()
 }

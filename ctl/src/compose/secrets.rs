@@ -10,7 +10,10 @@ use super::{
     stored::{Ledger, Obstacle, Place},
     yaml::Text,
 };
-use disco_model::{base::limits::NAME_BYTES_MAX, projects::variables::VariableUse};
+use disco_model::{
+    base::{limits::NAME_BYTES_MAX, shell::escaped},
+    projects::variables::VariableUse,
+};
 use disco_pki::sha256;
 use serde_json::{Value, json};
 use std::{
@@ -124,20 +127,19 @@ impl Secrets {
 
     /// Like `keep`, for a line with which a shell runs these words.
     pub fn keep_script(&self, name: &str, owner: &str, words: &[Text]) -> Value {
-        let quoted = |text: &str| text.replace('\'', r"'\''");
         let mut script = "exec".to_owned();
         let mut uses = Vec::new();
         for word in words {
             script += " '";
             let mut end = 0;
             for used in self.ledger.uses(word) {
-                script += &quoted(&word.text[end..used.bytes.start]);
+                script += &escaped(&word.text[end..used.bytes.start]);
                 let start = script.len();
                 end = used.bytes.end;
-                script += &quoted(&word.text[used.bytes.clone()]);
+                script += &escaped(&word.text[used.bytes.clone()]);
                 uses.push(VariableUse { bytes: start..script.len(), is_quoted: true, ..used });
             }
-            script += &quoted(&word.text[end..]);
+            script += &escaped(&word.text[end..]);
             script += "'";
         }
         let secret = self.store(name, owner, script.as_bytes());

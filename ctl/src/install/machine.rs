@@ -12,6 +12,7 @@ use crate::{
     folder::{context::Context, programs::Program, setup},
     terminal::message::Failure,
 };
+use disco_model::base::shell::quoted;
 use disco_os::digest::Digest;
 use disco_provider::unit;
 use std::{
@@ -189,7 +190,7 @@ impl Machine {
     ) -> Result<String, SshError> {
         let mut machine = self.clone();
         machine.session.output_bytes_max = bytes_max;
-        let script = format!("path='{}'; {script}", path.replace('\'', r"'\''"));
+        let script = format!("path={}; {script}", quoted(path));
         machine.as_root(&format!("use {path}"), &script, Vec::new(), OWN_SETUP_MAX).await
     }
 
@@ -480,8 +481,7 @@ impl Machine {
     }
 
     fn wrapped(&self, command: &str) -> String {
-        let quoted = command.replace('\'', r"'\''");
-        format!("{}sh -c '{quoted}'", self.root.prefix())
+        format!("{}sh -c {}", self.root.prefix(), quoted(command))
     }
 
     fn done(&self, what: &str, output: super::session::Output) -> Result<String, SshError> {

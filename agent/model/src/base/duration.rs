@@ -3,6 +3,8 @@
 //! A duration is a number with a unit: `250ms`, `30s`, `1.5h`. The unit is required, because
 //! otherwise readers would have to guess what the number means.
 
+pub const DAY_MS: u64 = 24 * 3_600_000;
+
 /// For help texts that have `TIME` as a placeholder.
 pub const TIME_HELP: &str = "TIME is a number with the unit ms, s, m, h or d: 250ms, 30s, 1.5h.";
 
@@ -20,7 +22,7 @@ pub fn duration_ms(text: &str) -> Option<u64> {
         "s" => 1_000,
         "m" => 60_000,
         "h" => 3_600_000,
-        "d" => 86_400_000,
+        "d" => DAY_MS,
         _ => return None,
     };
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));

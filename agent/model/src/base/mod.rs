@@ -9,5 +9,6 @@ pub mod error_chain;
 pub(super) mod exit;
 pub mod ids;
 pub mod limits;
+pub mod shell;
 pub mod spelling;
 pub mod units;

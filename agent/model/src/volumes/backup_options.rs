@@ -4,6 +4,7 @@
 use super::{disk::DISK_GIB_MAX, mirror::MIRROR_LEASE_MS};
 use crate::{
     base::{
+        duration::DAY_MS,
         ids::ClusterId,
         limits::{
             COPIES_KEPT_MS, COPIES_KEPT_MS_MAX, COPIES_KEPT_MS_MIN, COPY_EVERY_MS_MIN,
@@ -24,7 +25,6 @@ use minicbor::{Decode, Encode};
 
 /// The file name of the cluster's own backup, within the cluster's folder in a place.
 pub const FILE: &str = "cluster.age";
-pub const DAY_MS: u64 = 24 * 3_600_000;
 /// How long a bucket that `disco` has made keeps what was deleted or replaced.
 pub const OLD_VERSIONS_DAYS: u32 = 30;
 /// The texts in a `Bucket`, and a folder's path, must be short, because the record of each

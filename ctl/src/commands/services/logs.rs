@@ -22,7 +22,7 @@ use crate::{
     },
 };
 use disco_model::{
-    base::limits::TASK_LOGS_KEPT_MS,
+    base::{duration::DAY_MS, limits::TASK_LOGS_KEPT_MS},
     projects::{
         deploy::{SERVICE_PREFIX, service_of},
         hook::is_script_log,
@@ -212,7 +212,7 @@ fn no_output(request: &v1::LogsRequest, nodes: &[v1::Node]) -> String {
         format!(
             "there is no output of {what}: it has printed nothing, or its logs are deleted (those \
              of ended tasks stay for up to {} days)",
-            TASK_LOGS_KEPT_MS / 86_400_000
+            TASK_LOGS_KEPT_MS / DAY_MS
         )
     };
     let lost: Vec<&str> = nodes

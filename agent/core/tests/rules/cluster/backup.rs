@@ -4,7 +4,7 @@
 use crate::support::single_node::{PLAIN, World, config, spec};
 use disco_core::logic::{replica::Config, state::ClusterBackup};
 use disco_model::{
-    base::{codec, ids::RequestTicket},
+    base::{codec, duration::DAY_MS, ids::RequestTicket},
     command::{Command, KINDS_KNOWN},
     io::{Input, Keyring, StoredState},
     projects::{
@@ -14,7 +14,7 @@ use disco_model::{
     },
     query::{Answer, Principal, Query, QueryResult, Request, WriteOp},
     services::service::ServiceSpec,
-    volumes::backup_options::{BackupOptions, Bucket, DAY_MS},
+    volumes::backup_options::{BackupOptions, Bucket},
 };
 use std::collections::BTreeMap;
 

@@ -10,6 +10,7 @@ use disco_core::logic::{
     plan::{ConnectAttempt, PlannedCall},
     state::CommandOutcome,
 };
+pub use disco_model::base::duration::DAY_MS;
 use disco_model::{
     base::ids::NodeId,
     command::Command,
@@ -23,7 +24,6 @@ use disco_model::{
 };
 
 const HOUR_MS: u64 = 3_600_000;
-pub const DAY_MS: u64 = 24 * HOUR_MS;
 
 fn copied() -> Vec<Command> {
     vec![Command::Volume(Copy { name: "data".into(), node: None, is_planned: true })]

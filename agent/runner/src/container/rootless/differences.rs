@@ -7,7 +7,7 @@ use crate::{
     container::{confinement::resources, network::relay::can_ping},
 };
 use disco_model::{
-    base::ids::NodeId,
+    base::{ids::NodeId, shell},
     services::{
         container::{ContainerSpec, MountSource},
         docker::is_socket,
@@ -88,7 +88,7 @@ pub(in crate::container) fn refuse_options(
 
 /// For a command that the user copies into a shell.
 fn quoted(path: &Path) -> String {
-    format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"))
+    shell::quoted(&path.to_string_lossy())
 }
 
 /// Looks for files of a bind mount that a container has given to an id from /etc/subuid, although

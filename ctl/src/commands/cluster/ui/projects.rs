@@ -9,6 +9,7 @@ use crate::{
     render::projects::services_of,
 };
 use disco_model::{
+    base::shell::quoted,
     problem::Problem,
     projects::{
         deploy::{SERVICE_PREFIX, service_of},
@@ -97,7 +98,7 @@ fn shell_word(path: &Path, home: Option<&Path>) -> String {
     if rest.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c)) {
         format!("{start}{rest}")
     } else {
-        format!("{start}'{}'", rest.replace('\'', r"'\''"))
+        format!("{start}{}", quoted(&rest))
     }
 }
 

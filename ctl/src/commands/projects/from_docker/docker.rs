@@ -1,11 +1,14 @@
 //! All that a move asks of Docker, through its own client.
 
 use super::{
-    host::{Host, PIPES, free_bytes, quoted},
+    host::{Host, PIPES, free_bytes},
     inventory::{Container, HELPER, Inventory, PathContent},
 };
 use crate::{cluster::taken_over::FormerContainer, terminal::message::Failure};
-use disco_model::{base::limits::LOCAL_FILES_BYTES_MAX, volumes::local_files::PLACEHOLDERS};
+use disco_model::{
+    base::{limits::LOCAL_FILES_BYTES_MAX, shell::quoted},
+    volumes::local_files::PLACEHOLDERS,
+};
 use proto::v1;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

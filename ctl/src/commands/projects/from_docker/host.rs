@@ -6,6 +6,7 @@ use crate::{
     provider,
     terminal::{message::Failure, text::host_of},
 };
+use disco_model::base::shell::quoted;
 use disco_provider::unit;
 use proto::v1;
 use std::{
@@ -155,11 +156,6 @@ pub fn free_bytes(table: &str) -> Result<u64, Failure> {
     let kib = free.and_then(|kib| kib.parse::<u64>().ok());
     kib.map(|kib| kib << 10)
         .ok_or_else(|| Failure::error("`df` names no free space").because(table))
-}
-
-/// One word for `sh`.
-pub fn quoted(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 fn path(path: &Path) -> String {

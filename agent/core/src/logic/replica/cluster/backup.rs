@@ -15,6 +15,7 @@ use crate::logic::{
 use disco_model::{
     base::{
         codec,
+        duration::DAY_MS,
         ids::{NodeId, RequestTicket},
         limits::{COPIES_KEPT_MS, COPY_OFTEN_MS, EVENT_TEXT_BYTES_MAX},
     },
@@ -28,7 +29,7 @@ use disco_model::{
     query::{Answer, WriteResult},
     services::schedule::ZoneRules,
     volumes::{
-        backup_options::{BackupPlace, Bucket, DAY_MS, PlainBackup, UploadState},
+        backup_options::{BackupPlace, Bucket, PlainBackup, UploadState},
         copies::{BucketAccess, RepositoryAccess},
     },
 };

@@ -8,6 +8,7 @@ use disco_model::{
     base::{
         codec,
         limits::{NAME_BYTES_MAX, SECRET_BYTES_MAX},
+        shell::QUOTE,
     },
     projects::{
         project::ProjectName,
@@ -15,9 +16,6 @@ use disco_model::{
         variables::{Composition, KeptValue, VariableUse},
     },
 };
-
-/// A single quote between the single quotes of a shell.
-const QUOTE: &str = r"'\''";
 
 pub(super) struct Composer<'a> {
     pub cipher: &'a SecretCipher,

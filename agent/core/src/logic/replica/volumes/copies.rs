@@ -575,7 +575,7 @@ fn with_address(node: NodeId, state: &State) -> Option<(NodeId, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::{base::limits::BUCKET_READ_WITHIN_MS, volumes::backup_options::DAY_MS};
+    use disco_model::base::{duration::DAY_MS, limits::BUCKET_READ_WITHIN_MS};
 
     #[test]
     fn a_month_of_copies_reads_half_of_a_bucket_also_if_they_are_small_and_asked_for() {

@@ -9,12 +9,11 @@ use crate::logic::{
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
-    base::units::utc,
+    base::{duration::DAY_MS, units::utc},
     volumes::copies::{EarlierCopy, PruneState, Repository, RepositoryLocation, Retention},
 };
 use std::collections::BTreeSet;
 
-const DAY_MS: u64 = 24 * 3_600_000;
 /// One step for room takes this part of a repository's listed backups, or one.
 const PART_FOR_ROOM: usize = 8;
 
