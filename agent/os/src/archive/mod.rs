@@ -29,7 +29,7 @@ pub fn name_of(path: &[u8]) -> &[u8] {
 
 /// Whether this extended attribute travels with its file. Others belong to the machine, like the
 /// labels of SELinux.
-fn is_portable(attribute: &[u8]) -> bool {
+pub fn is_portable(attribute: &[u8]) -> bool {
     attribute.starts_with(b"user.") || [CAPABILITIES, ACCESS_ACL, DEFAULT_ACL].contains(&attribute)
 }
 

@@ -77,9 +77,9 @@ impl Images {
     pub(crate) async fn layers_of(&self, images: Vec<Digest>) -> Vec<Blob> {
         let store = self.store.clone();
         disco_os::helpers::unblock(move || {
-            let records = images.iter().filter_map(|image| store.record(image));
+            let records = Vec::from_iter(images.iter().filter_map(|image| store.record(image)));
             let mut layers = Vec::new();
-            for layer in records.flat_map(|record| [record.layers, record.other_layers]).flatten() {
+            for layer in records.iter().flat_map(|record| record.all_layers()).copied() {
                 if !layers.contains(&layer) && store.has(&layer) {
                     layers.push(layer);
                 }

@@ -4,6 +4,7 @@
 //! into its volume can then lead only to files of this container, never to files of the node.
 
 use crate::storage::attributes::copy_attributes;
+use disco_os::archive::is_portable;
 use rustix::{
     fs::CWD,
     io::Errno,
@@ -223,5 +224,5 @@ fn leave_out(file: &Path, attribute: &[u8], error: Errno) -> Result<(), Errno> {
 fn is_copied(attribute: &[u8]) -> bool {
     let starts = |prefix: &str| attribute.starts_with(prefix.as_bytes());
     let is_mark = starts("user.overlay.") || starts("user.disco.");
-    !is_mark && (starts("user.") || starts("system.posix_acl_") || starts("security.capability"))
+    !is_mark && is_portable(attribute)
 }
