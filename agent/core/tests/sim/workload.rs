@@ -64,6 +64,8 @@ pub struct Workload {
     pub patient: bool,
     /// Set when scripts must not write any more.
     pub quiet: bool,
+    /// The events for which each project's hook was called.
+    pub events_heard: std::collections::BTreeSet<(String, String)>,
     /// The number of services for which no node has room while the cluster is at rest.
     pub blocked: u64,
     /// For each project: the final modules that the user has applied.

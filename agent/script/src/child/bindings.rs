@@ -207,7 +207,7 @@ impl BindingState {
     }
 
     pub(super) fn print(&self, level: &'static str, text: String) {
-        let text = secrets::without_marks(text);
+        let text = secrets::redacted(text);
         let lines = self.console.borrow_mut().handle_line(level, text, Instant::now());
         self.show(lines);
     }

@@ -386,7 +386,7 @@ impl Engine {
             .map_err(|e| describe(e, &mut self.context))?;
         let text = text.as_string().map(|text| text.to_std_string_lossy());
         if let CallTarget::Expression { .. } = target {
-            let mut printed = secrets::without_marks(text.unwrap_or_default());
+            let mut printed = secrets::redacted(text.unwrap_or_default());
             console::truncate(&mut printed, SCRIPT_PRINTED_BYTES_MAX);
             return Ok(printed.into());
         }

@@ -25,7 +25,7 @@ use url::{Host, Url, form_urlencoded};
 
 use super::{
     channel::THREAD_STACK_BYTES,
-    secrets::{Parts, without_values},
+    secrets::{Parts, remember, without_values},
     web::BASE64,
 };
 use disco_model::{
@@ -69,8 +69,7 @@ pub(super) struct Prepared {
     body: Option<Vec<u8>>,
     redirect: Redirect,
     timeout: Duration,
-    /// Null if it has none.
-    secrets: Value,
+    has_secrets: bool,
     /// The URL of the proxy that leads to the service which the host name stands for.
     pub proxy: Option<String>,
 }
@@ -83,6 +82,8 @@ impl Request {
 
     /// `secrets` has the values of its secrets by their names.
     pub(super) fn prepare(self, secrets: Value) -> Result<Prepared, String> {
+        remember(&secrets);
+        let has_secrets = !secrets.is_null();
         let shown = self.url.shown();
         let refused = |why: &str| format!("cannot fetch {shown}: {why}");
         let url = Url::parse(&self.url.filled_url(&secrets)).ok().filter(is_http);
@@ -103,12 +104,12 @@ impl Request {
             body: self.body.map(|parts| parts.filled(&secrets).into_bytes()).or(bytes),
             // A redirect would take a secret to a server that the script has not named.
             redirect: match self.redirect {
-                Redirect::Follow if !secrets.is_null() => Redirect::Manual,
+                Redirect::Follow if has_secrets => Redirect::Manual,
                 other => other,
             },
             timeout: Duration::from_millis(self.timeout_ms.unwrap_or(FETCH_TIMEOUT_MS)),
             shown,
-            secrets,
+            has_secrets,
             proxy: None,
         })
     }
@@ -151,9 +152,10 @@ impl Prepared {
         let spare = done.clone();
         let spawned = thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || {
             let result = self.fetch(confined);
-            done(result.map_err(|why| {
-                format!("cannot fetch {}: {}", self.shown, without_values(why, &self.secrets))
-            }));
+            done(
+                result
+                    .map_err(|why| format!("cannot fetch {}: {}", self.shown, without_values(why))),
+            );
         });
         if let Err(e) = spawned {
             spare(Err(format!("cannot fetch: {e}")));
@@ -239,20 +241,24 @@ impl Prepared {
         }
         let headers = head.headers.iter().map(|(name, value)| {
             let mut value = String::from_utf8_lossy(value.as_bytes()).into_owned();
-            if name == "location" {
-                value = without_values(value, &self.secrets);
+            if name == "location" && self.has_secrets {
+                value = without_values(value);
             }
             json!([name.as_str(), value])
         });
         let mut described = json!({
             "status": head.status.as_u16(),
             "statusText": head.status.canonical_reason().unwrap_or_default(),
-            "url": if self.secrets.is_null() { self.url.as_str() } else { &self.shown },
+            "url": if self.has_secrets { self.shown.as_str() } else { self.url.as_str() },
             "redirected": redirected,
             "headers": Value::from_iter(headers),
         });
         match String::from_utf8(bytes) {
             Ok(_) if self.method == "HEAD" || matches!(head.status.as_u16(), 204 | 205 | 304) => {}
+            // Pages of errors repeat the request, and scripts pass them on to keys and chats.
+            Ok(text) if self.has_secrets && !head.status.is_success() => {
+                described["body"] = without_values(text).into();
+            }
             Ok(text) => described["body"] = text.into(),
             Err(binary) => described["bytes"] = BASE64.encode(binary.as_bytes()).into(),
         }

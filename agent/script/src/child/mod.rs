@@ -316,7 +316,7 @@ impl Executor {
         let last = self.bridge.console.borrow_mut().finish();
         self.bridge.show(last);
         let failed = |trouble: ScriptException| ToHost::Failed {
-            message: secrets::without_marks(trouble.message),
+            message: secrets::redacted(trouble.message),
             stack: trouble.stack,
         };
         let answer = answer.unwrap_or_else(failed);

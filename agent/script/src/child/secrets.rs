@@ -4,19 +4,30 @@
 use disco_model::projects::secret_text::in_json;
 use serde::Deserialize;
 use serde_json::Value;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::{
+    cmp::Reverse,
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+use url::{Position, Url};
 
 /// A mark has this word between two noncharacters.
 pub(super) const WORD: &str = "zQ7sEcReT";
 const ENDS: [char; 2] = ['\u{FDD0}', '\u{FDD1}'];
 /// What output and errors show for a secret.
 const HIDDEN: &str = "[secret]";
+/// A shorter value is in many texts by chance, and hiding it there would give it away.
+const HIDDEN_BYTES_MIN: usize = 6;
 
 pub(super) const MISPLACED: &str = "a secret is used where it cannot get its value: it works in \
     `env` and `files` of a service, in fetch(), and as the key of an HMAC";
 
 /// Until the script has made a mark, no text is searched for one.
 static HAS_MARKS: AtomicBool = AtomicBool::new(false);
+/// What this process has sent of secrets, longest first. A server may repeat it in its answer.
+static SENT: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 pub(super) fn expect_marks() {
     HAS_MARKS.store(true, Ordering::Relaxed);
@@ -30,7 +41,8 @@ pub(super) fn has_mark(text: &str) -> bool {
 }
 
 /// For text that people read.
-pub(super) fn without_marks(text: String) -> String {
+pub(super) fn redacted(text: String) -> String {
+    let text = without_values(text);
     if !has_mark(&text) {
         return text;
     }
@@ -109,13 +121,28 @@ impl Parts {
     }
 }
 
-/// Takes the `values` of secrets out of what a server or a library has said.
-pub(super) fn without_values(mut text: String, values: &Value) -> String {
-    let all = values.as_object().into_iter().flat_map(|all| all.values()).map(trimmed);
-    for value in all.filter(|value| !value.is_empty()) {
-        text = text.replace(value, HIDDEN).replace(&encoded(value), HIDDEN);
+/// A request is about to send these secrets.
+pub(super) fn remember(values: &Value) {
+    let mut sent = SENT.lock().unwrap_or_else(PoisonError::into_inner);
+    for value in values.as_object().into_iter().flat_map(|all| all.values()).map(trimmed) {
+        let mut forms = vec![value.to_owned(), encoded(value), in_json(value, 1)];
+        // Of a webhook's URL, the server sees only this part.
+        if let Ok(url) = Url::parse(value) {
+            forms.push(url[Position::BeforePath..].to_owned());
+        }
+        for form in forms {
+            if form.len() >= HIDDEN_BYTES_MIN && !sent.contains(&form) {
+                sent.push(form);
+            }
+        }
     }
-    text
+    sent.sort_by_key(|form| Reverse(form.len()));
+}
+
+/// Takes the secrets that were sent out of a text.
+pub(super) fn without_values(text: String) -> String {
+    let sent = SENT.lock().unwrap_or_else(PoisonError::into_inner);
+    sent.iter().fold(text, |text, form| text.replace(form.as_str(), HIDDEN))
 }
 
 /// A value from a file or a pipe often ends with a newline, which no header or URL can have.

@@ -71,6 +71,8 @@ fn a_value_that_would_be_converted_is_refused_with_its_place() {
         (service("env: { A: `${pw}`.toUpperCase() }"), changed),
         (service("env: { A: `${pw}`.slice(0, 4) }"), changed),
         (service("env: { A: encodeURIComponent(pw) }"), changed),
+        (service("env: { A: Object.assign(new URL('db://a'), { password: pw }) }"), changed),
+        ("new URL('/a', pw);".into(), "cannot take apart a secret that is a URL"),
         (service("env: { A: btoa(`a:${pw}`) }"), "btoa() cannot encode a secret"),
         (service("command: ['sh', '-c', `run ${pw}`]"), "`command.2` has a secret inside a text"),
         (service("user: `${pw}`"), "`user` has a secret inside a text"),
@@ -111,8 +113,8 @@ fn a_request_gets_the_value_of_a_secret_and_the_script_never_does() {
     let server = thread::spawn(move || {
         let (mut connection, _) = listener.accept().expect("the script connects");
         let request = read_request(&connection).expect("it sends a request");
-        write!(connection, "HTTP/1.1 307 Moved\r\nlocation: /hunter2\r\ncontent-length: 0\r\n\r\n")
-            .expect("it waits");
+        let head = "HTTP/1.1 307 Moved\r\nlocation: /hunter2\r\nlink: </2?key=hunter2>";
+        write!(connection, "{head}\r\ncontent-length: 11\r\n\r\nto /hunter2").expect("it waits");
         request
     });
     let body = format!(
@@ -124,6 +126,8 @@ fn a_request_gets_the_value_of_a_secret_and_the_script_never_does() {
            utf8.encode('a'))).join();
          const answer = await fetch(url, {{ method: 'POST', body: JSON.stringify({{ pw }}) }});
          console.log(answer.status, answer.headers.get('location'), answer.url.split('/')[3], `${{pw}}`);
+         const {{ text, headers }} = answer;
+         console.table([headers.get('link'), (await text()).toUpperCase()]);
          console.log(await sign(utf8.encode(pw)) === await sign(utf8.encode('hunter2')));
          await fetch(`http://{CLOSED_PORT}/${{pw}}`);"
     );
@@ -132,7 +136,12 @@ fn a_request_gets_the_value_of_a_secret_and_the_script_never_does() {
     assert!(error.contains("/[secret]: Connection refused"), "{error}");
     assert_eq!(
         session.lines(),
-        ["log: 307 /[secret] bot[secret]?key=[secret] [secret]", "log: true"]
+        [
+            "log: 307 /[secret] bot[secret]?key=[secret] [secret]",
+            "log: 0: \"</2?key=[secret]>\"",
+            "log: 1: \"TO /[SECRET]\"",
+            "log: true"
+        ]
     );
     let request = server.join().expect("the server ends");
     assert_eq!(request.head[0], "POST /bothunter2?key=hunter2 HTTP/1.1");

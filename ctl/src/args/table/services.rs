@@ -256,7 +256,7 @@ image has a newer version, and changes nothing else. `disco apply` does the same
         ],
         summary: "print the output of services, from all nodes",
         about: "Without SERVICE, shows all services of the project. The lines of each service are in order of time.
-The logs of replaced tasks are among them, for up to 30 days.
+The logs of replaced tasks are among them, for up to 30 days. `disco logs cluster.js` shows what hooks have printed.
 Each line begins with its task and node: `web.3@n2 | …`. Without -f, the exit status is 1 if a part of the logs
 could not be read. With -f, the command ends when the service is removed. With --requests, a line has the method, the path
 without its query, the status, and the time until the answer began.",

@@ -3,7 +3,7 @@
 use super::scripts::{declares, fired, push, registering};
 use crate::support::single_node::{World, spec};
 use disco_model::{
-    command::Command,
+    command::{Command, ProjectChange},
     problem::Problem,
     projects::{
         hook::HookResult,
@@ -198,4 +198,23 @@ fn a_password_that_a_release_has_left_unfilled_is_a_problem_and_stays_until_the_
     let (is_named, error) = apply(script, &filled);
     assert!(is_named && error.contains("first change the password in the database"), "{error}");
     assert_eq!(apply(&format!("{script} // changed"), &filled), (false, String::new()));
+}
+
+#[test]
+fn a_hook_switches_to_the_real_password_only_after_an_edit() {
+    let env = [("URL".into(), "a:%5Bobject%20Object%5D".into())].into();
+    let unfilled = ServiceSpec { env, ..spec("a", 0) };
+    let text = secret_text::join([Part::Text("a:"), Part::Secret { name: "db", json_depth: 0 }]);
+    let filled = ServiceSpec { env_secrets: Some([("URL".into(), text)].into()), ..spec("a", 0) };
+    let mut world = World::new();
+    for (script, spec, is_set) in
+        [("one", &unfilled, true), ("one", &filled, false), ("two", &filled, true)]
+    {
+        push(&mut world, script);
+        run(&mut world, &[], 2_000);
+        let change = ProjectChange::ServiceSet { name: "web".into(), spec: Box::new(spec.clone()) };
+        let command = Command::Project { project: ProjectName::FIRST, change };
+        let answer = world.script(WriteOp::Command(command));
+        assert_eq!(matches!(answer, Answer::Written { .. }), is_set, "{script}: {answer:?}");
+    }
 }

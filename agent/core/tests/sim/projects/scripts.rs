@@ -215,6 +215,7 @@ impl World {
             ScriptHook::Eval { .. } => Count::Evaluated,
             ScriptHook::Registered { number, .. } => REGISTERED[*number as usize],
         });
+        self.check_is_first_call(&call);
         let project = call.project.clone();
         let generation = self.generation(host, &project);
         let text = call.modules.files.get("cluster.js").cloned().unwrap_or_default();
@@ -286,6 +287,17 @@ impl World {
                 input: Box::new(Input::Scripted { id, outcome: outcome.map(Box::new) }),
             },
         );
+    }
+
+    /// No leader repeats the call for an event, unless the cluster has lost committed entries.
+    fn check_is_first_call(&mut self, call: &ScriptCall) {
+        let ScriptHook::Registered { number, argument } = &call.hook else { return };
+        let may_forget = self.options.ending_is_loss || self.options.ending_is_old;
+        if matches!(REGISTERED[*number as usize], Count::EventsHeard) && !may_forget {
+            let heard = (call.project.name().to_owned(), argument.clone());
+            let is_first = self.workload.events_heard.insert(heard);
+            assert!(is_first, "violation: a hook was called twice for {argument}");
+        }
     }
 
     /// Ends the executors of one project, or of all projects.

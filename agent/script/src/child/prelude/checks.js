@@ -7,6 +7,7 @@
   /** Throws an error that names the field if `options` has an unknown one. */
   function known(what, options, fields) {
     if (options === null || typeof options !== "object" || Array.isArray(options)) throw new TypeError(`${what} needs an object with ${fields.join(", ")}`);
+    if ((options instanceof Map || options instanceof Promise) && !native.converts_values) throw new TypeError(`${what} needs plain data, not a ${options.constructor.name}`);
     for (const field of Object.keys(options))
       if (!fields.includes(field)) throw new TypeError(`${what} has no option \`${field}\` (it knows ${fields.join(", ")})`);
     return options;

@@ -26,8 +26,9 @@ const FILES: [&str; 12] = [
     include_str!("engine.js"),
 ];
 
-const ON_DEMAND: [(&str, &str); 15] = [
+const ON_DEMAND: [(&str, &str); 16] = [
     ("abort", include_str!("on_demand/abort.js")),
+    ("console", include_str!("on_demand/console.js")),
     ("crypto", include_str!("on_demand/crypto.js")),
     ("date_formats", include_str!("on_demand/date_formats.js")),
     ("dates", include_str!("on_demand/dates.js")),

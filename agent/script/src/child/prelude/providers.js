@@ -81,7 +81,7 @@
       if (o.port !== undefined) host.port = integer("a host's `port`", o.port, 1, 65535);
       if (o.host_key !== undefined) host.host_key = text("a host's `host_key`", o.host_key);
       if (o.labels !== undefined) {
-        if (typeof o.labels !== "object" || o.labels === null || Array.isArray(o.labels)) throw new TypeError(`a host's \`labels\` must be like { place: "home" }, not ${show(o.labels)}`);
+        if (typeof o.labels !== "object" || o.labels === null || Array.isArray(o.labels) || (o.labels instanceof Map && !native.converts_values)) throw new TypeError(`a host's \`labels\` must be like { place: "home" }, not ${show(o.labels)}`);
         host.labels = Object.fromEntries(Object.entries(o.labels).map(([key, value]) => [key, text(`a host's label \`${key}\``, typeof value === "object" ? value : String(value))]));
         const odd = Object.entries(host.labels).find((pair) => pair.some((part) => !/^[\w.-]{1,64}$/.test(part)));
         if (odd) throw new TypeError(`a host's label \`${odd[0]}\` must have a name and a value of 1 to 64 letters, digits, -, _ or .`);

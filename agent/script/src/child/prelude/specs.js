@@ -11,7 +11,7 @@
     }
   }
 
-  /** Names a secret of the project, as a value in `env`, `files` or a header of fetch(). Scripts never see the value of a secret. */
+  /** Names a secret of the project. Scripts never see its value. */
   function secret(name, options, list) {
     text("secret()'s name", name);
     const what = `secret(${show(name)})`;

@@ -1,18 +1,16 @@
 //! Before kind 11, a secret inside a text became `[object Object]`. A database that was set up with
 //! that password still has it, so the real secret would lock its clients out.
 
-use crate::logic::state::State;
+use crate::logic::{kinds, state::State};
 use disco_model::{
     problem::Problem,
-    projects::{
-        project::ProjectName,
-        script::{Declaration, ModuleSet},
-        secret_text,
-    },
+    projects::{project::ProjectName, script::ModuleSet, secret_text},
     services::{container::TextOrSecret, service::ServiceSpec},
 };
 
 const UNFILLED: &str = "[object Object]";
+/// After `encodeURIComponent`, as passwords in URLs usually are.
+const UNFILLED_IN_URL: &str = "%5Bobject%20Object%5D";
 
 impl State {
     pub(crate) fn unfilled_secrets(&self) -> impl Iterator<Item = Problem> {
@@ -26,32 +24,41 @@ impl State {
         })
     }
 
-    /// Refuses to give a service the real secret unless somebody has edited the script.
-    pub(super) fn check_keeps_passwords(
+    /// Refuses to give a service the real secret unless somebody has edited the script. `set` has
+    /// made `spec`, and `before` may have made the running service.
+    pub(super) fn check_keeps_password(
         &self,
-        project: &ProjectName,
-        declaration: &Declaration,
+        name: &str,
+        spec: &ServiceSpec,
         set: &ModuleSet,
+        before: Option<&ModuleSet>,
     ) -> Result<(), String> {
-        let Some(in_force) = self.script_of(project).and_then(|script| script.in_force()) else {
-            return Ok(());
-        };
-        for (name, spec) in &declaration.services {
-            let running = self.services.get(name).map(|service| service.spec());
-            if let Some(option) = running.and_then(unfilled_option)
-                && unfilled_option(spec).as_ref() != Some(&option)
-                && spec.secret_references().any(secret_text::is_text)
-                && scripts(in_force).eq(scripts(set))
-            {
-                let name = project.short_name(name);
-                return Err(format!(
-                    "service `{name}` runs with the text {UNFILLED} in `{option}`, and would get \
-                     the secret's value now; first change the password in the database to that \
-                     value, then confirm it by any edit of cluster.js, like a comment"
-                ));
-            }
+        let running = self.services.get(name).map(|service| service.spec());
+        if let Some(option) = running.and_then(unfilled_option)
+            && unfilled_option(spec).as_ref() != Some(&option)
+            && spec.secret_references().any(secret_text::is_text)
+            && before.is_some_and(|before| scripts(before).eq(scripts(set)))
+        {
+            return Err(format!(
+                "service `{name}` runs with the text {UNFILLED} in `{option}`, and would get the \
+                 secret's value now; first change the password in the database to that value, \
+                 then confirm it by any edit of cluster.js, like a comment"
+            ));
         }
         Ok(())
+    }
+
+    /// The same for a service that a hook sets. Its script is in force by then.
+    pub(super) fn check_hook_keeps_password(
+        &self,
+        project: &ProjectName,
+        name: &str,
+        spec: &ServiceSpec,
+    ) -> Result<(), String> {
+        let Some(script) = self.script_of(project) else { return Ok(()) };
+        let Some(set) = script.current() else { return Ok(()) };
+        let converting = script.sets.iter().rfind(|it| it.kind < Some(kinds::PLAIN_VALUES));
+        self.check_keeps_password(name, spec, set, converting.or(script.sets.first()))
     }
 }
 
@@ -61,13 +68,14 @@ fn scripts(set: &ModuleSet) -> impl Iterator<Item = (&String, &String)> {
 }
 
 fn unfilled_option(spec: &ServiceSpec) -> Option<String> {
-    if let Some((name, _)) = spec.env.iter().find(|(_, value)| value.contains(UNFILLED)) {
+    let is_unfilled = |text: &String| text.contains(UNFILLED) || text.contains(UNFILLED_IN_URL);
+    if let Some((name, _)) = spec.env.iter().find(|(_, value)| is_unfilled(value)) {
         return Some(format!("env.{name}"));
     }
     for (path, content) in spec.container.iter().flat_map(|container| &container.files) {
-        if matches!(content, TextOrSecret::Text(text) if text.contains(UNFILLED)) {
+        if matches!(content, TextOrSecret::Text(text) if is_unfilled(text)) {
             return Some(format!("files.{path}"));
         }
     }
-    spec.command.iter().any(|word| word.contains(UNFILLED)).then(|| "command".into())
+    spec.command.iter().any(is_unfilled).then(|| "command".into())
 }

@@ -6,6 +6,7 @@
   /** These concern a browser's cache, cookies and pages, so they have no effect in Node either. */
   const OF_BROWSERS = ["cache", "credentials", "duplex", "keepalive", "mode", "priority", "window"];
   const joins = (value) => is_secret(value) || (Array.isArray(value) && value.some(is_secret));
+  const is_unfilled = (part) => typeof part === "string" && /\[object Object\]|%5Bobject|:\{"secret":"/.test(part);
 
   /** A text as a list of texts and secrets. */
   function parts_of(what, value, in_url) {
@@ -32,7 +33,8 @@
       return undefined;
     }
     const bytes = loaded.secrets?.SecretBytes.text_of(body);
-    if (bytes === undefined && typeof body === "object" && !joins(body) && /^\[object \w+\]$/.test(body)) throw new TypeError(`the body of fetch() would be the text ${body}: write JSON.stringify(body)`);
+    const is_object = bytes === undefined && typeof body === "object" && !joins(body) && /^\[object \w+\]$/.test(body);
+    if (is_object && !native.converts_values) throw new TypeError(`the body of fetch() would be the text ${body}: write JSON.stringify(body)`);
     request.body = parts_of("the body", bytes ?? body, true);
     if (bytes !== undefined) return undefined;
     return loaded.url && body instanceof loaded.url.URLSearchParams ? "application/x-www-form-urlencoded;charset=UTF-8" : "text/plain;charset=UTF-8";
@@ -48,6 +50,8 @@
     const request = { url: parts_of("the URL", is_request ? url.url : url, true), method: String(method ?? "GET").toUpperCase(), headers: headers_of(headers), redirect };
     const type = body === undefined || body === null ? undefined : add_body(request, body);
     if (type && !request.headers.some(([name]) => name === "content-type")) request.headers.push(["content-type", [type]]);
+    if (native.converts_values && [...request.url, ...(request.body ?? [])].some(is_unfilled))
+      warn("fetch() sends a placeholder for a secret or an object, as earlier releases did; to send a secret's value, run `disco upgrade --finish` and apply again");
     if (timeout !== undefined) request.timeout_ms = duration("`timeout`", timeout);
     if (signal && !(signal instanceof need("abort").AbortSignal)) throw new TypeError("`signal` must be an AbortSignal");
     signal?.throwIfAborted();

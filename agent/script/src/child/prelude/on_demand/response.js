@@ -67,6 +67,8 @@
     static {
       received = ({ body, bytes, headers, ...about }) => {
         const response = new Response(bytes === undefined ? body : need("web").from_base64(bytes), { headers: () => new (need("headers").Headers)(headers) });
+        // Released scripts may write `const { json } = await fetch(…)`.
+        for (const name of ["text", "json"]) Object.defineProperty(response, name, { value: response[name].bind(response), writable: true });
         return response.#describe(about);
       };
     }

@@ -1,4 +1,4 @@
-// The small globals of every runtime, and the format strings of `console`.
+// The small globals of every runtime.
 "use strict";
 
 (function ({ native, body_of, is_secret, need }) {
@@ -46,21 +46,11 @@
     intervals.delete(id);
   }
 
-  const json = (value) => JSON.stringify(value);
-  const FORMATS = { s: (value) => (typeof value === "object" && value?.toString === Object.prototype.toString ? json(value) : String(value)), d: Number, i: parseInt, f: parseFloat, j: json, o: native.display, O: native.display, c: () => "" };
-
-  /** Fills `%s` and its like in the first value with the next ones. */
-  function formatted([format, ...values]) {
-    const filled = format.replace(/%([sdifjoOc%])/g, (all, kind) => (kind === "%" ? "%" : values.length === 0 ? all : FORMATS[kind](values.shift())));
-    return [filled, ...values];
-  }
-
   return {
     structuredClone: (value) => clone(value, new Map()),
     queueMicrotask: (body) => void Promise.resolve().then(body_of("queueMicrotask", body)),
     performance: { now: () => native.now(), timeOrigin: Date.now() - native.now() },
     setInterval,
     clearInterval,
-    formatted,
   };
 });

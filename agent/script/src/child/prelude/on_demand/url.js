@@ -1,7 +1,7 @@
 // `URL` and `URLSearchParams`. The crate `url` parses and changes URLs.
 "use strict";
 
-(function ({ loaded, need }) {
+(function ({ native, loaded, need }) {
   const web = need("web");
   /** In the order in which web.rs returns them. */
   const FIELDS = ["href", "origin", "protocol", "username", "password", "host", "hostname", "port", "pathname", "search", "hash"];
@@ -90,6 +90,8 @@
     #params;
     constructor(url, base) {
       this.#fields = parse(url, base);
+      if (this.#fields === undefined && native.has_mark(`${url}${base}`))
+        throw new TypeError("Invalid URL: a script cannot take apart a secret that is a URL; join it as a text, like fetch(`${url}?wait=true`)");
       if (this.#fields === undefined) throw Object.assign(new TypeError("Invalid URL"), { code: "ERR_INVALID_URL", input: String(url) });
     }
     static {
@@ -112,7 +114,10 @@
       return URL.canParse(url, base) ? new URL(url, base) : null;
     }
     #change(field, value) {
-      this.#fields = call(web.change_url, this.href, field, String(value));
+      // A login is percent-encoded, so the mark of a secret in it must be too.
+      const is_login = field === "username" || field === "password";
+      const change = (href, shielded) => web.change_url(href, field, is_login ? String(value) : shielded);
+      this.#fields = call(change, this.href, String(value));
     }
     #follow() {
       return follow((this.#params ??= new URLSearchParams()), this.search, (search) => this.#change("search", search));

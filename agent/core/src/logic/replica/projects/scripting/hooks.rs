@@ -36,6 +36,7 @@ const REST_MS_MAX: u64 = 60_000;
 const SAVE_AGAIN_MS: u64 = 1_000;
 /// A turn further ahead comes from a wrong clock, and must not hold its timer back.
 const AHEAD_MS_MAX: u64 = 3_600_000;
+const GONE: &str = "the script no longer has this hook";
 
 pub(super) type RecordChanges = BTreeMap<String, Option<HookRecord>>;
 
@@ -130,11 +131,12 @@ impl Hooks {
             all.push(hook);
         }
         let is_gone = |call: &mut Call| all.iter().all(|hook| hook.name != call.hook);
-        let gone = self.begun.take_if(is_gone).into_iter();
-        gone.for_each(|call| call.fail("the script no longer has this hook", outbox));
+        if let Some(call) = self.begun.take_if(is_gone) {
+            call.fail(GONE, outbox);
+        }
         for mut call in std::mem::take(&mut self.waiting) {
             if is_gone(&mut call) {
-                call.fail("the script no longer has this hook", outbox);
+                call.fail(GONE, outbox);
             } else {
                 self.waiting.push_back(call);
             }
