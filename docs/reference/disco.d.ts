@@ -298,8 +298,9 @@ declare class Cluster {
   /**
    * In configure() of the first project: how nodes build images. `disco apply` then no longer asks before such a build.
    * Defaults: the `memory` that is free on the node, a `deadline` of "30m", and a `cache` of "5GiB" on each node. `image`: a pushed builder image.
+   * `user_namespace`: root of a build is an ordinary user of the node. Default: where the kernel allows it, but not in a cluster made by 5608299a or earlier.
    */
-  builds(options?: { image?: string; place?: { labels?: Record<string, string> }; memory?: Size; deadline?: Duration; cache?: Size }): void;
+  builds(options?: { image?: string; place?: { labels?: Record<string, string> }; memory?: Size; deadline?: Duration; cache?: Size; user_namespace?: boolean }): void;
   /**
    * In configure(): sets where the backups of this project's volumes are stored.
    * Without `to`, a project uses the first project's place, or else another node.
@@ -465,7 +466,7 @@ interface ServiceSpec {
     args?: Record<string, string | { env: string }>;
     /** for `RUN --mount=type=secret`; `file` is a path from cluster.js */
     secrets?: Record<string, { env: string } | { file: string } | Secret>;
-    /** who builds: your machine, or a node, on which the Dockerfile is then root. A `Secret` reaches only a node */
+    /** who builds: your machine, or a node. A `Secret` reaches only a node */
     on?: "here" | "cluster";
     /** for `COPY --from=NAME`: folders, or addresses like "docker-image://alpine" */
     contexts?: Record<string, string>;

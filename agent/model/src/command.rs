@@ -704,8 +704,8 @@ impl Command {
         match self {
             Configure(change) => change.kind(),
             NodeOffer { offer, .. } if offer.mirrors.is_some() => 9,
-            BuildStart(_)
-            | NodeArchitecture { .. }
+            BuildStart(order) => order.options.as_ref().map_or(8, |options| options.kind()),
+            NodeArchitecture { .. }
             | NodeOffer { .. }
             | NodeDocker { .. }
             | ImageSet { architectures: Some(_), .. } => 8,

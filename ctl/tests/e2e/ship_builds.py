@@ -213,6 +213,20 @@ def errors_and_known_differences_name_their_line(s: Ship) -> None:
     says(fails(s, web()), "line 2 of the Dockerfile: there is no instruction RNU")
 
 
+def root_of_a_build_is_an_ordinary_user_of_the_node(s: Ship) -> None:
+    # Only root of the node may make a device.
+    steps = "RUN touch /own; chown 70000:7 /own; if mknod /null c 1 3; then rm /null; echo root; else echo user; fi >/who"
+    s.files({"Dockerfile": f'FROM {BASE}\n{steps}\nCMD ["serve"]'})
+    for options, who in (("", "user"), ("user_namespace: false", "root"), ("user_namespace: true", "user")):
+        if options:
+            s.admin(f"cluster.builds({{ {options} }});")
+        s.files({"edit": options})
+        s.apply(web())
+        same(f"the image with {{ {options} }}", inside(s, "cat /who; stat -c %u:%g /who /own"), f"{who} 0:0 70000:7")
+        files = (path for each in caches(s) for path in each.glob(f"cache/project-{s.project}/store/overlay/*/diff/who"))
+        same("the file's owner on the node", {path.stat().st_uid for path in files}, {0 if who == "root" else 2_010_000_000})
+
+
 def a_deploy_certificate_needs_a_permission_to_build(s: Ship) -> None:
     s.admin("cluster.builds();")
     s.files({"Dockerfile": SITE})
@@ -331,6 +345,7 @@ TOGETHER = [
 ]
 ALONE = [
     a_node_keeps_the_folder_and_a_sound_cache,
+    root_of_a_build_is_an_ordinary_user_of_the_node,
     a_missing_builder_image_is_explained,
     a_deploy_certificate_needs_a_permission_to_build,
     a_build_ends_at_its_limits_and_costs_no_request,

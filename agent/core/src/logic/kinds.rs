@@ -161,6 +161,8 @@ pub const WITHDRAWN_UPLOADS: u32 = 11;
 pub(crate) const MOVE_PHASES: u32 = 11;
 /// A backup says that it is that of a single file.
 pub(crate) const FILE_BACKUPS: u32 = 11;
+/// Builds can have a user namespace, and those of a new cluster get one.
+pub(crate) const ISOLATED_BUILDS: u32 = 11;
 /// A hook's rollback counts as a failed update.
 pub(crate) const REJECTIONS: u32 = 11;
 /// The state knows how far each hook has got, so its calls outlast a leader.

@@ -17,7 +17,8 @@ pub const BUILDER: &str = "disco-builder:latest";
 /// Where a build has its node's cache.
 pub const CACHE: &str = "/cache";
 /// What [`super::permissions::Permission::Builds`] is needed for.
-pub const BUILD_RISK: &str = "a Dockerfile can take control of the node that builds it";
+pub const BUILD_RISK: &str =
+    "without a user namespace, a Dockerfile can take control of the node that builds it";
 /// With less memory, the builder could not even say that it has too little.
 const BUILDER_BYTES: u64 = 64 << 20;
 
@@ -39,6 +40,17 @@ pub struct BuildOptions {
     pub deadline_ms: u64,
     #[n(4)]
     pub cache_bytes: u64,
+    /// Whether root of a build is an ordinary user of its node (kind 11). `None`: where the kernel
+    /// allows it, unless the cluster is older than this option.
+    #[n(5)]
+    pub user_namespace: Option<bool>,
+}
+
+impl BuildOptions {
+    /// The oldest kind of command that can carry them.
+    pub fn kind(&self) -> u32 {
+        if self.user_namespace.is_some() { 11 } else { 8 }
+    }
 }
 
 impl Default for BuildOptions {
@@ -49,6 +61,7 @@ impl Default for BuildOptions {
             memory: None,
             deadline_ms: 30 * 60_000,
             cache_bytes: 5 << 30,
+            user_namespace: None,
         }
     }
 }
@@ -59,6 +72,9 @@ impl fmt::Display for BuildOptions {
         let deadline = units::duration(self.deadline_ms);
         let cache = units::size(self.cache_bytes);
         write!(f, "memory {memory}, deadline {deadline}, cache {cache}, image {}", self.image)?;
+        if let Some(is_on) = self.user_namespace {
+            write!(f, ", user_namespace {is_on}")?;
+        }
         self.labels.iter().try_for_each(|(key, value)| write!(f, ", on {key}={value}"))
     }
 }

@@ -318,10 +318,9 @@ impl Declaration {
             .iter()
             .filter(|backups| backups.verify_ms.is_some() || backups.stays_on_nodes.is_some())
             .map(|_| 10);
+        let of_builds = self.builds.as_deref().map(BuildOptions::kind);
         let of_rest =
-            [self.builds.as_ref().map(|_| 8), self.untouched.as_ref().map(|_| 9), of_storage]
-                .into_iter()
-                .flatten();
+            [of_builds, self.untouched.as_ref().map(|_| 9), of_storage].into_iter().flatten();
         self.services
             .values()
             .map(ServiceSpec::kind)

@@ -1,7 +1,7 @@
 //! Reads the options of `cluster.builds()`.
 
 use super::{
-    fields::{Fields, duration, text},
+    fields::{Fields, boolean, duration, text},
     placement::labels,
     resources::size,
 };
@@ -15,8 +15,12 @@ use serde_json::Value;
 const MEMORY_MIN: u64 = 64 << 20;
 
 pub(crate) fn read(value: &Value) -> Result<BuildOptions, String> {
-    let fields =
-        Fields::of(value, "builds.", &["image", "place", "memory", "deadline", "cache"], &[])?;
+    let fields = Fields::of(
+        value,
+        "builds.",
+        &["image", "place", "memory", "deadline", "cache", "user_namespace"],
+        &[],
+    )?;
     let usual = BuildOptions::default();
     let options = BuildOptions {
         image: fields.read("image", text)?.map_or(usual.image, |name| full_name(&name)),
@@ -27,6 +31,7 @@ pub(crate) fn read(value: &Value) -> Result<BuildOptions, String> {
         memory: fields.read("memory", size)?,
         deadline_ms: fields.read("deadline", duration)?.unwrap_or(usual.deadline_ms),
         cache_bytes: fields.read("cache", size)?.unwrap_or(usual.cache_bytes),
+        user_namespace: fields.read("user_namespace", boolean)?,
     };
     // A deploy certificate can replace the images of its project.
     if owner(&options.image).is_some() {

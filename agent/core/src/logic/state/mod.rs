@@ -209,6 +209,9 @@ pub struct State {
     /// `Some(true)`: the cluster is a drill (kind 10).
     #[n(75)]
     pub drill: Option<bool>,
+    /// `Some(true)`: the cluster was made at kind 11 or later; see `BuildOptions::user_namespace`.
+    #[n(76)]
+    pub isolates_builds: Option<bool>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -239,6 +242,7 @@ impl State {
             kinds_allowed: (node.commands_known > KINDS_BEFORE_CEILING)
                 .then_some(node.commands_known),
             admins: (node.commands_known > KINDS_BEFORE_CEILING).then(Admins::default),
+            isolates_builds: (node.commands_known >= kinds::ISOLATED_BUILDS).then_some(true),
             ..State::default()
         };
         let mut state = State { cluster, name, ca, stamp_ms, ..counters };

@@ -6,7 +6,7 @@ use disco_model::{
     base::{digest::Digest, ids::NodeId},
     command::Command,
     projects::{
-        builds::{BUILDER, BuildOrder, service_name},
+        builds::{BUILDER, BuildOptions, BuildOrder, service_name},
         project::ProjectName,
         secret::PROVIDER,
     },
@@ -141,5 +141,27 @@ fn a_build_gets_the_free_memory_less_the_reserve_and_may_swap() {
         };
         let (memory, swap) = free_memory(machine, share);
         assert_eq!((memory >> 20, swap >> 20), expected);
+    }
+}
+
+#[test]
+fn only_a_new_cluster_gives_builds_a_user_namespace_unasked() {
+    for (is_new, user_namespace, expected) in [
+        (true, None, ("disco-build", Some("preferred"))),
+        (true, Some(false), ("disco-build", Some("no"))),
+        (false, None, ("disco-build", None)),
+        (false, Some(true), ("disco-isolate", Some("required"))),
+    ] {
+        let mut cluster = mixed();
+        if !is_new {
+            cluster.state.isolates_builds = None;
+        }
+        let options = Some(BuildOptions { user_namespace, ..BuildOptions::default() });
+        let start = Command::BuildStart(BuildOrder { options, ..order("x86_64") }.into());
+        assert_eq!(cluster.apply(start), CommandOutcome::Done);
+        let name = service_name(&ProjectName::FIRST, cluster.index);
+        let spec = cluster.service(&name).spec();
+        let word = spec.env.get("BUILD_USER_NAMESPACE").map(String::as_str);
+        assert_eq!((spec.command[0].as_str(), word), expected);
     }
 }

@@ -140,11 +140,19 @@ impl State {
                 .collect(),
             ..ContainerSpec::new(image)
         };
+        let (program, user_namespace) = match options.user_namespace {
+            // A builder image that would ignore the variable lacks this program.
+            Some(true) => ("disco-isolate", Some("required")),
+            Some(false) => ("disco-build", Some("no")),
+            None if self.isolates_builds.is_some() => ("disco-build", Some("preferred")),
+            None => ("disco-build", None),
+        };
         let spec = ServiceSpec {
-            command: vec!["disco-build".into()],
+            command: vec![program.into()],
             env: limits
                 .into_iter()
                 .map(|(name, limit)| (format!("BUILD_{name}"), limit.to_string()))
+                .chain(user_namespace.map(|word| ("BUILD_USER_NAMESPACE".into(), word.into())))
                 .collect(),
             // Without a limit, the runner gives it what is free. An earlier runner leaves
             // `BUILD_MEMORY` as it is, which the builder enforces.
