@@ -58,6 +58,8 @@ pub struct ChannelLimits {
     pub ping_interval: Duration,
     /// Close the connection if a ping is not answered within this time.
     pub ping_timeout: Duration,
+    /// A transfer outlasts a silence of this length, even if a ping would have failed by then.
+    pub transfer_patience: Duration,
     /// The largest gRPC message, in either direction.
     pub message_bytes_max: usize,
 }
@@ -69,6 +71,7 @@ impl Default for ChannelLimits {
             request_timeout: Duration::from_secs(10),
             ping_interval: Duration::from_secs(2),
             ping_timeout: Duration::from_secs(3),
+            transfer_patience: Duration::ZERO,
             message_bytes_max: disco_model::base::limits::LARGE_MESSAGE_BYTES_MAX,
         }
     }
@@ -281,7 +284,8 @@ impl ChannelState {
         {
             let address = Arc::clone(&self.address);
             let lost = move |error| connection_lost(&address, explain(&error));
-            let silence_max = self.limits.ping_interval + self.limits.ping_timeout;
+            let silence_max = self.limits.ping_interval
+                + self.limits.ping_timeout.max(self.limits.transfer_patience);
             let call = Box::pin(transfer::call(&self.spawner, stream, request, silence_max, lost));
             return Ok(call.await?.map(|body| self.response_body(body)));
         }

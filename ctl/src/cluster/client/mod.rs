@@ -388,7 +388,7 @@ impl Client {
 
     /// A client for the node with this `control.sock`, and for no other node.
     pub fn through_socket(path: PathBuf, spawner: &Spawner) -> Client {
-        Client::through_socket_with(path, spawner, ChannelLimits::default())
+        Client::through_socket_with(path, spawner, slow_nodes::socket_limits())
     }
 
     pub fn through_socket_with(path: PathBuf, spawner: &Spawner, limits: ChannelLimits) -> Client {
@@ -497,7 +497,7 @@ impl Client {
                     self.spawner.clone(),
                     address.clone(),
                     tls,
-                    ChannelLimits::default(),
+                    slow_nodes::port_limits(),
                 );
                 Endpoint::new(channel)
             };

@@ -262,8 +262,6 @@ impl Client {
         first: &v1::ImagePiece,
         pieces: async_channel::Receiver<Vec<u8>>,
     ) -> Result<Streaming<v1::PushProgress>, CallError> {
-        // Unpacking or a build can keep a small node from answering pings.
-        self.tolerate_stalls();
         self.call(|mut grpc| {
             let first = stream::once(first.clone());
             let all = first

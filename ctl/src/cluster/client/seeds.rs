@@ -6,7 +6,7 @@
 
 use super::{Client, Endpoint, Key};
 use disco_pki::ExpectedServer;
-use proto::{Channel, ChannelLimits};
+use proto::Channel;
 
 impl Client {
     /// Puts the addresses of the seeds before all others. Returns whether there are any.
@@ -23,7 +23,7 @@ impl Client {
                 self.spawner.clone(),
                 address,
                 tls,
-                ChannelLimits::default(),
+                super::slow_nodes::port_limits(),
             ))
         };
         self.endpoints.splice(..0, addresses.into_iter().map(endpoint));

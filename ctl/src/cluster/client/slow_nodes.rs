@@ -6,6 +6,7 @@
 use super::{Client, Endpoint, TimeLimits};
 use crate::terminal::out::Out;
 use proto::{
+    ChannelLimits,
     v1::{self, read_reply, read_request},
     with_timeout,
 };
@@ -21,19 +22,21 @@ pub const OVERLOADED_HINT: &str = "the server accepts connections, so it runs, b
      `free -m` and `top` there show what takes its memory or processor; if you cannot log in, \
      reboot it";
 
+/// A build or a lack of memory can silence a small node for a while. A request then goes to the next
+/// node, but a stream that has begun cannot.
+pub(super) fn port_limits() -> ChannelLimits {
+    ChannelLimits { transfer_patience: PATIENCE, ..ChannelLimits::default() }
+}
+
+/// Here streams share the connection, which the kernel closes if the node dies.
+pub(super) fn socket_limits() -> ChannelLimits {
+    ChannelLimits { ping_timeout: PATIENCE, ..ChannelLimits::default() }
+}
+
 impl Client {
     /// Whether the last request has failed because the nodes were slow.
     pub fn is_overloaded(&self) -> bool {
         self.is_overloaded
-    }
-
-    /// Keeps calls to the present node open while it is silent for a while. A request that it does
-    /// not answer still goes to the next node as soon as before.
-    pub(super) fn tolerate_stalls(&mut self) {
-        if let Some(endpoint) = self.endpoints.get_mut(self.good) {
-            endpoint.channel = endpoint.channel.with_patience(PATIENCE);
-            endpoint.grpc = endpoint.channel.admin_client();
-        }
     }
 
     /// Which of these endpoints run, and merely need more time.
