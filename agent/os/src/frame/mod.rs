@@ -26,11 +26,17 @@ pub async fn send<T: Encode<()>>(
 pub fn framed(message: &impl Encode<()>) -> io::Result<Vec<u8>> {
     // One buffer, because musl maps and unmaps pages for each large one.
     let mut bytes = Vec::with_capacity(64);
+    encode_into(&mut bytes, message)?;
+    Ok(bytes)
+}
+
+fn encode_into(bytes: &mut Vec<u8>, message: &impl Encode<()>) -> io::Result<()> {
+    bytes.clear();
     bytes.extend([0, 0, 0, 0, codec::VERSION]);
-    minicbor::encode(message, &mut bytes).expect("writing to a Vec cannot fail");
+    minicbor::encode(message, &mut *bytes).expect("writing to a Vec cannot fail");
     let head = head(bytes.len() - 4)?;
     bytes[..4].copy_from_slice(&head);
-    Ok(bytes)
+    Ok(())
 }
 
 /// The bytes that precede a message of this length.
@@ -75,12 +81,44 @@ pub async fn receive<T: for<'b> Decode<'b, ()>>(
 /// # Errors
 /// The connection broke, or the message is too long.
 pub async fn receive_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Vec<u8>>> {
+    let mut bytes = Vec::new();
+    Ok(read_into(&mut bytes, stream).await?.then_some(bytes))
+}
+
+/// Returns false at the end of the connection.
+async fn read_into(bytes: &mut Vec<u8>, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<bool> {
     let mut head = [0; 4];
     match stream.read_exact(&mut head).await {
-        Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(false),
         read => read?,
     }
-    let mut bytes = vec![0; length(head, MESSAGE_BYTES_MAX)?];
-    stream.read_exact(&mut bytes).await?;
-    Ok(Some(bytes))
+    bytes.resize(length(head, MESSAGE_BYTES_MAX)?, 0);
+    stream.read_exact(bytes).await?;
+    Ok(true)
+}
+
+/// For one direction of a stream, so that musl does not map and unmap pages for each piece.
+#[derive(Default)]
+pub struct Buffer(Vec<u8>);
+
+impl Buffer {
+    /// # Errors
+    /// As [`send`].
+    pub async fn send<T: Encode<()>>(
+        &mut self,
+        stream: &mut (impl AsyncWrite + Unpin),
+        message: &T,
+    ) -> io::Result<()> {
+        encode_into(&mut self.0, message)?;
+        stream.write_all(&self.0).await
+    }
+
+    /// # Errors
+    /// As [`receive`].
+    pub async fn receive<T: for<'b> Decode<'b, ()>>(
+        &mut self,
+        stream: &mut (impl AsyncRead + Unpin),
+    ) -> io::Result<Option<T>> {
+        if read_into(&mut self.0, stream).await? { decode(&self.0).map(Some) } else { Ok(None) }
+    }
 }

@@ -420,13 +420,15 @@ impl Running {
             Ok(())
         };
         let write = async {
+            let mut buffer = frame::Buffer::default();
             while let Ok(output) = written.recv().await {
-                frame::send(&mut &*stream, &output).await?;
+                buffer.send(&mut &*stream, &output).await?;
             }
             Ok(())
         };
         let read = async {
-            while let Some(message) = frame::receive::<ExecInput>(&mut &*stream).await? {
+            let mut buffer = frame::Buffer::default();
+            while let Some(message) = buffer.receive::<ExecInput>(&mut &*stream).await? {
                 match (message, &mut input) {
                     // Ignore a write error, because a program may close its input without reading
                     // everything.

@@ -50,12 +50,16 @@ const SKIPPED_TESTS: u32 = 5;
 /// The connection to a program in the environment of a task. The program ends when this is dropped.
 pub struct ExecConnection {
     stream: Arc<Async<UnixStream>>,
+    buffer: frame::Buffer,
     _place: SemaphoreGuardArc,
 }
 
 /// Writes to the program of an [`ExecConnection`]. Another future may read from the connection at
 /// the same time.
-pub struct ExecWriter(Arc<Async<UnixStream>>);
+pub struct ExecWriter {
+    stream: Arc<Async<UnixStream>>,
+    buffer: frame::Buffer,
+}
 
 impl RunnerHandle {
     pub(super) fn new(place: &RunnerLocation, node: &NodeInfo) -> RunnerHandle {
@@ -96,7 +100,8 @@ impl RunnerHandle {
         frame::send(&mut &stream, &request).await?;
         match frame::receive(&mut &stream).await? {
             Some(ExecOutput::Started) => {
-                Ok(Some(ExecConnection { stream: Arc::new(stream), _place: place }))
+                let buffer = frame::Buffer::default();
+                Ok(Some(ExecConnection { stream: Arc::new(stream), buffer, _place: place }))
             }
             Some(ExecOutput::Refused(why)) => Err(io::Error::new(ErrorKind::InvalidInput, why)),
             None if has_user => {
@@ -341,7 +346,7 @@ impl RunnerHandle {
 
 impl ExecConnection {
     pub fn writer(&self) -> ExecWriter {
-        ExecWriter(self.stream.clone())
+        ExecWriter { stream: self.stream.clone(), buffer: frame::Buffer::default() }
     }
 
     /// The program's next output. The last message says how the program ended; after it comes
@@ -349,8 +354,8 @@ impl ExecConnection {
     ///
     /// # Errors
     /// The runner is gone.
-    pub async fn read(&self) -> io::Result<Option<ExecOutput>> {
-        frame::receive(&mut &*self.stream).await
+    pub async fn read(&mut self) -> io::Result<Option<ExecOutput>> {
+        self.buffer.receive(&mut &*self.stream).await
     }
 }
 
@@ -363,13 +368,13 @@ impl Drop for ExecConnection {
 impl ExecWriter {
     /// # Errors
     /// The runner is gone.
-    pub async fn write(&self, input: &ExecInput) -> io::Result<()> {
-        frame::send(&mut &*self.0, input).await
+    pub async fn write(&mut self, input: &ExecInput) -> io::Result<()> {
+        self.buffer.send(&mut &*self.stream, input).await
     }
 
     /// Ends the program.
     pub fn end(&self) {
         // If this fails, the connection is closed already, and the program has ended too.
-        let _ = self.0.get_ref().shutdown(Shutdown::Both);
+        let _ = self.stream.get_ref().shutdown(Shutdown::Both);
     }
 }

@@ -29,7 +29,7 @@ async fn exec(
         terminal_kind: String::new(),
         secrets: Default::default(),
     };
-    let program =
+    let mut program =
         rig.runtime.runner.start(order, user.map(str::to_owned)).await?.expect("few programs run");
     let mut output = Vec::new();
     loop {

@@ -256,7 +256,7 @@ async fn run(
             ));
         }
     };
-    let writer = beside.writer();
+    let mut writer = beside.writer();
     let inputs = api.peers.spawner().0.spawn(async move {
         while let Some(Ok(v1::ExecInput { input: Some(input) })) = input.next().await {
             let input = match input {
@@ -273,7 +273,7 @@ async fn run(
         writer.end();
     });
     // The stream owns the async task `inputs`, so dropping the stream cancels `inputs`.
-    Ok(Box::pin(stream::unfold((beside, (inputs, awake)), |(beside, kept)| async move {
+    Ok(Box::pin(stream::unfold((beside, (inputs, awake)), |(mut beside, kept)| async move {
         let output = match beside.read().await {
             Ok(Some(ExecOutput::Out(data))) => Ok(Out::Out(data)),
             Ok(Some(ExecOutput::Err(data))) => Ok(Out::Err(data)),

@@ -24,7 +24,7 @@ pub(crate) fn ask_for(api: &Arc<Api>, tasks: Vec<TaskNumber>) -> smol::Task<()> 
                     secrets: Default::default(),
                     signal: Some(POLL_SIGNAL),
                 };
-                if let Ok(Some(connection)) = own.runner.start(order, None).await {
+                if let Ok(Some(mut connection)) = own.runner.start(order, None).await {
                     let _ = connection.read().await;
                 }
             }
