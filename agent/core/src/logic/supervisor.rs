@@ -75,7 +75,9 @@ impl TaskSupervisor {
         self.orders = orders.into_iter().map(|order| (order.number, order)).collect();
         let had_lease = self.lease_due().is_some();
         for (number, order) in &self.orders {
-            if let Some(entry) = self.entries.get_mut(number) {
+            if let Some(entry) = self.entries.get_mut(number)
+                && entry.order != *order
+            {
                 // A task that must stop keeps the stop settings that it was started with.
                 if order.wanted {
                     entry.order = order.clone();

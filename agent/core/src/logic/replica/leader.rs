@@ -49,6 +49,10 @@ const PLAN_WAITS_MS: u64 = 200;
 /// Each node beyond this number adds a millisecond to the least time between two plans. A plan
 /// looks at the whole cluster, so one for each report would take time in the square of its size.
 const NODES_WITHOUT_PAUSE: usize = 16;
+/// So does each task beyond this number that is starting or ending, up to a limit. Their changes
+/// then share one plan, and one look at all orders.
+const CHANGING_TASKS_WITHOUT_PAUSE: usize = 40;
+const PAUSE_FOR_TASKS_MS_MAX: usize = 100;
 /// A node that sent a message within this time is alive, even if the provider's list omits its
 /// instance.
 const HEARD_RECENTLY_MS: u64 = 2_000;
@@ -251,7 +255,11 @@ impl LeaderState {
     fn begin_plan(&mut self, state: &State, seat: &OwnSeat, now: u64) -> Vec<Command> {
         self.plan_soon = false;
         self.planned_at = now;
-        self.pause_ms = state.nodes.len().saturating_sub(NODES_WITHOUT_PAUSE) as u64;
+        let live = state.tasks.values().filter(|task| !task.seen.state.ended());
+        let changing = live.filter(|task| !task.wanted || !task.started).count();
+        let for_tasks = changing.saturating_sub(CHANGING_TASKS_WITHOUT_PAUSE);
+        let for_nodes = state.nodes.len().saturating_sub(NODES_WITHOUT_PAUSE);
+        self.pause_ms = for_nodes.max(for_tasks.min(PAUSE_FOR_TASKS_MS_MAX)) as u64;
         self.observed.watch(state, now);
         if let Some(consensus) = seat.consensus() {
             let group = consensus.membership();
@@ -722,6 +730,10 @@ impl Replica {
         if let Some(leading) = &mut self.leading {
             leading.plan_soon = true;
         }
+    }
+
+    pub(super) fn plans_soon(&self) -> bool {
+        self.leading.as_ref().is_some_and(|leading| leading.plan_soon)
     }
 
     pub(super) fn propose_soon(&mut self, command: Command) {

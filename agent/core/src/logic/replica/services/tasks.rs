@@ -421,6 +421,7 @@ impl Replica {
         }
         self.tasks.poll(self.now.mono, &mut self.outbox);
         if !self.tasks.is_removed()
+            && !self.plans_soon()
             && self.tasks.own_news(&self.state, &self.config, self.leads_settled()).is_some()
         {
             self.plan_soon();
