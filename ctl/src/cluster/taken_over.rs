@@ -206,7 +206,7 @@ pub async fn kept_paths(
     lines
 }
 
-/// Call it when a version is stored. Its `--send-files` lasts, and it ends an unfinished way back.
+/// Call it when a version is stored. Its `--send-files` lasts, and it ends an unfinished move.
 pub async fn note_applied(
     client: &mut Client,
     project: &ProjectName,
@@ -222,9 +222,12 @@ pub async fn note_applied(
     for before in records {
         let mut record = before.clone();
         let is_released = record.release(&draft.sent_paths);
-        record.is_returning &= !draft.scope.only.is_empty();
+        if draft.scope.only.is_empty() && record.has_data() {
+            record.phase = Phase::AtDisco;
+            record.is_returning = false;
+        }
         if record != before {
-            let written = record.write(client, project, before.phase).await;
+            let written = record.write(client, project, record.phase).await;
             // A deploy certificate may not write it, and the rest is only for the status.
             if is_released {
                 written?;

@@ -212,7 +212,16 @@ fn port(w: &ParsedArguments) -> Result<Command, Failure> {
 }
 
 const ACCEPT: Flag = Flag {
-    choices: &["networks", "services", "variables", "data", "images", "owners", "overwrite"],
+    choices: &[
+        "networks",
+        "services",
+        "variables",
+        "data",
+        "images",
+        "owners",
+        "overwrite",
+        "loss",
+    ],
     ..valued("accept", "WHAT...", "move although this would differ afterwards")
 };
 const DOCKER_NODE: Flag = valued("node", "NODE", "for a move: the node beside Docker");

@@ -244,7 +244,7 @@ pub(super) const PROFILE: Flag =
 pub(super) const SHARE: Flag =
     valued("share", "NAME...", "let staging and production share this volume, path or host name");
 const SEND_FILES: Flag =
-    valued("send-files", "PATH...", "also upload what a local run has written to this path");
+    valued("send-files", "PATH...", "upload it in spite of a local run or a move from Docker");
 const SEND_VAR: Flag =
     valued("send-var", "NAME...", "send this variable, although the cluster has a newer value");
 const REMOVE_VAR: Flag =

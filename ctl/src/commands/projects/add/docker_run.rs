@@ -31,6 +31,8 @@ enum Form {
     List,
     /// `NAME=VALUE`, in a map.
     Pair,
+    /// See `Line::mount`.
+    Mount,
     /// See `Line::add_special`.
     Special,
 }
@@ -74,7 +76,7 @@ const FLAGS: &[(&str, &str, Form)] = &[
     ("--memory -m", "mem_limit", Text),
     ("--memory-reservation", "mem_reservation", Text),
     ("--memory-swap", "memswap_limit", Text),
-    ("--mount", "volumes.", Special),
+    ("--mount", "volumes", Mount),
     ("--name", "container_name", Text),
     ("--network --net", "networks", Special),
     ("--network-alias --net-alias", "aliases", List),
@@ -262,13 +264,17 @@ impl Line<'_> {
                 None if field == "environment" => self.field(field)[value] = Value::Null,
                 None => self.field(field)[value] = "".into(),
             },
+            Mount => {
+                let entry = self.mount(value).ok_or_else(wrong)?;
+                push(self.field(field), entry);
+            }
             Special => self.add_special(field, value).ok_or_else(wrong)?,
         }
         Ok(())
     }
 
     fn field(&mut self, path: &str) -> &mut Value {
-        path.split_terminator('.').fold(&mut self.service, |map, name| &mut map[name])
+        path.split('.').fold(&mut self.service, |map, name| &mut map[name])
     }
 
     /// `None`: the value is wrong, or Compose has nothing like it.
@@ -307,10 +313,7 @@ impl Line<'_> {
                 };
                 push(self.field(field), text(&entry));
             }
-            _ => {
-                let entry = self.mount(value)?;
-                push(self.field(field), entry);
-            }
+            _ => return None,
         }
         Some(())
     }

@@ -8,7 +8,7 @@ mod settle;
 mod wait;
 
 pub use gather::Planner;
-pub use settle::until_current;
+pub use settle::{stale, until_current};
 pub use wait::WaitOptions;
 
 use super::history;

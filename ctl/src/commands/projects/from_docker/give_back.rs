@@ -9,7 +9,7 @@ use super::{
     port_conflicts,
     returns::{self, Return},
     start_list::{self, StartList},
-    steps::{self, Move, check_room, confirm, shown_volume},
+    steps::{self, Basis, Move, check_room, confirm, shown_volume},
     survey::{CREATE, Direction, Survey, check_may_stop, in_start_order},
 };
 use crate::{
@@ -28,6 +28,7 @@ use proto::v1::{project_read::Query, project_write::Change, read_reply};
 
 impl Move<'_> {
     pub async fn give_back(mut self, mut record: TakenOver) -> Result<(), Failure> {
+        record.node.clone_from(&self.host.node.id);
         let deployed = self.deployed(&record).await?;
         let mut found = docker::inventory(&self.host, &record.containers).await?;
         found.digests = docker::digests(&self.host, &self.given_files(&found)).await?;
@@ -186,6 +187,8 @@ impl Move<'_> {
         if !confirm(self.session.out, &lines, &differences, self.args, self.yes, &question).await? {
             return Err(Failure::negative("nothing was moved"));
         }
+        let shown = Basis { status: &deployed.status, record: Some(record), found };
+        self.check_current(shown, &record.docker_project, &present.volumes).await?;
         Ok((returns, present.volumes))
     }
 

@@ -22,13 +22,15 @@ mod take_over;
 mod tests;
 mod uploads;
 
+pub use steps::records;
+
 use crate::{
     args::table::{DockerArgs, UpArgs},
     cluster::{
         neighbours,
-        taken_over::{self, Phase, TakenOver},
+        taken_over::{Phase, TakenOver},
     },
-    commands::session::ClusterSession,
+    commands::{projects::apply::until_current, session::ClusterSession},
     compose::Stack,
     folder::modules::Modules,
     terminal::{
@@ -42,11 +44,14 @@ use disco_model::volumes::neighbours::{NeighbourQuery, NeighbourReport};
 use host::Host;
 use proto::v1;
 use std::{fs::File, io::IsTerminal as _, time::Duration};
-use steps::Move;
-use take_over::Outcome;
+use steps::{Move, Outcome};
 
 /// The first step of `disco up`. Returns whether it has started all that the command is about.
 pub async fn before_up(session: &mut ClusterSession, args: &UpArgs) -> Result<bool, Failure> {
+    until_current(session.out, async || take_all_over(session, args).await).await
+}
+
+async fn take_all_over(session: &mut ClusterSession, args: &UpArgs) -> Result<bool, Failure> {
     let modules = &session.modules().await?;
     if modules.stacks.is_empty() && args.from_docker {
         return Err(Failure::negative("this folder has no Compose file to take over")
@@ -58,6 +63,7 @@ pub async fn before_up(session: &mut ClusterSession, args: &UpArgs) -> Result<bo
     if args.docker.project.is_some() && modules.stacks.len() > 1 {
         return Err(Failure::error("--docker-project needs a cluster.js with one Compose file"));
     }
+    uploads::check_kept_paths(modules, &args.docker)?;
     let records = records(session).await?;
     let mut moved = 0;
     let mut missing = None;
@@ -160,7 +166,9 @@ async fn open_host(
         return Err(Failure::negative("the cluster's release is too old for this")
             .hint("run `disco upgrade` and `disco upgrade --finish`"));
     }
-    let mut wanted = args.node.clone().or(record.map(|record| record.node.clone()));
+    // After a restore, the node of the move is gone.
+    let of_move = record.and_then(|record| status.nodes.iter().find(|node| node.id == record.node));
+    let mut wanted = args.node.clone().or(of_move.map(|node| node.id.clone()));
     if session.context.socket.is_some() && args.login.is_none() {
         let own = session.client.machine("", None).await;
         wanted = Some(own.map_err(|e| e.failure("cannot ask this machine's node"))?.node);
@@ -188,21 +196,29 @@ pub async fn back(
     yes: bool,
 ) -> Result<Exit, Failure> {
     let _lock = lock(&session)?;
+    until_current(session.out, async || give_all_back(&mut session, args, yes).await).await
+}
+
+async fn give_all_back(
+    session: &mut ClusterSession,
+    args: &DockerArgs,
+    yes: bool,
+) -> Result<Exit, Failure> {
     // Nothing is applied, so a folder whose variables a deploy would refuse will do.
     let modules = &match session.modules().await {
         Ok(modules) => modules,
         Err(failure) => Modules::collect(&session.context).or(Err(failure))?,
     };
     let mut names = Vec::new();
-    for record in records(&mut session).await? {
+    for record in records(session).await? {
         let Some(stack) = modules.stacks.iter().find(|it| it.name == record.stack) else {
             continue;
         };
         names.push(stack.name.as_str());
         if record.phase != Phase::AtDocker {
-            let host = open_host(&mut session, stack, Some(&record), args).await?;
+            let host = open_host(session, stack, Some(&record), args).await?;
             let progress = Progress::new(session.out);
-            let moving = Move { progress, session: &mut session, host, modules, stack, args, yes };
+            let moving = Move { progress, session, host, modules, stack, args, yes };
             moving.give_back(record).await?;
         }
     }
@@ -229,12 +245,6 @@ pub async fn warn_of_older_data(session: &mut ClusterSession) {
             ));
         }
     }
-}
-
-pub async fn records(session: &mut ClusterSession) -> Result<Vec<TakenOver>, Failure> {
-    let project = session.project()?;
-    let read = taken_over::read_all(&mut session.client, &project).await;
-    read.map_err(|e| e.failure("cannot look at the project"))
 }
 
 fn lock(session: &ClusterSession) -> Result<File, Failure> {

@@ -4,7 +4,7 @@
 use super::{
     docker,
     inventory::Container,
-    steps::{self, Move},
+    steps::{self, Move, Outcome},
     survey::anchor,
 };
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
     },
     commands::projects::selection,
     folder::modules::Draft,
-    terminal::message::Failure,
+    terminal::{message::Failure, prompt::ask},
 };
 use disco_model::{base::limits::EVENTS_KEPT, services::service::single_of};
 use proto::v1::{self, project_write::Change, read_reply, read_request::Query};
@@ -54,6 +54,31 @@ impl Move<'_> {
             Err(other) => (failure.because(other.in_one_line()))
                 .hint("Docker has all data; `disco down --to-docker` starts the stack there"),
         }
+    }
+
+    /// For a stack that Docker does not have. If Docker had its newest data, only this lets it run
+    /// here again.
+    pub async fn go_on_without_docker(
+        &mut self,
+        earlier: Option<TakenOver>,
+        missing: Failure,
+    ) -> Result<Outcome, Failure> {
+        let Some(mut record) = earlier.filter(|record| !record.has_data()) else {
+            return Ok(Outcome::NotFound(missing));
+        };
+        if self.args.accepted.iter().all(|word| word != "loss") {
+            return Ok(Outcome::NotFound(missing.hint(
+                "name its place with --docker-project or --node; if Docker's data is gone for \
+                 good, `--accept loss` starts the stack on the older data here",
+            )));
+        }
+        let question = format!("Run `{}` WITHOUT what it has written in Docker?", record.stack);
+        if !ask(self.session.out, self.yes, &question).await? {
+            return Ok(Outcome::Declined);
+        }
+        let project = self.session.project()?;
+        record.write(&mut self.session.client, &project, Phase::AtDisco).await?;
+        Ok(Outcome::Unneeded)
     }
 
     /// Removes the services, unless one of them may have run. `before`: the cluster without them.

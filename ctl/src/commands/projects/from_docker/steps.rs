@@ -1,6 +1,7 @@
 //! The steps that both directions of a move have.
 
 use super::{
+    deployed::find_volume,
     docker,
     host::Host,
     inventory::{Inventory, Origin},
@@ -8,8 +9,14 @@ use super::{
 };
 use crate::{
     args::table::DockerArgs,
-    cluster::taken_over::{Phase, TakenOver},
-    commands::{projects::selection, session::ClusterSession},
+    cluster::{
+        rollout::script_of,
+        taken_over::{self, CopiedVolume, Phase, TakenOver},
+    },
+    commands::{
+        projects::{apply::stale, selection},
+        session::ClusterSession,
+    },
     compose::Stack,
     folder::modules::Modules,
     terminal::{
@@ -20,7 +27,10 @@ use crate::{
         text::{plain, size},
     },
 };
-use disco_model::services::service::{is_detached, single_of};
+use disco_model::{
+    projects::project::ProjectName,
+    services::service::{is_detached, single_of},
+};
 use proto::v1::{self, project_write::Change};
 use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _};
 
@@ -34,7 +44,52 @@ pub struct Move<'a> {
     pub progress: Progress,
 }
 
+pub enum Outcome {
+    Moved,
+    /// Nothing is left to move, and a plain `up` starts the services.
+    Unneeded,
+    /// Docker has nothing of the stack. The failure says what it has.
+    NotFound(Failure),
+    Declined,
+}
+
+/// What the plan of a move was made from.
+pub struct Basis<'a> {
+    pub status: &'a v1::Status,
+    pub record: Option<&'a TakenOver>,
+    pub found: &'a Inventory,
+}
+
 impl Move<'_> {
+    /// Call it between the question and the first change. Meanwhile somebody else may have moved the
+    /// stack, and then the `copies` would replace the newer data.
+    pub async fn check_current(
+        &mut self,
+        shown: Basis<'_>,
+        docker_project: &str,
+        copies: &[CopiedVolume],
+    ) -> Result<(), Failure> {
+        let project = self.session.project()?;
+        let found = docker::inventory(&self.host, &[]).await?;
+        let status = status(self.session).await?;
+        let records = records(self.session).await?;
+        let record = records.iter().find(|record| record.stack == self.stack.name);
+        let outline = |Basis { status, record, found }: Basis<'_>| {
+            let volumes = copies.iter().map(|it| find_volume(status, &project.full_name(&it.name)));
+            let containers = found.of_project(docker_project);
+            (
+                version_of(status, &project),
+                Vec::from_iter(volumes.map(|volume| volume.map(|it| it.number))),
+                record.map(|it| (it.phase, it.at_ms, it.is_returning, has_run_since(it, found))),
+                BTreeSet::from_iter(containers.iter().map(|it| it.former.id.clone())),
+            )
+        };
+        if outline(shown) != outline(Basis { status: &status, record, found: &found }) {
+            return Err(stale(&project));
+        }
+        Ok(())
+    }
+
     /// The files that Docker mounts where the stack has secrets and configs.
     pub fn given_files<'i>(&self, found: &'i Inventory) -> Vec<&'i str> {
         let is_given =
@@ -50,6 +105,16 @@ impl Move<'_> {
 
 pub async fn status(session: &mut ClusterSession) -> Result<v1::Status, Failure> {
     session.client.status(false).await.map_err(|e| e.failure("cannot look at the cluster"))
+}
+
+pub async fn records(session: &mut ClusterSession) -> Result<Vec<TakenOver>, Failure> {
+    let project = session.project()?;
+    let read = taken_over::read_all(&mut session.client, &project).await;
+    read.map_err(|e| e.failure("cannot look at the project"))
+}
+
+pub fn version_of(status: &v1::Status, project: &ProjectName) -> Option<u32> {
+    script_of(status, project).number
 }
 
 /// The status with only the services of the stack, also those that its file no longer has.

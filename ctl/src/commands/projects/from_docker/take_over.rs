@@ -10,7 +10,9 @@ use super::{
     ports::HostPort,
     reach,
     recovery::after_start,
-    steps::{self, Move, check_room, confirm, remove_services, services_of, shown_volume},
+    steps::{
+        self, Basis, Move, Outcome, check_room, confirm, remove_services, services_of, shown_volume,
+    },
     survey::{Direction, Survey, anchor},
 };
 use crate::{
@@ -34,20 +36,17 @@ use std::{collections::BTreeSet, path::Path};
 /// A plan takes such an image for one that is sent later.
 const IMAGE_TO_COME: &str = "./from-docker.tar";
 
-pub enum Outcome {
-    Moved,
-    /// An earlier command has finished the move, and a plain `up` starts the services.
-    Unneeded,
-    /// Docker has nothing of the stack. The failure says what it has.
-    NotFound(Failure),
-    Declined,
-}
-
 impl Move<'_> {
     pub async fn take_over(mut self, earlier: Option<TakenOver>) -> Result<Outcome, Failure> {
         let stopped = earlier.as_ref().filter(|record| record.phase != Phase::AtDocker);
         let stopped = stopped.map_or(&[][..], |record| &record.containers);
-        let mut found = docker::inventory(&self.host, stopped).await?;
+        let mut found = match docker::inventory(&self.host, stopped).await {
+            // The server of a restored cluster need not have a Docker.
+            Err(failure) if earlier.as_ref().is_some_and(|it| it.node != self.host.node.id) => {
+                return self.go_on_without_docker(earlier, failure).await;
+            }
+            found => found?,
+        };
         let is_moved = earlier.as_ref().is_some_and(TakenOver::has_data);
         let project = self.session.project()?;
         let present = steps::status(self.session).await?;
@@ -65,20 +64,21 @@ impl Move<'_> {
             if record.phase == Phase::AtDisco || has_moved_on {
                 return self.until_running(&status).await;
             }
-            let index =
-                self.start(&mut record, &Interruption::catch()).await.map_err(after_start)?;
+            let index = self
+                .start(&mut record, &present, &Interruption::catch())
+                .await
+                .map_err(after_start)?;
             self.finish(&record, index, BTreeSet::new()).await?;
             return Ok(Outcome::Moved);
         }
         let is_docker_newer = earlier.is_some() && !is_moved;
-        let docker_project = match self.docker_project(&found, earlier) {
+        let docker_project = match self.docker_project(&found, earlier.as_ref()) {
             Ok(name) => name,
-            Err(failure) => return Ok(Outcome::NotFound(failure)),
+            Err(failure) => return self.go_on_without_docker(earlier, failure).await,
         };
         // The containerd store lists an image whose blobs it has lost, without its settings.
         found.images.retain(|image| !list(image["RootFS"].get("Layers")).is_empty());
         found.digests = docker::digests(&self.host, &self.given_files(&found)).await?;
-        let status = steps::status(self.session).await?;
         let is_local = self.host.is_here() && self.session.context.socket.is_none();
         let record = TakenOver {
             stack: self.stack.name.clone(),
@@ -90,7 +90,7 @@ impl Move<'_> {
             at_ms: now_ms(),
             ..TakenOver::default()
         };
-        let direction = Direction::ToDisco { has_other_nodes: status.nodes.len() > 1 };
+        let direction = Direction::ToDisco { has_other_nodes: present.nodes.len() > 1 };
         let mut survey = Survey::new(self.stack, &found, record, direction)?;
         self.choose_uploads(&mut survey, &found).await?;
         self.rehearse(&mut survey).await?;
@@ -101,6 +101,8 @@ impl Move<'_> {
         self.prepare(&mut survey).await?;
         let answering = reach::answering(&self.host, &survey).await;
         let Survey { mut record, groups, .. } = survey;
+        let shown = Basis { status: &present, record: earlier.as_ref(), found: &found };
+        self.check_current(shown, &record.docker_project, &record.volumes).await?;
         let interruption = Interruption::catch();
         record.write(&mut self.session.client, &project, Phase::Between).await?;
         let mut stopping = &groups[..0];
@@ -119,7 +121,7 @@ impl Move<'_> {
             Err(failure) => return Err(self.resume(&mut record, stopping, failure).await),
         };
         record.filled_ms = before.volumes.iter().map(|volume| volume.made_ms).max().unwrap_or(0);
-        let failure = match self.start(&mut record, &interruption).await {
+        let failure = match self.start(&mut record, &present, &interruption).await {
             Ok(index) => {
                 drop(interruption);
                 return self.finish(&record, index, answering).await.map(|()| Outcome::Moved);
@@ -205,7 +207,7 @@ impl Move<'_> {
     fn docker_project(
         &self,
         found: &Inventory,
-        earlier: Option<TakenOver>,
+        earlier: Option<&TakenOver>,
     ) -> Result<String, Failure> {
         let of_volumes = found.volumes.iter().map(|volume| label(volume, "project"));
         let mut all: BTreeSet<&str> =
@@ -223,7 +225,8 @@ impl Move<'_> {
             [only] if !all.contains(&*self.stack.name) => only,
             _ => &self.stack.name,
         };
-        let named = self.args.project.clone().or(earlier.map(|record| record.docker_project));
+        let named =
+            self.args.project.clone().or(earlier.map(|record| record.docker_project.clone()));
         let name = named.unwrap_or(guessed.into());
         if all.contains(&*name) {
             return Ok(name);
@@ -401,10 +404,11 @@ impl Move<'_> {
         Ok(())
     }
 
-    /// Returns the index of the version.
+    /// Returns the index of the version. `shown`: the cluster at the time of the question.
     async fn start(
         &mut self,
         record: &mut TakenOver,
+        shown: &v1::Status,
         interruption: &Interruption,
     ) -> Result<u64, Failure> {
         let project = self.session.project()?;
@@ -412,6 +416,13 @@ impl Move<'_> {
             let planned =
                 async { self.planner(record, Caller::Yes).await?.settle(self.session).await };
             let settled = interruption.ends(planned).await?;
+            // The stack is down now, so it must not wait for another answer.
+            let status = steps::status(self.session).await?;
+            if !self.yes
+                && steps::version_of(&status, &project) != steps::version_of(shown, &project)
+            {
+                return Err(Failure::negative("the project has changed since its plan was shown"));
+            }
             // A write that was dropped could still arrive, when Docker runs the stack again.
             record.write(&mut self.session.client, &project, Phase::Starting).await?;
             self.progress.line("starting the services");

@@ -8,8 +8,9 @@ use super::{
     survey::Survey,
 };
 use crate::{
+    args::table::DockerArgs,
     cluster::{local_files::as_mounted, taken_over::mounts},
-    folder::upload::PackedFiles,
+    folder::{modules::Modules, upload::PackedFiles},
     terminal::message::Failure,
 };
 use disco_model::services::container::contains;
@@ -17,6 +18,17 @@ use std::{
     path::Path,
     process::{Command, Stdio},
 };
+
+pub fn check_kept_paths(modules: &Modules, args: &DockerArgs) -> Result<(), Failure> {
+    for path in args.kept_paths.iter().map(|typed| as_mounted(typed)) {
+        let services = modules.stacks.iter().flat_map(|stack| &stack.services);
+        let mut all = services.flat_map(|(_, options)| mounts(options));
+        if !all.any(|(source, ..)| contains(&path, source)) {
+            return Err(Failure::negative(format!("--keep-path: no service mounts {path}")));
+        }
+    }
+    Ok(())
+}
 
 impl Move<'_> {
     pub async fn choose_uploads(
@@ -27,9 +39,6 @@ impl Move<'_> {
         let folders = &mut survey.record.folders;
         let own = Vec::from_iter(folders.keys().filter(|it| it.starts_with("./")).cloned());
         let kept = Vec::from_iter(self.args.kept_paths.iter().map(|typed| as_mounted(typed)));
-        if let Some(path) = kept.iter().find(|kept| !own.iter().any(|it| contains(kept, it))) {
-            return Err(Failure::negative(format!("--keep-path: no container mounts {path}")));
-        }
         if survey.record.is_local {
             return Ok(());
         }
@@ -55,7 +64,7 @@ impl Move<'_> {
             let subject = format!("folder {there}");
             survey.lines.retain(|(known, _)| *known != subject);
             let fate = match why {
-                Some(_) if is_written => "is used where it is".into(),
+                Some(why) if is_written => format!("is used where it is, because {why}"),
                 Some(why) => format!(
                     "is used where it is, because {why}; later, `disco up --send-files {source}` \
                      uploads yours in its place"

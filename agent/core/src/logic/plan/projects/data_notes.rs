@@ -184,6 +184,16 @@ impl<'a> KeptData<'a> {
         };
         let mut unpaired: Vec<&str> = new.iter().copied().filter(is_free).collect();
         let spec = &self.declaration.services[name];
+        // After `disco down` or a rename, the other source may exist, as another service's.
+        if !self.state.services.contains_key(name) {
+            let is_of_others = |source: &&str| {
+                let writers = self.state.volume(source).and_then(|it| it.writers.as_ref());
+                writers
+                    .is_some_and(|all| !all.is_empty() && all.iter().all(|it| it.service != name))
+            };
+            let written = mounts(spec).filter(|mount| !mount.read_only).map(store_of);
+            unpaired.extend(written.filter(is_of_others));
+        }
         let mut others = Vec::new();
         for (old, path) in self.former_volumes(name) {
             let there = mounts(spec).find(|mount| Some(mount.path.as_str()) == path);

@@ -92,8 +92,7 @@ impl State {
                     moved.is_returning && is_down
                 }
             };
-            // No command could finish it without that node.
-            if is_open && self.nodes.keys().any(|node| node.to_string() == moved.node) {
+            if is_open {
                 let stack = project.full_name(&moved.stack);
                 problems.push(Problem::MoveUnfinished { stack });
             }
@@ -105,9 +104,11 @@ impl State {
     pub fn moved_stacks(&self, node: NodeId) -> Vec<MovedStack> {
         let mut stacks = Vec::new();
         for (project, moved) in self.docker_moves() {
+            // After a restore, any server may be the one with the old containers.
+            let of_move = self.nodes.keys().find(|id| id.to_string() == moved.node);
             if self.allows(kinds::MOVE_PHASES)
                 && moved.phase.is_at_disco()
-                && moved.node == node.to_string()
+                && of_move.is_none_or(|id| *id == node)
             {
                 let present = self.services_of_move(project, &moved);
                 let present = present.iter().map(|name| project.short_name(name).into_owned());
