@@ -53,6 +53,7 @@ fn main() -> ExitCode {
         terminal::out::Out::new(json).complain(&failure);
         failure.exit()
     });
+    terminal::meter::erase();
     ExitCode::from(exit.code())
 }
 

@@ -7,8 +7,9 @@ use super::{
 use disco_model::{base::duration::TIME_HELP, roff::ManualPage};
 use std::fmt::Write as _;
 
-const PURPOSE: &str = "runs the services of a Compose file or a cluster.js, on one machine or many";
-const EXIT: &str = "Exit status: 0 done, 1 negative answer, 2 error.";
+pub(super) const PURPOSE: &str =
+    "runs the services of a Compose file or a cluster.js, on one machine or many";
+pub(super) const EXIT: &str = "Exit status: 0 done, 1 negative answer, 2 error.";
 const FIRST_STEPS: &str = "In a folder with a Compose file, `disco up` runs it on this machine.
 To run it on a server, with HTTPS (docs/start/server.md):
   disco init --host admin@203.0.113.10 --public shop.example.org
@@ -53,7 +54,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Other", &[]),
 ];
 
-fn groups() -> impl Iterator<Item = (&'static str, Vec<&'static Spec>)> {
+pub(super) fn groups() -> impl Iterator<Item = (&'static str, Vec<&'static Spec>)> {
     GROUPS.into_iter().map(|(title, firsts)| {
         let named = firsts
             .iter()
@@ -88,19 +89,24 @@ pub fn manual() -> String {
 
 /// The usage line of a command: `disco kv set KEY VALUE`.
 pub fn usage(spec: &Spec) -> String {
-    let mut line = format!("disco {}", spec.words.join(" "));
-    for operand in spec.operands {
-        let _ = if operand.required {
-            write!(line, " {}", operand.name)
-        } else {
-            write!(line, " [{}]", operand.name)
-        };
-    }
+    let mut line = format!("disco {}", with_operands(spec));
     for flag in spec.flags {
         let _ = if flag.required {
             write!(line, " {}", spelled(flag))
         } else {
             write!(line, " [{}]", spelled(flag))
+        };
+    }
+    line
+}
+
+pub(super) fn with_operands(spec: &Spec) -> String {
+    let mut line = spec.words.join(" ");
+    for operand in spec.operands {
+        let _ = if operand.required {
+            write!(line, " {}", operand.name)
+        } else {
+            write!(line, " [{}]", operand.name)
         };
     }
     line
@@ -153,17 +159,8 @@ fn overview() -> String {
 fn of_group(words: &[String]) -> String {
     let mut text = format!("usage: disco {} COMMAND\n\ncommands:\n", words.join(" "));
     let of_group = |s: &&Spec| s.words.iter().zip(words).all(|(a, b)| a == b);
-    let lines: Vec<(String, &str)> = table::commands()
-        .filter(of_group)
-        .map(|s| {
-            let operands: String = s
-                .operands
-                .iter()
-                .map(|o| if o.required { format!(" {}", o.name) } else { format!(" [{}]", o.name) })
-                .collect();
-            (s.words.join(" ") + &operands, s.summary)
-        })
-        .collect();
+    let lines: Vec<(String, &str)> =
+        table::commands().filter(of_group).map(|s| (with_operands(s), s.summary)).collect();
     let width = lines.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     for (name, summary) in lines {
         let _ = writeln!(text, "  {name:width$}  {summary}");
@@ -181,7 +178,7 @@ fn footer() -> String {
     format!("{text}\n`disco COMMAND --help` explains a command. {EXIT}\n")
 }
 
-fn explained(flag: &Flag) -> String {
+pub(super) fn explained(flag: &Flag) -> String {
     if flag.choices.is_empty() {
         flag.help.into()
     } else {
@@ -196,7 +193,7 @@ fn list(text: &mut String, flags: &[Flag]) {
     }
 }
 
-fn spelled(flag: &Flag) -> String {
+pub(super) fn spelled(flag: &Flag) -> String {
     let mut text = flag.short.map(|c| format!("-{c}, ")).unwrap_or_default();
     let _ = write!(text, "--{}", flag.long);
     if let Some(value) = flag.value {
@@ -205,7 +202,7 @@ fn spelled(flag: &Flag) -> String {
     text
 }
 
-fn sentence(summary: &str) -> String {
+pub(super) fn sentence(summary: &str) -> String {
     let mut letters = summary.chars();
     let first = letters.next().map(|c| c.to_uppercase().to_string()).unwrap_or_default();
     format!("{first}{}", letters.as_str())

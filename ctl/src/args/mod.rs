@@ -9,6 +9,7 @@ mod habits;
 pub mod help;
 pub mod spec;
 pub mod table;
+pub mod terminal_help;
 pub mod units;
 
 pub use table::Command;
@@ -32,6 +33,7 @@ pub struct GlobalFlags {
     pub project: Option<String>,
     pub local: bool,
     pub json: bool,
+    pub verbose: bool,
     /// Only some commands have this flag.
     pub no_color: bool,
     pub compose: ComposeFlags,
@@ -213,6 +215,7 @@ fn global(words: &ParsedArguments, before: &ParsedArguments) -> GlobalFlags {
         project: words.value("project").map(str::to_owned),
         local: words.switch("local"),
         json: words.switch("json"),
+        verbose: words.switch("verbose"),
         no_color: words.switch("no-color"),
         compose: ComposeFlags {
             spares_orphans: false,

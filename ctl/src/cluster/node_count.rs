@@ -5,7 +5,7 @@ use super::client::{CallError, Client};
 use super::status_watch::STILL_MAX;
 use super::status_watch::StatusWatch;
 use crate::render::status::is_ready;
-use crate::terminal::message::Failure;
+use crate::terminal::{compact, message::Failure};
 use proto::v1::{self, write_request};
 use std::time::{Duration, Instant};
 
@@ -72,7 +72,7 @@ pub async fn until_ready(
         let progress = Progress::of(status);
         let line = progress.line(nodes);
         if line != last_line {
-            tell(&line);
+            compact::step(&line, &mut tell);
             last_line = line;
             moved = Instant::now();
         }

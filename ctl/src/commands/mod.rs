@@ -13,10 +13,11 @@ pub mod session;
 pub mod volumes;
 
 use crate::{
-    args::{Command, Invocation, completions, help},
+    args::{Command, Invocation, completions, help, terminal_help},
     folder::context::Context,
     project::take_over::ConsentFlags,
     terminal::{
+        compact,
         message::{Exit, Failure},
         out::Out,
         text::Paint,
@@ -30,6 +31,9 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
     let out = Out::new(global.json);
     let out = if global.no_color { Out { paint: Paint::off(), ..out } } else { out };
     projects::everyday::search::find_project(&mut global, &mut command, out)?;
+    if !global.json && !global.verbose && is_everyday(&command) {
+        compact::turn_on();
+    }
     projects::everyday::complete_flags(&mut global, &command);
     projects::everyday::search::check_user(&global, &command)?;
     destination::choose(&global, &command)?;
@@ -42,7 +46,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
     let local_run = destination::LocalRunStep::of(&global, &command);
     local_run.before()?;
     let exit = match command {
-        Command::Help(words) => out.data(help::text(&words)).map(|()| Exit::Done),
+        Command::Help(words) => out.data(terminal_help::text(&words)).map(|()| Exit::Done),
         Command::Version => {
             out.data(format!("disco {}\n", env!("DISCO_VERSION"))).map(|()| Exit::Done)
         }
@@ -181,4 +185,12 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         }
     }?;
     local_run.after().map(|()| exit)
+}
+
+/// Whether the command is about the services of one folder. The others are about the machinery, or
+/// about several projects.
+fn is_everyday(command: &Command) -> bool {
+    use Command::*;
+    matches!(command, Up(_) | Plan | Apply { .. } | Build(_) | Run(_) | Everyday(_))
+        || matches!(command, Logs(_) | LogsOfMany(..) | Exec(_) | Copy { .. } | Forward { .. })
 }

@@ -10,7 +10,9 @@ use crate::{
         modules::{Draft, Modules},
     },
     terminal::{
+        compact,
         message::{Exit, Failure},
+        names,
         out::Out,
     },
 };
@@ -66,6 +68,15 @@ impl ClusterSession {
         }
     }
 
+    /// From now on, a compact screen calls the project's services as its files do.
+    pub fn shorten_names(&self, status: &v1::Status) {
+        if compact::is_on()
+            && let Ok(project) = self.project()
+        {
+            names::learn(self.declared().short_names(&project, &status.services));
+        }
+    }
+
     /// False if `--project` names another project than that of the folder's files.
     pub fn is_about_folder(&self) -> bool {
         let mut folder = self.context.clone();
@@ -114,6 +125,7 @@ impl ClusterSession {
             .status(true)
             .await
             .map_err(|e| e.failure(format!("cannot find service `{service}`")))?;
+        self.shorten_names(&status);
         match meant[..] {
             _ if status.services.iter().any(|known| known.name == project.full_name(service)) => {
                 Ok(project.full_name(typed))
@@ -202,7 +214,7 @@ impl ClusterSession {
     /// Standard output cannot be written.
     pub fn changed(&self, reply: &v1::WriteReply, words: impl AsRef<str>) -> Result<Exit, Failure> {
         if !self.out.json {
-            self.out.say(words);
+            self.out.say(names::shown(words.as_ref()));
         }
         at(self.out, reply).map(|()| Exit::Done)
     }

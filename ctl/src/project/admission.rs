@@ -114,7 +114,7 @@ pub fn take(
     project.context.write_addresses(addresses)?;
     project.context.write_identity(identity)?;
     project.forget_client();
-    project.progress.line("the cluster exists, and this folder has a certificate");
+    project.progress.step("the cluster exists, and this folder has a certificate");
     Ok(())
 }
 

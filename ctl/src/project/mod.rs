@@ -518,7 +518,7 @@ impl Project {
         journal.write(now_ms(), what).map_err(|e| {
             Failure::error("cannot write the cluster's id into the journal").caused_by(&e)
         })?;
-        self.progress.line(format!("cluster {name} is {id}"));
+        self.progress.step(format!("cluster {name} is {id}"));
         self.settle(id, cluster, journal)
     }
 

@@ -162,7 +162,7 @@ pub fn check_containers() -> Result<(), Failure> {
 }
 
 fn nothing_to_do(project: &Project, verb: &str, why: &str) -> Result<(), Failure> {
-    project.progress.line(format!("{verb}: nothing to do ({why})"));
+    project.progress.step(format!("{verb}: nothing to do ({why})"));
     Ok(())
 }
 
@@ -189,7 +189,7 @@ async fn start_first(project: &mut Project) -> Result<InstanceObservation, Failu
     project.context.discod()?;
     match project.settled()?.provider.launch_first(&FirstLaunch::default()) {
         Ok(launched) if !ran.contains(&launched.id) => {
-            project.progress.line(format!(
+            project.progress.step(format!(
                 "instance {} started ({})",
                 launched.id,
                 host_of(&launched.address)
@@ -317,7 +317,7 @@ async fn start_again(project: &mut Project, round: &[InstanceObservation]) -> Re
         started.map_err(|e| {
             Failure::error(format!("cannot start instance {} again", instance.id)).caused_by(&e)
         })?;
-        project.progress.line(format!(
+        project.progress.step(format!(
             "instance {} started again ({})",
             instance.id,
             host_of(&instance.address)

@@ -54,7 +54,7 @@ pub async fn run(
         if let Some(status) = project.status(TimeLimits::both(time_limits)).await? {
             let leader =
                 status.nodes.iter().find(|n| n.leader).map_or("nobody", |n| n.name.as_str());
-            project.progress.line(format!("the cluster answers; the leader is {leader}"));
+            project.progress.step(format!("the cluster answers; the leader is {leader}"));
             return project.remember(&status);
         }
     }

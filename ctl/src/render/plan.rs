@@ -1,13 +1,23 @@
 //! Shows what `disco apply` would change, one line for each change: `+` new, `~` changed, `-`
 //! removed.
 
-use crate::terminal::text::{Paint, plain};
+use crate::terminal::{
+    compact, names,
+    text::{Paint, plain},
+};
 use disco_model::projects::plan_line::PlannedChange;
 use proto::{compat, v1};
 use std::fmt::Write as _;
 
 /// One line for each change, for example `~ service web  replicas 2 -> 3`
 pub fn lines(changes: &[v1::PlannedChange], paint: Paint) -> String {
+    let mut changes = changes.to_vec();
+    if compact::is_on() {
+        for name in changes.iter().filter_map(service) {
+            names::reserve(&name);
+        }
+        changes.iter_mut().for_each(write_as_in_files);
+    }
     let width = changes.iter().map(|c| plain(&c.subject).chars().count()).max().unwrap_or(0);
     let mut text = String::new();
     for change in changes {
@@ -25,6 +35,50 @@ pub fn lines(changes: &[v1::PlannedChange], paint: Paint) -> String {
         let _ = writeln!(text, "{line}");
     }
     text
+}
+
+/// Changes only the names of services and the order of ports. Values stay as they are.
+fn write_as_in_files(line: &mut v1::PlannedChange) {
+    use PlannedChange::*;
+    let notes = match line.coded.as_ref().and_then(|coded| PlannedChange::read(&coded.into())) {
+        Some(ServiceAdded { notes, .. }) => notes,
+        Some(ServiceChanged { options, changes, notes, .. }) => {
+            for (option, change) in options.iter().zip(&changes) {
+                let shown = match option.as_str() {
+                    "ports" => Vec::from_iter(change.split(' ').map(published_first)).join(" "),
+                    "restart.with" | "place.avoid" => names::shown(change),
+                    other => match other.strip_prefix("after.") {
+                        Some(name) => {
+                            change.replacen(other, &format!("after.{}", names::shown(name)), 1)
+                        }
+                        None => continue,
+                    },
+                };
+                line.detail = line.detail.replacen(change, &shown, 1);
+            }
+            notes
+        }
+        Some(ServiceRemoved { .. } | UserChanges { .. }) => Vec::new(),
+        Some(SecretsChanged { .. }) => {
+            line.detail = names::shown(&line.detail);
+            return;
+        }
+        _ => return,
+    };
+    line.subject = names::shown(&line.subject);
+    for note in notes {
+        line.detail = line.detail.replacen(&note, &names::shown(&note), 1);
+    }
+}
+
+/// `5353:53/udp` for `53=5353/udp`.
+fn published_first(port: &str) -> String {
+    let Some((inside, rest)) = port.split_once('=') else { return port.to_owned() };
+    let (published, protocol) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    match published.rsplit_once(':') {
+        Some((at, number)) if at.contains(':') => format!("[{at}]:{number}:{inside}{protocol}"),
+        _ => format!("{published}:{inside}{protocol}"),
+    }
 }
 
 /// For example `1 to add, 2 to change, 0 to remove`
@@ -70,6 +124,14 @@ mod tests {
             detail: detail.into(),
             coded: None,
         }
+    }
+
+    #[test]
+    fn ports_read_as_in_a_compose_file() {
+        assert_eq!(
+            ["80", "80=5432", "53=127.0.0.1:5353/udp", "80=::1:81"].map(published_first),
+            ["80", "5432:80", "127.0.0.1:5353:53/udp", "[::1]:81:80"]
+        );
     }
 
     #[test]

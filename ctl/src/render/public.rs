@@ -2,6 +2,7 @@
 
 use crate::terminal::table::Table;
 use crate::terminal::text::{Paint, plain};
+use crate::terminal::{compact, names};
 use disco_model::projects::project::ProjectName;
 use proto::v1;
 use proto::wire::traffic::Traffic;
@@ -92,7 +93,13 @@ impl PublicSection {
     /// `traffic` has the traffic of each service. It is `None` if traffic was not measured.
     pub fn screen(&self, traffic: Option<&BTreeMap<String, Traffic>>, paint: Paint) -> String {
         let mut text = String::new();
-        if !self.addresses.is_empty() {
+        if compact::is_on() {
+            for (service, address, others) in &self.addresses {
+                let line =
+                    format!("{} is public: {address} {}", names::shown(service), others.join(" "));
+                let _ = writeln!(text, "{}", plain(line.trim_end()));
+            }
+        } else if !self.addresses.is_empty() {
             let headings = ["PUBLIC AT", "SERVICE", "REQUESTS", "ERRORS", "ALSO"];
             let shown = |column: &usize| traffic.is_some() || !(2..4).contains(column);
             let columns: Vec<usize> = (0..headings.len()).filter(shown).collect();

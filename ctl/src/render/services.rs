@@ -3,6 +3,7 @@
 use crate::{
     compat::status::is_healthy,
     terminal::{
+        compact, names,
         table::Table,
         text::{Paint, plain, short},
     },
@@ -381,13 +382,13 @@ pub fn task_list(
                 "(earlier version)"
             };
             table.row(&[
-                &project.short_name(&task.id),
+                &names::shown(&project.short_name(&task.id)),
                 image,
                 state,
                 name_of(&task.node, nodes),
                 &task.restarts.to_string(),
                 &ports(task),
-                &note,
+                &names::shown(&note),
             ]);
         }
         // The rows of the tasks already say why these are down.
@@ -403,13 +404,13 @@ pub fn task_list(
             || service.condition().cause().is_some_and(says_more)
         {
             table.row(&[
-                &project.short_name(&service.name),
+                &names::shown(&project.short_name(&service.name)),
                 &service.image_name,
                 "-",
                 "-",
                 "-",
                 "",
-                &note(service),
+                &names::shown(&note(service)),
             ]);
         }
     }
@@ -430,12 +431,19 @@ pub fn name_of<'a>(id: &'a str, nodes: &'a [v1::Node]) -> &'a str {
     nodes.iter().find(|n| n.id == id).map_or(short(id), |n| n.name.as_str())
 }
 
-/// For example `80=127.80.3.1:41233`
+/// For example `80=127.80.3.1:41233`, or `127.80.3.1:41233->80` on a compact screen
 pub fn ports(task: &v1::Task) -> String {
     let mut all: Vec<_> = task.ports.iter().collect();
     all.sort();
     all.into_iter()
-        .map(|port| format!("{}={}", port.0, address_of(task, port)))
+        .map(|port| {
+            let address = address_of(task, port);
+            if compact::is_on() {
+                format!("{address}->{}", port.0)
+            } else {
+                format!("{}={address}", port.0)
+            }
+        })
         .collect::<Vec<_>>()
         .join(" ")
 }

@@ -8,6 +8,7 @@ use crate::{
     render::plan::lines,
     terminal::{
         message::Failure,
+        names,
         out::Out,
         prompt::ask,
         text::{Paint, plain},
@@ -42,7 +43,7 @@ impl Consent {
             match concern.message {
                 Message::Remark(_) => self.out.say(text),
                 Message::Warning(_) | Message::Failure(_) => {
-                    self.out.say(format!("warning: {text}"))
+                    self.out.say(format!("warning: {}", names::shown(&text)))
                 }
                 Message::Line(_) | Message::Implied(_) | Message::Question(_) => {}
             }
@@ -83,7 +84,9 @@ impl Consent {
     /// Asks the question of one concern.
     pub async fn accepts(&mut self, concern: &Concern) -> Result<bool, Failure> {
         let agrees = self.covers(concern)
-            || self.ask(concern.answer(self.caller), &concern.message.text()).await?;
+            || self
+                .ask(concern.answer(self.caller), &names::shown(&concern.message.text()))
+                .await?;
         if agrees {
             self.settled.push(concern.clone());
         }

@@ -191,6 +191,14 @@ impl Failure {
         line
     }
 
+    /// For a failure that is about services. See [`super::names::shown`].
+    pub fn with_shown_names(mut self) -> Failure {
+        for text in self.causes.iter_mut().chain(&mut self.hint).chain([&mut self.what]) {
+            *text = super::names::shown(text);
+        }
+        self
+    }
+
     /// The whole message; each line ends with a newline. If a cause has several lines (a stack
     /// trace), all but its first line are indented.
     pub fn render(&self, paint: Paint) -> String {

@@ -24,11 +24,7 @@ pub struct ProgressBar {
 
 impl Default for ProgressBar {
     fn default() -> ProgressBar {
-        ProgressBar {
-            started: Instant::now(),
-            is_on: stderr().is_terminal()
-                && std::env::var_os("TERM").is_none_or(|kind| kind != "dumb"),
-        }
+        ProgressBar { started: Instant::now(), is_on: can_draw() }
     }
 }
 
@@ -41,18 +37,8 @@ impl ProgressBar {
     /// `part`: how much of how much is done, if that is known.
     pub fn show(&self, words: &str, part: Option<(u64, u64)>) {
         if self.is_on {
-            let columns = rustix::termios::tcgetwinsize(stderr())
-                .ok()
-                .map(|size| size.ws_col)
-                .filter(|columns| *columns > 1)
-                .unwrap_or(80);
-            let line = format!(
-                "{} {}",
-                bar(part, self.started.elapsed().as_millis() as u64),
-                plain(words)
-            );
-            // A line that wraps cannot be drawn again.
-            draw(&cut(&line, usize::from(columns) - 1));
+            let bar = bar(part, self.started.elapsed().as_millis() as u64);
+            show_line(&format!("{bar} {words}"));
         }
     }
 
@@ -74,7 +60,21 @@ impl Drop for ProgressBar {
     }
 }
 
-pub(super) fn erase() {
+pub(super) fn can_draw() -> bool {
+    stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|kind| kind != "dumb")
+}
+
+pub(super) fn show_line(line: &str) {
+    let columns = rustix::termios::tcgetwinsize(stderr())
+        .ok()
+        .map(|size| size.ws_col)
+        .filter(|columns| *columns > 1)
+        .unwrap_or(80);
+    // A line that wraps cannot be drawn again.
+    draw(&cut(&plain(line), usize::from(columns) - 1));
+}
+
+pub fn erase() {
     if IS_DRAWN.load(Relaxed) {
         draw("");
     }

@@ -23,6 +23,9 @@ impl Out {
     /// # Errors
     /// Stdout cannot be written.
     pub fn data(&self, bytes: impl AsRef<[u8]>) -> Result<(), Failure> {
+        if super::compact::is_on() {
+            super::meter::erase();
+        }
         let mut stdout = io::stdout().lock();
         match stdout.write_all(bytes.as_ref()).and_then(|()| stdout.flush()) {
             Err(e) if e.kind() == io::ErrorKind::BrokenPipe => {
@@ -59,12 +62,14 @@ impl Out {
 
     /// Like `say`, but does not end the line, and passes escape sequences on.
     pub fn ask(&self, words: impl AsRef<str>) {
+        super::meter::erase();
         let _ = write!(io::stderr().lock(), "{}", words.as_ref());
     }
 
     /// With `--json`, adds the failure as one line of JSON. Not on stdout: scripts take a document
     /// there for the command's answer.
     pub fn complain(&self, failure: &Failure) {
+        super::meter::erase();
         let _ =
             io::stderr().lock().write_all(with_flags(&failure.render(Paint::stderr())).as_bytes());
         if self.json {

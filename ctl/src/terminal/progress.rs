@@ -1,6 +1,6 @@
 //! Progress lines for commands that take a while.
 
-use super::out::Out;
+use super::{compact, out::Out};
 use std::time::Instant;
 
 /// Prints what was done, with the time since the command started.
@@ -15,8 +15,16 @@ impl Progress {
         Progress { started: Instant::now(), out }
     }
 
+    /// A line that a compact screen does not keep.
+    pub fn step(&self, words: impl AsRef<str>) {
+        compact::step(words.as_ref(), |words| self.line(words));
+    }
+
     /// ` 0.31s  instance i-1 started (127.80.3.1)`
     pub fn line(&self, words: impl AsRef<str>) {
+        if compact::is_on() {
+            return self.out.say(words);
+        }
         self.out.say(format!("{:5.2}s  {}", self.started.elapsed().as_secs_f64(), words.as_ref()));
     }
 }

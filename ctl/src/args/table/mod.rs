@@ -28,8 +28,8 @@ pub use values::{KvCommand, SecretCommand};
 pub use volumes::{BackupChoice, VolumeCommand};
 
 use super::spec::{self, Flag, Operand};
-use crate::terminal::message::Failure;
-use disco_model::{base::spelling::nearest, projects::deploy::DeployRequest};
+use crate::terminal::{message::Failure, names::likeliest};
+use disco_model::projects::deploy::DeployRequest;
 use std::net::SocketAddr;
 
 /// A row of the table: one command.
@@ -320,6 +320,7 @@ pub const GLOBAL: &[Flag] = &[
         "the project to use (default: the one that cluster.js names; /: the first project)",
     ),
     switch("json", "print JSON (docs/reference/json.md)"),
+    switch("verbose", "on a terminal, keep each step and the full names, as in a pipe"),
 ];
 
 /// The flags of Compose that stand before the command, and hold for that call.
@@ -399,14 +400,7 @@ pub fn unknown_command(typed: &[String]) -> Failure {
     if let Some(hint) = super::habits::hint(&all) {
         return failure.hint(hint);
     }
-    let names = || commands().map(|s| s.words.join(" "));
-    // Swapped letters are the likeliest slip: `stauts` is as many edits from `start` as from
-    // `status`.
-    let is_shuffled = |name: &String| {
-        name.len() == all.len()
-            && name.chars().all(|c| name.matches(c).count() == all.matches(c).count())
-    };
-    match nearest(&all, names().filter(is_shuffled)).or_else(|| nearest(&all, names())) {
+    match likeliest(&all, commands().map(|s| s.words.join(" "))) {
         Some(near) => failure.hint(format!("did you mean `disco {near}`?")),
         None => failure.hint("see `disco --help`"),
     }

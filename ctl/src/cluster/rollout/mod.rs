@@ -17,6 +17,7 @@ use crate::{
     terminal::{
         message::{Exit, Failure},
         meter::ProgressBar,
+        names::shown,
         text::{Paint, log_text, plain},
     },
 };
@@ -196,14 +197,16 @@ pub async fn until_settled(
             |problem| matches!(problem, Problem::RollbackWaits { service, .. } if is_ours(service)),
         )
         .collect();
-    failure = waiting.iter().fold(failure, |failure, problem| failure.because(problem.to_string()));
+    failure = waiting
+        .iter()
+        .fold(failure, |failure, problem| failure.because(shown(&problem.to_string())));
     let line =
         undone.and_then(|project| restored::last_line(&status, project, !waiting.is_empty()));
     Err(match (returned, line) {
         (Err(other), _) => {
             failure.because(format!("going back has failed too: {}", other.in_one_line()))
         }
-        (Ok(()), Some(line)) => failure.hint(line),
+        (Ok(()), Some(line)) => failure.hint(shown(&line)),
         (Ok(()), None) => failure,
     })
 }
@@ -230,7 +233,7 @@ pub async fn retry(
 ) -> Result<(), Failure> {
     let mut writes = Vec::new();
     for name in names {
-        tell(&format!("trying {name} again"));
+        tell(&format!("trying {} again", shown(name)));
         writes.push(Op::ServiceRestart(v1::ServiceName { name: name.clone() }));
     }
     client.write_all(writes).await.map(drop).map_err(|e| e.failure("cannot try the services again"))
@@ -259,7 +262,7 @@ async fn follow(
             },
             None => reported.compare(status, wait, Instant::now()),
         };
-        seen.lines.iter().for_each(|line| tell(line));
+        seen.lines.iter().for_each(|line| tell(&shown(line)));
         if let Some(failure) = seen.failure {
             let show = async {
                 for (service, task) in seen.crashed.iter().take(TOLD_MAX) {
@@ -271,7 +274,7 @@ async fn follow(
                 }
             };
             with_timeout(LAST_LINES_WITHIN, show).await;
-            return Err(failure);
+            return Err(failure.with_shown_names());
         }
         if seen.settled {
             return Ok(status.clone());
@@ -305,7 +308,7 @@ async fn last_lines(client: &mut Client, service: &str, task: &str) -> Option<Ve
     while let Ok(Some(line)) = stream.message().await {
         lines.push(plain(&format!(
             "{} | {:.300}",
-            line.task,
+            shown(&line.task),
             log_text(String::from_utf8_lossy(&line.text).trim_end(), Paint::off())
         )));
     }

@@ -5,7 +5,7 @@ use crate::{
     cluster::mirrors,
     compat::conditions::Patience,
     compat::status::is_healthy,
-    terminal::{message::Failure, meter::ProgressBar, text::plain},
+    terminal::{compact, message::Failure, meter::ProgressBar, names::shown, text::plain},
 };
 use disco_model::services::{
     condition::{Cause, Condition, Reason},
@@ -23,6 +23,8 @@ use std::{
 /// A service that is quicker than this needs no reason for the wait. After a reason, the next one
 /// comes no sooner than this either.
 const REASON_AFTER: Duration = Duration::from_secs(2);
+/// On a compact screen, the bar is reason enough for this long, and during a download.
+const COMPACT_REASON_AFTER: Duration = Duration::from_secs(15);
 /// An error names at most this many services, one per line.
 pub(super) const TOLD_MAX: usize = 10;
 
@@ -99,12 +101,12 @@ impl Reported {
                 _ if awaited.is_replaced(service) => replaced(service),
                 Condition::Ready | Condition::Stopped => {
                     if awaited.version.is_some() || !awaited.line.is_empty() {
-                        awaited.tell(&mut seen, line(service, status));
+                        awaited.count(&mut seen, service, status);
                     }
                     continue;
                 }
                 Condition::Progressing(cause) if !gives_up => {
-                    awaited.tell(&mut seen, line(service, status));
+                    awaited.count(&mut seen, service, status);
                     awaited.explain(&mut seen, name, &cause, status, now);
                     goes_on = true;
                     continue;
@@ -168,6 +170,13 @@ impl Awaited {
         }
     }
 
+    /// On a compact screen, the bar counts the tasks.
+    fn count(&mut self, seen: &mut RolloutProgress, service: &v1::Service, status: &v1::Status) {
+        if !compact::is_on() || service.stopped {
+            self.tell(seen, line(service, status));
+        }
+    }
+
     /// Reports each step of the copies before an update once, and remembers whose log to show.
     fn note(&mut self, seen: &mut RolloutProgress, service: &v1::Service) {
         for note in &service.copy_notes {
@@ -205,7 +214,12 @@ impl Awaited {
             None if names_its_task => cause.message.clone(),
             None => format!("{name}: {}", cause.message),
         };
-        if reason != self.reason.0 && now - self.reason.1 >= REASON_AFTER {
+        let mut tasks = find(status, &cause.service).into_iter().flat_map(|root| &root.tasks);
+        if compact::is_on() && tasks.any(|task| task.fetched.is_some()) {
+            self.reason.1 = now;
+        }
+        let pause = if compact::is_on() { COMPACT_REASON_AFTER } else { REASON_AFTER };
+        if reason != self.reason.0 && now - self.reason.1 >= pause {
             seen.lines.push(plain(&reason));
             self.reason = (reason, now);
         }
@@ -327,13 +341,10 @@ pub(super) fn show_bar(meter: &ProgressBar, status: &v1::Status, wait: &Wait) {
         None => {
             let ready: u32 =
                 services().map(|service| Progress::of(service, &status.nodes).new).sum();
-            meter.show(
-                &format!(
-                    "{ready} of {} tasks are ready",
-                    services().map(|service| service.desired).sum::<u32>()
-                ),
-                None,
-            );
+            let all: u32 = services().map(|service| service.desired).sum();
+            let late = services().filter(|it| matches!(it.condition(), Condition::Progressing(_)));
+            let late = Vec::from_iter(late.map(|service| shown(&service.name))).join(", ");
+            meter.show(&format!("{ready} of {all} tasks ready; waiting for {late}"), None);
         }
     }
 }

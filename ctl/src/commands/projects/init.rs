@@ -6,6 +6,7 @@ use crate::{
     folder::context::Context,
     provider::aws::type_with_program,
     terminal::{
+        compact,
         message::{Exit, Failure},
         out::Out,
         text::plain,
@@ -164,7 +165,7 @@ pub fn write(
         files.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", "),
         context.folder.display()
     ));
-    out.say(format!("next: {next}"));
+    compact::step(&format!("next: {next}"), |words| out.say(words));
     Ok(Exit::Done)
 }
 

@@ -47,6 +47,7 @@ pub async fn with_runs(
     let mut status =
         session.client.status(stale).await.map_err(|e| e.failure("cannot list the services"))?;
     session.remember(&status).await;
+    session.shorten_names(&status);
     let mut names = Vec::new();
     for name in typed {
         names.push(find(&status.services, &session.service_name(name).await?)?.name.clone());

@@ -17,6 +17,7 @@ use crate::{
     terminal::{
         local_time,
         message::{Exit, Failure},
+        names,
         out::{Out, now_ms},
         text::{Paint, log_text},
     },
@@ -78,8 +79,12 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
     let is_script = is_script_log(&request.service);
     if !is_script {
         request.service = session.service_name(&wanted.service).await?;
+        if let Some(task) = wanted.task.as_ref().filter(|task| task.contains('.')) {
+            request.task = session.service_name(task).await?;
+        }
     }
     let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    session.shorten_names(&status);
     let unknown =
         if is_script { None } else { service::find(&status.services, &request.service).err() };
     request.removed = unknown.is_some() && !request.requests;
@@ -125,7 +130,7 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
             Ok(()) if !request.follow => {
                 if printer.seen.printed_to.is_empty() && !request.requests && wanted.until.is_none()
                 {
-                    session.out.say(no_output(&request, &printer.nodes));
+                    session.out.say(names::shown(&no_output(&request, &printer.nodes)));
                 }
                 // A node without a task of the service hardly has lines, so a warning is enough.
                 let is_whole = printer.missing.is_subset(&idle_nodes) && !printer.has_gap;
@@ -411,7 +416,7 @@ fn request_text(request: &v1::VisitorRequest) -> String {
 /// The beginning of a printed line: the task and its node, like `web.3@n2`.
 fn prefix(line: &v1::LogLine, nodes: &[v1::Node]) -> String {
     let node = crate::terminal::text::plain(name_of(&line.node, nodes));
-    format!("{}@{node}", crate::terminal::text::plain(&line.task))
+    format!("{}@{node}", crate::terminal::text::plain(&names::shown(&line.task)))
 }
 
 /// Gives each task a colour of its own, as long as there are enough colours.

@@ -8,7 +8,9 @@ use crate::{
     commands::session::ClusterSession,
     render::{json, services as screen},
     terminal::{
+        compact,
         message::{Exit, Failure},
+        names,
         progress::Progress,
         prompt::ask,
     },
@@ -267,12 +269,20 @@ async fn known(
 /// There is no service with this name. The error suggests the most similar name.
 pub fn find<'a>(services: &'a [v1::Service], name: &str) -> Result<&'a v1::Service, Failure> {
     services.iter().find(|s| s.name == name).ok_or_else(|| {
+        let project = ProjectName::of(name);
+        let short = project.short_name(name);
         let failure = Failure::negative(format!(
             "there is no service `{}`",
-            crate::terminal::text::plain(name)
+            crate::terminal::text::plain(if compact::is_on() { &short } else { name })
         ))
         .not_found(Some(RefusalReason::NoService { service: name.into() }));
-        match nearest(name, services.iter().map(|s| s.name.clone())) {
+        let own = services.iter().filter(|service| project.owns(&service.name));
+        let near = if compact::is_on() {
+            names::likeliest(&short, own.map(|service| names::shown(&service.name)))
+        } else {
+            nearest(name, services.iter().map(|s| s.name.clone()))
+        };
+        match near {
             Some(near) => failure.hint(format!("did you mean `{near}`?")),
             None => failure.hint("`disco service ls` lists them"),
         }

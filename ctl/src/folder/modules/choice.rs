@@ -1,11 +1,14 @@
 //! Finds the services that a command names, and what they need.
 
 use super::Modules;
-use crate::{compose::full_name, terminal::message::Failure};
-use disco_model::{base::spelling::nearest, projects::project::ProjectName};
+use crate::{
+    compose::full_name,
+    terminal::{message::Failure, names::likeliest},
+};
+use disco_model::projects::project::ProjectName;
 use proto::v1;
 use serde_json::{Map, Value};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What a service of a Compose file needs, by the names in the project.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -88,10 +91,43 @@ impl Modules {
             .stack_services
             .iter()
             .map(|(name, stack)| name.get(stack.len() + 1..).unwrap_or(name).to_owned());
-        match nearest(name, short) {
+        match likeliest(name, short) {
             Some(near) => failure.hint(format!("did you mean `{near}`?")),
             None => failure.hint("`disco config --services` lists those of the Compose file"),
         }
+    }
+
+    /// For the full name of each service, and for that in the project: the shortest name that
+    /// commands take for it.
+    pub fn short_names(
+        &self,
+        project: &ProjectName,
+        running: &[v1::Service],
+    ) -> BTreeMap<String, String> {
+        let in_file = |name: &str, stack: &str| {
+            let short = name.get(stack.len() + 1..)?;
+            (full_name(stack, short) == name).then(|| short.to_owned())
+        };
+        let mut wanted = BTreeMap::new();
+        for service in running.iter().filter(|service| project.owns(&service.name)) {
+            let name = project.short_name(&service.name).into_owned();
+            let short = self.stack_services.values().find_map(|stack| in_file(&name, stack));
+            wanted.insert(name, if service.of_compose { short } else { None });
+        }
+        for (name, stack) in &self.stack_services {
+            wanted.insert(name.clone(), in_file(name, stack));
+        }
+        let is_unique = |short: &&String| {
+            !wanted.contains_key(*short)
+                && wanted.values().flatten().filter(|other| other == short).count() == 1
+        };
+        let mut names = BTreeMap::new();
+        for (name, short) in &wanted {
+            let short = short.as_ref().filter(is_unique).unwrap_or(name);
+            names.insert(project.full_name(name), short.clone());
+            names.insert(name.clone(), short.clone());
+        }
+        names
     }
 
     /// Whether a Compose file of the folder has the service, or has had it.
@@ -101,5 +137,30 @@ impl Modules {
             |stack: &String| name.strip_prefix(stack).is_some_and(|rest| rest.starts_with('-'));
         self.stack_services.contains_key(&*name)
             || service.of_compose && self.stack_services.values().any(has_prefix)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_short_name_never_stands_for_two_services() {
+        let mut modules = Modules::default();
+        for name in ["a-web", "b-web", "a-db", "a-job"] {
+            modules.stack_services.insert(name.into(), name[..1].into());
+        }
+        let running = [("p/job", false), ("p/a-orphan", true), ("p/a-own", false), ("q/db", false)]
+            .map(|(name, of_compose)| v1::Service {
+                name: name.into(),
+                of_compose,
+                ..Default::default()
+            });
+        let names = modules.short_names(&ProjectName::of("p/job"), &running);
+        let shown = ["p/a-web", "p/a-db", "a-db", "p/a-job", "p/a-orphan", "p/a-own"];
+        assert_eq!(
+            shown.map(|name| names[name].as_str()),
+            ["a-web", "db", "db", "a-job", "orphan", "a-own"]
+        );
     }
 }

@@ -211,7 +211,7 @@ async fn start_instance(project: &mut Project) -> Result<Value, Failure> {
         if let Err(failure) = connect(project, &first).await {
             return Err(existing_nodes::after_failed_login(project, &first, failure).await);
         }
-        project.progress.line(format!("logged in to host {}", first.address));
+        project.progress.step(format!("logged in to host {}", first.address));
     }
     Ok(
         json!({ "id": first.id(), "address": first.address, "private_address": first.address, "state": "running" }),
@@ -314,7 +314,7 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
     project.open_provider()?;
     project.forget_client();
     if project.status(TimeLimits::both(COME_BACK_MAX)).await?.is_some() {
-        project.progress.line("the cluster answers");
+        project.progress.step("the cluster answers");
         return Ok(());
     }
     let failure = Failure::negative("the cluster does not answer")

@@ -11,7 +11,7 @@ use crate::{
     provider,
     render::json,
     review::{Caller, Command},
-    terminal::{message::Failure, out::Out, progress::Progress},
+    terminal::{compact, message::Failure, names::shown, out::Out, progress::Progress},
 };
 use disco_model::{
     base::codec,
@@ -73,7 +73,10 @@ impl Sent {
                 .out
                 .document(&serde_json::json!({ "index": self.index, "changes": changes }));
         }
-        session.out.say(words);
+        // There, `up` ends with its services.
+        if !(compact::is_on() && matches!(intent.command, Command::Up | Command::FirstUp)) {
+            session.out.say(words);
+        }
         Ok(())
     }
 
@@ -101,7 +104,7 @@ impl Sent {
             .limit(rollout::until_loaded(&mut session.client, project, index))
             .await?;
         session.remember(&status).await;
-        progress.line(format!("loaded {loaded}"));
+        progress.step(format!("loaded {loaded}"));
         provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
         retry_ports(session, &self.planner, &status).await?;
         if !is_rollback && self.names_place() {
@@ -197,13 +200,13 @@ fn unfinished(project: &ProjectName, before: &v1::Status, follows_attempt: bool)
 fn warn_of_the_rest(out: Out, project: &ProjectName, status: &v1::Status) {
     crate::cluster::mirrors::warn_of_postponed(out, status, |name| project.owns(name));
     for problem in ports_in_use(project, status) {
-        out.say(format!("warning: {problem}"));
+        out.say(shown(&format!("warning: {problem}")));
     }
     let troubled =
         scope::declared(status, project).filter(|service| service.condition().trouble().is_some());
     let names: Vec<&str> = troubled.map(|service| service.name.as_str()).collect();
     if !names.is_empty() {
-        let names = names.join(", ");
+        let names = shown(&names.join(", "));
         out.say(format!(
             "warning: other services do not run as declared: {names}; see `disco status`"
         ));

@@ -6,6 +6,7 @@ use crate::{
     args::{GlobalFlags, table::Autostart},
     folder::{context::Context, files::replace_file},
     terminal::{
+        compact,
         message::{Exit, Failure},
         out::Out,
     },
@@ -49,10 +50,12 @@ pub async fn run(
 /// For services that expect to come back after a boot.
 pub fn suggest(context: &Context, out: Out) {
     if unit_of(context).is_some_and(|unit| !unit.exists()) {
-        out.say(
+        out.say(if compact::is_on() {
+            "to start the services with this machine, run `disco autostart`"
+        } else {
             "after a boot, the services wait for `disco up`; `disco autostart` starts them with \
-             the machine",
-        );
+             the machine"
+        });
     }
 }
 

@@ -7,6 +7,7 @@ use crate::{
     render::volumes,
     terminal::{
         message::{Exit, Failure},
+        names::shown,
         prompt::ask,
     },
 };
@@ -54,7 +55,7 @@ pub async fn run(
         .services
         .iter()
         .filter(|service| !declared.is_of_stack(&project, service))
-        .map(|service| &service.name);
+        .map(|service| shown(&service.name));
     let mut doubts: Vec<String> = others
         .map(|name| format!("{name} does not come from a Compose file of this folder"))
         .collect();
@@ -65,7 +66,7 @@ pub async fn run(
     {
         doubts.push(format!(
             "what {} has written to {} is LOST; `disco stop` keeps it",
-            service.name,
+            shown(&service.name),
             service.own_data.join(" and ")
         ));
     }
@@ -77,7 +78,7 @@ pub async fn run(
         )
     }));
     if must_ask && !names.is_empty() {
-        doubts.insert(0, format!("this stops and removes {}", names.join(", ")));
+        doubts.insert(0, format!("this stops and removes {}", shown(&names.join(", "))));
     }
     if !going.is_empty() {
         crate::commands::projects::from_docker::warn_of_older_data(&mut session).await;
@@ -105,7 +106,7 @@ pub async fn run(
     if !names.is_empty() {
         out.say(format!(
             "removed {}, with the files that they had outside of volumes",
-            names.join(", ")
+            shown(&names.join(", "))
         ));
     }
     for volume in going {
@@ -148,7 +149,7 @@ pub async fn remove_stopped(
     if names.is_empty() {
         return session.changed(&v1::WriteReply::default(), "no service is stopped");
     }
-    if !ask(session.out, yes, &format!("Remove {}?", names.join(", "))).await? {
+    if !ask(session.out, yes, &format!("Remove {}?", shown(&names.join(", ")))).await? {
         return Err(Failure::negative("nothing was removed").hint("`disco rm -f` does not ask"));
     }
     let names = Vec::from_iter(names.iter().map(|name| format!("/{name}")));

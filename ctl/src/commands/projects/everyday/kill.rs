@@ -5,7 +5,10 @@ use crate::commands::projects::selection;
 use crate::{
     cluster::rollout::scope,
     commands::session::ClusterSession,
-    terminal::message::{Exit, Failure},
+    terminal::{
+        message::{Exit, Failure},
+        names::shown,
+    },
 };
 use disco_model::services::service::is_detached;
 use proto::v1::{self, exec_input::Input, exec_output::Output, project_write::Change};
@@ -33,7 +36,7 @@ pub async fn run(
         status.services.iter().flat_map(|service| &service.tasks).filter(|task| task.pid != 0)
     {
         match send(&mut session, &task.id, signal).await {
-            Ok(()) => session.out.say(format!("sent the signal {signal} to {}", task.id)),
+            Ok(()) => session.out.say(format!("sent the signal {signal} to {}", shown(&task.id))),
             // It has ended at the stop, or will.
             Err(_) if signal == SIGKILL => {}
             Err(failure) => return Err(failure),

@@ -20,7 +20,7 @@ use crate::{
     project::{Project, admission, take_over::ConsentFlags},
     provider::{local, site_of},
     script::hooks::Script,
-    terminal::{message::Failure, out::Out, prompt::ask},
+    terminal::{compact, message::Failure, meter::ProgressBar, out::Out, prompt::ask},
 };
 use proto::Spawner;
 use std::{fs, io::IsTerminal as _, time::Duration};
@@ -33,6 +33,8 @@ pub async fn cluster(
     remembered: ComposeFiles,
     yes: bool,
 ) -> Result<bool, Failure> {
+    // Its drop erases the last step, before a builder or a task writes to the terminal.
+    let _meter = ProgressBar::default();
     let context = Context::new(global)?;
     if !context.is_for_machine() {
         write_script(global, &context, out, remembered, None)?;
@@ -113,11 +115,17 @@ pub async fn cluster(
     machine.claim(project.name(), &owner)?;
 
     if home.cluster()?.is_none() {
-        out.say(format!(
-            "a node starts in {}, for all your Compose folders; it ends with their last `disco \
+        if compact::is_on() {
+            out.say(
+                "one node starts for all your Compose folders; their last `disco destroy` ends it",
+            );
+        } else {
+            out.say(format!(
+                "a node starts in {}, for all your Compose folders; it ends with their last `disco \
              destroy`",
-            machine.folder.display()
-        ));
+                machine.folder.display()
+            ));
+        }
     }
     match is_new {
         Some(is_new) => Ok(is_new),

@@ -10,6 +10,7 @@ use crate::{
     review::Intent,
     terminal::{
         message::{Exit, Failure},
+        names::shown,
         progress::Progress,
     },
 };
@@ -85,6 +86,7 @@ pub async fn restart(
     wait: bool,
 ) -> Result<Exit, Failure> {
     for name in with_other_files(&mut session, typed).await.unwrap_or_default() {
+        let name = shown(&name);
         session.out.say(format!(
             "warning: the files that {name} mounts differ from those in this folder; `disco up` \
              sends them"

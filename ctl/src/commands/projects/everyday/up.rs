@@ -25,14 +25,16 @@ use crate::{
     },
     review::{Caller, Command, Intent},
     terminal::{
+        compact,
         message::{Exit, Failure},
+        names,
         out::Out,
         progress::Progress,
     },
 };
 use disco_model::{
     projects::project::ProjectName,
-    services::condition::{Cause, Reason},
+    services::condition::{Cause, Condition, Reason},
 };
 use futures_lite::FutureExt as _;
 use proto::{
@@ -89,7 +91,8 @@ pub async fn run(
         removes_orphans: args.removes_orphans,
         ..Intent::new(Command::Up, Caller::detect(args.yes))
     };
-    let draft = until_current(out, async || start(open()?, &args, intent, is_new).await).await?;
+    let (draft, has_news) =
+        until_current(out, async || start(open()?, &args, intent, is_new).await).await?;
 
     let shown: Vec<String> = draft.scope.only.iter().cloned().collect();
     let follow = async || {
@@ -112,10 +115,11 @@ pub async fn run(
         let code = until_one_ends(open()?, &project, &draft, named).or(follow_for_ever()).await?;
         return start_stop::stop(open()?, &shown, None, true).await.map(|_| code);
     }
-    if draft.modules.restarts {
+    let sums_up = has_news || !compact::is_on();
+    if sums_up && draft.modules.restarts {
         super::autostart::suggest(&session.context, out);
     }
-    if !out.json {
+    if sums_up && !out.json {
         ps::run(&mut session, &PsArgs::default()).await?;
     }
     if args.watches {
@@ -130,13 +134,14 @@ pub async fn run(
     Ok(Exit::Done)
 }
 
-/// Plans, applies and waits, once. `is_new`: this command has made the cluster.
+/// Plans, applies and waits, once. `is_new`: this command has made the cluster. Also returns
+/// whether there was anything to change or to wait for.
 async fn start(
     mut session: ClusterSession,
     args: &UpArgs,
     mut intent: Intent,
     is_new: bool,
-) -> Result<Draft, Failure> {
+) -> Result<(Draft, bool), Failure> {
     let project = session.project()?;
     let before = selection::status(&mut session, &[], false).await?;
     if is_new && before.projects.iter().all(|project| project.version == 0) {
@@ -153,7 +158,7 @@ async fn start(
     if args.no_recreate {
         return up_missing::run(session, draft.clone(), intent, wait, args, &before)
             .await
-            .map(|()| draft);
+            .map(|()| (draft, true));
     }
     wait.skips = args.exit_code_from.is_some() || args.aborts;
     // A test that has ended begins anew. As an update, its failure would be taken back, and its old
@@ -207,7 +212,12 @@ async fn start(
         let failed: Vec<String> = failed.map(|service| service.name.clone()).collect();
         rollout::retry(&mut session.client, &failed, |words| progress.line(words)).await?;
     }
-    Ok(sent.planner.draft)
+    let was_ready = |service: &v1::Service| {
+        !chosen.contains(&service.name) || matches!(service.condition(), Condition::Ready)
+    };
+    let is_unchanged =
+        sent.plan.lines.is_empty() && recreated.is_empty() && before.services.iter().all(was_ready);
+    Ok((sent.planner.draft, !is_unchanged))
 }
 
 /// The folder's modules, with the scope of this command. `before`: the project's services.
@@ -266,6 +276,7 @@ async fn draft(
     for orphan in
         draft.scope.stay.iter().filter(|name| !draft.modules.stack_services.contains_key(*name))
     {
+        let orphan = names::shown(orphan);
         session.out.say(format!(
             "warning: the Compose file has no service for {orphan}; `disco up --remove-orphans` \
              removes it"

@@ -15,7 +15,10 @@ use crate::{
         sources::{Patterns, Sources, walk},
     },
     review::{Caller, Command, Intent},
-    terminal::message::{Exit, Failure},
+    terminal::{
+        message::{Exit, Failure},
+        names,
+    },
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -201,7 +204,7 @@ impl Watched {
             let acted = if rule.rebuilds {
                 rebuild(open()?, draft, rule, caller).await
             } else {
-                out.say(format!("{}: {count} files have changed", rule.service));
+                out.say(format!("{}: {count} files have changed", names::shown(&rule.service)));
                 act(open, rule).await
             };
             if let Err(failure) = acted {

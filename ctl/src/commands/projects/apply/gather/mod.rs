@@ -49,6 +49,7 @@ impl Planner {
     ) -> Result<Planner, Failure> {
         let project = session.project()?;
         let before = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+        session.shorten_names(&before);
         if before.projects.is_empty() {
             session.client.must_know(&project).await.map_err(|e| e.failure(CANNOT))?;
         }

@@ -1,0 +1,220 @@
+//! `--help` for a terminal: wrapped to its width, with the flags in groups. A pipe gets the lines of
+//! `help.rs`, in which `grep` finds a flag with all of its text.
+
+use super::{
+    help::{self, EXIT, PURPOSE, explained, groups, sentence, spelled, with_operands},
+    spec::Flag,
+    table::{self, Spec},
+};
+use crate::terminal::{raw, text::Paint};
+use disco_model::base::duration::TIME_HELP;
+
+const COLUMNS_MIN: usize = 40;
+/// Longer lines are hard to read.
+const COLUMNS_MAX: usize = 120;
+/// A command with more flags shows them in groups.
+const UNGROUPED_MAX: usize = 8;
+
+/// The flags that none of these names come first.
+const FLAG_GROUPS: [(&str, &str); 8] = [
+    ("Files and variables", "file env-file profile share send-files send-var remove-var eject"),
+    ("Containers", "force-recreate no-recreate renew-anon-volumes scale"),
+    ("The container", "env workdir user volume entrypoint privileged service-ports publish"),
+    ("Images", "build no-build pull quiet-pull image oci volunteer arch"),
+    ("Waiting", "wait wait-timeout exit-code-from abort-on-container-exit"),
+    ("The server", "host public host-key provider"),
+    ("Moving from or to Docker", "from-docker to-docker docker-project keep-path accept node ssh"),
+    ("Output", "no-log-prefix times timestamps no-color"),
+];
+
+/// The first words that are no command by themselves.
+const FAMILIES: &[(&str, &str)] = &[
+    ("project", "list, fetch and remove the cluster's projects"),
+    ("hook", "list and run the hooks of cluster.js"),
+    ("service", "inspect, scale, update and remove single services"),
+    ("link", "show and change which services reach each other"),
+    ("image", "push, list and remove the cluster's own images"),
+    ("volume", "inspect, back up, restore and move volumes"),
+    ("secret", "set, list and remove secrets"),
+    ("kv", "read, write and watch the cluster's keys"),
+    ("node", "inspect, drain and remove nodes"),
+    ("instance", "start, stop and replace the provider's machines"),
+    ("token", "create and revoke the tokens with which nodes join"),
+    ("ca", "give people access, and take it back"),
+];
+
+/// Like [`help::text`], which it returns unless standard output is a terminal.
+pub fn text(words: &[String]) -> String {
+    match raw::window() {
+        None => help::text(words),
+        // Some terminals do not say how large they are.
+        Some((_, 0)) => wrapped(words, 80, Paint::stdout()),
+        Some((_, columns)) => wrapped(words, columns as usize, Paint::stdout()),
+    }
+}
+
+fn wrapped(words: &[String], columns: usize, paint: Paint) -> String {
+    let mut page =
+        Page { text: String::new(), columns: columns.clamp(COLUMNS_MIN, COLUMNS_MAX), paint };
+    let spec = table::find(words);
+    match (spec, words.first()) {
+        (Some(spec), _) => page.command(spec),
+        (None, Some(first)) => page.family(first),
+        (None, None) => page.overview(),
+    }
+    page.flags("Flags of every command", table::GLOBAL);
+    if words.is_empty() {
+        page.flags("Flags of Compose, before the command", table::COMPOSE);
+    }
+    if spec.is_none() {
+        page.paragraph(&format!("`disco COMMAND --help` explains a command.\n{EXIT}"));
+    }
+    page.text.trim_start().to_owned()
+}
+
+fn summary(first: &str) -> &'static str {
+    match table::find(&[first.to_owned()]) {
+        Some(spec) => spec.summary,
+        None => FAMILIES.iter().find(|family| family.0 == first).map_or("", |family| family.1),
+    }
+}
+
+struct Page {
+    text: String,
+    columns: usize,
+    paint: Paint,
+}
+
+impl Page {
+    fn overview(&mut self) {
+        self.paragraph(&format!("disco {PURPOSE}."));
+        self.paragraph("usage: disco COMMAND");
+        self.paragraph(
+            "In a folder with a Compose file, `disco up` runs it on this machine.\n\
+             To run it on a server, with HTTPS (docs/start/server.md):\n  \
+             disco init --host admin@203.0.113.10 --public shop.example.org\n  \
+             disco up",
+        );
+        for (title, mut specs) in groups() {
+            specs.dedup_by_key(|spec| spec.words[0]);
+            let firsts = specs.iter().map(|spec| spec.words[0]);
+            self.list(title, firsts.map(|first| (format!("{first:11}"), summary(first).into())));
+        }
+    }
+
+    fn family(&mut self, first: &str) {
+        self.paragraph(&sentence(summary(first)));
+        self.paragraph(&format!("usage: disco {first} COMMAND"));
+        let specs = table::commands().filter(|spec| spec.words[0] == first);
+        self.list("Commands", specs.map(|spec| (with_operands(spec), spec.summary.into())));
+    }
+
+    fn command(&mut self, spec: &Spec) {
+        let mut usage = with_operands(spec);
+        for flag in spec.flags.iter().filter(|flag| flag.required) {
+            usage += &format!(" {}", spelled(flag));
+        }
+        // Before the operands, because those of `exec` and `run` take all that follows.
+        usage.insert_str(spec.words.join(" ").len(), " [FLAGS]");
+        self.paragraph(&sentence(spec.summary));
+        self.paragraph(&format!("usage: disco {usage}"));
+        self.paragraph(spec.about);
+
+        let mut rest = Vec::from_iter(spec.flags);
+        let mut groups = Vec::new();
+        for (title, names) in FLAG_GROUPS {
+            let (named, others): (Vec<&Flag>, Vec<&Flag>) = rest
+                .iter()
+                .copied()
+                .partition(|flag| names.split(' ').any(|name| name == flag.long));
+            // A single one may mean something else here, like `--build` of `logs`.
+            if spec.flags.len() > UNGROUPED_MAX && named.len() > 1 {
+                groups.push((title, named));
+                rest = others;
+            }
+        }
+        self.flags("Flags", rest);
+        for (title, flags) in groups {
+            self.flags(title, flags);
+        }
+        if spec.flags.iter().any(|flag| flag.value == Some("TIME")) {
+            self.paragraph(TIME_HELP);
+        }
+    }
+
+    fn flags<'a>(&mut self, title: &str, flags: impl IntoIterator<Item = &'a Flag>) {
+        self.list(title, flags.into_iter().map(|flag| (spelled(flag), explained(flag))));
+    }
+
+    fn list(&mut self, title: &str, rows: impl Iterator<Item = (String, String)>) {
+        let rows = Vec::from_iter(rows);
+        let Some(widest) = rows.iter().map(|(name, _)| width(name)).max() else { return };
+        let room = widest.min(self.columns / 3);
+        self.text += &format!("\n{}\n", self.paint.bold(&format!("{title}:")));
+        for (mut name, words) in rows {
+            if width(&name) > room {
+                self.wrap("  ", &name);
+                name.clear();
+            }
+            self.wrap(&format!("  {name:room$}  "), &words);
+        }
+    }
+
+    /// Joins the lines of a sentence. An indented line is an example, or a row of two columns.
+    fn paragraph(&mut self, text: &str) {
+        let lines = Vec::from_iter(text.lines());
+        if !lines.is_empty() {
+            self.text.push('\n');
+        }
+        let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
+        for part in lines.chunk_by(|a, b| is_prose(a) && is_prose(b) && !a.ends_with(['.', ':'])) {
+            let line = part.join(" ");
+            let gaps =
+                line.char_indices().map(|(at, _)| at).filter(|at| line[..*at].ends_with("  "));
+            let column = gaps.filter(|at| *at <= self.columns / 3).max().unwrap_or(0);
+            self.wrap(&line[..column], &line[column..]);
+        }
+    }
+
+    /// Further lines are indented by the width of `start`. No word is broken.
+    fn wrap(&mut self, start: &str, words: &str) {
+        let mut line = start.to_owned();
+        for word in words.split_whitespace() {
+            if width(&line) > width(start) && width(&line) + width(word) > self.columns {
+                self.text += &format!("{}\n", line.trim_end());
+                line = " ".repeat(width(start));
+            }
+            line += &format!("{word} ");
+        }
+        self.text += &format!("{}\n", line.trim_end());
+    }
+}
+
+fn width(text: &str) -> usize {
+    text.chars().count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_page_fits_the_terminal_and_loses_no_word() {
+        let joined = |text: &str| Vec::from_iter(text.split_whitespace()).join(" ");
+        for spec in table::commands() {
+            let words = Vec::from_iter(spec.words.iter().map(|word| (*word).to_owned()));
+            assert!(!summary(&words[0]).is_empty(), "FAMILIES lacks {}", words[0]);
+            for columns in [60, 80] {
+                let [all, family, own] =
+                    [0, 1, words.len()].map(|end| wrapped(&words[..end], columns, Paint::off()));
+                for line in [&all, &family, &own].into_iter().flat_map(|page| page.lines()) {
+                    assert!(width(line) <= columns || !line.trim().contains(' '), "{line}");
+                }
+                let own = joined(&own);
+                for text in spec.flags.iter().map(|flag| flag.help).chain([spec.about]) {
+                    assert!(own.contains(&joined(text)), "{own} lacks {text}");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! The compact screen of the everyday commands: steps pass by in the last line, and only results,
+//! questions and warnings stay. Pipes, `--json` and `--verbose` get every line.
+
+use super::meter;
+use std::{
+    io::{IsTerminal as _, stdout},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+static IS_ON: AtomicBool = AtomicBool::new(false);
+
+/// Has no effect unless all output goes to a terminal that can redraw a line.
+pub fn turn_on() {
+    IS_ON.store(stdout().is_terminal() && meter::can_draw(), Relaxed);
+}
+
+pub fn is_on() -> bool {
+    IS_ON.load(Relaxed)
+}
+
+/// Shows a step until the next output. On any other screen, `tell` prints it.
+pub fn step(words: &str, tell: impl FnOnce(&str)) {
+    if is_on() { meter::show_line(words) } else { tell(words) }
+}
