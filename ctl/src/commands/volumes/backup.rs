@@ -4,7 +4,7 @@
 //! the result.
 
 use crate::{
-    cluster::status_watch::StatusWatch,
+    cluster::{status_watch::StatusWatch, taken_over},
     commands::{cluster::backup_file, session::ClusterSession},
     compose::plain_path,
     render::volumes::{self, ListedBackup, keeper_of},
@@ -48,6 +48,13 @@ pub async fn run(
 /// Replaces a path like `./data` with the name of its bind mount or volume.
 pub async fn resolve_path(session: &mut ClusterSession, name: &mut String) -> Result<(), Failure> {
     if name.starts_with("./") {
+        let project = session.project()?;
+        let records = taken_over::read_all(&mut session.client, &project).await;
+        let records = records.map_err(|e| e.failure("cannot look at the project"))?;
+        if let Some(there) = records.iter().find_map(|record| record.folder_for(name)) {
+            *name = there.display().to_string();
+            return Ok(());
+        }
         let status = session
             .client
             .status(false)
@@ -58,7 +65,7 @@ pub async fn resolve_path(session: &mut ClusterSession, name: &mut String) -> Re
         let exists = |full: &str| {
             status.volumes.iter().chain(&status.left_copies).any(|volume| volume.name == full)
         };
-        let is_uploaded = !exists(&live) && exists(&session.project()?.full_name(&uploaded));
+        let is_uploaded = !exists(&live) && exists(&project.full_name(&uploaded));
         *name = if is_uploaded { uploaded } else { live };
     }
     Ok(())
