@@ -17,7 +17,10 @@ const NEXT_AFTER: Duration = Duration::from_millis(250);
 
 /// Tries each address of the host. The error says why the last attempt failed. This function has no
 /// timeout, so the caller must apply one.
-pub(crate) async fn dial(address: &str) -> Result<Async<TcpStream>, ConnectionFailure> {
+///
+/// # Errors
+/// No address accepts the connection.
+pub async fn dial(address: &str) -> Result<Async<TcpStream>, ConnectionFailure> {
     let attempt = |(place, address): (u32, SocketAddr)| {
         Box::pin(async move {
             if place > 0 {

@@ -36,6 +36,7 @@ pub mod wire;
 pub use admission::CallerStatusHandle;
 pub use callback::{CallbackId, Callbacks};
 pub use channel::{Channel, ChannelLimits};
+pub use dial::dial;
 pub use explain::{ConnectionFailure, RejectedSide, TransportError};
 pub use handshake::{LINK_GREETING, MIRROR_GREETING};
 pub use io::{HyperIo, SmolTimer, Spawner, poll_read_scratch, with_timeout};

@@ -219,6 +219,11 @@ pub enum Input {
         address: String,
         obstacle: Option<UnreachableCause>,
     },
+    /// Answer to `Effect::Probe`.
+    Probed {
+        node: NodeId,
+        is_open: bool,
+    },
     /// Answer to `Effect::Measure`, without the nodes that have not answered.
     Measured {
         id: u64,
@@ -392,6 +397,11 @@ pub enum Effect {
     },
     /// Connect to a node, to find out whether it is reachable; answered by `Tested`.
     Test {
+        node: NodeId,
+        address: String,
+    },
+    /// Open a TCP connection to a node, and close it; answered by `Probed` within 3 s.
+    Probe {
         node: NodeId,
         address: String,
     },

@@ -22,6 +22,7 @@ coded! {
         NodeAddressWrong = "node_address_wrong" { node: String, leader: String, address: String },
         NodeLosesLargePackets = "node_loses_large_packets" { node: String, leader: String, address: String },
         LeaderUnreachable = "leader_unreachable" { node: String, leader: String, address: String },
+        NodeCutOff = "node_cut_off" { node: String, address: String, peers: Vec<String> },
         NodeOutdated = "node_outdated" { node: String },
         NodeRunsTwice = "node_runs_twice" { node: String, addresses: Vec<String> },
         NodeHasOldData = "node_has_old_data" { node: String },
@@ -188,6 +189,7 @@ impl Problem {
             | LeaderUnreachable { node, .. } => {
                 format!("node {node} unreachable")
             }
+            NodeCutOff { node, .. } => format!("node {node} cut off"),
             NodeOutdated { node } => format!("program of {node}"),
             NodeRunsTwice { node, .. } => format!("node {node} twice"),
             NodeHasOldData { node } => format!("old data of {node}"),
@@ -349,6 +351,12 @@ impl fmt::Display for Problem {
                     Ok(())
                 }
             }
+            NodeCutOff { node, address, peers } => write!(
+                f,
+                "{} cannot reach {node} at {address}, although the leader can: open that TCP port \
+                 for all nodes, in the firewalls of the servers and of their provider",
+                peers.join(", ")
+            ),
             NodeAddressWrong { node, leader, address } => {
                 write!(
                     f,

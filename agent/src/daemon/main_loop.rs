@@ -176,6 +176,7 @@ impl MainLoop {
                 self.peers.remove_member(node, &address, member)
             }
             Effect::Invite { node, address, to } => self.peers.invite(node, &address, to),
+            Effect::Probe { node, address } => self.peers.probe(node, address),
             Effect::Test { node, address } => self.peers.test(node, address),
             Effect::Measure { id, nodes } => load::measure(&self.api, id, nodes),
             Effect::DeleteVolume { node, address, name, number, folder } => {

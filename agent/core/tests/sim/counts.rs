@@ -87,6 +87,7 @@ counts! {
     MachinesMoved "changed addresses",
     AllMoved "address changes of all machines at once",
     Hidden "histories that ended with a machine that cannot be called",
+    PairsCut "histories that ended with two nodes that cannot reach each other",
     SnapshotsSent "snapshots",
     SnapshotsFailed "snapshots failed",
     CallsLost "calls lost",

@@ -8,7 +8,7 @@
 //! reached the desired state and nothing changes any more.
 
 use crate::{
-    cluster::{promotion, quorum_loss, reach, stale_data},
+    cluster::{cut_pairs, promotion, quorum_loss, reach, stale_data},
     counts::Count,
     history::{LOOK_EVERY_MS, settle},
     services::{changes::Placement, schedules},
@@ -42,6 +42,7 @@ enum Ending {
     MajorityLost,
     Scheduled,
     Hidden,
+    PairCut,
     VolumeLost,
     DiskFollows,
     OldDisks,
@@ -92,6 +93,7 @@ impl Ending {
             4 if !world.options.services => Ending::Promotion,
             5 => Ending::MajorityLost,
             6 if calm => Ending::NodeBreaks,
+            7 if !world.options.ebs => Ending::PairCut,
             _ => Ending::Nothing,
         }
     }
@@ -107,6 +109,7 @@ pub fn play_in(world: &mut World) {
         Ending::MajorityLost => quorum_loss::play_in(world),
         Ending::Scheduled => schedules::play_in(world),
         Ending::Hidden => reach::play_in(world),
+        Ending::PairCut => cut_pairs::play_in(world).unwrap_or_default(),
         Ending::VolumeLost => leases::play_in(world),
         Ending::DiskFollows => crate::volumes::ebs_ending::play_in(world),
         Ending::OldDisks => stale_data::disks_go_back(world),

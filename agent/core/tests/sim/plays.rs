@@ -66,6 +66,10 @@ pub const PLAYS: &[(&str, &str)] = &[
         "a_worker_inherits_from_all_managers",
         include_str!("../raft_scripts/a_worker_inherits_from_all_managers.txt"),
     ),
+    (
+        "nodes_that_need_each_other_are_cut_apart",
+        include_str!("../raft_scripts/nodes_that_need_each_other_are_cut_apart.txt"),
+    ),
     ("one_seven_one", include_str!("../raft_scripts/one_seven_one.txt")),
     (
         "tasks_and_nodes_follow_the_load",
@@ -251,6 +255,8 @@ impl Stage {
                 crate::services::memory::play_in(&mut self.world);
                 Ok(())
             }
+            ["cut", "a", "pair"] => crate::cluster::cut_pairs::play_in(&mut self.world)
+                .ok_or("no two nodes need each other".into()),
             ["heal"] => {
                 self.world.network.heal();
                 Ok(())

@@ -15,6 +15,10 @@ pub const SELF_TEST_EVERY_MS: u64 = 10_000;
 pub const WATCHDOG_MS: u64 = 20_000;
 /// A node reports at most this many results of its test.
 pub const CONDITIONS_MAX: usize = 32;
+/// How often a node probes the port of one of the nodes that it needs.
+pub const PEER_PROBE_EVERY_MS: u64 = 10_000;
+/// A node reports at most this many nodes that it cannot reach.
+pub const UNREACHED_PEERS_MAX: usize = 8;
 /// A node counts as lost once it has been silent for this long, or sooner if its provider reports
 /// it as stopped.
 pub const LOST_AFTER_MS: u64 = 5_000;

@@ -1,7 +1,7 @@
 //! What a node finds when it tests itself. The leader keeps these in memory only, because a node
 //! with a full disk must be able to say so.
 
-use crate::{problem::Problem, services::runner::ResidentProcess};
+use crate::{base::ids::NodeId, problem::Problem, services::runner::ResidentProcess};
 use alloc::{string::String, vec};
 use minicbor::{Decode, Encode};
 
@@ -62,6 +62,9 @@ pub enum NodeCondition {
     /// See `MovedStack` (kind 11).
     #[n(21)]
     DockerRunsStack(#[n(0)] String),
+    /// The node needs this other node, and cannot connect to it.
+    #[n(30)]
+    CannotReach(#[n(0)] NodeId),
 }
 
 /// A file system that the node or its tasks write to.
@@ -137,7 +140,9 @@ impl NodeCondition {
             | NodeCondition::NetworkBlocked(why) => vec![why],
             NodeCondition::DockerRunsStack(stack) => vec![stack],
             NodeCondition::SecondWriter { service, path, other } => vec![service, path, other],
-            NodeCondition::RoomWanted(_) | NodeCondition::RoomFreed(_) => vec![],
+            NodeCondition::RoomWanted(_)
+            | NodeCondition::RoomFreed(_)
+            | NodeCondition::CannotReach(_) => vec![],
         };
         texts.into_iter()
     }
@@ -164,6 +169,8 @@ impl NodeCondition {
             }
             NodeCondition::DockerRunsStack(stack) => Problem::DockerRunsStack { node, stack },
             NodeCondition::RoomWanted(_) | NodeCondition::RoomFreed(_) => return None,
+            // Only the leader knows whether the other node should answer.
+            NodeCondition::CannotReach(_) => return None,
         })
     }
 }

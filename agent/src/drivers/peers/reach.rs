@@ -17,8 +17,19 @@ use tonic::{Code, Status};
 /// Large enough to fill several packets, even in a network with jumbo frames of 9000 bytes.
 const LARGE_BYTES: usize = 32 * 1024;
 const WITHIN: Duration = Duration::from_secs(4);
+const PROBED_WITHIN: Duration = Duration::from_secs(3);
 
 impl Peers {
+    /// Reports the result as `Probed`. All nodes do this at rest, so it sends nothing: a TLS
+    /// handshake would keep its code and its buffers in the memory of both.
+    pub(crate) fn probe(&self, node: NodeId, address: String) {
+        let replica = self.0.replica.clone();
+        self.spawn(async move {
+            let dialed = proto::with_timeout(PROBED_WITHIN, proto::dial(&address)).await;
+            replica.report(Input::Probed { node, is_open: matches!(dialed, Some(Ok(_))) });
+        });
+    }
+
     /// Reports the result as `Tested`.
     pub fn test(&self, node: NodeId, address: String) {
         let channel = self.channel(&address, ExpectedServer::Node(node));

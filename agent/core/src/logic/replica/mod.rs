@@ -294,6 +294,7 @@ impl Replica {
             Input::Tested { node, address, obstacle } => {
                 self.handle_tested(node, address, obstacle)
             }
+            Input::Probed { node, is_open } => self.contact.probes.handle_probed(node, is_open),
             Input::VolumeDeleted { number, ok } => {
                 self.handle_node_answer(CallKey::DeleteVolume(number), ok)
             }
@@ -451,6 +452,7 @@ impl Replica {
             }
         }
         self.expire();
+        self.probe_peers_if_due();
         self.send_report_if_due();
         self.notify_outage();
         self.promote_next_keys();

@@ -112,11 +112,11 @@ impl World {
         }
     }
 
-    /// Carries out `Effect::Test`.
-    pub fn test_reach(&mut self, host: usize, node: NodeId, address: String) {
+    /// The machine that accepts a connection from `host` at this address.
+    fn connect_to(&self, host: usize, address: &str) -> Option<usize> {
         let from = Endpoint::Host(host);
         let there = self
-            .host_at(&address)
+            .host_at(address)
             .filter(|there| self.is_up(*there) && !self.refuses_calls(from, *there));
         let is_open = |there: &usize| {
             let to = Endpoint::Host(*there);
@@ -124,7 +124,20 @@ impl World {
                 && !self.network.is_cut(to, from)
                 && self.machines[*there].paused_until <= self.now
         };
-        let obstacle = match there.filter(is_open) {
+        there.filter(is_open)
+    }
+
+    /// Carries out `Effect::Probe`.
+    pub fn probe(&mut self, host: usize, node: NodeId, address: &str) {
+        let is_open = self.connect_to(host, address).is_some();
+        let life = Some(self.machines[host].life);
+        let ends = self.now + if is_open { 10 } else { 3_000 };
+        self.at(ends, Event::Tell { host, life, input: Input::Probed { node, is_open } });
+    }
+
+    /// Carries out `Effect::Test`.
+    pub fn test_reach(&mut self, host: usize, node: NodeId, address: String) {
+        let obstacle = match self.connect_to(host, &address) {
             Some(there) if self.machines[there].identity.node == node => None,
             Some(_) => Some(UnreachableCause::OtherNode),
             None => Some(UnreachableCause::NoConnection),

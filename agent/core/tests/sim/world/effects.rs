@@ -160,6 +160,7 @@ impl World {
                 );
             }
             Effect::Invite { node, address, to } => self.invite_lost_node(host, node, &address, to),
+            Effect::Probe { node, address } => self.probe(host, node, &address),
             Effect::Test { node, address } => self.test_reach(host, node, address),
             Effect::DeleteVolume { node, address, number, .. } => {
                 let to =

@@ -1,4 +1,4 @@
-//! Finds the nodes that the leader cannot call.
+//! Finds the nodes that the leader cannot call, and those that their peers cannot.
 //!
 //! A node behind a NAT or a firewall can send its reports and run its tasks, so it is alive. But it
 //! gets no Raft messages, so it must not be a manager. The leader can detect such a node only by
@@ -14,7 +14,10 @@ use super::{reachability::ALIVE_WITHIN_MS, voters};
 use crate::logic::plan::{CallKey, Decision, PlanInput, PlannedCall};
 use disco_model::{
     base::{address_range::is_private_caller, ids::NodeId},
-    cluster::node::{NodeRecord, Role},
+    cluster::{
+        condition::NodeCondition,
+        node::{NodeRecord, Role},
+    },
     io::UnreachableCause,
     problem::Problem,
 };
@@ -45,6 +48,37 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
         input.why_unreachable(node).filter(|problem| !is_harmless(node, problem))
     }));
     problems.extend(alive().filter_map(|node| input.why_no_way_back(node)));
+    problems.extend(cut_off_nodes(input));
+}
+
+/// What the other nodes have found (`replica/network/peer_probes.rs`). A node that the leader
+/// cannot call either is left out: it opens the connections to its peers itself.
+fn cut_off_nodes(input: &PlanInput) -> Vec<Problem> {
+    let is_there = |node: &NodeRecord| {
+        input.is_alive(node) && input.observed.heard_at(node.id) + ALIVE_WITHIN_MS >= input.now.mono
+    };
+    let mut peers_of: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
+    for peer in input.state.nodes.values().filter(|peer| is_there(peer)) {
+        for condition in input.observed.conditions.of(peer.id) {
+            if let NodeCondition::CannotReach(node) = condition {
+                peers_of.entry(*node).or_default().push(peer.name.clone());
+            }
+        }
+    }
+    let mut problems = Vec::new();
+    for (id, peers) in peers_of {
+        if let Some(node) = input.state.nodes.get(&id)
+            && is_there(node)
+            && input.observed.reach().is_reached(id)
+        {
+            problems.push(Problem::NodeCutOff {
+                node: node.name.clone(),
+                address: node.address.clone(),
+                peers,
+            });
+        }
+    }
+    problems
 }
 
 /// A machine behind a router does all that a worker does.

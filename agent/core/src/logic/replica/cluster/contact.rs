@@ -12,7 +12,7 @@ use super::{
 };
 use crate::logic::{
     raft::Membership,
-    replica::{Config, Replica, reported_list::ReportedList},
+    replica::{Config, Replica, network::peer_probes::PeerProbes, reported_list::ReportedList},
     state::State,
 };
 use disco_model::{
@@ -78,6 +78,8 @@ pub(in crate::logic::replica) struct LeaderContact {
     round_trip_ms: Option<u32>,
     /// The last leader that answered a report from this process.
     answered_by: Option<NodeId>,
+    answered_at: u64,
+    pub(in crate::logic::replica) probes: PeerProbes,
     pub(in crate::logic::replica) old_processes: ReportedList<OldProcess>,
     pub(in crate::logic::replica) network_limits: ReportedList<NetworkLimit>,
     pub(in crate::logic::replica) conditions: ReportedList<NodeCondition>,
@@ -334,10 +336,12 @@ impl Replica {
                 self.contact.old_processes.handle_answer();
                 self.contact.network_limits.handle_answer();
                 self.contact.conditions.handle_answer();
+                self.contact.probes.unreached.handle_answer();
                 self.contact.memory.handle_answer();
                 if let Some(needs) = orders.memory_needs.take() {
                     self.contact.memory_needs = needs;
                 }
+                self.contact.answered_at = self.now.mono;
                 self.contact.answered_by = self.contact.leader.as_ref().map(|(node, _)| *node);
                 if let Some((leader, address)) = self.contact.leader() {
                     self.monitors.moved.hear_leaders_address(
@@ -362,6 +366,14 @@ impl Replica {
         self.seat.consensus().is_some_and(|consensus| {
             consensus.leader().is_some() && consensus.leader_silent_ms() <= LEADER_SILENT_MS
         })
+    }
+
+    /// The other node that leads, if this node has just heard from it.
+    pub(in crate::logic::replica) fn followed_leader(&self) -> Option<NodeId> {
+        let (leader, _) = self.leader_address()?;
+        let is_heard =
+            self.hears_leader() || self.now.mono <= self.contact.answered_at + LEADER_SILENT_MS;
+        (is_heard && leader != self.config.node).then_some(leader)
     }
 
     fn wants_to_report(&self) -> bool {
@@ -410,6 +422,7 @@ impl Replica {
                     || self.contact.old_processes.is_news(consensus.term())
                     || self.contact.network_limits.is_news(consensus.term())
                     || self.contact.conditions.is_news(consensus.term())
+                    || self.contact.probes.unreached.is_news(consensus.term())
                     || self.contact.memory.is_news(consensus.term())
                     || self
                         .state
@@ -442,6 +455,8 @@ impl Replica {
         }
         self.contact.begin_report(self.leading.is_some(), self.now);
         let term = self.seat.consensus().map_or(0, |consensus| consensus.term());
+        let mut conditions = self.contact.conditions.send(term);
+        conditions.extend(self.contact.probes.unreached.send(term));
         let report = NodeReport {
             node: self.config.node,
             boot: self.config.boot,
@@ -469,7 +484,7 @@ impl Replica {
             doubled: false,
             state: self.state_facts().map(Box::new),
             network_limits: self.contact.network_limits.send(term),
-            conditions: self.contact.conditions.send(term),
+            conditions,
             memory_use: self.contact.memory.send(term).pop().map(Box::new),
             docker: self.contact.docker.clone(),
             old_processes: self.contact.old_processes.send(term),

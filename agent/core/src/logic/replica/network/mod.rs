@@ -4,3 +4,4 @@ pub(super) mod certificates;
 pub(super) mod dns;
 pub(super) mod hidden_nodes;
 pub(super) mod limits;
+pub(super) mod peer_probes;

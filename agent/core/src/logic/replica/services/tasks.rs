@@ -177,6 +177,10 @@ impl NodeTasks {
         Some(self.answered.as_ref()?.tables?.edition)
     }
 
+    pub(in crate::logic::replica) fn links(&self) -> Option<&LinkTable> {
+        self.links.as_ref()
+    }
+
     pub(in crate::logic::replica) fn changes(&self) -> u64 {
         self.changes
     }

@@ -1,0 +1,139 @@
+//! Finds the nodes that this node needs and cannot connect to.
+//!
+//! The leader tests only its own connections. But two other managers need each other when it
+//! fails, and a node needs those to which it passes connections. Each round probes one more of
+//! these peers, so a node's work does not grow with the cluster. The result only becomes a problem
+//! in the status: no node is lost because of it, and no task moves.
+
+use crate::logic::replica::{Replica, reported_list::ReportedList};
+use disco_model::{
+    base::{
+        ids::NodeId,
+        limits::{PEER_PROBE_EVERY_MS, UNREACHED_PEERS_MAX},
+    },
+    cluster::{condition::NodeCondition, node::NodeState},
+    io::Effect,
+};
+use std::collections::BTreeMap;
+
+/// The time between rounds while a peer fails. Each probe has ended by then.
+const RETRY_MS: u64 = 4_000;
+/// A peer that has stopped is lost before it has failed this often, and then no longer needed.
+const FAILURES_MIN: u32 = 4;
+
+#[derive(Default)]
+pub(in crate::logic::replica) struct PeerProbes {
+    round_at: u64,
+    /// The peer whose turn it was in that round.
+    turn: Option<NodeId>,
+    /// The peers whose last probes have failed, and how many. The oldest failure comes first.
+    failing: Vec<(NodeId, u32)>,
+    pub(in crate::logic::replica) unreached: ReportedList<NodeCondition>,
+}
+
+impl PeerProbes {
+    fn is_due(&self, now: u64) -> bool {
+        now >= self.round_at + if self.failing.is_empty() { PEER_PROBE_EVERY_MS } else { RETRY_MS }
+    }
+
+    /// Probes the peers that fail, and the next of the others.
+    fn begin_round(&mut self, mut peers: BTreeMap<NodeId, String>, now: u64) -> Vec<Effect> {
+        self.round_at = now;
+        self.failing.retain(|(node, _)| peers.contains_key(node));
+        self.update_report();
+        let mut chosen: Vec<_> =
+            self.failing.iter().filter_map(|(node, _)| peers.remove_entry(node)).collect();
+        let next = peers.keys().find(|node| Some(**node) > self.turn);
+        self.turn = next.or(peers.keys().next()).copied();
+        chosen.extend(self.turn.and_then(|node| peers.remove_entry(&node)));
+        chosen.into_iter().map(|(node, address)| Effect::Probe { node, address }).collect()
+    }
+
+    pub(in crate::logic::replica) fn handle_probed(&mut self, node: NodeId, is_open: bool) {
+        if is_open {
+            self.failing.retain(|(other, _)| *other != node);
+        } else if let Some((_, count)) = self.failing.iter_mut().find(|(other, _)| *other == node) {
+            *count = count.saturating_add(1);
+        } else {
+            // Nodes behind routers always fail, and must not keep all places.
+            if self.failing.len() == UNREACHED_PEERS_MAX {
+                self.failing.remove(0);
+            }
+            self.failing.push((node, 1));
+        }
+        self.update_report();
+    }
+
+    fn update_report(&mut self) {
+        let certain = self.failing.iter().filter(|(_, count)| *count >= FAILURES_MIN);
+        let list: Vec<_> = certain.map(|(node, _)| NodeCondition::CannotReach(*node)).collect();
+        if list != self.unreached.list() {
+            self.unreached.set(list);
+        }
+    }
+}
+
+impl Replica {
+    /// This needs no deadline, because Raft's ticks or the reports wake a node often enough.
+    pub(in crate::logic::replica) fn probe_peers_if_due(&mut self) {
+        if self.contact.probes.is_due(self.now.mono) && !self.outbox.has_stopped() {
+            let peers = self.needed_peers();
+            for probe in self.contact.probes.begin_round(peers, self.now.mono) {
+                self.outbox.push(probe);
+            }
+        }
+    }
+
+    /// With their addresses. Empty without a leader, who alone says which peers are lost.
+    fn needed_peers(&self) -> BTreeMap<NodeId, String> {
+        let mut peers = BTreeMap::new();
+        let Some(leader) = self.followed_leader() else { return peers };
+        if self.seat.is_member() {
+            for node in self.state.nodes.values() {
+                if node.member.is_some() && node.state != NodeState::Lost {
+                    peers.insert(node.id, node.address.clone());
+                }
+            }
+        }
+        if let Some(links) = self.tasks.links() {
+            for task in links.targets.values().flat_map(|target| &target.endpoints) {
+                peers.entry(task.node).or_insert_with(|| task.address.clone());
+            }
+            peers.extend(links.calls.clone());
+        }
+        peers.remove(&leader);
+        peers.remove(&self.config.node);
+        peers
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the probed ones of 100 peers.
+    fn round(probes: &mut PeerProbes, are_open: bool) -> Vec<NodeId> {
+        let peers = (1..=100).map(|id| (NodeId(id), String::new())).collect();
+        let mut probed = Vec::new();
+        for effect in probes.begin_round(peers, 0) {
+            let Effect::Probe { node, .. } = effect else { panic!("a round only probes") };
+            probes.handle_probed(node, are_open);
+            probed.push(node);
+        }
+        probed
+    }
+
+    #[test]
+    fn each_peer_gets_its_turn_and_the_work_of_a_round_is_bounded() {
+        let mut probes = PeerProbes::default();
+        for id in (1..=100).chain([1]) {
+            assert_eq!(round(&mut probes, true), [NodeId(id)]);
+        }
+        for rounds in 1..200 {
+            assert!(round(&mut probes, false).len() <= UNREACHED_PEERS_MAX + 1);
+            assert_eq!(probes.unreached.list().is_empty(), rounds < FAILURES_MIN);
+        }
+        round(&mut probes, true);
+        assert!(probes.unreached.list().is_empty());
+    }
+}
