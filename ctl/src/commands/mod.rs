@@ -71,7 +71,9 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Init { compose: Some(files), provider, eject, .. } => {
             projects::add::init(&global, out, &provider, &files, eject)
         }
-        Command::Init { provider, .. } => projects::add::init_plain(&global, out, &provider),
+        Command::Init { provider, .. } => {
+            projects::init_host::without_file(&global, out, provider).await
+        }
         Command::Add { docker_run, .. } if !docker_run.is_empty() => {
             projects::add::docker_run::run(&global, out, &docker_run)
         }

@@ -4,11 +4,11 @@
 //! while the machine is in this file.
 
 use crate::{
+    cluster::client::listed_hosts,
     folder::context::Context,
     install::{ssh_config::HostConfig, target::SshTarget},
     terminal::message::Failure,
 };
-use disco_model::cluster::node::PORT;
 use disco_provider::{Host, unit};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -167,8 +167,7 @@ impl Entry {
 
     /// The `host:port` of this machine's node.
     pub fn node_address(&self) -> String {
-        let host = self.host_name.as_ref().unwrap_or(&self.address);
-        if host.contains(':') { format!("[{host}]:{PORT}") } else { format!("{host}:{PORT}") }
+        listed_hosts::node_address(self.host_name.as_ref().unwrap_or(&self.address))
     }
 }
 

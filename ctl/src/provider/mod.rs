@@ -1,6 +1,7 @@
 //! The providers as `disco` uses them: one `ProviderBackend` for each.
 
 pub mod aws;
+pub mod host_changes;
 mod hosts;
 pub mod inventory;
 pub mod local;

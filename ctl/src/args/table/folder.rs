@@ -18,10 +18,12 @@ pub struct NodeImage {
     pub names_provider: bool,
 }
 
-/// The flags of `disco init --host`, as they were typed.
+/// The flags of `disco init` for servers, as they were typed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostArgs {
-    pub host: String,
+    pub provider: String,
+    /// `None`: the example of the provider says what the machines are.
+    pub host: Option<String>,
     pub host_key: Option<String>,
     pub public: Option<String>,
     pub files: ComposeFiles,
@@ -93,7 +95,7 @@ pub const SPECS: &[Spec] = &[
             valued(
                 "public",
                 "NAME",
-                "with --host: the site's domain; web=NAME or web:8000=NAME also says what serves it",
+                "on servers: the site's domain; web=NAME or web:8000=NAME also says what serves it",
             ),
             valued("host-key", "KEY", "with --host: the server's fingerprint, like SHA256:…"),
             PROVIDER,
@@ -120,7 +122,8 @@ Compose file, it builds and runs that. With --image, writes a new CA, a token, a
 disco.toml and this folder's project for the image of a node; a second call renews the project (docs/reference/node-images.md).
 
 With --host, checks the login, and takes the Compose file or Dockerfile that is there; `disco up` then runs it on that server. The
-cluster.js of an earlier `disco up` on this machine is adapted, and `disco --local` reaches that run (docs/start/server.md).",
+cluster.js of an earlier `disco up` on this machine is adapted, and `disco --local` reaches that run (docs/start/server.md).
+--provider aws and --provider hetzner take the folder's file in the same way.",
         parse: |w| {
             if let Some(args) = host_args(w)? {
                 return Ok(Command::InitHost(args));
@@ -330,20 +333,36 @@ On the node that Compose folders share, it removes only this folder's project, u
 
 fn host_args(words: &ParsedArguments) -> Result<Option<HostArgs>, Failure> {
     let value = |flag| words.value(flag).map(str::to_owned);
-    let Some(host) = value("host") else {
-        if words.switch("public") || words.switch("host-key") {
-            return Err(Failure::error("--public and --host-key need --host")
-                .hint("name the server: `disco init --host admin@203.0.113.10`"));
-        }
+    let host = value("host");
+    if host.is_none() && !words.switch("public") && !words.switch("host-key") {
         return Ok(None);
-    };
-    for flag in ["provider", "eject", "image", "oci", "volunteer", "arch", "project"] {
-        if words.value(flag).is_some_and(|value| (flag, value) != ("provider", "hosts")) {
-            return Err(Failure::error(format!("--host cannot be used with --{flag}")));
+    }
+    let provider = value("provider");
+    let has_servers = provider.as_ref().is_some_and(|provider| provider != "local");
+    if host.is_none() && (words.switch("host-key") || !has_servers) {
+        return Err(Failure::error("--public and --host-key need --host").hint(
+            "name the server: `disco init --host admin@203.0.113.10`; --public also works with \
+             the --provider of a cloud",
+        ));
+    }
+    let provider = provider.unwrap_or_else(|| "hosts".into());
+    if host.is_some() && provider != "hosts" {
+        return Err(Failure::error("--host cannot be used with --provider"));
+    }
+    let given = if host.is_some() { "host" } else { "public" };
+    for flag in ["eject", "image", "oci", "volunteer", "arch", "project"] {
+        if words.value(flag).is_some() {
+            return Err(Failure::error(format!("--{given} cannot be used with --{flag}")));
         }
     }
     let files = typed_files(words, words.operand(0));
-    Ok(Some(HostArgs { host, host_key: value("host-key"), public: value("public"), files }))
+    Ok(Some(HostArgs {
+        provider,
+        host,
+        host_key: value("host-key"),
+        public: value("public"),
+        files,
+    }))
 }
 
 fn compose_files(words: &ParsedArguments) -> Result<Option<ComposeFiles>, Failure> {

@@ -12,6 +12,7 @@
 
 mod batch;
 mod compat;
+pub mod listed_hosts;
 pub mod projects;
 mod requests;
 mod seeds;
@@ -99,6 +100,8 @@ pub enum CallError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionHint {
     Start,
+    /// Like `Start`, in a folder that has not made the cluster.
+    Login,
     /// Like `Start`, where a security group admits only some addresses.
     SecurityGroup,
     /// Like `Start`, in a folder that knows no manager yet.
@@ -135,6 +138,11 @@ impl ConnectionHint {
                 "`disco bootstrap` starts stopped instances again; if managers are off for good, \
                  `disco recover` continues without them; if all are lost, `disco restore` makes a \
                  new cluster from the backups"
+            }
+            ConnectionHint::Login => {
+                "if the cluster has other servers by now, copy its present hosts.js into this folder, \
+                 or get a new login with `disco ca issue`; if it is down, `disco bootstrap` in the \
+                 folder that made it starts stopped instances again"
             }
             ConnectionHint::SecurityGroup => {
                 "if your public address has changed, the security group keeps you out: `disco \
@@ -322,6 +330,8 @@ pub struct Client {
     outside: bool,
     /// Where to look if no known manager answers.
     seeds: Vec<String>,
+    /// Its hosts.js has further seeds.
+    folder: Option<Box<Context>>,
     /// What to advise if no node can be reached.
     hint: ConnectionHint,
     is_overloaded: bool,
@@ -378,11 +388,17 @@ impl Client {
             ConnectionHint::Seeds
         } else if cluster.provider == "aws" {
             ConnectionHint::SecurityGroup
+        } else if cluster.provider == "hosts" && context.own_cluster()?.is_none() {
+            ConnectionHint::Login
         } else {
             ConnectionHint::Start
         };
-        let client =
-            Client { hint, seeds, ..Client::with_certificate(&identity, &addresses, spawner)? };
+        let client = Client {
+            hint,
+            seeds,
+            folder: Some(Box::new(context.clone())),
+            ..Client::with_certificate(&identity, &addresses, spawner)?
+        };
         Ok(if cluster.is_elsewhere() { client.called_from_outside() } else { client })
     }
 
@@ -425,6 +441,7 @@ impl Client {
             sequence: 0,
             outside: false,
             seeds: Vec::new(),
+            folder: None,
             hint: ConnectionHint::Start,
             is_overloaded: false,
         }
@@ -653,7 +670,9 @@ impl Client {
                 } else {
                     Box::pin(self.slow_among(&suspects)).await
                 };
-                if !std::mem::replace(&mut has_asked_seeds, true) && self.turn_to_seeds().await {
+                if !std::mem::replace(&mut has_asked_seeds, true)
+                    && self.turn_to_seeds(remedy).await
+                {
                     started = Instant::now();
                     continue;
                 }

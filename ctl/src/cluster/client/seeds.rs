@@ -1,18 +1,29 @@
-//! Finds the managers by the cluster's option `seeds`, when none of those that the folder knows has
-//! answered.
+//! Finds the managers by the cluster's option `seeds` and by the folder's hosts.js, when none of
+//! those that the folder knows has answered.
 //!
 //! A server there need not be in the folder's list, but must prove that it has the key of the
-//! folder's CA (decision 0027).
+//! folder's CA (decision 0008).
 
-use super::{Client, Endpoint, Key};
+use super::{Client, ConnectionHint, Endpoint, Key, listed_hosts};
 use disco_pki::ExpectedServer;
 use proto::Channel;
 
 impl Client {
     /// Puts the addresses of the seeds before all others. Returns whether there are any.
-    pub(super) async fn turn_to_seeds(&mut self) -> bool {
+    /// `failure`: how the known addresses have failed.
+    pub(super) async fn turn_to_seeds(&mut self, failure: ConnectionHint) -> bool {
         let Key::Certificate(trust, _) = &self.key else { return false };
-        let addresses = disco_provider::seeds::resolve(&self.seeds).await;
+        let mut addresses = disco_provider::seeds::resolve(&self.seeds).await;
+        if let Some(folder) = &self.folder {
+            for host in listed_hosts::addresses(folder).await {
+                // A second attempt helps only if a new manager has answered the first.
+                let is_tried = self.endpoints.iter().any(|known| known.address == host);
+                if (!is_tried || failure == ConnectionHint::Managers) && !addresses.contains(&host)
+                {
+                    addresses.push(host);
+                }
+            }
+        }
         if addresses.is_empty() {
             return false;
         }

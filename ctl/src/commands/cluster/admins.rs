@@ -3,10 +3,7 @@
 
 use crate::{
     args::GlobalFlags,
-    cluster::{
-        client::{Client, mismatched},
-        identity,
-    },
+    cluster::{access::logins::listed, identity},
     commands::session::ClusterSession,
     folder::context::{ClusterFile, Context},
     render::json,
@@ -18,7 +15,7 @@ use crate::{
         text::{age, plain},
     },
 };
-use proto::v1::{self, read_reply, read_request, write_request::Op};
+use proto::v1::{self, write_request::Op};
 use std::path::PathBuf;
 
 const CANNOT_LIST: &str = "cannot list the administrators";
@@ -194,17 +191,6 @@ pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Res
              tokens with `disco token ls`"
         ),
     )
-}
-
-async fn listed(client: &mut Client, stale: bool, what: &str) -> Result<v1::Admins, Failure> {
-    match client
-        .read(stale, read_request::Query::Admins(v1::AdminList {}))
-        .await
-        .map_err(|e| e.failure(what))?
-    {
-        read_reply::Result::Admins(admins) => Ok(admins),
-        _ => Err(mismatched().failure(what)),
-    }
 }
 
 /// This folder's public key; `None` with `--socket`, which uses no key.

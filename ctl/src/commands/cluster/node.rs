@@ -3,7 +3,7 @@
 use super::node_df;
 use crate::{
     args::{GlobalFlags, table::NodeCommand},
-    cluster::{drain, mirrors},
+    cluster::{access::logins, drain, mirrors},
     commands::{session::ClusterSession, volumes::retire},
     render::{json, status as screen, volumes},
     terminal::{
@@ -333,7 +333,11 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         writes.push(write_request::Op::VolumeDelete(v1::VolumeDelete { number }));
     }
     writes.push(write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() }));
+    let warning = logins::removal_warning(&mut session.client, &session.context, node).await;
     let reply = session.client.write_all(writes).await.map_err(|e| e.failure(what))?;
+    if let Some(warning) = warning {
+        session.out.say(warning);
+    }
     let keys = if node.member == 0 {
         ""
     } else {

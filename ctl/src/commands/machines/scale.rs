@@ -2,7 +2,10 @@
 
 use crate::{
     args::GlobalFlags,
-    cluster::node_count::{set, until_ready},
+    cluster::{
+        access::logins,
+        node_count::{set, until_ready},
+    },
     commands::session::{ClusterSession, at},
     folder::context::Context,
     project::{Project, scale_down, steps::BRIEFLY},
@@ -62,6 +65,11 @@ async fn ask(mut session: ClusterSession, nodes: u32, yes: bool) -> Result<Exit,
         backups_on(&before, &gone.id).for_each(|backups| {
             session.out.say(format!("warning: {backups} are gone with {}", gone.name))
         });
+        if let Some(warning) =
+            logins::removal_warning(&mut session.client, &session.context, gone).await
+        {
+            session.out.say(warning);
+        }
     }
     if let Some(note) = more_than_wanted(&status) {
         session.out.say(note);

@@ -42,6 +42,7 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let concerns = review(&plan, &planner.draft, &intent);
     planner.consent.check(&concerns)?;
     say_other_machines(&session.context, out).await;
+    provider::host_changes::warn(&session.context, out, &planner.before.nodes).await;
     let changes = plan.shown();
     if !out.json {
         out.data(difference::lines(&changes, out.paint))?;

@@ -2,8 +2,13 @@
 
 use super::{host::look, with_options};
 use crate::{
+    cluster::client::CONNECT_HINT,
     folder::{context::Context, programs::SearchPaths},
-    install::{error::SshError, machine::Machine, target::SshTarget},
+    install::{
+        error::SshError,
+        machine::{ExistingInstall, Machine},
+        target::SshTarget,
+    },
     project::{
         Project,
         fitness::{MachineFacts, PROBE},
@@ -47,7 +52,7 @@ pub(super) async fn all(
 ) -> Vec<Finding> {
     let begin = || {
         let inventory = inventory(context, options, intent)?;
-        let cluster = context.own_cluster()?.and_then(|cluster| cluster.cluster_id());
+        let cluster = context.cluster()?.and_then(|cluster| cluster.cluster_id());
         let check = |entry: Entry| {
             Ok(spawner.0.spawn(one(inventory.target(&entry)?, entry, context.places(), cluster)))
         };
@@ -110,7 +115,7 @@ async fn one(
             }),
         ),
         ("host_user", ownership::check_user(&entry, &installed)),
-        ("host_taken", ownership::check_owner(&entry, &installed, cluster.unwrap_or(ClusterId(0)))),
+        ("host_taken", check_owner(&entry, &installed, cluster)),
     ];
     found.extend(
         checks.into_iter().filter_map(|(code, checked)| Some(Finding::stop(code, checked.err()?))),
@@ -122,6 +127,22 @@ async fn one(
         smol::unblock(move || connect(&address)).await,
     ));
     found
+}
+
+/// A folder without a cluster may be a clone of the one that has installed the host.
+fn check_owner(
+    entry: &Entry,
+    found: &ExistingInstall,
+    own: Option<ClusterId>,
+) -> Result<(), Failure> {
+    if let Some(own) = own {
+        return ownership::check_owner(entry, found, own);
+    }
+    let Some(cluster) = &found.cluster else { return Ok(()) };
+    let what = format!("host {} is a node of a cluster already ({cluster})", entry.address);
+    Err(Failure::negative(what).hint(format!(
+        "{CONNECT_HINT}. If the cluster's folder is lost, `disco bootstrap` takes the cluster over"
+    )))
 }
 
 async fn facts(machine: &Machine) -> Result<MachineFacts, SshError> {

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     cluster::{
+        access::logins,
         client::{CallError, ManagerList, mismatched},
         node_count,
         status_watch::StatusWatch,
@@ -417,7 +418,12 @@ async fn remove(project: &mut Project, node: &v1::Node) -> Result<(), Failure> {
     let op = write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() });
     let what = format!("cannot remove node {}", node.name);
     let lost = node.is(NodeState::Lost).then_some(node);
+    let context = project.context.clone();
+    let warning = logins::removal_warning(project.cluster_client()?, &context, node).await;
     project.cluster_client()?.write(op).await.map_err(|e| removal_failure(e, &what, lost))?;
+    if let Some(warning) = warning {
+        project.progress.line(warning);
+    }
     project
         .progress
         .line(format!("node {} ({}) is being removed from the cluster", node.name, node.address));

@@ -28,7 +28,7 @@ pub fn play_in(world: &mut World) -> Option<()> {
     let [caller, called] = &pair;
     let from = world.host_of(caller.id)?;
     let to = world.host_of(called.id)?;
-    world.note(56, from as u64, || format!("n{from} and n{to} cannot reach each other"));
+    world.note(156, from as u64, || format!("n{from} and n{to} cannot reach each other"));
     world.network.isolate(from, &[to]);
     let turns_ms = world.hosts().len() as u64 * PEER_PROBE_EVERY_MS;
     let end = world.now + turns_ms + REPORTED_WITHIN_MS;

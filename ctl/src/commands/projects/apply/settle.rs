@@ -61,6 +61,10 @@ pub struct Sent {
 
 impl Planner {
     pub async fn settle(self, session: &mut ClusterSession) -> Result<Settled, Failure> {
+        if matches!(self.intent.command, Command::Apply | Command::Up) {
+            let nodes = &self.before.nodes;
+            provider::host_changes::warn(&session.context, session.out, nodes).await;
+        }
         let declined = match self.intent.command {
             Command::Rollback => "nothing was changed",
             _ => "nothing was applied",

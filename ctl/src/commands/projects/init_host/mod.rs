@@ -1,5 +1,5 @@
 //! `disco init --host`: sets a folder up for one server, so that no file needs an edit before
-//! `disco up`.
+//! `disco up`. For a cloud it does the same, without the login.
 //!
 //! `server` checks the login, `site` finds what serves the public name, and `script` makes the text
 //! of cluster.js. Nothing is written before all of them have succeeded.
@@ -29,30 +29,40 @@ use crate::{
 };
 use server::Server;
 use site::Site;
-use std::{fs, path::Path};
+use std::{collections::BTreeMap, fs, path::Path};
 
 pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit, Failure> {
     if global.compose.choose_files() {
         return Err(Failure::error("`disco init` takes no flags of Compose before it")
             .hint("write -f and --env-file after `init`; `name:` in the file names the stack"));
     }
-    let mut server = Server::parse(&args.host, args.host_key)?;
+    let mut server = args.host.map(|host| Server::parse(&host, args.host_key)).transpose()?;
     let site = args.public.as_deref().map(Site::parse).transpose()?;
     let context = Context::new(global)?;
-    check_is_free(&context)?;
+    let (mut files, next_of_example) = init::files(global, &args.provider)?;
+    let entry = files.iter().position(|(name, _)| *name == ENTRY);
+    let (_, example) = files.remove(entry.expect("each example has a cluster.js"));
+    check_is_free(&context, &files)?;
     let is_adapted = Modules::are_there(&context);
     let mut text = first_script(&context, args.files)?;
     if text.is_none() && site.is_some() {
         return Err(no_file(&context.folder).hint("name the file with -f, or leave out --public"));
     }
-    let session = server.log_in(&context, out).await?;
+    let session = match &mut server {
+        Some(server) => Some(server.log_in(&context, out).await?),
+        None => None,
+    };
 
     let mut notes = Vec::new();
     let mut next = "`disco restore PLACE` brings a cluster back from its backups, and `disco \
                     bootstrap` makes an empty one";
     if let Some(text) = &mut text {
-        next = "`disco up` installs Disco on the server, and starts the services";
-        let in_docker = server::docker_projects(&session).await;
+        next = next_of_example;
+        let mut in_docker = BTreeMap::new();
+        if let Some(session) = &session {
+            next = "`disco up` installs Disco on the server, and starts the services";
+            in_docker = server::docker_projects(session).await;
+        }
         let mut stacks = Vec::new();
         for (file, before) in modules::stacks_of(text) {
             let name = script::stack_name(&before)?;
@@ -90,7 +100,7 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
         }
         notes.extend(stacks.iter().flat_map(site::open_port_warnings));
         if let Some(stack) = stacks.first() {
-            *text = script::as_first_project(text, &stack.name);
+            *text = script::as_first_project(text, &stack.name, &example);
         }
     }
     if context.node.is_some() {
@@ -102,9 +112,10 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
     }
     notes.iter().for_each(|note| out.say(plain(note)));
 
-    let (mut files, _) = init::files(global, "hosts")?;
-    files.retain(|(name, _)| *name == "client.js");
-    files.push(("hosts.js", server.hosts_js()));
+    if let Some(server) = server {
+        files.retain(|(name, _)| *name != "hosts.js");
+        files.push(("hosts.js", server.hosts_js()));
+    }
     match text {
         Some(text) if is_adapted => {
             replace_file(&context.folder.join(ENTRY), text.as_bytes(), 0o644)
@@ -118,9 +129,28 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
     init::write(global, out, &files, next)
 }
 
-fn check_is_free(context: &Context) -> Result<(), Failure> {
+/// `disco init` that names no file. A cloud costs money, so it runs no example if the folder has
+/// something to run.
+pub async fn without_file(
+    global: &GlobalFlags,
+    out: Out,
+    provider: String,
+) -> Result<Exit, Failure> {
+    let found = Context::new(global).ok().and_then(|context| default_file(&context.folder));
+    let is_cloud = !["local", "hosts"].contains(&provider.as_str());
+    if found.is_some() && is_cloud && global.project.is_none() {
+        return run(global, out, HostArgs { provider, ..HostArgs::default() }).await;
+    }
+    let done = add::init_plain(global, out, &provider)?;
+    if let Some(file) = found.filter(|file| !is_dockerfile(file)) {
+        out.say(format!("{ENTRY} has an example: `disco add {}` adds your services", plain(&file)));
+    }
+    Ok(done)
+}
+
+fn check_is_free(context: &Context, files: &[(&str, String)]) -> Result<(), Failure> {
     let is_there = |name: &&str| context.folder.join(name).symlink_metadata().is_ok();
-    if let Some(name) = ["hosts.js", "client.js"].into_iter().find(is_there) {
+    if let Some(name) = files.iter().map(|(name, _)| *name).rfind(is_there) {
         return Err(Failure::negative(format!("{name} exists already")).hint(
             "if the folder is set up, hosts.js lists its servers, and `disco connect` lets a clone \
              in; otherwise move that file away",
@@ -198,4 +228,26 @@ async fn publish(
     let (service, options) = site.settle(out, stack).await?;
     *text = script::with_options(text, &service, options)?;
     Ok(format!("{service} will serve https://{name}, once DNS leads that name to the server"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::terminal::text::Paint;
+
+    #[test]
+    fn a_cloud_runs_the_compose_file_of_the_folder() {
+        let out = Out { json: false, paint: Paint::off() };
+        for (provider, class) in [("aws", "AwsProvider"), ("hetzner", "ScriptProvider")] {
+            let folder = tempfile::tempdir().unwrap();
+            let compose = "name: shop\nservices: { web: { image: nginx } }";
+            fs::write(folder.path().join("compose.yaml"), compose).unwrap();
+            let global = GlobalFlags { dir: Some(folder.path().into()), ..GlobalFlags::default() };
+            smol::block_on(without_file(&global, out, provider.into())).unwrap();
+            let modules = Modules::collect(&Context::new(&global).unwrap()).unwrap();
+            let script = &modules.texts[ENTRY];
+            assert!(script.contains(class) && !script.contains("beat"), "{script}");
+            assert_eq!(modules.stacks[0].name, "shop");
+        }
+    }
 }

@@ -14,7 +14,6 @@ use crate::{
 };
 use serde_json::{Value, json};
 
-const OF_SERVER: &str = include_str!("../../../../../scripts/examples/hosts/cluster.js");
 const OF_PROJECT: &str = include_str!("../../../../../scripts/examples/project/cluster.js");
 
 pub fn cannot_adapt(why: &str) -> Failure {
@@ -72,14 +71,15 @@ pub fn with_options(text: &str, service: &str, options: Value) -> Result<String,
 
 /// Only a cluster's first project can set its options. A local run of that is named after the
 /// stack, so a project with another name keeps it, and with it its volumes on this machine.
-pub fn as_first_project(text: &str, stack: &str) -> String {
+/// `example`: the provider's cluster.js.
+pub fn as_first_project(text: &str, stack: &str, example: &str) -> String {
     if !text.contains(&export(stack)) || text.contains("new Cluster") {
         return text.to_owned();
     }
     if let Some(rest) = text.strip_prefix(TYPES_HEADER) {
-        return TYPES_HEADER.to_owned() + &as_first_project(rest, stack);
+        return TYPES_HEADER.to_owned() + &as_first_project(rest, stack, example);
     }
-    let (head, _) = OF_SERVER.split_once(CONFIGURE).expect("the example has this line");
+    let (head, _) = example.split_once(CONFIGURE).expect("the example has this line");
     let (imports, init) = head.split_at(head.find("\nexport").expect("the example has init()"));
     let (comment, _) = OF_PROJECT.split_once("export").expect("the example has exports");
     let own = text.strip_prefix(comment).unwrap_or(text);

@@ -34,7 +34,7 @@ pub struct Planner {
     pub consent: Consent,
     pub files: LocalFiles,
     /// The status from before the change.
-    pub(super) before: v1::Status,
+    pub before: v1::Status,
     /// The volumes that the last plan renews.
     renewed: Vec<nameless_volumes::Found>,
     /// What the script has printed for the last plan.

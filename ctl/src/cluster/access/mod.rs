@@ -5,6 +5,8 @@
 //! key, so the line is as secret as a password. The key was made only for this line, so
 //! `disco ca revoke` can revoke it without affecting any other key.
 
+pub mod logins;
+
 use crate::{
     cluster::certificate,
     folder::context::{ClusterFile, Context, Identity, JOURNAL},

@@ -1,0 +1,70 @@
+//! Only a bootstrap carries out a change of hosts.js, so `plan`, `apply` and `up` point to it.
+
+use super::inventory::Inventory;
+use crate::{
+    cluster::client::listed_hosts,
+    folder::context::Context,
+    terminal::{out::Out, text::plain},
+};
+use proto::v1;
+
+pub async fn warn(context: &Context, out: Out, nodes: &[v1::Node]) {
+    if !context.folder.join("hosts.js").exists() {
+        return;
+    }
+    let listed = listed_hosts::addresses(context).await;
+    let installed = Inventory::read(context).unwrap_or_default().provider_hosts();
+    let installed = Vec::from_iter(installed.into_iter().map(|host| host.address));
+    for change in changes(&listed, &installed, nodes) {
+        out.say(format!("warning: {}", plain(&change)));
+    }
+}
+
+/// `installed`: by this folder. Empty in a folder that only has a login.
+fn changes(listed: &[String], installed: &[String], nodes: &[v1::Node]) -> Vec<String> {
+    let mut changes = Vec::new();
+    // Such a folder may lack the SSH configuration that says what a host's name stands for.
+    let may_be_aliases = installed.is_empty() && listed.len() <= nodes.len();
+    if listed.is_empty() || nodes.is_empty() || may_be_aliases {
+        return changes;
+    }
+    let place = if installed.is_empty() { " in the folder that made the cluster" } else { "" };
+    for address in listed {
+        if nodes.iter().all(|node| node.address != *address) {
+            changes.push(format!(
+                "hosts.js lists a server without a node ({address}): `disco bootstrap`{place} adds it"
+            ));
+        }
+    }
+    for v1::Node { name, address, .. } in nodes {
+        if installed.contains(address) && !listed.contains(address) {
+            changes.push(format!(
+                "hosts.js no longer lists {name} ({address}): `disco bootstrap` removes it"
+            ));
+        }
+    }
+    changes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn added_and_dropped_servers_are_named_but_no_aliases_or_nodes_installed_by_hand() {
+        let list = |text: &str| Vec::from_iter(text.split_whitespace().map(String::from));
+        let nodes = ["a", "b"].map(|at| v1::Node { address: at.into(), ..Default::default() });
+        for (listed, installed, expected) in [
+            ("a b", "a b", ""),
+            ("a b c", "a b", "(c): `disco bootstrap` adds"),
+            ("a b c", "", "(c): `disco bootstrap` in the folder"),
+            ("a", "a b", "(b): `disco bootstrap` removes"),
+            ("a", "a", ""),
+            ("one two", "", ""),
+            ("", "a b", ""),
+        ] {
+            let said = changes(&list(listed), &list(installed), &nodes).concat();
+            assert!(said.contains(expected) && said.is_empty() == expected.is_empty(), "{said}");
+        }
+    }
+}
