@@ -6,7 +6,8 @@ use crate::folder::files::replace_file;
 use disco_model::base::codec;
 use disco_os::digest::{Digest, Hasher, digest_of};
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    cell::LazyCell,
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     ffi::{OsStr, OsString},
     fs,
     io::{self, Write},
@@ -211,6 +212,15 @@ impl Listing {
         let goes = |deleted: &BTreeSet<PathBuf>, entry: &Entry| {
             !deleted.is_empty() && Path::new(&entry.path).ancestors().any(|it| deleted.contains(it))
         };
+        // An ignored folder has no entry. It exists as long as an exception in it does.
+        let folders = LazyCell::new(|| {
+            let above = self.entries.iter().flat_map(|it| Path::new(&it.path).ancestors().skip(1));
+            above.collect::<HashSet<&Path>>()
+        });
+        let is_empty = |folder: &&Path| {
+            let name = folder.as_os_str();
+            !name.is_empty() && !old.contains_key(name) && !folders.contains(*folder)
+        };
         for entry in earlier {
             // `tar` replaces only a file by a file, and a folder by a folder.
             let kind = entry.mode & TYPE;
@@ -218,7 +228,9 @@ impl Listing {
                 is_same(entry, now) || [FOLDER, FILE].contains(&kind) && now.mode & TYPE == kind
             });
             if !stays && !goes(&deleted, entry) {
-                deleted.insert(entry.path.clone().into());
+                let path = Path::new(&entry.path);
+                let emptied = path.ancestors().skip(1).take_while(is_empty).last();
+                deleted.insert(emptied.unwrap_or(path).into());
             }
         }
         // A folder that is now ignored may have an exception in it.
@@ -309,5 +321,9 @@ mod tests {
 
         let young = take(UNIX_EPOCH);
         assert_eq!(young.since(Some(&young)).changed.len(), 7, "their times prove nothing");
+
+        let with_exception = take(later);
+        sh("rm app/half/a");
+        assert_eq!(take(later).since(Some(&with_exception)).deleted, paths("half"));
     }
 }
