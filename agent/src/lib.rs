@@ -11,3 +11,6 @@ pub mod drivers;
 
 /// Version, commit and target of this build: `0.1.0 (0123456789ab, aarch64-unknown-linux-musl)`.
 pub(crate) const VERSION: &str = env!("DISCO_VERSION");
+
+#[cfg(test)]
+mod parser_properties;

@@ -76,7 +76,7 @@ pub(super) fn as_compose(
 
 /// The names that `ARG` declares, in any stage.
 fn arguments(text: &str) -> BTreeSet<String> {
-    let all = instructions(text.trim_start_matches('\u{feff}'));
+    let all = instructions(text);
     let lines = all.iter().filter_map(|words| words.split_first());
     let declared = lines.filter(|(verb, _)| verb.eq_ignore_ascii_case("ARG"));
     declared.flat_map(|(_, words)| words).map(|word| name_of(word).to_owned()).collect()
@@ -181,7 +181,7 @@ pub fn images_of_dockerfile(text: &str, given: &BTreeMap<String, String>) -> Vec
     let mut args = given.clone();
     let mut stages = Vec::new();
     let mut images = Vec::new();
-    for words in instructions(text.trim_start_matches('\u{feff}')) {
+    for words in instructions(text) {
         let Some((verb, words)) = words.split_first() else { continue };
         let (flags, rest) =
             words.split_at(words.iter().take_while(|word| word.starts_with("--")).count());
@@ -211,7 +211,7 @@ pub fn images_of_dockerfile(text: &str, given: &BTreeMap<String, String>) -> Vec
 pub fn steps_of_dockerfile(text: &str, given: &BTreeMap<String, String>) -> Vec<Vec<String>> {
     let budget = SizeBudget::default();
     let mut values = Values::new();
-    let mut steps = instructions(text.trim_start_matches('\u{feff}'));
+    let mut steps = instructions(text);
     for step in &mut steps {
         let Some((verb, words)) = step.split_first_mut() else { continue };
         verb.make_ascii_uppercase();
@@ -243,6 +243,7 @@ fn tcp_port(word: &str) -> Option<u16> {
 
 /// The words of each instruction, without their quotes.
 fn instructions(text: &str) -> Vec<Vec<String>> {
+    let text = text.trim_start_matches('\u{feff}');
     let mut directives = text.lines().take_while(|line| line.starts_with('#'));
     let is_backtick = |line: &str| line.replace(' ', "").eq_ignore_ascii_case("#escape=`");
     let escape = if directives.any(is_backtick) { '`' } else { '\\' };
@@ -256,10 +257,17 @@ fn instructions(text: &str) -> Vec<Vec<String>> {
         if line.ends_with(escape) {
             continue;
         }
-        let words = words(&std::mem::take(&mut joined), escape);
+        let whole = std::mem::take(&mut joined);
+        let words = words(&whole, escape);
         // A script in a here-document may have lines like `from os import path`.
-        for end in words.iter().filter_map(|word| here_document(word)) {
-            lines.find(|line| line.trim_start() == end);
+        for word in &words {
+            // The words have lost their quotes, and `"<<EOF"` begins no document.
+            if let Some(end) = here_document(word)
+                && whole.split_whitespace().filter_map(here_document).any(|raw| raw.contains(end))
+            {
+                let indent: &[char] = if word.contains("<<-") { &['\t'] } else { &[] };
+                lines.find(|line| line.trim_start_matches(indent) == end);
+            }
         }
         all.push(words);
     }
@@ -335,5 +343,63 @@ mod tests {
         ] {
             assert_eq!(port(text, &given, &[], &SizeBudget::default()), Ok(expected), "{text}");
         }
+    }
+}
+
+#[cfg(test)]
+mod properties {
+    use super::*;
+    use proptest::{collection::vec, sample::select};
+    use testkit::property::{check, mutated};
+
+    /// `_` is a gap between words.
+    const LINES: [&str; 6] = [
+        "FROM_a_AS_base",
+        "ARG_P=80",
+        "expose_${P}/tcp",
+        "FROM_b",
+        "COPY_--from=c_/_/",
+        "FROM_base",
+    ];
+    /// These name no image and no port.
+    const OTHERS: [&str; 7] = [
+        "",
+        " # FROM x \\",
+        "RUN echo \\\n FROM x",
+        "RUN echo \"<<EOF\" 'a <<b'",
+        "RUN echo it's",
+        "RUN <<EOF\n  EOF\nFROM x\nEOF",
+        "COPY <<-'EOF' /a\nEXPOSE 1\n\tEOF",
+    ];
+
+    fn read(text: &str) -> (Vec<String>, Result<Option<u16>, String>) {
+        let port = port(text, &Variables::default(), &[], &SizeBudget::default());
+        (images_of_dockerfile(text, &BTreeMap::new()), port)
+    }
+
+    #[test]
+    fn layout_and_scripts_change_neither_images_nor_port() {
+        let gap = "[ \t]{1,2}(\\\\ ?\n(# c\n|\n)? ?)?";
+        let layouts = vec((gap, select(OTHERS.to_vec())), LINES.len());
+        check(100, ("\u{feff}?", layouts, "\r?\n"), |(mut text, layouts, line_end)| {
+            for (line, (gap, other)) in LINES.iter().zip(layouts) {
+                text += &format!("{}\n{other}\n", line.replace('_', &gap)).replace('\n', &line_end);
+            }
+            let (images, port) = read(&text);
+            assert_eq!(images, ["a", "b", "c"], "{text}");
+            assert_eq!(port, Ok(Some(80)), "{text}");
+        });
+    }
+
+    #[test]
+    fn a_damaged_file_is_read_alike_with_both_line_ends() {
+        let sample = LINES.join("\n").replace('_', " ") + &OTHERS.join("\n");
+        let other = "# escape=`\nARG A=é\nFROM ${A:-${B}}\nENV B $A`\n$A\nEXPOSE 1-2 ${B:+3}";
+        check(300, mutated(vec![sample.into_bytes(), other.into()]), |bytes| {
+            let text = String::from_utf8_lossy(&bytes).replace('\r', "");
+            let [windows, unix] = [text.replace('\n', "\r\n"), text]
+                .map(|text| (read(&text), steps_of_dockerfile(&text, &BTreeMap::new())));
+            assert_eq!(windows, unix);
+        });
     }
 }

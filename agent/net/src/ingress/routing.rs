@@ -401,3 +401,53 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+mod properties {
+    use super::*;
+    use testkit::property::check;
+
+    const PATHS: &str =
+        r"/((admin|ADMIN|%61dmin|x|\.|\.\.|%2e|\.%2E|%|é|)(;|;x|%3b)?(/|/|\\|%2f|%5c|)){1,5}";
+
+    /// The segments that a server finds: one that only decodes, one that also takes `\` for `/` and
+    /// ignores case, and one that first drops parameters.
+    fn readings(path: &str) -> [Vec<String>; 3] {
+        let codes =
+            [("%61", "a"), ("%2e", "."), ("%2E", "."), ("%3b", ";"), ("%2f", "/"), ("%5c", "\\")];
+        let decoded = |path: &str| {
+            codes.iter().fold(path.to_owned(), |path, (code, letter)| path.replace(code, letter))
+        };
+        let bare = Vec::from_iter(
+            path.split('/').map(|part| part.split_once(';').map_or(part, |it| it.0)),
+        );
+        [decoded(path), decoded(path).replace('\\', "/").to_lowercase(), decoded(&bare.join("/"))]
+            .map(|path| {
+                let mut parts = Vec::new();
+                for part in path.split('/') {
+                    match part {
+                        "" | "." => {}
+                        ".." => parts.truncate(parts.len().saturating_sub(1)),
+                        name => parts.push(name.to_owned()),
+                    }
+                }
+                parts
+            })
+    }
+
+    #[test]
+    fn no_spelling_reaches_a_protected_path_or_leaves_its_route() {
+        check(500, PATHS, |path| {
+            for parts in readings(&path) {
+                for prefix in (1..=parts.len()).map(|end| format!("/{}", parts[..end].join("/"))) {
+                    let is_plain =
+                        prefix.bytes().all(|byte| byte == b'/' || byte.is_ascii_alphabetic());
+                    assert!(!is_plain || may_lead_to(&path, &prefix), "{prefix}");
+                }
+            }
+            let below = format!("/api{path}");
+            let stays = readings(&below).iter().all(|parts| parts.starts_with(&["api".to_owned()]));
+            assert!(stays || leads_up(&below));
+        });
+    }
+}

@@ -4,6 +4,7 @@ use crate::folder::files::read_whole;
 use std::{
     io::{self, ErrorKind},
     path::{Path, PathBuf},
+    str::Chars,
 };
 
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -124,18 +125,29 @@ fn after_letter(pattern: &str, letter: char) -> Option<&str> {
     match chars.next()? {
         '?' => Some(chars.as_str()),
         '\\' => (chars.next()? == letter).then_some(chars.as_str()),
-        '[' => {
-            let (class, rest) = chars.as_str().split_once(']')?;
-            let members: Vec<char> = class.strip_prefix('^').unwrap_or(class).chars().collect();
-            let is_in_range = members
-                .windows(3)
-                .any(|range| range[1] == '-' && (range[0]..=range[2]).contains(&letter));
-            ((is_in_range || (letter != '-' && members.contains(&letter)))
-                != class.starts_with('^'))
-            .then_some(rest)
-        }
+        '[' => after_class(chars.as_str(), letter),
         plain => (plain == letter).then_some(chars.as_str()),
     }
+}
+
+/// Like `after_letter`, for what follows a `[`.
+fn after_class(class: &str, letter: char) -> Option<&str> {
+    let member = |chars: &mut Chars| match chars.next()? {
+        '\\' => chars.next(),
+        plain => Some(plain),
+    };
+    let mut chars = class.strip_prefix('^').unwrap_or(class).chars();
+    let mut is_member = false;
+    while !chars.as_str().starts_with(']') {
+        let first = member(&mut chars)?;
+        let mut last = first;
+        if chars.as_str().starts_with('-') && !chars.as_str().starts_with("-]") {
+            chars.next();
+            last = member(&mut chars)?;
+        }
+        is_member |= (first..=last).contains(&letter);
+    }
+    (is_member != class.starts_with('^')).then_some(&chars.as_str()[1..])
 }
 
 #[cfg(test)]
@@ -162,5 +174,96 @@ mod tests {
             assert!(ignored.iter().all(is_ignored) && !kept.iter().any(is_ignored), "{text}");
             assert!(!list.matches(&Path::new("/other").join(ignored[0])), "{text}");
         }
+    }
+}
+
+#[cfg(test)]
+mod properties {
+    use super::*;
+    use proptest::{collection::vec, sample::select};
+    use testkit::property::check;
+
+    /// The elements of a pattern, with the letters of the tested names that each matches.
+    const ELEMENTS: [(&str, &str); 10] = [
+        ("*", ""),
+        ("?", "abcé*]-"),
+        ("a", "a"),
+        ("é", "é"),
+        (r"\*", "*"),
+        ("[a-c]", "abc"),
+        ("[^a-b]", "cé*]-"),
+        (r"[a\-c]", "ac-"),
+        (r"[\]é]", "]é"),
+        ("[a-]", "a-"),
+    ];
+
+    fn fits_by_trying(elements: &[(&str, &str)], name: &[char]) -> bool {
+        match (elements, name) {
+            ([], _) => name.is_empty(),
+            ([("*", _), rest @ ..], _) => {
+                (0..=name.len()).any(|at| fits_by_trying(rest, &name[at..]))
+            }
+            ([(_, letters), rest @ ..], [first, more @ ..]) => {
+                letters.contains(*first) && fits_by_trying(rest, more)
+            }
+            _ => false,
+        }
+    }
+
+    fn matches_by_trying(parts: &[&str], names: &[&str]) -> bool {
+        match (parts, names) {
+            ([], _) => true,
+            (_, []) => false,
+            (["**", rest @ ..], _) => {
+                (0..names.len()).any(|at| matches_by_trying(rest, &names[at..]))
+            }
+            ([part, rest @ ..], [name, more @ ..]) => {
+                fits(part, name) && matches_by_trying(rest, more)
+            }
+        }
+    }
+
+    #[test]
+    fn a_name_fits_if_any_choice_for_the_stars_does() {
+        check(
+            1000,
+            (vec(select(ELEMENTS.to_vec()), 1..4), r"[abcé*\]\-]{1,3}"),
+            |(elements, name)| {
+                let pattern = String::from_iter(elements.iter().map(|element| element.0));
+                assert_eq!(
+                    fits(&pattern, &name),
+                    fits_by_trying(&elements, &Vec::from_iter(name.chars()))
+                );
+            },
+        );
+    }
+
+    #[test]
+    fn the_last_matching_line_decides() {
+        let lines = vec(r"!?((a|b|\*|\*\*)/){1,4}", 1..4);
+        check(500, (lines, "([ab]/){1,4}"), |(lines, path)| {
+            let names = Vec::from_iter(path.split_terminator('/'));
+            let last = lines.iter().rfind(|line| {
+                let parts = Vec::from_iter(line.trim_start_matches('!').split_terminator('/'));
+                matches_by_trying(&parts, &names)
+            });
+            let patterns = Patterns::parse(Path::new(""), lines.iter().map(String::as_str));
+            assert_eq!(
+                patterns.matches(Path::new(&path)),
+                last.is_some_and(|line| !line.starts_with('!'))
+            );
+        });
+    }
+
+    #[test]
+    fn whatever_the_patterns_a_folder_that_is_skipped_has_only_ignored_files() {
+        let lines = vec(r"!?(a|b|/|\*|\*\*|[é?\[\]\^\\. \-]){1,6}", 1..5);
+        check(500, (lines, "([abé]/){2,4}"), |(lines, path)| {
+            let patterns = Patterns::parse(Path::new(""), lines.iter().map(String::as_str));
+            let path = Path::new(&path);
+            let is_skipped =
+                path.ancestors().any(|folder| patterns.decide(folder) == (true, false));
+            assert!(!is_skipped || patterns.matches(path));
+        });
     }
 }

@@ -10,3 +10,6 @@ pub(super) mod head;
 pub(super) mod http2;
 pub(super) mod proxy_header;
 pub(super) mod responder;
+
+#[cfg(test)]
+mod properties;

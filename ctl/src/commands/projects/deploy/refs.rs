@@ -64,7 +64,7 @@ impl Found {
                         default = default.or(target);
                     }
                     // The commit of an annotated tag follows the tag's own id.
-                    let commit = attribute("peeled:").unwrap_or(id);
+                    let commit = attribute("peeled:").filter(|id| is_commit(id)).unwrap_or(id);
                     commits.insert(name.trim_end_matches("^{}"), commit);
                 }
                 _ => {}

@@ -141,3 +141,45 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+mod properties {
+    use super::*;
+    use disco_model::projects::deploy::is_commit;
+    use proptest::collection::vec;
+    use testkit::property::{check, mutated};
+
+    fn answer(lines: &[String]) -> String {
+        Vec::from_iter(lines.iter().map(|line| format!("{:04x}{line}", line.len() + 4))).concat()
+            + "0000"
+    }
+
+    #[test]
+    fn an_answer_gives_its_lines_and_no_beginning_of_it_gives_any() {
+        check(200, vec("(0000|0005|[0aé \n]){1,9}", 0..5), |lines| {
+            let answer = answer(&lines);
+            assert_eq!(packets(&answer).expect("it is whole"), lines);
+            for (end, _) in answer.char_indices() {
+                assert_eq!(packets(&answer[..end]), None);
+            }
+        });
+    }
+
+    #[test]
+    fn a_damaged_answer_names_a_commit_or_nothing() {
+        let id = "a".repeat(40);
+        let sample = answer(&[
+            format!("{id} HEAD symref-target:refs/heads/main\n"),
+            format!("{id} refs/tags/v1.2 peeled:{id}\n"),
+        ]);
+        check(500, mutated(vec![sample.into_bytes()]), |bytes| {
+            let text = String::from_utf8_lossy(&bytes);
+            for tag in [None, Some("v*".to_owned())] {
+                let source = DeploySource { tag, ..DeploySource::default() };
+                if let Ok(found) = Found::read(&source, packets(&text).into_iter().flatten()) {
+                    assert!(is_commit(&found.head), "{text}");
+                }
+            }
+        });
+    }
+}
