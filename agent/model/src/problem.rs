@@ -326,8 +326,8 @@ impl fmt::Display for Problem {
                     write!(
                         f,
                         "; its services may still run and write there. Only if its machine is off \
-                         and will not return, `disco volume restore {name}` continues with the \
-                         newest backup of volume {name}, which is {age} old"
+                         and will not return, `disco node restore {node}` continues with the \
+                         newest backups; that of volume {name} is {age} old"
                     )?;
                 }
                 kept_because
@@ -885,7 +885,7 @@ impl fmt::Display for Problem {
                 if let Some(newer) = newer {
                     write!(f, ". The later writes are in {newer}, which `disco volume ls` shows")?;
                 }
-                write!(f, "; `disco volume accept {volume}` says that you have seen this")
+                write!(f, "; `disco volume accept --failover` says that you have seen this")
             }
             VolumeAlone { volume, why } => write!(f, "volume {volume} is on one node only: {why}"),
             VolumeDiffers { volume, why } => write!(f, "volume {volume} may be damaged: {why}"),

@@ -290,6 +290,8 @@ pub enum Query {
     Deploy(ProjectName),
     /// For Docker's API.
     Containers,
+    /// What the loss of this node would cost, or that of each node. Only the leader knows.
+    Losses(Option<NodeId>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -514,6 +516,7 @@ pub enum QueryResult {
     /// `None`: there is no such service.
     ServiceSpec(Option<Box<super::services::service::ServiceSpec>>),
     Containers(Vec<super::services::docker_api::ContainerView>),
+    Losses(Vec<super::cluster::loss::LossForecast>),
     /// `None`: no `cluster.deploy` names the project.
     Deploy(Option<alloc::boxed::Box<super::projects::deploy::DeployView>>),
 }

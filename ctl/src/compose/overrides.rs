@@ -138,7 +138,20 @@ pub fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
     }
     let services = top.get("services").map(entries).unwrap_or_default();
     let fields = || services.iter().flat_map(|service| entries(&service.value));
-    let is_used = fields().any(|field| field.name == OWN);
+    let own = top.get(OWN).map(entries).unwrap_or_default();
+    let is_failover = |entry: &&Entry| ["on_loss", "mirrors"].contains(&&*entry.name);
+    for entry in own.iter().filter(is_failover) {
+        let name = &entry.name;
+        let right = format!("x-disco: {{ volumes: {{ {name}: … }} }}");
+        notes.warn(
+            &entry.place,
+            format!("`{name}` has no effect here: for all volumes, write `{right}`"),
+        );
+    }
+    let is_used = fields().any(|field| field.name == OWN)
+        || own.iter().any(|entry| {
+            is_failover(&entry) || entry.name == "volumes" && !entries(&entry.value).is_empty()
+        });
     let sections = top.0.iter().filter(|entry| {
         !(["services", "volumes", "secrets"].contains(&&*entry.name)
             || entry.name == OWN && is_used)

@@ -2,6 +2,7 @@
 //! and the colour setting are arguments, so that tests always get the same text.
 
 pub mod json;
+pub mod losses;
 pub mod metrics;
 pub mod old_processes;
 pub mod plan;

@@ -216,6 +216,8 @@ pub fn query(request: v1::ReadRequest) -> Result<Query, Status> {
         Wire::Project(read) => projects::query(read)?,
         Wire::Admins(v1::AdminList {}) => Query::Admins,
         Wire::Containers(v1::Done {}) => Query::Containers,
+        Wire::Losses(node) if node.is_empty() => Query::Losses(None),
+        Wire::Losses(node) => Query::Losses(Some(node_id(&node)?)),
     })
 }
 

@@ -88,6 +88,7 @@ pub fn read_reply(index: u64, view: QueryResult) -> v1::ReadReply {
             Wire::Tokens(v1::Tokens { tokens: records.into_iter().map(tokens::info).collect() })
         }
         QueryResult::Admins(admins) => Wire::Admins(admins::listing(admins)),
+        QueryResult::Losses(all) => Wire::Losses(disco_model::base::codec::encode(&all)),
         QueryResult::Containers(all) => Wire::Containers(disco_model::base::codec::encode(&all)),
         QueryResult::VersionFiles(files) => Wire::VersionFiles(
             files.map(|files| projects::version_files(*files)).unwrap_or_default(),

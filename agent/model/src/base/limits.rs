@@ -389,6 +389,10 @@ pub const EARLIER_COPIES_PER_REPOSITORY_MAX: usize = 64;
 pub const EARLIER_COPIES_MAX: usize = 4096;
 /// The shortest `on_loss.restore`. The lease of a task must outlast the election of a leader.
 pub const RESTORE_AFTER_MS_MIN: u64 = 20_000;
+/// For how many nodes `disco status` forecasts a loss. Those with volumes come first.
+pub const FORECAST_NODES_MAX: usize = 9;
+/// The number of those nodes, times the tasks of the cluster. The leader does nothing else meanwhile.
+pub const FORECAST_TASKS_MAX: usize = 1_000;
 /// How long the backup process may pause the services of a volume. A backup that needs longer
 /// fails.
 pub(crate) const COPY_PAUSE_MS: u64 = 10_000;

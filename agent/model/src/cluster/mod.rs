@@ -5,6 +5,7 @@ pub mod admin;
 pub mod authority;
 pub mod condition;
 pub mod joiner;
+pub mod loss;
 pub mod memory;
 pub mod node;
 pub mod node_memory;

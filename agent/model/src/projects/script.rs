@@ -328,6 +328,7 @@ impl Declaration {
             .chain(of_rest)
             .chain(of_places)
             .chain(self.generated_secrets.as_ref().map(|_| 9))
+            .chain(self.backups.iter().filter(|all| all.waiting.is_some()).map(|_| 11))
             .chain(self.evaluation.as_ref().map(|_| 11))
             .fold(of_settings, u32::max)
     }

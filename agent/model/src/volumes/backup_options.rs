@@ -64,6 +64,10 @@ pub struct BackupOptions {
     /// Set by `to: "node"`: the project does not take the cluster's place.
     #[n(15)]
     pub stays_on_nodes: Option<bool>,
+    /// The names with `on_loss: "wait"`, as written. It is only set beside patterns, from which
+    /// they take no failover (`defaults.rs`, kind 11).
+    #[n(16)]
+    pub waiting: Option<Vec<String>>,
 }
 
 /// Where backups outlive their cluster. Each cluster has a folder there, named by its id.

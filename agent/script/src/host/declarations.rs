@@ -70,6 +70,13 @@ impl Declarations {
             declaration.generated_secrets.get_or_insert_default().insert(name.clone(), length);
         }
         declaration.backups = spec::backups::with_storage(value, &options["storage"])?;
+        for name in declaration.backups.iter().flat_map(|all| all.volumes.keys()) {
+            if let Some(service) = name.strip_suffix(":*")
+                && !declaration.services.contains_key(service)
+            {
+                return Err(format!("volume `{name}`: there is no service `{service}`"));
+            }
+        }
         declaration.builds = value.get("builds").map(spec::builds::read).transpose()?.map(Box::new);
         for (project, options) in value["deploys"].as_object().into_iter().flatten() {
             let (name, mut spec) = spec::deploy::read(project, options)?;

@@ -8,7 +8,10 @@ use super::{
 };
 use disco_model::{
     services::service::is_name,
-    volumes::backup_options::{BackupOptions, BackupsError, Bucket, NIGHTLY, VolumeBackupOptions},
+    volumes::{
+        backup_options::{BackupOptions, BackupsError, Bucket, NIGHTLY, VolumeBackupOptions},
+        defaults::is_pattern,
+    },
 };
 
 /// The defaults of `region` and `key`.
@@ -30,15 +33,24 @@ pub(crate) fn read(declared: &Value) -> Result<Option<Box<BackupOptions>>, Strin
         .transpose()
         .map_err(|why| format!("cluster.backups(): {why}"))?
         .unwrap_or_default();
+    let mut waiting = Vec::new();
     for (name, options) in declared["volumes"].as_object().into_iter().flatten() {
         let is_folder = is_path(name.trim_end_matches('/'));
-        if !is_name(name) && !is_folder {
+        if !is_name(name) && !is_folder && !is_pattern(name) {
             return Err(format!("`{}` is not a valid name for a volume", cut(name)));
         }
         let named = |why| format!("volume `{name}`: {why}");
-        let known: &[&str] =
-            if is_folder { &["backup"] } else { &["backup", "size", "disk", "on_loss", "mirrors"] };
+        let known: &[&str] = if is_folder {
+            &["backup"]
+        } else if is_pattern(name) {
+            &["backup", "size", "on_loss", "mirrors"]
+        } else {
+            &["backup", "size", "disk", "on_loss", "mirrors"]
+        };
         let fields = Fields::of(options, "", known, &[]).map_err(named)?;
+        if options["on_loss"] == "wait" {
+            waiting.push(name.clone());
+        }
         backups
             .volumes
             .insert(name.trim_end_matches('/').to_owned(), volume(&fields).map_err(named)?);
@@ -49,7 +61,10 @@ pub(crate) fn read(declared: &Value) -> Result<Option<Box<BackupOptions>>, Strin
             .disks
             .extend(fields.read("disk", disk).map_err(named)?.map(|gib| (name.clone(), gib)));
     }
-    backups.volumes.retain(|name, backup| is_path(name) || *backup != NIGHTLY);
+    if backups.volumes.keys().any(|name| is_pattern(name)) {
+        backups.waiting = Some(waiting);
+    }
+    backups.volumes.retain(|name, backup| is_path(name) || is_pattern(name) || *backup != NIGHTLY);
     backups.check(disco_model::base::limits::VOLUMES_MAX)?;
     if declared["backups"]["to"] == OWN {
         backups.bucket = Some(Bucket::default());

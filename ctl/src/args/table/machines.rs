@@ -37,6 +37,10 @@ pub enum NodeCommand {
         off: bool,
         wait: bool,
     },
+    Restore {
+        node: String,
+        yes: bool,
+    },
     /// `drain --volumes`. `to`: the node for the volumes.
     Retire {
         node: String,
@@ -255,6 +259,17 @@ cluster chooses its managers by itself; use this command only to override its ch
                 become one.",
         parse: |w| {
             Ok(Command::Node(NodeCommand::Prefer { node: w.required(0), role: Role::Worker }))
+        },
+    },
+    Spec {
+        words: &["node", "restore"],
+        operands: &[needs("NODE")],
+        flags: &[YES],
+        summary: "restore all volumes of a lost node from their backups",
+        about: "Shows the age of each backup, asks once, and waits until the services run on other nodes. Later writes stay on NODE.
+Volumes that services use together are restored only if all of them can be. Ends with 1 if a volume is left.",
+        parse: |w| {
+            Ok(Command::Node(NodeCommand::Restore { node: w.required(0), yes: w.switch("yes") }))
         },
     },
     Spec {

@@ -12,6 +12,7 @@ pub enum VolumeCommand {
     Accept {
         name: String,
     },
+    AcceptFailover,
     Ls {
         stale: bool,
     },
@@ -339,13 +340,17 @@ A volume that has the new name already goes into the trash, as by `disco volume 
     },
     Spec {
         words: &["volume", "accept"],
-        operands: &[needs("NAME")],
-        flags: &[],
+        operands: &[may_have("NAME")],
+        flags: &[switch("failover", "all volumes that `on_loss` has restored, in place of NAME")],
         summary: "say that you have seen that a volume has lost data",
         about: "This ends the problem in `disco status`. Data that `on_loss` has set aside stays, \
                 and held backups expire as usual.\nAfter `disco restore`, NAME can be a host path that \
                 is missing: its services then start with what is there.",
-        parse: |w| Ok(Command::Volume(VolumeCommand::Accept { name: w.required(0) })),
+        parse: |w| match (w.operand(0), w.switch("failover")) {
+            (Some(name), false) => Ok(Command::Volume(VolumeCommand::Accept { name: name.into() })),
+            (None, true) => Ok(Command::Volume(VolumeCommand::AcceptFailover)),
+            _ => Err(Failure::error("`disco volume accept` needs either NAME or --failover")),
+        },
     },
     Spec {
         words: &["volume", "backup"],
@@ -437,6 +442,7 @@ mod tests {
                 "volume password data",
                 Command::Volume(VolumeCommand::Password { name: "data".into(), saved: false }),
             ),
+            ("volume accept --failover", Command::Volume(VolumeCommand::AcceptFailover)),
             ("volume accept data", Command::Volume(VolumeCommand::Accept { name: "data".into() })),
             (
                 "volume backup data",

@@ -78,6 +78,20 @@ impl Client {
         }
     }
 
+    /// What the loss of this node would cost, or that of each node.
+    pub async fn losses(
+        &mut self,
+        node: Option<&v1::Node>,
+    ) -> Result<Vec<disco_model::cluster::loss::LossForecast>, CallError> {
+        let id = node.map(|node| node.id.clone()).unwrap_or_default();
+        match self.read(false, read_request::Query::Losses(id)).await? {
+            read_reply::Result::Losses(bytes) => {
+                disco_model::base::codec::decode(&bytes).map_err(|_| mismatched())
+            }
+            _ => Err(mismatched()),
+        }
+    }
+
     /// Asks a manager to continue without the managers in `lost`, after the cluster has lost its
     /// majority. If `lost` is empty, the manager only reports the state from which it would
     /// continue. After a successful recovery the manager has a leader again, so it refuses a

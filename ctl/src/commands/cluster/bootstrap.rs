@@ -71,6 +71,12 @@ pub(in crate::commands) async fn show(mut project: Project) -> Result<Exit, Fail
         out.document(&json::status(&status))?;
     } else {
         project.progress.line(screen::headline(&status, Paint::off()).trim_end());
+        if let Some(client) = project.client()? {
+            let notes = super::losses::notes(client, &status).await;
+            for note in notes {
+                project.progress.line(note);
+            }
+        }
     }
     Ok(Exit::Done)
 }

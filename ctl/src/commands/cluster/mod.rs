@@ -11,6 +11,7 @@ pub(super) mod doctor;
 pub(super) mod doctor_ports;
 pub mod events;
 pub(super) mod health;
+mod losses;
 pub mod metrics;
 pub mod node;
 pub(super) mod node_df;

@@ -1,10 +1,13 @@
 //! `disco node ls | inspect | df | drain | promote | demote | rm`: the cluster's nodes.
 
-use super::node_df;
+use super::{losses, node_df};
 use crate::{
     args::{GlobalFlags, table::NodeCommand},
     cluster::{access::logins, drain, mirrors},
-    commands::{session::ClusterSession, volumes::retire},
+    commands::{
+        session::ClusterSession,
+        volumes::{failover, retire},
+    },
     render::{json, status as screen, volumes},
     terminal::{
         message::{Exit, Failure},
@@ -31,6 +34,7 @@ pub async fn run(session: ClusterSession, command: NodeCommand) -> Result<Exit, 
         NodeCommand::Inspect { node, stale } => inspect(session, &node, stale).await,
         NodeCommand::Drain { node, off, wait } => drain(session, &node, off, wait).await,
         NodeCommand::Retire { node, to, yes } => retire(session, &node, to.as_deref(), yes).await,
+        NodeCommand::Restore { node, yes } => restore(session, &node, yes).await,
         NodeCommand::Prefer { node, role } => prefer(session, &node, role).await,
         NodeCommand::Rm { node, yes } => remove(session, &node, yes).await,
     }
@@ -70,6 +74,9 @@ async fn inspect(mut session: ClusterSession, wanted: &str, stale: bool) -> Resu
     };
     let addresses =
         machine.filter(|machine| !machine.node.is_empty()).map(|machine| machine.addresses);
+    let forecasts =
+        if stale { None } else { losses::ask(&mut session.client, &status, Some(node)).await };
+    let loss = forecasts.and_then(|mut all| all.pop());
     if session.out.json {
         let mut object = json::node(node);
         let address =
@@ -77,6 +84,7 @@ async fn inspect(mut session: ClusterSession, wanted: &str, stale: bool) -> Resu
         object["addresses"] =
             addresses.map(|all| Value::from_iter(all.into_iter().map(address))).into();
         object["docker"] = node.docker.clone().into();
+        object["loss"] = loss.map(|loss| loss.to_json()).into();
         session.out.document(&object)?;
     } else {
         session.out.data(screen::node(&status, node, now_ms(), session.out.paint))?;
@@ -87,6 +95,14 @@ async fn inspect(mut session: ClusterSession, wanted: &str, stale: bool) -> Resu
                 plain(&one.interface),
                 plain(&one.ip)
             ))?;
+        }
+        if let Some(loss) = loss
+            && status.nodes.len() > 1
+        {
+            session.out.data(format!("\n{}\n", session.out.paint.bold("without this node")))?;
+            for line in loss.details(&node.name) {
+                session.out.data(format!("  {}\n", plain(&line)))?;
+            }
         }
     }
     Ok(Exit::Done)
@@ -117,6 +133,12 @@ pub async fn id(
     };
     if out.json { out.document(&json!({ "id": id })) } else { out.data(plain(&id) + "\n") }
         .map(|()| Exit::Done)
+}
+
+async fn restore(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<Exit, Failure> {
+    let what = format!("cannot restore the volumes of node `{wanted}`");
+    let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
+    failover::restore(session, &status, find(&status.nodes, wanted)?, yes).await
 }
 
 /// `disco node drain --volumes`.
@@ -213,9 +235,9 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
             volumes::keeper_of(backups, &status)
         );
         let hint = format!(
-            "`disco volume restore {0}` does this, and `disco volume rm {0}` puts the volume into \
-             the trash",
-            volume.name
+            "`disco node restore {}` does this for all its volumes, and `disco volume rm {}` puts \
+             the volume into the trash",
+            node.name, volume.name
         );
         return Err(Failure::negative(what).because(because).hint(hint));
     }

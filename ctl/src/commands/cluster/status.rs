@@ -1,5 +1,6 @@
 //! `disco status`: shows the cluster on one screen.
 
+use super::losses;
 use crate::{
     cluster::{
         client::{Client, mismatched},
@@ -46,12 +47,16 @@ pub async fn run(
     if watch {
         return follow(session, spawner, stale).await;
     }
-    let status = session.client.status(stale).await.map_err(|e| e.failure(CANNOT))?;
+    let mut status = session.client.status(stale).await.map_err(|e| e.failure(CANNOT))?;
     session.remember(&status).await;
     let public = public(&mut session, &status).await;
     if session.out.json {
         session.out.document(&to_json(&status, &public))?;
     } else {
+        if !stale {
+            let notes = losses::notes(&mut session.client, &status).await;
+            status.notes.extend(notes);
+        }
         let logs = crate::commands::projects::deploy::command::logs_of_failed(
             &mut session.client,
             &status,

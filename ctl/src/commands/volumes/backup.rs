@@ -11,7 +11,7 @@ use crate::{
     terminal::{
         message::{Exit, Failure},
         meter::ProgressBar,
-        out::now_ms,
+        out::{Out, now_ms},
         progress::Progress,
         prompt::ask,
         text::{age, size},
@@ -300,6 +300,15 @@ fn failed_jobs<'a>(
     jobs.filter(move |job| job.tasks.iter().any(has_failed)).map(|job| job.name.as_str())
 }
 
+pub(super) fn warn_of_failed_jobs(out: Out, volume: &v1::Volume, status: &v1::Status) {
+    for job in failed_jobs(volume, status) {
+        out.say(format!(
+            "warning: the job {job} has failed, and runs again on the restored data; if it did \
+                 the damage, first apply a version without it"
+        ));
+    }
+}
+
 /// Creates a volume from a backup. Unless `target` gives a different name, the new volume replaces
 /// the existing one.
 pub async fn restore(
@@ -361,12 +370,7 @@ pub async fn restore(
             "Later writes to {name} are not in the backup; they stay on {}",
             volumes::place_of(volume, status)
         );
-        for job in failed_jobs(volume, status) {
-            session.out.say(format!(
-                "warning: the job {job} has failed, and runs again on the restored data; if it did \
-                 the damage, first apply a version without it"
-            ));
-        }
+        warn_of_failed_jobs(session.out, volume, status);
         let older = if is_chosen { "" } else { " (if it is damaged, an older one is taken)" };
         let question = format!(
             "The backup is {old} old{older}. {lost}. Continue with the backup on {}?",
@@ -376,10 +380,29 @@ pub async fn restore(
             return Err(Failure::negative("nothing was changed"));
         }
     }
+    let (reply, words) =
+        fill(&mut session, status, volume, (backup, is_chosen), &name, node).await?;
+    super::users::until_used(&mut session, &name, &words).await?;
+    session.changed(&reply, words)
+}
+
+/// Has the node make the volume `name` from a backup that `choose` has returned, and waits for the
+/// data. Returns what to print.
+pub(super) async fn fill(
+    session: &mut ClusterSession,
+    status: &v1::Status,
+    volume: &v1::Volume,
+    (backup, is_chosen): (ListedBackup<'_>, bool),
+    name: &str,
+    node: &v1::Node,
+) -> Result<(v1::WriteReply, String), Failure> {
+    let what = format!("cannot restore volume `{}` from a backup", volume.name);
+    let backups = backup.place;
+    let old = age(now_ms(), backup.at_ms);
     let import = u64::from_be_bytes(disco_pki::random_bytes());
     let at_ms = is_chosen.then_some(backup.at_ms);
     let request = v1::VolumeFromCopy {
-        name: name.clone(),
+        name: name.to_owned(),
         node: node.id.clone(),
         repository: backups.repository,
         import,
@@ -408,7 +431,7 @@ pub async fn restore(
         // deletion time after its creation time. If the transfer fails, the cluster deletes the
         // data at once, and the condition below becomes false.
         if arriving.is_some_and(|volume| volume.deleted_ms > volume.made_ms) {
-            volumes::show_progress(&meter, status, "restoring", &[&name]);
+            volumes::show_progress(&meter, status, "restoring", &[name]);
             continue;
         }
         let now = status
@@ -456,13 +479,11 @@ pub async fn restore(
             }
             let old = age(now_ms(), taken.at_ms);
             let which = taken.describe();
-            drop(meter);
             let words = format!(
                 "volume {name} is on {} now, with data that is {old} old ({which})",
                 node.name
             );
-            super::users::until_used(&mut session, &name, &words).await?;
-            return session.changed(&reply, words);
+            return Ok((reply, words));
         }
         // The last attempt may have been with another repository.
         let failed = now

@@ -1,6 +1,7 @@
 //! Volumes: their data, disks, backups, restores and moves.
 
 pub(super) mod backup;
+pub(super) mod failover;
 pub(super) mod import;
 mod mirror;
 pub(super) mod retire;

@@ -55,6 +55,7 @@ pub async fn run(mut session: ClusterSession, mut command: VolumeCommand) -> Res
         }
         VolumeCommand::Rm { name, yes } => remove(session, &name, yes).await,
         VolumeCommand::Accept { name } => accept(session, &name).await,
+        VolumeCommand::AcceptFailover => super::failover::accept(session).await,
         VolumeCommand::Backup { name, to, accept } => {
             backup::run(session, &name, to.as_deref(), accept).await
         }

@@ -70,6 +70,19 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     Ok(())
 }
 
+/// Gives all volumes of the service the options in `x-disco.volumes` at the top of the file.
+pub fn read_volume_defaults(service: &mut Service) {
+    let defaults = service.shared.top.get("x-disco").and_then(|own| own.field("volumes"));
+    // A list is the option of a service, and is there for its anchor.
+    if let Some(node) = defaults
+        && matches!(node.value, Value::Map(_))
+    {
+        let pattern = format!("{}:*", full_name(service.shared.stack, service.name));
+        let options = json_of(service, node, "volume", "volume", false);
+        service.volume_options.push((pattern, options));
+    }
+}
+
 /// `volume`: an entry of the section `volumes`.
 pub fn of_volume(service: &Service, volume: &Node) -> Result<Option<Json>, String> {
     let Some(node) = volume.field("x-disco") else { return Ok(None) };

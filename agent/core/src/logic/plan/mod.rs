@@ -6,6 +6,7 @@
 //! only as a command in the log or as a call that is in progress.
 
 pub mod cluster;
+mod loss;
 mod machines;
 mod network;
 mod observations;
@@ -24,6 +25,7 @@ pub use cluster::{
     upgrade::{kinds_known, kinds_to_allow},
     voters::{can_change_role, nobody_stays},
 };
+pub use loss::{forecast::forecasts, obstacles::warnings as failover_warnings};
 pub use machines::provider_polling::ProviderPolling;
 pub use network::certificates::{CertificateStep, renewal_ms};
 pub(crate) use network::{certificates::order_failed, public_address::provider_view};

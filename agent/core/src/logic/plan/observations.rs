@@ -234,6 +234,11 @@ impl LeaderObservations {
         }
     }
 
+    /// For the rehearsal of a loss: no answer gets old, and no update misses its deadline.
+    pub(super) fn stop_timers(&mut self) {
+        self.rolling.clear();
+    }
+
     pub fn hear(&mut self, node: NodeId, now: u64) {
         self.heard.insert(node, now);
         self.unreachable.remove(&node);

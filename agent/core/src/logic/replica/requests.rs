@@ -110,7 +110,10 @@ impl Replica {
                 self.handle_deploy(ticket, project, *permissions, request)
             }
             (
-                Request::Read { stale, query: query @ (Query::Status | Query::Events { .. }) },
+                Request::Read {
+                    stale,
+                    query: query @ (Query::Status | Query::Events { .. } | Query::Losses(_)),
+                },
                 Principal::Reader,
             ) => self.handle_read(ticket, stale, query),
             (_, Principal::Reader) => self.outbox.refuse(ticket, "denied", ONLY_READS.into()),

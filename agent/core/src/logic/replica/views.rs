@@ -74,6 +74,9 @@ impl Replica {
             Query::ServiceSpec(name) => QueryResult::ServiceSpec(
                 self.state.services.get(name).map(|service| Box::new(service.spec().clone())),
             ),
+            Query::Losses(node) => QueryResult::Losses(
+                self.with_plan_input(|input| plan::forecasts(input, *node)).unwrap_or_default(),
+            ),
             Query::Containers => QueryResult::Containers(self.state.containers()),
             Query::Deploy(project) => QueryResult::Deploy(self.state.deploy_view(project)),
             Query::Variables(project) => {

@@ -734,6 +734,7 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         folder: (spec.kind() >= 9).then(|| "/mnt/usb".into()),
         verify_ms: (spec.kind() >= 10).then_some(1 << 30),
         stays_on_nodes: (spec.kind() >= 10).then_some(true),
+        waiting: (spec.kind() >= 11).then(|| vec!["data".into()]),
     }));
     let builds = (spec.kind() >= 8).then(|| build_options().into());
     let generated_secrets = (spec.kind() >= 9).then(|| [("db".into(), 32)].into());

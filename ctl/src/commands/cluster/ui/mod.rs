@@ -10,6 +10,7 @@ mod history;
 mod logs;
 mod projects;
 
+use super::losses;
 use crate::{
     cluster::{
         client::{CallError, Client, random},
@@ -38,7 +39,7 @@ use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 const PAGE: &str = include_str!("page.html");
@@ -105,6 +106,9 @@ struct Cluster {
     times: Option<(usage::UsageSample, usage::UsageSample)>,
     history: History,
     projects: BTreeMap<ProjectName, Details>,
+    /// What the loss of each node would cost, and when that was asked.
+    losses: Vec<String>,
+    losses_at: Option<Instant>,
     /// The error, if the last request to the cluster failed.
     error: Option<String>,
 }
@@ -149,7 +153,7 @@ impl Cluster {
             "now_ms": now_ms(), "error": self.error, "status": json::status(&self.status), "usage": usage,
             "links": links.collect::<Vec<_>>(), "points": self.history.after(since_ms),
             "public": PublicSection::new(&self.status, &self.usage).to_json(), "copied": copied,
-            "projects": projects.collect::<Vec<_>>(),
+            "projects": projects.collect::<Vec<_>>(), "losses": self.losses,
         })
     }
 }
@@ -204,6 +208,13 @@ impl Ui {
                 v1::Deploy::default()
             };
             all.insert(project, details);
+        }
+        let is_due = self.cluster().losses_at.is_none_or(|at| at.elapsed() >= losses::REFRESH);
+        if is_due {
+            let notes = losses::notes(&mut session.client, &status).await;
+            let mut cluster = self.cluster();
+            cluster.losses = notes;
+            cluster.losses_at = Some(Instant::now());
         }
         let mut cluster = self.cluster();
         cluster.projects = all;

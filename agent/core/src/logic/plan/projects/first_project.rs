@@ -21,6 +21,7 @@ pub fn check_first_project(declaration: Declaration) -> Result<Vec<String>, Decl
     let project = ProjectName::FIRST;
     let set = ModuleSet::default();
     let mut declared = declaration.with_full_names(&project);
+    declared.apply_volume_defaults(&project);
     state.complete(&project, &mut declared, true);
     state
         .check_declaration(

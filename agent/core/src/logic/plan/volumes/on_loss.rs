@@ -78,14 +78,20 @@ pub(in crate::logic::plan) fn way_out(input: &PlanInput, node: NodeId) -> Option
         .volumes()
         .filter(|(_, volume)| volume.node == node && input.state.disk(volume.number).is_none())
         .filter(|(_, volume)| input.state.mirror(volume.number).is_none());
-    lost.find_map(|(name, volume)| {
-        let reachable = input
-            .state
-            .backups_elsewhere(volume)
-            .filter(|backups| backups.node().is_none_or(|node| input.has_alive(node)));
-        let at_ms = reachable.filter_map(|backups| backups.at_ms()).max()?;
-        Some((name.to_owned(), input.stamp_ms().saturating_sub(at_ms)))
-    })
+    lost.find_map(|(name, volume)| Some((name.to_owned(), backup_age_ms(input, volume)?)))
+}
+
+/// The age of the newest backup that can be read without the volume's node.
+pub(in crate::logic::plan) fn backup_age_ms(
+    input: &PlanInput,
+    volume: &VolumeRecord,
+) -> Option<u64> {
+    let reachable = input
+        .state
+        .backups_elsewhere(volume)
+        .filter(|backups| backups.node().is_none_or(|node| input.has_alive(node)));
+    let at_ms = reachable.filter_map(|backups| backups.at_ms()).max()?;
+    Some(input.stamp_ms().saturating_sub(at_ms))
 }
 
 pub(in crate::logic::plan) fn declared<'a>(
@@ -96,7 +102,11 @@ pub(in crate::logic::plan) fn declared<'a>(
 
 /// # Errors
 /// Why the restore does not begin now.
-fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, String> {
+pub(in crate::logic::plan) fn restore(
+    input: &PlanInput,
+    name: &str,
+    from: NodeId,
+) -> Result<VolumeChange, String> {
     let state = input.state;
     let loss = state.loss(name)?;
     // The restore must wait until the lost node's lease (its permission to run the tasks) has
@@ -133,7 +143,7 @@ fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, 
 ///
 /// # Errors
 /// Why there is none.
-pub(super) fn successors(
+pub(in crate::logic::plan) fn successors(
     input: &PlanInput,
     loss: &LossRecovery,
     from: NodeId,

@@ -34,6 +34,7 @@ impl State {
         let untouched = self.untouched(project, set, &scope, declaration);
         // The others may share folders with them.
         declaration.services.extend(untouched.clone());
+        declaration.apply_volume_defaults(project);
         self.complete(project, declaration, set.version == 0);
         if let Some(site) = self.preview_site(project) {
             site.confine(declaration, scope.knows_address);

@@ -135,7 +135,7 @@ impl State {
         }
     }
 
-    pub(in crate::logic::state) fn docker_container(
+    pub(crate) fn docker_container(
         &self,
         spec: &ServiceSpec,
     ) -> Option<(&NodeRecord, &ContainerObservation)> {

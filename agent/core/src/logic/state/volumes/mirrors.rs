@@ -188,18 +188,23 @@ impl State {
     pub(crate) fn check_mirrors(&self, declaration: &Declaration) -> Result<(), String> {
         let Some(backups) = &declaration.backups else { return Ok(()) };
         let has = |name: &&str| backups.of(name).mirrors.is_some();
+        let mut mixed = Vec::new();
         for (service, spec) in &declaration.services {
-            if let (Some(with), Some(without)) =
-                (spec.data().find(has), spec.data().find(|name| !has(name)))
+            let without: Vec<&str> = spec.data().filter(|name| !has(name)).collect();
+            if let Some(with) = spec.data().find(has)
+                && !without.is_empty()
             {
-                return Err(format!(
-                    "service `{service}` could not follow the mirror of volume `{with}`, because \
-                     `{without}` stays on its node: give all its volumes `mirrors`, and mount \
-                     folders read-only"
+                mixed.push(format!(
+                    "service `{service}` could not follow the mirror of volume `{with}` without `{}`",
+                    without.join("`, `")
                 ));
             }
         }
-        Ok(())
+        if mixed.is_empty() {
+            return Ok(());
+        }
+        Err(mixed.join("; ")
+            + ": give all volumes `mirrors`, and turn written bind mounts into volumes")
     }
 
     /// Replaces the tasks of a volume that stays the same, so a finished job does not run again.

@@ -210,7 +210,7 @@ fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &
     }
     let may_take_over = may_take_over(group);
     let differs = group.iter().any(Pair::differs);
-    if may_take_over && !differs && group.iter().all(|pair| pair.mirror.is_some()) {
+    if is_ready_to_take_over(group) {
         if must_take_over(input, group) {
             let is_linked = |pair: &&Pair| {
                 pair.mirror.is_some_and(|mirror| mirror.link != MirrorLink::StandAlone)
@@ -238,6 +238,23 @@ fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &
             steps.insert((pair.number, node), step);
         }
     }
+}
+
+/// The takeovers that would follow if this node fell silent now.
+pub(in crate::logic::plan) fn takeovers(input: &PlanInput, writer: NodeId) -> Vec<Decision> {
+    let mut decisions = Vec::new();
+    for (number, _) in input.state.mirrors() {
+        let group = Pair::group(input, number);
+        let is_first = |pair: &Pair| pair.number == number && pair.volume.node == writer;
+        if group.first().is_some_and(is_first) && is_ready_to_take_over(&group) {
+            decisions.push(propose(parts(&group), MirrorChange::Takeover));
+        }
+    }
+    decisions
+}
+
+fn is_ready_to_take_over(group: &[Pair]) -> bool {
+    may_take_over(group) && group.iter().all(|pair| pair.mirror.is_some() && !pair.differs())
 }
 
 fn may_take_over(group: &[Pair]) -> bool {

@@ -379,6 +379,8 @@ impl Replica {
                 plan::dead_links(state, project, &declared),
                 plan::on_volunteers(state, project, &declared),
                 plan::mirrors::warnings(state, project, &declared),
+                self.with_plan_input(|input| plan::failover_warnings(input, project, &declared))
+                    .unwrap_or_default(),
                 plan::unprotected_ports(project, &declared),
                 self.with_plan_input(|input| {
                     plan::interruptions(state, &input.observed.memory, project, &declared, &secrets)

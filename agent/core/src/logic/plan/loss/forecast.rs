@@ -1,0 +1,258 @@
+//! Reads from a rehearsal (`rehearsal.rs`) what the loss of a node would cost.
+//!
+//! A forecast takes a copy of the state and several plans. So it is no part of the status, which
+//! waiting clients read after each change.
+
+use super::{dependencies, rehearsal::Rehearsal};
+use crate::logic::{
+    plan::{PlanInput, services::placement::FreeCapacity, volumes::on_loss},
+    state::{LossRecovery, State},
+};
+use disco_model::{
+    base::{
+        ids::NodeId,
+        limits::{FORECAST_NODES_MAX, FORECAST_TASKS_MAX},
+    },
+    cluster::loss::{LossForecast, ServiceOutage, VolumeLoss, VolumeOutcome},
+    services::{
+        service::single_of,
+        service_record::ServiceRecord,
+        task::{TaskRecord, TaskState},
+    },
+    volumes::{lease::Lease, volume::VolumeRecord},
+};
+use std::{cmp::Reverse, collections::BTreeMap};
+
+const NO_MAJORITY: &str = "no majority of the managers is left";
+
+/// The forecast for this node, or else for as many live nodes as the limits allow.
+pub fn forecasts(input: &PlanInput, node: Option<NodeId>) -> Vec<LossForecast> {
+    let state = input.state;
+    if let Some(node) = node {
+        return Vec::from_iter(state.nodes.get(&node).map(|_| forecast(input, node)));
+    }
+    let mut nodes: Vec<_> = state.nodes.values().filter(|node| input.is_alive(node)).collect();
+    nodes.sort_by_cached_key(|node| {
+        (Reverse(state.volumes_on(node.id).count()), node.member.is_none())
+    });
+    nodes.truncate(FORECAST_NODES_MAX.min(FORECAST_TASKS_MAX / state.tasks.len().max(1)));
+    nodes.sort_by_key(|node| &node.name);
+    nodes.into_iter().map(|node| forecast(input, node.id)).collect()
+}
+
+fn forecast(input: &PlanInput, node: NodeId) -> LossForecast {
+    let state = input.state;
+    let keeps_majority = keeps_majority(input, node);
+    let concerned: Vec<&ServiceRecord> =
+        state.services.values().filter(|service| is_in_use(input, service, node)).collect();
+    // For each service that stops: when it starts again.
+    let mut outages: BTreeMap<&str, Option<u64>> = BTreeMap::new();
+    let mut look = |then: &PlanInput, ms: u64| {
+        for service in &concerned {
+            if !works(then, &service.name, keeps_majority) {
+                outages.insert(service.name.as_str(), None);
+            } else if let Some(back_after_ms) = outages.get_mut(service.name.as_str()) {
+                back_after_ms.get_or_insert(ms);
+            }
+        }
+    };
+    let mut rehearsal = Rehearsal::new(input, node);
+    look(&rehearsal.input(), 0);
+    if keeps_majority {
+        for ms in rehearsal.moments_ms() {
+            rehearsal.advance_to(ms);
+            look(&rehearsal.input(), ms);
+        }
+    }
+    let after = rehearsal.input();
+    let services =
+        concerned.iter().filter_map(|service| outage(&after, service, &outages, keeps_majority));
+    let mut fixed_names = Vec::new();
+    let moves_names = state.sets_dns() || input.observed.attachment.address().is_some();
+    if !(keeps_majority && moves_names) {
+        fixed_names.extend(state.public_hosts().into_iter().map(String::from));
+    }
+    LossForecast {
+        node,
+        keeps_majority,
+        services: services.collect(),
+        volumes: volumes(input, &after, node, keeps_majority),
+        fixed_names,
+    }
+}
+
+fn keeps_majority(input: &PlanInput, lost: NodeId) -> bool {
+    input.membership.is_majority(|member| {
+        let node = input.state.node_of_member(*member);
+        node.is_some_and(|node| node.id != lost && input.can_take_part(node))
+    })
+}
+
+/// A service that is down already is not this node's cost, unless it is restarting there.
+fn is_in_use(input: &PlanInput, service: &ServiceRecord, node: NodeId) -> bool {
+    let is_here = |task: &TaskRecord| task.node == node && task.wanted && !task.seen.state.ended();
+    single_of(&service.name).is_none()
+        && service.halt.is_none()
+        && (input.state.tasks_of(&service.name).any(is_here) || works(input, &service.name, true))
+}
+
+/// Whether a task of the service answers, or its next scheduled run could begin.
+fn works(input: &PlanInput, name: &str, has_leader: bool) -> bool {
+    let state = input.state;
+    let Some(service) = state.services.get(name) else { return false };
+    if let Some((node, _)) = state.docker_container(service.spec()) {
+        return input.is_alive(node);
+    }
+    let answers = |task: &TaskRecord| {
+        let node = state.nodes.get(&task.node).map(|node| node.state);
+        let runs = task.seen.state == TaskState::Running && input.has_alive(task.node);
+        task.wanted
+            && (runs || task.is_coming_on(node))
+            && (has_leader || state.spec_of(task).and_then(Lease::of).is_none())
+    };
+    if state.hold().is_some() {
+        false
+    } else if service.spec().schedule.is_some() {
+        has_leader && (state.tasks_of(name).any(answers) || place(input, service).is_ok())
+    } else {
+        state.tasks_of(name).any(answers)
+    }
+}
+
+fn place<'a>(input: &PlanInput<'a>, service: &'a ServiceRecord) -> Result<NodeId, String> {
+    FreeCapacity::observed(input).place(&service.name, service.version, service.spec(), None)
+}
+
+/// The longest outage among the service and those that it needs.
+fn outage(
+    after: &PlanInput,
+    service: &ServiceRecord,
+    outages: &BTreeMap<&str, Option<u64>>,
+    has_leader: bool,
+) -> Option<ServiceOutage> {
+    let state = after.state;
+    let mut outage = ServiceOutage {
+        service: service.name.clone(),
+        names: service.spec().public_hosts().map(String::from).collect(),
+        back_after_ms: None,
+        needs: None,
+        why: None,
+    };
+    let takes_visitors =
+        |node: &NodeId| state.is_present(*node) && state.serves_public_names(*node);
+    if service.spec().public.is_some() && !state.nodes.keys().any(takes_visitors) {
+        outage.why = Some("no other node serves visitors".into());
+        return Some(outage);
+    }
+    let needed = dependencies(service.spec(), |name| Some(state.services.get(name)?.spec()));
+    let all = needed.into_iter().chain([service.name.as_str()]);
+    let (cause, back_after_ms) = all
+        .filter_map(|name| Some((name, *outages.get(name)?)))
+        .max_by_key(|(_, ms)| ms.unwrap_or(u64::MAX))?;
+    outage.back_after_ms = back_after_ms;
+    if cause != service.name {
+        outage.needs = Some(cause.into());
+    }
+    if back_after_ms.is_none() {
+        outage.why = Some(if has_leader { why_down(after, cause) } else { NO_MAJORITY.into() });
+    }
+    Some(outage)
+}
+
+fn why_down(after: &PlanInput, name: &str) -> String {
+    if after.state.hold().is_some() {
+        return "fewer than `min_nodes` nodes are left".into();
+    }
+    let refusal = after.state.services.get(name).and_then(|service| place(after, service).err());
+    refusal.unwrap_or_else(|| "it does not start on another node".into())
+}
+
+fn volumes(
+    input: &PlanInput,
+    after: &PlanInput,
+    node: NodeId,
+    has_leader: bool,
+) -> Vec<VolumeLoss> {
+    let state = input.state;
+    let own = || state.volumes().filter(move |(_, volume)| volume.node == node);
+    // What has shared a node stays together if it fits, so that it depends on one node only.
+    let for_all = successor(input, own().map(|(name, _)| name), node).ok();
+    let describe = |(name, volume): (&str, &VolumeRecord)| {
+        let outcome = match after.state.volume(name) {
+            Some(new) if new.number != volume.number => VolumeOutcome::Restored,
+            Some(new) if new.node != node => VolumeOutcome::Moves,
+            _ => VolumeOutcome::Stays,
+        };
+        let has_disk = state.disk(volume.number).is_some();
+        let should_leave = has_disk || state.backup_of(name).lease_ms().is_some();
+        let why = if outcome != VolumeOutcome::Stays || !should_leave {
+            None
+        } else if !has_leader {
+            Some(NO_MAJORITY.into())
+        } else if has_disk {
+            Some("its disk waits for a machine in its zone that can run its services".into())
+        } else if state.declared_mirror(name).is_some() {
+            Some("it has no mirror that is in step".into())
+        } else {
+            on_loss::restore(after, name, node).err()
+        };
+        VolumeLoss {
+            volume: name.into(),
+            outcome,
+            backup_age_ms: on_loss::backup_age_ms(input, volume),
+            why,
+            restore_on: restore_on(input, name, node, for_all),
+        }
+    };
+    own().map(describe).collect()
+}
+
+/// A service needs all its volumes on one node. If only some were restored, it could not even run
+/// when the lost node is back.
+fn restore_on(
+    input: &PlanInput,
+    name: &str,
+    lost: NodeId,
+    preferred: Option<NodeId>,
+) -> Result<NodeId, String> {
+    let state = input.state;
+    let group = state.used_together(name);
+    let mut begun_on = None;
+    for (name, volume) in group.iter().filter_map(|name| Some((*name, state.volume(name)?))) {
+        if volume.node == lost {
+            check_restorable(state, name, volume)?;
+            if on_loss::backup_age_ms(input, volume).is_none() {
+                return Err(format!("{name} has no backup that another node can read"));
+            }
+        } else if state.is_present(volume.node) {
+            begun_on = Some(volume.node);
+        }
+    }
+    match begun_on.or(preferred) {
+        Some(node) => Ok(node),
+        None => successor(input, group.into_iter(), lost),
+    }
+}
+
+fn check_restorable(state: &State, name: &str, volume: &VolumeRecord) -> Result<(), String> {
+    if name.starts_with('/') {
+        Err(format!("{name} is a bind mount, into which the cluster never writes"))
+    } else if state.mirror(volume.number).is_some() {
+        Err(format!("{name} has a mirror, which may be newer than its backup"))
+    } else if state.disk(volume.number).is_some() {
+        Err(format!("{name} has a disk, which outlives its node"))
+    } else {
+        Ok(())
+    }
+}
+
+/// The node that `on_loss` would choose for these volumes.
+fn successor<'a>(
+    input: &PlanInput,
+    names: impl Iterator<Item = &'a str>,
+    lost: NodeId,
+) -> Result<NodeId, String> {
+    let repository = |name: &str| Some(input.state.backup_for_loss(input.state.volume(name)?)?.0);
+    let parts = names.map(|name| (name.to_owned(), repository(name).unwrap_or(0))).collect();
+    Ok(on_loss::successors(input, &LossRecovery { after_ms: 0, parts }, lost)?[0])
+}

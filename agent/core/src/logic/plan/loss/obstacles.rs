@@ -1,0 +1,87 @@
+//! Names in a plan all that still keeps services with `on_loss` or `mirrors` from surviving a node.
+//!
+//! A failover of the database is of no use while the site's cache waits for its node. So the
+//! services that need such a service count too, and all that these need.
+
+use super::dependencies;
+use crate::logic::plan::{PlanInput, volumes::on_loss};
+use disco_model::{
+    projects::{project::ProjectName, script::Declaration},
+    services::service::ServiceSpec,
+    volumes::backup_options::{BackupOptions, DAY_MS},
+};
+use std::collections::BTreeSet;
+
+pub fn warnings(input: &PlanInput, project: &ProjectName, declared: &Declaration) -> Vec<String> {
+    let Some(options) = &declared.backups else { return Vec::new() };
+    let spec_of = |name: &str| declared.services.get(name);
+    let fails_over =
+        |spec: &ServiceSpec| spec.data().any(|name| options.of(name).lease_ms().is_some());
+    if !declared.services.values().any(fails_over) {
+        return Vec::new();
+    }
+    let mut concerned = BTreeSet::new();
+    for (name, spec) in &declared.services {
+        let mut group = dependencies(spec, spec_of);
+        group.insert(name.as_str());
+        if group.iter().filter_map(|name| declared.services.get(*name)).any(fails_over) {
+            concerned.extend(group);
+        }
+    }
+    let mut warnings = Vec::new();
+    // Mirrors have a warning of their own.
+    let restores = options.volumes.values().any(|how| how.restore_after_ms.is_some());
+    if restores && input.membership.voters.len() < 3 {
+        warnings.push("`on_loss` needs three managers: add servers".to_owned());
+    }
+    for (name, spec) in concerned.into_iter().filter_map(|name| Some((name, spec_of(name)?))) {
+        let data: BTreeSet<&str> = spec.data().collect();
+        let mut obstacles: Vec<String> =
+            data.into_iter().filter_map(|name| of_volume(input, project, options, name)).collect();
+        obstacles.extend(of_placement(input, spec));
+        if !obstacles.is_empty() {
+            warnings.push(format!(
+                "service {} would not survive the loss of its node: {}",
+                project.short_name(name),
+                obstacles.join("; ")
+            ));
+        }
+    }
+    warnings
+}
+
+fn of_volume(
+    input: &PlanInput,
+    project: &ProjectName,
+    options: &BackupOptions,
+    name: &str,
+) -> Option<String> {
+    if name.starts_with('/') {
+        return Some(format!("it writes to the bind mount {name}, which must become a volume"));
+    }
+    let short = project.short_name(name);
+    let how = if project.owns(name) { options.of(name) } else { input.state.backup_of(name) };
+    if how.mirrors.is_some() || options.disks.contains_key(name) {
+        return None;
+    }
+    if how.restore_after_ms.is_none() {
+        return Some(format!("volume {short} has neither `on_loss` nor `mirrors`"));
+    }
+    let age_ms = input.state.volume(name).and_then(|volume| on_loss::backup_age_ms(input, volume));
+    let comes_soon = how.every_ms.is_some_and(|every_ms| every_ms < DAY_MS / 24);
+    if age_ms.is_some() || comes_soon {
+        return None;
+    }
+    Some(format!("volume {short} has no backup yet, which `disco volume backup {short}` makes"))
+}
+
+fn of_placement(input: &PlanInput, spec: &ServiceSpec) -> Option<String> {
+    let state = input.state;
+    let mut eligible = state.nodes.values().filter(|node| state.is_eligible(node, spec));
+    match (eligible.next(), eligible.next()) {
+        (Some(only), None) if state.nodes.len() > 1 => {
+            Some(format!("only {} may run it", only.name))
+        }
+        _ => None,
+    }
+}

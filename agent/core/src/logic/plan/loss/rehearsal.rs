@@ -1,0 +1,180 @@
+//! Plays the loss of a node on a copy of the state.
+//!
+//! The planner decides and the state applies, as they would in earnest. This file only stands in
+//! for the other nodes and the provider, and lets all their work succeed at once.
+
+use crate::logic::{
+    clock::ClusterClock,
+    plan::{
+        Decision, LeaderObservations, PlanInput,
+        cluster::min_nodes,
+        services::rollout::{self, TASKS_MOVE_AFTER_MS},
+        volumes::{disks, mirrors, on_loss},
+    },
+    state::{CommandOutcome, State},
+};
+use disco_model::{
+    base::ids::{NodeId, Now},
+    cluster::node::NodeState,
+    command::{Command, Proposal},
+    machines::instance::InstanceState,
+    services::task::{TaskReport, TaskState},
+    volumes::{
+        disk::{DiskChange, DiskStep},
+        lease::Lease,
+        mirror::MIRROR_LEASE_MS,
+        volume::VolumeChange,
+    },
+};
+use std::collections::BTreeSet;
+
+/// Enough for a disk's steps and the tasks that follow. Each restore takes a further round.
+const ROUNDS_MAX: usize = 12;
+
+pub(super) struct Rehearsal<'a> {
+    real: &'a PlanInput<'a>,
+    node: NodeId,
+    state: Box<State>,
+    observed: Box<LeaderObservations>,
+    clock: ClusterClock,
+    now: Now,
+}
+
+impl<'a> Rehearsal<'a> {
+    /// The node's machine has just been switched off.
+    pub(super) fn new(real: &'a PlanInput<'a>, node: NodeId) -> Rehearsal<'a> {
+        let mut play = Rehearsal {
+            real,
+            node,
+            state: Box::new(real.state.clone()),
+            observed: Box::new(real.observed.clone()),
+            clock: real.clock.clone(),
+            now: real.now,
+        };
+        play.observed.stop_timers();
+        play.observed.hear(node, real.now.mono);
+        play.apply(Command::NodeState { node, state: NodeState::Lost, reason: String::new() });
+        if let Some(machine) = play.state.instances.values_mut().find(|it| it.node == Some(node)) {
+            machine.state = InstanceState::Stopped;
+        }
+        play
+    }
+
+    pub(super) fn input(&self) -> PlanInput<'_> {
+        PlanInput {
+            state: &self.state,
+            observed: &self.observed,
+            clock: &self.clock,
+            now: self.now,
+            ..*self.real
+        }
+    }
+
+    /// The times after the loss at which the planner may act. What moves first takes the room.
+    pub(super) fn moments_ms(&self) -> BTreeSet<u64> {
+        let state = self.real.state;
+        let of_tasks = state.tasks.on(self.node).filter_map(|task| Lease::of(state.spec_of(task)?));
+        let of_volumes =
+            state.volumes_on(self.node).filter_map(|name| state.backup_of(name).lease_ms());
+        let first = self.real.lost_after_ms + TASKS_MOVE_AFTER_MS;
+        of_tasks.map(|lease| lease.0).chain(of_volumes).chain([first]).collect()
+    }
+
+    /// Does all that is due this long after the loss.
+    pub(super) fn advance_to(&mut self, ms: u64) {
+        let Now { mono, wall } = self.real.now;
+        self.now = Now { mono: mono.saturating_add(ms), wall: wall.saturating_add(ms) };
+        if ms >= MIRROR_LEASE_MS {
+            self.apply_all(proposed(mirrors::takeovers(self.real, self.node)));
+        }
+        for _ in 0..ROUNDS_MAX + self.real.state.volumes_on(self.node).count() {
+            let has_planned = self.apply_all(self.plan());
+            let has_answers = self.apply_all(self.answers());
+            if !has_planned && !has_answers {
+                return;
+            }
+        }
+    }
+
+    fn plan(&self) -> Vec<Command> {
+        let input = self.input();
+        let mut decisions = Vec::new();
+        min_nodes::decide(&input, &mut decisions);
+        rollout::decide(&input, &mut decisions);
+        disks::decide(&input, &mut decisions);
+        on_loss::decide(&input, &mut decisions);
+        let mut commands = proposed(decisions);
+        // A scheduled run would never end here, and keep its room.
+        commands.retain(|command| !matches!(command, Command::ServiceDue { .. }));
+        commands
+    }
+
+    /// What the remaining nodes and the provider would report next.
+    fn answers(&self) -> Vec<Command> {
+        let state = &self.state;
+        let mut commands = Vec::new();
+        for node in state.nodes.values().filter(|node| state.is_present(node.id)) {
+            let mut tasks = Vec::new();
+            for task in state.tasks.on(node.id) {
+                if task.wanted && task.is_coming_on(Some(node.state)) {
+                    tasks.push(TaskReport {
+                        state: TaskState::Running,
+                        pid: 1,
+                        ..task.seen.clone()
+                    });
+                } else if !task.wanted && !task.seen.state.ended() {
+                    tasks.push(TaskReport {
+                        state: TaskState::Exited,
+                        pid: 0,
+                        ..task.seen.clone()
+                    });
+                }
+            }
+            if !tasks.is_empty() {
+                commands.push(Command::TaskSeen { node: node.id, tasks });
+            }
+        }
+        for new in state.trashed_volumes() {
+            let is_arriving = !new.is_over && new.copy.as_ref().is_some_and(|it| !it.is_filled);
+            if is_arriving && state.is_present(new.record.node) {
+                commands.push(Command::Volume(VolumeChange::Filled(new.record.number)));
+            }
+        }
+        for one in state.disk_volumes() {
+            let change = match one.disk.step {
+                DiskStep::Close | DiskStep::Detach => DiskChange::Detached,
+                DiskStep::Attach => DiskChange::Attached,
+                DiskStep::Open => DiskChange::Opened,
+                DiskStep::Create | DiskStep::Ready | DiskStep::Free => continue,
+            };
+            let (number, turn) = (one.volume.number, one.disk.turn);
+            commands.push(Command::Volume(VolumeChange::Disk { number, turn, change }));
+        }
+        commands
+    }
+
+    /// Returns whether the state has taken any of them.
+    fn apply_all(&mut self, commands: Vec<Command>) -> bool {
+        let mut has_changed = false;
+        for command in commands {
+            has_changed |= self.apply(command) == CommandOutcome::Done;
+        }
+        has_changed
+    }
+
+    fn apply(&mut self, command: Command) -> CommandOutcome {
+        let stamp_ms = self.clock.reading(self.now.mono);
+        let proposal = Proposal { stamp_ms, term: 0, request: None, command, fence: None };
+        let (index, outcome) = self.state.apply(0, 0, proposal);
+        self.clock.applied(index, self.state.stamp_ms, self.now.mono);
+        outcome
+    }
+}
+
+fn proposed(decisions: Vec<Decision>) -> Vec<Command> {
+    let commands = decisions.into_iter().filter_map(|decision| match decision {
+        Decision::Propose(command) => Some(command),
+        _ => None,
+    });
+    commands.collect()
+}

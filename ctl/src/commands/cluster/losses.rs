@@ -1,0 +1,94 @@
+//! Asks the leader what the loss of nodes would cost, and adds where the public names point. That
+//! is looked up here, because a node's resolver may answer otherwise than a visitor's.
+
+use crate::{
+    cluster::client::Client,
+    render::losses::{self, Loss, Points},
+    terminal::text::host_of,
+};
+use proto::v1;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, ToSocketAddrs as _},
+    time::{Duration, Instant},
+};
+
+/// How often a screen that stays open asks again.
+pub(super) const REFRESH: Duration = Duration::from_secs(10);
+const ANSWER_MAX: Duration = Duration::from_secs(5);
+const LOOKUP_MAX: Duration = Duration::from_millis(500);
+/// Each lookup takes a thread.
+const LOOKUPS_MAX: usize = 64;
+
+/// The notes for the status.
+pub(super) async fn notes(client: &mut Client, status: &v1::Status) -> Vec<String> {
+    if status.nodes.len() < 2 {
+        return Vec::new();
+    }
+    ask(client, status, None).await.map(|all| losses::notes(status, &all)).unwrap_or_default()
+}
+
+/// `None`: no leader answers, it is of an earlier release, or this login may not ask.
+pub(super) async fn ask(
+    client: &mut Client,
+    status: &v1::Status,
+    node: Option<&v1::Node>,
+) -> Option<Vec<Loss>> {
+    status.leader.as_ref()?;
+    let forecasts = proto::with_timeout(ANSWER_MAX, client.losses(node)).await?.ok()?;
+    let host = |node: &v1::Node| {
+        let address = status.public_node_addresses.get(&node.id).unwrap_or(&node.address);
+        host_of(address).trim_matches(['[', ']']).to_owned()
+    };
+    let hosts: BTreeMap<String, String> =
+        status.nodes.iter().map(|node| (node.id.clone(), host(node))).collect();
+    let names: BTreeSet<&String> = forecasts.iter().flat_map(|one| &one.fixed_names).collect();
+    let is_local = hosts.values().all(|host| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()));
+    let mut found = BTreeMap::new();
+    if !names.is_empty() && !is_local {
+        found = look_up(hosts.values().chain(names).cloned().collect()).await;
+    }
+    let points = |name: &String, lost: &str| {
+        let leads_to = |node: &&v1::Node| match (found.get(name), found.get(&hosts[&node.id])) {
+            (Some(of_name), Some(of_node)) => !BTreeSet::is_disjoint(of_name, of_node),
+            _ => false,
+        };
+        let targets: Vec<&v1::Node> = status.nodes.iter().filter(leads_to).collect();
+        let is_left =
+            |node: &&v1::Node| node.id != lost && !node.is(proto::states::NodeState::Lost);
+        match (targets.iter().any(|node| node.id == lost), targets.iter().any(is_left)) {
+            (true, false) => Points::OnlyHere,
+            (true, true) => Points::AlsoHere,
+            (false, true) => Points::Elsewhere,
+            (false, false) => Points::Unknown,
+        }
+    };
+    let mut all = Vec::new();
+    for forecast in forecasts {
+        let lost = forecast.node.to_string();
+        let names = forecast.fixed_names.iter().map(|name| (name.clone(), points(name, &lost)));
+        all.push(Loss { names: names.collect(), forecast });
+    }
+    Some(all)
+}
+
+/// Leaves out the hosts that get no answer in time.
+async fn look_up(hosts: Vec<String>) -> BTreeMap<String, BTreeSet<IpAddr>> {
+    let mut found = BTreeMap::new();
+    let mut lookups = Vec::new();
+    for host in hosts {
+        if let Ok(ip) = host.parse::<IpAddr>() {
+            found.insert(host, BTreeSet::from([ip]));
+        } else if lookups.len() < LOOKUPS_MAX {
+            lookups.push((host.clone(), smol::unblock(move || (host, 0).to_socket_addrs())));
+        }
+    }
+    let began = Instant::now();
+    for (host, lookup) in lookups {
+        let left = LOOKUP_MAX.saturating_sub(began.elapsed());
+        if let Some(Ok(addresses)) = proto::with_timeout(left, lookup).await {
+            found.insert(host, addresses.map(|address| address.ip()).collect());
+        }
+    }
+    found
+}

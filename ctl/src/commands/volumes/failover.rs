@@ -1,0 +1,129 @@
+//! The two commands for all volumes of a lost node: `disco node restore` makes a failover, and
+//! `disco volume accept --failover` accepts one that `on_loss` has made.
+
+use super::{backup, users::until_running};
+use crate::{
+    commands::session::ClusterSession,
+    render::volumes,
+    terminal::{
+        message::{Exit, Failure},
+        out::now_ms,
+        prompt::ask,
+        text::age,
+    },
+};
+use disco_model::{base::units::rough, problem::Problem};
+use proto::{
+    states::NodeState,
+    v1::{self, write_request::Op},
+};
+use std::collections::BTreeSet;
+
+const WAYS_OUT: &str = "bring the node back, or mend the cause and repeat this command. `disco \
+                        volume rm NAME` lets a volume begin empty, and `disco status` has the steps \
+                        for a mirror";
+
+/// Restores what is still on the node, so an interrupted command can be repeated.
+pub(in crate::commands) async fn restore(
+    mut session: ClusterSession,
+    status: &v1::Status,
+    node: &v1::Node,
+    yes: bool,
+) -> Result<Exit, Failure> {
+    let name = &node.name;
+    let what = format!("cannot restore the volumes of node `{name}`");
+    if !node.is(NodeState::Lost) {
+        return Err(Failure::negative(what)
+            .because(format!("it is {}", node.state))
+            .hint(format!("`disco node drain {name} --volumes` moves them with every write")));
+    }
+    let forecasts = session.client.losses(Some(node)).await.map_err(|error| {
+        error.failure(what.as_str()).hint("`disco volume restore NAME` restores a single volume")
+    })?;
+    let mut restores = Vec::new();
+    let mut obstacles = Vec::new();
+    for loss in forecasts.iter().flat_map(|forecast| &forecast.volumes) {
+        let Some(volume) = volumes::on(status, &node.id).find(|it| it.name == loss.volume) else {
+            continue;
+        };
+        match &loss.restore_on {
+            Ok(target) => {
+                let target = backup::node_named(status, &target.to_string())?;
+                restores.push((
+                    volume,
+                    backup::choose(volume, status, (None, None), &what)?,
+                    target,
+                ));
+            }
+            Err(why) => obstacles.push(format!("volume {} stays on {name}: {why}", volume.name)),
+        }
+    }
+    if restores.is_empty() && !obstacles.is_empty() {
+        return Err(Failure::negative(what).because(obstacles.join("; ")).hint(WAYS_OUT));
+    }
+    for (volume, (backup, is_chosen), target) in &restores {
+        let old = age(now_ms(), backup.at_ms);
+        session
+            .out
+            .say(format!("{}: its backup is {old} old, and goes to {}", volume.name, target.name));
+        if !is_chosen && let Some(warning) = volumes::doubt(volume) {
+            session.out.say(warning);
+        }
+        backup::warn_of_failed_jobs(session.out, volume, status);
+    }
+    for obstacle in &obstacles {
+        session.out.say(format!("warning: {obstacle}"));
+    }
+    let question = format!(
+        "Later writes stay on {name}, and its services go on writing there unless its machine is \
+         off. Continue with these backups (or older ones, if they are damaged)?"
+    );
+    if !restores.is_empty() && !ask(session.out, yes, &question).await? {
+        return Err(Failure::negative("nothing was changed"));
+    }
+    let mut reply = v1::WriteReply::default();
+    let mut services = BTreeSet::new();
+    for (volume, choice, target) in restores {
+        let filled = backup::fill(&mut session, status, volume, choice, &volume.name, target);
+        let (written, words) = filled.await?;
+        session.out.say(words);
+        reply = written;
+        services.extend(volume.used_by.iter().cloned());
+    }
+    if !obstacles.is_empty() {
+        return Err(Failure::negative(format!("not all volumes of node `{name}` are restored"))
+            .because(obstacles.join("; "))
+            .hint(WAYS_OUT));
+    }
+    let done = format!("no volume waits for node {name}");
+    let running = until_running(&mut session, status, services.into_iter().collect()).await;
+    running.map_err(|failure| failure.inside(format!("{done}, but not all services run")))?;
+    session.changed(&reply, done)
+}
+
+pub(super) async fn accept(mut session: ClusterSession) -> Result<Exit, Failure> {
+    let what = "cannot accept the failover";
+    let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
+    let mut writes = Vec::new();
+    let mut accepted = Vec::new();
+    for problem in status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into())) {
+        let Problem::VolumeWritesDropped { volume: name, copy_age_ms, .. } = problem else {
+            continue;
+        };
+        // The same write would let the last backup of that data expire.
+        if status.volumes.iter().any(|it| it.name == name && volumes::held(it).is_some()) {
+            return Err(Failure::negative(what)
+                .because(format!("volume {name} has also lost other data, as `disco status` says"))
+                .hint(format!(
+                    "`disco volume accept {name}` accepts both; then repeat this command"
+                )));
+        }
+        accepted.push(format!("{name} ({})", rough(copy_age_ms)));
+        writes.push(Op::VolumeAccept(v1::VolumeAccept { name }));
+    }
+    let reply = session.client.write_all(writes).await.map_err(|e| e.failure(what))?;
+    if accepted.is_empty() {
+        return session.changed(&reply, "no failover has dropped writes");
+    }
+    session.changed(&reply, format!("the dropped writes are accepted: {}", accepted.join(", ")))
+}
