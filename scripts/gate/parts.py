@@ -171,6 +171,7 @@ FULL = [
     Job("sim:mirrors", after=["build"], patient=True, expand=whole("--mix", "writer-does-not-freeze", "--seeds", "20")),
     Job("sim:everyday", after=["build"], patient=True, expand=whole("--mix", "refused-halfway", "--seeds", "8")),
     Job("sim:team", after=["build"], patient=True, expand=whole("--mix", "plan-without-base", "--seeds", "8")),
+    Job("sim:losses", after=["compile:sim"], patient=True, expand=whole("--mix", "forecast-trusts-options", "--seeds", "1000")),
     Job("sim:mutants", after=["compile:sim"], patient=True, expand=whole("--mutants", "--budget", "3000")),
     # Real daemons and clusters whose processes are killed, and whose services are declared, moved, replaced and rolled back.
     Job(

@@ -124,6 +124,8 @@ pub struct Options {
     pub everyday: bool,
     /// Whether it consists of two people who apply at once (`projects/team.rs`).
     pub team: bool,
+    /// Whether it compares a forecast with the loss of that node (`cluster/losses.rs`).
+    pub losses: bool,
     /// Whether removed members start again at the very end of the history.
     pub members_return: bool,
     /// Whether the history ends with a service that has a schedule.
@@ -310,6 +312,7 @@ impl Options {
             mirrors: false,
             everyday: false,
             team: false,
+            losses: false,
             members_return: false,
             old_disk_every_ms: 0,
             double_every_ms: 0,

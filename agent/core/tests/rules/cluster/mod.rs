@@ -10,6 +10,7 @@ pub mod joins;
 pub mod large_cluster;
 pub mod liveness;
 pub mod log_kinds;
+mod losses;
 mod memory;
 pub mod nodes;
 pub mod permissions;

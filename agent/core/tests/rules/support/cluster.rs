@@ -139,7 +139,7 @@ impl Cluster {
         }
     }
 
-    fn with_plan_input<T>(&self, f: impl Fn(&PlanInput) -> T) -> T {
+    pub fn with_plan_input<T>(&self, f: impl Fn(&PlanInput) -> T) -> T {
         f(&PlanInput {
             state: &self.state,
             membership: &Membership {

@@ -8,6 +8,7 @@ pub mod cut_pairs;
 pub mod forks;
 pub mod guests;
 pub mod large_cluster;
+pub mod losses;
 pub mod notices;
 pub mod old_disks;
 pub mod operator;

@@ -241,6 +241,7 @@ impl World {
                         crate::volumes::leases::declare(&mut declared);
                     }
                     crate::volumes::mirrors::declare(&text, &mut declared);
+                    crate::cluster::losses::declare(&text, &mut declared);
                     if self.options.ebs {
                         crate::volumes::ebs::declare(&mut declared);
                     }

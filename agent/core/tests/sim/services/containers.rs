@@ -554,11 +554,9 @@ impl World {
         // stop the update.
         let is_awaited =
             self.replica(host).is_some_and(|replica| !replica.state().awaited_volumes().is_empty());
-        let luck = if self.workload.patient && (order.step.is_some() || is_awaited) {
-            9
-        } else {
-            self.rng.below(10)
-        };
+        // A forecast assumes that backups can be restored.
+        let must_succeed = order.step.is_some() || is_awaited || self.options.losses;
+        let luck = if self.workload.patient && must_succeed { 9 } else { self.rng.below(10) };
         // Each restore leads to a new copy, so users must stop restoring before the cluster can
         // come to rest.
         let is_ending = self.workload.quiet || (self.options.on_loss && self.workload.patient);

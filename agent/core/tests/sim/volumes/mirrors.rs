@@ -157,7 +157,7 @@ fn at_rest(world: &mut World) -> (usize, usize) {
     pair(world).expect("it was just there")
 }
 
-fn switch_off(world: &mut World, host: usize) {
+pub fn switch_off(world: &mut World, host: usize) {
     world.note(59, host as u64, || format!("n{host} loses its power"));
     world.stop_process(host);
     world.tasks_end(host);
