@@ -276,6 +276,7 @@ declare class Cluster {
   stack(stack: Stack, options?: Record<string, Changes<ServiceSpec>>): void;
   /**
    * In configure(): sets the options of a volume.
+   * The name "*" stands for all volumes of the project's services, and "web:*" for those of one service. These take no `disk`.
    * `backup`: how the volume is backed up (docs/reference/backups.md). Default: every night. With `false`, only by `disco volume backup`.
    * `name` may be a bind mount that a service writes to, like "/mnt/photos".
    * It has only `backup`, which is off unless it is named here.

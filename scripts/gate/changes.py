@@ -53,6 +53,7 @@ SUBJECTS = {
         "restic containers:copied:: containers:stored:: docker:kept scenes:files scenes:restoring trouble total-loss memprof:copies",
     ),
     "memory": Subject("memory cgroups hungry", "small machine memprof:containers"),
+    "losses": Subject("loss failover", "three-servers sim:losses"),
     "mirrors": Subject("mirror lease", "mirrors sim:mirrors"),
     "network": Subject(
         "net ingress link dns acme certificate traefik",
@@ -64,6 +65,7 @@ SUBJECTS = {
 # The tests of files that are not the product's source. The first pattern that matches the beginning of the path counts.
 OTHER_FILES = {
     r"README\.md|scripts/images/(wordpress|mariadb)/": "wordpress",
+    r"docs/guides/servers\.md": "guides three-servers",
     r"docs/guides/": "guides",
     r"docs/start/server\.md": "two-commands",
     r"docs/reference/disco\.d\.ts": "node:script::",

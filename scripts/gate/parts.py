@@ -258,6 +258,7 @@ FULL = [
     # Who reaches which port of such servers, beside their firewalls and programs, and what tasks learn of their visitors.
     scenes("edge", needs=["e2fsprogs", "nftables"]),
     # Slow starts, failed versions and wrong secrets on such servers, while visitors keep calling.
+    scenes("three-servers", after=["tools:images"], needs=["e2fsprogs"]),
     scenes("updates", needs=["e2fsprogs"]),
     # Installs nodes over SSH, then disconnects, repairs and removes them. Creates clusters in the test clouds, and kills processes along
     # the way. The machines are made of namespaces and have sshd, sudo and a service manager.

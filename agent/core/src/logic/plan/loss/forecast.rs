@@ -10,10 +10,13 @@ use crate::logic::{
 };
 use disco_model::{
     base::{
-        ids::NodeId,
+        ids::{MemberId, NodeId},
         limits::{FORECAST_NODES_MAX, FORECAST_TASKS_MAX},
     },
-    cluster::loss::{LossForecast, ServiceOutage, VolumeLoss, VolumeOutcome},
+    cluster::{
+        condition::NodeCondition,
+        loss::{LossForecast, ServiceOutage, VolumeLoss, VolumeOutcome},
+    },
     services::{
         service::single_of,
         service_record::ServiceRecord,
@@ -81,10 +84,19 @@ fn forecast(input: &PlanInput, node: NodeId) -> LossForecast {
     }
 }
 
+/// Whether a remaining manager could lead: it and a majority must reach each other.
 fn keeps_majority(input: &PlanInput, lost: NodeId) -> bool {
-    input.membership.is_majority(|member| {
-        let node = input.state.node_of_member(*member);
-        node.is_some_and(|node| node.id != lost && input.can_take_part(node))
+    let remaining = |member: &MemberId| {
+        let node = input.state.node_of_member(*member)?;
+        (node.id != lost && input.can_take_part(node)).then_some(node.id)
+    };
+    let reaches = |from: NodeId, to: NodeId| {
+        !input.observed.conditions.of(from).contains(&NodeCondition::CannotReach(to))
+    };
+    input.membership.voters.iter().filter_map(remaining).any(|leader| {
+        input.membership.is_majority(|member| {
+            remaining(member).is_some_and(|node| reaches(node, leader) && reaches(leader, node))
+        })
     })
 }
 
