@@ -365,6 +365,30 @@ pub enum Command {
         #[n(1)]
         architecture: String,
     },
+    /// Kind 11.
+    #[n(192)]
+    NodeHostname {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        name: String,
+    },
+    /// What a node has at the paths that services mount (kind 11).
+    #[n(193)]
+    NodePaths {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        paths: BTreeMap<String, crate::volumes::host_paths::PathContent>,
+    },
+    /// A person gives up the files at this path, to remove the node in the same batch (kind 11).
+    #[n(194)]
+    PathAbandon {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        path: String,
+    },
     /// Kind 8.
     #[n(210)]
     NodeOffer {
@@ -564,8 +588,10 @@ impl Command {
                 CommandTopic::Copies(owner(name))
             }
             Scale(_) => CommandTopic::Size,
-            BuildStart(_) => CommandTopic::Cluster,
+            BuildStart(_) | PathAbandon { .. } => CommandTopic::Cluster,
             NodeArchitecture { .. }
+            | NodeHostname { .. }
+            | NodePaths { .. }
             | NodeOffer { .. }
             | NodeDocker { .. }
             | NodeRoom { .. }
@@ -632,6 +658,8 @@ impl Command {
             Configure(change) => change.launch.is_some(),
             BuildStart(_)
             | NodeArchitecture { .. }
+            | NodeHostname { .. }
+            | NodePaths { .. }
             | NodeOffer { .. }
             | NodeDocker { .. }
             | NodeRoom { .. }
@@ -648,6 +676,7 @@ impl Command {
             | KvDelete(_)
             | TokenCreate { .. }
             | TokenRevoke(_)
+            | PathAbandon { .. }
             | NodeRemove(_)
             | InstanceSet { .. }
             | Destroy => false,
@@ -703,6 +732,7 @@ impl Command {
         use self::Command::*;
         match self {
             Configure(change) => change.kind(),
+            NodeHostname { .. } | NodePaths { .. } | PathAbandon { .. } => 11,
             NodeOffer { offer, .. } if offer.mirrors.is_some() => 9,
             BuildStart(order) => order.options.as_ref().map_or(8, |options| options.kind()),
             NodeArchitecture { .. }

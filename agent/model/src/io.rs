@@ -194,12 +194,11 @@ pub enum Input {
         round: u64,
         outcome: Result<(), PruneError>,
     },
-    /// Answer to `Effect::LookAtPaths`: those that exist and are no empty folder. `None`: the node
-    /// has not answered.
+    /// Answer to `Effect::LookAtPaths`. `None`: the node has not answered.
     PathsSeen {
         node: NodeId,
         asked: Vec<String>,
-        filled: Option<Vec<String>>,
+        found: Option<BTreeMap<String, crate::volumes::host_paths::PathContent>>,
     },
     /// Answer to `Effect::OrderMirror`. The error says why the node has not reported its status.
     Mirrored {

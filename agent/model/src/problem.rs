@@ -95,6 +95,7 @@ coded! {
         /// `reason`: that of its condition.
         ServiceNotReady = "service_not_ready" { service: String, reason: String, why: String },
         ServiceWaitsForVolume = "service_waits_for_volume" { service: String, why: String },
+        FolderSplit = "folder_split" { service: String, path: String, nodes: Vec<String> },
         FilesHeldBack = "files_held_back" { service: String, path: String, files: String },
         TaskTroubled = "task_troubled" { service: String, task: String, why: String },
         RunWaits = "run_waits" { service: String, due_ms: u64, why: String },
@@ -261,6 +262,7 @@ impl Problem {
             TasksMissing { service, .. } => format!("service {service} tasks"),
             ServiceNotReady { service, .. } => format!("service {service}"),
             ServiceWaitsForVolume { service, .. } => format!("service {service} data"),
+            FolderSplit { service, path, .. } => format!("service {service} folder {path}"),
             FilesHeldBack { service, .. } => format!("service {service} files"),
             TaskTroubled { service, .. } => format!("service {service} output"),
             RunFailed { service, .. } => format!("service {service} run"),
@@ -792,6 +794,14 @@ impl fmt::Display for Problem {
                 write!(f, "service {service} is not ready: {why}")
             }
             ServiceWaitsForVolume { service, why } => write!(f, "service {service} waits: {why}"),
+            FolderSplit { service, path, nodes } => write!(
+                f,
+                "the replicas of {service} see different files in {path} on {}: stop the service, \
+                 copy all files to one of these nodes, rename the folder on the others, and run \
+                 `disco up -d --force-recreate`; if that is intended, set \
+                 `place: {{ on_each_node: [\"{path}\"] }}`",
+                nodes.join(" and ")
+            ),
             FilesHeldBack { service, path, files } => {
                 write!(
                     f,

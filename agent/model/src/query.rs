@@ -639,6 +639,7 @@ pub struct ServiceView {
     /// Why copies are missing, one sentence each.
     pub unplaced: Vec<String>,
     pub condition: crate::services::condition::Condition,
+    pub ties: Vec<crate::volumes::ties::Tie>,
 }
 
 /// A service whose tasks will run as another Unix user after a later step: the end of an upgrade,

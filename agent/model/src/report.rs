@@ -42,6 +42,8 @@ pub struct NodeReport {
     pub time_zone: String,
     /// Empty: an earlier release does not say.
     pub architecture: String,
+    /// Of the machine. Empty: an earlier release does not say.
+    pub hostname: String,
     /// The name in the node's configuration. Older builds do not send this field, in which case it
     /// is empty.
     pub name: String,

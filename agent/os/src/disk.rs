@@ -61,6 +61,15 @@ pub fn is_filled(path: &Path) -> io::Result<bool> {
     }
 }
 
+/// Whether the path is on a network file system, or would be made on one.
+pub fn is_shared(path: &Path) -> bool {
+    // From statfs(2) and linux/magic.h: NFS, CIFS, SMB2, Ceph, OCFS2 and GFS2.
+    const SHARED: [u32; 6] =
+        [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x7461_636f, 0x0116_1970];
+    let about = path.ancestors().find_map(|folder| rustix::fs::statfs(folder).ok());
+    about.is_some_and(|about| SHARED.contains(&(about.f_type as u32)))
+}
+
 pub fn bytes_in(top: &Path) -> u64 {
     count(top).0
 }

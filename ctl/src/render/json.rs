@@ -137,7 +137,7 @@ mod tests {
             "services": [
                 { "name": "web", "project": "/", "desired": 2, "running": 1, "asleep": 0, "healthy": 1, "version": 2, "command": ["serve", "--port", "80"], "image": null, "roll": "going",
                   "condition": { "state": "progressing", "reason": "starting", "service": "web", "message": null },
-                  "roll_problem": null, "unplaced": [], "scaled_by_hand": false, "stopped": false, "public": [], "schedule": null, "next_run_ms": null, "runs": [], "tasks": tasks },
+                  "roll_problem": null, "unplaced": [], "ties": [], "scaled_by_hand": false, "stopped": false, "public": [], "schedule": null, "next_run_ms": null, "runs": [], "tasks": tasks },
             ],
             "projects": [
                 { "name": "/", "version": 7, "applied": 6, "error": "cluster.js:3: no luck", "keys": 2, "preview": null },

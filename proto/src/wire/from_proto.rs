@@ -67,6 +67,9 @@ pub fn write(
         Wire::TokenRevoke(revoke) => WriteOp::Command(Command::TokenRevoke(revoke.id)),
         Wire::Batch(batch) => WriteOp::Batch(batch_of(batch, id)?),
         Wire::DryRun(batch) => WriteOp::DryRun(batch_of(batch, id)?),
+        Wire::PathAbandon(v1::PathAbandon { node, path }) => {
+            WriteOp::Command(Command::PathAbandon { node: node_id(&node)?, path })
+        }
         Wire::NodeRemove(remove) => WriteOp::NodeRemove(remove.node),
         Wire::InstanceSet(set) => WriteOp::Command(Command::InstanceSet {
             id: set.instance,
@@ -256,6 +259,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<NodeReport, St
         tables: request.tables,
         offer: records("offer", &request.offer)?,
         architecture: request.architecture,
+        hostname: request.hostname,
         time_zone: request.time_zone,
         name: request.name,
         labels: request.labels.into_iter().collect(),

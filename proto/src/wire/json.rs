@@ -183,6 +183,7 @@ pub fn service(service: &v1::Service) -> Value {
         "roll": service.roll,
         "roll_problem": some(&service.roll_problem),
         "unplaced": service.unplaced,
+        "ties": service.ties.iter().map(tie).collect::<Vec<_>>(),
         "stopped": service.stopped,
         "scaled_by_hand": service.scaled_by_hand,
         "public": service.public,
@@ -234,6 +235,10 @@ pub fn event(event: &v1::Event) -> Value {
 
 fn some(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
+}
+
+fn tie(tie: &v1::Tie) -> Value {
+    json!({ "kind": tie.kind, "name": tie.name, "nodes": tie.nodes, "firm": tie.firm })
 }
 
 #[cfg(test)]

@@ -174,6 +174,7 @@ pub fn report(report: &NodeReport) -> v1::ReportRequest {
         tables: report.tables,
         offer: codec::encode(&report.offer),
         architecture: report.architecture.clone(),
+        hostname: report.hostname.clone(),
         time_zone: report.time_zone.clone(),
         name: report.name.clone(),
         labels: report.labels.clone().into_iter().collect(),
@@ -466,7 +467,13 @@ fn service_network(spec: &ServiceSpec, tasks: &[TaskRecord]) -> v1::ServiceNetwo
 }
 
 fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) -> v1::Service {
-    let ServiceView { record, project_version, desired, tasks, unplaced, condition } = view;
+    let ServiceView { record, project_version, desired, tasks, unplaced, condition, ties } = view;
+    let ties = ties.into_iter().map(|tie| v1::Tie {
+        kind: tie.kind.as_str().into(),
+        name: tie.name,
+        nodes: tie.nodes.iter().map(NodeId::to_string).collect(),
+        firm: tie.is_firm,
+    });
     let after = record.spec().after.iter().flatten();
     let required =
         after.filter(|(_, until)| !until.accepts_failure()).map(|(name, _)| name.as_str());
@@ -539,6 +546,7 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         condition: Some(condition.into()),
         needs,
         has_worked: record.has_worked(),
+        ties: ties.collect(),
         roll_problem,
         unplaced,
         stopped: record
@@ -839,6 +847,7 @@ mod tests {
             certificate_status: Default::default(),
             label_limits: None,
             last_memory_kill: None,
+            host: None,
             offer: None,
             docker: None,
             architecture: None,

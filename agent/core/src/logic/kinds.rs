@@ -163,6 +163,9 @@ pub(crate) const MOVE_PHASES: u32 = 11;
 pub(crate) const FILE_BACKUPS: u32 = 11;
 /// Builds can have a user namespace, and those of a new cluster get one.
 pub(crate) const ISOLATED_BUILDS: u32 = 11;
+/// Services have homes, the state knows which nodes have files at mounted paths, and a written bind
+/// mount can move.
+pub const TIES: u32 = 11;
 /// A hook's rollback counts as a failed update.
 pub(crate) const REJECTIONS: u32 = 11;
 /// The state knows how far each hook has got, so its calls outlast a leader.

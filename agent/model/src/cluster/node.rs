@@ -88,6 +88,9 @@ pub struct NodeRecord {
     /// `MemoryKill::at_ms` of its newest kill that has an event (kind 11).
     #[n(25)]
     pub last_memory_kill: Option<u64>,
+    /// Kind 11.
+    #[n(27)]
+    pub host: Option<Box<crate::volumes::host_paths::HostRecord>>,
 }
 
 impl NodeRecord {

@@ -380,11 +380,14 @@ impl Declaration {
     /// Also sets the lease of each service that has a volume with `on_loss` or `mirrors`.
     pub fn with_full_names(self, project: &ProjectName) -> Declaration {
         let services = self.services.into_iter().map(|(name, mut spec)| {
+            let own_lease_ms =
+                spec.is_at_most_one().then_some(crate::volumes::ties::AT_MOST_ONE_LEASE_MS);
             if let (Some(container), Some(backups)) = (&mut spec.container, &self.backups) {
                 container.lease_ms = container
                     .mounts
                     .iter()
                     .filter_map(|mount| backups.of(mount.source.volume()?).lease_ms())
+                    .chain(own_lease_ms)
                     .min();
             }
             project.use_full_names(&mut spec);

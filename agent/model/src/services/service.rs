@@ -12,6 +12,7 @@ use crate::{
     base::{codec, ids::NodeId, limits::NAME_BYTES_MAX, units, units::option},
     network::public::PublicSpec,
     projects::{deploy_record::DeploySource, key_socket::KeyAccess, secret_text},
+    volumes::ties::Placement,
 };
 use alloc::{
     borrow::ToOwned,
@@ -199,6 +200,9 @@ pub struct ServiceSpec {
     /// `Some(true)`: volunteers' nodes may get its secrets and volumes (kind 9).
     #[n(42)]
     pub on_volunteers: Option<bool>,
+    /// Kind 11.
+    #[n(44)]
+    pub placement: Option<Box<Placement>>,
 }
 
 impl Default for ServiceSpec {
@@ -241,6 +245,7 @@ impl Default for ServiceSpec {
             sleep_ms: None,
             builds_on: None,
             on_volunteers: None,
+            placement: None,
         }
     }
 }
@@ -261,6 +266,7 @@ impl ServiceSpec {
     /// that is set here.
     pub fn kind(&self) -> u32 {
         if self.update.written_start_first.is_some()
+            || self.placement.is_some()
             || self.secret_references().any(secret_text::is_text)
             || self.surroundings().is_some_and(ContainerOptions::is_of_kind_11)
         {
@@ -444,6 +450,7 @@ impl ServiceSpec {
             && !uses_node_network
             && self.network_owner().is_none()
             && !needs_its_data
+            && !self.is_at_most_one()
     }
 
     /// The spec of the task that `disco run` makes. The task has the same environment, files,
@@ -617,7 +624,10 @@ impl ServiceSpec {
             sleep_ms,
             builds_on: _,
             on_volunteers,
+            placement,
         } = self;
+        let Placement { node, on_each_node, at_most_one } =
+            placement.as_deref().cloned().unwrap_or_default();
         let secret = |name: &String| TextOrSecret::Secret(name.clone()).to_string();
         let mut command = command.clone();
         for (at, name) in command_secrets.iter().flatten() {
@@ -652,6 +662,9 @@ impl ServiceSpec {
             option("logs.size", log_bytes_max.map(units::size)),
             option("sleep", sleep_ms.map(units::duration)),
             option("place.avoid", avoid.clone()),
+            option("place.node", node),
+            option("place.on_each_node", on_each_node),
+            option("place.at_most_one", at_most_one.then(|| "true".to_owned())),
             option("place.spread", spread_zones.map(|_| "zone".to_owned())),
             option("place.volunteers", on_volunteers.map(|is_on| is_on.to_string())),
             option("restart.policy", [restart.policy.as_str().to_owned()]),
@@ -722,6 +735,7 @@ impl ServiceSpec {
             avoid: Vec::new(),
             spread_zones: None,
             on_volunteers: None,
+            placement: None,
             ports: s.ports.iter().map(|port| PortSpec { scope: None, ..port.clone() }).collect(),
             stop_signal: 0,
             declares_sigterm: None,

@@ -117,6 +117,12 @@ pub struct ServiceRecord {
     /// The last one. It ends when the service gets that spec again (kind 11).
     #[n(19)]
     pub rejection: Option<Rejection>,
+    /// The nodes on which it began (kind 11).
+    #[n(37)]
+    pub homes: Option<Vec<crate::base::ids::NodeId>>,
+    /// `None`: it is from before kind 11, so the ties that came with that kind are only a home.
+    #[n(38)]
+    pub has_firm_ties: Option<bool>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -50,7 +50,7 @@ impl TaskNote {
             Failed | NotStarted | SecretUnusable | ImageNotFetched | Unhealthy => why.into(),
             NextImageNotFetched { .. } => format!("cannot fetch the next image: {why}"),
             LeaseLapsed => {
-                "stopped because of `on_loss` or `mirrors`: its node has not reached the leader in time".into()
+                "stopped because of `on_loss`, `mirrors` or `at_most_one`: its node has not reached the leader in time".into()
             }
             OutputLost { lines, bytes } => {
                 let kib = bytes.div_ceil(1024);

@@ -17,5 +17,6 @@ pub mod mirror;
 pub mod mirror_support;
 pub mod neighbours;
 pub mod nfs;
+pub mod ties;
 pub mod update_copy;
 pub mod volume;

@@ -134,6 +134,7 @@ fn read(name: &str, fields: &Fields) -> Result<ServiceSpec, String> {
             spec.update.start_first = !spec.has_one_task() || spec.public.is_some();
         }
     }
+    placement::apply_at_most_one(&mut spec)?;
     Ok(spec)
 }
 

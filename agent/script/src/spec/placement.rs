@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::fields::{Fields, boolean, duration, integer, map, one_of, shown, texts};
+use super::fields::{Fields, boolean, duration, integer, map, one_of, shown, text, texts};
 use disco_model::{
     base::limits::{LABELS_MAX, TASKS_MAX},
     machines::load::ReplicaRange,
     services::service::{Replicas, ServiceSpec},
+    volumes::ties::{AT_MOST_ONE_LEASE_MS, HOST_GATEWAY, NETWORK, Placement},
 };
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.replicas = fields.read("replicas", replicas)?.unwrap_or(spec.replicas);
-    let Some(place) = fields.inner("place", &["labels", "spread", "avoid", "volunteers"], &[])?
-    else {
+    let known = ["labels", "spread", "avoid", "volunteers", "node", "on_each_node", "at_most_one"];
+    let Some(place) = fields.inner("place", &known, &[])? else {
         return Ok(());
     };
     spec.labels = place.read("labels", labels)?.unwrap_or_default();
@@ -24,49 +25,38 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     spec.spread_zones = (place.read("spread", |at, value| one_of(at, value, &["node", "zone"]))?
         == Some("zone"))
     .then_some(true);
+    let placement = Placement {
+        node: place.read("node", text)?.filter(|name| !name.is_empty()),
+        on_each_node: place.read("on_each_node", ties)?.unwrap_or_default(),
+        at_most_one: place.read("at_most_one", boolean)?.unwrap_or(false),
+    };
+    if placement != Placement::default() {
+        spec.placement = Some(Box::new(placement));
+    }
     Ok(())
 }
 
-pub(super) fn labels(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
-    let labels = map(at, value)?;
-    if labels.len() > LABELS_MAX {
-        Err(format!("`{at}` has {} labels, but at most {LABELS_MAX} are allowed", labels.len()))
-    } else {
-        Ok(labels)
+/// Call this when the container and the order of updates have been read.
+pub(super) fn apply_at_most_one(spec: &mut ServiceSpec) -> Result<(), String> {
+    if !spec.placement.as_ref().is_some_and(|placement| placement.at_most_one) {
+        return Ok(());
     }
+    if !spec.has_one_task() || spec.update.insists_on_start_first() {
+        return Err("`place.at_most_one` excludes several `replicas`, and `start-first`".into());
+    }
+    let container = spec.container.as_mut().ok_or("`place.at_most_one` needs an `image`")?;
+    container.lease_ms = Some(AT_MOST_ONE_LEASE_MS);
+    spec.update.start_first = false;
+    Ok(())
 }
 
-fn replicas(at: &str, value: &Value) -> Result<Replicas, String> {
-    if value.as_str() == Some("every-node") {
-        return Ok(Replicas::EveryNode);
+fn ties(at: &str, value: &Value) -> Result<Vec<String>, String> {
+    let names = texts(at, value)?;
+    let is_tie = |name: &str| name.starts_with('/') || name == NETWORK || name == HOST_GATEWAY;
+    if let Some(name) = names.iter().find(|name| !is_tie(name)) {
+        return Err(format!(
+            "`{at}` lists absolute paths, `{NETWORK}` and `{HOST_GATEWAY}`, not `{name}`"
+        ));
     }
-    if value.is_object() {
-        return range(value).map(Replicas::Range);
-    }
-    let count = integer(at, value, 0, TASKS_MAX as u32);
-    count.map(Replicas::Count).map_err(|_| {
-        format!(
-            "`{at}` must be a whole number from 0 to {TASKS_MAX}, or \"every-node\", not {}",
-            shown(value)
-        )
-    })
-}
-
-fn range(value: &Value) -> Result<ReplicaRange, String> {
-    let fields =
-        Fields::of(value, "replicas.", &["min", "max", "cpu", "requests", "down_after"], &[])?;
-    let count = |at: &str, value: &Value| integer(at, value, 0, TASKS_MAX as u32);
-    // A task at its limit must be clearly above its target.
-    let percent = |at: &str, value: &Value| {
-        integer(at, value, 1, 95).map_err(|why| why + ": it is a percentage, like `cpu: 70`")
-    };
-    Ok(ReplicaRange {
-        min: fields.read("min", count)?.unwrap_or(1),
-        max: fields
-            .read("max", count)?
-            .ok_or("`replicas` needs `max`, like { min: 1, max: 4, cpu: 70 }")?,
-        cpu_percent: fields.read("cpu", percent)?,
-        requests: fields.read("requests", |at, value| integer(at, value, 1, 1_000_000))?,
-        down_after_ms: fields.read("down_after", duration)?.unwrap_or(300_000),
-    })
+    Ok(names)
 }

@@ -77,6 +77,7 @@ pub(crate) fn replica_config(
         lacks_memory_controller: machine::controllers()
             .is_some_and(|all| !all.split_whitespace().any(|name| name == "memory")),
         architecture: std::env::consts::ARCH.into(),
+        hostname: machine::name(),
         time_zone: wall_clock::zone_rule(),
         random: disco_pki::random_bytes,
         sign_deploy: |ca_key, ca, key, source, stamp_ms| {

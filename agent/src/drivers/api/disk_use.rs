@@ -1,11 +1,14 @@
 //! What a node has on its disks: what takes the space, and whether a path has files.
 
 use super::Api;
-use disco_model::{base::ids::NodeId, io::Input, services::runner::DiskUse};
+use disco_model::{
+    base::ids::NodeId, io::Input, services::runner::DiskUse, volumes::host_paths::PathContent,
+};
 use disco_os::{disk, helpers};
 use proto::{v1, wire::refusal::refuse, with_timeout};
 use std::{
     fs,
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -41,15 +44,23 @@ fn of_daemon(data_dir: &Path) -> Vec<DiskUse> {
     found
 }
 
-/// Those of the paths that exist and are no empty folder.
-pub(super) async fn filled(api: &Api, paths: &[String]) -> Vec<String> {
+/// Those of the paths that exist and are no empty folder, and those on a network share.
+pub(super) async fn filled_and_shared(api: &Api, paths: &[String]) -> (Vec<String>, Vec<String>) {
     // A network file system may hang, and must not take one helper thread after the other.
     static TURN: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
     let mut filled = Vec::new();
+    let mut shared = Vec::new();
     for path in paths {
         let turn = TURN.lock().await;
         let owned = PathBuf::from(path);
-        let seen = helpers::unblock(move || (disk::is_filled(&owned), turn).0).await;
+        let (seen, is_shared) = helpers::unblock(move || {
+            let _turn = turn;
+            (disk::is_filled(&owned), disk::is_shared(&owned))
+        })
+        .await;
+        if is_shared {
+            shared.push(path.clone());
+        }
         // What the daemon may not read, the runner may. If neither can tell, the path at least is
         // not known to be missing.
         if match seen {
@@ -59,7 +70,7 @@ pub(super) async fn filled(api: &Api, paths: &[String]) -> Vec<String> {
             filled.push(path.clone());
         }
     }
-    filled
+    (filled, shared)
 }
 
 /// Asks a node about these paths, and reports its answer to the replica as `PathsSeen`.
@@ -68,14 +79,22 @@ pub(crate) fn look_at(api: &Arc<Api>, node: NodeId, address: String, asked: Vec<
     let work = async move {
         let look = async {
             if node == api.node {
-                return Some(filled(&api, &asked).await);
+                return Some(filled_and_shared(&api, &asked).await);
             }
             let request = v1::MachineRequest { paths: asked.clone(), ..Default::default() };
-            Some(api.peers.machine(node, &address, request).await.ok()?.filled_paths)
+            let reply = api.peers.machine(node, &address, request).await.ok()?;
+            Some((reply.filled_paths, reply.shared_paths))
         };
-        let mut filled = with_timeout(LOOK_MAX, look).await.flatten();
-        filled.iter_mut().for_each(|paths| paths.retain(|path| asked.contains(path)));
-        api.replica.report(Input::PathsSeen { node, asked, filled });
+        // Nodes that reach each other at loopback addresses are on one machine.
+        let is_local = address.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
+        let found = with_timeout(LOOK_MAX, look).await.flatten().map(|(filled, shared)| {
+            let content = |path: &String| PathContent {
+                has_files: filled.contains(path),
+                is_shared: is_local || shared.contains(path),
+            };
+            asked.iter().map(|path| (path.clone(), content(path))).collect()
+        });
+        api.replica.report(Input::PathsSeen { node, asked, found });
     };
     spawner.0.spawn(work).detach();
 }

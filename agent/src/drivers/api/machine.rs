@@ -63,7 +63,8 @@ pub(super) async fn here(
         addresses: addresses.collect(),
         ..Default::default()
     };
-    reply.filled_paths = super::disk_use::filled(api, &asked.paths).await;
+    (reply.filled_paths, reply.shared_paths) =
+        super::disk_use::filled_and_shared(api, &asked.paths).await;
     if let Ok(query) = codec::decode(&asked.neighbours)
         && let Some(Ok(report)) = with_timeout(NEIGHBOURS_MAX, api.runner.neighbours(query)).await
     {

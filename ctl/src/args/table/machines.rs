@@ -54,6 +54,7 @@ pub enum NodeCommand {
     },
     Rm {
         node: String,
+        abandoned: Vec<String>,
         yes: bool,
     },
 }
@@ -275,11 +276,11 @@ Volumes that services use together are restored only if all of them can be. Ends
     Spec {
         words: &["node", "rm"],
         operands: &[needs("NODE")],
-        flags: &[YES],
+        flags: &[valued("abandon", "PATH...", "give up the files of a bind mount that only it has"), YES],
         summary: "remove a node from the cluster permanently",
         about: "From then on, all nodes refuse its certificate. If a provider made its instance, \
                 the cluster terminates the instance.",
-        parse: |w| Ok(Command::Node(NodeCommand::Rm { node: w.required(0), yes: w.switch("yes") })),
+        parse: |w| Ok(Command::Node(NodeCommand::Rm { node: w.required(0), abandoned: w.values("abandon").to_vec(), yes: w.switch("yes") })),
     },
     Spec {
         words: &["recover"],
@@ -614,7 +615,14 @@ mod tests {
                 Command::Node(NodeCommand::Inspect { node: "n1".into(), stale: false }),
             ),
             ("node df", Command::Node(NodeCommand::Df { node: None })),
-            ("node rm n1", Command::Node(NodeCommand::Rm { node: "n1".into(), yes: false })),
+            (
+                "node rm n1 --abandon /a",
+                Command::Node(NodeCommand::Rm {
+                    node: "n1".into(),
+                    abandoned: vec!["/a".into()],
+                    yes: false,
+                }),
+            ),
             (
                 "instance stop i-2",
                 Command::Instance(InstanceCommand::Set {

@@ -36,7 +36,7 @@ pub async fn run(session: ClusterSession, command: NodeCommand) -> Result<Exit, 
         NodeCommand::Retire { node, to, yes } => retire(session, &node, to.as_deref(), yes).await,
         NodeCommand::Restore { node, yes } => restore(session, &node, yes).await,
         NodeCommand::Prefer { node, role } => prefer(session, &node, role).await,
-        NodeCommand::Rm { node, yes } => remove(session, &node, yes).await,
+        NodeCommand::Rm { node, abandoned, yes } => remove(session, &node, abandoned, yes).await,
     }
 }
 
@@ -151,7 +151,7 @@ async fn retire(
     let what = format!("cannot drain node `{wanted}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
     let to = to.map(|to| find(&status.nodes, to)).transpose()?;
-    retire::run(session, &status, find(&status.nodes, wanted)?, to, yes).await
+    retire::run(session, find(&status.nodes, wanted)?, to, yes).await
 }
 
 /// Moves the node's tasks to other nodes; with `off`, lets the node take tasks again.
@@ -198,9 +198,16 @@ async fn prefer(mut session: ClusterSession, wanted: &str, role: Role) -> Result
     session.changed(&reply, format!("node {} {words} a {}", node.name, role.as_str()))
 }
 
-async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<Exit, Failure> {
+async fn remove(
+    mut session: ClusterSession,
+    wanted: &str,
+    abandoned: Vec<String>,
+    yes: bool,
+) -> Result<Exit, Failure> {
     let what = format!("cannot remove node `{wanted}`");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = crate::commands::volumes::ties::fresh_status(&mut session.client)
+        .await
+        .map_err(|e| e.failure(what.as_str()))?;
     let node = find(&status.nodes, wanted)?;
     let is_there = crate::commands::volumes::backup::is_alive;
     let is_away = !is_there(node);
@@ -302,6 +309,7 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
     let data: Vec<String> = volumes::on(&status, &node.id)
         .map(|volume| volumes::sentence(volume, &status))
         .chain(aside)
+        .chain(abandoned.iter().map(|path| format!("the files in {path}")))
         .chain(volumes::backups_on(&status, &node.id))
         .collect();
     let can_move = !is_away
@@ -353,6 +361,10 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         .chain(left.map(|backups| backups.repository))
     {
         writes.push(write_request::Op::VolumeDelete(v1::VolumeDelete { number }));
+    }
+    for path in abandoned {
+        writes
+            .push(write_request::Op::PathAbandon(v1::PathAbandon { node: node.id.clone(), path }));
     }
     writes.push(write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() }));
     let warning = logins::removal_warning(&mut session.client, &session.context, node).await;

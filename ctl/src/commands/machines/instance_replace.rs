@@ -4,10 +4,10 @@
 //! leader ends a drained machine first.
 
 use crate::{
-    cluster::{drain, node_count},
+    cluster::node_count,
     commands::{
         session::ClusterSession,
-        volumes::{backup, retire, volume},
+        volumes::{backup, retire, ties},
     },
     provider::site_of,
     render::{status::is_ready, volumes, volumes::backups_on},
@@ -18,10 +18,7 @@ use crate::{
         text::plain,
     },
 };
-use proto::{
-    states::NodeState,
-    v1::{self, write_request::Op},
-};
+use proto::{states::NodeState, v1};
 
 const CANNOT: &str = "cannot replace machines";
 
@@ -41,7 +38,7 @@ pub(in crate::commands) async fn run(
             .because("the cluster launches none")
             .hint("list the new host in hosts.js, and run `disco bootstrap`"));
     }
-    let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    let status = ties::fresh_status(&mut session.client).await.map_err(|e| e.failure(CANNOT))?;
     let old = chosen(&status, &ids)?;
     let names: Vec<String> = old.iter().map(|(id, node)| format!("{id} ({})", node.name)).collect();
     let mut question = format!(
@@ -110,16 +107,16 @@ fn chosen(status: &v1::Status, ids: &[String]) -> Result<Vec<(String, v1::Node)>
     if let Some(why) = unknown.or(old.is_empty().then(|| "the cluster has launched none".into())) {
         return Err(Failure::negative(CANNOT).because(why).hint("`disco instance ls` lists them"));
     }
-    // The data in a folder of a node cannot move.
-    if let Some(folder) = old
-        .iter()
-        .flat_map(|(_, node)| volumes::on(status, &node.id))
-        .find(|volume| volume.name.starts_with('/'))
-    {
-        let hint = "keep that data in a volume: `disco volume import` brings it there";
-        return Err(Failure::negative(CANNOT)
-            .because(format!("a service writes to the folder {} of its node", folder.name))
-            .hint(hint));
+    for (_, node) in &old {
+        ties::check_can_leave(status, node, None).map_err(|failure| {
+            failure.inside(CANNOT).because(format!(
+                "to prepare the new machine first: `disco scale {}`, later `disco node drain {} \
+                 --volumes` and `disco scale {}`",
+                status.desired_nodes + 1,
+                node.name,
+                status.desired_nodes
+            ))
+        })?;
     }
     old.iter().try_for_each(|(_, node)| check_can_end(status, node, ""))?;
     old.sort_by_key(|(_, node)| node.leader);
@@ -176,7 +173,9 @@ async fn replace(
 ) -> Result<v1::WriteReply, Failure> {
     let progress = Progress::new(session.out);
     let nodes = before.desired_nodes;
-    let mut status = until_ready(session, nodes + 1).await?;
+    until_ready(session, nodes + 1).await?;
+    let mut status =
+        ties::fresh_status(&mut session.client).await.map_err(|e| e.failure(CANNOT))?;
     let is_new = |node: &&v1::Node| {
         node.is(NodeState::Ready) && before.nodes.iter().all(|known| known.id != node.id)
     };
@@ -186,19 +185,11 @@ async fn replace(
         .find(is_new)
         .ok_or_else(|| Failure::negative("the cluster has launched no machine"))?
         .clone();
-    // Volumes that a service uses together move together, so look again after each.
-    loop {
-        let Some(name) = volumes::on(&status, &old.id).next().map(|volume| volume.name.clone())
-        else {
-            break;
-        };
-        progress.line(volume::move_to(session, &name, &new).await?.1);
-        status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
-    }
-    let drain = Op::NodeDrain(v1::NodeDrain { node: old.id.clone(), drain: true });
-    session.client.write(drain).await.map_err(|e| e.failure(CANNOT))?;
-    drain::until_drained(&mut session.client, old, |words| progress.line(words)).await?;
-    retire::move_mirrors(session, old).await?;
+    retire::check(session, &status, old, Some(&new)).await?;
+    retire::move_services(session, old, Some(&new)).await?;
+    // A service that was down before does not keep the machine.
+    status.services.retain(|service| service.healthy >= service.desired);
+    retire::until_moved_run(session, &status, old).await?;
     if let Err(failure) = retire::move_backups(session, old).await {
         session.out.say(format!("warning: {}", failure.in_one_line()));
     }
@@ -221,6 +212,8 @@ async fn replace(
         old,
         &old.id,
     )?;
+    let removal = v1::write_request::Op::NodeRemove(v1::NodeRemove { node: old.id.clone() });
+    session.client.check_all(&[removal]).await.map_err(|e| e.failure(CANNOT))?;
     let reply = node_count::set(&mut session.client, nodes)
         .await
         .map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;

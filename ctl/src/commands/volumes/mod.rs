@@ -6,5 +6,6 @@ pub(super) mod import;
 mod mirror;
 pub(super) mod retire;
 mod source_writers;
+pub(super) mod ties;
 mod users;
 pub mod volume;

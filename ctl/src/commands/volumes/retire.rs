@@ -4,9 +4,9 @@
 //! The backups go last, when the node gets no new ones. Each step looks at what is left, so the
 //! command can be interrupted and repeated.
 
-use super::{backup::is_alive, users::until_running, volume::move_to};
+use super::{backup::is_alive, ties, users::until_running, volume::move_to};
 use crate::{
-    cluster::{drain, mirrors, status_watch::StatusWatch},
+    cluster::{client::CallError, drain, mirrors, status_watch::StatusWatch},
     commands::session::ClusterSession,
     render::volumes,
     terminal::{
@@ -26,14 +26,15 @@ use proto::{
 
 pub(in crate::commands) async fn run(
     mut session: ClusterSession,
-    before: &v1::Status,
     node: &v1::Node,
     to: Option<&v1::Node>,
     yes: bool,
 ) -> Result<Exit, Failure> {
     let name = &node.name;
     let what = format!("cannot drain node `{name}`");
-    check(before, node, to).map_err(|failure| failure.inside(what.as_str()))?;
+    let before =
+        &ties::fresh_status(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
+    check(&mut session, before, node, to).await.map_err(|failure| failure.inside(what.as_str()))?;
     let moved: Vec<&str> =
         volumes::on(before, &node.id).map(|volume| volume.name.as_str()).collect();
     let question = format!(
@@ -44,14 +45,7 @@ pub(in crate::commands) async fn run(
         return Err(Failure::negative("nothing was moved"));
     }
     warn_of_stopped(session.out, before, node);
-    let progress = Progress::new(session.out);
-    move_volumes(&mut session, node, to).await?;
-    let drain = Op::NodeDrain(v1::NodeDrain { node: node.id.clone(), drain: true });
-    let reply = session.client.write(drain).await.map_err(|e| e.failure(what.as_str()))?;
-    // Until now, a new service could have made one.
-    move_volumes(&mut session, node, to).await?;
-    drain::until_drained(&mut session.client, node, |words| progress.line(words)).await?;
-    move_mirrors(&mut session, node).await?;
+    let reply = move_services(&mut session, node, to).await?;
     move_backups(&mut session, node).await?;
     let status = status_of(&mut session).await?;
     // What a move has left behind is outdated, but not what a restore has set aside.
@@ -72,6 +66,45 @@ pub(in crate::commands) async fn run(
             volume.name
         ));
     }
+    until_moved_run(&mut session, before, node).await?;
+    let removal = Op::NodeRemove(v1::NodeRemove { node: node.id.clone() });
+    let words = match session.client.check_all(&[removal]).await {
+        Ok(()) => {
+            format!("node {name} is drained, with its volumes and backups: it can be removed")
+        }
+        Err(error @ CallError::Refused { .. }) => error
+            .failure(format!("node {name} is drained, but cannot be removed yet"))
+            .in_one_line(),
+        Err(error) => return Err(error.failure(what)),
+    };
+    session.changed(&reply, words)
+}
+
+/// Moves the node's volumes, tasks and mirrors.
+pub(in crate::commands) async fn move_services(
+    session: &mut ClusterSession,
+    node: &v1::Node,
+    to: Option<&v1::Node>,
+) -> Result<v1::WriteReply, Failure> {
+    let progress = Progress::new(session.out);
+    move_volumes(session, node, to).await?;
+    let drain = Op::NodeDrain(v1::NodeDrain { node: node.id.clone(), drain: true });
+    let what = format!("cannot drain node `{}`", node.name);
+    let reply = session.client.write(drain).await.map_err(|e| e.failure(what))?;
+    // Until now, a new service could have made one.
+    move_volumes(session, node, to).await?;
+    drain::until_drained(&mut session.client, node, |words| progress.line(words)).await?;
+    move_mirrors(session, node).await?;
+    Ok(reply)
+}
+
+/// Waits for those services of `before` that were on the node.
+pub(in crate::commands) async fn until_moved_run(
+    session: &mut ClusterSession,
+    before: &v1::Status,
+    node: &v1::Node,
+) -> Result<(), Failure> {
+    let status = status_of(session).await?;
     // After an interrupted run, only the trash shows which volumes have been here.
     let was_moved = |volume: &&v1::Volume| {
         status.given_up_volumes.iter().any(|old| old.node == node.id && old.name == volume.name)
@@ -85,17 +118,40 @@ pub(in crate::commands) async fn run(
                 .any(|one| one.used_by.contains(&service.name))
     };
     let services = before.services.iter().filter(was_here).map(|service| service.name.clone());
-    until_running(&mut session, before, services.collect()).await.map_err(|failure| {
-        failure.inside(format!("node {name} is drained, but not all services run"))
-    })?;
-    session.changed(
-        &reply,
-        format!("node {name} is drained, with its volumes and backups: it can be removed"),
-    )
+    until_running(session, before, services.collect()).await.map_err(|failure| {
+        failure.inside(format!("node {} is drained, but not all services run", node.name))
+    })
 }
 
 /// Refuses before anything has moved.
-fn check(status: &v1::Status, node: &v1::Node, to: Option<&v1::Node>) -> Result<(), Failure> {
+pub(in crate::commands) async fn check(
+    session: &mut ClusterSession,
+    status: &v1::Status,
+    node: &v1::Node,
+    to: Option<&v1::Node>,
+) -> Result<(), Failure> {
+    check_nodes(status, node, to)?;
+    if is_alive(node) {
+        ties::check_can_leave(status, node, to)?;
+    }
+    for folder in volumes::on(status, &node.id).filter(|one| one.name.starts_with('/')) {
+        let mut verdict = Ok(());
+        for target in to.map_or_else(|| targets(status, node), |to| vec![to]) {
+            let op = Op::VolumeMove(v1::VolumeMove {
+                name: folder.name.clone(),
+                node: target.id.clone(),
+            });
+            verdict = session.client.check_all(&[op]).await;
+            if verdict.is_ok() {
+                break;
+            }
+        }
+        verdict.map_err(|e| e.failure(format!("cannot move {}", folder.name)))?;
+    }
+    Ok(())
+}
+
+fn check_nodes(status: &v1::Status, node: &v1::Node, to: Option<&v1::Node>) -> Result<(), Failure> {
     let refuse = |why: String, hint: &str| Err(Failure::negative(why).hint(hint));
     let has_data = volumes::on(status, &node.id).next().is_some()
         || volumes::backups_on(status, &node.id).next().is_some();
@@ -103,14 +159,6 @@ fn check(status: &v1::Status, node: &v1::Node, to: Option<&v1::Node>) -> Result<
         let hint =
             "wait for it, or go on with a backup of each volume: `disco volume restore NAME`";
         return refuse(format!("it is {}, so its data cannot move", node.state), hint);
-    }
-    if let Some(folder) = volumes::on(status, &node.id).find(|one| one.name.starts_with('/')) {
-        let hint = format!(
-            "keep that data in a volume: `disco volume backup {0}` and `disco volume restore {0} \
-             --as NAME` make one. When no service uses the folder, run `disco volume rm {0}`",
-            folder.name
-        );
-        return refuse(format!("{} is a bind mount, which cannot move", folder.name), &hint);
     }
     match to {
         Some(to) if to.id == node.id || !to.is(NodeState::Ready) => refuse(
@@ -211,10 +259,7 @@ async fn move_volumes(
 }
 
 /// Gives each mirror on this node to another one, and waits until that is in step.
-pub(in crate::commands) async fn move_mirrors(
-    session: &mut ClusterSession,
-    from: &v1::Node,
-) -> Result<(), Failure> {
+async fn move_mirrors(session: &mut ClusterSession, from: &v1::Node) -> Result<(), Failure> {
     loop {
         let status = status_of(session).await?;
         let is_here = |one: &&v1::Volume| one.node != from.id && mirrors::is_on(one, &from.id);

@@ -555,7 +555,9 @@ async fn relocate(
     yes: bool,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot move volume `{name}`");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = super::ties::fresh_status(&mut session.client)
+        .await
+        .map_err(|e| e.failure(what.as_str()))?;
     let volume =
         find(&status.volumes, &session.project()?, name).ok_or_else(|| unknown(&status, name))?;
     let name = &volume.name;

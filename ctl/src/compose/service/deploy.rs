@@ -219,7 +219,7 @@ fn update(service: &mut Service, node: &Node) -> Result<(), String> {
 }
 
 /// Converts constraints like `node.labels.disk == ssd`, which restrict a service to nodes with
-/// certain labels.
+/// certain labels, and `node.hostname == n1`.
 fn placement(service: &mut Service, node: &Node) -> Result<(), String> {
     let mut labels = Options::new();
     for (field, value) in node.fields(&["constraints", "preferences", "max_replicas_per_node"])? {
@@ -232,22 +232,23 @@ fn placement(service: &mut Service, node: &Node) -> Result<(), String> {
         }
         for item in if let Value::List(items) = &value.value { items.as_slice() } else { &[] } {
             let text = item.string()?;
-            match text
-                .split_once("==")
-                .map(|(name, wanted)| (name.trim().strip_prefix("node.labels."), wanted.trim()))
-            {
-                Some((Some(name), wanted)) => _ = labels.insert(name.to_owned(), json!(wanted)),
+            let (key, wanted) = text.split_once("==").unwrap_or_default();
+            match key.trim().strip_prefix("node.labels.") {
+                Some(name) => _ = labels.insert(name.to_owned(), json!(wanted.trim())),
+                None if key.trim() == "node.hostname" => {
+                    service.set_in("place", "node", wanted.trim())
+                }
                 _ => service.shared.notes.warn(
                     &item.place,
                     format!(
-                        "`{text}` has no effect: only labels of nodes decide where a service runs"
+                        "`{text}` has no effect: only `==` with a label or `node.hostname` does"
                     ),
                 ),
             }
         }
     }
     if !labels.is_empty() {
-        service.set("place", json!({ "labels": labels }));
+        service.set_in("place", "labels", labels);
     }
     Ok(())
 }

@@ -25,7 +25,7 @@ pub(super) fn batch_of(state: &State, writes: Vec<WriteOp>) -> Result<Vec<Comman
 /// A batch takes only writes of administrators that need nothing of the leader but its state.
 fn part_of_batch(state: &State, write: WriteOp) -> Result<Command, Box<Answer>> {
     use ProjectChange::{ServicesRecreate, ServicesRemove, ServicesStart, ServicesStop};
-    use VolumeChange::{Accept, Copy, Delete, Remove};
+    use VolumeChange::{Accept, Copy, Delete, Move, Remove};
     let is_for_admins = write.topic() != CommandTopic::Leader;
     match write {
         WriteOp::NodeRemove(text) => match state.find_node(&text) {
@@ -37,7 +37,10 @@ fn part_of_batch(state: &State, write: WriteOp) -> Result<Command, Box<Answer>> 
             | Command::ServiceImage { .. }
             | Command::ServiceScale { .. }
             | Command::ImageRemove(_)
-            | Command::Volume(Remove { .. } | Delete { .. } | Accept(_) | Copy { .. })
+            | Command::PathAbandon { .. }
+            | Command::Volume(
+                Remove { .. } | Delete { .. } | Accept(_) | Copy { .. } | Move { .. },
+            )
             | Command::Project {
                 change:
                     ProjectChange::Remove

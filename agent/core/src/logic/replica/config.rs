@@ -83,6 +83,7 @@ pub struct Config {
     pub time_zone: String,
     /// See `NodeRecord::architecture`.
     pub architecture: String,
+    pub hostname: String,
     pub sign_deploy: SignDeploy,
     /// Bytes that nobody can predict, for generated secrets.
     pub random: fn() -> [u8; 32],

@@ -390,6 +390,7 @@ impl Replica {
                 .chain(own_update(&self.state, &self.config))
                 .chain(own_description(&self.state, &self.config).command)
                 .chain(self.state.architecture_change(self.config.node, &self.config.architecture))
+                .chain(self.state.hostname_change(self.config.node, &self.config.hostname))
                 .chain(self.state.docker_change(self.config.node, self.contact.docker.as_deref()))
                 .chain(self.state.zone_change(self.config.node, &self.config.time_zone))
                 .chain(self.trust.certificate_status_update(&self.state, &self.config))
@@ -631,7 +632,7 @@ impl Replica {
         &mut self,
         node: NodeId,
         asked: Vec<String>,
-        filled: Option<Vec<String>>,
+        found: Option<BTreeMap<String, disco_model::volumes::host_paths::PathContent>>,
     ) {
         if let Some(leading) = self
             .leading
@@ -639,7 +640,7 @@ impl Replica {
             .filter(|leading| leading.observed.is_under_way(CallKey::LookAtPaths(node)))
         {
             leading.observed.end_key(CallKey::LookAtPaths(node));
-            leading.observed.host_paths.set(node, asked, filled, self.now.mono);
+            leading.observed.host_paths.set(node, asked, found, self.now.mono);
             leading.plan_soon = true;
         }
     }

@@ -306,7 +306,7 @@ impl Replica {
             Input::Pruned { repository, round, outcome } => {
                 self.handle_pruned(repository, round, outcome)
             }
-            Input::PathsSeen { node, asked, filled } => self.handle_paths_seen(node, asked, filled),
+            Input::PathsSeen { node, asked, found } => self.handle_paths_seen(node, asked, found),
             Input::BackupUploaded { id, outcome } => {
                 if let Some(leading) = &mut self.leading {
                     leading.uploads.handle_uploaded(

@@ -63,6 +63,7 @@ impl ReportRateLimits {
             | Command::NodeMemoryKills { node, .. }
             | Command::NodePortInUse { node, .. }
             | Command::NodeDocker { node, .. }
+            | Command::NodeHostname { node, .. }
             | Command::NodeArchitecture { node, .. } => (*node, false),
             Command::Volume(VolumeChange::Zone { node, .. })
             | Command::NodeDiffered { node, .. }
@@ -297,6 +298,7 @@ impl Replica {
         for command in command
             .into_iter()
             .chain(self.state.architecture_change(report.node, &report.architecture))
+            .chain(self.state.hostname_change(report.node, &report.hostname))
         {
             self.propose_soon(command);
         }

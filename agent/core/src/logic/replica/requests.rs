@@ -386,6 +386,14 @@ impl Replica {
                 Err(refused) => return self.outbox.reply(ticket, *refused),
             },
             WriteOp::DryRun(writes) => {
+                // A person may just have copied a folder.
+                if writes.iter().all(|write| matches!(write, WriteOp::NodeRemove(_)))
+                    && let Some(leading) = &mut self.leading
+                    && !leading.observed.host_paths.try_refresh(&self.state, self.now.mono)
+                {
+                    self.plan_soon();
+                    return self.outbox.reply(ticket, Answer::Busy);
+                }
                 let answer = match batch_of(&self.state, writes)
                     .and_then(|all| dry_run(&self.state, all))
                 {

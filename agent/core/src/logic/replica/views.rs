@@ -432,6 +432,7 @@ fn services(state: &State) -> Vec<ServiceView> {
         record: record.clone(),
         project_version: state.followed_version(&record.name),
         desired: state.desired(record),
+        ties: state.ties(&record.name, record.spec()),
         tasks: state.tasks_of(&record.name).cloned().collect(),
         unplaced: Vec::new(),
     };

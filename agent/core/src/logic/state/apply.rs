@@ -258,6 +258,11 @@ impl State {
                 self.service_stop_first(&service, version)
             }
             Command::NodeOffer { node, offer } => self.node_offer(node, offer),
+            Command::NodeHostname { node, name } => self.change_host(node, |host| host.name = name),
+            Command::NodePaths { node, paths } => self.paths_seen(node, paths),
+            Command::PathAbandon { node, path } => {
+                self.change_host(node, |host| host.forget(&path))
+            }
             Command::NodeArchitecture { node, architecture } => {
                 self.node_architecture(node, architecture)
             }
@@ -305,7 +310,11 @@ impl State {
             let is_new = !self.allows(kinds::DESCRIPTIONS) && kinds >= kinds::DESCRIPTIONS;
             self.mark_older_volumes(kinds);
             self.mark_older_mirrors(kinds);
+            let begins_ties = !self.allows(kinds::TIES) && kinds >= kinds::TIES;
             self.kinds_allowed = Some(kinds);
+            if begins_ties {
+                self.record_homes();
+            }
             if is_new {
                 self.limit_labels();
             }

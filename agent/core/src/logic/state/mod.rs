@@ -39,6 +39,7 @@ pub use projects::{
 pub(crate) use services::{
     condition::{Assessor, Finding, TRIES, is_out_of_tries},
     declarations::has_labels,
+    quorum_peers::looks_like_peer,
 };
 pub use services::{task_table::TaskTable, users::ServiceUsers};
 pub use volumes::docker_moves::MovePhase;

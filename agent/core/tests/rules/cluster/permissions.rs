@@ -52,6 +52,7 @@ const ADMINS_MAY: &[&str] = &[
     "Volume Rename",
     "Volume Accept",
     "Volume PasswordSaved",
+    "PathAbandon",
     "ImageSet",
     "BuildStart",
     "ImageRemove",

@@ -157,6 +157,8 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         is_scaled_by_script: None,
         served_ports: None,
         stop_first_version: None,
+        homes: None,
+        has_firm_ties: None,
         host: None,
         held_files: None,
         update_copies: None,

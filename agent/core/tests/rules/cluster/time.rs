@@ -116,6 +116,7 @@ fn report_of(
         docker: None,
         time_zone: String::new(),
         architecture: String::new(),
+        hostname: String::new(),
         name: String::new(),
         labels: Default::default(),
         unreached: vec![],

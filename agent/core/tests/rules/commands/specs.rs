@@ -177,6 +177,11 @@ pub fn spec_of_kind_10() -> ServiceSpec {
 pub fn spec_of_kind_11() -> ServiceSpec {
     let mut spec = spec_of_kind_10();
     spec.update.written_start_first = Some(true);
+    spec.placement = Some(Box::new(disco_model::volumes::ties::Placement {
+        node: Some("n1".into()),
+        on_each_node: vec!["/mnt".into()],
+        at_most_one: true,
+    }));
     let options = spec.surroundings_mut().expect("it has options");
     options.swap = Some(SwapLimit::Unlimited);
     options.oom_score_adj = Some(-500);
@@ -187,6 +192,7 @@ pub fn spec_of_kind_11() -> ServiceSpec {
 pub fn spec_of_kind_7() -> ServiceSpec {
     ServiceSpec {
         on_volunteers: None,
+        placement: None,
         networks: None,
         command: vec!["/bin/web".into()],
         cwd: Some("/srv".into()),

@@ -279,6 +279,9 @@ impl Walker {
                 (*node, *name) = (self.node(), format!("n{}", number % 4))
             }
             Command::NodeArchitecture { node, .. }
+            | Command::NodeHostname { node, .. }
+            | Command::NodePaths { node, .. }
+            | Command::PathAbandon { node, .. }
             | Command::NodeOffer { node, .. }
             | Command::NodeRoom { node, .. }
             | Command::NodeMemoryKills { node, .. }

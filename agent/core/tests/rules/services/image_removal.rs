@@ -63,6 +63,8 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         is_scaled_by_script: None,
         served_ports: None,
         stop_first_version: None,
+        homes: None,
+        has_firm_ties: None,
         host: None,
         held_files: None,
         update_copies: None,

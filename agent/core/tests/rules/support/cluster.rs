@@ -22,7 +22,7 @@ use disco_model::{
         service_record::ServiceRecord,
         task::{ProcessExit, TaskNumber, TaskRecord, TaskReport, TaskState},
     },
-    volumes::{copies::CopyRecord, volume::VolumeChange},
+    volumes::{copies::CopyRecord, host_paths::PathContent, volume::VolumeChange},
 };
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ pub struct Cluster {
     pub now: Now,
     pub observed: LeaderObservations,
     pub has_provider: bool,
-    /// The nodes, and the paths at which they have files.
+    /// The nodes, and the paths at which they have files. Those below /nfs are on a share.
     pub files: Vec<(u64, &'static str)>,
     clock: ClusterClock,
 }
@@ -101,6 +101,7 @@ impl Cluster {
         let JoiningNode { id, name, address, public_key, .. } = joiner(id, 1 << 30);
         (record.id, record.name, record.address, record.public_key, record.member, record.seated) =
             (id, name, address, public_key, None, false);
+        record.host = None;
         self.state.nodes.insert(id, record);
     }
 
@@ -209,18 +210,18 @@ impl Cluster {
     }
 
     fn answer_about_paths(&mut self) {
-        let specs = self.state.services.values().flat_map(|service| service.specs.values());
-        if specs.flat_map(|spec| spec.host_paths()).next().is_none() {
+        let mut specs = self.state.services.values().flat_map(|service| service.specs.values());
+        if specs.all(|spec| spec.host_paths().next().is_none() && spec.uses_of_host().is_empty()) {
             return;
         }
         for call in self.calls() {
             let PlannedCall::LookAtPaths { node, paths } = call else { continue };
-            let filled = paths
-                .iter()
-                .filter(|path| self.files.contains(&(node.0, path.as_str())))
-                .cloned()
-                .collect();
-            self.observed.host_paths.set(node, paths, Some(filled), self.now.mono);
+            let content = |path: &str| PathContent {
+                has_files: self.files.contains(&(node.0, path)),
+                is_shared: path.starts_with("/nfs/"),
+            };
+            let found = paths.iter().map(|path| (path.clone(), content(path))).collect();
+            self.observed.host_paths.set(node, paths, Some(found), self.now.mono);
         }
     }
 

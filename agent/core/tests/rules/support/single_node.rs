@@ -121,6 +121,7 @@ pub fn config(originate: bool) -> Config {
         offer: Default::default(),
         time_zone: String::new(),
         architecture: String::new(),
+        hostname: String::new(),
         random: || std::array::from_fn(|at| RandomState::new().hash_one(at) as u8),
         sign_deploy: |_, _, key, _, _| Some(key.to_vec()),
         clients_max: CLIENTS_MAX,

@@ -9,3 +9,4 @@ pub mod own_files;
 pub mod schedules;
 pub mod sleep;
 pub mod tasks;
+pub mod ties;

@@ -195,14 +195,16 @@ impl World {
             }
             Effect::LeaveRepositories | Effect::StopPruning => {}
             Effect::LookAtPaths { node, address, paths } => {
-                let filled =
-                    self.host_at(&address).filter(|to| self.is_up(*to)).map(|_| paths.clone());
+                let found = self
+                    .host_at(&address)
+                    .filter(|to| self.is_up(*to))
+                    .map(|to| crate::services::ties::look_at(to, &paths));
                 self.later(
                     (1, 200),
                     Event::Tell {
                         host,
                         life: Some(life),
-                        input: Input::PathsSeen { node, asked: paths, filled },
+                        input: Input::PathsSeen { node, asked: paths, found },
                     },
                 );
             }

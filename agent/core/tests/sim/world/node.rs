@@ -449,6 +449,7 @@ impl Machine {
             offer: Default::default(),
             time_zone: String::new(),
             architecture: String::new(),
+            hostname: String::new(),
             random: || [0; 32],
             sign_deploy: |_, _, key, _, _| Some(key.to_vec()),
         };

@@ -25,6 +25,7 @@ use disco_model::{
     },
     problem::Problem,
     services::{service::Replicas, service_record::ServiceRecord, task::TaskRecord},
+    volumes::ties::TieKind,
 };
 
 /// A node whose tasks have not moved after this long is taken back.
@@ -225,7 +226,9 @@ fn homeless(state: &State, service: &ServiceRecord) -> usize {
     let is_tied = || {
         spec.network_owner().is_some()
             || spec.builds_on.is_some()
-            || spec.data().any(|name| state.volume(name).is_some())
+            || state.ties(&service.name, spec).iter().any(|tie| {
+                tie.is_firm && (tie.kind != TieKind::Folder || tie.nodes.len() < state.nodes.len())
+            })
     };
     let waits = || {
         service.halt.is_some()

@@ -13,6 +13,7 @@ use disco_model::{
         script::{Declaration, ModuleSet},
     },
     services::service::ServiceSpec,
+    volumes::ties::TieKind,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -263,6 +264,34 @@ pub(crate) fn unprotected_ports(project: &ProjectName, declaration: &Declaration
                  port in the firewall"
             )),
         }
+    };
+    declaration.services.iter().filter_map(warning).collect()
+}
+
+/// Names the services whose `place.node` has no effect.
+pub fn ignored_nodes(
+    state: &State,
+    project: &ProjectName,
+    declaration: &Declaration,
+) -> Vec<String> {
+    let warning = |(name, spec): (&String, &ServiceSpec)| {
+        let wanted = spec.named_node()?;
+        let named = state.named_nodes(spec);
+        let ties = state.ties(name, spec);
+        if state.nodes.is_empty() || ties.iter().any(|tie| tie.kind == TieKind::NamedNode) {
+            return None;
+        }
+        let why = match named.first() {
+            None => {
+                "no node has that name or host name; `disco node ls` lists the names".to_owned()
+            }
+            Some(node) => {
+                let tie = ties.iter().find(|tie| !tie.nodes.contains(node))?;
+                format!("{}; {}", state.explain_tie(tie), tie.kind.way_out(&tie.name))
+            }
+        };
+        let name = project.short_name(name);
+        Some(format!("service `{name}` asks for the node `{wanted}`, which is ignored: {why}"))
     };
     declaration.services.iter().filter_map(warning).collect()
 }

@@ -11,7 +11,7 @@ use crate::logic::{
         cluster::{conditions::Conditions, manager_score::ZONE},
         volumes::host_paths::HostPaths,
     },
-    state::{State, has_labels},
+    state::{State, has_labels, looks_like_peer},
 };
 use disco_model::{
     base::{
@@ -24,8 +24,9 @@ use disco_model::{
     services::{
         service::{PortSpec, Reservation, ServiceSpec, single_of},
         service_record::{Rollout, ServiceRecord},
-        task::{TaskRecord, TaskState},
+        task::{TaskNumber, TaskRecord, TaskState},
     },
+    volumes::ties::{Tie, TieKind},
 };
 use std::{
     cmp::Reverse,
@@ -39,6 +40,10 @@ pub struct FreeCapacity<'a> {
     slots: BTreeMap<NodeId, Slot<'a>>,
     /// The node of each volume, including the volumes that this plan creates.
     volumes: BTreeMap<&'a str, NodeId>,
+    /// The node of each folder that the replicas of this plan write to.
+    folders: BTreeMap<&'a str, NodeId>,
+    /// See `without`.
+    freed: BTreeSet<TaskNumber>,
     /// For a service whose network others share: the node with their volumes.
     guests: BTreeMap<&'a str, NodeId>,
     /// The number of tasks in the cluster.
@@ -95,9 +100,13 @@ impl<'a> FreeCapacity<'a> {
             orders_bytes: 0,
             runs: BTreeMap::new(),
         };
-        let volumes = state.volumes().map(|(name, volume)| (name, volume.node)).collect();
+        let tying = state.volumes().filter(|(name, _)| !state.is_on_each_node(name));
+        let volumes = tying.map(|(name, volume)| (name, volume.node)).collect();
         let of_guest = |spec: &'a ServiceSpec| {
-            Some((spec.network_owner()?, spec.data().find_map(|name| state.volume(name))?.node))
+            Some((
+                spec.network_owner()?,
+                state.tying_data(spec).find_map(|name| state.volume(name))?.node,
+            ))
         };
         let guests =
             state.services.values().filter_map(|service| of_guest(service.spec())).collect();
@@ -105,6 +114,8 @@ impl<'a> FreeCapacity<'a> {
             state,
             guests,
             observed: None,
+            folders: BTreeMap::new(),
+            freed: BTreeSet::new(),
             measured: MeasuredRoom::default(),
             tasks: state.tasks.len(),
             slots: open.map(|n| (n.id, slot(n))).collect(),
@@ -193,7 +204,8 @@ impl<'a> FreeCapacity<'a> {
         if self.tasks >= self.state.capacity().tasks {
             return Err(format!("the cluster has {} tasks already, the most it takes", self.tasks));
         }
-        let choose = |among| self.choose(service, version, spec, self.candidates(spec, among)?);
+        let choose =
+            |among| self.choose_tied(service, version, spec, self.candidates(spec, among)?);
         let node = match self.node_of_volumes(spec)? {
             None => {
                 let among = self.node_of_guests(service, version, spec).or(among);
@@ -211,7 +223,8 @@ impl<'a> FreeCapacity<'a> {
         slot.take(service, spec);
         self.measured.take(service, spec, node);
         *slot.runs.entry((service, version)).or_default() += 1;
-        self.volumes.extend(spec.data().map(|name| (name, node)));
+        self.volumes.extend(self.state.tying_data(spec).map(|name| (name, node)));
+        self.folders.extend(spec.folders_of_replicas().map(|path| (path, node)));
         Ok(node)
     }
 
@@ -228,6 +241,13 @@ impl<'a> FreeCapacity<'a> {
         node: NodeId,
     ) -> Result<(), String> {
         self.choose(service, version, spec, self.slots.get(&node).into_iter().collect())?;
+        if let Some(tie) = &self.state.tie_against(service, spec, node) {
+            return Err(format!(
+                "{}: {}",
+                self.state.explain_tie(tie),
+                tie.kind.way_out(&tie.name)
+            ));
+        }
         self.slots.entry(node).and_modify(|slot| slot.take(service, spec));
         for name in spec.data() {
             self.volumes.entry(name).and_modify(|at| *at = node);
@@ -238,7 +258,7 @@ impl<'a> FreeCapacity<'a> {
     /// Frees the resources of a task as if it had ended, so that the caller can test what would fit
     /// afterwards.
     pub fn without(&mut self, task: &'a TaskRecord) {
-        if task.seen.state.ended() {
+        if task.seen.state.ended() || !self.freed.insert(task.number) {
             return;
         }
         let Some(slot) = self.slots.get_mut(&task.node) else {
@@ -325,7 +345,7 @@ impl<'a> FreeCapacity<'a> {
     /// `a` and `b` share a volume, and `b` and `c` share another one, `b` can run only if `a` and
     /// `c` have the same node.
     fn node_of_neighbours(&self, spec: &ServiceSpec) -> Option<NodeId> {
-        let mut open: Vec<&str> = spec.data().collect();
+        let mut open: Vec<&str> = self.state.tying_data(spec).collect();
         let mut seen: BTreeSet<&str> = open.iter().copied().collect();
         while let Some(name) = open.pop() {
             if let Some(node) = self.volumes.get(name) {
@@ -337,7 +357,11 @@ impl<'a> FreeCapacity<'a> {
                 .values()
                 .map(|service| service.spec())
                 .filter(|spec| spec.data().any(|data| data == name));
-            open.extend(users.flat_map(ServiceSpec::data).filter(|data| seen.insert(*data)));
+            open.extend(
+                users
+                    .flat_map(|spec| self.state.tying_data(spec))
+                    .filter(|data| seen.insert(*data)),
+            );
         }
         None
     }
@@ -391,7 +415,8 @@ impl<'a> FreeCapacity<'a> {
                 then.give_back(service, spec);
             }
         }
-        (is_free && self.choose(service, version, spec, vec![&then]).is_ok())
+        let may_go = self.state.tie_against(service, spec, slot.node.id).is_none();
+        (is_free && may_go && self.choose(service, version, spec, vec![&then]).is_ok())
             .then_some(slot.node.id)
     }
 
@@ -459,6 +484,110 @@ impl<'a> FreeCapacity<'a> {
             (added > 0 && bytes > 0).then_some((node.id, bytes))
         };
         slots.iter().filter_map(|slot| lack(slot.node)).collect()
+    }
+
+    /// `State::ties`, with the nodes' newest answers and the choices of this plan.
+    fn ties(&self, service: &str, spec: &ServiceSpec) -> Vec<Tie> {
+        let state = self.state;
+        let mut ties = match self.observed {
+            Some(seen) => state.ties_by(service, spec, &|node, path| {
+                seen.host_paths.content(node, path, seen.now).or(state.content_at(node, path))
+            }),
+            None => state.ties(service, spec),
+        };
+        for tie in ties.iter_mut().filter(|tie| tie.kind == TieKind::NewFolder) {
+            if let Some(node) = self.folders.get(tie.name.as_str()) {
+                tie.nodes = vec![*node];
+            } else if state.volume(&tie.name).is_none()
+                && let Some(node) = self.volumes.get(tie.name.as_str())
+            {
+                tie.nodes = vec![*node];
+            }
+        }
+        // `node_of_volumes` also knows those that this plan creates or moves.
+        ties.retain(|tie| tie.kind != TieKind::Volume);
+        ties
+    }
+
+    /// Like `choose`, among the nodes that the service's ties allow.
+    fn choose_tied(
+        &self,
+        service: &str,
+        version: u64,
+        spec: &ServiceSpec,
+        mut fit: Vec<&Slot>,
+    ) -> Result<NodeId, String> {
+        let state = self.state;
+        let is_suitable = |s: &&Slot| state.suits(s.node, spec);
+        if state.nodes.len() == 1 || !fit.iter().any(is_suitable) {
+            return self.choose(service, version, spec, fit);
+        }
+        fit.retain(is_suitable);
+        if let Some(path) =
+            self.observed.and_then(|seen| seen.host_paths.awaited(state, spec, seen.now))
+            && (fit.len() > 1 || !state.last_nodes(service).contains(&fit[0].node.id))
+        {
+            return Err(format!("the leader asks the nodes for {path}"));
+        }
+        let (mut firm, homes): (Vec<Tie>, Vec<Tie>) =
+            self.ties(service, spec).into_iter().partition(|tie| tie.is_firm);
+        firm.sort_by_key(|tie| tie.kind == TieKind::Folder);
+        let mut narrowed_by = String::new();
+        for tie in &firm {
+            let before = fit.len();
+            if !narrow(&mut fit, |node| tie.nodes.contains(&node)) {
+                if tie.kind != TieKind::Folder {
+                    return Err(format!(
+                        "{}: {}",
+                        state.explain_tie(tie),
+                        tie.kind.way_out(&tie.name)
+                    ));
+                }
+                // Where the service has run, a person has emptied the folder, and means it.
+                let last = state.last_nodes(service);
+                if !narrow(&mut fit, |node| last.contains(&node)) {
+                    return Err(format!(
+                        "it mounts {}, which is missing or empty on each suitable node: put its \
+                         files on one",
+                        tie.name
+                    ));
+                }
+            }
+            if fit.len() < before {
+                narrowed_by = format!("; {}", state.explain_tie(tie));
+            }
+        }
+        let mut at_home = fit.clone();
+        for tie in &homes {
+            narrow(&mut at_home, |node| {
+                tie.nodes.contains(&node) && !self.is_doubtful(service, node)
+            });
+        }
+        if at_home.len() < fit.len() {
+            let chosen = self.choose(service, version, spec, at_home.clone());
+            if chosen.is_ok() || self.fits_after_old_tasks(service, version, spec, &at_home) {
+                return chosen;
+            }
+        }
+        self.choose(service, version, spec, fit).map_err(|why| why + narrowed_by.as_str())
+    }
+
+    /// Whether one of these nodes has room once the tasks that this version replaces have ended.
+    fn fits_after_old_tasks(
+        &self,
+        service: &str,
+        version: u64,
+        spec: &ServiceSpec,
+        slots: &[&Slot],
+    ) -> bool {
+        let mut then = self.clone();
+        let state: &'a State = self.state;
+        let Some(record) = state.services.get(service) else { return false };
+        for task in state.tasks_of(&record.name).filter(|task| task.version != version) {
+            then.without(task);
+        }
+        then.choose(service, version, spec, slots.iter().map(|s| &then.slots[&s.node.id]).collect())
+            .is_ok()
     }
 
     fn choose(
@@ -537,15 +666,6 @@ impl<'a> FreeCapacity<'a> {
             fit.retain(|s| !observed.conditions.is_broken(s.node.id));
             if fit.is_empty() {
                 return Err(format!("node {name} cannot start tasks"));
-            }
-            if spec.host_paths().next().is_some() {
-                let allowed = observed.host_paths.allowed(
-                    self.state,
-                    (service, spec),
-                    fit.iter().map(|s| s.node.id).collect(),
-                    observed.now,
-                )?;
-                fit.retain(|s| allowed.contains(&s.node.id));
             }
         }
         fit.retain(|s| s.tasks < TASKS_PER_NODE_MAX);
@@ -646,8 +766,12 @@ impl<'a> FreeCapacity<'a> {
                 check(unknown)?;
             }
         }
-        let fellows: BTreeSet<&str> =
-            self.state.fellows(service, spec).map(|fellow| fellow.name.as_str()).collect();
+        let fellows: BTreeSet<&str> = self
+            .state
+            .fellows(service, spec)
+            .filter(|fellow| looks_like_peer(service, spec, fellow))
+            .map(|fellow| fellow.name.as_str())
+            .collect();
         let stops_first = !spec.update.start_first
             || self.state.services.get(service).is_some_and(ServiceRecord::stops_first_for_memory);
         // If the only task has stopped first, its node has the new image, or most of its layers.
@@ -655,6 +779,11 @@ impl<'a> FreeCapacity<'a> {
             spec.has_one_task() && !task.wanted && task.version != version && stops_first
         };
         let ready = self.state.tasks_of(service).find(is_ready).map(|task| task.node);
+        let node_of = |name: &str| self.volumes.get(name).or(self.folders.get(name)).copied();
+        let preferred =
+            if fit.len() > 1 { self.state.preferred_node(service, spec, node_of) } else { None };
+        // The runs of a job do not spread.
+        let spreads = !self.state.is_single(service, spec) || preferred.is_none();
         // Nodes without the label count as one zone.
         let mut in_zone: BTreeMap<Option<&String>, usize> = BTreeMap::new();
         if spec.spread_zones == Some(true) {
@@ -681,9 +810,9 @@ impl<'a> FreeCapacity<'a> {
                 (self.is_doubtful(service, s.node.id), is_alone),
                 avoided,
                 self.measured.is_short(service, spec, s.node.id),
-                near,
-                same,
+                spreads.then_some((near, same)),
                 (fellows, lacking.contains_key(&s.node.id)),
+                preferred != Some(s.node.id),
                 ready != Some(s.node.id),
                 self.measured.shortfall(service, spec, s.node.id),
                 wanted,
@@ -719,6 +848,15 @@ impl<'a> Slot<'a> {
         self.cpus_free_milli += i128::from(spec.reserved().cpus_milli.unwrap_or(0));
         remove_each(&mut self.ports, fixed_ports(spec));
     }
+}
+
+/// Keeps the nodes that `allows` names, unless none would be left. Returns whether there was one.
+fn narrow(fit: &mut Vec<&Slot>, allows: impl Fn(NodeId) -> bool) -> bool {
+    let has_any = fit.iter().any(|s| allows(s.node.id));
+    if has_any {
+        fit.retain(|s| allows(s.node.id));
+    }
+    has_any
 }
 
 /// For each item of `which`, removes one equal item from `all`.

@@ -10,6 +10,7 @@ use disco_model::{
         service_record::{Rollout, ServiceRecord},
         task::TaskRecord,
     },
+    volumes::ties::TieKind,
 };
 use std::collections::BTreeMap;
 
@@ -78,15 +79,36 @@ pub(super) fn may_move(state: &State, service: &ServiceRecord) -> bool {
         || state.services.values().any(|other| other.spec().network_owner() == Some(&service.name));
     let is_at_rest =
         service.roll == Rollout::Done && service.halt.is_none() && state.hold().is_none();
-    is_at_rest && !has_data(spec) && spec.network_owner().is_none() && !is_shared()
+    is_at_rest && !has_data(state, spec) && spec.network_owner().is_none() && !is_shared()
+}
+
+/// The home of a single task that runs elsewhere, if clients or the task itself need that machine.
+pub(super) fn way_home(
+    state: &State,
+    service: &ServiceRecord,
+    task: &TaskRecord,
+) -> Option<NodeId> {
+    let spec = service.spec();
+    if !state.is_single(&service.name, spec) {
+        return None;
+    }
+    let homes = state.homes(&service.name, spec);
+    let needs_host = || state.ties(&service.name, spec).iter().any(|tie| tie.kind.is_to_host());
+    let home = homes.first().filter(|home| state.takes_tasks(&state.nodes[*home]))?;
+    let returns = !homes.contains(&task.node)
+        && (spec.has_public_port() || needs_host())
+        && may_move(state, service);
+    returns.then_some(*home)
 }
 
 /// A `VOLUME` of the image is among the own files of a replica.
-pub(in crate::logic::plan) fn has_data(spec: &ServiceSpec) -> bool {
+pub(in crate::logic::plan) fn has_data(state: &State, spec: &ServiceSpec) -> bool {
     let has_own = spec.container.iter().any(
         |one| matches!(&one.image_volumes, Some(ImageVolumes::At(paths)) if !paths.is_empty()),
     );
-    has_own || spec.data().next().is_some() || spec.host_paths().any(|(_, is_written)| is_written)
+    has_own
+        || state.tying_data(spec).next().is_some()
+        || spec.host_paths().any(|(path, is_written)| is_written && !spec.is_on_each_node(path))
 }
 
 /// The node with the most tasks of the service and their number, if a node that could run them has
@@ -113,8 +135,12 @@ pub(super) fn crowded(
     }
     let (node, most) =
         on.iter().max_by_key(|(_, count)| **count).filter(|(_, most)| **most >= 2)?;
+    let mut ties = state.ties(&service.name, spec);
+    ties.retain(|tie| tie.kind.is_to_host() || tie.kind == TieKind::NamedNode);
     let mut open = state.nodes.values().filter(|node| {
-        state.takes_tasks(node) && state.is_eligible(node, spec) && state.suits(node, spec)
+        state.takes_tasks(node)
+            && state.suits(node, spec)
+            && ties.iter().all(|tie| tie.nodes.contains(&node.id))
     });
     open.any(|other| on.get(&other.id).unwrap_or(&0) + 2 <= *most).then_some((*node, *most))
 }

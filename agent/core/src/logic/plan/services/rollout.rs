@@ -9,6 +9,7 @@
 //! - A task is *up* if `TaskRecord::is_up` returns true, which means that it needs no replacement.
 //! - A task with a volume can run only where the volume is. So it stays on a drained node. If its
 //!   node is lost, the task waits for the node to return.
+//!   So does one with another firm tie (`state/services/ties/`).
 //! - A task in another task's network stops with that task. The volumes of each tie both to their
 //!   node.
 //! - A task moves off a node that cannot start it (`cluster/conditions.rs`, `failed_starts.rs`),
@@ -21,7 +22,7 @@ use super::{
     migrations, one_off_tasks,
     placement::FreeCapacity,
     rebalance, schedules,
-    task_status::{bound, fails_slowly, has_failed, is_over, keeps_ending},
+    task_status::{bound, fails_slowly, has_failed, is_over, keeps_ending, rival},
 };
 use crate::logic::{
     kinds,
@@ -40,6 +41,7 @@ use disco_model::{
         task::{TaskRecord, TaskState},
         task_note::TaskNote,
     },
+    volumes::ties::TieKind,
 };
 use std::{
     cmp::Reverse,
@@ -319,6 +321,8 @@ impl<'a> ServicePlan<'a> {
         let stops_first = !service.spec().update.start_first
             || service.stops_first_for_memory()
             || service.spec().network_owner().is_some()
+            || service.spec().update.shares_data.is_none()
+                && service.spec().data().any(|name| state.is_on_each_node(name))
             || state.tasks_of(&service.name).any(|task| state.is_kept_for_successor(task));
         let holds_needed_memory = |task: &TaskRecord| {
             task.version != target
@@ -363,7 +367,8 @@ impl<'a> ServicePlan<'a> {
                 && room
                     .node_of_guests(&service.name, target, look.spec())
                     .is_some_and(|node| node != task.node);
-            let must_move = (emptied || is_astray) && bound.is_none();
+            let must_move = bound.is_none()
+                && (emptied || is_astray || !over && look.belongs_elsewhere(task, room));
             if emptied {
                 look.unplaced.extend(bound);
             }
@@ -372,7 +377,7 @@ impl<'a> ServicePlan<'a> {
                 && task.version == service.version
                 && has_failed(task);
             // Stop the task now. It is not up, so its replacement does not have to start first.
-            let keeps_files = task.started && rebalance::has_data(look.spec());
+            let keeps_files = task.started && rebalance::has_data(state, look.spec());
             let is_stuck = may_leave
                 && !over
                 && !keeps_files
@@ -403,6 +408,36 @@ impl<'a> ServicePlan<'a> {
         look
     }
 
+    /// Whether the task goes to the node of `place.node` now, or back to its home.
+    fn belongs_elsewhere(&self, task: &TaskRecord, room: &FreeCapacity<'a>) -> bool {
+        let PlanInput { state, observed, now, .. } = *self.input;
+        let name = &self.service.name;
+        let spec = self.spec();
+        if spec.named_node().is_some()
+            && let Some(tie) =
+                state.ties(name, spec).iter().find(|tie| tie.kind == TieKind::NamedNode)
+        {
+            return !tie.nodes.contains(&task.node);
+        }
+        let Some(home) = rebalance::way_home(state, self.service, task) else { return false };
+        if let Some(successor) =
+            state.tasks_of(name).find(|other| other.wanted && other.node == home)
+        {
+            return successor.is_up() || self.is_coming(successor);
+        }
+        task.seen.state == TaskState::Running
+            && !self.assessor.is_job(self.service)
+            && observed.steadiness.is_steady(home, now.mono)
+            && observed.steadiness.may_try(name)
+            && room.clone().place(name, self.target, spec, None) == Ok(home)
+    }
+
+    /// Whether a task that is not up yet may still get there.
+    fn is_coming(&self, task: &TaskRecord) -> bool {
+        !has_failed(task)
+            && self.input.waited_ms(task.placed_ms) <= self.spec().update_deadline_ms()
+    }
+
     fn stop(&mut self, task: &TaskRecord) {
         self.commands.push(Command::TaskStop(task.number));
     }
@@ -413,6 +448,10 @@ impl<'a> ServicePlan<'a> {
     }
 
     fn place(&mut self, room: &mut FreeCapacity<'a>, among: Option<NodeId>) -> bool {
+        if let Some(why) = rival(self.input, self.service) {
+            self.unplaced.push(why);
+            return false;
+        }
         let mut place = |among| room.place(&self.service.name, self.target, self.spec(), among);
         let before = self
             .predecessors
@@ -483,6 +522,7 @@ impl<'a> ServicePlan<'a> {
         gains
             && self.stays.iter().all(is_running)
             && !room.is_doubtful(name, node)
+            && input.state.ties(name, self.spec()).iter().all(|tie| tie.nodes.contains(&node))
             && !room.measured.is_short(name, self.spec(), node)
             && input.observed.steadiness.may_try(name)
             && self.place(room, Some(node))
@@ -666,11 +706,7 @@ impl<'a> ServicePlan<'a> {
         if placed {
             coming += awaited;
         }
-        let is_coming = |task: &TaskRecord| {
-            !has_failed(task)
-                && self.input.waited_ms(task.placed_ms) <= self.spec().update_deadline_ms()
-        };
-        if stays > self.desired && !self.newcomer().is_some_and(is_coming) {
+        if stays > self.desired && !self.newcomer().is_some_and(|task| self.is_coming(task)) {
             self.drop_surplus();
         }
         // First replace the tasks that are not up, then the newest tasks. A task on the node that
@@ -741,8 +777,16 @@ impl<'a> ServicePlan<'a> {
             *on.entry(node).or_insert(0) += 1;
             *in_zone.entry(zone(node)).or_insert(0) += 1;
         }
+        let homes = self.input.state.homes(&self.service.name, self.spec());
         let rank = |t: &TaskRecord| {
-            (t.is_up(), Reverse(in_zone[&zone(t.node)]), Reverse(on[&t.node]), Reverse(t.number))
+            let stays_home = self.desired == 1 && homes.contains(&t.node);
+            (
+                t.is_up(),
+                Reverse(in_zone[&zone(t.node)]),
+                Reverse(on[&t.node]),
+                stays_home,
+                Reverse(t.number),
+            )
         };
         (0..tasks.len()).min_by_key(|at| rank(tasks[*at]))
     }

@@ -59,6 +59,7 @@ pub(in crate::logic::plan) fn plan<'a>(
     } else if let Some(why) = state
         .missing_secret(name, spec)
         .or_else(|| service.copies().awaited())
+        .or_else(|| super::task_status::rival(input, service))
         .or_else(|| super::migrations::of_another(state, service))
     {
         return Some(why);

@@ -1,9 +1,19 @@
 //! How a task stands: whether it is over, has failed, or is tied to its node.
 
-use crate::logic::state::{State, is_out_of_tries};
-use disco_model::services::{
-    service::{Replicas, RestartPolicy},
-    task::{TaskRecord, TaskState},
+use crate::logic::{
+    plan::PlanInput,
+    state::{State, is_out_of_tries},
+};
+use disco_model::{
+    services::{
+        service::{Replicas, RestartPolicy},
+        service_record::ServiceRecord,
+        task::{TaskRecord, TaskState},
+    },
+    volumes::{
+        lease::Lease,
+        ties::{Tie, TieKind},
+    },
 };
 
 /// Whether the task has finished, and its service has a fixed number of copies (not one on every
@@ -19,22 +29,55 @@ pub(in crate::logic::plan) fn is_over(state: &State, task: &TaskRecord) -> bool 
     ended && matches!(service.spec().replicas, Replicas::Count(_))
 }
 
-/// If a volume ties the task to its node, returns a text that says so. Returns `None` if the task
-/// can run elsewhere.
+/// If the task is tied to its node, returns a text that says so. Returns `None` if the task can run
+/// elsewhere, or could once a folder is copied.
 pub(super) fn bound(state: &State, task: &TaskRecord) -> Option<String> {
-    let volume_of = |task: &TaskRecord| {
+    let tie_of = |task: &TaskRecord| {
         let spec = state.services.get(&task.service)?.specs.get(&task.version)?;
-        spec.data().find(|name| state.volume(name).is_some_and(|volume| volume.node == task.node))
+        let binds = |tie: &Tie| {
+            tie.is_firm
+                && tie.nodes == [task.node]
+                && !matches!(tie.kind, TieKind::Folder | TieKind::NewFolder)
+        };
+        state.ties(&task.service, spec).into_iter().find(binds)
     };
-    if let Some(volume) = volume_of(task) {
-        return Some(format!("its volume {volume} is on {}", state.why_not_there(task.node)));
+    if let Some(tie) = tie_of(task) {
+        let why = state.explain_tie(&tie);
+        return Some(if tie.kind.is_to_host() {
+            format!("{why}: {}", tie.kind.way_out(&tie.name))
+        } else {
+            why
+        });
     }
     // The search is long, and matters only for a task that would have to move.
     state.nodes.get(&task.node).filter(|node| !state.takes_tasks(node))?;
-    let (other, volume) =
-        state.sharing_with(task).find_map(|other| Some((&other.service, volume_of(other)?)))?;
+    let (other, tie) =
+        state.sharing_with(task).find_map(|other| Some((&other.service, tie_of(other)?)))?;
+    let node = state.why_not_there(task.node);
+    Some(match tie.kind {
+        TieKind::Volume => {
+            format!("it shares its network with {other}, whose volume {} is on {node}", tie.name)
+        }
+        _ => format!("it shares its network with {other}, which is tied to {node}"),
+    })
+}
+
+/// For `place.at_most_one`: why no task may start yet.
+pub(super) fn rival(input: &PlanInput, service: &ServiceRecord) -> Option<String> {
+    if !service.spec().is_at_most_one() {
+        return None;
+    }
+    let state = input.state;
+    let has_lapsed = |task: &TaskRecord| {
+        // A new leader counts from the start of its term. A lost node gets no further lease.
+        let silent_ms = input.now.mono.saturating_sub(input.observed.heard_at(task.node));
+        state.is_lost(task.node)
+            && state.spec_of(task).and_then(Lease::of).is_some_and(|lease| silent_ms >= lease.0)
+    };
+    let task =
+        state.tasks_of(&service.name).find(|task| !task.seen.state.ended() && !has_lapsed(task))?;
     Some(format!(
-        "it shares its network with {other}, whose volume {volume} is on {}",
+        "it has `place.at_most_one`, and its last task may still run on {}",
         state.why_not_there(task.node)
     ))
 }

@@ -1,6 +1,9 @@
 //! Chooses the standby nodes of volumes with `on_loss`. See `state/volumes/standbys.rs`.
 
-use super::on_loss::{declared, successors};
+use super::{
+    host_paths::sought,
+    on_loss::{declared, successors},
+};
 use crate::logic::{
     kinds,
     plan::{Decision, PlanInput},
@@ -31,9 +34,9 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     if !state.allows(kinds::STANDBYS) || state.destroying {
         return;
     }
-    let needless = state
-        .standbys()
-        .filter(|(_, standby)| state.backup_of(&standby.name).restore_after_ms.is_none());
+    let needless = state.standbys().filter(|(_, standby)| {
+        state.backup_of(&standby.name).restore_after_ms.is_none() || is_useless(input, standby)
+    });
     let needless = needless
         .map(|(_, standby)| VolumeChange::Standby { name: standby.name.clone(), node: None });
     let lacking = declared(input)
@@ -42,6 +45,21 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         Some(VolumeChange::Standby { name: name.into(), node: Some(choose(input, name, volume)?) })
     });
     decisions.extend(needless.chain(chosen).next().map(Command::Volume).map(Decision::Propose));
+}
+
+/// Whether a service of the volume is known to be tied to other nodes.
+fn is_useless(input: &PlanInput, standby: &StandbyCopy) -> bool {
+    let state = input.state;
+    let Some(volume) = state.volume(&standby.name) else { return false };
+    let is_known = |path: &str| {
+        [volume.node, standby.node].iter().all(|node| state.content_at(*node, path).is_some())
+    };
+    input.has_alive(volume.node)
+        && state.services.values().any(|service| {
+            service.spec().data().any(|name| name == standby.name)
+                && state.tie_against(&service.name, service.spec(), standby.node).is_some()
+                && sought(state, service.spec()).all(is_known)
+        })
 }
 
 fn has_standby(input: &PlanInput, volume: &VolumeRecord) -> bool {

@@ -428,6 +428,10 @@ impl Replica {
                         .state
                         .architecture_change(self.config.node, &self.config.architecture)
                         .is_some()
+                    || self
+                        .state
+                        .hostname_change(self.config.node, &self.config.hostname)
+                        .is_some()
                     || self.state.offer_change(self.config.node, &self.config.offer).is_some()
                     || self
                         .state
@@ -474,6 +478,7 @@ impl Replica {
             tables: self.tasks.edition(),
             offer: Box::new(self.config.offer),
             architecture: self.config.architecture.clone(),
+            hostname: self.config.hostname.clone(),
             time_zone: self.config.time_zone.clone(),
             name: self.config.name.clone(),
             labels: self.config.labels.clone(),

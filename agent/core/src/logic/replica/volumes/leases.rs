@@ -85,5 +85,12 @@ impl Replica {
 }
 
 fn may_get_lease(node: NodeId, state: &State) -> bool {
-    state.nodes.get(&node).is_some_and(|node| node.state != NodeState::Lost)
+    // A node that returns may not know yet that its task has a successor, and would start it again.
+    let is_replaced = state.tasks.on(node).any(|task| {
+        !task.wanted
+            && !task.seen.state.ended()
+            && state.spec_of(task).is_some_and(|spec| spec.is_at_most_one())
+            && state.tasks_of(&task.service).any(|other| other.wanted && other.number > task.number)
+    });
+    !is_replaced && state.nodes.get(&node).is_some_and(|node| node.state != NodeState::Lost)
 }

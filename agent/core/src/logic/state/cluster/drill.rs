@@ -116,6 +116,7 @@ fn confine(spec: &mut ServiceSpec, volumes: &BTreeMap<String, String>, files: &[
     spec.public = None;
     // The drill's nodes stand in for any of the original's.
     spec.labels.clear();
+    spec.placement = None;
     let mut known = BTreeSet::new();
     spec.ports.retain(|port| known.insert((port.port, port.udp)));
     for port in &mut spec.ports {

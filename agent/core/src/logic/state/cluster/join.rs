@@ -52,6 +52,7 @@ pub(in crate::logic::state) fn record(
         leaving: false,
         label_limits: None,
         last_memory_kill: None,
+        host: None,
         offer: None,
         docker: None,
         architecture: None,

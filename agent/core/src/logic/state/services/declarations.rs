@@ -144,6 +144,7 @@ impl State {
         match self.services.get(&name) {
             Some(known) if *known.spec() == spec => {}
             Some(_) => {
+                self.note_new_ties(&name, &spec);
                 let backups = self.back_up_before(&name, &spec);
                 let version = self.add_version(&name, spec, VersionCause::Change);
                 self.services
@@ -197,6 +198,8 @@ impl State {
                     is_scaled_by_script: None,
                     served_ports: None,
                     stop_first_version: None,
+                    homes: self.first_homes(),
+                    has_firm_ties: self.allows(kinds::TIES).then_some(true),
                 };
                 self.services.insert(name.clone(), record);
                 self.number_users();
@@ -286,7 +289,7 @@ impl State {
         } else if remembers_restart {
             service.renewed = Some(next);
         }
-        if spec.data().next().is_some() {
+        if spec.data().next().is_some() || spec.is_at_most_one() {
             service.replicas_by_hand = service.replicas_by_hand.filter(|copies| *copies <= 1);
         }
         service.reschedule(spec.schedule.as_deref());
@@ -388,6 +391,10 @@ impl State {
                 "service `{name}` runs at most once: only one task may write to its volume \
                  {volume}{way}"
             );
+            return CommandOutcome::refused("invalid", why);
+        }
+        if replicas > 1 && service.spec().is_at_most_one() {
+            let why = format!("service `{name}` has `place.at_most_one`: remove that first");
             return CommandOutcome::refused("invalid", why);
         }
         if replicas > 1 && service.spec().deploy.is_some() {
@@ -630,6 +637,7 @@ impl State {
                     }
                     self.forget_failure(name);
                     self.forget_other_writers(name);
+                    self.note_update(name);
                     if has_conditions {
                         self.update_health_of(Some(name));
                         self.note_late_success(name);

@@ -179,8 +179,12 @@ impl State {
     /// the setting.
     pub(crate) fn is_eligible(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
         let is_better = |other: &NodeRecord| other.docker.is_some() && has_labels(other, spec);
+        // For other services, `place.node` is a tie, which gives way to their data.
+        let named =
+            if spec.replicas.most().is_none() { self.named_nodes(spec) } else { Vec::new() };
         has_labels(node, spec)
             && self.trusts(node, spec)
+            && (named.is_empty() || named.contains(&node.id))
             && (node.docker.is_some()
                 || !spec.mounts_docker_socket()
                 || spec.chooses_docker_api()

@@ -57,6 +57,10 @@ impl State {
         if kind < Some(kinds::MEASURED_MEMORY) || spec.data().next().is_some() {
             spec.update.written_start_first = None;
         }
+        // Earlier releases have ignored Compose's `node.hostname`.
+        if kind < Some(kinds::TIES) && spec.is_of_compose() {
+            spec.placement.take_if(|it| !it.at_most_one && it.on_each_node.is_empty());
+        }
         if kind < Some(kinds::MEMORY_OPTIONS)
             && let Some(options) = spec.surroundings_mut().filter(|options| options.compose)
         {

@@ -21,5 +21,6 @@ pub(super) mod sleep;
 pub(super) mod start_order;
 pub(super) mod task_table;
 pub(super) mod tasks;
+mod ties;
 pub(super) mod users;
 pub(super) mod volunteer_nodes;

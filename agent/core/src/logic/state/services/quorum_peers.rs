@@ -69,3 +69,14 @@ impl State {
                 .any(|member| member.roll == Rollout::InProgress && self.is_out(member))
     }
 }
+
+/// A stack's data lies together, so there the same image is not enough to part two services. The
+/// members of a quorum also have one name but for a number, or their volumes at one path.
+pub(crate) fn looks_like_peer(name: &str, spec: &ServiceSpec, other: &ServiceRecord) -> bool {
+    let stem = |name: &str| name.replace(|c: char| c.is_ascii_digit(), "");
+    let paths = |spec: &ServiceSpec| -> Vec<String> {
+        let mounts = spec.container.iter().flat_map(|container| &container.mounts);
+        mounts.filter(|mount| !mount.read_only).map(|mount| mount.path.clone()).collect()
+    };
+    !spec.is_of_compose() || stem(name) == stem(&other.name) || paths(spec) == paths(other.spec())
+}

@@ -303,7 +303,7 @@ impl State {
             stop_timeout_ms: None,
             started_ms: None,
             number,
-            service: name,
+            service: name.clone(),
             version,
             node,
             wanted: true,
@@ -320,6 +320,7 @@ impl State {
         };
         self.tasks.insert(record);
         self.give_address(number);
+        self.note_placement(&name, version, node);
         CommandOutcome::Done
     }
 

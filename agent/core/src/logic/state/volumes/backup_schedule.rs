@@ -181,7 +181,7 @@ fn hops(spec: &ServiceSpec) -> impl Iterator<Item = Hop<'_>> {
 
 /// Returns the names in `first`, and all names that can be reached from them by applying `next` any
 /// number of times.
-pub(super) fn reachable<T: Copy + Ord>(
+pub(in crate::logic::state) fn reachable<T: Copy + Ord>(
     first: impl IntoIterator<Item = T>,
     next: impl Fn(T) -> Vec<T>,
 ) -> BTreeSet<T> {

@@ -149,7 +149,7 @@ impl State {
         reachable([name], |one| {
             specs()
                 .filter(|spec| spec.data().any(|used| used == one))
-                .flat_map(ServiceSpec::data)
+                .flat_map(|spec| self.tying_data(spec))
                 .collect()
         })
     }

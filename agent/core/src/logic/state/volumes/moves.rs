@@ -60,6 +60,9 @@ impl State {
                 volume: bounded(name, NAME_BYTES_MAX),
             });
         };
+        if self.is_present(to) && self.follow_task(name, to) {
+            return CommandOutcome::Done;
+        }
         if self.used_together(name).iter().any(|other| self.disk_of(other).is_some()) {
             return self.disk_move(name, to);
         }
@@ -91,11 +94,9 @@ impl State {
             .into_iter()
             .map(|(name, old)| (name.into(), old.clone()))
             .collect();
-        if let Some((folder, _)) = all.iter().find(|(name, _)| name.starts_with('/')) {
-            return CommandOutcome::refused(
-                "invalid",
-                format!("its services write to {folder}, a bind mount, which cannot move"),
-            );
+        let mut folders = all.iter().filter(|(name, _)| name.starts_with('/'));
+        if let Some(why) = folders.find_map(|(path, _)| self.obstacle_to_move(path, from, to)) {
+            return CommandOutcome::refused("invalid", why);
         }
         let now = self.stamp_ms;
         let is_filled = self.filled_mark();
@@ -189,18 +190,18 @@ impl State {
                 .by_name
                 .insert(name.clone(), arrived.record)
                 .expect("`check_move` has found the old volume");
-            volumes.trashed.insert(
-                old,
-                TrashedVolume {
-                    is_replaced: true,
-                    ..TrashedVolume::new(name.clone(), left, self.stamp_ms)
-                },
-            );
             for repository in
                 volumes.repositories.values_mut().filter(|repository| repository.volume == old)
             {
                 repository.volume = new;
                 repository.is_due &= repository.node() != Some(moving.to);
+            }
+            if name.starts_with('/') {
+                // The old folder belongs to its machine, so it stays there.
+                self.change_host(moving.from, |host| host.forget(&name));
+            } else {
+                let left = TrashedVolume::new(name.clone(), left, self.stamp_ms);
+                volumes.trashed.insert(old, TrashedVolume { is_replaced: true, ..left });
             }
             self.event("volume.moved", &name, &to);
         }

@@ -132,6 +132,7 @@ impl State {
         names.next().is_some()
             || self.kept_aside_on(node).next().is_some()
             || self.has_unproven_mirror(node)
+            || self.sole_folder_on(node).is_some()
     }
 
     /// Names the data of a node for which `holds_data` is true.
@@ -153,6 +154,11 @@ impl State {
         let name = self.nodes.get(&node).map_or("the node", |node| node.name.as_str());
         let are = if volumes.len() == 1 { "the volume" } else { "the volumes" };
         if volumes.is_empty() {
+            if let Some((path, service)) = self.sole_folder_on(node) {
+                return Some(format!(
+                    "only {name} has the files in {path}, which {service} mounts"
+                ));
+            }
             if let Some(volume) = self.mirrors_on(node).next() {
                 return Some(format!("{name} has the mirror of the volume {volume}"));
             }
@@ -205,13 +211,19 @@ impl State {
         if self.destroying {
             return Ok(());
         }
-        match self.keeps_data(node) {
-            Some(why) => Err(CommandOutcome::refused(
-                "has_volumes",
-                format!("{why}; `disco node drain NODE --volumes` moves volumes and backups away"),
-            )),
-            None => Ok(()),
-        }
+        let Some(why) = self.keeps_data(node) else { return Ok(()) };
+        let can_move = self.volumes_on(node).next().is_some() || !self.allows(kinds::TIES);
+        let way_out = match (self.kept_aside_on(node).next(), self.sole_folder_on(node)) {
+            (Some(old), _) if !can_move => {
+                format!("`disco volume rm {}.{}` deletes that data", old.name, old.record.number)
+            }
+            (_, Some((path, _))) if !can_move => format!(
+                "bring them to another node, or give them up with `disco node rm NODE --abandon \
+                 {path}`"
+            ),
+            _ => "`disco node drain NODE --volumes` moves volumes and backups away".into(),
+        };
+        Err(CommandOutcome::refused("has_volumes", format!("{why}; {way_out}")))
     }
 
     /// Creates the task's volumes on `node`, unless they already exist.
@@ -225,8 +237,8 @@ impl State {
     ) -> Result<(), CommandOutcome> {
         let volumes_max = self.capacity().volumes;
         let merged = self.merges_into(spec).map(|merge| merge.from.as_str());
-        if let Some(name) = spec
-            .data()
+        if let Some(name) = self
+            .tying_data(spec)
             .chain(merged)
             .find(|name| self.volume(name).is_some_and(|volume| volume.node != node))
         {
@@ -237,6 +249,9 @@ impl State {
         }
         if let Some(why) = self.waits_for_move(spec) {
             return Err(CommandOutcome::refused("stale", why));
+        }
+        for name in spec.data() {
+            self.follow_task(name, node);
         }
         let new: BTreeSet<&str> = spec.data().filter(|name| self.volume(name).is_none()).collect();
         if new.is_empty() {
@@ -252,6 +267,15 @@ impl State {
         }
         new.into_iter().for_each(|name| self.make_volume(name, node));
         Ok(())
+    }
+
+    /// Gives the record of a path that each node has to this node. Returns whether it is one.
+    pub(super) fn follow_task(&mut self, name: &str, node: NodeId) -> bool {
+        let follows = self.is_on_each_node(name);
+        if follows && let Some(volume) = self.volume(name).filter(|volume| volume.node != node) {
+            self.set_node_of_volume(volume.number, node);
+        }
+        follows
     }
 
     /// Creates the volume, unless it exists.

@@ -1,0 +1,269 @@
+//! The ties of bind mounts. As Docker does, a node makes a missing folder. On the wrong node, a
+//! service would then take its files for deleted.
+
+use super::PathLookup;
+use crate::logic::{
+    kinds,
+    state::{State, has_labels},
+};
+use disco_model::{
+    base::ids::NodeId,
+    cluster::node::NodeRecord,
+    problem::Problem,
+    services::{
+        container::contains,
+        service::{ServiceSpec, single_of},
+    },
+    volumes::{
+        host_paths::{PathKind, is_system},
+        ties::{Tie, TieKind},
+    },
+};
+use std::collections::BTreeSet;
+
+impl State {
+    /// Whether this name in `ServiceSpec::data` is a path that any node has. Its record follows
+    /// the task.
+    pub(crate) fn is_on_each_node(&self, name: &str) -> bool {
+        if !name.starts_with('/') || !self.allows(kinds::TIES) {
+            return false;
+        }
+        let specs = || self.services.values().map(|service| service.spec());
+        let mut users = specs().filter(|spec| spec.data().any(|used| used == name));
+        PathKind::of(name) == PathKind::OfEachMachine
+            || specs().any(|spec| spec.is_on_each_node(name))
+                && users.all(|spec| spec.is_on_each_node(name))
+    }
+
+    /// The part of `ServiceSpec::data` that lies on one node.
+    pub(crate) fn tying_data<'a>(&self, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a str> {
+        spec.data().filter(|name| !self.is_on_each_node(name))
+    }
+
+    /// Whether a bind mount is recorded as a volume of this spec, and so has its node already.
+    pub(crate) fn is_volume_of(&self, spec: &ServiceSpec, path: &str) -> bool {
+        self.volume(path).is_some() && spec.data().any(|data| data == path)
+    }
+
+    pub(super) fn folder_ties(
+        &self,
+        service: &str,
+        spec: &ServiceSpec,
+        content: PathLookup,
+    ) -> Vec<Tie> {
+        let mut ties = Vec::new();
+        for (path, is_written) in spec.tying_paths(PathKind::Data) {
+            if self.is_volume_of(spec, path) {
+                continue;
+            }
+            let tie = |kind, nodes, is_firm| Tie { kind, name: path.into(), nodes, is_firm };
+            let with_files = self.nodes_with_files(service, (path, is_written), content);
+            if spec.is_of_compose() {
+                let (kind, nodes) =
+                    self.nodes_for_writers(spec, path, with_files.as_deref(), content);
+                if is_written {
+                    ties.push(tie(kind, nodes, self.has_firm_ties(service)));
+                } else if nodes.len() < self.nodes.len() && Some(&nodes) != with_files.as_ref() {
+                    ties.push(tie(TieKind::Home, nodes, false));
+                }
+            }
+            ties.extend(with_files.map(|nodes| tie(TieKind::Folder, nodes, true)));
+        }
+        ties
+    }
+
+    /// `None`: no node has files there, and none that might is away.
+    fn nodes_with_files(
+        &self,
+        service: &str,
+        (path, is_written): (&str, bool),
+        content: PathLookup,
+    ) -> Option<Vec<NodeId>> {
+        let all = || self.nodes.keys().copied();
+        let filled: Vec<NodeId> =
+            all().filter(|node| content(*node, path).is_some_and(|it| it.has_files)).collect();
+        if !filled.is_empty() {
+            return Some(filled);
+        }
+        let is_unknown = |node: &NodeId| content(*node, path).is_none();
+        let last = self.last_nodes(service);
+        if !last.is_empty() {
+            let may_have =
+                |node: &NodeId| is_unknown(node) || is_written && !self.is_present(*node);
+            return last.iter().all(may_have).then(|| last.into_iter().collect());
+        }
+        // A new service may begin a folder that it writes to. One that it only reads is somewhere
+        // already.
+        let may_be_away =
+            !is_written && (1..self.nodes.len()).contains(&all().filter(is_unknown).count());
+        may_be_away
+            .then(|| all().filter(|node| is_unknown(node) && !self.is_present(*node)).collect())
+    }
+
+    /// Where a further task sees what the others write to this path.
+    fn nodes_for_writers(
+        &self,
+        spec: &ServiceSpec,
+        path: &str,
+        with_files: Option<&[NodeId]>,
+        content: PathLookup,
+    ) -> (TieKind, Vec<NodeId>) {
+        let all = || self.nodes.keys().copied();
+        // Services that ask for different labels are apart on purpose.
+        let writers: Vec<&NodeRecord> = self
+            .nodes
+            .values()
+            .filter(|node| has_labels(node, spec) && self.is_written_on(node, path))
+            .collect();
+        let is_shared = |node: &NodeId| content(*node, path).is_some_and(|it| it.is_shared);
+        if all().any(|node| is_shared(&node)) && writers.iter().all(|node| is_shared(&node.id)) {
+            return (TieKind::Folder, all().filter(is_shared).collect());
+        }
+        let may_have = |node: &NodeId| {
+            !self.is_present(*node) || content(*node, path).is_none_or(|it| it.has_files)
+        };
+        let written: Vec<NodeId> = writers.iter().map(|node| node.id).filter(may_have).collect();
+        if !written.is_empty() {
+            return (TieKind::WrittenFolder, written);
+        }
+        if with_files.is_some() {
+            return (TieKind::NewFolder, all().collect());
+        }
+        let of_volume = self.tying_data(spec).find_map(|name| Some(self.volume(name)?.node));
+        let of_writer = writers.iter().find(|node| self.takes_tasks(node)).map(|node| node.id);
+        (
+            TieKind::NewFolder,
+            of_volume.or(of_writer).map_or_else(|| all().collect(), |node| vec![node]),
+        )
+    }
+
+    fn is_written_on(&self, node: &NodeRecord, path: &str) -> bool {
+        node.host.as_ref().is_some_and(|host| host.written.contains(path))
+            || self.volume(path).is_some_and(|volume| volume.node == node.id)
+            || !self.allows(kinds::TIES) && self.folders_of_replicas_on(node.id).contains(path)
+    }
+
+    /// The nodes on which the service runs with bind mounts, or else has run last.
+    pub(crate) fn last_nodes(&self, service: &str) -> BTreeSet<NodeId> {
+        let service = single_of(service).unwrap_or(service);
+        let mounts = |spec: &ServiceSpec| spec.host_paths().next().is_some();
+        let tasks = self.tasks_of(service).filter(|task| self.spec_of(task).is_some_and(mounts));
+        let mut nodes: BTreeSet<NodeId> = tasks.map(|task| task.node).collect();
+        if nodes.is_empty() {
+            nodes.extend(self.services.get(service).and_then(|service| service.last_node));
+        }
+        nodes.retain(|node| self.nodes.contains_key(node));
+        nodes
+    }
+
+    /// A folder and its service, if no other node has these files. A lost machine may be replaced
+    /// all the same, because nobody can copy from it.
+    pub(crate) fn sole_folder_on(&self, id: NodeId) -> Option<(&str, &str)> {
+        let stays = |node: &&NodeRecord| self.is_present(node.id) && !self.is_leaving(node);
+        let host = self.nodes.get(&id).filter(stays)?.host.as_ref()?;
+        let mut own = host.paths.iter().filter(|(_, it)| it.has_files && !it.is_shared);
+        own.find_map(|(path, _)| {
+            let has_copy = |other: &NodeRecord| {
+                other.id != id && self.content_at(other.id, path).is_some_and(|it| it.has_files)
+            };
+            if !host.written.contains(path) && self.nodes.values().filter(stays).any(has_copy) {
+                return None;
+            }
+            let (service, _) = self.specs_in_use().find(|(_, spec)| {
+                spec.tying_paths(PathKind::Data).any(|(used, _)| used == path)
+                    && spec.data().all(|data| data != path)
+            })?;
+            Some((path.as_str(), service.name.as_str()))
+        })
+    }
+
+    pub(crate) fn split_folders(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for service in self.services.values().filter(|service| single_of(&service.name).is_none()) {
+            let ties = self.ties(&service.name, service.spec());
+            for tie in ties.into_iter().filter(|tie| tie.kind == TieKind::WrittenFolder) {
+                let has_files = |node: &NodeId| {
+                    self.content_at(*node, &tie.name).is_some_and(|it| it.has_files)
+                };
+                let mut nodes: BTreeSet<NodeId> =
+                    tie.nodes.iter().copied().filter(has_files).collect();
+                if nodes.is_empty() {
+                    continue;
+                }
+                let tasks = self
+                    .tasks_of(&service.name)
+                    .filter(|task| task.wanted && task.version == service.version);
+                nodes.extend(tasks.map(|task| task.node));
+                let mut nodes: Vec<String> = nodes
+                    .iter()
+                    .filter_map(|node| Some(self.nodes.get(node)?.name.clone()))
+                    .collect();
+                nodes.sort();
+                if nodes.len() > 1 {
+                    problems.push(Problem::FolderSplit {
+                        service: service.name.clone(),
+                        path: tie.name,
+                        nodes,
+                    });
+                }
+            }
+        }
+        problems
+    }
+
+    /// Why a move cannot fill this written bind mount on another node.
+    pub(in crate::logic::state) fn obstacle_to_move(
+        &self,
+        path: &str,
+        from: NodeId,
+        to: NodeId,
+    ) -> Option<String> {
+        let cannot = format!("its services write to {path}, a bind mount, which cannot move");
+        if !self.allows(kinds::TIES) {
+            return Some(cannot);
+        }
+        let option = format!("`place: {{ on_each_node: [\"{path}\"] }}`");
+        let name = &self.nodes.get(&to)?.name;
+        let is_shared = |node| self.content_at(node, path).is_some_and(|it| it.is_shared);
+        if PathKind::of(path) != PathKind::Data
+            || is_system(path)
+            || is_shared(from)
+            || is_shared(to)
+        {
+            return Some(format!("{cannot}: if {name} has it too, set {option}"));
+        }
+        if self.users_of_volume(path).next().is_none() {
+            return Some(format!(
+                "no single task writes to {path} any more: `disco volume rm {path}` forgets it, \
+                 and leaves its files"
+            ));
+        }
+        // The move would neither stop such a writer, nor find an inner folder empty.
+        let overlaps = |spec: &ServiceSpec| {
+            let mut written =
+                spec.tying_paths(PathKind::Data).filter(|(_, is_written)| *is_written);
+            written.any(|(other, _)| {
+                if other == path {
+                    !spec.has_one_task()
+                } else {
+                    contains(other, path) || contains(path, other)
+                }
+            })
+        };
+        if let Some(task) =
+            self.tasks.on(from).find(|task| self.spec_of(task).is_some_and(overlaps))
+        {
+            return Some(format!(
+                "{cannot}, because a mount of {} overlaps it: stop its services, copy it to \
+                 {name}, and set {option} for the time of the move",
+                task.service
+            ));
+        }
+        self.content_at(to, path)?.has_files.then(|| {
+            format!(
+                "{path} on {name} has files: rename it there, and the move brings the current \
+                 ones; if the nodes share it, set {option} instead"
+            )
+        })
+    }
+}

@@ -1,0 +1,158 @@
+//! What ties a service to some nodes. `State::ties` in the core finds them.
+
+use super::{host_paths::PathKind, lease::Lease};
+use crate::{
+    base::ids::NodeId,
+    services::{
+        container::contains,
+        service::{Replicas, ServiceSpec},
+    },
+    worded,
+};
+use alloc::{format, string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// The words of `place.on_each_node` besides paths.
+pub const NETWORK: &str = "network";
+pub const HOST_GATEWAY: &str = "host-gateway";
+
+/// The lease of a service with `place.at_most_one`.
+pub const AT_MOST_ONE_LEASE_MS: u64 = 30_000;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Tie {
+    pub kind: TieKind,
+    /// The volume, the path, or the word in the declaration.
+    pub name: String,
+    /// The nodes that the tie allows, also lost ones.
+    pub nodes: Vec<NodeId>,
+    /// Otherwise these nodes are only a home: if none can take a task, it runs elsewhere.
+    pub is_firm: bool,
+}
+
+worded! {
+    pub enum TieKind {
+        /// Also a bind mount that a single task writes to.
+        Volume = "volume",
+        /// A bind mount that has files on these nodes.
+        Folder = "folder",
+        /// A bind mount with files that Compose replicas write to.
+        WrittenFolder = "written_folder",
+        /// Like `WrittenFolder`, before they have written anything.
+        NewFolder = "new_folder",
+        Socket = "socket",
+        Network = "network",
+        HostGateway = "host_gateway",
+        NamedNode = "named_node",
+        /// An update rather stops first than leave this node.
+        Home = "home",
+    }
+}
+
+impl TieKind {
+    /// Whether the tie goes along when the service's volumes get another node.
+    pub fn moves_with_volumes(self) -> bool {
+        matches!(self, TieKind::Volume | TieKind::NewFolder | TieKind::Home)
+    }
+
+    pub fn is_to_host(self) -> bool {
+        matches!(self, TieKind::Socket | TieKind::Network | TieKind::HostGateway)
+    }
+
+    /// `name`: that of the tie. `nodes`: its nodes, for people.
+    pub fn explain(self, name: &str, nodes: &str) -> String {
+        match self {
+            TieKind::Volume => format!("its volume {name} is on {nodes}"),
+            TieKind::Folder => format!("it mounts {name}, whose files are on {nodes}"),
+            TieKind::WrittenFolder | TieKind::NewFolder => {
+                format!("it writes to {name} on {nodes}")
+            }
+            TieKind::Socket => format!("it mounts {name} of {nodes}"),
+            TieKind::Network => format!("it uses the network of {nodes}"),
+            TieKind::HostGateway => format!("its `host-gateway` is {nodes}"),
+            TieKind::NamedNode => format!("it is pinned to {nodes}"),
+            TieKind::Home => format!("its home is {nodes}"),
+        }
+    }
+
+    /// How a person lets the service run on another node.
+    pub fn way_out(self, name: &str) -> String {
+        let each = format!("`place: {{ on_each_node: [\"{name}\"] }}`");
+        match self {
+            TieKind::Volume => format!("`disco volume move {name} NODE` moves it"),
+            TieKind::Folder => format!("copy {name} to the other node"),
+            TieKind::WrittenFolder | TieKind::NewFolder => format!(
+                "stop the service, copy {name} to the other node, and rename it on the old one; \
+                 if the nodes share it, set {each}"
+            ),
+            TieKind::Socket | TieKind::Network | TieKind::HostGateway => {
+                format!("`place: {{ node: NAME }}` chooses another node, and {each} allows any")
+            }
+            TieKind::NamedNode | TieKind::Home => {
+                "name the other node in `place.node` or `node.hostname`".into()
+            }
+        }
+    }
+}
+
+/// The options of `place` that came with kind 11.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Placement {
+    /// The name of a node, or the host name of its machine.
+    #[n(0)]
+    pub node: Option<String>,
+    /// The names of the ties that hold on each node.
+    #[n(1)]
+    pub on_each_node: Vec<String>,
+    #[n(2)]
+    pub at_most_one: bool,
+}
+
+impl ServiceSpec {
+    pub fn named_node(&self) -> Option<&str> {
+        self.placement.as_ref()?.node.as_deref()
+    }
+
+    pub fn is_on_each_node(&self, tie: &str) -> bool {
+        let mut named = self.placement.iter().flat_map(|placement| &placement.on_each_node);
+        named.any(|outer| contains(outer, tie))
+    }
+
+    /// Previews and drills have no leases.
+    pub fn is_at_most_one(&self) -> bool {
+        self.placement.as_ref().is_some_and(|placement| placement.at_most_one)
+            && Lease::of(self).is_some()
+    }
+
+    /// The bind mounts of this kind that may tie the service, each with whether it is written.
+    pub fn tying_paths(&self, kind: PathKind) -> impl Iterator<Item = (&str, bool)> {
+        self.bind_mounts().filter(move |(path, _)| {
+            self.replicas != Replicas::EveryNode
+                && PathKind::of(path) == kind
+                && !self.is_on_each_node(path)
+        })
+    }
+
+    /// The folders in which all replicas must see the same files, as they do with Docker.
+    pub fn folders_of_replicas(&self) -> impl Iterator<Item = &str> {
+        let has_replicas = self.is_of_compose() && !self.has_one_task();
+        self.tying_paths(PathKind::Data)
+            .filter(move |(_, is_written)| has_replicas && *is_written)
+            .map(|(path, _)| path)
+    }
+
+    /// What it uses of its machine, besides files.
+    pub fn uses_of_host(&self) -> Vec<(TieKind, &str)> {
+        let Some(container) = &self.container else { return Vec::new() };
+        let sockets = self.tying_paths(PathKind::Socket);
+        let mut uses: Vec<_> = sockets.map(|(path, _)| (TieKind::Socket, path)).collect();
+        if container.host_network {
+            uses.push((TieKind::Network, NETWORK));
+        }
+        if container.hosts.values().any(|address| address == "node" || address == HOST_GATEWAY) {
+            uses.push((TieKind::HostGateway, HOST_GATEWAY));
+        }
+        uses.retain(|(_, name)| !self.is_on_each_node(name));
+        uses
+    }
+}

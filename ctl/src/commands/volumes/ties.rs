@@ -1,0 +1,78 @@
+//! Refuses to empty a node while a service is tied to it. The core finds the ties.
+
+use crate::{
+    cluster::client::{CallError, Client},
+    render::volumes,
+    terminal::message::Failure,
+};
+use disco_core::logic::kinds;
+use disco_model::volumes::{host_paths::PathKind, ties::TieKind};
+use proto::v1;
+
+/// The status, after the nodes have looked at their bind mounts again.
+pub async fn fresh_status(client: &mut Client) -> Result<v1::Status, CallError> {
+    client.check_all(&[]).await?;
+    client.status(false).await
+}
+
+/// `to`: the node that is to get the volumes, if a person has chosen one.
+///
+/// # Errors
+/// A service of `node` could not run elsewhere.
+pub fn check_can_leave(
+    status: &v1::Status,
+    node: &v1::Node,
+    to: Option<&v1::Node>,
+) -> Result<(), Failure> {
+    if status.kinds_allowed < kinds::TIES
+        && let Some(folder) = volumes::on(status, &node.id).find(|one| one.name.starts_with('/'))
+    {
+        return Err(Failure::negative(format!(
+            "{} is a bind mount, which cannot move",
+            folder.name
+        ))
+        .hint("it can after `disco upgrade`"));
+    }
+    for service in &status.services {
+        let has_volume =
+            volumes::on(status, &node.id).any(|volume| volume.used_by.contains(&service.name));
+        let mut others: Vec<&v1::Node> = match to {
+            Some(to) if has_volume => vec![to],
+            _ => status
+                .nodes
+                .iter()
+                .filter(|other| other.id != node.id && other.is_alive())
+                .collect(),
+        };
+        for tie in service.ties.iter().filter(|tie| tie.nodes.contains(&node.id)) {
+            let Some(kind) = TieKind::parse(&tie.kind) else { continue };
+            if kind == TieKind::Volume && PathKind::of(&tie.name) != PathKind::Data {
+                let path = &tie.name;
+                return Err(Failure::negative(format!(
+                    "{} mounts {path}, which cannot move",
+                    service.name
+                ))
+                .hint(format!(
+                    "if each node has it, set `place: {{ on_each_node: [\"{path}\"] }}`"
+                )));
+            }
+            if kind == TieKind::WrittenFolder {
+                // Also if other nodes have another part of it.
+                others.clear();
+            } else if tie.firm && !kind.moves_with_volumes() {
+                others.retain(|other| tie.nodes.contains(&other.id));
+            } else {
+                continue;
+            }
+            if others.is_empty() {
+                return Err(Failure::negative(format!(
+                    "service {} is tied to {}",
+                    service.name, node.name
+                ))
+                .because(kind.explain(&tie.name, &node.name))
+                .hint(kind.way_out(&tie.name)));
+            }
+        }
+    }
+    Ok(())
+}
