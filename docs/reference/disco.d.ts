@@ -521,6 +521,12 @@ interface ServiceSpec {
    * of the nodes' label `zone`. `avoid`: the cluster avoids the nodes that run these services, unless no other node is possible.
    */
   place?: { labels?: Record<string, string>; spread?: "node" | "zone"; avoid?: string[];
+    /** the name of a node, or the host name of its machine; ignored if there is none, or if the service's data is elsewhere */
+    node?: string;
+    /** the ties that hold on each node (docs/concepts/placement.md) */
+    on_each_node?: (`/${string}` | "network" | "host-gateway")[];
+    /** true: its task stops when its node is cut off, before another one starts */
+    at_most_one?: boolean;
     /** true: volunteers' nodes may get its secrets and volumes */
     volunteers?: boolean };
   /**
@@ -715,6 +721,7 @@ interface ServiceStatus {
   name: string; project: string; desired: number; running: number; asleep: number; healthy: number; version: number; command: string[];
   condition: { state: "ready" | "stopped" | "progressing" | "blocked" | "failed"; reason: string | null; service: string | null; message: string | null };
   image: string | null; roll: "going" | "done" | "stopped"; roll_problem: string | null; unplaced: string[]; scaled_by_hand: boolean; stopped: boolean; public: string[]; tasks: TaskStatus[];
+  ties: { kind: string; name: string; nodes: string[]; firm: boolean }[];
   /**
    * For a service with a schedule: `next_run_ms` is the time of its next run. `runs` has its newest runs, oldest first. `failure` says why
    * a run failed.

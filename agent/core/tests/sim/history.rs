@@ -48,6 +48,9 @@ pub fn play_in(world: &mut World) {
     if world.options.memory {
         return crate::services::memory::play_in(world);
     }
+    if world.options.ties {
+        return crate::services::ties::play_in(world);
+    }
     if world.options.losses {
         return crate::cluster::losses::play_in(world);
     }

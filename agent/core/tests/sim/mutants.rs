@@ -223,6 +223,8 @@ mutants! {
     MemoryNotMeasured "memory-not-measured" memory,
     // Only the leader knows what tasks use, so the figures are lost with it.
     NeedsLostWithLeader "needs-lost-with-leader" memory,
+    // A node takes its own folders for network shares.
+    FoldersSeemShared "folders-seem-shared" |o| { memory(o); (o.memory, o.ties, o.containers) = (false, true, true) },
     // A job that others wait for counts as done as soon as it runs.
     RunningJobIsReady "running-job-is-ready" everyday,
     // An undo declares all services of the earlier version.

@@ -126,6 +126,8 @@ pub struct Options {
     pub team: bool,
     /// Whether it compares a forecast with the loss of that node (`cluster/losses.rs`).
     pub losses: bool,
+    /// Whether its services need their first machine (`services/ties.rs`).
+    pub ties: bool,
     /// Whether removed members start again at the very end of the history.
     pub members_return: bool,
     /// Whether the history ends with a service that has a schedule.
@@ -313,6 +315,7 @@ impl Options {
             everyday: false,
             team: false,
             losses: false,
+            ties: false,
             members_return: false,
             old_disk_every_ms: 0,
             double_every_ms: 0,

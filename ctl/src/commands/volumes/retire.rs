@@ -157,7 +157,7 @@ fn check_nodes(status: &v1::Status, node: &v1::Node, to: Option<&v1::Node>) -> R
         || volumes::backups_on(status, &node.id).next().is_some();
     if has_data && !is_alive(node) {
         let hint =
-            "wait for it, or go on with a backup of each volume: `disco volume restore NAME`";
+            "wait for it, or go on with the backups of its volumes: `disco node restore NODE`";
         return refuse(format!("it is {}, so its data cannot move", node.state), hint);
     }
     match to {

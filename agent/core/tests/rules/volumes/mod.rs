@@ -14,4 +14,5 @@ pub mod placement;
 mod places;
 pub mod retention;
 pub mod sizes;
+mod ties;
 pub mod update_copies;

@@ -269,3 +269,20 @@ fn a_standby_that_fails_is_named_and_moves_and_a_needless_one_is_deleted() {
         .count();
     assert_eq!((standbys(&cluster), deleted), (vec![], 4));
 }
+
+#[test]
+fn only_a_node_with_the_read_only_folder_stands_by_and_takes_over() {
+    let mut cluster = copied([Some(AFTER_MS); 2]);
+    let mut spec =
+        with("a", &["/geoip", "data", "more"]).with_lease_of(cluster.service("db").spec());
+    spec.container.as_mut().expect("it has an image").mounts[0].read_only = true;
+    cluster.files.push((1, "/geoip"));
+    cluster.run("db", spec);
+    assert_eq!(cluster.state.standbys().count(), 0);
+    assert!(cluster.notes().concat().contains("copy /geoip"), "{:?}", cluster.notes());
+    cluster.mark_lost(1);
+    assert!(arriving_after(&mut cluster, 2 * AFTER_MS).is_empty());
+    cluster.files.push((2, "/geoip"));
+    arriving_after(&mut cluster, AFTER_MS);
+    assert_eq!(arriving_after(&mut cluster, 0).len(), 2);
+}

@@ -132,6 +132,7 @@ fn read_container(text: &str) -> Option<Box<ContainerSpec>> {
 fn declaration(text: &str) -> Declaration {
     let mut services = crate::machines::load::services(text).unwrap_or_default();
     services.extend(crate::services::memory::services(text));
+    services.extend(crate::services::ties::services(text));
     for line in text.split(';').filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let words: Vec<&str> = line.split_whitespace().collect();
         let [

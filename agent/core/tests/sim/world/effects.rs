@@ -198,7 +198,7 @@ impl World {
                 let found = self
                     .host_at(&address)
                     .filter(|to| self.is_up(*to))
-                    .map(|to| crate::services::ties::look_at(to, &paths));
+                    .map(|to| self.look_at(to, &paths));
                 self.later(
                     (1, 200),
                     Event::Tell {

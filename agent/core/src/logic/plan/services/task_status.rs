@@ -33,13 +33,19 @@ pub(in crate::logic::plan) fn is_over(state: &State, task: &TaskRecord) -> bool 
 /// elsewhere, or could once a folder is copied.
 pub(super) fn bound(state: &State, task: &TaskRecord) -> Option<String> {
     let tie_of = |task: &TaskRecord| {
-        let spec = state.services.get(&task.service)?.specs.get(&task.version)?;
+        let service = state.services.get(&task.service)?;
+        let spec = service.specs.get(&task.version)?;
         let binds = |tie: &Tie| {
             tie.is_firm
                 && tie.nodes == [task.node]
                 && !matches!(tie.kind, TieKind::Folder | TieKind::NewFolder)
         };
-        state.ties(&task.service, spec).into_iter().find(binds)
+        let tie = state.ties(&task.service, spec).into_iter().find(binds)?;
+        // An update may lift the tie.
+        let lasts = tie.kind == TieKind::Volume
+            || task.version == service.version
+            || state.ties(&task.service, service.spec()).iter().any(binds);
+        lasts.then_some(tie)
     };
     if let Some(tie) = tie_of(task) {
         let why = state.explain_tie(&tie);

@@ -23,6 +23,10 @@ impl State {
     pub fn homes(&self, service: &str, spec: &ServiceSpec) -> Vec<NodeId> {
         let recorded = self.declared_service(service).and_then(|service| service.homes.clone());
         let mut homes = recorded.unwrap_or_default();
+        if !self.allows(kinds::TIES) {
+            homes
+                .extend(self.tasks_of(single_of(service).unwrap_or(service)).map(|task| task.node));
+        }
         homes.retain(|id| {
             self.nodes.get(id).is_some_and(|node| !self.is_leaving(node) && has_labels(node, spec))
         });
@@ -117,7 +121,8 @@ impl State {
         let could_stay =
             self.homes(service, spec).iter().any(|home| self.takes_tasks(&self.nodes[home]));
         let node = self.tasks_of(service).find(|task| task.wanted).map(|task| task.node);
-        if could_stay
+        if self.allows(kinds::TIES)
+            && could_stay
             && spec.has_public_port()
             && !spec.is_of_compose()
             && spec.uses_of_host().is_empty()

@@ -99,7 +99,7 @@ impl State {
             if nodes.is_empty() {
                 nodes.extend(self.oldest_node(spec, has_it));
             }
-            if nodes.is_empty() && spec.is_of_compose() {
+            if nodes.is_empty() && spec.is_of_compose() && self.has_firm_ties(service) {
                 nodes.extend(self.oldest_node(spec, |_| true));
             }
             ties.push(Tie { kind, name: name.into(), nodes, is_firm });
