@@ -367,6 +367,7 @@ LONG = [
     replace(fetch("django", "scripts/tools django"), name="long:django-image"),
     replace(longer("updates", "updates", "updates real", "tools:images", "long:django-image"), patient=True),
     replace(longer("user", "updates", f"random-user --histories {os.environ.get('SEEDS', '60')}"), patient=True),
+    replace(longer("servers-user", "updates", "random-user --form servers --histories 24"), patient=True),
     replace(longer("docker-user", "scenes:from-docker", "docker-user"), patient=True),
     longer("image", "scenes:node-image", "node-image --soak"),
     longer("examples", "docker:one-node", f"workloads --kills {os.environ.get('KILLS', '10')}", "tools:examples"),

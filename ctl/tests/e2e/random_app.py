@@ -167,7 +167,7 @@ class Outside:
                     super().handle()
 
         server = ThreadingHTTPServer(("", 5000), Handler)
-        threading.Thread(target=server.serve_forever, args=[2], daemon=True).start()
+        threading.Thread(target=server.serve_forever, args=[0.5], daemon=True).start()
         return server
 
 

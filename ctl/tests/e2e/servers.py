@@ -94,7 +94,7 @@ class Server:
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env={"PATH": os.environ["PATH"]})
         eventually(self.first_pid)
         # With the same MAC address, the neighbours need not forget the last one.
-        peer = ["peer", "name", "eth0", "address", f"02:00:00:00:00:0{self.name[1]}", "netns", str(self.first_pid())]
+        peer = ["peer", "name", "eth0", "address", f"02:00:00:00:00:{int(self.name[1:]):02x}", "netns", str(self.first_pid())]
         run("ip", "link", "add", self.wire, "type", "veth", *peer)
         run("ip", "link", "set", self.wire, "master", self.lan.bridge, "up")
         self.serves = True
@@ -149,7 +149,7 @@ class Lan:
         settings = ["originate = true", 'cluster_name = "home"']
         if self.servers:
             token = self.disco("token", "create", "--role", role).strip()
-            settings = [f'seeds = ["{self.prefix}.1:5080"]', f'token = "{token}"']
+            settings = [f'seeds = ["{self.addresses()[0]}:5080"]', f'token = "{token}"']
         server = Server(self, len(self.servers) + 1, disk_mib, settings)
         self.servers.append(server)
         self.stack.callback(server.cut_power)

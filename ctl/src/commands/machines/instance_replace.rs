@@ -4,7 +4,7 @@
 //! leader ends a drained machine first.
 
 use crate::{
-    cluster::node_count,
+    cluster::{access::logins, node_count},
     commands::{
         session::ClusterSession,
         volumes::{backup, retire, ties},
@@ -222,6 +222,10 @@ async fn replace(
         return Err(Failure::negative(format!("node {} is still in the cluster", old.name)));
     }
     progress.line(format!("node {} has replaced {}", new.name, old.name));
+    if let Some(warning) = logins::removal_warning(&mut session.client, &session.context, old).await
+    {
+        session.out.say(warning);
+    }
     Ok(reply)
 }
 
