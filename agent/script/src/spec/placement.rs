@@ -60,3 +60,47 @@ fn ties(at: &str, value: &Value) -> Result<Vec<String>, String> {
     }
     Ok(names)
 }
+
+pub(super) fn labels(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
+    let labels = map(at, value)?;
+    if labels.len() > LABELS_MAX {
+        Err(format!("`{at}` has {} labels, but at most {LABELS_MAX} are allowed", labels.len()))
+    } else {
+        Ok(labels)
+    }
+}
+
+fn replicas(at: &str, value: &Value) -> Result<Replicas, String> {
+    if value.as_str() == Some("every-node") {
+        return Ok(Replicas::EveryNode);
+    }
+    if value.is_object() {
+        return range(value).map(Replicas::Range);
+    }
+    let count = integer(at, value, 0, TASKS_MAX as u32);
+    count.map(Replicas::Count).map_err(|_| {
+        format!(
+            "`{at}` must be a whole number from 0 to {TASKS_MAX}, or \"every-node\", not {}",
+            shown(value)
+        )
+    })
+}
+
+fn range(value: &Value) -> Result<ReplicaRange, String> {
+    let fields =
+        Fields::of(value, "replicas.", &["min", "max", "cpu", "requests", "down_after"], &[])?;
+    let count = |at: &str, value: &Value| integer(at, value, 0, TASKS_MAX as u32);
+    // A task at its limit must be clearly above its target.
+    let percent = |at: &str, value: &Value| {
+        integer(at, value, 1, 95).map_err(|why| why + ": it is a percentage, like `cpu: 70`")
+    };
+    Ok(ReplicaRange {
+        min: fields.read("min", count)?.unwrap_or(1),
+        max: fields
+            .read("max", count)?
+            .ok_or("`replicas` needs `max`, like { min: 1, max: 4, cpu: 70 }")?,
+        cpu_percent: fields.read("cpu", percent)?,
+        requests: fields.read("requests", |at, value| integer(at, value, 1, 1_000_000))?,
+        down_after_ms: fields.read("down_after", duration)?.unwrap_or(300_000),
+    })
+}

@@ -6,9 +6,10 @@
 use super::dependencies;
 use crate::logic::plan::{PlanInput, volumes::on_loss};
 use disco_model::{
+    base::duration::DAY_MS,
     projects::{project::ProjectName, script::Declaration},
     services::service::ServiceSpec,
-    volumes::backup_options::{BackupOptions, DAY_MS},
+    volumes::backup_options::BackupOptions,
 };
 use std::collections::BTreeSet;
 

@@ -21,7 +21,7 @@ const RETRY_MS: u64 = 4_000;
 /// A peer that has stopped is lost before it has failed this often, and then no longer needed.
 const FAILURES_MIN: u32 = 4;
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(in crate::logic::replica) struct PeerProbes {
     round_at: u64,
     /// The peer whose turn it was in that round.

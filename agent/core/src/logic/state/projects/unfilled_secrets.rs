@@ -58,7 +58,7 @@ impl State {
         let Some(script) = self.script_of(project) else { return Ok(()) };
         let Some(set) = script.current() else { return Ok(()) };
         let converting = script.sets.iter().rfind(|it| it.kind < Some(kinds::PLAIN_VALUES));
-        self.check_keeps_password(name, spec, set, converting.or(script.sets.first()))
+        self.check_keeps_password(name, spec, set, converting.or(script.sets.front()))
     }
 }
 
