@@ -42,6 +42,7 @@ class Rule:
 
 
 NODES = {
+    "README.md": 3,
     "docs/reference/backups.md": 3,
     "docs/reference/containers.md": 3,
     "docs/reference/volumes.md": 3,
@@ -72,6 +73,8 @@ RULES: dict[str, dict[str, Rule]] = {
     "README.md": {
         "scripts/up": Rule("parsed", "starts a build and the tests; `scripts/test up` runs `scripts/up`"),
         "init --host": Rule("elsewhere", "two-commands"),
+        "on_loss": Rule(swap={"x-disco:": "services: { db: { image: notes, volumes: ['data:/seed'] } }\nvolumes: { data: }\nx-disco:"}),
+        "smokeTest": Rule(then="disco hook run smokeTest --subject web"),
         "": Rule("elsewhere", "wordpress"),
     },
     "docs/start/from-heroku.md": {
@@ -127,7 +130,11 @@ RULES: dict[str, dict[str, Rule]] = {
         "service ls": Rule(then="disco exec shop-bolt env | grep -E '^DATABASE_URL=postgres://bolt:[[:alnum:]]{32}@db/bolt$'"),
     },
     "docs/guides/jobs.md": {"services:": Rule(needs=guides.empty_shop, swap={"./manage.py": "serve"})},
-    "docs/guides/local.md": {"name: site": Rule(needs=guides.on_laptop), "8001:8000": Rule(needs=guides.running_shop)},
+    "docs/guides/local.md": {
+        "name: site": Rule(needs=guides.on_laptop),
+        "mkdir public": Rule(swap={"disco up": "TERM=xterm disco up"}),
+        "8001:8000": Rule(needs=guides.running_shop),
+    },
     "docs/guides/maintenance.md": {
         "update web": Rule(needs=guides.outdated_shop, then="disco exec web env | grep PATCHED"),
         "rollback": Rule(then="disco exec web sh -c 'test -z $PATCHED'"),
