@@ -23,6 +23,8 @@ fn a_cluster_whose_folder_is_lost_is_taken_over_and_its_nodes_follow_the_list_to
     // it. Otherwise a script could take over a cluster by mistake.
     fs::remove_dir_all(lab.project.path().join(".disco")).expect("the folder existed");
     lab.project.write("cluster.js", "export function configure() {}");
+    let advice = String::from_utf8_lossy(&lab.disco(&["doctor"]).stdout).into_owned();
+    assert!(advice.contains("disco connect") && !advice.contains("disco destroy"), "{advice}");
     let command = format!("disco bootstrap --yes --take-over {cluster}");
     let words = lab.refused(&["bootstrap", "--yes"]);
     assert!(

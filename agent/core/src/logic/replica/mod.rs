@@ -294,7 +294,9 @@ impl Replica {
             Input::Tested { node, address, obstacle } => {
                 self.handle_tested(node, address, obstacle)
             }
-            Input::Probed { node, is_open } => self.contact.probes.handle_probed(node, is_open),
+            Input::Probed { node, is_open } => {
+                self.contact.probes.handle_probed(node, is_open, &self.state)
+            }
             Input::VolumeDeleted { number, ok } => {
                 self.handle_node_answer(CallKey::DeleteVolume(number), ok)
             }

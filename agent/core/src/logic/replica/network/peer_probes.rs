@@ -5,7 +5,10 @@
 //! these peers, so a node's work does not grow with the cluster. The result only becomes a problem
 //! in the status: no node is lost because of it, and no task moves.
 
-use crate::logic::replica::{Replica, reported_list::ReportedList};
+use crate::logic::{
+    replica::{Replica, reported_list::ReportedList},
+    state::State,
+};
 use disco_model::{
     base::{
         ids::NodeId,
@@ -16,7 +19,7 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-/// The time between rounds while a peer fails. Each probe has ended by then.
+/// The time between rounds while a failure is not certain yet. Each probe has ended by then.
 const RETRY_MS: u64 = 4_000;
 /// A peer that has stopped is lost before it has failed this often, and then no longer needed.
 const FAILURES_MIN: u32 = 4;
@@ -33,7 +36,8 @@ pub(in crate::logic::replica) struct PeerProbes {
 
 impl PeerProbes {
     fn is_due(&self, now: u64) -> bool {
-        now >= self.round_at + if self.failing.is_empty() { PEER_PROBE_EVERY_MS } else { RETRY_MS }
+        let is_in_doubt = self.failing.iter().any(|(_, count)| *count < FAILURES_MIN);
+        now >= self.round_at + if is_in_doubt { RETRY_MS } else { PEER_PROBE_EVERY_MS }
     }
 
     /// Probes the peers that fail, and the next of the others.
@@ -49,7 +53,12 @@ impl PeerProbes {
         chosen.into_iter().map(|(node, address)| Effect::Probe { node, address }).collect()
     }
 
-    pub(in crate::logic::replica) fn handle_probed(&mut self, node: NodeId, is_open: bool) {
+    pub(in crate::logic::replica) fn handle_probed(
+        &mut self,
+        node: NodeId,
+        is_open: bool,
+        state: &State,
+    ) {
         if is_open {
             self.failing.retain(|(other, _)| *other != node);
         } else if let Some((_, count)) = self.failing.iter_mut().find(|(other, _)| *other == node) {
@@ -57,7 +66,10 @@ impl PeerProbes {
         } else {
             // Nodes behind routers always fail, and must not keep all places.
             if self.failing.len() == UNREACHED_PEERS_MAX {
-                self.failing.remove(0);
+                let is_worker =
+                    |id: &NodeId| state.nodes.get(id).is_none_or(|it| it.member.is_none());
+                let oldest = self.failing.iter().position(|(other, _)| is_worker(other));
+                self.failing.remove(oldest.unwrap_or(0));
             }
             self.failing.push((node, 1));
         }
@@ -76,18 +88,23 @@ impl PeerProbes {
 impl Replica {
     /// This needs no deadline, because Raft's ticks or the reports wake a node often enough.
     pub(in crate::logic::replica) fn probe_peers_if_due(&mut self) {
-        if self.contact.probes.is_due(self.now.mono) && !self.outbox.has_stopped() {
-            let peers = self.needed_peers();
-            for probe in self.contact.probes.begin_round(peers, self.now.mono) {
-                self.outbox.push(probe);
-            }
+        if !self.contact.probes.is_due(self.now.mono) || self.outbox.has_stopped() {
+            return;
+        }
+        let peers = match self.followed_leader() {
+            Some(leader) => self.needed_peers(leader),
+            None if self.leading.is_some() => BTreeMap::new(),
+            // Only a leader says which peers are lost.
+            None => return,
+        };
+        for probe in self.contact.probes.begin_round(peers, self.now.mono) {
+            self.outbox.push(probe);
         }
     }
 
-    /// With their addresses. Empty without a leader, who alone says which peers are lost.
-    fn needed_peers(&self) -> BTreeMap<NodeId, String> {
+    /// With their addresses.
+    fn needed_peers(&self, leader: NodeId) -> BTreeMap<NodeId, String> {
         let mut peers = BTreeMap::new();
-        let Some(leader) = self.followed_leader() else { return peers };
         if self.seat.is_member() {
             for node in self.state.nodes.values() {
                 if node.member.is_some() && node.state != NodeState::Lost {
@@ -117,7 +134,7 @@ mod tests {
         let mut probed = Vec::new();
         for effect in probes.begin_round(peers, 0) {
             let Effect::Probe { node, .. } = effect else { panic!("a round only probes") };
-            probes.handle_probed(node, are_open);
+            probes.handle_probed(node, are_open, &State::default());
             probed.push(node);
         }
         probed
