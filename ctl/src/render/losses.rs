@@ -38,12 +38,13 @@ pub fn notes(status: &v1::Status, losses: &[Loss]) -> Vec<String> {
              not examined here"
         ));
     } else if notes.is_empty() && status.services.iter().any(|service| service.running > 0) {
-        let unknown = listed(losses.iter().flat_map(|loss| loss.names_that(Points::Unknown)));
-        let mut note = "all services that are up would survive the loss of any one node".to_owned();
-        if !unknown.is_empty() {
-            note += &format!(", if visitors of {unknown} get to another one");
-        }
-        notes.push(note);
+        notes.push("all services that are up would survive the loss of any one node".into());
+    }
+    let unknown = listed(losses.iter().flat_map(|loss| loss.names_that(Points::Unknown)));
+    if !unknown.is_empty() {
+        notes.push(format!(
+            "DNS does not show whether visitors of {unknown} would get to another node"
+        ));
     }
     notes
 }
@@ -72,10 +73,16 @@ impl Loss {
         if !staying.is_empty() {
             let names = with_verb(staying.iter().map(|one| one.volume.as_str()).collect());
             causes.push(format!("{names} only there, and {}", oldest_backup(&staying)));
-        } else if let Some(first) = down().next()
+        }
+        let has_other_cause = |outage: &&ServiceOutage| {
+            let mut used = status.volumes.iter().filter(|it| it.used_by.contains(&outage.service));
+            outage.needs.is_none()
+                && !used.any(|it| staying.iter().any(|one| one.volume == it.name))
+        };
+        if let Some(first) = down().find(has_other_cause)
             && forecast.keeps_majority
         {
-            causes.push(why_down(first));
+            causes.push(format!("for {}, {}", first.service, why_down(first)));
         }
         if !forecast.keeps_majority {
             causes.push("no majority of the managers is left, so nothing moves or changes".into());

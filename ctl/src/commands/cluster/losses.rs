@@ -25,7 +25,10 @@ pub(super) async fn notes(client: &mut Client, status: &v1::Status) -> Vec<Strin
     if status.nodes.len() < 2 {
         return Vec::new();
     }
-    ask(client, status, None).await.map(|all| losses::notes(status, &all)).unwrap_or_default()
+    match proto::with_timeout(ANSWER_MAX, ask(client, status, None)).await {
+        Some(all) => all.map(|all| losses::notes(status, &all)).unwrap_or_default(),
+        None => vec!["the leader has not said in time what the loss of a node would cost".into()],
+    }
 }
 
 /// `None`: no leader answers, it is of an earlier release, or this login may not ask.
@@ -35,7 +38,7 @@ pub(super) async fn ask(
     node: Option<&v1::Node>,
 ) -> Option<Vec<Loss>> {
     status.leader.as_ref()?;
-    let forecasts = proto::with_timeout(ANSWER_MAX, client.losses(node)).await?.ok()?;
+    let forecasts = client.losses(node).await.ok()?;
     let host = |node: &v1::Node| {
         let address = status.public_node_addresses.get(&node.id).unwrap_or(&node.address);
         host_of(address).trim_matches(['[', ']']).to_owned()
@@ -44,10 +47,12 @@ pub(super) async fn ask(
         status.nodes.iter().map(|node| (node.id.clone(), host(node))).collect();
     let names: BTreeSet<&String> = forecasts.iter().flat_map(|one| &one.fixed_names).collect();
     let is_local = hosts.values().all(|host| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()));
-    let mut found = BTreeMap::new();
-    if !names.is_empty() && !is_local {
-        found = look_up(hosts.values().chain(names).cloned().collect()).await;
+    if names.is_empty() || is_local {
+        return Some(
+            forecasts.into_iter().map(|forecast| Loss { forecast, names: Vec::new() }).collect(),
+        );
     }
+    let found = look_up(hosts.values().chain(names).cloned().collect()).await;
     let points = |name: &String, lost: &str| {
         let leads_to = |node: &&v1::Node| match (found.get(name), found.get(&hosts[&node.id])) {
             (Some(of_name), Some(of_node)) => !BTreeSet::is_disjoint(of_name, of_node),

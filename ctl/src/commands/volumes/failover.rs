@@ -82,13 +82,31 @@ pub(in crate::commands) async fn restore(
         return Err(Failure::negative("nothing was changed"));
     }
     let mut reply = v1::WriteReply::default();
-    let mut services = BTreeSet::new();
+    let mut begun: BTreeSet<&String> = BTreeSet::new();
+    let mut failed: BTreeSet<&String> = BTreeSet::new();
     for (volume, choice, target) in restores {
-        let filled = backup::fill(&mut session, status, volume, choice, &volume.name, target);
-        let (written, words) = filled.await?;
-        session.out.say(words);
-        reply = written;
-        services.extend(volume.used_by.iter().cloned());
+        let now = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+        let is_back = now.nodes.iter().any(|it| it.id == node.id && !it.is(NodeState::Lost));
+        // A service needs all its volumes on one node, so one that has begun to move goes on.
+        let filled = if is_back && !volume.used_by.iter().any(|user| begun.contains(user)) {
+            Err(format!("{name} is back, with newer data"))
+        } else if volume.used_by.iter().any(|user| failed.contains(user)) {
+            Err("another volume of its services is not restored".into())
+        } else {
+            let filled = backup::fill(&mut session, status, volume, choice, &volume.name, target);
+            filled.await.map_err(|failure| failure.in_one_line())
+        };
+        match filled {
+            Ok((written, words)) => {
+                session.out.say(words);
+                reply = written;
+                begun.extend(&volume.used_by);
+            }
+            Err(why) => {
+                obstacles.push(format!("volume {} stays on {name}: {why}", volume.name));
+                failed.extend(&volume.used_by);
+            }
+        }
     }
     if !obstacles.is_empty() {
         return Err(Failure::negative(format!("not all volumes of node `{name}` are restored"))
@@ -96,7 +114,12 @@ pub(in crate::commands) async fn restore(
             .hint(WAYS_OUT));
     }
     let done = format!("no volume waits for node {name}");
-    let running = until_running(&mut session, status, services.into_iter().collect()).await;
+    // The tasks of a lost node stay listed, so a repeated command waits for the same services.
+    let had_task = |service: &&v1::Service| {
+        !service.stopped && service.tasks.iter().any(|task| task.node == node.id)
+    };
+    let services = status.services.iter().filter(had_task).map(|it| it.name.clone()).collect();
+    let running = until_running(&mut session, status, services).await;
     running.map_err(|failure| failure.inside(format!("{done}, but not all services run")))?;
     session.changed(&reply, done)
 }

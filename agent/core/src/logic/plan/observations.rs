@@ -237,6 +237,7 @@ impl LeaderObservations {
     /// For the rehearsal of a loss: no answer gets old, and no update misses its deadline.
     pub(super) fn stop_timers(&mut self) {
         self.rolling.clear();
+        self.host_paths.trusts_state = true;
     }
 
     pub fn hear(&mut self, node: NodeId, now: u64) {

@@ -125,6 +125,28 @@ fn leases_lapse_without_a_majority_even_on_the_remaining_node() {
 }
 
 #[test]
+fn a_folder_that_only_one_node_has_is_named_until_it_is_copied() {
+    let mut cluster = grown(&[], 3);
+    cluster.files = vec![(1, "/geoip")];
+    let mut spec = with("a", &["/geoip"]);
+    spec.container.as_mut().expect("it has one").mounts[0].read_only = true;
+    cluster.run("maps", spec.clone());
+    assert!(without(&cluster, 1).services[2].why.as_ref().is_some_and(|it| it.contains("/geoip")));
+
+    let mut declared = completed(shop(&["*"]), &ProjectName::FIRST);
+    spec.links = declared.services["web"].links.clone();
+    declared.services.insert("maps".into(), spec);
+    let warnings = cluster
+        .with_plan_input(|input| plan::failover_warnings(input, &ProjectName::FIRST, &declared));
+    assert!(warnings.concat().contains("copy /geoip"), "{warnings:?}");
+
+    cluster.files.push((2, "/geoip"));
+    cluster.advance(3_600_000);
+    cluster.plan();
+    assert_eq!(without(&cluster, 1).services[2].back_after_ms, Some(10_000));
+}
+
+#[test]
 fn a_plan_names_all_obstacles_of_a_failover_at_once() {
     let warnings = |restored: &[&str]| {
         let declared = completed(shop(restored), &ProjectName::FIRST);

@@ -23,10 +23,15 @@ use disco_model::{
     command::Command,
     projects::script::Declaration,
     query::{Answer, Query, QueryResult, Request},
-    services::health::WaitCondition,
+    services::{
+        container::{Mount, MountSource},
+        health::WaitCondition,
+        service::ServiceSpec,
+    },
     volumes::{
         backup_options::{NIGHTLY, VolumeBackupOptions},
         lease::Lease,
+        ties::Placement,
         volume::VolumeChange,
     },
 };
@@ -123,11 +128,12 @@ fn until_quiet(world: &mut World) {
 fn script(rng: &mut Rng) -> String {
     let mut text = format!("#losses {}", rng.next());
     for number in 0..rng.between(2, 4) {
-        let (copies, volumes) = match rng.below(8) {
+        let (copies, volumes) = match rng.below(10) {
             0 | 1 => ("1", String::new()),
             2 => ("2", String::new()),
             3 => ("every", String::new()),
             4 => ("1", format!(",rows{number},more{number}")),
+            5 => ("1", format!(",/written{number}")),
             _ => ("1", format!(",rows{number}")),
         };
         let memory_mib = *rng.pick(&[0, 0, 0, 300, 700]).expect("not empty");
@@ -152,6 +158,7 @@ pub fn declare(text: &str, declaration: &mut Declaration) {
                 rng.pick(&earlier).map(|other| [(other.clone(), WaitCondition::Started)].into());
         }
         earlier.push(name.clone());
+        add_tie(spec, &mut rng);
         let pattern = format!("{name}:*");
         let mut how = VolumeBackupOptions { every_ms: None, ..NIGHTLY.clone() };
         match rng.below(6) {
@@ -163,6 +170,22 @@ pub fn declare(text: &str, declaration: &mut Declaration) {
             _ => {}
         }
         options.volumes.insert(pattern, how);
+    }
+}
+
+/// `services/ties.rs` says which machines have the folders.
+fn add_tie(spec: &mut ServiceSpec, rng: &mut Rng) {
+    let is_single = spec.has_one_task();
+    let container = spec.container.as_mut().expect("each has an image");
+    let folder = |path: &str| Mount::new(MountSource::Node(path.into()), "/read".into(), true);
+    match rng.below(12) {
+        0 => container.mounts.push(folder("/first/photos")),
+        1 => container.mounts.push(folder("/each/uploads")),
+        2 => container.host_network = true,
+        3 if is_single => {
+            spec.placement = Some(Placement { at_most_one: true, ..Placement::default() }.into())
+        }
+        _ => {}
     }
 }
 

@@ -3,7 +3,7 @@
 //! A forecast takes a copy of the state and several plans. So it is no part of the status, which
 //! waiting clients read after each change.
 
-use super::{dependencies, rehearsal::Rehearsal};
+use super::{Specs, dependencies, irreplaceable, rehearsal::Rehearsal};
 use crate::logic::{
     plan::{PlanInput, services::placement::FreeCapacity, volumes::on_loss},
     state::{LossRecovery, State},
@@ -17,12 +17,8 @@ use disco_model::{
         condition::NodeCondition,
         loss::{LossForecast, ServiceOutage, VolumeLoss, VolumeOutcome},
     },
-    services::{
-        service::single_of,
-        service_record::ServiceRecord,
-        task::{TaskRecord, TaskState},
-    },
-    volumes::{lease::Lease, volume::VolumeRecord},
+    services::{service::single_of, service_record::ServiceRecord, task::TaskRecord},
+    volumes::{lease::Lease, ties::TieKind, volume::VolumeRecord},
 };
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -68,8 +64,25 @@ fn forecast(input: &PlanInput, node: NodeId) -> LossForecast {
         }
     }
     let after = rehearsal.input();
-    let services =
-        concerned.iter().filter_map(|service| outage(&after, service, &outages, keeps_majority));
+    let mut reasons: BTreeMap<&str, String> = BTreeMap::new();
+    for service in &concerned {
+        let name = service.name.as_str();
+        let mut ties = irreplaceable(state, name, service.spec());
+        ties.retain(|tie| tie.nodes.contains(&node) && !tie.kind.moves_with_volumes());
+        if let Some(tie) = ties.first()
+            && (outages.contains_key(name) || tie.kind == TieKind::WrittenFolder)
+        {
+            outages.insert(name, None);
+            reasons.insert(name, state.explain_tie(tie));
+        } else if outages.get(name) == Some(&None) {
+            let why = if keeps_majority { why_down(&after, name) } else { NO_MAJORITY.into() };
+            reasons.insert(name, why);
+        }
+    }
+    let specs: Specs = state.services.values().map(|one| (one.name.as_str(), one.spec())).collect();
+    let services = concerned
+        .iter()
+        .filter_map(|service| outage(after.state, service, &specs, &outages, &reasons));
     let mut fixed_names = Vec::new();
     let moves_names = state.sets_dns() || input.observed.attachment.address().is_some();
     if !(keeps_majority && moves_names) {
@@ -105,7 +118,9 @@ fn is_in_use(input: &PlanInput, service: &ServiceRecord, node: NodeId) -> bool {
     let is_here = |task: &TaskRecord| task.node == node && task.wanted && !task.seen.state.ended();
     single_of(&service.name).is_none()
         && service.halt.is_none()
-        && (input.state.tasks_of(&service.name).any(is_here) || works(input, &service.name, true))
+        && (service.spec().schedule.is_some()
+            || input.state.tasks_of(&service.name).any(is_here)
+            || works(input, &service.name, true))
 }
 
 /// Whether a task of the service answers, or its next scheduled run could begin.
@@ -117,9 +132,7 @@ fn works(input: &PlanInput, name: &str, has_leader: bool) -> bool {
     }
     let answers = |task: &TaskRecord| {
         let node = state.nodes.get(&task.node).map(|node| node.state);
-        let runs = task.seen.state == TaskState::Running && input.has_alive(task.node);
-        task.wanted
-            && (runs || task.is_coming_on(node))
+        task.takes_connections(node)
             && (has_leader || state.spec_of(task).and_then(Lease::of).is_none())
     };
     if state.hold().is_some() {
@@ -136,13 +149,13 @@ fn place<'a>(input: &PlanInput<'a>, service: &'a ServiceRecord) -> Result<NodeId
 }
 
 /// The longest outage among the service and those that it needs.
-fn outage(
-    after: &PlanInput,
-    service: &ServiceRecord,
+fn outage<'a>(
+    state: &State,
+    service: &'a ServiceRecord,
+    specs: &Specs<'a>,
     outages: &BTreeMap<&str, Option<u64>>,
-    has_leader: bool,
+    reasons: &BTreeMap<&str, String>,
 ) -> Option<ServiceOutage> {
-    let state = after.state;
     let mut outage = ServiceOutage {
         service: service.name.clone(),
         names: service.spec().public_hosts().map(String::from).collect(),
@@ -156,7 +169,7 @@ fn outage(
         outage.why = Some("no other node serves visitors".into());
         return Some(outage);
     }
-    let needed = dependencies(service.spec(), |name| Some(state.services.get(name)?.spec()));
+    let needed = dependencies(service.spec(), specs);
     let all = needed.into_iter().chain([service.name.as_str()]);
     let (cause, back_after_ms) = all
         .filter_map(|name| Some((name, *outages.get(name)?)))
@@ -165,9 +178,7 @@ fn outage(
     if cause != service.name {
         outage.needs = Some(cause.into());
     }
-    if back_after_ms.is_none() {
-        outage.why = Some(if has_leader { why_down(after, cause) } else { NO_MAJORITY.into() });
-    }
+    outage.why = reasons.get(cause).cloned();
     Some(outage)
 }
 
@@ -186,7 +197,11 @@ fn volumes(
     has_leader: bool,
 ) -> Vec<VolumeLoss> {
     let state = input.state;
-    let own = || state.volumes().filter(move |(_, volume)| volume.node == node);
+    let own = || {
+        state
+            .volumes()
+            .filter(move |(name, volume)| volume.node == node && !state.is_on_each_node(name))
+    };
     // What has shared a node stays together if it fits, so that it depends on one node only.
     let for_all = successor(input, own().map(|(name, _)| name), node).ok();
     let describe = |(name, volume): (&str, &VolumeRecord)| {

@@ -3,19 +3,19 @@
 //! A failover of the database is of no use while the site's cache waits for its node. So the
 //! services that need such a service count too, and all that these need.
 
-use super::dependencies;
+use super::{Specs, dependencies, irreplaceable, stores_beside};
 use crate::logic::plan::{PlanInput, volumes::on_loss};
 use disco_model::{
     base::duration::DAY_MS,
     projects::{project::ProjectName, script::Declaration},
     services::service::ServiceSpec,
-    volumes::backup_options::BackupOptions,
+    volumes::{backup_options::BackupOptions, ties::TieKind},
 };
 use std::collections::BTreeSet;
 
 pub fn warnings(input: &PlanInput, project: &ProjectName, declared: &Declaration) -> Vec<String> {
     let Some(options) = &declared.backups else { return Vec::new() };
-    let spec_of = |name: &str| declared.services.get(name);
+    let specs: Specs = declared.services.iter().map(|(name, spec)| (name.as_str(), spec)).collect();
     let fails_over =
         |spec: &ServiceSpec| spec.data().any(|name| options.of(name).lease_ms().is_some());
     if !declared.services.values().any(fails_over) {
@@ -23,7 +23,8 @@ pub fn warnings(input: &PlanInput, project: &ProjectName, declared: &Declaration
     }
     let mut concerned = BTreeSet::new();
     for (name, spec) in &declared.services {
-        let mut group = dependencies(spec, spec_of);
+        let mut group = dependencies(spec, &specs);
+        group.extend(stores_beside(spec, &specs));
         group.insert(name.as_str());
         if group.iter().filter_map(|name| declared.services.get(*name)).any(fails_over) {
             concerned.extend(group);
@@ -35,11 +36,20 @@ pub fn warnings(input: &PlanInput, project: &ProjectName, declared: &Declaration
     if restores && input.membership.voters.len() < 3 {
         warnings.push("`on_loss` needs three managers: add servers".to_owned());
     }
-    for (name, spec) in concerned.into_iter().filter_map(|name| Some((name, spec_of(name)?))) {
-        let data: BTreeSet<&str> = spec.data().collect();
+    for (name, spec) in concerned.into_iter().filter_map(|name| Some((name, *specs.get(name)?))) {
+        let data: BTreeSet<&str> =
+            input.state.tying_data(spec).filter(|name| !spec.is_on_each_node(name)).collect();
         let mut obstacles: Vec<String> =
             data.into_iter().filter_map(|name| of_volume(input, project, options, name)).collect();
         obstacles.extend(of_placement(input, spec));
+        for tie in irreplaceable(input.state, name, spec) {
+            let way_out = match tie.kind {
+                TieKind::WrittenFolder | TieKind::NewFolder => "make it a volume".into(),
+                TieKind::NamedNode => "remove `place.node` or `node.hostname`".into(),
+                kind => kind.way_out(&tie.name),
+            };
+            obstacles.push(format!("{} ({way_out})", input.state.explain_tie(&tie)));
+        }
         if !obstacles.is_empty() {
             warnings.push(format!(
                 "service {} would not survive the loss of its node: {}",

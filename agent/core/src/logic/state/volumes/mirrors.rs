@@ -190,7 +190,10 @@ impl State {
         let has = |name: &&str| backups.of(name).mirrors.is_some();
         let mut mixed = Vec::new();
         for (service, spec) in &declaration.services {
-            let without: Vec<&str> = spec.data().filter(|name| !has(name)).collect();
+            let without: Vec<&str> = self
+                .tying_data(spec)
+                .filter(|name| !has(name) && !spec.is_on_each_node(name))
+                .collect();
             if let Some(with) = spec.data().find(has)
                 && !without.is_empty()
             {
