@@ -49,16 +49,22 @@ impl From<ModuleError> for String {
 
 /// Whether this is one of Disco's built-in modules, which are not read from a folder.
 pub fn is_built_in(specifier: &str) -> bool {
-    matches!(specifier, "disco" | "@disco/provider" | "@disco/storage" | "@disco/cluster")
+    matches!(
+        specifier,
+        "disco" | "@disco/provider" | "@disco/storage" | "@disco/cluster" | "node:crypto"
+    )
 }
 
 fn way_to_import(specifier: &str) -> String {
     match specifier.strip_prefix("node:").unwrap_or(specifier) {
-        "crypto" => "for digests, HMAC and random values, there is the global `crypto`".into(),
+        "crypto" => "write \"node:crypto\"".into(),
+        "buffer" => "`Buffer` is a global".into(),
         "fs" | "fs/promises" => "to read a file, import it `with { type: \"text\" }`".into(),
         "child_process" => "to start a program, call run(), or exec() of a service".into(),
         "timers/promises" => "to wait, call delay()".into(),
-        _ if specifier.starts_with("node:") => "Node's own modules do not exist here".into(),
+        _ if specifier.starts_with("node:") => {
+            "of Node's own modules, only \"node:crypto\" exists".into()
+        }
         _ if specifier.ends_with(".js") => format!("write \"./{specifier}\""),
         _ => {
             let file = specifier.rsplit('/').next().unwrap_or_default();

@@ -34,7 +34,7 @@ use super::{
     exception::describe,
     fetch,
     job_queue::JobQueue,
-    jobs::Jobs,
+    jobs::{Jobs, TimerKind},
     loader::Loader,
     natives::{Native, functions, raw_string, string},
     prelude,
@@ -429,8 +429,12 @@ fn set_timer(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<J
     let ms = args.get_or_undefined(1).to_number(context)?;
     // NaN and negative numbers mean "now", as in browsers. The longest delay is a year.
     let delay = Duration::from_secs_f64((ms / 1000.0).clamp(0.0, 366.0 * 86_400.0).max(0.0));
-    let is_deadline = args.get_or_undefined(2).to_boolean();
-    bridge(context).jobs.set_timer(body, is_deadline, delay, Instant::now()).map(JsValue::from)
+    let kind = match raw_string(args, 2, context)?.as_str() {
+        "deadline" => TimerKind::Deadline,
+        "interval" => TimerKind::Interval,
+        _ => TimerKind::Timeout,
+    };
+    bridge(context).jobs.set_timer(body, kind, delay, Instant::now()).map(JsValue::from)
 }
 
 fn clear_timer(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {

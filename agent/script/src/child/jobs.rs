@@ -36,8 +36,18 @@ const REJECTIONS_KEPT: usize = 64;
 
 struct Timer {
     body: JsFunction,
-    /// It only limits the time of something else, and so need not run.
-    is_deadline: bool,
+    kind: TimerKind,
+}
+
+/// What becomes of a timer that is pending when its hook has returned.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TimerKind {
+    /// It is dropped with a warning. Released hooks leave long ones behind, as in `Promise.race`.
+    Timeout,
+    /// It is dropped, because it only limits the time of something else.
+    Deadline,
+    /// The hook goes on until it is cleared, as a program does in Node.
+    Interval,
 }
 
 #[derive(Default)]
@@ -113,10 +123,10 @@ impl Jobs {
     ///
     /// # Errors
     /// A `RangeError` if too many timers are pending.
-    pub(crate) fn set_timer(
+    pub(super) fn set_timer(
         &self,
         body: JsFunction,
-        is_deadline: bool,
+        kind: TimerKind,
         delay: Duration,
         now: Instant,
     ) -> JsResult<u32> {
@@ -128,7 +138,7 @@ impl Jobs {
         }
         self.last_timer.set(self.last_timer.get().wrapping_add(1));
         let id = self.last_timer.get();
-        timers.insert((now + delay, id), Timer { body, is_deadline });
+        timers.insert((now + delay, id), Timer { body, kind });
         Ok(id)
     }
 
@@ -136,8 +146,8 @@ impl Jobs {
         self.timers.borrow_mut().retain(|(_, known), _| *known != id);
     }
 
-    pub(super) fn has_timers(&self) -> bool {
-        self.timers.borrow().values().any(|timer| !timer.is_deadline)
+    pub(super) fn has_timer(&self, kind: TimerKind) -> bool {
+        self.timers.borrow().values().any(|timer| timer.kind == kind)
     }
 
     pub(super) fn poll_deadline(&self) -> Option<Instant> {

@@ -41,7 +41,7 @@ use self::{
     channel::{Event, HostChannel, THREAD_STACK_BYTES, end_all},
     engine::{Engine, Progress},
     exception::ScriptException,
-    jobs::Jobs,
+    jobs::{Jobs, TimerKind},
     replay::Replay,
 };
 use crate::{
@@ -258,7 +258,8 @@ impl Executor {
     }
 
     fn advance(&mut self, task: Task, promise: JsPromise, progress: Progress) {
-        let waits = self.bridge.waits_for_requests();
+        let waits =
+            self.bridge.waits_for_requests() || self.bridge.jobs.has_timer(TimerKind::Interval);
         match progress {
             Progress::Failed(trouble) => self.finish(Err(trouble)),
             // A hook ends only when all its requests have ended. This ensures that a call like
@@ -305,7 +306,7 @@ impl Executor {
         self.current = None;
         if answer.is_ok()
             && self.bridge.mode.get() != ScriptMode::Client
-            && self.bridge.jobs.has_timers()
+            && self.bridge.jobs.has_timer(TimerKind::Timeout)
         {
             self.bridge.print("warn", PENDING_TIMER.into());
         }

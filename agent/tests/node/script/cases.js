@@ -1,5 +1,7 @@
 // Runs under Node and under Disco, and must give the same answers. like_node.rs has the server.
 
+import nodeCrypto, { createHash, createHmac } from "node:crypto";
+
 const hex = (buffer) => Array.from(new Uint8Array(buffer), (byte) => byte.toString(16).padStart(2, "0")).join("");
 const utf8 = (text) => new TextEncoder().encode(text);
 const fields = (url) => ["href", "origin", "protocol", "username", "password", "host", "hostname", "port", "pathname", "search", "hash"].map((name) => url[name]);
@@ -41,6 +43,12 @@ const encodings = [
   () => [new TextDecoder().decode(utf8("abcd").subarray(1, 3)), new TextEncoder().encodeInto("a€b", new Uint8Array(3))],
   ...each(["", "a:b", "ÿ\0", "€"], btoa),
   ...each(["YTpi", " YQ ", "YQ==", "YR", "Y", "a-b_"], atob),
+  ...each(["utf-8", "base64", "base64url", "hex", "latin1", "ascii", "none"], (encoding) => [Buffer.from("ü?>~a").toString(encoding), Buffer.from("fF0a-_ ü=", encoding)]),
+  () => {
+    const all = Buffer.concat([Buffer.from("ab"), Buffer.alloc(3, "xy"), utf8("€")]);
+    return [`${all.slice(1, 4)}`, all.indexOf("yx"), all.includes(0), Buffer.byteLength("€"), Buffer.isBuffer(all), all.equals(Buffer.from(all))];
+  },
+  () => Buffer.from(3),
   () => ["abc".substr(1), escape("ü"), unescape("%FC")],
 ];
 
@@ -55,6 +63,7 @@ const cryptography = [
   async () => crypto.subtle.sign("HMAC", await hmacKey("SHA-256", ["verify"]), utf8("a")),
   () => crypto.subtle.digest("SHA-256", "a text"),
   () => [/^[\da-f]{8}-[\da-f]{4}-4[\da-f]{3}-[89ab][\da-f]{3}-[\da-f]{12}$/.test(crypto.randomUUID()), new Set(crypto.getRandomValues(new Uint32Array(4))).size > 1],
+  () => [createHash("sha1").update("a").update("62", "hex").digest(), createHmac("sha256", "key").update(utf8("ü")).digest("base64"), nodeCrypto.randomBytes(4).toString("hex").length],
   () => crypto.getRandomValues(new Float32Array(1)),
 ];
 
@@ -137,6 +146,16 @@ function requests(server) {
     ...each([null, undefined, "ü", new Uint8Array([104, 105]), utf8("abc").buffer, new URLSearchParams({ a: "b c" })], post),
     ...each([{ "X-Test": 1 }, [["x-test", "1"]], new Map([["x-test", "1"]]), new Headers({ "x-test": "1" })], (headers) => echo("/echo", { headers })),
     ...[301, 302, 303, 307, 308].flatMap((status) => each(["POST", "PUT", "DELETE"], (method) => echo(`/redirect/${status}`, { ...secret, method }))),
+    ...each([new Blob(["a", utf8("ü")], { type: "Text/CSV" }), new Blob(["a"]), Buffer.from("abc").subarray(1)], post),
+    ...each(["a\n", utf8("ü")], async (content) => {
+      const form = new FormData();
+      form.append('a"', "old");
+      form.append("file", new Blob([content]), "a.log");
+      form.set('a"', "one\ntwo");
+      const sent = await post(form);
+      // Only newer releases of Node end the body with a line break.
+      return [sent.replace(/formdata-[a-z\d-]*[a-z\d]/g, "").trimEnd(), form.get("file").size, await (await new Response(form.get("file")).blob()).text()];
+    }),
     () => echo("/elsewhere", secret),
     () => echo('/echo?q=a b"ü|{}#top'),
     () => echo("/loop"),

@@ -73,6 +73,7 @@ fn a_value_that_would_be_converted_is_refused_with_its_place() {
         (service("env: { A: encodeURIComponent(pw) }"), changed),
         (service("env: { A: Object.assign(new URL('db://a'), { password: pw }) }"), changed),
         ("new URL('/a', pw);".into(), "cannot take apart a secret that is a URL"),
+        (service("env: { A: Buffer.from(`a:${pw}`).toString('hex') }"), "cannot encode a secret"),
         (service("env: { A: btoa(`a:${pw}`) }"), "btoa() cannot encode a secret"),
         (service("command: ['sh', '-c', `run ${pw}`]"), "`command.2` has a secret inside a text"),
         (service("user: `${pw}`"), "`user` has a secret inside a text"),
@@ -164,7 +165,7 @@ fn data_is_imported_and_other_imports_name_the_way_that_works() {
         ("import a from './bad.json' with { type: 'json' };", "SyntaxError: bad.json: "),
         ("import { n } from './a.ts';", "Disco runs no TypeScript: compile it first"),
         ("import { z } from 'zod';", "`npx esbuild zod --bundle"),
-        ("import c from 'node:crypto';", "there is the global `crypto`"),
+        ("import fs from 'node:fs';", "to read a file, import it"),
     ] {
         let error = import(imports, "").expect_err(imports);
         assert!(error.contains(expected), "{error}");
@@ -191,4 +192,13 @@ fn a_timer_takes_a_schedule_with_its_zone() {
     assert!(names.eq(["every(0 0 * * *, Asia/Tokyo) report", "every(0 9 * * 1, UTC) "]));
     let error = declare("every('0 9 * *', () => {});").expect_err("a field is missing");
     assert!(error.contains("a schedule has five fields"), "{error}");
+}
+
+#[test]
+fn a_call_lasts_until_its_intervals_are_cleared() {
+    let session = Session::default();
+    let polls = "let n = 0; const id = setInterval(() => ++n === 3 && console.log(n, clearInterval(id)), 5);";
+    let mut host = ScriptHost::for_cluster(options(memory(&[("cluster.js", INIT)])));
+    smol::block_on(host.evaluate(polls, "c", &session)).expect("it ends");
+    assert_eq!(session.lines(), ["log: 3 undefined"]);
 }

@@ -55,7 +55,6 @@ pub fn warnings(file: &str, source: &str) -> Vec<String> {
 fn hint(name: &str) -> String {
     match name {
         "process" => "; for variables, there are `ENV` and \"disco/env\"".into(),
-        "Buffer" => "; there are TextEncoder, TextDecoder, btoa() and atob()".into(),
         "require" => "; write `import`".into(),
         "cluster" => "; take it as a parameter, or write `disco.cluster`".into(),
         _ => nearest(name, disco_script::globals().map(String::from))
@@ -146,9 +145,9 @@ mod tests {
             }
             if (typeof process === 'object') process.exit();";
         assert_eq!(warnings("a.js", fine), [""; 0]);
-        let wrong = "const a = { Buffer: 1 };\nevery('1s', () => a.Buffer + Buffer.from(`${fetsh}`));\nf({ port })";
+        let wrong = "const a = { Deno: 1 };\nevery('1s', () => a.Deno + Deno.from(`${fetsh}`));\nf({ port })";
         let found = warnings("a.js", wrong);
-        let expected = ["2: `Buffer`", "2: `fetsh`", "3: `f`", "3: `port`"];
+        let expected = ["2: `Deno`", "2: `fetsh`", "3: `f`", "3: `port`"];
         assert_eq!(found.len(), expected.len(), "{found:?}");
         assert!(found.iter().zip(expected).all(|(text, part)| text.contains(part)), "{found:?}");
         assert!(found[1].ends_with("did you mean `fetch`?"), "{found:?}");

@@ -29,8 +29,14 @@
     const [file, name] = entry.split(".");
     // It stays an accessor: Boa's inline cache would call the value of a property that its getter has replaced.
     let own;
-    Object.defineProperty(globalThis, name, { get: () => (own ? own.value : need(file)[name]), set: (value) => (own = { value }), configurable: true });
+    const set = (value) => {
+      own = { value };
+    };
+    Object.defineProperty(globalThis, name, { get: () => (own ? own.value : need(file)[name]), set, configurable: true });
   }
+  const node_crypto = {};
+  for (const name of "default createHash createHmac getRandomValues randomBytes randomUUID subtle webcrypto".split(" "))
+    Object.defineProperty(node_crypto, name, { get: () => need("node_crypto")[name] });
   for (const [type, name] of [[Date, "toLocaleString"], [Date, "toLocaleDateString"], [Date, "toLocaleTimeString"], [Number, "toLocaleString"], [String, "localeCompare"]])
     type.prototype[name] = function (...values) {
       return need("locale")[type.name][name](this, ...values);
@@ -40,7 +46,7 @@
   globalThis.Date = Date.prototype.constructor = new Proxy(Date, { construct });
 
   return {
-    modules: { disco: names, "@disco/provider": { Provider, LocalProvider, AwsProvider, HostsProvider, ScriptProvider }, "@disco/storage": { FileStorage }, "@disco/cluster": { Cluster } },
+    modules: { disco: names, "@disco/provider": { Provider, LocalProvider, AwsProvider, HostsProvider, ScriptProvider }, "@disco/storage": { FileStorage }, "@disco/cluster": { Cluster }, "node:crypto": node_crypto },
     options_of: (value) => { const options = optionsOf(value); started.cluster = value; return options && JSON.stringify(options); },
     encode: (value) => JSON.stringify(value),
     declared: () => {

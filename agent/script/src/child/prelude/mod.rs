@@ -26,8 +26,9 @@ const FILES: [&str; 12] = [
     include_str!("engine.js"),
 ];
 
-const ON_DEMAND: [(&str, &str); 16] = [
+const ON_DEMAND: [(&str, &str); 19] = [
     ("abort", include_str!("on_demand/abort.js")),
+    ("buffer", include_str!("on_demand/buffer.js")),
     ("console", include_str!("on_demand/console.js")),
     ("crypto", include_str!("on_demand/crypto.js")),
     ("date_formats", include_str!("on_demand/date_formats.js")),
@@ -35,8 +36,10 @@ const ON_DEMAND: [(&str, &str); 16] = [
     ("encoding", include_str!("on_demand/encoding.js")),
     ("exec", include_str!("on_demand/exec.js")),
     ("fetch", include_str!("on_demand/fetch.js")),
+    ("forms", include_str!("on_demand/forms.js")),
     ("headers", include_str!("on_demand/headers.js")),
     ("locale", include_str!("on_demand/locale.js")),
+    ("node_crypto", include_str!("on_demand/node_crypto.js")),
     ("request", include_str!("on_demand/request.js")),
     ("response", include_str!("on_demand/response.js")),
     ("runtime", include_str!("on_demand/runtime.js")),
@@ -50,7 +53,8 @@ pub(crate) const GLOBALS_ON_DEMAND: &str = "abort.AbortController abort.AbortSig
     abort.DOMException crypto.crypto crypto.CryptoKey encoding.TextEncoder encoding.TextDecoder \
     encoding.atob encoding.btoa headers.Headers locale.Intl request.Request response.Response \
     runtime.structuredClone runtime.queueMicrotask runtime.performance runtime.setInterval \
-    runtime.clearInterval url.URL url.URLSearchParams";
+    runtime.clearInterval url.URL url.URLSearchParams buffer.Buffer forms.Blob forms.File \
+    forms.FormData";
 
 /// The function of a file in `on_demand/`.
 pub(super) fn compile(name: &str, context: &mut Context) -> JsResult<JsValue> {

@@ -38,7 +38,7 @@
       const signal = new AbortSignal(inner);
       // Made now, while the caller's line is on the stack.
       const reason = new DOMException("The operation was aborted due to timeout", "TimeoutError");
-      native.set_timer(() => abort(signal, reason), ms, true);
+      native.set_timer(() => abort(signal, reason), ms, "deadline");
       return signal;
     }
     static any(signals) {

@@ -91,5 +91,5 @@
     },
   };
 
-  return { crypto, CryptoKey };
+  return { crypto, CryptoKey, hash_of };
 });

@@ -1,7 +1,7 @@
 // Between texts and bytes: `TextEncoder`, `TextDecoder`, `atob` and `btoa`.
 "use strict";
 
-(function ({ native, loaded, need }) {
+(function ({ native, is_secret, loaded, need }) {
   const web = need("web");
   const invalid = (message) => new (need("abort").DOMException)(message, "InvalidCharacterError");
 
@@ -65,9 +65,15 @@
     }
   }
 
+  function refuse_secret(what, value) {
+    const way = "for basic authentication, write fetch(`https://user:${password}@host/`)";
+    if (typeof value === "string" ? native.has_mark(value) : !ArrayBuffer.isView(value) && is_secret(value))
+      throw new TypeError(`${what} cannot encode a secret, because a script never has its value; ${way}`);
+  }
+
   function btoa(given) {
     const text = String(given);
-    if (native.has_mark(text)) throw new TypeError("btoa() cannot encode a secret, because a script never has its value; for basic authentication, write fetch(`https://user:${password}@host/`)");
+    refuse_secret("btoa()", text);
     if (/[\u0100-\uFFFF]/.test(text)) throw invalid("Invalid character");
     return web.to_base64(new Uint8Array(text.length).map((_, at) => text.charCodeAt(at)));
   }
@@ -79,5 +85,5 @@
     return from_units(bytes);
   }
 
-  return { TextEncoder, TextDecoder, atob, btoa, bytes_of };
+  return { TextEncoder, TextDecoder, atob, btoa, bytes_of, from_units, refuse_secret };
 });

@@ -28,6 +28,11 @@
 
   /** Adds the body, and returns its type. */
   function add_body(request, body) {
+    const blob = loaded.forms?.unpacked(body);
+    if (blob) {
+      add_body(request, blob.content);
+      return blob.type;
+    }
     if (body instanceof ArrayBuffer || ArrayBuffer.isView(body)) {
       request.bytes = need("web").to_base64(need("encoding").bytes_of("the body", body));
       return undefined;

@@ -8,14 +8,17 @@
     #content;
     #headers;
     #is_used = false;
-    constructor(content, headers) {
+    constructor(given, headers) {
+      const blob = loaded.forms?.unpacked(given);
+      const content = blob ? blob.content : given;
       const is_bytes = content instanceof ArrayBuffer || ArrayBuffer.isView(content);
       this.#content = is_bytes ? need("encoding").bytes_of("the body", content).slice() : content === undefined || content === null ? null : String(content);
       this.#headers = headers;
       if (typeof headers === "function") return;
       this.#headers = new (need("headers").Headers)(headers);
-      const type = loaded.url && content instanceof loaded.url.URLSearchParams ? "application/x-www-form-urlencoded" : "text/plain";
-      if (typeof this.#content === "string" && !this.#headers.has("content-type")) this.#headers.set("content-type", `${type};charset=UTF-8`);
+      const of_text = loaded.url && content instanceof loaded.url.URLSearchParams ? "application/x-www-form-urlencoded" : "text/plain";
+      const type = blob?.type ?? (typeof this.#content === "string" ? `${of_text};charset=UTF-8` : "");
+      if (type && !this.#headers.has("content-type")) this.#headers.set("content-type", type);
     }
     static {
       content_of = (body) => body.#content;
@@ -50,6 +53,9 @@
     async bytes() {
       const content = this.#take();
       return typeof content === "string" ? need("web").encode(content) : content.slice();
+    }
+    async blob() {
+      return new (need("forms").Blob)([this.#take()], { type: this.headers.get("content-type") ?? "" });
     }
     async arrayBuffer() {
       return (await this.bytes()).buffer;

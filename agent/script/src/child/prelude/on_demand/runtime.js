@@ -32,12 +32,12 @@
 
   function setInterval(body, ms = 0, ...args) {
     body_of("setInterval", body);
-    if (native.mode() === "recording") throw new Error("setInterval() ends with the hook that calls it: for a timer that lasts, call every()");
+    if (native.mode() === "recording") throw new Error("setInterval() works only within one call of a hook: for a timer that lasts, call every()");
     const tick = () => {
-      intervals.set(id, native.set_timer(tick, Math.max(Number(ms) || 1, 1)));
+      intervals.set(id, native.set_timer(tick, Math.max(Number(ms) || 1, 1), "interval"));
       body(...args);
     };
-    const id = native.set_timer(tick, Number(ms));
+    const id = native.set_timer(tick, Number(ms), "interval");
     return id;
   }
 

@@ -1,0 +1,87 @@
+// The part of Node's `Buffer` that converts between texts and bytes.
+"use strict";
+
+(function ({ need }) {
+  const web = need("web");
+  const { from_units, refuse_secret } = need("encoding");
+
+  function from_base64(text) {
+    const digits = text.split("=")[0].replaceAll("-", "+").replaceAll("_", "/").replace(/[^A-Za-z0-9+/]/g, "");
+    return web.from_base64(digits.length % 4 === 1 ? digits.slice(0, -1) : digits);
+  }
+
+  const latin1 = { read: (text) => text.split("").map((unit) => unit.charCodeAt(0)), write: from_units };
+  const ENCODINGS = {
+    utf8: { read: web.encode, write: (bytes) => web.decode(bytes, false) },
+    base64: { read: from_base64, write: web.to_base64 },
+    base64url: { read: from_base64, write: (bytes) => web.to_base64(bytes).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "") },
+    hex: {
+      read: (text) => (text.match(/[\da-f]{2}/giy) ?? []).map((pair) => parseInt(pair, 16)),
+      write: (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join(""),
+    },
+    ascii: { read: latin1.read, write: (bytes) => from_units(bytes.map((byte) => byte & 0x7f)) },
+    latin1,
+    binary: latin1,
+  };
+
+  function encoding_of(given = "utf8") {
+    const name = String(given).toLowerCase().replace("-", "");
+    if (!Object.hasOwn(ENCODINGS, name)) throw new TypeError(`Unknown encoding: ${given} (Disco has ${Object.keys(ENCODINGS).join(", ")})`);
+    return ENCODINGS[name];
+  }
+
+  class Buffer extends Uint8Array {
+    constructor(...given) {
+      if (typeof given[0] === "string") throw new TypeError("write Buffer.from(text)");
+      super(...given);
+    }
+    static from(value, ...rest) {
+      refuse_secret("Buffer.from()", value);
+      if (typeof value === "string") return new Buffer(encoding_of(rest[0]).read(value));
+      if (value instanceof ArrayBuffer) return new Buffer(value, ...rest);
+      if (typeof value?.length !== "number") throw new TypeError("Buffer.from() needs a string, an ArrayBuffer or a list of bytes");
+      return new Buffer(value);
+    }
+    static alloc(length, fill = 0, encoding) {
+      const pattern = Buffer.from(typeof fill === "number" ? [fill] : fill, encoding);
+      return new Buffer(length).map((_, at) => pattern[at % pattern.length]);
+    }
+    static concat(list, length = list.reduce((sum, bytes) => sum + bytes.length, 0)) {
+      const all = new Buffer(length);
+      let at = 0;
+      for (const bytes of list) {
+        if (at < length) all.set(bytes.subarray(0, length - at), at);
+        at += bytes.length;
+      }
+      return all;
+    }
+    static byteLength(value, encoding) {
+      return value.byteLength ?? Buffer.from(value, encoding).length;
+    }
+    static isBuffer(value) {
+      return value instanceof Buffer;
+    }
+    equals(other) {
+      return this.length === other.length && this.every((byte, at) => byte === other[at]);
+    }
+    /** Unlike that of a Uint8Array, it also finds texts. */
+    indexOf(value, from = 0, encoding) {
+      const wanted = Buffer.from(typeof value === "number" ? [value] : value, encoding);
+      return from_units(this).indexOf(from_units(wanted), from < 0 ? this.length + from : from);
+    }
+    includes(...given) {
+      return this.indexOf(...given) >= 0;
+    }
+    slice(start, end) {
+      return this.subarray(start, end);
+    }
+    toString(encoding, start, end) {
+      return encoding_of(encoding).write(this.subarray(start, end));
+    }
+    toJSON() {
+      return { type: "Buffer", data: [...this] };
+    }
+  }
+
+  return { Buffer };
+});
