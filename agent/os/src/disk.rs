@@ -3,6 +3,7 @@
 use disco_model::{
     cluster::condition::{DiskState, NodeDisk},
     services::runner::DiskUse,
+    volumes::local_files::PLACEHOLDERS,
 };
 use rustix::fs::StatVfsMountFlags;
 use std::{
@@ -49,8 +50,23 @@ pub fn test(disk: NodeDisk, folder: &Path, file: Option<&Path>) -> io::Result<Di
 /// # Errors
 /// This process may not look there, or the disk fails.
 pub fn is_filled(path: &Path) -> io::Result<bool> {
+    has_more_than(path, &[])
+}
+
+/// Like [`is_filled`], but what a new disk or a checkout begins with does not count.
+///
+/// # Errors
+/// See there.
+pub fn has_data(path: &Path) -> io::Result<bool> {
+    has_more_than(path, &PLACEHOLDERS)
+}
+
+fn has_more_than(path: &Path, ignored: &[&str]) -> io::Result<bool> {
+    let is_ignored = |entry: fs::DirEntry| ignored.iter().any(|name| entry.file_name() == *name);
     match fs::metadata(path) {
-        Ok(about) if about.is_dir() => Ok(fs::read_dir(path)?.next().is_some()),
+        Ok(about) if about.is_dir() => {
+            Ok(fs::read_dir(path)?.any(|entry| !entry.is_ok_and(is_ignored)))
+        }
         Ok(_) => Ok(true),
         Err(error)
             if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>

@@ -410,7 +410,7 @@ async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
         }
         Ok(Some(Request::IsFilled(path))) => {
             answer(&stream, path, |path| {
-                with_all_files(|| disco_os::disk::is_filled(path.as_ref())).unwrap_or(true)
+                with_all_files(|| disco_os::disk::has_data(path.as_ref())).unwrap_or(true)
             })
             .await
         }

@@ -54,6 +54,12 @@ pub fn module(stack: &Stack) -> String {
                 }
             }
         }
+        if let Some(Value::Object(place)) = options.get_mut("place")
+            && place.contains_key("node")
+        {
+            newer.entry("kind_11").or_insert(json!({}))[&name]["place"] = place.clone().into();
+            place.remove("node");
+        }
         services.insert(name, options.into());
     }
     let mut value = json!({ "stack": stack.name, "file": stack.file, "services": services });

@@ -66,7 +66,7 @@ impl PathKind {
 /// What a node has at a path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PathContent {
-    /// It exists, and is no empty folder.
+    /// It exists, and is no folder with only `PLACEHOLDERS`.
     #[n(0)]
     pub has_files: bool,
     /// It is on a network share, or the nodes are on one machine.
@@ -89,7 +89,7 @@ pub struct HostRecord {
 
 impl HostRecord {
     pub fn forget(&mut self, path: &str) {
-        self.paths.remove(path);
+        self.paths.insert(path.into(), PathContent::default());
         self.written.remove(path);
     }
 }

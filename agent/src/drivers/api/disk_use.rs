@@ -55,7 +55,7 @@ pub(super) async fn filled_and_shared(api: &Api, paths: &[String]) -> (Vec<Strin
         let owned = PathBuf::from(path);
         let (seen, is_shared) = helpers::unblock(move || {
             let _turn = turn;
-            (disk::is_filled(&owned), disk::is_shared(&owned))
+            (disk::has_data(&owned), disk::is_shared(&owned))
         })
         .await;
         if is_shared {

@@ -18,7 +18,10 @@ use crate::{
         text::plain,
     },
 };
-use proto::{states::NodeState, v1};
+use proto::{
+    states::NodeState,
+    v1::{self, write_request::Op},
+};
 
 const CANNOT: &str = "cannot replace machines";
 
@@ -109,18 +112,21 @@ fn chosen(status: &v1::Status, ids: &[String]) -> Result<Vec<(String, v1::Node)>
     }
     for (_, node) in &old {
         ties::check_can_leave(status, node, None).map_err(|failure| {
-            failure.inside(CANNOT).because(format!(
-                "to prepare the new machine first: `disco scale {}`, later `disco node drain {} \
-                 --volumes` and `disco scale {}`",
-                status.desired_nodes + 1,
-                node.name,
-                status.desired_nodes
-            ))
+            failure.inside(CANNOT).because(by_hand(status.desired_nodes, node))
         })?;
     }
     old.iter().try_for_each(|(_, node)| check_can_end(status, node, ""))?;
     old.sort_by_key(|(_, node)| node.leader);
     Ok(old)
+}
+
+fn by_hand(nodes: u32, old: &v1::Node) -> String {
+    format!(
+        "to prepare the new machine yourself, run `disco scale {}`, later `disco node drain {} \
+         --volumes` and `disco scale {nodes}`",
+        nodes + 1,
+        old.name
+    )
 }
 
 /// The leader ends another machine if this one has data that must stay, or if another node is not
@@ -185,7 +191,14 @@ async fn replace(
         .find(is_new)
         .ok_or_else(|| Failure::negative("the cluster has launched no machine"))?
         .clone();
-    retire::check(session, &status, old, Some(&new)).await?;
+    // Only the new machine shows which folders its image has.
+    if let Err(refusal) = retire::check(session, &status, old, Some(&new)).await {
+        let drain = v1::NodeDrain { node: new.id.clone(), drain: true };
+        session.client.write(Op::NodeDrain(drain)).await.map_err(|e| e.failure(CANNOT))?;
+        node_count::set(&mut session.client, nodes).await.map_err(|e| e.failure(CANNOT))?;
+        until_ready(session, nodes).await?;
+        return Err(refusal.because(by_hand(nodes, old)));
+    }
     retire::move_services(session, old, Some(&new)).await?;
     // A service that was down before does not keep the machine.
     status.services.retain(|service| service.healthy >= service.desired);
@@ -212,7 +225,7 @@ async fn replace(
         old,
         &old.id,
     )?;
-    let removal = v1::write_request::Op::NodeRemove(v1::NodeRemove { node: old.id.clone() });
+    let removal = Op::NodeRemove(v1::NodeRemove { node: old.id.clone() });
     session.client.check_all(&[removal]).await.map_err(|e| e.failure(CANNOT))?;
     let reply = node_count::set(&mut session.client, nodes)
         .await

@@ -6,7 +6,7 @@
 
 use super::{backup::is_alive, ties, users::until_running, volume::move_to};
 use crate::{
-    cluster::{client::CallError, drain, mirrors, status_watch::StatusWatch},
+    cluster::{drain, mirrors, status_watch::StatusWatch},
     commands::session::ClusterSession,
     render::volumes,
     terminal::{
@@ -68,15 +68,9 @@ pub(in crate::commands) async fn run(
     }
     until_moved_run(&mut session, before, node).await?;
     let removal = Op::NodeRemove(v1::NodeRemove { node: node.id.clone() });
-    let words = match session.client.check_all(&[removal]).await {
-        Ok(()) => {
-            format!("node {name} is drained, with its volumes and backups: it can be removed")
-        }
-        Err(error @ CallError::Refused { .. }) => error
-            .failure(format!("node {name} is drained, but cannot be removed yet"))
-            .in_one_line(),
-        Err(error) => return Err(error.failure(what)),
-    };
+    let what = format!("node {name} is drained, but cannot be removed yet");
+    session.client.check_all(&[removal]).await.map_err(|e| e.failure(what))?;
+    let words = format!("node {name} is drained, with its volumes and backups: it can be removed");
     session.changed(&reply, words)
 }
 

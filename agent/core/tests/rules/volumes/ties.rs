@@ -178,6 +178,7 @@ fn a_service_stays_with_its_host_until_an_option_lets_it_go() {
         for freed in [on_each_node(tie, spec.clone()), pinned("n2", spec.clone())] {
             let mut cluster = grown(spec.clone(), &[]);
             assert_eq!(deploy(&mut cluster), [1, 0], "{tie}");
+            assert!(refusal(&mut cluster, Command::NodeRemove(NodeId(1))).contains(tie));
             cluster.lose(NodeId(1));
             wait(&mut cluster, 10);
             assert_eq!(cluster.spread("web"), [1, 0], "{tie}");
@@ -265,6 +266,10 @@ fn a_written_bind_mount_moves_into_an_empty_folder_and_never_into_the_trash() {
     assert!(refusal(&mut cluster, move_to_n2("/up")).starts_with("/up on n2 has files"));
     cluster.files.pop();
     refresh(&mut cluster);
+    cluster.run("reader", compose(2, &["/up:ro"]));
+    assert!(refusal(&mut cluster, move_to_n2("/up")).contains("a mount of reader overlaps it"));
+    cluster.apply(Command::ServiceRemove("reader".into()));
+    cluster.settle();
     carry_out_move(&mut cluster, "/up");
     assert_eq!(cluster.spread("web"), [0, 1]);
     assert_eq!(cluster.state.trashed_volumes().count(), 0);
@@ -287,7 +292,7 @@ fn the_only_node_with_a_folder_goes_once_that_is_copied_abandoned_or_lost() {
     for way in ways {
         let mut cluster = grown(compose(1, &["/photos:ro"]), &[(1, "/photos")]);
         let why = refusal(&mut cluster, Command::NodeRemove(NodeId(1)));
-        assert!(why.starts_with("only n1 has the files in /photos, which web mounts"), "{why}");
+        assert!(why.starts_with("n1 has the only files in /photos"), "{why}");
         let index = cluster.index;
         cluster.advance(61_000);
         cluster.plan();

@@ -286,8 +286,9 @@ pub fn ignored_nodes(
                 "no node has that name or host name; `disco node ls` lists the names".to_owned()
             }
             Some(node) => {
-                let tie = ties.iter().find(|tie| !tie.nodes.contains(node))?;
-                format!("{}; {}", state.explain_tie(tie), tie.kind.way_out(&tie.name))
+                let tie = ties.iter().find(|tie| !tie.nodes.contains(node));
+                let tie = tie.or(ties.iter().find(|tie| tie.kind == TieKind::WrittenFolder))?;
+                state.explain_with_way_out(tie)
             }
         };
         let name = project.short_name(name);

@@ -242,11 +242,7 @@ impl<'a> FreeCapacity<'a> {
     ) -> Result<(), String> {
         self.choose(service, version, spec, self.slots.get(&node).into_iter().collect())?;
         if let Some(tie) = &self.state.tie_against(service, spec, node) {
-            return Err(format!(
-                "{}: {}",
-                self.state.explain_tie(tie),
-                tie.kind.way_out(&tie.name)
-            ));
+            return Err(self.state.explain_with_way_out(tie));
         }
         self.slots.entry(node).and_modify(|slot| slot.take(service, spec));
         for name in spec.data() {
@@ -537,11 +533,7 @@ impl<'a> FreeCapacity<'a> {
             let before = fit.len();
             if !narrow(&mut fit, |node| tie.nodes.contains(&node)) {
                 if tie.kind != TieKind::Folder {
-                    return Err(format!(
-                        "{}: {}",
-                        state.explain_tie(tie),
-                        tie.kind.way_out(&tie.name)
-                    ));
+                    return Err(state.explain_with_way_out(tie));
                 }
                 // Where the service has run, a person has emptied the folder, and means it.
                 let last = state.last_nodes(service);
@@ -556,6 +548,10 @@ impl<'a> FreeCapacity<'a> {
             if fit.len() < before {
                 narrowed_by = format!("; {}", state.explain_tie(tie));
             }
+        }
+        // A lack of room is no reason to split a folder.
+        for tie in homes.iter().filter(|tie| tie.kind == TieKind::WrittenFolder) {
+            narrow(&mut fit, |node| tie.nodes.contains(&node));
         }
         let mut at_home = fit.clone();
         for tie in &homes {

@@ -94,7 +94,7 @@ pub(super) fn way_home(
     }
     let homes = state.homes(&service.name, spec);
     let needs_host = || state.ties(&service.name, spec).iter().any(|tie| tie.kind.is_to_host());
-    let home = homes.first().filter(|home| state.takes_tasks(&state.nodes[*home]))?;
+    let home = homes.first()?;
     let returns = !homes.contains(&task.node)
         && (spec.has_public_port() || needs_host())
         && may_move(state, service);

@@ -413,13 +413,16 @@ impl<'a> ServicePlan<'a> {
         let PlanInput { state, observed, now, .. } = *self.input;
         let name = &self.service.name;
         let spec = self.spec();
-        if spec.named_node().is_some()
-            && let Some(tie) =
-                state.ties(name, spec).iter().find(|tie| tie.kind == TieKind::NamedNode)
-        {
-            return !tie.nodes.contains(&task.node);
-        }
-        let Some(home) = rebalance::way_home(state, self.service, task) else { return false };
+        let ties = if spec.named_node().is_some() { state.ties(name, spec) } else { Vec::new() };
+        let home = match ties.iter().find(|tie| tie.kind == TieKind::NamedNode) {
+            Some(tie) if tie.nodes.contains(&task.node) => None,
+            Some(tie) if tie.is_firm => return true,
+            Some(tie) if self.desired == 1 => tie.nodes.first().copied(),
+            _ => rebalance::way_home(state, self.service, task),
+        };
+        let Some(home) = home.filter(|home| state.takes_tasks(&state.nodes[home])) else {
+            return false;
+        };
         if let Some(successor) =
             state.tasks_of(name).find(|other| other.wanted && other.node == home)
         {

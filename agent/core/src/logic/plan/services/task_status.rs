@@ -48,11 +48,9 @@ pub(super) fn bound(state: &State, task: &TaskRecord) -> Option<String> {
         lasts.then_some(tie)
     };
     if let Some(tie) = tie_of(task) {
-        let why = state.explain_tie(&tie);
-        return Some(if tie.kind.is_to_host() {
-            format!("{why}: {}", tie.kind.way_out(&tie.name))
-        } else {
-            why
+        return Some(match tie.kind {
+            TieKind::Volume => state.explain_tie(&tie),
+            _ => state.explain_with_way_out(&tie),
         });
     }
     // The search is long, and matters only for a task that would have to move.

@@ -146,6 +146,8 @@ fn all_paths(state: &State, is_requested: bool) -> BTreeSet<&str> {
     let specs = state.services.values().flat_map(|service| service.specs.values());
     let mut paths: BTreeSet<&str> =
         specs.flat_map(|spec| sought(state, spec)).chain(state.awaited_paths()).collect();
+    let hosts = state.nodes.values().flat_map(|node| &node.host);
+    paths.extend(hosts.flat_map(|host| &host.written).map(String::as_str));
     if is_requested {
         paths.extend(state.volumes().map(|(name, _)| name).filter(|name| name.starts_with('/')));
     }

@@ -120,7 +120,7 @@ impl State {
             .or_else(standby)
             .or_else(docker)
             .or_else(folder)
-            .or_else(|| Some(format!("the files in {}", self.sole_folder_on(node)?.0)))
+            .or_else(|| Some(self.obstacle_to_removal(node)?.what))
             .or_else(files)
     }
 

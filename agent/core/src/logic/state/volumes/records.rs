@@ -132,7 +132,7 @@ impl State {
         names.next().is_some()
             || self.kept_aside_on(node).next().is_some()
             || self.has_unproven_mirror(node)
-            || self.sole_folder_on(node).is_some()
+            || self.obstacle_to_removal(node).is_some()
     }
 
     /// Names the data of a node for which `holds_data` is true.
@@ -154,10 +154,8 @@ impl State {
         let name = self.nodes.get(&node).map_or("the node", |node| node.name.as_str());
         let are = if volumes.len() == 1 { "the volume" } else { "the volumes" };
         if volumes.is_empty() {
-            if let Some((path, service)) = self.sole_folder_on(node) {
-                return Some(format!(
-                    "only {name} has the files in {path}, which {service} mounts"
-                ));
+            if let Some(obstacle) = self.obstacle_to_removal(node) {
+                return Some(format!("{name} has {}", obstacle.what));
             }
             if let Some(volume) = self.mirrors_on(node).next() {
                 return Some(format!("{name} has the mirror of the volume {volume}"));
@@ -213,14 +211,11 @@ impl State {
         }
         let Some(why) = self.keeps_data(node) else { return Ok(()) };
         let can_move = self.volumes_on(node).next().is_some() || !self.allows(kinds::TIES);
-        let way_out = match (self.kept_aside_on(node).next(), self.sole_folder_on(node)) {
+        let way_out = match (self.kept_aside_on(node).next(), self.obstacle_to_removal(node)) {
             (Some(old), _) if !can_move => {
                 format!("`disco volume rm {}.{}` deletes that data", old.name, old.record.number)
             }
-            (_, Some((path, _))) if !can_move => format!(
-                "bring them to another node, or give them up with `disco node rm NODE --abandon \
-                 {path}`"
-            ),
+            (_, Some(obstacle)) if !can_move => obstacle.way_out,
             _ => "`disco node drain NODE --volumes` moves volumes and backups away".into(),
         };
         Err(CommandOutcome::refused("has_volumes", format!("{why}; {way_out}")))

@@ -40,9 +40,11 @@ impl State {
         spec.data().filter(|name| !self.is_on_each_node(name))
     }
 
-    /// Whether a bind mount is recorded as a volume of this spec, and so has its node already.
+    /// Whether a bind mount is a volume of this spec or lies in one, and so has its node already.
     pub(crate) fn is_volume_of(&self, spec: &ServiceSpec, path: &str) -> bool {
-        self.volume(path).is_some() && spec.data().any(|data| data == path)
+        let own = spec.data().find(|data| *data == path);
+        own.or_else(|| spec.data().find(|outer| contains(outer, path)))
+            .is_some_and(|name| self.volume(name).is_some())
     }
 
     pub(super) fn folder_ties(
@@ -156,30 +158,12 @@ impl State {
         nodes
     }
 
-    /// A folder and its service, if no other node has these files. A lost machine may be replaced
-    /// all the same, because nobody can copy from it.
-    pub(crate) fn sole_folder_on(&self, id: NodeId) -> Option<(&str, &str)> {
-        let stays = |node: &&NodeRecord| self.is_present(node.id) && !self.is_leaving(node);
-        let host = self.nodes.get(&id).filter(stays)?.host.as_ref()?;
-        let mut own = host.paths.iter().filter(|(_, it)| it.has_files && !it.is_shared);
-        own.find_map(|(path, _)| {
-            let has_copy = |other: &NodeRecord| {
-                other.id != id && self.content_at(other.id, path).is_some_and(|it| it.has_files)
-            };
-            if !host.written.contains(path) && self.nodes.values().filter(stays).any(has_copy) {
-                return None;
-            }
-            let (service, _) = self.specs_in_use().find(|(_, spec)| {
-                spec.tying_paths(PathKind::Data).any(|(used, _)| used == path)
-                    && spec.data().all(|data| data != path)
-            })?;
-            Some((path.as_str(), service.name.as_str()))
-        })
-    }
-
     pub(crate) fn split_folders(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for service in self.services.values().filter(|service| single_of(&service.name).is_none()) {
+            if service.spec().folders_of_replicas().next().is_none() {
+                continue;
+            }
             let ties = self.ties(&service.name, service.spec());
             for tie in ties.into_iter().filter(|tie| tie.kind == TieKind::WrittenFolder) {
                 let has_files = |node: &NodeId| {
@@ -238,16 +222,12 @@ impl State {
                  and leaves its files"
             ));
         }
-        // The move would neither stop such a writer, nor find an inner folder empty.
+        // The move would leave such a task with the old files, or not find an inner folder empty.
         let overlaps = |spec: &ServiceSpec| {
-            let mut written =
-                spec.tying_paths(PathKind::Data).filter(|(_, is_written)| *is_written);
-            written.any(|(other, _)| {
-                if other == path {
-                    !spec.has_one_task()
-                } else {
-                    contains(other, path) || contains(path, other)
-                }
+            let moves_along = spec.data().any(|data| data == path);
+            spec.tying_paths(PathKind::Data).any(|(other, is_written)| {
+                (contains(other, path) || contains(path, other))
+                    && (!moves_along || is_written && other != path)
             })
         };
         if let Some(task) =

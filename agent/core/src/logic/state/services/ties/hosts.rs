@@ -69,13 +69,13 @@ impl State {
     /// Remembers where replicas write. That outlasts `disco down`, as the files do.
     pub(super) fn note_written_folders(&mut self, node: NodeId) {
         let in_use = self.folders_of_replicas_on(node);
-        let kept_max = self.capacity().volumes;
         if !in_use.is_empty() {
+            let kept_max = self.capacity().volumes;
             self.change_host(node, |host| {
-                if host.written.len() >= kept_max {
-                    host.written.retain(|path| host.paths.contains_key(path));
-                }
-                host.written.extend(in_use);
+                let room = kept_max.saturating_sub(host.written.len());
+                let new: Vec<String> =
+                    in_use.difference(&host.written).take(room).cloned().collect();
+                host.written.extend(new);
             });
         }
     }

@@ -6,6 +6,7 @@
 mod folders;
 mod homes;
 mod hosts;
+mod removal;
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -52,19 +53,17 @@ impl State {
         ties.extend(self.folder_ties(service, spec, content));
         let named = self.named_nodes(spec);
         let has_data = |node: &NodeId| {
-            let mut needs =
-                ties.iter().filter(|tie| tie.is_firm || tie.kind == TieKind::WrittenFolder);
-            needs.all(|tie| tie.nodes.contains(node))
+            ties.iter().all(|tie| match tie.kind {
+                TieKind::WrittenFolder => tie.nodes == [*node],
+                _ => !tie.is_firm || tie.nodes.contains(node),
+            })
         };
         if let Some(name) = spec.named_node()
             && named.iter().any(has_data)
         {
-            ties.push(Tie {
-                kind: TieKind::NamedNode,
-                name: name.into(),
-                nodes: named,
-                is_firm: true,
-            });
+            // A Compose file may have had `node.hostname` when that had no effect.
+            let is_firm = self.has_firm_ties(service) || !spec.is_of_compose();
+            ties.push(Tie { kind: TieKind::NamedNode, name: name.into(), nodes: named, is_firm });
         } else {
             ties.extend(self.host_ties(service, spec, &named, content));
         }
@@ -139,6 +138,10 @@ impl State {
         };
         let nodes: Vec<String> = tie.nodes.iter().take(3).map(text).collect();
         tie.kind.explain(&tie.name, &nodes.join(" and "))
+    }
+
+    pub(crate) fn explain_with_way_out(&self, tie: &Tie) -> String {
+        format!("{}: {}", self.explain_tie(tie), tie.kind.way_out(&tie.name))
     }
 
     fn owner_of_run(&self, service: &str) -> Option<&ServiceRecord> {
