@@ -172,7 +172,7 @@ mutants! {
     // After a power cut, a mirror gets only the blocks that DRBD has not counted as copied.
     ResyncOutlastsPowerCut "resync-outlasts-power-cut" mirrors,
     // The forecast of a loss takes `on_loss` and `mirrors` for a failover, without asking the planner.
-    ForecastTrustsOptions "forecast-trusts-options" |o| { mirrors(o); (o.losses, o.services, o.call_loss) = (true, true, 0) },
+    ForecastTrustsOptions "forecast-trusts-options" |o| { mirrors(o); (o.losses, o.services, o.call_loss, o.duplicate) = (true, true, 0, 0) },
     // The runtime reports a program as healthy as soon as it runs.
     HealthyTooEarly "healthy-too-early" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
     // A service waits only for another service to start, although it should wait for that service

@@ -127,7 +127,7 @@ fn until_quiet(world: &mut World) {
 /// Lines for `projects/scripts.rs`. The first one has the seed for `declare`.
 fn script(rng: &mut Rng) -> String {
     let mut text = format!("#losses {}", rng.next());
-    for number in 0..rng.between(2, 4) {
+    for number in 0..rng.between(1, 3) {
         let (copies, volumes) = match rng.below(10) {
             0 | 1 => ("1", String::new()),
             2 => ("2", String::new()),
@@ -155,7 +155,7 @@ pub fn declare(text: &str, declaration: &mut Declaration) {
     for (name, spec) in &mut declaration.services {
         if rng.chance(400) {
             spec.after =
-                rng.pick(&earlier).map(|other| [(other.clone(), WaitCondition::Started)].into());
+                rng.pick(&earlier).map(|other| [(other.clone(), WaitCondition::Healthy)].into());
         }
         earlier.push(name.clone());
         add_tie(spec, &mut rng);

@@ -261,7 +261,11 @@ impl World {
                     }
                     ScriptReport {
                         declared: Some(declared),
-                        registrations: registrations(),
+                        registrations: if self.options.losses {
+                            Vec::new()
+                        } else {
+                            registrations()
+                        },
                         ..ScriptReport::default()
                     }
                 }
