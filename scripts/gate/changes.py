@@ -46,6 +46,7 @@ SUBJECTS = {
     "compose": Subject(
         "compose everyday docker neighbours taken transfer",
         "containers:compose:: containers:stacks:: docker scenes:habits scenes:folders scenes:images scenes:docker-api scenes:beside "
+        "scenes:screens "
         "scenes:from-docker guides",
     ),
     "volumes": Subject(

@@ -247,6 +247,7 @@ FULL = [
     scenes("scenes:scripting", "scripting", needs=["rsyslog", "rsyslog-gnutls"]),
     scenes("scenes:sockets", "sockets", after=["tools:visitors"]),
     scenes("scenes:habits", "habits"),
+    scenes("scenes:screens", "screens"),
     scenes("scenes:files", "files"),
     scenes("scenes:folders", "folders", after=["tools:traefik"], needs=["docker.io", "uidmap"]),
     scenes("scenes:images", "images", after=["tools:docker"], needs=DOCKER),

@@ -3,10 +3,10 @@
 
 use crate::{
     cluster::client::mismatched,
-    folder::modules,
+    folder::{machine::Machine, modules},
     project::{Project, options::Options, steps},
     render::json,
-    terminal::{message::Failure, out::Out, prompt::ask, text::plain},
+    terminal::{compact, message::Failure, out::Out, prompt::ask, text::plain},
 };
 use disco_script::HostOps;
 use proto::v1::{self, project_read::Query, project_write::Change, read_reply};
@@ -20,13 +20,23 @@ pub struct Ops {
     project: Mutex<Project>,
     out: Out,
     yes: bool,
+    /// The script is that of the machine's node, which the user has not written.
+    is_generated: bool,
     /// The last failure with all its causes. The script gets only one line of it.
     failure: RefCell<Option<Failure>>,
 }
 
 impl Ops {
     pub fn new(project: Project, yes: bool) -> Ops {
-        Ops { out: project.out, project: Mutex::new(project), yes, failure: RefCell::new(None) }
+        let home = Machine::of_user().ok().and_then(|machine| machine.folder.canonicalize().ok());
+        let is_generated = home.as_ref() == Some(&project.context.folder);
+        Ops {
+            is_generated,
+            out: project.out,
+            project: Mutex::new(project),
+            yes,
+            failure: RefCell::new(None),
+        }
     }
 
     pub async fn project(&self) -> smol::lock::MutexGuard<'_, Project> {
@@ -119,7 +129,11 @@ impl HostOps for Ops {
     }
 
     fn console(&self, level: &str, text: &str) {
-        show(self.out, level, text);
+        if self.is_generated && level == "log" {
+            compact::step(text, |text| show(self.out, level, text));
+        } else {
+            show(self.out, level, text);
+        }
     }
 }
 
