@@ -220,6 +220,9 @@ pub async fn note_applied(
         read => read.map_err(|e| e.failure("cannot note which paths are uploaded"))?,
     };
     for before in records {
+        if draft.modules.stacks.iter().all(|stack| stack.name != before.stack) {
+            continue;
+        }
         let mut record = before.clone();
         let is_released = record.release(&draft.sent_paths);
         if draft.scope.only.is_empty() && record.has_data() {

@@ -50,7 +50,9 @@ pub async fn resolve_path(session: &mut ClusterSession, name: &mut String) -> Re
     if name.starts_with("./") {
         let project = session.project()?;
         let records = taken_over::read_all(&mut session.client, &project).await;
-        let records = records.map_err(|e| e.failure("cannot look at the project"))?;
+        let mut records = records.map_err(|e| e.failure("cannot look at the project"))?;
+        let declared = session.declared();
+        records.retain(|record| declared.stack_services.values().any(|it| *it == record.stack));
         if let Some(there) = records.iter().find_map(|record| record.folder_for(name)) {
             *name = there.display().to_string();
             return Ok(());

@@ -2,6 +2,7 @@
 //! the data.
 
 use super::{
+    deployed::find_volume,
     docker,
     inventory::Container,
     steps::{self, Move, Outcome},
@@ -66,17 +67,32 @@ impl Move<'_> {
         let Some(mut record) = earlier.filter(|record| !record.has_data()) else {
             return Ok(Outcome::NotFound(missing));
         };
+        let status = steps::status(self.session).await?;
+        let mut other_nodes = status.nodes.iter().filter(|node| node.id != self.host.node.id);
+        // The data is not gone if the person has only named the wrong place.
+        if other_nodes.any(|node| node.id == record.node)
+            || self.args.project.as_ref().is_some_and(|name| *name != record.docker_project)
+        {
+            return Ok(Outcome::NotFound(missing));
+        }
         if self.args.accepted.iter().all(|word| word != "loss") {
             return Ok(Outcome::NotFound(missing.hint(
-                "name its place with --docker-project or --node; if Docker's data is gone for \
-                 good, `--accept loss` starts the stack on the older data here",
+                "look for it with `docker compose ls -a`, and name it with --docker-project; if its \
+                 data is gone for good, `--accept loss` starts the stack on the older data here",
             )));
+        }
+        let project = self.session.project()?;
+        self.session.out.say(format!("warning: {}", missing.in_one_line()));
+        for name in record.volumes.iter().map(|copied| &copied.name) {
+            if find_volume(&status, &project.full_name(name)).is_none() {
+                self.session.out.say(format!("warning: volume {name} begins EMPTY"));
+            }
         }
         let question = format!("Run `{}` WITHOUT what it has written in Docker?", record.stack);
         if !ask(self.session.out, self.yes, &question).await? {
             return Ok(Outcome::Declined);
         }
-        let project = self.session.project()?;
+        record.node.clone_from(&self.host.node.id);
         record.write(&mut self.session.client, &project, Phase::AtDisco).await?;
         Ok(Outcome::Unneeded)
     }
