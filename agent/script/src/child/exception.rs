@@ -2,7 +2,7 @@
 
 use boa_engine::{Context, JsError, JsObject, js_string};
 
-use super::{console, loader::Loader};
+use super::{console, loader::Loader, secrets};
 
 /// The file name of the prelude in stack traces. We use it to tell the prelude's lines from the
 /// user's.
@@ -134,7 +134,9 @@ fn without_name(line: &str) -> String {
     }
 }
 
-pub(super) fn shortened(mut text: String) -> String {
+pub(super) fn shortened(text: String) -> String {
+    // A secret that is cut in two would not be found later.
+    let mut text = secrets::redacted(text);
     console::truncate(&mut text, MESSAGE_BYTES_MAX);
     text
 }

@@ -25,7 +25,7 @@ use url::{Host, Url, form_urlencoded};
 
 use super::{
     channel::THREAD_STACK_BYTES,
-    secrets::{Parts, remember, without_values},
+    secrets::{HIDDEN_BYTES_MIN, Parts, remember, without_values},
     web::BASE64,
 };
 use disco_model::{
@@ -82,7 +82,6 @@ impl Request {
 
     /// `secrets` has the values of its secrets by their names.
     pub(super) fn prepare(self, secrets: Value) -> Result<Prepared, String> {
-        remember(&secrets);
         let has_secrets = !secrets.is_null();
         let shown = self.url.shown();
         let refused = |why: &str| format!("cannot fetch {shown}: {why}");
@@ -90,10 +89,12 @@ impl Request {
         let mut url = url.ok_or_else(|| refused("it is not a URL that begins with http(s)://"))?;
         let mut headers: Vec<_> =
             self.headers.into_iter().map(|(name, parts)| (name, parts.filled(&secrets))).collect();
-        if let Some(login) = take_login(&mut url)
+        let login = take_login(&mut url).map(|login| BASE64.encode(login));
+        remember(&secrets, login.clone());
+        if let Some(login) = login
             && headers.iter().all(|(name, _)| name != "authorization")
         {
-            headers.push(("authorization".into(), format!("Basic {}", BASE64.encode(login))));
+            headers.push(("authorization".into(), format!("Basic {login}")));
         }
         let bytes = self.bytes.map(|bytes| BASE64.decode(bytes)).transpose();
         let bytes = bytes.map_err(|error| refused(&error.to_string()))?;
@@ -150,13 +151,13 @@ impl Prepared {
         done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static,
     ) {
         let spare = done.clone();
-        let spawned = thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || {
-            let result = self.fetch(confined);
-            done(
-                result
-                    .map_err(|why| format!("cannot fetch {}: {}", self.shown, without_values(why))),
-            );
-        });
+        let spawned =
+            thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || {
+                let result = self.fetch(confined);
+                done(result.map_err(|why| {
+                    format!("cannot fetch {}: {}", self.shown, without_values(why, 1))
+                }));
+            });
         if let Err(e) = spawned {
             spare(Err(format!("cannot fetch: {e}")));
         }
@@ -242,7 +243,7 @@ impl Prepared {
         let headers = head.headers.iter().map(|(name, value)| {
             let mut value = String::from_utf8_lossy(value.as_bytes()).into_owned();
             if name == "location" && self.has_secrets {
-                value = without_values(value);
+                value = without_values(value, 1);
             }
             json!([name.as_str(), value])
         });
@@ -257,7 +258,7 @@ impl Prepared {
             Ok(_) if self.method == "HEAD" || matches!(head.status.as_u16(), 204 | 205 | 304) => {}
             // Pages of errors repeat the request, and scripts pass them on to keys and chats.
             Ok(text) if self.has_secrets && !head.status.is_success() => {
-                described["body"] = without_values(text).into();
+                described["body"] = without_values(text, HIDDEN_BYTES_MIN).into();
             }
             Ok(text) => described["body"] = text.into(),
             Err(binary) => described["bytes"] = BASE64.encode(binary.as_bytes()).into(),

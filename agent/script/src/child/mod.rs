@@ -317,7 +317,7 @@ impl Executor {
         let last = self.bridge.console.borrow_mut().finish();
         self.bridge.show(last);
         let failed = |trouble: ScriptException| ToHost::Failed {
-            message: secrets::redacted(trouble.message),
+            message: trouble.message,
             stack: trouble.stack,
         };
         let answer = answer.unwrap_or_else(failed);

@@ -4,12 +4,9 @@
 use disco_model::projects::secret_text::in_json;
 use serde::Deserialize;
 use serde_json::Value;
-use std::{
-    cmp::Reverse,
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+use std::sync::{
+    Mutex, PoisonError,
+    atomic::{AtomicBool, Ordering},
 };
 use url::{Position, Url};
 
@@ -19,7 +16,9 @@ const ENDS: [char; 2] = ['\u{FDD0}', '\u{FDD1}'];
 /// What output and errors show for a secret.
 const HIDDEN: &str = "[secret]";
 /// A shorter value is in many texts by chance, and hiding it there would give it away.
-const HIDDEN_BYTES_MIN: usize = 6;
+pub(super) const HIDDEN_BYTES_MIN: usize = 6;
+/// A shorter path, like `/api/v1`, is not what makes a URL a secret.
+const TOKEN_PATH_BYTES_MIN: usize = 16;
 
 pub(super) const MISPLACED: &str = "a secret is used where it cannot get its value: it works in \
     `env` and `files` of a service, in fetch(), and as the key of an HMAC";
@@ -42,7 +41,7 @@ pub(super) fn has_mark(text: &str) -> bool {
 
 /// For text that people read.
 pub(super) fn redacted(text: String) -> String {
-    let text = without_values(text);
+    let text = without_values(text, HIDDEN_BYTES_MIN);
     if !has_mark(&text) {
         return text;
     }
@@ -121,28 +120,31 @@ impl Parts {
     }
 }
 
-/// A request is about to send these secrets.
-pub(super) fn remember(values: &Value) {
+/// A request is about to send these secrets. `login`: what it makes of its URL's password.
+pub(super) fn remember(values: &Value, login: Option<String>) {
+    let Some(values) = values.as_object() else { return };
     let mut sent = SENT.lock().unwrap_or_else(PoisonError::into_inner);
-    for value in values.as_object().into_iter().flat_map(|all| all.values()).map(trimmed) {
-        let mut forms = vec![value.to_owned(), encoded(value), in_json(value, 1)];
-        // Of a webhook's URL, the server sees only this part.
+    sent.extend(login);
+    for value in values.values().map(trimmed) {
+        sent.extend([value.to_owned(), encoded(value), in_json(value, 1), in_json(value, 2)]);
         if let Ok(url) = Url::parse(value) {
-            forms.push(url[Position::BeforePath..].to_owned());
-        }
-        for form in forms {
-            if form.len() >= HIDDEN_BYTES_MIN && !sent.contains(&form) {
-                sent.push(form);
+            sent.extend(url.password().map(String::from));
+            // Of a webhook's URL, the server sees only this part.
+            let path = &url[Position::BeforePath..];
+            if path.len() >= TOKEN_PATH_BYTES_MIN {
+                sent.push(path.to_owned());
             }
         }
     }
-    sent.sort_by_key(|form| Reverse(form.len()));
+    sent.sort_by(|a, b| (b.len(), b).cmp(&(a.len(), a)));
+    sent.dedup();
 }
 
-/// Takes the secrets that were sent out of a text.
-pub(super) fn without_values(text: String) -> String {
+/// Takes the secrets that were sent out of a text, if they have at least `bytes_min`.
+pub(super) fn without_values(text: String, bytes_min: usize) -> String {
     let sent = SENT.lock().unwrap_or_else(PoisonError::into_inner);
-    sent.iter().fold(text, |text, form| text.replace(form.as_str(), HIDDEN))
+    let long = sent.iter().filter(|form| form.len() >= bytes_min);
+    long.fold(text, |text, form| text.replace(form.as_str(), HIDDEN))
 }
 
 /// A value from a file or a pipe often ends with a newline, which no header or URL can have.

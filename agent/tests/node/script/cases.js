@@ -48,6 +48,7 @@ const encodings = [
     const all = Buffer.concat([Buffer.from("ab"), Buffer.alloc(3, "xy"), utf8("€")]);
     return [`${all.slice(1, 4)}`, all.indexOf("yx"), all.includes(0), Buffer.byteLength("€"), Buffer.isBuffer(all), all.equals(Buffer.from(all))];
   },
+  () => [Buffer.from("aba").indexOf("62", "hex"), Buffer.from("aba").lastIndexOf("a"), Buffer.alloc(4).fill("ab", 1)],
   () => Buffer.from(3),
   () => ["abc".substr(1), escape("ü"), unescape("%FC")],
 ];

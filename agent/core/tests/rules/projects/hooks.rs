@@ -3,7 +3,7 @@
 use super::scripts::{declares, fired, push, registering};
 use crate::support::single_node::{World, spec};
 use disco_model::{
-    command::{Command, ProjectChange},
+    command::Command,
     problem::Problem,
     projects::{
         hook::HookResult,
@@ -201,20 +201,16 @@ fn a_password_that_a_release_has_left_unfilled_is_a_problem_and_stays_until_the_
 }
 
 #[test]
-fn a_hook_switches_to_the_real_password_only_after_an_edit() {
-    let env = [("URL".into(), "a:%5Bobject%20Object%5D".into())].into();
-    let unfilled = ServiceSpec { env, ..spec("a", 0) };
-    let text = secret_text::join([Part::Text("a:"), Part::Secret { name: "db", json_depth: 0 }]);
-    let filled = ServiceSpec { env_secrets: Some([("URL".into(), text)].into()), ..spec("a", 0) };
+fn the_unfilled_password_of_a_service_that_no_declaration_has_stays_until_an_edit_too() {
     let mut world = World::new();
-    for (script, spec, is_set) in
-        [("one", &unfilled, true), ("one", &filled, false), ("two", &filled, true)]
-    {
+    push(&mut world, "secret('db')");
+    run(&mut world, &[], 2_000);
+    let env = [("URL".into(), "a:%5Bobject%20Object%5D".into())].into();
+    world.set("web", ServiceSpec { env, ..spec("a", 0) });
+    for (script, is_refused) in [("secret('db')", true), ("secret('db') // changed", false)] {
         push(&mut world, script);
         run(&mut world, &[], 2_000);
-        let change = ProjectChange::ServiceSet { name: "web".into(), spec: Box::new(spec.clone()) };
-        let command = Command::Project { project: ProjectName::FIRST, change };
-        let answer = world.script(WriteOp::Command(command));
-        assert_eq!(matches!(answer, Answer::Written { .. }), is_set, "{script}: {answer:?}");
+        let error = &world.replica.state().script.error;
+        assert_eq!(error.contains("first change the password"), is_refused, "{script}: {error}");
     }
 }

@@ -27,6 +27,8 @@
   // What most scripts never use is compiled at its first use.
   for (const entry of native.on_demand.split(" ")) {
     const [file, name] = entry.split(".");
+    // A stored library that finds it would expect all of Node's.
+    if (name === "Buffer" && native.converts_values) continue;
     // It stays an accessor: Boa's inline cache would call the value of a property that its getter has replaced.
     let own;
     const set = (value) => {

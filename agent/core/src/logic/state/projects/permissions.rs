@@ -107,9 +107,6 @@ impl State {
         {
             return CommandOutcome::refused("denied", why);
         }
-        if let Err(why) = self.check_hook_keeps_password(project, &name, &spec) {
-            return CommandOutcome::refused("denied", why);
-        }
         // The hooks of the version that the cluster has gone back to run again.
         let is_undone = self.script_of(project).is_some_and(|script| script.failed.is_some());
         if let Some(volume) = self.changed_volumes(&name, &spec).first()

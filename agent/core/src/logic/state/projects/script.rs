@@ -255,10 +255,7 @@ impl State {
             self.check_service(project, name, spec)?;
         }
         self.check_copies(project, declaration)?;
-        let in_force = self.script_of(project).and_then(ScriptRecord::in_force);
-        for (name, spec) in &declaration.services {
-            self.check_keeps_password(name, spec, set, in_force)?;
-        }
+        self.check_keeps_passwords(project, declaration, set)?;
         self.check_previews(project, declaration)?;
         self.check_separation(project, set, &declaration.services)?;
         set.permissions.into_iter().try_for_each(|permissions| {

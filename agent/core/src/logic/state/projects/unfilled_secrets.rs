@@ -4,7 +4,11 @@
 use crate::logic::{kinds, state::State};
 use disco_model::{
     problem::Problem,
-    projects::{project::ProjectName, script::ModuleSet, secret_text},
+    projects::{
+        project::ProjectName,
+        script::{Declaration, ModuleSet},
+        secret_text,
+    },
     services::{container::TextOrSecret, service::ServiceSpec},
 };
 
@@ -17,49 +21,50 @@ impl State {
         self.services.values().filter_map(|service| {
             let option = unfilled_option(service.spec())?;
             let set = self.script_of(&ProjectName::of(&service.name))?.in_force()?;
-            let may_be_secret =
-                |text: &String| text.contains("secret(") && !text.contains(UNFILLED);
             let problem = Problem::SecretNotFilled { service: service.name.clone(), option };
-            set.files.values().any(may_be_secret).then_some(problem)
+            may_mean_secret(set).then_some(problem)
         })
     }
 
-    /// Refuses to give a service the real secret unless somebody has edited the script. `set` has
-    /// made `spec`, and `before` may have made the running service.
-    pub(super) fn check_keeps_password(
+    /// Refuses to give a service the real secret unless somebody has edited the script.
+    pub(super) fn check_keeps_passwords(
         &self,
-        name: &str,
-        spec: &ServiceSpec,
+        project: &ProjectName,
+        declaration: &Declaration,
         set: &ModuleSet,
-        before: Option<&ModuleSet>,
     ) -> Result<(), String> {
-        let running = self.services.get(name).map(|service| service.spec());
-        if let Some(option) = running.and_then(unfilled_option)
-            && unfilled_option(spec).as_ref() != Some(&option)
-            && spec.secret_references().any(secret_text::is_text)
-            && before.is_some_and(|before| scripts(before).eq(scripts(set)))
-        {
-            return Err(format!(
-                "service `{name}` runs with the text {UNFILLED} in `{option}`, and would get the \
-                 secret's value now; first change the password in the database to that value, \
-                 then confirm it by any edit of cluster.js, like a comment"
-            ));
+        let Some(in_force) = self.script_of(project).and_then(|script| script.in_force()) else {
+            return Ok(());
+        };
+        if set.kind < Some(kinds::PLAIN_VALUES) || !scripts(in_force).eq(scripts(set)) {
+            return Ok(());
+        }
+        for service in self.services.values().filter(|service| project.owns(&service.name)) {
+            let Some(option) = unfilled_option(service.spec()) else { continue };
+            let may_switch = match declaration.services.get(&service.name) {
+                Some(spec) => {
+                    unfilled_option(spec).as_ref() != Some(&option)
+                        && spec.secret_references().any(secret_text::is_text)
+                }
+                // A hook may have set it, and would set it again.
+                None => may_mean_secret(set),
+            };
+            if may_switch {
+                let name = project.short_name(&service.name);
+                return Err(format!(
+                    "service `{name}` runs with the text {UNFILLED} in `{option}`, and the script \
+                     now gives the secret's value; first change the password in the database to \
+                     that value, then confirm it by any edit of cluster.js, like a comment"
+                ));
+            }
         }
         Ok(())
     }
+}
 
-    /// The same for a service that a hook sets. Its script is in force by then.
-    pub(super) fn check_hook_keeps_password(
-        &self,
-        project: &ProjectName,
-        name: &str,
-        spec: &ServiceSpec,
-    ) -> Result<(), String> {
-        let Some(script) = self.script_of(project) else { return Ok(()) };
-        let Some(set) = script.current() else { return Ok(()) };
-        let converting = script.sets.iter().rfind(|it| it.kind < Some(kinds::PLAIN_VALUES));
-        self.check_keeps_password(name, spec, set, converting.or(script.sets.front()))
-    }
+/// A text that a script spells out is meant.
+fn may_mean_secret(set: &ModuleSet) -> bool {
+    set.files.values().any(|text| text.contains("secret(") && !text.contains(UNFILLED))
 }
 
 /// The modules that people write. The others change with each build.

@@ -30,6 +30,12 @@
     return ENCODINGS[name];
   }
 
+  /** Reads the arguments `(value, ...offsets, encoding)`. Returns the value's bytes, and the offsets. */
+  function pattern_of(value, ...rest) {
+    const encoding = typeof rest.at(-1) === "string" ? rest.pop() : undefined;
+    return [Buffer.from(typeof value === "number" ? [value] : value, encoding), ...rest];
+  }
+
   class Buffer extends Uint8Array {
     constructor(...given) {
       if (typeof given[0] === "string") throw new TypeError("write Buffer.from(text)");
@@ -43,8 +49,7 @@
       return new Buffer(value);
     }
     static alloc(length, fill = 0, encoding) {
-      const pattern = Buffer.from(typeof fill === "number" ? [fill] : fill, encoding);
-      return new Buffer(length).map((_, at) => pattern[at % pattern.length]);
+      return new Buffer(length).fill(fill, 0, length, encoding);
     }
     static concat(list, length = list.reduce((sum, bytes) => sum + bytes.length, 0)) {
       const all = new Buffer(length);
@@ -64,13 +69,24 @@
     equals(other) {
       return this.length === other.length && this.every((byte, at) => byte === other[at]);
     }
-    /** Unlike that of a Uint8Array, it also finds texts. */
-    indexOf(value, from = 0, encoding) {
-      const wanted = Buffer.from(typeof value === "number" ? [value] : value, encoding);
-      return from_units(this).indexOf(from_units(wanted), from < 0 ? this.length + from : from);
+    // Unlike those of a Uint8Array, the next four also take texts.
+    fill(...given) {
+      const [pattern, start, end] = pattern_of(...given);
+      const part = this.subarray(start, end);
+      for (let at = 0; at < part.length; at++) part[at] = pattern[at % pattern.length];
+      return this;
+    }
+    indexOf(...given) {
+      return this.#find("indexOf", ...pattern_of(...given));
+    }
+    lastIndexOf(...given) {
+      return this.#find("lastIndexOf", ...pattern_of(...given));
     }
     includes(...given) {
       return this.indexOf(...given) >= 0;
+    }
+    #find(method, wanted, from) {
+      return from_units(this)[method](from_units(wanted), from < 0 ? this.length + from : from);
     }
     slice(start, end) {
       return this.subarray(start, end);

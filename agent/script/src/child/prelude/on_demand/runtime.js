@@ -1,7 +1,7 @@
 // The small globals of every runtime.
 "use strict";
 
-(function ({ native, body_of, is_secret, need }) {
+(function ({ native, body_of, is_secret, need, warn }) {
   const ERRORS = { EvalError, RangeError, ReferenceError, SyntaxError, TypeError, URIError };
 
   function clone(value, seen) {
@@ -33,6 +33,7 @@
   function setInterval(body, ms = 0, ...args) {
     body_of("setInterval", body);
     if (native.mode() === "recording") throw new Error("setInterval() works only within one call of a hook: for a timer that lasts, call every()");
+    if (ms >= 30_000) warn("this hook, and those after it, wait for clearInterval(): for a timer that lasts, call every()");
     const tick = () => {
       intervals.set(id, native.set_timer(tick, Math.max(Number(ms) || 1, 1), "interval"));
       body(...args);
