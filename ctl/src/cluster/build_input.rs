@@ -99,6 +99,10 @@ impl BuildInput {
         self.given.extend(given_file("folders", lines.as_bytes()));
     }
 
+    pub fn has_folders(&self) -> bool {
+        !self.folders.is_empty()
+    }
+
     /// Whether the node must have kept a folder.
     pub fn is_partial(&self) -> bool {
         self.folders.iter().any(|folder| folder.base.is_some())

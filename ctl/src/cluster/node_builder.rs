@@ -3,6 +3,7 @@
 
 use super::{
     build_input::BuildInput,
+    build_site::has_usual_builder,
     builder::BuildRecipe,
     client::{Client, mismatched},
 };
@@ -43,6 +44,9 @@ const TELL_EVERY: Duration = Duration::from_secs(5);
 
 /// With this line of its log, `disco-build` says that it has the folders and keeps them.
 const KEPT: &str = "\u{1e}kept";
+const OLD_BUILDER: &str = "warning: the cluster's builder image is of an earlier release, which \
+    makes no user namespace and differs more from Docker; after `disco image rm disco-builder`, \
+    an administrator's next build sends the one that lies beside `disco`";
 
 /// What the log of one attempt has told.
 #[derive(Default)]
@@ -89,7 +93,13 @@ pub async fn build(
             let mut log = Log::default();
             let outcome = follow(replies, out, recipe, input.clone(), pieces, &mut log).await?;
             let status = match outcome {
-                Ok(digest) => break digest,
+                Ok(digest) => {
+                    let must_keep = input.has_folders() && recipe.listings.are_stored();
+                    if must_keep && !log.is_kept && has_usual_builder(planned) {
+                        out.say(OLD_BUILDER);
+                    }
+                    break digest;
+                }
                 Err(status) => status,
             };
             let failure = recipe.cannot().because_of(&status);

@@ -739,7 +739,10 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         stays_on_nodes: (spec.kind() >= 10).then_some(true),
         waiting: (spec.kind() >= 11).then(|| vec!["data".into()]),
     }));
-    let builds = (spec.kind() >= 8).then(|| build_options().into());
+    let builds = (spec.kind() >= 8).then(|| {
+        BuildOptions { user_namespace: (spec.kind() >= 11).then_some(true), ..build_options() }
+            .into()
+    });
     let generated_secrets = (spec.kind() >= 9).then(|| [("db".into(), 32)].into());
     let untouched = (spec.kind() >= 9).then(|| ["web".into()].into());
     let services = BTreeMap::from([("web".into(), spec)]);
