@@ -128,7 +128,7 @@ class Fleet(Site):
             options = {"image": "127.0.0.1:5000/app:1", "command": "sleep 99999", "stop_signal": "SIGKILL", "restart": "unless-stopped"}
             own = {"environment": {"NAME": name, "RELEASE": str(self.release)}, **SERVICES[name]}
             place = {"place": {"node": self.pins[name]}} if name in self.pins else {}
-            services[name] = options | own | {"x-disco": place}
+            services[name] = options | own | {"x-disco": {"health": {"grace": "100ms"}, **place}}
         (self.folder / "compose.yaml").write_text(json.dumps({"name": "app", "services": services, "volumes": {"data": {}, "index": {}}}))
         script = 'import app from "./compose.yaml";\nexport function configure(cluster) { cluster.stack(app); }\n'
         (self.folder / "cluster.js").write_text(script + self.lan.init())
@@ -136,6 +136,7 @@ class Fleet(Site):
         # `plain` may be on its way home.
         if missing := self.missing(self.services - {"plain"}):
             raise Alarm(f"false-success: disco up: {missing} do not run")
+        self.check_ties()
 
     def missing(self, services: Iterable[str]) -> set[str]:
         counts = Counter(task.service for task in self.tasks() if task.release == str(self.release))

@@ -126,13 +126,13 @@ def untie(fleet: Fleet, server: Server, heir: Server) -> None:
     copy_folder("folder", server, heir)
     if "written" in here:
         shutil.rmtree(heir.home / "srv/written", ignore_errors=True)
+    for name in here & OF_HOST:
+        fleet.pins[name] = fleet.hosts[name] = heir.name
+    fleet.deploy()
     if "replicas" in here:
         fleet.must("stop replicas")
         copy_folder("replicas", server, heir)
         shutil.rmtree(server.home / "srv/replicas")
-    for name in here & OF_HOST:
-        fleet.pins[name] = fleet.hosts[name] = heir.name
-    fleet.deploy()
 
 
 def remove(fleet: Fleet, number: str) -> None:
@@ -141,6 +141,7 @@ def remove(fleet: Fleet, number: str) -> None:
     if not fleet.attempt(drain):
         untie(fleet, server, heir)
         fleet.must(f"{drain} --to {heir.name}")
+        fleet.must("start")
     fleet.check_ties()
     if not fleet.services & READERS:
         copy_folder("folder", server, heir)
@@ -198,14 +199,16 @@ def lose(fleet: Fleet, number: str) -> None:
     if "replicas" in here:
         copy_folder("replicas", server, heir)
     if "written" in here:
-        shutil.rmtree(heir.home / "srv/written", ignore_errors=True)
+        for other in fleet.servers:
+            shutil.rmtree(other.home / "srv/written", ignore_errors=True)
     for name in here & OF_HOST:
         fleet.hosts.pop(name)
         fleet.pins.pop(name, None)
     if not has_leader:
-        fleet.must("recover --consent home")
+        # It is refused until the survivor has missed the leader.
+        fleet.until_none("no-recovery", lambda: fleet.disco("recover --consent home")[0])
     if here & set(VOLUMES):
-        fleet.must(f"node restore {server.name} --to {heir.name} --yes")
+        fleet.must(f"node restore {server.name} --yes")
     if state_of(fleet, server) != "left":
         fleet.must(f"node rm {server.name} --yes")
 
