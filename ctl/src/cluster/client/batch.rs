@@ -25,6 +25,11 @@ impl Client {
         }
     }
 
+    /// Waits until the nodes have looked at their bind mounts again, as they do for an empty dry run.
+    pub async fn refresh_paths(&mut self) -> Result<(), CallError> {
+        self.check_all(&[]).await
+    }
+
     /// Several writes come here only for 88f832cc and earlier releases, and until an upgrade from
     /// them is finished.
     async fn write_each(&mut self, ops: Vec<Op>) -> Result<v1::WriteReply, CallError> {

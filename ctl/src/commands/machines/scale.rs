@@ -55,8 +55,8 @@ async fn ask(mut session: ClusterSession, nodes: u32, yes: bool) -> Result<Exit,
     let what = format!("cannot scale to {nodes}");
     let before = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     if nodes < before.desired_nodes {
-        // The nodes look at their bind mounts again, before the leader chooses among them.
-        session.client.check_all(&[]).await.map_err(|e| e.failure(what.as_str()))?;
+        // A login that may only scale is refused this.
+        let _ = session.client.refresh_paths().await;
     }
     scale_down::confirm(session.out, yes, &before, &scale_down::endangered(&before, nodes)).await?;
     let reply = set(&mut session.client, nodes).await.map_err(|e| e.failure(what.as_str()))?;

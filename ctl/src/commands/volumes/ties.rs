@@ -11,7 +11,7 @@ use proto::v1;
 
 /// The status, after the nodes have looked at their bind mounts again.
 pub async fn fresh_status(client: &mut Client) -> Result<v1::Status, CallError> {
-    client.check_all(&[]).await?;
+    client.refresh_paths().await?;
     client.status(false).await
 }
 

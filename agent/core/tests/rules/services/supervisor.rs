@@ -747,7 +747,7 @@ fn a_task_with_a_lease_runs_only_while_the_node_has_one_whatever_its_restart_pol
         );
         assert_eq!(
             supervisor.seen()[0].error,
-            LAPSED.replace("`on_loss`", "`on_loss` or `mirrors`")
+            LAPSED.replace("`on_loss`", "`on_loss`, `mirrors` or `at_most_one`")
         );
     }
 }

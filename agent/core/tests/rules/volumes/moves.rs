@@ -140,10 +140,10 @@ fn a_service_that_cannot_run_on_the_new_node_is_not_stopped() {
         matches!(&cluster.plan()[..], [Command::Volume(MoveFailed { why, .. })] if why.starts_with("service db cannot run on n2"))
     );
     assert_eq!((cluster.state.moving(), cluster.tasks("db")), (None, vec!["1:a".into()]));
-    cluster.set("db", with("a", &["data", "/mnt"]));
+    cluster.set("db", with("a", &["data", "/run/db"]));
     cluster.settle();
     assert!(
-        matches!(move_to(&mut cluster, 2), CommandOutcome::Refused { why, .. } if why.contains("/mnt"))
+        matches!(move_to(&mut cluster, 2), CommandOutcome::Refused { why, .. } if why.contains("/run/db"))
     );
 }
 

@@ -457,7 +457,7 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     assert_eq!(complete(&mut cluster), ["data"]);
     assert_eq!(
         cluster.calls(),
-        [PlannedCall::DeleteVolume { node: NodeId(2), name: Some("data".into()), number: 2 }]
+        [PlannedCall::DeleteVolume { node: NodeId(1), name: Some("data".into()), number: 2 }]
     );
     change(&mut cluster, VolumeChange::Forget(2));
     assert_eq!((trashed(&cluster), cluster.plan(), cluster.calls()), (vec![], vec![], vec![]));

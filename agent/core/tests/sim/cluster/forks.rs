@@ -224,11 +224,12 @@ fn set(key: &str, bytes: usize) -> Command {
 }
 
 fn try_write(world: &mut World, command: Command) -> bool {
+    try_write_op(world, WriteOp::Command(command))
+}
+
+pub fn try_write_op(world: &mut World, op: WriteOp) -> bool {
     let id = RequestId { client: WRITER, sequence: world.id() };
-    matches!(
-        world.ask(None, Request::Write { id, op: WriteOp::Command(command) }, 300),
-        Some(Answer::Written { .. })
-    )
+    matches!(world.ask(None, Request::Write { id, op }, 300), Some(Answer::Written { .. }))
 }
 
 pub fn write(world: &mut World, command: Command) {

@@ -2,7 +2,7 @@
 //! deployed to, drained, cut apart and shrunk. The processes themselves are watched.
 
 use crate::{
-    cluster::forks::{keep_machines, write},
+    cluster::forks::{self, keep_machines, try_write_op, write},
     mutants::Mutant,
     world::World,
 };
@@ -10,6 +10,7 @@ use disco_core::logic::state::State;
 use disco_model::{
     cluster::node::NodeState,
     command::Command,
+    query::WriteOp,
     services::{
         container::{ContainerSpec, Image, Mount, MountSource},
         service::{Replicas, ServiceSpec},
@@ -91,8 +92,8 @@ pub fn play_in(world: &mut World) {
         match world.rng.below(4) {
             0 => deploy(world),
             1 => {
-                for drain in [true, false] {
-                    write(world, Command::NodeDrain { node: first, drain });
+                for is_on in [true, false] {
+                    drain_first(world, is_on);
                     pass(world, 10_000);
                 }
             }
@@ -101,7 +102,7 @@ pub fn play_in(world: &mut World) {
     }
     deploy(world);
     // The leader ends a drained machine first.
-    write(world, Command::NodeDrain { node: first, drain: true });
+    drain_first(world, true);
     world.workload.target = 1;
     write(world, Command::Scale(1));
     until(world, "the machine with the files does not remain", |state| {
@@ -118,6 +119,13 @@ fn cut_off(world: &mut World) {
     pass(world, ms);
     world.network.heal();
     pass(world, 10_000);
+}
+
+fn drain_first(world: &mut World, drain: bool) {
+    let node = world.machines[0].identity.node;
+    forks::until(world, "the cluster accepts no drain", |world| {
+        try_write_op(world, WriteOp::NodeDrain { node: node.to_string(), drain })
+    });
 }
 
 fn deploy(world: &mut World) {
