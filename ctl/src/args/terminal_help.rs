@@ -199,6 +199,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_groups_name_only_flags_that_exist() {
+        for name in FLAG_GROUPS.iter().flat_map(|(_, names)| names.split(' ')) {
+            let mut flags = table::commands().flat_map(|spec| spec.flags);
+            assert!(flags.any(|flag| flag.long == name), "{name}");
+        }
+    }
+
+    #[test]
     fn each_page_fits_the_terminal_and_loses_no_word() {
         let joined = |text: &str| Vec::from_iter(text.split_whitespace()).join(" ");
         for spec in table::commands() {

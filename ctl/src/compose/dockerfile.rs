@@ -263,7 +263,10 @@ fn instructions(text: &str) -> Vec<Vec<String>> {
         for word in &words {
             // The words have lost their quotes, and `"<<EOF"` begins no document.
             if let Some(end) = here_document(word)
-                && whole.split_whitespace().filter_map(here_document).any(|raw| raw.contains(end))
+                && whole
+                    .split_whitespace()
+                    .filter_map(here_document)
+                    .any(|raw| raw.replace(['"', '\'', escape], "") == end)
             {
                 let indent: &[char] = if word.contains("<<-") { &['\t'] } else { &[] };
                 lines.find(|line| line.trim_start_matches(indent) == end);
@@ -368,7 +371,7 @@ mod properties {
         "RUN echo \\\n FROM x",
         "RUN echo \"<<EOF\" 'a <<b'",
         "RUN echo it's",
-        "RUN <<EOF\n  EOF\nFROM x\nEOF",
+        "RUN cat \"<<E\" <<EOF\n  EOF\nFROM x\nEOF",
         "COPY <<-'EOF' /a\nEXPOSE 1\n\tEOF",
     ];
 

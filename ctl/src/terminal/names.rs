@@ -7,6 +7,9 @@ use std::{
     sync::{Mutex, MutexGuard},
 };
 
+/// These may have the name of a service. It stays after such a word, and in code that may mean one.
+const OTHER_KINDS: [&str; 5] = ["volume", "secret", "image", "host", "network"];
+
 static SHORT_NAMES: Mutex<ShortNames> = Mutex::new(ShortNames(BTreeMap::new()));
 
 /// By the longer name.
@@ -42,15 +45,28 @@ fn known() -> MutexGuard<'static, ShortNames> {
 
 impl ShortNames {
     fn in_text(&self, text: &str) -> String {
-        let parts = text.split('`').enumerate().map(|(index, part)| {
+        let mut parts = Vec::new();
+        let mut is_other_kind = false;
+        for (index, part) in text.split('`').enumerate() {
             let is_code = index % 2 == 1 && part.contains(' ');
-            // In other code, the same name may be that of a volume or a secret.
-            if is_code && !part.starts_with("disco logs ") && !part.starts_with("disco service ") {
-                return part.to_owned();
+            let stays =
+                is_code && !part.starts_with("disco logs ") && !part.starts_with("disco service ");
+            let mut words = Vec::new();
+            for word in part.split(' ') {
+                words.push(if stays || is_other_kind {
+                    word.to_owned()
+                } else {
+                    self.of_word(word)
+                });
+                let continues_list =
+                    index % 2 == 1 || matches!(word, "" | "and") || word.ends_with(',');
+                is_other_kind = !is_code
+                    && (OTHER_KINDS.contains(&word.trim_end_matches('s'))
+                        || is_other_kind && continues_list);
             }
-            Vec::from_iter(part.split(' ').map(|word| self.of_word(word))).join(" ")
-        });
-        Vec::from_iter(parts).join("`")
+            parts.push(words.join(" "));
+        }
+        parts.join("`")
     }
 
     fn of_word(&self, word: &str) -> String {
@@ -76,6 +92,10 @@ mod tests {
         assert_eq!(
             names.in_text("`a/a-db` waits for a-db.12: see `disco logs a/a-db`"),
             "`db` waits for db.12: see `disco logs db`"
+        );
+        assert_eq!(
+            names.in_text("volumes `x`, `y` and `a-db` of a-db; image a-db"),
+            "volumes `x`, `y` and `a-db` of db; image a-db"
         );
         let others = "b/a-db a-db2 a-db:1 a-db.org a-db--data `disco volume rm a/a-db`";
         assert_eq!(names.in_text(others), others);

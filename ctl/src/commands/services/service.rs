@@ -8,7 +8,6 @@ use crate::{
     commands::session::ClusterSession,
     render::{json, services as screen},
     terminal::{
-        compact,
         message::{Exit, Failure},
         names,
         progress::Progress,
@@ -271,13 +270,14 @@ pub fn find<'a>(services: &'a [v1::Service], name: &str) -> Result<&'a v1::Servi
     services.iter().find(|s| s.name == name).ok_or_else(|| {
         let project = ProjectName::of(name);
         let short = project.short_name(name);
+        let own = services.iter().filter(|service| project.owns(&service.name));
+        let is_shortened = own.clone().any(|service| names::shown(&service.name) != service.name);
         let failure = Failure::negative(format!(
             "there is no service `{}`",
-            crate::terminal::text::plain(if compact::is_on() { &short } else { name })
+            crate::terminal::text::plain(if is_shortened { &short } else { name })
         ))
         .not_found(Some(RefusalReason::NoService { service: name.into() }));
-        let own = services.iter().filter(|service| project.owns(&service.name));
-        let near = if compact::is_on() {
+        let near = if is_shortened {
             names::likeliest(&short, own.map(|service| names::shown(&service.name)))
         } else {
             nearest(name, services.iter().map(|s| s.name.clone()))
