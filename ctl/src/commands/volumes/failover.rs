@@ -115,10 +115,11 @@ pub(in crate::commands) async fn restore(
     }
     let done = format!("no volume waits for node {name}");
     // The tasks of a lost node stay listed, so a repeated command waits for the same services.
-    let had_task = |service: &&v1::Service| {
-        !service.stopped && service.tasks.iter().any(|task| task.node == node.id)
+    let is_awaited = |service: &&v1::Service| {
+        let had_task = service.tasks.iter().any(|task| task.node == node.id);
+        !service.stopped && (had_task || begun.contains(&service.name))
     };
-    let services = status.services.iter().filter(had_task).map(|it| it.name.clone()).collect();
+    let services = status.services.iter().filter(is_awaited).map(|it| it.name.clone()).collect();
     let running = until_running(&mut session, status, services).await;
     running.map_err(|failure| failure.inside(format!("{done}, but not all services run")))?;
     session.changed(&reply, done)

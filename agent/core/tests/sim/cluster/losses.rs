@@ -25,7 +25,6 @@ use disco_model::{
     query::{Answer, Query, QueryResult, Request},
     services::{
         container::{Mount, MountSource},
-        health::WaitCondition,
         service::ServiceSpec,
     },
     volumes::{
@@ -154,8 +153,7 @@ pub fn declare(text: &str, declaration: &mut Declaration) {
     let mut earlier: Vec<String> = Vec::new();
     for (name, spec) in &mut declaration.services {
         if rng.chance(400) {
-            spec.after =
-                rng.pick(&earlier).map(|other| [(other.clone(), WaitCondition::Healthy)].into());
+            spec.links = rng.pick(&earlier).map(|other| [(other.clone(), other.clone())].into());
         }
         earlier.push(name.clone());
         add_tie(spec, &mut rng);
@@ -181,7 +179,7 @@ fn add_tie(spec: &mut ServiceSpec, rng: &mut Rng) {
     match rng.below(12) {
         0 => container.mounts.push(folder("/first/photos")),
         1 => container.mounts.push(folder("/each/uploads")),
-        2 => container.host_network = true,
+        2 if spec.links.is_none() => container.host_network = true,
         3 if is_single => {
             spec.placement = Some(Placement { at_most_one: true, ..Placement::default() }.into())
         }
@@ -209,7 +207,7 @@ fn forecast(world: &mut World, state: &State, node: NodeId) -> LossForecast {
 fn works(world: &World, declared: &State, name: &str) -> bool {
     let mut runtimes = world.machines.iter().map(|machine| &machine.runtime);
     runtimes.any(|one| one.running.keys().any(|task| one.records[task].service == name))
-        && declared.services[name].spec().awaited().all(|other| works(world, declared, other))
+        && declared.services[name].spec().linked().all(|other| works(world, declared, other))
 }
 
 /// How the majority or a volume differs from the forecast now.
