@@ -12,7 +12,6 @@ use crate::{
     base::{codec, ids::NodeId, limits::NAME_BYTES_MAX, units, units::option},
     network::public::PublicSpec,
     projects::{deploy_record::DeploySource, key_socket::KeyAccess, secret_text},
-    volumes::ties::Placement,
 };
 use alloc::{
     borrow::ToOwned,
@@ -27,8 +26,8 @@ use core::ops::RangeInclusive;
 use minicbor::{Decode, Encode};
 
 pub use super::service_options::{
-    PortScope, PortSpec, Replicas, Reservation, RestartPolicy, RestartSpec, STOP_SIGNALS,
-    UpdateSpec,
+    Placement, PortScope, PortSpec, Replicas, Reservation, RestartPolicy, RestartSpec,
+    STOP_SIGNALS, UpdateSpec,
 };
 
 /// The Unix user ids that services get. Login accounts and system packages use lower ids

@@ -2,7 +2,7 @@
 //! reservations.
 
 use crate::machines::load::ReplicaRange;
-use alloc::string::String;
+use alloc::{string::String, vec::Vec};
 use core::{fmt, net::IpAddr};
 use minicbor::{Decode, Encode};
 
@@ -225,4 +225,17 @@ pub struct Reservation {
     pub memory: Option<u64>,
     #[n(1)]
     pub cpus_milli: Option<u32>,
+}
+
+/// The options of `place` that came with kind 11.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Placement {
+    /// The name of a node, or the host name of its machine.
+    #[n(0)]
+    pub node: Option<String>,
+    /// The names of the ties that hold on each node.
+    #[n(1)]
+    pub on_each_node: Vec<String>,
+    #[n(2)]
+    pub at_most_one: bool,
 }

@@ -10,7 +10,8 @@ use crate::{
     worded,
 };
 use alloc::{format, string::String, vec::Vec};
-use minicbor::{Decode, Encode};
+
+pub use crate::services::service_options::Placement;
 
 /// The words of `place.on_each_node` besides paths.
 pub const NETWORK: &str = "network";
@@ -93,19 +94,6 @@ impl TieKind {
             }
         }
     }
-}
-
-/// The options of `place` that came with kind 11.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Placement {
-    /// The name of a node, or the host name of its machine.
-    #[n(0)]
-    pub node: Option<String>,
-    /// The names of the ties that hold on each node.
-    #[n(1)]
-    pub on_each_node: Vec<String>,
-    #[n(2)]
-    pub at_most_one: bool,
 }
 
 impl ServiceSpec {

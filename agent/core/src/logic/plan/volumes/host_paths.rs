@@ -3,7 +3,7 @@
 
 use crate::logic::{
     kinds,
-    plan::{CallKey, Decision, PlanInput, PlannedCall},
+    plan::{Decision, PlanInput, PlannedCall},
     state::State,
 };
 use disco_model::{
@@ -187,9 +187,10 @@ pub(in crate::logic::plan) fn decide<'a>(
             && Some(answer.at) >= request
             && now < answer.at + if is_awaited { ASK_SOON_MS } else { ASK_MS }
     };
+    let key = |node| PlannedCall::LookAtPaths { node, paths: Vec::new() }.key();
     // All are asked together, because a placement needs all answers.
     if paths.is_empty()
-        || present(state).any(|node| input.observed.is_under_way(CallKey::LookAtPaths(node)))
+        || present(state).any(|node| input.observed.is_under_way(key(node)))
         || present(state).all(|node| seen.answers.get(&node).is_some_and(is_recent))
     {
         return;

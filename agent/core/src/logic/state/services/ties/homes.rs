@@ -20,7 +20,7 @@ impl State {
     }
 
     /// Only replicas that had spread before the upgrade to kind 11 have several.
-    pub fn homes(&self, service: &str, spec: &ServiceSpec) -> Vec<NodeId> {
+    pub(crate) fn homes(&self, service: &str, spec: &ServiceSpec) -> Vec<NodeId> {
         let recorded = self.declared_service(service).and_then(|service| service.homes.clone());
         let mut homes = recorded.unwrap_or_default();
         if !self.allows(kinds::TIES) {

@@ -27,7 +27,7 @@ type PathLookup<'a> = &'a dyn Fn(NodeId, &str) -> Option<PathContent>;
 
 impl State {
     /// A task needs a node that all firm ties allow.
-    pub fn ties(&self, service: &str, spec: &ServiceSpec) -> Vec<Tie> {
+    pub(crate) fn ties(&self, service: &str, spec: &ServiceSpec) -> Vec<Tie> {
         let mut ties = self.ties_by(service, spec, &|node, path| self.content_at(node, path));
         // Until the upgrade is finished, the state does not know which nodes have files.
         ties.retain(|tie| tie.kind == TieKind::Volume || self.allows(kinds::TIES));
@@ -131,7 +131,7 @@ impl State {
     }
 
     /// Like `it uses the network of n1, which is lost`.
-    pub fn explain_tie(&self, tie: &Tie) -> String {
+    pub(crate) fn explain_tie(&self, tie: &Tie) -> String {
         let text = |id: &NodeId| match self.nodes.get(id) {
             Some(node) if self.takes_tasks(node) => node.name.clone(),
             _ => self.why_not_there(*id),
