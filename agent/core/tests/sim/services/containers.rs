@@ -59,6 +59,8 @@ pub struct Stock {
 /// What the committed entries say about the volumes.
 #[derive(Default)]
 pub struct Volumes {
+    /// For each volume that has begun to move: the number of its successor.
+    successors: BTreeMap<u64, u64>,
     /// The service of each placed task, and the numbers of its volumes.
     users: BTreeMap<TaskNumber, (String, Vec<u64>)>,
     given_up: BTreeSet<u64>,
@@ -109,6 +111,8 @@ impl Volumes {
         let left = numbers(after);
         self.restores.changed(after, command, &left);
         self.check_history(after, command);
+        let parts = after.moving().into_iter().flat_map(|moving| &moving.parts);
+        self.successors.extend(parts.map(|part| (part.old, part.new)));
         for number in before.difference(&left) {
             // A volume may disappear only for these reasons. `Restore` is among them, because the
             // restored volume replaces the current one.
@@ -121,8 +125,15 @@ impl Volumes {
                 }
                 Command::Volume(VolumeChange::Moved { .. }) => {
                     let old = after.trashed_volumes().find(|old| old.record.number == *number);
-                    let arrived =
-                        old.and_then(|old| self.arrived.get(&after.volume(&old.name)?.number));
+                    // The old folder of a bind mount stays outside of the trash.
+                    let new = after.volumes().find(|(name, new)| match old {
+                        Some(old) => old.name == *name,
+                        None => {
+                            name.starts_with('/')
+                                && self.successors.get(number) == Some(&new.number)
+                        }
+                    });
+                    let arrived = new.and_then(|(_, new)| self.arrived.get(&new.number));
                     assert!(
                         arrived == Some(&self.data_at_rest(*number)),
                         "violation: the move of volume {number} loses writes"
