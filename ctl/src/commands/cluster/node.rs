@@ -6,7 +6,7 @@ use crate::{
     cluster::{access::logins, drain, mirrors},
     commands::{
         session::ClusterSession,
-        volumes::{failover, retire},
+        volumes::{failover, retire, ties},
     },
     render::{json, status as screen, volumes},
     terminal::{
@@ -137,7 +137,7 @@ pub async fn id(
 
 async fn restore(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<Exit, Failure> {
     let what = format!("cannot restore the volumes of node `{wanted}`");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
+    let status = ties::fresh_status(&mut session.client).await.map_err(|e| e.failure(what))?;
     failover::restore(session, &status, find(&status.nodes, wanted)?, yes).await
 }
 
@@ -205,9 +205,8 @@ async fn remove(
     yes: bool,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot remove node `{wanted}`");
-    let status = crate::commands::volumes::ties::fresh_status(&mut session.client)
-        .await
-        .map_err(|e| e.failure(what.as_str()))?;
+    let status =
+        ties::fresh_status(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
     let node = find(&status.nodes, wanted)?;
     let is_there = crate::commands::volumes::backup::is_alive;
     let is_away = !is_there(node);
