@@ -226,10 +226,10 @@ impl Hooks {
         project: &ProjectName,
         state: &State,
         now: Now,
-    ) -> Result<(), Answer> {
+    ) -> Result<(), Box<Answer>> {
         let Some(hook) = self.find(&name) else {
             let why = format!("the script has no hook {name}");
-            return Err(Answer::Refused { code: "not_found", why, reason: None });
+            return Err(Box::new(Answer::Refused { code: "not_found", why, reason: None }));
         };
         let argument = match &hook.registration.kind {
             RegistrationKind::On { event } => json::event(&Event {
@@ -244,7 +244,7 @@ impl Hooks {
             RegistrationKind::Every { .. } | RegistrationKind::Schedule(_) => "null".into(),
         };
         if self.waiting.len() >= SCRIPT_CALLS_MAX {
-            return Err(Answer::Busy);
+            return Err(Box::new(Answer::Busy));
         }
         self.waiting.push_back(Call { hook: name, argument, position: None, ticket: Some(ticket) });
         Ok(())

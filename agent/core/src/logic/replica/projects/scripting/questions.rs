@@ -233,7 +233,7 @@ impl Replica {
             Some(run) => {
                 match timetable.hooks.queue_by_hand(ticket, run, project, &self.state, self.now) {
                     Ok(()) => return,
-                    Err(refusal) => refusal,
+                    Err(refusal) => *refusal,
                 }
             }
         };
