@@ -40,6 +40,9 @@ const WORK_MS_MAX: u64 = 30_000;
 /// By then, a task without a lease would have moved.
 const MOVED_AFTER_MS: u64 = 15_000;
 
+/// The links that `declare` may add.
+pub const LINKS: [(&str, &str); 3] = [("s1", "s0"), ("s2", "s0"), ("s2", "s1")];
+
 pub fn play_in(world: &mut World) {
     set_up(world);
     let before = state(world).expect("a node leads").clone();
@@ -118,7 +121,10 @@ fn until_quiet(world: &mut World) {
     until(world, "the cluster does not come to rest", |world| {
         let before = applied(world);
         world.run_until(world.now + 1_500);
-        let is_done = |state: &State| state.tasks.values().all(|task| task.is_up());
+        let is_done = |state: &State| {
+            state.tasks.values().all(|task| task.is_up())
+                && state.repositories().all(|(_, backups)| !backups.is_due)
+        };
         before == applied(world) && state(world).is_some_and(is_done)
     });
 }
@@ -189,7 +195,8 @@ fn add_tie(spec: &mut ServiceSpec, rng: &mut Rng) {
 
 fn forecast(world: &mut World, state: &State, node: NodeId) -> LossForecast {
     let request = Request::Read { stale: false, query: Query::Losses(Some(node)) };
-    let answer = world.ask(world.leader(), request, 4_000);
+    // The simulated network cancels a call now and then.
+    let answer = (0..5).find_map(|_| world.ask(None, request.clone(), 1_000));
     let Some(Answer::Read { view: QueryResult::Losses(mut all), .. }) = answer else {
         panic!("violation: the forecast is {answer:?}")
     };

@@ -61,6 +61,7 @@ fn is_ever_declared(caller: &AllowedCaller) -> bool {
     project(&caller.service) == project(&caller.target)
         && LINKS
             .iter()
+            .chain(&crate::cluster::losses::LINKS)
             .any(|link| (short(&caller.service).as_str(), short(&caller.target).as_str()) == *link)
 }
 
