@@ -97,6 +97,10 @@ pub struct Origin {
     pub mutant: Option<Mutant>,
 }
 
+#[expect(
+    clippy::large_enum_variant,
+    reason = "most events are `Tell`, so a box would only cost time"
+)]
 pub enum Event {
     /// The replica's deadline has come.
     Wake {
