@@ -1,20 +1,9 @@
 //! What the headers of a request say about its host and its visitor, and what a task is told about
 //! them.
 
-use super::protocol::fields::{HeaderFields, is_alike};
+use super::protocol::fields::{HeaderFields, is_reserved};
 use std::net::{IpAddr, SocketAddr};
 
-/// Only this process may set these headers, so any values sent by a visitor are removed.
-const OURS: [&str; 7] = [
-    "host",
-    "x-forwarded-for",
-    "x-forwarded-proto",
-    "x-forwarded-host",
-    "x-forwarded-port",
-    "x-real-ip",
-    "forwarded",
-];
-const FORWARDED: &str = "x-forwarded-";
 /// A name of DNS, and a port.
 const HOST_BYTES_MAX: usize = 260;
 
@@ -105,11 +94,7 @@ pub(super) fn for_task(
         let whole = fields.all("cookie").collect::<Vec<_>>().join(&b"; "[..]);
         fields.set("cookie", whole);
     }
-    let is_forwarded =
-        |name: &[u8]| name.get(..FORWARDED.len()).is_some_and(|start| is_alike(start, FORWARDED));
-    fields.retain(|name| {
-        !OURS.iter().any(|ours| is_alike(name, ours)) && (is_from_proxy || !is_forwarded(name))
-    });
+    fields.retain(|name| !is_reserved(name, is_from_proxy));
     fields.add("host", &host.with_port);
     fields.add("x-forwarded-host", &host.with_port);
     fields.add("x-forwarded-for", visitor);

@@ -2,7 +2,7 @@
 //! reader slows the sender.
 
 use super::{
-    fields::HeaderFields,
+    fields::{HeaderFields, is_reserved},
     framing::{BodyPiece, Framing},
     gzip::Gzip,
     head::BodyLength,
@@ -191,10 +191,7 @@ impl BodyPump {
                     Poll::Ready(Ok(BodyPiece::End(mut trailers))) => {
                         trailers.leave_connection();
                         // Some servers add trailers to the headers.
-                        trailers.retain(|name| {
-                            !name.starts_with(b"x-forwarded-")
-                                && !matches!(name, b"x-real-ip" | b"forwarded" | b"host")
-                        });
+                        trailers.retain(|name| !is_reserved(name, false));
                         self.put(Buffer::default(), Some(trailers))
                     }
                     Poll::Ready(Err(_)) => Ok(self.break_off(cx)),

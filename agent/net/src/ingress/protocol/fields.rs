@@ -154,6 +154,24 @@ fn first(lines: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((name, &rest[..lengths as u32 as usize]))
 }
 
+/// Only this process may set these headers, so any values sent by a visitor are removed.
+const OURS: [&str; 7] = [
+    "host",
+    "x-forwarded-for",
+    "x-forwarded-proto",
+    "x-forwarded-host",
+    "x-forwarded-port",
+    "x-real-ip",
+    "forwarded",
+];
+const FORWARDED: &str = "x-forwarded-";
+
+/// Whether a client must not send this field. A trusted proxy may add others of `X-Forwarded-*`.
+pub(crate) fn is_reserved(name: &[u8], is_from_proxy: bool) -> bool {
+    let is_forwarded = name.get(..FORWARDED.len()).is_some_and(|start| is_alike(start, FORWARDED));
+    OURS.iter().any(|ours| is_alike(name, ours)) || (is_forwarded && !is_from_proxy)
+}
+
 /// Whether a task may take one name for the other. Many frameworks read `X_Real_IP` as `X-Real-IP`,
 /// and PHP also `X.Real.IP`.
 pub(crate) fn is_alike(name: &[u8], other: &str) -> bool {
