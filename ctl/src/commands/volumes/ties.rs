@@ -65,17 +65,12 @@ pub fn check_can_leave(
                 continue;
             }
             if others.is_empty() {
-                let mut hint = kind.way_out(&tie.name);
-                if kind == TieKind::WrittenFolder {
-                    hint += ". Repeat this command before you start the service, or it begins an \
-                             empty folder on the old node";
-                }
                 return Err(Failure::negative(format!(
                     "service {} is tied to {}",
                     service.name, node.name
                 ))
                 .because(kind.explain(&tie.name, &node.name))
-                .hint(hint));
+                .hint(kind.way_out(&tie.name)));
             }
         }
     }

@@ -484,6 +484,14 @@ impl Replica {
                 spec,
             );
         }
+        // A person may have moved the folder while its service was stopped.
+        if self.state.may_resume_with_folder(&command)
+            && let Some(leading) = &mut self.leading
+            && !leading.observed.host_paths.try_refresh(&self.state, self.now.mono)
+        {
+            self.plan_soon();
+            return self.outbox.reply(ticket, Answer::Busy);
+        }
         let command = match permissions {
             Some(permissions) => match limited(command, permissions) {
                 Some(command) => command,

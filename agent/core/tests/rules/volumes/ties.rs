@@ -7,7 +7,7 @@ use crate::{
 use disco_core::logic::{kinds, plan, plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
-    command::Command,
+    command::{Command, ProjectChange},
     projects::{project::ProjectName, script::Declaration},
     services::{
         container::ContainerSpec,
@@ -149,6 +149,31 @@ fn a_written_folder_keeps_other_services_and_its_node_although_another_has_a_cop
     cluster.run("worker", compose(1, &["/up"]));
     wait(&mut cluster, 3);
     assert_eq!(cluster.spread("worker"), [1, 0]);
+}
+
+#[test]
+fn a_stopped_service_follows_a_moved_folder_and_otherwise_keeps_its_tasks() {
+    for mount in ["/up", "/up:ro"] {
+        for (files, spread, last_task) in
+            [(vec![(2, "/up")], [0, 2], 4), (vec![(1, "/up")], [2, 0], 2), (vec![], [2, 0], 2)]
+        {
+            let mut cluster = grown(compose(2, &[mount]), &[(1, "/up")]);
+            let names = vec!["web".to_owned()];
+            let stop =
+                Command::within(ProjectName::FIRST, ProjectChange::ServicesStop(names.clone()));
+            let start = Command::within(ProjectName::FIRST, ProjectChange::ServicesStart(names));
+            assert!(!cluster.state.may_resume_with_folder(&start));
+            cluster.apply(stop);
+            cluster.files = files;
+            assert!(cluster.state.may_resume_with_folder(&start));
+            refresh(&mut cluster);
+            cluster.apply(start);
+            assert_eq!(cluster.spread("web")[0], spread[0], "before any plan: {mount}");
+            wait(&mut cluster, 3);
+            assert_eq!(cluster.spread("web"), spread, "{mount}");
+            assert_eq!(cluster.state.last_task, last_task, "{mount}");
+        }
+    }
 }
 
 #[test]

@@ -117,14 +117,15 @@ impl State {
     }
 
     /// An update keeps old tasks so that the service stays up. A stopped service has nothing to
-    /// keep up, and a person may have migrated its data.
+    /// keep up, and a person may have migrated its data, or moved its folder to another node.
     fn resume_as_declared(&mut self, name: &str) {
         let Some(service) = self.services.get_mut(name) else { return };
         let version = service.version;
         service.resumed_version = Some(version);
         let outdated = self
             .tasks_of(name)
-            .filter(|task| task.wanted && task.version != version && !task.seen.state.ended());
+            .filter(|task| task.wanted && !task.seen.state.ended())
+            .filter(|task| task.version != version || self.has_folder_elsewhere(task));
         for number in outdated.map(|task| task.number).collect::<Vec<_>>() {
             self.give_up_task(number);
         }

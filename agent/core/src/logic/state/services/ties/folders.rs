@@ -9,10 +9,13 @@ use crate::logic::{
 use disco_model::{
     base::ids::NodeId,
     cluster::node::NodeRecord,
+    command::{Command, ProjectChange},
     problem::Problem,
+    projects::project::ProjectName,
     services::{
         container::contains,
         service::{ServiceSpec, single_of},
+        task::TaskRecord,
     },
     volumes::{
         host_paths::{PathKind, is_system},
@@ -156,6 +159,50 @@ impl State {
         }
         nodes.retain(|node| self.nodes.contains_key(node));
         nodes
+    }
+
+    /// Whether a folder of the task is empty on its node, and has files on one that it may go to.
+    pub(in crate::logic::state) fn has_folder_elsewhere(&self, task: &TaskRecord) -> bool {
+        let Some(spec) = self.spec_of(task) else { return false };
+        let ties = self.ties(&task.service, spec);
+        let may_go_to = |node: &NodeRecord| {
+            self.takes_tasks(node)
+                && self.is_eligible(node, spec)
+                && ties.iter().all(|tie| !tie.is_firm || tie.nodes.contains(&node.id))
+        };
+        ties.iter().filter(|tie| tie.kind == TieKind::Folder).any(|tie| {
+            let has_files = |node: NodeId| self.content_at(node, &tie.name).map(|it| it.has_files);
+            has_files(task.node) == Some(false)
+                && self.nodes.values().any(|to| has_files(to.id) == Some(true) && may_go_to(to))
+        })
+    }
+
+    /// Whether the command may start a stopped service whose node depends on where a folder is.
+    pub fn may_resume_with_folder(&self, command: &Command) -> bool {
+        let project = match command {
+            Command::Batch(all) => return all.iter().any(|one| self.may_resume_with_folder(one)),
+            Command::ServiceRestart(name) => ProjectName::of(name),
+            Command::ModulesPut(_) | Command::ModulesRollback => ProjectName::FIRST,
+            Command::Project {
+                project,
+                change:
+                    ProjectChange::ServicesStart(_)
+                    | ProjectChange::ServicesRecreate(_)
+                    | ProjectChange::Apply(_)
+                    | ProjectChange::ModulesPut(_)
+                    | ProjectChange::ModulesRollback
+                    | ProjectChange::ReturnTo(_)
+                    | ProjectChange::PlannedReturn { .. },
+            } => project.clone(),
+            _ => return false,
+        };
+        let has_folder = |spec: &ServiceSpec| {
+            spec.tying_paths(PathKind::Data).any(|(path, _)| !self.is_volume_of(spec, path))
+        };
+        self.nodes.len() > 1
+            && self.services.values().any(|service| {
+                service.halt.is_some() && project.owns(&service.name) && has_folder(service.spec())
+            })
     }
 
     pub(crate) fn split_folders(&self) -> Vec<Problem> {
