@@ -140,7 +140,9 @@ pub fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
     let fields = || services.iter().flat_map(|service| entries(&service.value));
     let own = top.get(OWN).map(entries).unwrap_or_default();
     let is_failover = |entry: &&Entry| ["on_loss", "mirrors"].contains(&&*entry.name);
-    for entry in own.iter().filter(is_failover) {
+    let misspelt = own.iter().filter(|entry| entry.name != "volumes");
+    let inside_misspelt = misspelt.flat_map(|entry| entries(&entry.value));
+    for entry in own.iter().chain(inside_misspelt).filter(is_failover) {
         let name = &entry.name;
         let right = format!("x-disco: {{ volumes: {{ {name}: … }} }}");
         notes.warn(
