@@ -246,8 +246,13 @@ fn snapshots_with_and_without_services_are_read_without_loss() {
     (0..BEFORE_SERVICES).for_each(|_| items.skip().expect("an item"));
     let mut old = vec![1, 0x80 | BEFORE_SERVICES as u8];
     old.extend_from_slice(&whole[first..1 + items.position()]);
-    let expected =
-        State { kinds_allowed: None, admins: None, addresses: None, ..cluster.state.clone() };
+    let expected = State {
+        kinds_allowed: None,
+        admins: None,
+        addresses: None,
+        isolates_builds: None,
+        ..cluster.state.clone()
+    };
     assert_eq!(State::decode(&old), Ok(expected));
 
     cluster.apply(Command::ModulesPut(modules("one")));

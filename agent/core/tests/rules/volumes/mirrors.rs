@@ -240,7 +240,7 @@ fn a_service_cannot_leave_a_volume_or_a_folder_behind() {
     for other in ["logs", "/srv/files"] {
         let mut cluster = with_db();
         let outcome = declare(&mut cluster, &["data", other]);
-        assert!(format!("{outcome:?}").contains(&format!("`{other}` stays")), "{outcome:?}");
+        assert!(format!("{outcome:?}").contains(&format!("without `{other}`")), "{outcome:?}");
     }
 }
 
