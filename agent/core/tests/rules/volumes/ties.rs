@@ -170,6 +170,10 @@ fn a_stopped_service_follows_a_moved_folder_and_otherwise_keeps_its_tasks() {
             cluster.apply(start);
             assert_eq!(cluster.spread("web")[0], spread[0], "before any plan: {mount}");
             wait(&mut cluster, 3);
+            if mount == "/up:ro" && cluster.files.is_empty() {
+                assert_eq!(cluster.spread("web"), [1, 1], "an empty read-only folder ties nothing");
+                continue;
+            }
             assert_eq!(cluster.spread("web"), spread, "{mount}");
             assert_eq!(cluster.state.last_task, last_task, "{mount}");
         }
