@@ -1,6 +1,6 @@
 //! Settles the concerns of a plan, and sends that very plan unless the project has changed since.
 
-use super::gather::{CANNOT_RETURN, Planner};
+use super::gather::{CANNOT_RETURN, Planner, nameless_volumes};
 use crate::{
     cluster::{
         client::{CallError, Client},
@@ -159,6 +159,35 @@ impl Planner {
         self.before = status;
         Ok(())
     }
+
+    /// The old volumes go first, or the new image would start on them. The leader has checked the
+    /// version with its plan; if it is not stored all the same, they come back.
+    async fn send_with_new_volumes(
+        &mut self,
+        session: &mut ClusterSession,
+        plan: &mut Plan,
+    ) -> Result<u64, Failure> {
+        let trashed = nameless_volumes::move_to_trash(session, &self.before, &self.renewed).await?;
+        for service in &mut self.before.services {
+            service.stopped |= trashed.stopped.contains(&service.name);
+        }
+        let sent = self.send_on_new_base(session, plan).await;
+        if let Err(failure) = &sent {
+            trashed.bring_back(session).await.map_err(|it| it.inside(failure.in_one_line()))?;
+        }
+        sent
+    }
+
+    async fn send_on_new_base(
+        &mut self,
+        session: &mut ClusterSession,
+        plan: &mut Plan,
+    ) -> Result<u64, Failure> {
+        plan.reply.base = self.request(session).await?.reply.base;
+        self.check_current(session).await?;
+        let sent = version::send(&mut session.client, &self.project, &self.draft, &plan.reply);
+        sent.await.map_err(not_stored)
+    }
 }
 
 impl Settled {
@@ -192,7 +221,6 @@ impl Settled {
         }
         planner.check_current(session).await?;
         files.note_in_folder(&session.context)?;
-        planner.renew_volumes(session, &mut plan).await?;
         let Planner { project, draft, intent, before, .. } = &planner;
         let ClusterSession { client, context, out } = session;
         let follows_attempt =
@@ -213,6 +241,8 @@ impl Settled {
                 None => Change::ModulesRollback(v1::ModulesRollback {}),
             };
             client.change(project, back).await.map_err(|e| e.failure(CANNOT_RETURN))?.index
+        } else if !planner.renewed.is_empty() {
+            Box::pin(planner.send_with_new_volumes(session, &mut plan)).await?
         } else if intent.skips_reload
             && let Some(index) =
                 version::repeated(client, project, draft, &plan.reply, &script_of(before, project))
@@ -222,6 +252,7 @@ impl Settled {
         } else {
             version::send(client, project, draft, &plan.reply).await.map_err(not_stored)?
         };
+        let Planner { project, draft, intent, .. } = &planner;
         if intent.command != Command::Rollback {
             taken_over::note_applied(&mut session.client, project, draft).await?;
             session.note_pushed(draft);

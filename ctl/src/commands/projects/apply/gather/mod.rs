@@ -1,7 +1,7 @@
 //! Gathers a plan: asks the leader, the nodes and the provider, and sends the images without which
 //! the plan is not complete.
 
-mod nameless_volumes;
+pub(super) mod nameless_volumes;
 
 use crate::{
     cluster::{
@@ -36,7 +36,7 @@ pub struct Planner {
     /// The status from before the change.
     pub before: v1::Status,
     /// The volumes that the last plan renews.
-    renewed: Vec<nameless_volumes::Found>,
+    pub(super) renewed: Vec<nameless_volumes::Found>,
     /// What the script has printed for the last plan.
     output: String,
 }
@@ -89,24 +89,6 @@ impl Planner {
         }
         self.inspect(session, &mut plan).await;
         Ok(plan)
-    }
-
-    /// The last step before the version is sent. The plan gets the base that results.
-    pub(super) async fn renew_volumes(
-        &mut self,
-        session: &mut ClusterSession,
-        plan: &mut Plan,
-    ) -> Result<(), Failure> {
-        if self.renewed.is_empty() {
-            return Ok(());
-        }
-        let stopped = nameless_volumes::move_to_trash(session, &self.before, &self.renewed).await?;
-        for service in &mut self.before.services {
-            service.stopped |= stopped.contains(&service.name);
-        }
-        self.intent.skips_reload = false;
-        plan.reply.base = self.request(session).await?.reply.base;
-        self.check_current(session).await
     }
 
     /// The leader's plan, with the files and images of this folder.

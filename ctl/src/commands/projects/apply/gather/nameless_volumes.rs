@@ -107,13 +107,13 @@ fn line(service: &str, volume: &str, is_own_machine: bool) -> Line {
     Line { shown, change: Some(restart) }
 }
 
-/// Moves the volumes to the trash, and returns the full names of their services. These are stopped
-/// until the next version starts them: the old image would fill the new volumes otherwise.
+/// Moves the volumes to the trash. Their services are stopped until the next version starts them:
+/// the old image would fill the new volumes otherwise.
 pub async fn move_to_trash(
     session: &mut ClusterSession,
     status: &v1::Status,
     renewed: &[Found],
-) -> Result<Vec<String>, Failure> {
+) -> Result<Trashed, Failure> {
     let project = session.project()?;
     let mut services = selection::names(status);
     services.retain(|name| renewed.iter().any(|it| project.full_name(&it.service) == *name));
@@ -123,6 +123,7 @@ pub async fn move_to_trash(
     }));
     let written = session.client.write_all(writes).await;
     written.map_err(|error| error.failure("cannot renew the nameless volumes"))?;
+    let mut numbers = Vec::new();
     for record in &status.volumes {
         if renewed.iter().any(|it| project.full_name(&it.volume) == record.name) {
             session.out.say(format!(
@@ -130,9 +131,34 @@ pub async fn move_to_trash(
                 record.name,
                 crate::render::volumes::numbered(record)
             ));
+            numbers.push(record.number);
         }
     }
-    Ok(services)
+    services.retain(|name| status.services.iter().any(|it| it.name == *name && !it.stopped));
+    Ok(Trashed { numbers, stopped: services })
+}
+
+/// What [`move_to_trash`] has changed.
+pub struct Trashed {
+    numbers: Vec<u64>,
+    /// The full names of the services that were not stopped before.
+    pub stopped: Vec<String>,
+}
+
+impl Trashed {
+    pub async fn bring_back(self, session: &mut ClusterSession) -> Result<(), Failure> {
+        for number in self.numbers {
+            let restore = v1::VolumeRestore { number, replace: false, import: None };
+            session.client.write(Op::VolumeRestore(restore)).await.map_err(|error| {
+                error.failure("cannot bring the nameless volumes back").hint(
+                    "`disco up` starts their services on new ones; to keep the old ones, first \
+                     run the `disco volume restore` commands above",
+                )
+            })?;
+        }
+        session.out.say("the nameless volumes are back");
+        selection::change(session, &self.stopped, Change::ServicesStart).await.map(drop)
+    }
 }
 
 #[cfg(test)]
