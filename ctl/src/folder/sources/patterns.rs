@@ -8,6 +8,8 @@ use std::{
 };
 
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
+/// Each `**` inside a name doubles the forms of a pattern. Beyond this many, it counts as `*`.
+const FORMS_MAX: usize = 16;
 
 pub struct Patterns {
     /// The folder to which they are relative. Nothing outside of it matches.
@@ -31,22 +33,15 @@ impl Patterns {
     }
 
     pub fn parse<'a>(top: &Path, lines: impl IntoIterator<Item = &'a str>) -> Patterns {
-        let rule = |line: &str| {
-            let pattern = line.trim().strip_prefix('!').map(str::trim);
-            let parts =
-                pattern.unwrap_or(line.trim()).split('/').filter(|part| !matches!(*part, "" | "."));
-            // `**.log` means `**/*.log`.
-            let parts = parts.flat_map(|part| {
-                if part.len() > 2 && part.starts_with("**") {
-                    vec!["**", &part[1..]]
-                } else {
-                    vec![part]
-                }
-            });
-            (pattern.is_some(), parts.map(str::to_owned).collect::<Vec<_>>())
-        };
-        let lines = lines.into_iter().filter(|line| !line.starts_with('#')).map(rule);
-        Patterns { top: top.into(), lines: lines.filter(|(_, parts)| !parts.is_empty()).collect() }
+        let mut rules = Vec::new();
+        for line in lines.into_iter().filter(|line| !line.starts_with('#')) {
+            let exception = line.trim().strip_prefix('!');
+            let pattern = cleaned(exception.unwrap_or(line).trim());
+            for form in with_whole_stars(&pattern).iter().filter(|form| !form.is_empty()) {
+                rules.push((exception.is_some(), form.split('/').map(str::to_owned).collect()));
+            }
+        }
+        Patterns { top: top.into(), lines: rules }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -97,6 +92,50 @@ impl Patterns {
         }
         (is_ignored, may_return)
     }
+}
+
+/// Resolves `.` and `..` as Go's `filepath.Clean` does, and drops a slash at the start.
+fn cleaned(pattern: &str) -> String {
+    let mut parts: Vec<&str> = Vec::new();
+    for part in pattern.split('/').filter(|part| !matches!(*part, "" | ".")) {
+        let can_go_up = pattern.starts_with('/') || parts.last().is_some_and(|last| *last != "..");
+        if part == ".." && can_go_up {
+            parts.pop();
+        } else {
+            parts.push(part);
+        }
+    }
+    parts.join("/")
+}
+
+/// Patterns that together mean the same, and have `**` only as a whole part. To Docker, `**` is
+/// nothing or any text up to a slash: `a**b` matches `ab` and `ax/y/b`, but not `axb`.
+fn with_whole_stars(pattern: &str) -> Vec<String> {
+    // The exception: a plain text after it is the end of a path, as in `**.log`.
+    if let Some(end) = pattern.strip_prefix("**")
+        && !end.starts_with('/')
+        && !end.contains(['*', '?', '[', ']', '\\'])
+    {
+        return vec![format!("**/*{end}")];
+    }
+    let mut forms = vec![String::new()];
+    let mut rest = pattern;
+    while let Some((before, after)) = rest.split_once("**")
+        && !after.is_empty()
+        && !before.ends_with('\\')
+        && forms.len() < FORMS_MAX
+    {
+        for form in std::mem::take(&mut forms) {
+            let start = form + before;
+            if start.is_empty() || start.ends_with('/') {
+                forms.push(start + "**/");
+            } else {
+                forms.extend([format!("{start}*/**/"), start]);
+            }
+        }
+        rest = after.strip_prefix('/').unwrap_or(after);
+    }
+    forms.into_iter().map(|form| form + rest).collect()
 }
 
 /// Matches one name as Go's `filepath.Match` does, with `*`, `?`, `[a-z]` and `\`.
@@ -166,6 +205,9 @@ mod tests {
                 &["a.md", "README-secret.md"],
                 &["README.md", "a/b.md"],
             ),
+            ("a**b\nc**/d", &["ab", "a/b", "ax/y/b", "cd", "cx/y/d"], &["axb", "a/xb", "cxd"]),
+            ("a**\nb/**.c\n**d*", &["a", "ax/y", "b/x/.c", "x/dy"], &["xa", "b/x.c", "xd"]),
+            ("a/../b\n/../c\n../d\ne/..", &["b", "c"], &["a", "a/b", "d", "e"]),
             ("*\n!src/main", &["a", "src/b"], &["src/main", "src/main/a"]),
             ("*.py[co]\n[^a-c]\n\\*x", &["a.pyc", "d", "*x"], &["a.py", "b", "ax"]),
         ] {
