@@ -98,8 +98,8 @@ pub async fn issue(
     folder: String,
     name: Option<String>,
 ) -> Result<Exit, Failure> {
-    let cluster =
-        session.client.status(true).await.map_err(|e| e.failure(identity::CANNOT_ISSUE))?;
+    // Without an answer, no folder is made.
+    session.client.status(true).await.map_err(|e| e.failure(identity::CANNOT_ISSUE))?;
     std::fs::create_dir_all(&folder)
         .map_err(|e| Failure::error(format!("cannot make the folder {folder}")).caused_by(&e))?;
     let other =
@@ -108,6 +108,9 @@ pub async fn issue(
     let of_folder = || other.folder.file_name().map(|name| name.to_string_lossy().into_owned());
     let name = name.or_else(of_folder).unwrap_or_else(identity::own_name);
     let (identity, addresses) = identity::issue(&other, &mut session.client, &name).await?;
+    // Until it can issue, a node that has just started may not know its cluster's name and id.
+    let cluster =
+        session.client.status(true).await.map_err(|e| e.failure(identity::CANNOT_ISSUE))?;
     let known = session.client.addresses();
     // Write `cluster.json` last, because `disco` assumes that a folder with this file has all the
     // other files, too.
