@@ -9,7 +9,10 @@
 //! the user must type the cluster's name to confirm that those managers are gone.
 
 use crate::{
-    cluster::client::{Client, OVERLOADED_HINT, RESTORE_HINT, TimeLimits},
+    cluster::{
+        client::{Client, OVERLOADED_HINT, RESTORE_HINT, TimeLimits},
+        status_watch::StatusWatch,
+    },
     commands::session::ClusterSession,
     folder::{
         context::JOURNAL,
@@ -26,7 +29,7 @@ use disco_model::{
     cluster::recovery::{SurvivingManager, find_survivor},
     machines::instance::{InstanceObservation, InstanceState},
 };
-use proto::{Spawner, v1};
+use proto::{Spawner, states::NodeState, v1, with_timeout};
 use std::{
     io::{self, BufRead as _, IsTerminal as _, Read as _},
     path::PathBuf,
@@ -39,6 +42,8 @@ const STEP: &str = "recover";
 /// The time limit for one node. A node that takes longer counts as unreachable.
 const TIME_LIMITS: TimeLimits =
     TimeLimits { unreached: Duration::from_secs(2), answered: Duration::from_secs(12) };
+/// How long the new leader may take to mark the lost managers as lost.
+const NOTICED_MAX: Duration = Duration::from_secs(20);
 const CONSENT_BYTES_MAX: u64 = 256;
 
 pub async fn run(
@@ -108,7 +113,8 @@ pub async fn run(
             .hint("if the lost managers are gone for good, confirm with --consent CLUSTER_NAME"));
     }
     let mut note = Note::begin(&session, &survivor.name, &names)?;
-    let done = match clients[place].recover(lost.into_iter().map(|n| n.id).collect()).await {
+    let ids: Vec<String> = lost.into_iter().map(|n| n.id).collect();
+    let done = match clients[place].recover(ids.clone()).await {
         Ok(done) => done,
         Err(error) => {
             let failure = error.failure(WHAT);
@@ -120,6 +126,13 @@ pub async fn run(
         step: STEP.into(),
         result: format!("{} continues from index {}", survivor.name, survivor.last_index),
     })?;
+    let staying = with_timeout(NOTICED_MAX, until_lost(&mut clients[place], &ids)).await;
+    for name in staying.unwrap_or_default() {
+        session.out.say(format!(
+            "{name} stays as a lost node until `disco node rm {name}`, because it has data or a \
+             tied service: first see `disco status`"
+        ));
+    }
     if session.out.json {
         session.out.document(&serde_json::json!({ "node": survivor.node, "last_index": survivor.last_index, "index": done.index }))?;
     } else {
@@ -129,6 +142,21 @@ pub async fn run(
         ));
     }
     Ok(Exit::Done)
+}
+
+/// A manager that stays for its data counts as ready until the new leader has missed it, and a
+/// restore would go to it. Returns the names of those that stay.
+async fn until_lost(client: &mut Client, ids: &[String]) -> Vec<String> {
+    let mut watch = StatusWatch::default();
+    while let Ok(status) = watch.next(client).await {
+        let listed = || status.nodes.iter().filter(|node| ids.contains(&node.id));
+        if !listed().any(|node| node.is_alive()) {
+            let lost = listed().filter(|node| node.is(NodeState::Lost));
+            return lost.map(|node| node.name.clone()).collect();
+        }
+    }
+    // The recovery has succeeded all the same.
+    Vec::new()
 }
 
 fn survivor_of(reply: &v1::RecoverReply) -> SurvivingManager<String> {
