@@ -208,12 +208,17 @@ def lose(fleet: Fleet, number: str) -> None:
         # It is refused until the survivor has missed the leader.
         fleet.until_none("no-recovery", lambda: fleet.disco("recover --consent home")[0])
         fleet.until_none("loss-unnoticed", lambda: state_of(fleet, server) not in ("lost", "left"))
-    if here & set(VOLUMES):
+    if "written" in here:
+        # No restore writes into a bind mount.
+        fleet.must(f"cp /srv/written@backup:/ {heir.home}/srv/written")
+        fleet.must("volume rm /srv/written --yes")
+    if here & {"volume", "both"}:
         # Services with other ties wait for the removal, and the restore may end with 1 because of them.
         command = fleet.disco if here & {*OF_HOST, "replicas"} else fleet.must
         command(f"node restore {server.name} --yes")
     # A recovery removes a node without data by itself.
-    fleet.disco(f"node rm {server.name} --yes")
+    if state_of(fleet, server) != "left":
+        fleet.must(f"node rm {server.name} --yes")
 
 
 def ci(fleet: Fleet) -> None:

@@ -181,6 +181,21 @@ fn a_stopped_service_follows_a_moved_folder_and_otherwise_keeps_its_tasks() {
 }
 
 #[test]
+fn replicas_of_a_lost_node_go_on_with_a_copy_once_it_is_removed() {
+    let mut cluster = grown(compose(2, &["/up"]), &[(1, "/up")]);
+    cluster.add(3);
+    cluster.lose(NodeId(1));
+    cluster.files.push((3, "/up"));
+    wait(&mut cluster, 10);
+    assert!(cluster.problems().concat().contains("and then run `disco node rm n1`"));
+    refresh(&mut cluster);
+    cluster.state.nodes.get_mut(&NodeId(1)).expect("it is only lost").member = None;
+    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), CommandOutcome::Done);
+    wait(&mut cluster, 3);
+    assert_eq!(cluster.tasks("web"), ["3:a"; 2]);
+}
+
+#[test]
 fn a_split_folder_is_a_problem_and_keeps_its_replicas_until_it_is_joined() {
     let mut cluster = Cluster::new(3);
     cluster.state.kinds_allowed = Some(kinds::TIES - 1);

@@ -263,7 +263,11 @@ fn restore_on(
 
 fn check_restorable(state: &State, name: &str, volume: &VolumeRecord) -> Result<(), String> {
     if name.starts_with('/') {
-        Err(format!("{name} is a bind mount, into which the cluster never writes"))
+        Err(format!(
+            "{name} is a bind mount, into which the cluster never writes: put its files on another \
+             node (`disco cp {name}@backup:/ FOLDER` fetches a backup), and then run `disco volume \
+             rm {name}`"
+        ))
     } else if state.mirror(volume.number).is_some() {
         Err(format!("{name} has a mirror, which may be newer than its backup"))
     } else if state.disk(volume.number).is_some() {

@@ -141,7 +141,16 @@ impl State {
     }
 
     pub(crate) fn explain_with_way_out(&self, tie: &Tie) -> String {
-        format!("{}: {}", self.explain_tie(tie), tie.kind.way_out(&tie.name))
+        let way_out = match tie.nodes[..] {
+            // Nobody can rename the folder there.
+            [node] if tie.kind == TieKind::WrittenFolder && self.is_lost(node) => format!(
+                "if it will not return, put a copy of {} on another node, and then run `disco node \
+                 rm {}`",
+                tie.name, self.nodes[&node].name
+            ),
+            _ => tie.kind.way_out(&tie.name),
+        };
+        format!("{}: {way_out}", self.explain_tie(tie))
     }
 
     fn owner_of_run(&self, service: &str) -> Option<&ServiceRecord> {
