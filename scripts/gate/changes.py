@@ -86,7 +86,7 @@ OTHER_FILES = {
     r"scripts/|[^/]*$": "",
     r"ctl/tests/e2e/cases/": "docker",
     r"ctl/tests/e2e/webapp/": "visitors",
-    r"ctl/tests/e2e/server-init": "trouble edge updates",
+    r"ctl/tests/e2e/rig/server-init": "trouble edge updates",
     r"ctl/tests/containers/renewed": "upgrade older",
 }
 
@@ -111,12 +111,15 @@ def changed_files(since: str) -> list[str]:
 
 
 def with_imports(program: str) -> set[str]:
-    """A program in ctl/tests/e2e, and the modules beside it that it needs."""
+    """A program in ctl/tests/e2e, and the modules that it needs."""
     files = [program]
     for file in files:
         # A deleted module counts too, because its users now fail.
         text = (ROOT / file).read_text() if (ROOT / file).exists() else ""
-        modules = {f"{E2E}{name}.py" for name in re.findall(r"^\s*(?:from|import) (\w+)", text, re.MULTILINE)}
+        names = re.findall(r"^\s*(?:from|import) ([\w.]+)", text, re.MULTILINE)
+        for listed in re.findall(r"^from rig import (.+)", text, re.MULTILINE):
+            names += [f"rig.{name}" for name in listed.split(", ")]
+        modules = {f"{E2E}{name.replace('.', '/')}.py" for name in names}
         files += modules.difference(files)
     return set(files)
 

@@ -11,14 +11,14 @@ import tarfile
 import textwrap
 from typing import TYPE_CHECKING
 
-from box import image, tar
 from example_providers import new_folder
-from forge import Forge, write_files
-from internet import S3, start_bucket, start_hub
-from pages import swapped, type_in
-from scene import becomes, outcome
-from sites import TOOLS
-from world import MACHINE, ROOT, programs, run
+from rig.box import image, tar
+from rig.forge import Forge, write_files
+from rig.internet import S3, start_bucket, start_hub
+from rig.pages import swapped, type_in
+from rig.scene import becomes, outcome
+from rig.sites import TOOLS
+from rig.world import MACHINE, ROOT, programs, run
 
 if TYPE_CHECKING:
     from example_stage import Stage

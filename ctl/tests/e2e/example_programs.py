@@ -10,13 +10,13 @@ import signal
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from box import image
-from engines import Docker
-from forge import write_files
-from pages import commands, swapped, type_in
-from scene import becomes, processes, says
-from sites import TOOLS
-from world import ROOT, Failed, run, start
+from rig.box import image
+from rig.engines import Docker
+from rig.forge import write_files
+from rig.pages import commands, swapped, type_in
+from rig.scene import becomes, processes, says
+from rig.sites import TOOLS
+from rig.world import ROOT, Failed, run, start
 
 if TYPE_CHECKING:
     from example_stage import Stage

@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.request import urlopen
 
-from example_lan import Lan
-from internet import Call, start_api
-from pages import commands, swapped, type_in
-from scene import becomes, same, says
-from sites import TOOLS
-from world import NAMES, PATIENCE, ROOT, Failed, programs, run
+from rig.example_lan import Lan
+from rig.internet import Call, start_api
+from rig.pages import commands, swapped, type_in
+from rig.scene import becomes, same, says
+from rig.sites import TOOLS
+from rig.world import NAMES, PATIENCE, ROOT, Failed, programs, run
 
 if TYPE_CHECKING:
     from example_stage import Stage

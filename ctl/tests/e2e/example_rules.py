@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 import example_guides as guides
 import example_programs as programs
 import example_providers as providers
-from engines import NODE_RIGHTS
-from internet import S3
-from pages import Block
-from shipyard import BASE
+from rig.engines import NODE_RIGHTS
+from rig.internet import S3
+from rig.pages import Block
+from rig.shipyard import BASE
 
 if TYPE_CHECKING:
     from example_stage import Stage

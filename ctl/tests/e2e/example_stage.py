@@ -12,16 +12,16 @@ from contextlib import ExitStack
 from functools import cached_property
 from pathlib import Path
 
-from box import image
-from example_lan import Lan
 from example_rules import BUILDERS, NODES, Rule
-from forge import Forge, Repo, write_files
-from internet import Call, start_api, start_bucket
-from pages import Block, commands, shows, swapped, type_in
-from scene import becomes, same
-from shipyard import Yard
-from sites import Sites, listening
-from world import MACHINE, ROOT, Failed, programs, run, start
+from rig.box import image
+from rig.example_lan import Lan
+from rig.forge import Forge, Repo, write_files
+from rig.internet import Call, start_api, start_bucket
+from rig.pages import Block, commands, shows, swapped, type_in
+from rig.scene import becomes, same
+from rig.shipyard import Yard
+from rig.sites import Sites, listening
+from rig.world import MACHINE, ROOT, Failed, programs, run, start
 
 STAND_IN = {"Cmd": ["sh", "-c", "for port in 80 2368 3000 3306 5432 8000 9000 9091; do httpd -p $port -h /www; done; exec serve"]}
 SERVICE_OPTIONS = ("public", "volumes", "replicas")

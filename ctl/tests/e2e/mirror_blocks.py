@@ -9,10 +9,10 @@ import os
 import threading
 from collections.abc import Callable
 
-from mirror_machines import Machine
 from mirror_rounds import Managers
-from scene import outcome, same, says
-from world import programs, run
+from rig.mirror_machines import Machine
+from rig.scene import outcome, same, says
+from rig.world import programs, run
 
 VOLUME_MIB, NOISE_MIB = 40, 26
 WRITES = "while :; do dd if=/dev/urandom of=/data/hot bs=4k count=8 conv=notrunc,fsync 2>/dev/null; sleep 1; done"

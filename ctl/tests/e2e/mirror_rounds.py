@@ -10,11 +10,11 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from mirror_database import Bench, Postgres
-from mirror_machines import Machine, stamped
-from scene import outcome, same, says
-from servers import Lan, Server
-from world import Failed, eventually
+from rig.mirror_database import Bench, Postgres
+from rig.mirror_machines import Machine, stamped
+from rig.scene import outcome, same, says
+from rig.servers import Lan, Server
+from rig.world import Failed, eventually
 
 VOLUME_MIB = 64
 SERVICE = 'cluster.service("db", { image: "./postgres.tar", volumes: ["db:/data"], ports: [{ port: 5432, public: 5432, mode: "host" }] });'

@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from box import tar
 from random_stack import Version, role_of
-from servers import CGI
-from world import MACHINE
+from rig.box import tar
+from rig.servers import CGI
+from rig.world import MACHINE
 
 OCI = "application/vnd.oci.image."
 RUN_EXIT_CODE = 7

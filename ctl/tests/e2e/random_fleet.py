@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from random_site import Form, Site
-from servers import Server
-from witness import get
-from world import COMMAND_SECONDS, PATIENCE, Failed, eventually
+from rig.servers import Server
+from rig.witness import get
+from rig.world import COMMAND_SECONDS, PATIENCE, Failed, eventually
 
 SERVICES: dict[str, dict[str, Any]] = {
     "plain": {"volumes": ["/etc/localtime:/etc/localtime:ro"], "ports": ["8081:80"], "command": "httpd -f -h /www"},

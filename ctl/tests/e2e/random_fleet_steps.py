@@ -13,8 +13,8 @@ from pathlib import Path
 
 from random_fleet import OF_HOST, READERS, SERVICES, VOLUMES, WRITERS, Alarm, Fleet
 from random_habits import expand
-from servers import Server
-from world import Failed
+from rig.servers import Server
+from rig.world import Failed
 
 TIES = sorted(set(SERVICES) - {"plain"})
 WEIGHTS = {

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from random_app import Process, running
 from random_stack import BROKEN_TAGS, Service, Stack, role_of, scope_of
 from random_user import Outcome, User
-from world import eventually
+from rig.world import eventually
 
 # How long the status may lag behind the processes, on a busy machine.
 LAG_SECONDS = 15

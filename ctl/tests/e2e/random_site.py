@@ -16,10 +16,10 @@ from typing import Any
 
 from random_app import Outside
 from random_stack import Stack, as_compose, as_script
-from scene import becomes
-from servers import Lan, Server
-from witness import get
-from world import COMMAND_SECONDS, Failed, programs, run
+from rig.scene import becomes
+from rig.servers import Lan, Server
+from rig.witness import get
+from rig.world import COMMAND_SECONDS, Failed, programs, run
 
 DISK_MIB = 2000
 # /srv is not on the machine's disk.

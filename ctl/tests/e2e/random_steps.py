@@ -22,7 +22,7 @@ from random_app import RUN_EXIT_CODE, running
 from random_site import SECOND_DISK, Laptop, network_of, send
 from random_stack import BROKEN_TAGS, NEEDS, Service, Stack, needed_by, role_of, scope_of
 from random_user import HANG_SECONDS, Dialogue, Outcome, User
-from world import eventually
+from rig.world import eventually
 
 Step = Callable[..., None]
 STEPS: dict[str, Step] = {}

@@ -22,8 +22,8 @@ from typing import Any
 from random_app import Process, Report, running
 from random_site import Site, send
 from random_stack import BROKEN_TAGS, DEADLINE_SECONDS, PORTS, Stack, Version, first_stack, role_of
-from witness import Witness
-from world import Failed
+from rig.witness import Witness
+from rig.world import Failed
 
 # A migration, its update, and the way back each have a deadline.
 HANG_SECONDS = 4 * DEADLINE_SECONDS

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import time
 
-from box import image
-from scene import LONG_PATIENCE, becomes, outcome, same, says
+from rig.box import image
+from rig.scene import LONG_PATIENCE, becomes, outcome, same, says
+from rig.shipyard import BASE, REGISTRY, Repo, Ship
+from rig.sites import DOMAIN
+from rig.world import MACHINE, Failed, eventually, run
 from ship_deploy import follow, reaches, state
-from shipyard import BASE, REGISTRY, Repo, Ship
-from sites import DOMAIN
-from world import MACHINE, Failed, eventually, run
 
 
 def previews(more: str) -> str:

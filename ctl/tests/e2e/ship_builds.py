@@ -13,12 +13,12 @@ from pathlib import Path
 from unittest.mock import patch
 from urllib.request import urlopen
 
-from box import FILES, image
-from forge import write_files
-from pages import type_in
-from scene import becomes, not_run, outcome, same, says
-from shipyard import BASE, LOGIN, PRIVATE_REGISTRY, REGISTRY, Ship
-from world import MACHINE, Failed, run, start
+from rig.box import FILES, image
+from rig.forge import write_files
+from rig.pages import type_in
+from rig.scene import becomes, not_run, outcome, same, says
+from rig.shipyard import BASE, LOGIN, PRIVATE_REGISTRY, REGISTRY, Ship
+from rig.world import MACHINE, Failed, run, start
 
 SITE = f'FROM {BASE}\nCOPY . /www\nCMD ["serve"]\n'
 

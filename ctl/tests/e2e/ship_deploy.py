@@ -7,9 +7,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from scene import LONG_PATIENCE, becomes, not_run, report, same, says
-from shipyard import BASE, LOGIN, Repo, Ship
-from world import MACHINE, Failed, eventually
+from rig.scene import LONG_PATIENCE, becomes, not_run, report, same, says
+from rig.shipyard import BASE, LOGIN, Repo, Ship
+from rig.world import MACHINE, Failed, eventually
 
 HOOK = "hook-8d1c77e2"
 

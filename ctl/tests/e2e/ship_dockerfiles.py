@@ -17,13 +17,13 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from box import image
-from engines import Docker
-from forge import write_files
-from scene import same
-from shipyard import BASE, Ship
-from sites import TOOLS
-from world import Failed, enter_world, exit_with, run
+from rig.box import image
+from rig.engines import Docker
+from rig.forge import write_files
+from rig.scene import same
+from rig.shipyard import BASE, Ship
+from rig.sites import TOOLS
+from rig.world import Failed, enter_world, exit_with, run
 
 CASES: dict[str, dict[str, Any]] = tomllib.loads(Path(__file__).with_name("dockerfiles.toml").read_text())
 ANSWERS = Path(__file__).with_name("dockerfiles.json")

@@ -8,11 +8,11 @@ import os
 import re
 import time
 
-from scene import outcome, same, says
+from rig.scene import outcome, same, says
+from rig.shipyard import LOGIN, REGISTRY, Ship
+from rig.sites import TOOLS
+from rig.world import COMMAND_SECONDS, ROOT, Failed
 from ship_deploy import reaches, state
-from shipyard import LOGIN, REGISTRY, Ship
-from sites import TOOLS
-from world import COMMAND_SECONDS, ROOT, Failed
 
 EXAMPLE = ROOT / "scripts/examples/guestbook"
 HOOK = "0f8e2b7c91d4a6355c1e"

@@ -2,8 +2,8 @@
 
 import platform
 
-from scene import says
-from shipyard import BASE, LOGIN, Ship
+from rig.scene import says
+from rig.shipyard import BASE, LOGIN, Ship
 
 
 def the_builder_image_clones_and_builds(s: Ship) -> None:

@@ -7,13 +7,13 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from power import programs_of
-from scene import becomes, report, same
+from rig.power import programs_of
+from rig.scene import becomes, report, same
+from rig.shipyard import LOGIN, Ship
+from rig.sites import proc
+from rig.world import Failed
 from ship_apps import answers, previews, shop
 from ship_deploy import HOOK, follow, reaches, site
-from shipyard import LOGIN, Ship
-from sites import proc
-from world import Failed
 
 REST_BYTES_MAX = 10_000_000
 POLL_BYTES_MAX = 12_500_000

@@ -2,8 +2,8 @@
 
 import json
 
-from scene import becomes, outcome, same, says
-from shipyard import BASE, Ship
+from rig.scene import becomes, outcome, same, says
+from rig.shipyard import BASE, Ship
 
 
 def a_migration_runs_once_and_a_failed_one_stops_the_update(s: Ship) -> None:

@@ -14,11 +14,11 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
-from scene import becomes, outcome, same, says
+from rig.scene import becomes, outcome, same, says
+from rig.shipyard import BASE, Ship
+from rig.sites import DOMAIN, listening
+from rig.world import COMMAND_SECONDS, PATIENCE, Failed, start
 from ship_deploy import follow, reaches
-from shipyard import BASE, Ship
-from sites import DOMAIN, listening
-from world import COMMAND_SECONDS, PATIENCE, Failed, start
 
 BY_HAND = ["blog", "chat", "docs", "forum", "git", "mail", "photos", "status", "wiki"]
 WIDE, PHONE = (1180, 740), (390, 740)

@@ -14,12 +14,12 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from box import tar
-from scene import becomes, same, says
-from servers import Lan
-from sites import TOOLS
-from visits import Visitors, attempt, declare, set_secret
-from world import run
+from rig.box import tar
+from rig.scene import becomes, same, says
+from rig.servers import Lan
+from rig.sites import TOOLS
+from rig.visits import Visitors, attempt, declare, set_secret
+from rig.world import run
 
 ROUNDS = int(os.environ.get("DISCO_ROUNDS", "20"))
 FAULTS = ["ends", "deaf", "migration", "secret"]

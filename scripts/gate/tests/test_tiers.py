@@ -48,7 +48,8 @@ class Changes(unittest.TestCase):
             ("sigv4-ec2/src/lib.rs", "cloud machines", "ship"),
             ("agent/model/src/command.rs", "gate sim", "full"),
             ("agent/tests/root/main.rs", "root", "node"),
-            ("ctl/tests/e2e/witness.py", "trouble", "ship"),
+            ("ctl/tests/e2e/rig/witness.py", "trouble", "ship"),
+            ("ctl/tests/e2e/rig/box.py", "beside", ""),
             ("ctl/tests/e2e/habits", "scenes:habits", "scenes:files"),
             ("Cargo.lock", "full", ""),
         ):

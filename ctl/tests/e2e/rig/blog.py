@@ -12,7 +12,7 @@ from http.cookies import SimpleCookie
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
-from world import PATIENCE, Failed
+from rig.world import PATIENCE, Failed
 
 AUTHOR, PASSWORD = "ann", "a password of the test"
 

@@ -15,10 +15,10 @@ import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from emulated import BOOT_SECONDS, PC
-from servers import DAEMON_USER, Lan
-from sites import TOOLS
-from world import ROOT, Failed, eventually, programs, run
+from rig.emulated import BOOT_SECONDS, PC
+from rig.servers import DAEMON_USER, Lan
+from rig.sites import TOOLS
+from rig.world import ROOT, Failed, eventually, programs, run
 
 SYSTEM = TOOLS / "server"
 SHELL_PORT = "23"

@@ -20,10 +20,10 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from box import tar
-from scene import becomes, outcome, play_all, same
-from witness import Witness, get
-from world import Failed, enter_world, eventually, programs, run
+from rig.box import tar
+from rig.scene import becomes, outcome, play_all, same
+from rig.witness import Witness, get
+from rig.world import Failed, enter_world, eventually, programs, run
 
 DAEMON_USER = 987
 # The ioctl EXT4_IOC_SHUTDOWN, and its flag that drops all that is not on the disk yet.

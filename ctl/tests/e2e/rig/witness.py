@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from types import TracebackType
 
-from world import Failed
+from rig.world import Failed
 
 QUIET_SECONDS = 30.0
 # The problems that say that writes are gone.

@@ -1,4 +1,4 @@
-"""What the tests in this folder share: namespaces of their own, a small world in them, and ways to run programs."""
+"""What all scenes share: namespaces of their own, a small world in them, and ways to run programs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[4]
 MACHINE, OUTSIDE = "192.0.2.1", "192.0.2.2"
 NAMES = {"outside.test": OUTSIDE}  # all that the name server knows; it is on the machine
 PATIENCE = 90  # seconds for something that is expected to happen, on a busy machine

@@ -10,8 +10,8 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from sites import TOOLS
-from world import MACHINE, PATIENCE, Failed, eventually, run, start
+from rig.sites import TOOLS
+from rig.world import MACHINE, PATIENCE, Failed, eventually, run, start
 
 # Both are in a range for documentation, which is not private.
 STRANGER, SERVER = "203.0.113.1", "203.0.113.10"

@@ -8,7 +8,7 @@ import tarfile
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from box import image
+from rig.box import image
 
 FILES = {}
 OCI = "application/vnd.oci.image."

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from world import COMMAND_SECONDS, ROOT, Failed
+from rig.world import COMMAND_SECONDS, ROOT, Failed
 
 FENCE = re.compile(r"^ *(```+|~~~+)([^\n]*)\n(.*?)^ *\1$", re.M | re.S)
 # What a person answers, by the end of the question.

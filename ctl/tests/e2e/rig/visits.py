@@ -8,8 +8,8 @@ import threading
 import time
 from collections.abc import Callable
 
-from servers import Lan
-from world import Failed, programs
+from rig.servers import Lan
+from rig.world import Failed, programs
 
 
 class Visitors:

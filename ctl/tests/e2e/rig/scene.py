@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from engines import Disco
-from world import COMMAND_SECONDS, PATIENCE, Failed, eventually, run
+from rig.engines import Disco
+from rig.world import COMMAND_SECONDS, PATIENCE, Failed, eventually, run
 
 # For waits that may include a build, an election or a browser's start. Only a test that fails waits this long.
 LONG_PATIENCE = 2 * PATIENCE

@@ -6,7 +6,7 @@ import shlex
 import shutil
 from pathlib import Path
 
-from world import run
+from rig.world import run
 
 FIRST_SUBORDINATE_ID = 900_000_000
 

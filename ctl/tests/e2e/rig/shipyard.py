@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from box import image
-from forge import LOGIN, PRIVATE_REGISTRY, REGISTRY, Forge, Repo, write_files
-from power import kill_together, programs_of
-from scene import Scene, becomes, outcome, processes, report
-from sites import DOMAIN, Sites, listening
-from world import ROOT, Failed, programs, run
+from rig.box import image
+from rig.forge import LOGIN, PRIVATE_REGISTRY, REGISTRY, Forge, Repo, write_files
+from rig.power import kill_together, programs_of
+from rig.scene import Scene, becomes, outcome, processes, report
+from rig.sites import DOMAIN, Sites, listening
+from rig.world import ROOT, Failed, programs, run
 
 __all__ = ["BASE", "LOGIN", "PRIVATE_REGISTRY", "REGISTRY", "Repo", "Ship", "Yard"]
 BASE = f"{REGISTRY}/box:latest"

@@ -9,11 +9,11 @@ import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
-from box import image
-from example_lan import TOOL, Lan
-from scene import becomes, same, says
-from sites import TOOLS
-from world import COMMAND_SECONDS, enter_world, programs, run
+from rig.box import image
+from rig.example_lan import TOOL, Lan
+from rig.scene import becomes, same, says
+from rig.sites import TOOLS
+from rig.world import COMMAND_SECONDS, enter_world, programs, run
 
 VOLUMES = {"/of-image": {}, "/outer/below": {}}
 UP, BACK = "disco up --from-docker --yes", "disco down --to-docker --yes"

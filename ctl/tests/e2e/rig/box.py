@@ -10,7 +10,7 @@ import shutil
 import tarfile
 from pathlib import Path
 
-from world import run
+from rig.world import run
 
 # The image `box` has busybox and these files: path -> (mode, owner, text). A path that ends with / is a folder.
 FILES: dict[str, tuple[int, int, str]] = {

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from world import Failed, eventually, programs, run, start
+from rig.world import Failed, eventually, programs, run, start
 
 
 class Engine(ABC):

@@ -11,9 +11,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from urllib.request import Request, urlopen
 
-from scene import becomes
-from sites import TOOLS, listening, nginx_settings
-from world import MACHINE, PATIENCE, Failed, run, start
+from rig.scene import becomes
+from rig.sites import TOOLS, listening, nginx_settings
+from rig.world import MACHINE, PATIENCE, Failed, run, start
 
 LOGIN = "ann:token-5f3a9c0e"
 # Both have the same images. The second asks for LOGIN.

@@ -6,7 +6,7 @@ import os
 from contextlib import ExitStack
 from pathlib import Path
 
-from world import MACHINE, ROOT, run
+from rig.world import MACHINE, ROOT, run
 
 TOOL, GATEWAY = ROOT / "scripts/cloud/machine", "10.0.0.1"
 NO_METADATA = ("--environment", "AWS_EC2_METADATA_DISABLED=true")

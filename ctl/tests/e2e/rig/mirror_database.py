@@ -14,12 +14,12 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from box import tar
-from mirror_machines import Machine
-from scene import same
-from sites import TOOLS
-from witness import Witness
-from world import Failed, run
+from rig.box import tar
+from rig.mirror_machines import Machine
+from rig.scene import same
+from rig.sites import TOOLS
+from rig.witness import Witness
+from rig.world import Failed, run
 
 BIN, USER = "/usr/lib/postgresql/15/bin", "999:999"
 # With these, the database fits into a small volume.

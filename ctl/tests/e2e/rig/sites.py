@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from engines import Disco
-from scene import becomes, processes, same
-from world import PATIENCE, Failed, run, start
+from rig.engines import Disco
+from rig.scene import becomes, processes, same
+from rig.world import PATIENCE, Failed, run, start
 
 TOOLS = Path(os.environ.get("DISCO_TOOLS") or Path.home() / ".cache/disco/tools").resolve()
 DOMAIN = "site.test"

@@ -4,9 +4,9 @@ import os
 import threading
 from pathlib import Path
 
-from registry import publish, serve
-from scene import Scene
-from world import enter_world, programs, run
+from rig.registry import publish, serve
+from rig.scene import Scene
+from rig.world import enter_world, programs, run
 
 
 class Folder(Scene):

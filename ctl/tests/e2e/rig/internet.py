@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.request import Request, urlopen
 
-from forge import STORE, Forge
-from sites import TOOLS, nginx_settings
-from world import MACHINE, NAMES, PATIENCE, ROOT
+from rig.forge import STORE, Forge
+from rig.sites import TOOLS, nginx_settings
+from rig.world import MACHINE, NAMES, PATIENCE, ROOT
 
 ACME, S3 = f"https://{MACHINE}:14000/dir", "http://127.0.0.1:9000"
 PYTHON = TOOLS / "cloud/venv/bin/python"  # has moto and PyYAML
