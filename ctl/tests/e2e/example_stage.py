@@ -14,6 +14,7 @@ from pathlib import Path
 
 from example_rules import BUILDERS, NODES, Rule
 from rig.box import image
+from rig.driver import Driver
 from rig.example_lan import Lan
 from rig.forge import Forge, Repo, write_files
 from rig.internet import Call, start_api, start_bucket
@@ -52,7 +53,9 @@ def scripts(text: str, rule: Rule, provider: str) -> list[str]:
     return [f"{rule.head}\n{text}"]
 
 
-class Stage:
+class Stage(Driver):
+    shows_stderr = False
+
     def __init__(self, stack: ExitStack, work: Path, page: str) -> None:
         self.stack, self.work, self.page, self.known = stack, work, page, set()
         self.provider = 'LocalProvider.init({ name: "local" })'
@@ -77,8 +80,8 @@ class Stage:
         """The project folder. Unless a rule sets another one, it is that of a local cluster."""
         return self.cluster.home
 
-    def disco(self, *words: str, stdin: bytes = b"") -> str:
-        return run("disco", *words, cwd=self.home, stdin=stdin)
+    def project_folder(self) -> Path:
+        return self.home
 
     def provide(self, text: str) -> None:
         """Makes the images and secrets that the text names."""

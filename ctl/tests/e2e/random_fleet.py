@@ -18,7 +18,7 @@ from typing import Any
 from random_site import Form, Site
 from rig.servers import Server
 from rig.witness import get
-from rig.world import COMMAND_SECONDS, PATIENCE, Failed, eventually
+from rig.world import COMMAND_SECONDS, PATIENCE, Failed, eventually, has_panic
 
 SERVICES: dict[str, dict[str, Any]] = {
     "plain": {"volumes": ["/etc/localtime:/etc/localtime:ro"], "ports": ["8081:80"], "command": "httpd -f -h /www"},
@@ -104,6 +104,8 @@ class Fleet(Site):
         command = self.spawn(line.split())
         said = command.communicate(timeout=COMMAND_SECONDS)[0]
         print(f"    $ disco {line} [{command.returncode}]", *said.splitlines(), sep="\n    | ")
+        if has_panic(said):
+            raise Alarm(f"panic: disco {line}")
         return command.returncode, said
 
     def must(self, line: str) -> str:

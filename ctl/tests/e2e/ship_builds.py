@@ -14,11 +14,12 @@ from unittest.mock import patch
 from urllib.request import urlopen
 
 from rig.box import FILES, image
+from rig.driver import refusal_of
 from rig.forge import write_files
 from rig.pages import type_in
 from rig.scene import becomes, not_run, outcome, same, says
 from rig.shipyard import BASE, LOGIN, PRIVATE_REGISTRY, REGISTRY, Ship
-from rig.world import MACHINE, Failed, run, start
+from rig.world import MACHINE, run, start
 
 SITE = f'FROM {BASE}\nCOPY . /www\nCMD ["serve"]\n'
 
@@ -37,11 +38,7 @@ def inside(s: Ship, script: str) -> str:
 
 
 def fails(s: Ship, body: str, **env: str) -> str:
-    try:
-        said = s.apply(body, **env)
-    except Failed as failure:
-        return str(failure)
-    raise Failed(f"the apply has succeeded: {said}")
+    return refusal_of(lambda: s.apply(body, **env))
 
 
 def builds(s: Ship) -> list[str]:

@@ -15,10 +15,11 @@ from collections.abc import Callable
 from functools import partial
 
 from rig.box import tar
+from rig.driver import refusal_of
 from rig.scene import becomes, same, says
 from rig.servers import Lan
 from rig.sites import TOOLS
-from rig.visits import Visitors, attempt, declare, set_secret
+from rig.visits import Visitors, declare, set_secret
 from rig.world import run
 
 ROUNDS = int(os.environ.get("DISCO_ROUNDS", "20"))
@@ -107,7 +108,8 @@ def update(lan: Lan, services: str, after_failure: Callable[[int, str], None]) -
         for version in range(1, ROUNDS + 1):
             if version % 2:
                 fault = FAULTS[version // 2 % len(FAULTS)]
-                says(attempt(partial(set_secret, lan, "token", "typo") if fault == "secret" else partial(apply, version, fault)), "failed")
+                change = partial(set_secret, lan, "token", "typo") if fault == "secret" else partial(apply, version, fault)
+                says(refusal_of(change), "failed")
                 same("a problem", bool(lan.problems()), True)
                 after_failure(version - 1, fault)
                 continue

@@ -49,7 +49,7 @@ class Changes(unittest.TestCase):
             ("agent/model/src/command.rs", "gate sim", "full"),
             ("agent/tests/root/main.rs", "root", "node"),
             ("ctl/tests/e2e/rig/witness.py", "trouble", "ship"),
-            ("ctl/tests/e2e/rig/box.py", "beside", ""),
+            ("ctl/tests/e2e/rig/box.py", "scenes:beside", ""),
             ("ctl/tests/e2e/habits", "scenes:habits", "scenes:files"),
             ("Cargo.lock", "full", ""),
         ):

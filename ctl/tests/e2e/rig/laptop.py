@@ -6,7 +6,7 @@ from pathlib import Path
 
 from rig.registry import publish, serve
 from rig.scene import Scene
-from rig.world import enter_world, programs, run
+from rig.world import enter_world, run
 
 
 class Folder(Scene):
@@ -16,11 +16,8 @@ class Folder(Scene):
         if compose:
             (folder / "compose.yaml").write_text(compose)
 
-    def disco(self, *words):
-        return run(programs() / "disco", *words, cwd=self.folder, errors=True)
-
     def out(self, *words):
-        return run(programs() / "disco", *words, cwd=self.folder).strip()
+        return self.result_of(*words).text().strip()
 
     def sh(self, service, script):
         return " ".join(self.out("exec", service, "sh", "-c", script).split())

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from rig.world import COMMAND_SECONDS, ROOT, Failed
+from rig.world import COMMAND_SECONDS, ROOT, Crashed, Failed, TimedOut, has_panic
 
 FENCE = re.compile(r"^ *(```+|~~~+)([^\n]*)\n(.*?)^ *\1$", re.M | re.S)
 # What a person answers, by the end of the question.
@@ -92,7 +92,11 @@ def type_in(line: str, folder: str | Path, enter: Sequence[str | Path] = (), unt
                 for question, answer in ANSWERS.items():
                     if said.endswith(question):
                         os.write(keyboard, f"{answer}\n".encode())
-            raise Failed(f"`{line}` does not end:\n{said}")
+            # Not in the exception, where a scene could find the words of a refusal.
+            print(said)
+            raise TimedOut(f"`{line}` does not end")
+        if has_panic(said):
+            raise Crashed(f"`{line}` panics:\n{said}")
         if process.wait() or until:
             raise Failed(f"`{line}` ends with {process.returncode}:\n{said}")
         return said

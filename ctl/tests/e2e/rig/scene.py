@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import time
 import traceback
 from collections.abc import Callable, Sequence
@@ -13,30 +12,26 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from rig.driver import Driver
 from rig.engines import Disco
-from rig.world import COMMAND_SECONDS, PATIENCE, Failed, eventually, run
+from rig.world import PATIENCE, Failed, eventually, execute, run
 
 # For waits that may include a build, an election or a browser's start. Only a test that fails waits this long.
 LONG_PATIENCE = 2 * PATIENCE
 
 
-class Scene:
+class Scene(Driver):
     """One project of the cluster, with a Compose file."""
+
+    cluster: Disco | None = None  # None in a folder that uses the machine's own node
 
     def __init__(self, cluster: Disco, folder: Path) -> None:
         self.cluster, self.folder = cluster, folder
         folder.mkdir()
         cluster.open(folder, {})
 
-    def disco(self, *words: str) -> str:
-        return run(self.cluster.program, *words, cwd=self.folder, errors=True)
-
-    def refused(self, *words: str) -> str:
-        try:
-            said = self.disco(*words)
-        except Failed as failure:
-            return str(failure)
-        raise Failed(f"`disco {' '.join(words)}` has succeeded: {said}")
+    def launcher(self) -> list[str | Path]:
+        return [self.cluster.program] if self.cluster else super().launcher()
 
     def host(self, script: str) -> None:
         run("sh", "-ec", script, cwd=self.folder)
@@ -74,7 +69,7 @@ class Scene:
 
 def report(program: Path, folder: Path, command: str = "status") -> Any:
     """The JSON of a command that exits with 1 if it reports a problem. Raises Failed if there is no report."""
-    done = subprocess.run([program, command, "--json"], cwd=folder, capture_output=True, text=True, timeout=COMMAND_SECONDS, check=False)
+    done = execute(program, command, "--json", cwd=folder)
     if not done.stdout:
         raise Failed(done.stderr)
     return json.loads(done.stdout)

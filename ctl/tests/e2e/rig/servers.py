@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from rig.box import tar
+from rig.driver import Driver
 from rig.scene import becomes, outcome, play_all, same
 from rig.witness import Witness, get
 from rig.world import Failed, enter_world, eventually, programs, run
@@ -130,8 +131,10 @@ class Server:
         return self.run("pgrep", "-f", f"^discod {role}").split()
 
 
-class Lan:
+class Lan(Driver):
     """A network of servers, and the folder of their cluster."""
+
+    shows_stderr = False
 
     def __init__(self, stack: ExitStack, folder: Path, number: int) -> None:
         self.folder, self.project, self.prefix, self.bridge = folder, folder / "project", f"10.77.{number}", f"lan{number}"
@@ -163,11 +166,11 @@ class Lan:
     def wait_for(self, server: Server) -> None:
         becomes(f"{server.name} is ready", lambda: [n["state"] for n in self.status()["nodes"] if n["name"] == server.name], ["ready"])
 
-    def disco(self, *words: str) -> str:
-        return run(programs() / "disco", *words, cwd=self.project)
+    def project_folder(self) -> Path:
+        return self.project
 
     def status(self) -> Any:
-        done = subprocess.run([programs() / "disco", "status", "--json"], cwd=self.project, capture_output=True, text=True, check=False)
+        done = self.result_of("status", "--json")
         status = json.loads(done.stdout or "{}")
         if "problems" not in status:
             raise Failed(done.stderr.strip() or done.stdout)

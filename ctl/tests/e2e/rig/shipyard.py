@@ -101,9 +101,6 @@ class Ship(Scene):
         stack.callback(outcome, lambda: cluster.disco(cluster.home, "project", "rm", project, "--yes"))
         stack.callback(lambda: cluster.lines.get(project) and self.admin(""))
 
-    def disco(self, *words: str, **env: str) -> str:
-        return run("env", *(f"{name}={value}" for name, value in env.items()), self.cluster.program, *words, cwd=self.folder, errors=True)
-
     def background(self, *words: str, **env: str) -> Future[str]:
         return self.stack.enter_context(ThreadPoolExecutor(1)).submit(self.disco, *words, **env)
 

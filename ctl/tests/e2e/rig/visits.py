@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import http.client
-import subprocess
 import threading
 import time
-from collections.abc import Callable
 
 from rig.servers import Lan
-from rig.world import Failed, programs
+from rig.world import Crashed, Refused, execute
 
 
 class Visitors:
@@ -52,30 +50,20 @@ class Visitors:
             connection.close()
 
 
-def attempt(command: Callable[[], object]) -> str:
-    """What a command has said that must fail."""
-    try:
-        said = command()
-    except Failed as failure:
-        return str(failure)
-    raise Failed(f"a command has ended with 0 although it must fail: {said}")
-
-
-def disco(lan: Lan, *words: str, stdin: str = "") -> str:
-    """Returns also what it says to people. A failure must have the exit code 1."""
-    command = [programs() / "disco", *words]
-    done = subprocess.run(command, cwd=lan.project, input=stdin, capture_output=True, text=True, timeout=600, check=False)
-    if done.returncode not in (0, 1):
-        raise RuntimeError(f"`disco {words[0]}` has ended with {done.returncode}: {done.stderr}")
-    if done.returncode:
-        raise Failed(done.stderr)
+def stderr_of(lan: Lan, *words: str, stdin: str = "") -> str:
+    """What a rollout says to people. A failure must have the exit code 1."""
+    done = execute(*lan.launcher(), *words, cwd=lan.project, stdin=stdin.encode(), limit=600)
+    if done.code not in (0, 1):
+        raise Crashed(f"`disco {words[0]}` has ended with {done.code}: {done.stderr}")
+    if done.code:
+        raise Refused(done.stderr)
     return done.stderr
 
 
 def declare(lan: Lan, services: str) -> str:
     (lan.project / "cluster.js").write_text(f"{lan.init()}export function configure(cluster) {{ {services} }}\n")
-    return disco(lan, "apply", "--yes")
+    return stderr_of(lan, "apply", "--yes")
 
 
 def set_secret(lan: Lan, name: str, value: str) -> str:
-    return disco(lan, "secret", "set", name, stdin=value)
+    return stderr_of(lan, "secret", "set", name, stdin=value)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import socket
@@ -13,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -30,17 +32,53 @@ class TimedOut(Failed):
     """A command has not ended, which is no refusal."""
 
 
-def run(*command: str | Path, cwd: Path | None = None, stdin: bytes = b"", limit: float = COMMAND_SECONDS, errors: bool = False) -> str:
-    """Returns what the command prints, or raises Failed with it. `errors`: also its standard error. It gets ${OUT} with `cwd`."""
+class Refused(Failed):
+    """A command has ended by itself, with an exit code other than 0."""
+
+
+class Crashed(Exception):
+    """A program has panicked or crashed. This is no `Failed`, so that no wait and no expected failure hides it."""
+
+
+@dataclass(frozen=True)
+class Result:
+    code: int  # negative after a signal
+    stdout: str
+    stderr: str
+
+    def text(self, errors: bool = False) -> str:
+        """Returns what the command has printed, or raises Failed with it. `errors`: also its standard error."""
+        both = self.stdout + self.stderr
+        if self.code < 0:
+            raise Failed(f"ended by signal {-self.code}: {both.strip()}")
+        if self.code:
+            raise Refused(both.strip())
+        return both if errors else self.stdout
+
+
+def has_panic(said: str) -> bool:
+    """The exit code does not tell: a shell may hide it, and `exec` passes on that of any program."""
+    return bool(re.search(r"thread '.*panicked at", said))
+
+
+def execute(*command: str | Path, cwd: Path | None = None, stdin: bytes = b"", limit: float = COMMAND_SECONDS) -> Result:
+    """Accepts any exit code, but raises TimedOut and Crashed. The command gets ${OUT} with `cwd`."""
     env = {**os.environ, "NO_COLOR": "1", **({"OUT": f"{cwd}.out"} if cwd else {})}
     try:
         done = subprocess.run(command, cwd=cwd, env=env, input=stdin, capture_output=True, timeout=limit, check=False)
     except subprocess.TimeoutExpired:
         raise TimedOut(f"no end after {limit} s") from None
-    text = (done.stdout + done.stderr if errors or done.returncode else done.stdout).decode(errors="replace")
-    if done.returncode:
-        raise Failed(text.strip())
-    return text
+    result = Result(done.returncode, done.stdout.decode(errors="replace"), done.stderr.decode(errors="replace"))
+    # The output of a command that succeeds may be the log of another program.
+    said = result.stdout + result.stderr if result.code else result.stderr
+    if has_panic(said) or -result.code in (signal.SIGABRT, signal.SIGSEGV):
+        raise Crashed(f"`{' '.join(map(str, command))}` ends with {result.code}:\n{said}")
+    return result
+
+
+def run(*command: str | Path, cwd: Path | None = None, stdin: bytes = b"", limit: float = COMMAND_SECONDS, errors: bool = False) -> str:
+    """Returns what the command prints, or raises Failed with it. `errors`: also its standard error."""
+    return execute(*command, cwd=cwd, stdin=stdin, limit=limit).text(errors)
 
 
 def eventually(test: Callable[[], object], limit: float = PATIENCE) -> bool:
