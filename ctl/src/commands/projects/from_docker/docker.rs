@@ -52,6 +52,13 @@ pub async fn inventory(host: &Host, stopped: &[FormerContainer]) -> Result<Inven
     })
 }
 
+/// Whether the machine surely has neither Docker nor its data, like the new server after a restore.
+pub async fn is_absent(host: &Host) -> bool {
+    let script =
+        "command -v docker || ls -d /run/docker.sock /var/lib/docker /var/snap/docker || true";
+    host.run("look for Docker", script).await.is_ok_and(|traces| traces.is_empty())
+}
+
 /// The output of `iptables -S`. Only root gets one.
 pub async fn firewall(host: &Host) -> Result<String, Failure> {
     host.run("look at the firewall", "PATH=$PATH:/usr/sbin; iptables -S 2>/dev/null || true").await

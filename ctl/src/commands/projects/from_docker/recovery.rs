@@ -77,7 +77,7 @@ impl Move<'_> {
         }
         if self.args.accepted.iter().all(|word| word != "loss") {
             return Ok(Outcome::NotFound(missing.hint(
-                "look for it with `docker compose ls -a`, and name it with --docker-project; if its \
+                "if `docker compose ls -a` shows it under another name, add --docker-project; if its \
                  data is gone for good, `--accept loss` starts the stack on the older data here",
             )));
         }

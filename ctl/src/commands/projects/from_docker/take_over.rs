@@ -41,11 +41,14 @@ impl Move<'_> {
         let stopped = earlier.as_ref().filter(|record| record.phase != Phase::AtDocker);
         let stopped = stopped.map_or(&[][..], |record| &record.containers);
         let mut found = match docker::inventory(&self.host, stopped).await {
-            // The server of a restored cluster need not have a Docker.
-            Err(failure) if earlier.as_ref().is_some_and(|it| it.node != self.host.node.id) => {
+            Ok(found) => found,
+            Err(failure) => {
+                // A Docker that only fails to answer may still have the data.
+                if !docker::is_absent(&self.host).await {
+                    return Err(failure);
+                }
                 return self.go_on_without_docker(earlier, failure).await;
             }
-            found => found?,
         };
         let is_moved = earlier.as_ref().is_some_and(TakenOver::has_data);
         let project = self.session.project()?;
