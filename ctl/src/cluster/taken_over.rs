@@ -298,6 +298,18 @@ impl TakenOver {
         self.containers.iter().find(|container| container.id == id)
     }
 
+    /// One that has come since the move may be a renamed one, with the same data. So it gets the
+    /// image that stands for its `tag`.
+    pub fn service(&self, name: &str, tag: Option<&str>) -> TakenService {
+        if let Some(known) = self.services.get(name) {
+            return known.clone();
+        }
+        match self.services.values().find(|it| tag.is_some() && it.stands_for.as_deref() == tag) {
+            Some(other) => TakenService { mounts: Vec::new(), ports: None, ..other.clone() },
+            None => TakenService::default(),
+        }
+    }
+
     pub fn has_data(&self) -> bool {
         self.phase.is_at_disco()
     }
@@ -349,17 +361,9 @@ impl TakenOver {
             if let Some(tag) = tag {
                 draft.scope.pull_policies.entry(tag.into()).or_insert(PullPolicy::Missing);
             }
-            if let Some(service) = self.services.get(name) {
-                let keeps_image = tag.map_or(is_move, |_| service.stands_for.as_deref() == tag);
-                service.lay_over(options, written_ports(&before, name), keeps_image);
-            } else if tag.is_some()
-                && let Some(other) =
-                    self.services.values().find(|it| it.stands_for.as_deref() == tag)
-            {
-                // It may be a renamed service, with the same data.
-                let renamed = TakenService { image: other.image.clone(), ..Default::default() };
-                renamed.lay_over(options, &[], true);
-            }
+            let service = self.service(name, tag);
+            let keeps_image = tag.map_or(is_move, |_| service.stands_for.as_deref() == tag);
+            service.lay_over(options, written_ports(&before, name), keeps_image);
         }
         // With `-f`, the module has another name than the file.
         let old_text = script::module(&before);

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     cluster::{
         client::mismatched,
-        taken_over::{CopiedVolume, Phase, TakenOver},
+        taken_over::{CopiedVolume, Phase, TakenOver, tag_of},
     },
     commands::projects::selection,
     terminal::message::Failure,
@@ -45,15 +45,16 @@ impl Move<'_> {
             self.check_may_swap(&deployed, &record, &found, &list).await?;
             let (returns, pairs) = self.ask_back(&deployed, &record, &found, &list).await?;
             record.containers = list.to_record();
+            // Those that have come since the move must stay stopped too.
+            for (name, _) in &deployed.stack.services {
+                let service = record.service(name, tag_of(self.stack, name));
+                record.services.insert(name.clone(), service);
+            }
             let copied = async {
                 self.copy_back(&mut record, &found, &returns).await?;
                 record.containers = resumed;
                 record.volumes = pairs;
                 record.is_returning = false;
-                // Those that have come since the move must stay stopped too.
-                for (name, _) in &deployed.stack.services {
-                    record.services.entry(name.clone()).or_default();
-                }
                 record.write(&mut self.session.client, &deployed.project, Phase::Between).await
             };
             copied.await.map_err(|failure| {

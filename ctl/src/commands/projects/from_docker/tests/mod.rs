@@ -120,6 +120,20 @@ fn later_declarations_have_dockers_folders_ports_and_image_until_the_file_change
 }
 
 #[test]
+fn a_renamed_service_keeps_dockers_image_also_when_the_way_back_has_recorded_it() {
+    let (mut record, _) = survey(FILE, &[container("shop", "db")]).unwrap();
+    let image = |record: &TakenOver| {
+        let mut draft = Draft::new(modules(&FILE.replace("  db:", "  sql:")));
+        record.lay_over(&mut draft, false);
+        draft.modules.stacks[0].services[0].1["image"].clone()
+    };
+    assert_eq!(image(&record), "from-docker.invalid/abc/postgres:15");
+    let renamed = record.service("shop-sql", Some("postgres:15"));
+    record.services.insert("shop-sql".into(), renamed);
+    assert_eq!(image(&record), "from-docker.invalid/abc/postgres:15");
+}
+
+#[test]
 fn each_difference_needs_its_word() {
     let db = || container("shop", "db");
     let with = |old, new| vec![db().to_string().replace(old, new).parse::<Value>().unwrap()];
