@@ -42,6 +42,7 @@ pub use modules::{
 pub use spec::{
     SpecError,
     build::{BuildSpec, BuildValue},
+    check_volume,
     options::{SERVICE_OPTIONS, ScalarKind, ServiceOption},
     read_service,
 };

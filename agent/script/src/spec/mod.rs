@@ -59,6 +59,14 @@ pub fn read_service(name: &str, value: &Value) -> Result<ServiceSpec, SpecError>
     parse(name, value).map_err(SpecError)
 }
 
+/// Checks the arguments of `cluster.volume()`.
+///
+/// # Errors
+/// They are invalid.
+pub fn check_volume(name: &str, options: &Value) -> Result<(), SpecError> {
+    backups::read(&serde_json::json!({ "volumes": { name: options } })).map(drop).map_err(SpecError)
+}
+
 /// # Errors
 /// The spec is invalid. The message names the service, the field, and the field's allowed values.
 pub(crate) fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {

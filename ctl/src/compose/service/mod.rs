@@ -267,7 +267,7 @@ pub fn declare<'a>(shared: &'a StackContext<'a>, entry: &'a Entry) -> Result<Ser
     container::swap(&mut service)?;
     public::read(&mut service)?;
     x_disco::read(&mut service)?;
-    x_disco::read_volume_defaults(&mut service);
+    x_disco::read_volume_defaults(&mut service)?;
     check::declaration(&service)?;
     Ok(service)
 }

@@ -9,6 +9,7 @@ use crate::compose::{
 use disco_script::{
     SERVICE_OPTIONS,
     ScalarKind::{self, Text, TextOrSecret, TypedOrSecret},
+    check_volume,
 };
 use serde_json::{Map as Options, Value as Json, json};
 
@@ -71,7 +72,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
 }
 
 /// Gives all volumes of the service the options in `x-disco.volumes` at the top of the file.
-pub fn read_volume_defaults(service: &mut Service) {
+pub fn read_volume_defaults(service: &mut Service) -> Result<(), String> {
     let defaults = service.shared.top.get("x-disco").and_then(|own| own.field("volumes"));
     // A list is the option of a service, and is there for its anchor.
     if let Some(node) = defaults
@@ -79,8 +80,10 @@ pub fn read_volume_defaults(service: &mut Service) {
     {
         let pattern = format!("{}:*", full_name(service.shared.stack, service.name));
         let options = json_of(service, node, "volume", "volume", false);
+        check_volume("*", &options).map_err(|error| node.place.error(error))?;
         service.volume_options.push((pattern, options));
     }
+    Ok(())
 }
 
 /// `volume`: an entry of the section `volumes`.
