@@ -27,8 +27,13 @@ impl PublicSection {
     /// `usage`: what each node says about its ports.
     pub fn new(status: &v1::Status, usage: &v1::UsageReply) -> PublicSection {
         let ports = || usage.nodes.iter().filter_map(|node| Some((node, node.public.as_ref()?)));
-        let open =
-            ports().find_map(|(node, ports)| Some((node, ports.http.parse::<SocketAddr>().ok()?)));
+        // The oldest node's address stays the same when a server is added.
+        let joined_ms = |id: &str| {
+            status.nodes.iter().find(|node| node.id == id).map_or(u64::MAX, |node| node.joined_ms)
+        };
+        let open = ports()
+            .filter_map(|(node, ports)| Some((node, ports.http.parse::<SocketAddr>().ok()?)))
+            .min_by_key(|(node, _)| joined_ms(&node.node));
         let https = ports()
             .filter_map(|(_, ports)| ports.https.parse::<SocketAddr>().ok())
             .min_by_key(SocketAddr::port);
@@ -189,6 +194,19 @@ mod tests {
             ["https://example.org:8843"]
         );
         assert_eq!(shown("", "", &[&["a.org"]]), ["not open yet"]);
+    }
+
+    #[test]
+    fn a_new_node_does_not_change_the_address() {
+        let web = v1::Service { public: vec!["true".into()], ..Default::default() };
+        let status = v1::Status { services: vec![web], ..samples::status() };
+        let usage = |node: &v1::Node| v1::NodeUsage {
+            node: node.id.clone(),
+            public: Some(v1::PublicPorts { http: "[::]:80".into(), ..Default::default() }),
+            ..Default::default()
+        };
+        let usage = v1::UsageReply { nodes: status.nodes.iter().rev().map(usage).collect() };
+        assert_eq!(PublicSection::new(&status, &usage).addresses[0].1, "http://127.80.3.1");
     }
 
     #[test]
