@@ -121,9 +121,15 @@ impl Renewals {
         memory: &mut Memory,
     ) -> io::Result<Vec<OldProcess>> {
         let mut residents = self.residents.lock().await;
-        // A runner that does not know the question is old.
-        let of_runner =
-            renew::program_of(runner.socket()).await.unwrap_or_else(|_| Some(String::new()));
+        let of_runner = match renew::program_of(runner.socket()).await {
+            Ok(program) => program,
+            // On a busy machine, a new runner needs a while for the digest of its program.
+            Err(error) if error.kind() == io::ErrorKind::TimedOut && runner.is_service() => {
+                return Err(error);
+            }
+            // A runner that does not know the question is old.
+            Err(_) => Some(String::new()),
+        };
         // After a reboot, the service manager may not have started the runner yet.
         if of_runner.is_none() && runner.is_service() {
             return Err(io::ErrorKind::NotConnected.into());
