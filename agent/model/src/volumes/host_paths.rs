@@ -96,7 +96,7 @@ impl HostRecord {
 
 impl ServiceSpec {
     /// The mounted paths of the node, each with whether the task can write there.
-    pub(super) fn bind_mounts(&self) -> impl Iterator<Item = (&str, bool)> {
+    pub fn bind_mounts(&self) -> impl Iterator<Item = (&str, bool)> {
         let mounts = self.container.iter().flat_map(|container| &container.mounts);
         mounts.filter_map(|mount| match &mount.source {
             MountSource::Node(path) => Some((path.as_str(), !mount.read_only)),

@@ -32,7 +32,7 @@ pub(crate) use network::{certificates::order_failed, public_address::provider_vi
 pub use observations::{CallKey, LeaderObservations, ListedInstance, RecordedInstance};
 pub use projects::{
     changes::changes,
-    exposure::ignored_nodes,
+    exposure::{ignored_nodes, unmounted_paths},
     first_project::{DeclarationError, check_first_project},
     interruptions::interruptions,
     users::{note as users_note, user_changes},

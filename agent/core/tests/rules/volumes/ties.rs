@@ -196,6 +196,46 @@ fn replicas_of_a_lost_node_go_on_with_a_copy_once_it_is_removed() {
 }
 
 #[test]
+fn a_stopped_service_waits_while_the_node_with_its_moved_folder_cannot_take_it() {
+    for (spec, holder, spread) in [
+        (compose(2, &["/up"]), 2, [0, 2]),
+        (compose(2, &["/up:ro"]), 2, [0, 2]),
+        (compose(1, &["data", "/up:ro"]), 1, [1, 0]),
+    ] {
+        let mut cluster = grown(spec, &[(1, "/up")]);
+        let names = vec!["web".to_owned()];
+        cluster
+            .apply(Command::within(ProjectName::FIRST, ProjectChange::ServicesStop(names.clone())));
+        cluster.apply(Command::NodeDrain { node: NodeId(2), drain: holder == 2 });
+        cluster.files = vec![(2, "/up")];
+        refresh(&mut cluster);
+        cluster.apply(Command::within(ProjectName::FIRST, ProjectChange::ServicesStart(names)));
+        wait(&mut cluster, 10);
+        assert_eq!(cluster.spread("web"), [0, 0]);
+        let why = format!("{:?}", cluster.unplaced());
+        assert!(why.contains("/up, whose files are on n2"), "{why}");
+        cluster.files = vec![(holder, "/up")];
+        cluster.apply(Command::NodeDrain { node: NodeId(2), drain: false });
+        wait(&mut cluster, 5);
+        assert_eq!(cluster.spread("web"), spread);
+    }
+}
+
+#[test]
+fn the_plan_warns_of_a_path_on_each_node_that_is_not_mounted() {
+    for (name, warnings) in [("/srv/fotos", 1), ("/srv/photos", 0), ("/srv", 0), ("network", 0)] {
+        let spec = on_each_node(name, compose(1, &["/srv/photos:ro"]));
+        let declaration =
+            Declaration { services: [("web".into(), spec)].into(), ..Declaration::default() };
+        assert_eq!(
+            plan::unmounted_paths(&ProjectName::FIRST, &declaration).len(),
+            warnings,
+            "{name}"
+        );
+    }
+}
+
+#[test]
 fn a_split_folder_is_a_problem_and_keeps_its_replicas_until_it_is_joined() {
     let mut cluster = Cluster::new(3);
     cluster.state.kinds_allowed = Some(kinds::TIES - 1);

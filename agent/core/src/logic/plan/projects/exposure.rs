@@ -12,7 +12,7 @@ use disco_model::{
         project::ProjectName,
         script::{Declaration, ModuleSet},
     },
-    services::service::ServiceSpec,
+    services::{container::contains, service::ServiceSpec},
     volumes::ties::TieKind,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -295,6 +295,24 @@ pub fn ignored_nodes(
         Some(format!("service `{name}` asks for the node `{wanted}`, which is ignored: {why}"))
     };
     declaration.services.iter().filter_map(warning).collect()
+}
+
+/// Names the paths in `place.on_each_node` that have no effect. Services may share one list.
+pub fn unmounted_paths(project: &ProjectName, declaration: &Declaration) -> Vec<String> {
+    let mounts = || declaration.services.values().flat_map(|spec| spec.bind_mounts());
+    let mut warnings = Vec::new();
+    for (name, spec) in &declaration.services {
+        for path in spec.placement.iter().flat_map(|placement| &placement.on_each_node) {
+            if path.starts_with('/') && !mounts().any(|(mount, _)| contains(path, mount)) {
+                warnings.push(format!(
+                    "`{path}` in `place.on_each_node` of service `{}` has no effect: no service \
+                     mounts that path of the node, or one below it",
+                    project.short_name(name)
+                ));
+            }
+        }
+    }
+    warnings
 }
 
 /// Names the services that stay on a volunteer's node only because their volume is there.

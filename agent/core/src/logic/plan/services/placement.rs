@@ -544,6 +544,13 @@ impl<'a> FreeCapacity<'a> {
                         tie.name
                     ));
                 }
+                if state.may_have_moved(service, spec, &tie.name) {
+                    return Err(format!(
+                        "{}: let it run there, or bring the files back; `place.on_each_node` \
+                         accepts the empty folder",
+                        state.explain_tie(tie)
+                    ));
+                }
             }
             if fit.len() < before {
                 narrowed_by = format!("; {}", state.explain_tie(tie));

@@ -379,6 +379,7 @@ impl Replica {
                 plan::dead_links(state, project, &declared),
                 plan::on_volunteers(state, project, &declared),
                 plan::ignored_nodes(state, project, &declared),
+                plan::unmounted_paths(project, &declared),
                 plan::mirrors::warnings(state, project, &declared),
                 self.with_plan_input(|input| plan::failover_warnings(input, project, &declared))
                     .unwrap_or_default(),

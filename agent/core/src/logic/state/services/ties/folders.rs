@@ -161,20 +161,24 @@ impl State {
         nodes
     }
 
-    /// Whether a folder of the task is empty on its node, and has files on one that it may go to.
+    /// Whether a folder of the task is empty on its node, and has files on another.
     pub(in crate::logic::state) fn has_folder_elsewhere(&self, task: &TaskRecord) -> bool {
         let Some(spec) = self.spec_of(task) else { return false };
-        let ties = self.ties(&task.service, spec);
-        let may_go_to = |node: &NodeRecord| {
-            self.takes_tasks(node)
-                && self.is_eligible(node, spec)
-                && ties.iter().all(|tie| !tie.is_firm || tie.nodes.contains(&node.id))
-        };
-        ties.iter().filter(|tie| tie.kind == TieKind::Folder).any(|tie| {
-            let has_files = |node: NodeId| self.content_at(node, &tie.name).map(|it| it.has_files);
-            has_files(task.node) == Some(false)
-                && self.nodes.values().any(|to| has_files(to.id) == Some(true) && may_go_to(to))
+        self.ties(&task.service, spec).iter().any(|tie| {
+            tie.kind == TieKind::Folder
+                && self.content_at(task.node, &tie.name).is_some_and(|it| !it.has_files)
+                && self.may_have_moved(&task.service, spec, &tie.name)
         })
+    }
+
+    /// Whether a person may have moved an empty folder's files during a stop of the service. A node
+    /// without its labels has other files on purpose.
+    pub(crate) fn may_have_moved(&self, service: &str, spec: &ServiceSpec, path: &str) -> bool {
+        self.declared_service(service).is_some_and(|it| it.resumed_version.is_some())
+            && self.nodes.values().any(|node| {
+                has_labels(node, spec)
+                    && self.content_at(node.id, path).is_some_and(|it| it.has_files)
+            })
     }
 
     /// Whether the command may start a stopped service whose node depends on where a folder is.
