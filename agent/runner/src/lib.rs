@@ -408,6 +408,12 @@ async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
             };
             answer(&stream, layers, usage).await
         }
+        Ok(Some(Request::FolderSums(path))) => {
+            answer(&stream, path, |path| {
+                with_all_files(|| disco_os::folder_sums::of(path.as_ref())).ok()
+            })
+            .await
+        }
         Ok(Some(Request::IsFilled(path))) => {
             answer(&stream, path, |path| {
                 with_all_files(|| disco_os::disk::has_data(path.as_ref())).unwrap_or(true)

@@ -1,6 +1,7 @@
-//! Asks before a lower number of nodes deletes backups of volumes.
+//! Guards backups of volumes, and mounted files, against a lower number of nodes.
 
 use crate::{
+    cluster::{client::Client, folder_copies::Folders},
     render::volumes::{self, backups_on},
     terminal::{message::Failure, out::Out, prompt::ask},
 };
@@ -10,9 +11,7 @@ use std::io::{IsTerminal as _, stdin};
 /// The nodes with backups among which the leader may have to choose. It ends lost and drained
 /// machines first, and then those without any data.
 pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
-    let stays = |machine: &&v1::Instance| machine.desired != "terminated" && !machine.is_over();
-    let machines: Vec<_> =
-        status.instances.iter().filter(stays).map(|machine| machine.node.as_str()).collect();
+    let machines = machines(status);
     let surplus = machines.len().saturating_sub(nodes as usize);
     let has_data = |node: &str| {
         status.volumes.iter().chain(&status.given_up_volumes).any(|volume| volume.node == node)
@@ -43,6 +42,40 @@ pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
                 && (!suffice || (node.is(NodeState::Lost) || node.is(NodeState::Draining)))
         })
         .collect()
+}
+
+/// The node of each machine that the cluster keeps so far.
+fn machines(status: &v1::Status) -> Vec<&str> {
+    let stays = |machine: &&v1::Instance| machine.desired != "terminated" && !machine.is_over();
+    status.instances.iter().filter(stays).map(|machine| machine.node.as_str()).collect()
+}
+
+/// # Errors
+/// A machine that the leader may end has a folder whose copy lacks files.
+pub async fn check_folders(
+    client: &mut Client,
+    before: &v1::Status,
+    nodes: u32,
+) -> Result<(), Failure> {
+    let machines = machines(before);
+    let surplus = machines.len().saturating_sub(nodes as usize);
+    // A login that may only scale is refused a look at the folders.
+    if surplus == 0 || client.refresh_paths().await.is_err() {
+        return Ok(());
+    }
+    let what = format!("cannot scale to {nodes}");
+    let status = client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let mut may_end: Vec<&v1::Node> = status.nodes.iter().collect();
+    may_end.retain(|node| {
+        machines.contains(&node.id.as_str()) && volumes::on(&status, &node.id).next().is_none()
+    });
+    if may_end.iter().filter(|node| !node.is(NodeState::Ready)).count() >= surplus {
+        may_end.retain(|node| !node.is(NodeState::Ready));
+    }
+    for node in may_end {
+        Folders::on(&status, node).check(client).await.map_err(|e| e.inside(what.as_str()))?;
+    }
+    Ok(())
 }
 
 /// The data of removed volumes that a person could still bring back.

@@ -40,6 +40,7 @@ pub async fn scale(
                 range.min, range.max
             ));
         }
+        scale_down::check_folders(project.cluster_client()?, &status, nodes).await?;
         scale_down::confirm(
             project.out,
             yes,

@@ -23,7 +23,7 @@ pub(super) async fn anywhere(
 ) -> Result<v1::MachineReply, Status> {
     // A reader may not learn which files a machine has.
     let asked = v1::MachineRequest { paths: Vec::new(), ..asked };
-    let patience = if asked.disk_use {
+    let patience = if asked.disk_use || asked.folder.is_some() {
         COUNT_MAX
     } else if asked.neighbours.is_empty() {
         NODE_MAX
@@ -69,6 +69,9 @@ pub(super) async fn here(
         && let Some(Ok(report)) = with_timeout(NEIGHBOURS_MAX, api.runner.neighbours(query)).await
     {
         reply.neighbours = codec::encode(&report);
+    }
+    if let Some(query) = &asked.folder {
+        reply.folder_sums = super::disk_use::sum_up(api, query).await.unwrap_or_default();
     }
     if asked.disk_use {
         reply.disk_use = super::disk_use::here(api).await?;

@@ -219,6 +219,10 @@ impl RunnerHandle {
         ask(&stream, &Request::Neighbours { cluster: self.node.cluster, query: query.into() }).await
     }
 
+    pub(crate) async fn folder_sums(&self, path: &str) -> io::Result<Option<Vec<u64>>> {
+        ask(&self.wake().await?, &Request::FolderSums(path.into())).await
+    }
+
     pub(crate) async fn is_filled(&self, path: &str) -> io::Result<bool> {
         ask(&connect(&self.place, self.node.node).await?, &Request::IsFilled(path.into())).await
     }

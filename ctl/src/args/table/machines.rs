@@ -276,7 +276,7 @@ Volumes that services use together are restored only if all of them can be. Ends
     Spec {
         words: &["node", "rm"],
         operands: &[needs("NODE")],
-        flags: &[valued("abandon", "PATH...", "give up the files of a bind mount that only it has"), YES],
+        flags: &[valued("abandon", "PATH...", "give up its files of this bind mount or volume"), YES],
         summary: "remove a node from the cluster permanently",
         about: "From then on, all nodes refuse its certificate. If a provider made its instance, \
                 the cluster terminates the instance.",

@@ -206,6 +206,23 @@ impl Client {
         .await
     }
 
+    /// Sums up a folder of the node with this id.
+    pub async fn folder_sums(
+        &mut self,
+        node: &str,
+        query: v1::FolderQuery,
+    ) -> Result<v1::MachineReply, CallError> {
+        let asked = &v1::MachineRequest {
+            node: node.to_owned(),
+            folder: Some(query),
+            ..Default::default()
+        };
+        self.call_for(COUNT_MAX, worth_another_try, |mut grpc| async move {
+            grpc.machine(asked.clone()).await
+        })
+        .await
+    }
+
     /// How much memory and processor time nodes and tasks use.
     pub async fn usage(&mut self) -> Result<v1::UsageReply, CallError> {
         self.call(|mut grpc| async move { grpc.usage(v1::Done {}).await }).await

@@ -1,6 +1,7 @@
 //! The cluster itself: its nodes and managers, who may join and administer it, upgrades and
 //! recovery.
 
+mod abandon;
 pub mod admins;
 pub(super) mod backup_file;
 pub mod bootstrap;

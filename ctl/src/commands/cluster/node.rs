@@ -1,6 +1,6 @@
 //! `disco node ls | inspect | df | drain | promote | demote | rm`: the cluster's nodes.
 
-use super::{losses, node_df};
+use super::{abandon, losses, node_df};
 use crate::{
     args::{GlobalFlags, table::NodeCommand},
     cluster::{access::logins, drain, mirrors},
@@ -305,10 +305,12 @@ async fn remove(
         .unwrap_or_default();
     let aside = volumes::aside_on(&status, &node.id)
         .map(|old| format!("{} (may be newer than its backup)", volumes::numbered(old)));
+    let mut folders = abandoned.clone();
+    folders.retain(|name| volumes::on(&status, &node.id).all(|volume| volume.name != *name));
     let data: Vec<String> = volumes::on(&status, &node.id)
         .map(|volume| volumes::sentence(volume, &status))
         .chain(aside)
-        .chain(abandoned.iter().map(|path| format!("the files in {path}")))
+        .chain(folders.iter().map(|path| format!("the files in {path}")))
         .chain(volumes::backups_on(&status, &node.id))
         .collect();
     let can_move = !is_away
@@ -330,19 +332,6 @@ async fn remove(
     }
     let data =
         if data.is_empty() { String::new() } else { format!(" This deletes {}.", data.join(", ")) };
-    if !ask(
-        session.out,
-        yes,
-        &format!(
-            "Remove node {} ({}){instance}?{data}",
-            node.name,
-            screen::standing(&status, node)
-        ),
-    )
-    .await?
-    {
-        return Err(Failure::negative("nothing was removed"));
-    }
     let mut writes: Vec<_> = volumes::on(&status, &node.id)
         .map(|volume| v1::VolumeRemove { name: volume.name.clone(), used: true })
         .map(write_request::Op::VolumeRemove)
@@ -361,11 +350,29 @@ async fn remove(
     {
         writes.push(write_request::Op::VolumeDelete(v1::VolumeDelete { number }));
     }
-    for path in abandoned {
+    for path in abandoned.iter().filter(|name| name.starts_with('/')).cloned() {
         writes
             .push(write_request::Op::PathAbandon(v1::PathAbandon { node: node.id.clone(), path }));
     }
     writes.push(write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() }));
+    session.client.check_all(&writes).await.map_err(|e| e.failure(what.as_str()))?;
+    abandon::check(&mut session.client, &status, node, &abandoned, &writes)
+        .await
+        .map_err(|failure| failure.inside(what.as_str()))?;
+    let old_copies = abandon::old_copies(&mut session.client, &status, node).await;
+    if !ask(
+        session.out,
+        yes,
+        &format!(
+            "Remove node {} ({}){instance}?{data}{old_copies}",
+            node.name,
+            screen::standing(&status, node)
+        ),
+    )
+    .await?
+    {
+        return Err(Failure::negative("nothing was removed"));
+    }
     let warning = logins::removal_warning(&mut session.client, &session.context, node).await;
     let reply = session.client.write_all(writes).await.map_err(|e| e.failure(what))?;
     if let Some(warning) = warning {

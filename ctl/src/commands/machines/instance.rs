@@ -2,6 +2,7 @@
 
 use crate::{
     args::{GlobalFlags, table::InstanceCommand},
+    cluster::folder_copies::Folders,
     commands::session::ClusterSession,
     folder::context::Context,
     provider::machines_of,
@@ -109,6 +110,10 @@ async fn set(
             .await
             .map_err(|e| e.failure(format!("cannot terminate instance `{id}`")))?;
         let nodes = status.nodes.iter().filter(|node| node.instance.as_ref() == Some(&id));
+        for node in nodes.clone() {
+            let checked = Folders::on(&status, node).check(&mut session.client).await;
+            checked.map_err(|e| e.inside(format!("cannot terminate instance `{id}`")))?;
+        }
         question.extend(
             nodes
                 .flat_map(|node| backups_on(&status, &node.id))

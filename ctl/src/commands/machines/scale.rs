@@ -54,10 +54,7 @@ pub async fn run(
 async fn ask(mut session: ClusterSession, nodes: u32, yes: bool) -> Result<Exit, Failure> {
     let what = format!("cannot scale to {nodes}");
     let before = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
-    if nodes < before.desired_nodes {
-        // A login that may only scale is refused this.
-        let _ = session.client.refresh_paths().await;
-    }
+    scale_down::check_folders(&mut session.client, &before, nodes).await?;
     scale_down::confirm(session.out, yes, &before, &scale_down::endangered(&before, nodes)).await?;
     let reply = set(&mut session.client, nodes).await.map_err(|e| e.failure(what.as_str()))?;
     let progress = Progress::new(session.out);

@@ -6,7 +6,7 @@
 
 use super::{backup::is_alive, ties, users::until_running, volume::move_to};
 use crate::{
-    cluster::{drain, mirrors, status_watch::StatusWatch},
+    cluster::{drain, folder_copies::Folders, mirrors, status_watch::StatusWatch},
     commands::session::ClusterSession,
     render::volumes,
     terminal::{
@@ -127,6 +127,7 @@ pub(in crate::commands) async fn check(
     check_nodes(status, node, to)?;
     if is_alive(node) {
         ties::check_can_leave(status, node, to)?;
+        Folders::on(status, node).check(&mut session.client).await?;
     }
     for folder in volumes::on(status, &node.id).filter(|one| one.name.starts_with('/')) {
         let mut verdict = Ok(());

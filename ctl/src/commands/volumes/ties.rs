@@ -1,18 +1,54 @@
 //! Refuses to empty a node while a service is tied to it. The core finds the ties.
 
 use crate::{
-    cluster::client::{CallError, Client},
+    cluster::{
+        client::{CallError, Client},
+        folder_copies::Folders,
+    },
     render::volumes,
     terminal::message::Failure,
 };
 use disco_core::logic::kinds;
 use disco_model::volumes::{host_paths::PathKind, ties::TieKind};
-use proto::v1;
+use proto::v1::{self, write_request::Op};
 
 /// The status, after the nodes have looked at their bind mounts again.
 pub async fn fresh_status(client: &mut Client) -> Result<v1::Status, CallError> {
     client.refresh_paths().await?;
     client.status(false).await
+}
+
+/// Refuses a move before its question.
+pub async fn check_move(
+    client: &mut Client,
+    status: &v1::Status,
+    volume: &v1::Volume,
+    to: &v1::Node,
+) -> Result<(), Failure> {
+    // Earlier releases have no dry run of a move.
+    if status.kinds_allowed < kinds::TIES {
+        return Ok(());
+    }
+    let what = format!("cannot move volume `{}`", volume.name);
+    let op = Op::VolumeMove(v1::VolumeMove { name: volume.name.clone(), node: to.id.clone() });
+    client.check_all(&[op]).await.map_err(|e| e.failure(what.as_str()))?;
+    let Some(from) = status.nodes.iter().find(|node| node.id == volume.node) else { return Ok(()) };
+    for service in status.services.iter().filter(|one| volume.used_by.contains(&one.name)) {
+        for tie in service.ties.iter().filter(|tie| tie.firm && !tie.nodes.contains(&to.id)) {
+            if let Some(kind) = TieKind::parse(&tie.kind)
+                && !kind.moves_with_volumes()
+                && tie.nodes.contains(&from.id)
+            {
+                return Err(Failure::negative(what)
+                    .because(format!("service {} cannot run on {}", service.name, to.name))
+                    .because(kind.explain(&tie.name, &from.name))
+                    .hint(kind.way_out(&tie.name)));
+            }
+        }
+    }
+    let folders =
+        Folders::on(status, from).used_by(&volume.used_by).copied_to(|node| node.id == to.id);
+    folders.check(client).await.map_err(|failure| failure.inside(what))
 }
 
 /// `to`: the node that is to get the volumes, if a person has chosen one.

@@ -568,9 +568,11 @@ async fn relocate(
         to.name,
         if has_mirror(volume) { "restart when" } else { "stop until" }
     );
-    if to.id != volume.node && to.id != volume.moves_to && !ask(session.out, yes, &question).await?
-    {
-        return Err(Failure::negative("nothing was moved"));
+    if to.id != volume.node && to.id != volume.moves_to {
+        super::ties::check_move(&mut session.client, &status, volume, to).await?;
+        if !ask(session.out, yes, &question).await? {
+            return Err(Failure::negative("nothing was moved"));
+        }
     }
     let (reply, words) = move_to(&mut session, name, to).await?;
     until_used(&mut session, name, &words).await?;

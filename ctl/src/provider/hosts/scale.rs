@@ -10,6 +10,7 @@ use crate::{
     cluster::{
         access::logins,
         client::{CallError, ManagerList, mismatched},
+        folder_copies::Folders,
         node_count,
         status_watch::StatusWatch,
     },
@@ -56,8 +57,10 @@ pub async fn scale(
     let refused = format!("cannot scale to {nodes}");
     let (wanted, surplus) = listed.split_at(nodes as usize);
     // client.js may replace a host. The new one must join first, so that the data can move.
-    if options.is_none() {
-        dismissible(project, surplus, &refused).await?;
+    if let Err(refusal) = dismissible(project, surplus, &refused).await
+        && (options.is_none() || all_run(project, wanted).await)
+    {
+        return Err(refusal);
     }
     let client = project.cluster_client()?;
     if let Some(options) = options {
@@ -77,6 +80,14 @@ pub async fn scale(
             .await;
     project.remember(&reached.map_err(|e| e.failure(nodes))?)?;
     Ok(reply)
+}
+
+/// Whether each of these hosts is known to have a running node.
+async fn all_run(project: &mut Project, hosts: &[Entry]) -> bool {
+    let Ok(status) = status(project).await else { return false };
+    hosts.iter().all(|entry| {
+        status.nodes.iter().any(|node| node.is_alive() && ownership::is_at(entry, node))
+    })
 }
 
 /// The hosts that are surplus or no longer listed.
@@ -103,6 +114,12 @@ async fn dismissible(
             .map(|node| write_request::Op::NodeRemove(v1::NodeRemove { node: node.id }))
             .collect();
         client.check_all(&removals).await.map_err(|e| removal_failure(e, what, lost.as_ref()))?;
+        // The dry run has made the nodes look at their folders.
+        let fresh = client.status(false).await.map_err(status_failure)?;
+        for node in fresh.nodes.iter().filter(|node| is_surplus(node)) {
+            let folders = Folders::on(&fresh, node).copied_to(|other| !is_surplus(other));
+            folders.check(client).await.map_err(|failure| failure.inside(what))?;
+        }
     }
     Ok(entries)
 }

@@ -186,7 +186,9 @@ impl Disco for DiscoService {
         request: Request<v1::MachineRequest>,
     ) -> Result<Response<v1::MachineReply>, Status> {
         let authorizer = &self.0.authorizer;
-        if request.get_ref().neighbours.is_empty() {
+        if request.get_ref().folder.is_some() {
+            authorizer.may_mount_node(&request, "compare a machine's folders")?;
+        } else if request.get_ref().neighbours.is_empty() {
             authorizer
                 .admin_manager_or_reader(&request, "see a machine's addresses and containers")?;
         } else {

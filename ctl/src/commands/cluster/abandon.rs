@@ -1,0 +1,101 @@
+//! What `disco node rm` gives up only if `--abandon` names it.
+
+use crate::{
+    cluster::{
+        client::Client,
+        folder_copies::{Folders, has_own_files},
+    },
+    render::volumes,
+    terminal::{message::Failure, text::plain},
+};
+use disco_model::volumes::{host_paths::PathKind, ties::TieKind};
+use proto::v1::{self, write_request::Op};
+
+/// `writes`: those of the removal, which the cluster would accept.
+///
+/// # Errors
+/// The node has files that `abandoned` lacks, or the other way round.
+pub(super) async fn check(
+    client: &mut Client,
+    status: &v1::Status,
+    node: &v1::Node,
+    abandoned: &[String],
+    writes: &[Op],
+) -> Result<(), Failure> {
+    for name in abandoned {
+        if ties_to(status, node).any(|tie| tie.name == *name)
+            || volumes::on(status, &node.id).any(|volume| volume.name == *name)
+        {
+            continue;
+        }
+        // Only the cluster remembers the folders of removed services.
+        let mut without = writes.to_vec();
+        without.retain(|op| !matches!(op, Op::PathAbandon(one) if one.path == *name));
+        if client.check_all(&without).await.is_ok() {
+            let why = format!("no service has files in `{}` there", plain(name));
+            return Err(Failure::negative(why).hint("correct this --abandon, or leave it out"));
+        }
+    }
+    if !node.is_alive() {
+        return Ok(());
+    }
+    // For a node with only named volumes, scripts rely on --yes alone.
+    let mut needs_names = !abandoned.is_empty();
+    let mut unnamed = Vec::new();
+    for volume in used_volumes(status, node).filter(|one| !abandoned.contains(&one.name)) {
+        if volume.name.starts_with('/') {
+            if has_own_files(client, node, &volume.name).await == Some(false) {
+                continue;
+            }
+            needs_names = true;
+        }
+        unnamed.push(volume.name.as_str());
+    }
+    if needs_names && !unnamed.is_empty() {
+        let why = format!("it has the current data of {}, which services use", unnamed.join(", "));
+        return Err(Failure::negative(why).hint(format!(
+            "`disco node drain {} --volumes` moves that data; to lose it, add `--abandon {}`",
+            node.name,
+            unnamed.join(" --abandon ")
+        )));
+    }
+    Folders::on(status, node).except(abandoned).check(client).await
+}
+
+/// Sentences for the question, about other nodes' files at the paths that this node writes to.
+pub(super) async fn old_copies(
+    client: &mut Client,
+    status: &v1::Status,
+    node: &v1::Node,
+) -> String {
+    let mut text = String::new();
+    for volume in used_volumes(status, node).filter(|volume| volume.name.starts_with('/')) {
+        for other in status.nodes.iter().filter(|other| other.id != node.id && other.is_alive()) {
+            if has_own_files(client, other, &volume.name).await == Some(true) {
+                text += &format!(
+                    " {} can then start on the files in {} on {}, which may be an old copy.",
+                    volume.used_by.join(", "),
+                    volume.name,
+                    other.name
+                );
+            }
+        }
+    }
+    text
+}
+
+fn used_volumes<'a>(
+    status: &'a v1::Status,
+    node: &'a v1::Node,
+) -> impl Iterator<Item = &'a v1::Volume> {
+    volumes::on(status, &node.id).filter(move |volume| {
+        PathKind::of(&volume.name) == PathKind::Data
+            && ties_to(status, node)
+                .any(|tie| tie.kind == TieKind::Volume.as_str() && tie.name == volume.name)
+    })
+}
+
+fn ties_to<'a>(status: &'a v1::Status, node: &'a v1::Node) -> impl Iterator<Item = &'a v1::Tie> {
+    let all = status.services.iter().flat_map(|service| &service.ties);
+    all.filter(move |tie| tie.nodes.contains(&node.id))
+}
