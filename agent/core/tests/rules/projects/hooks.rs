@@ -180,7 +180,7 @@ fn one_hooks_success_hides_no_other_ones_failure() {
 
 #[test]
 fn a_password_that_a_release_has_left_unfilled_is_a_problem_and_stays_until_the_script_is_edited() {
-    let script = "`a:${secret('db')}`";
+    let script = "`a:${['db'].map(secret)[0]}`; `${value}` === '[object Object]'";
     let unfilled =
         ServiceSpec { env: [("URL".into(), "a:[object Object]".into())].into(), ..spec("a", 0) };
     let text = secret_text::join([Part::Text("a:"), Part::Secret { name: "db", json_depth: 0 }]);

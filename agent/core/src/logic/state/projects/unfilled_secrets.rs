@@ -19,10 +19,10 @@ const UNFILLED_IN_URL: &str = "%5Bobject%20Object%5D";
 impl State {
     pub(crate) fn unfilled_secrets(&self) -> impl Iterator<Item = Problem> {
         self.services.values().filter_map(|service| {
-            let option = unfilled_option(service.spec())?;
+            let (option, line) = unfilled_option(service.spec())?;
             let set = self.script_of(&ProjectName::of(&service.name))?.in_force()?;
             let problem = Problem::SecretNotFilled { service: service.name.clone(), option };
-            may_mean_secret(set).then_some(problem)
+            may_mean_secret(set, line).then_some(problem)
         })
     }
 
@@ -40,14 +40,14 @@ impl State {
             return Ok(());
         }
         for service in self.services.values().filter(|service| project.owns(&service.name)) {
-            let Some(option) = unfilled_option(service.spec()) else { continue };
+            let Some((option, line)) = unfilled_option(service.spec()) else { continue };
             let may_switch = match declaration.services.get(&service.name) {
                 Some(spec) => {
-                    unfilled_option(spec).as_ref() != Some(&option)
+                    unfilled_option(spec).is_none_or(|(still, _)| still != option)
                         && spec.secret_references().any(secret_text::is_text)
                 }
                 // A hook may have set it, and would set it again.
-                None => may_mean_secret(set),
+                None => may_mean_secret(set, line),
             };
             if may_switch {
                 let name = project.short_name(&service.name);
@@ -62,9 +62,10 @@ impl State {
     }
 }
 
-/// A text that a script spells out is meant.
-fn may_mean_secret(set: &ModuleSet) -> bool {
-    set.files.values().any(|text| text.contains("secret(") && !text.contains(UNFILLED))
+/// Each way to name a secret has this word, also `names.map(secret)` and `{ secret: "db" }`. A line
+/// that the same file spells out is meant.
+fn may_mean_secret(set: &ModuleSet, line: &str) -> bool {
+    set.files.values().any(|text| text.contains("secret") && !text.contains(line))
 }
 
 /// The modules that people write. The others change with each build.
@@ -72,15 +73,24 @@ fn scripts(set: &ModuleSet) -> impl Iterator<Item = (&String, &String)> {
     set.files.iter().filter(|(name, _)| name.ends_with(".js") || name.ends_with(".mjs"))
 }
 
-fn unfilled_option(spec: &ServiceSpec) -> Option<String> {
-    let is_unfilled = |text: &String| text.contains(UNFILLED) || text.contains(UNFILLED_IN_URL);
-    if let Some((name, _)) = spec.env.iter().find(|(_, value)| is_unfilled(value)) {
-        return Some(format!("env.{name}"));
-    }
-    for (path, content) in spec.container.iter().flat_map(|container| &container.files) {
-        if matches!(content, TextOrSecret::Text(text) if is_unfilled(text)) {
-            return Some(format!("files.{path}"));
+/// The first option that has such a line, and that line.
+fn unfilled_option(spec: &ServiceSpec) -> Option<(String, &str)> {
+    for (name, value) in &spec.env {
+        if let Some(line) = unfilled_line(value) {
+            return Some((format!("env.{name}"), line));
         }
     }
-    spec.command.iter().any(is_unfilled).then(|| "command".into())
+    for (path, content) in spec.container.iter().flat_map(|container| &container.files) {
+        if let TextOrSecret::Text(text) = content
+            && let Some(line) = unfilled_line(text)
+        {
+            return Some((format!("files.{path}"), line));
+        }
+    }
+    let line = spec.command.iter().find_map(|word| unfilled_line(word))?;
+    Some(("command".into(), line))
+}
+
+fn unfilled_line(text: &str) -> Option<&str> {
+    text.lines().find(|line| line.contains(UNFILLED) || line.contains(UNFILLED_IN_URL))
 }
