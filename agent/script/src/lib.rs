@@ -37,7 +37,7 @@ pub use host::{
     ScriptHost, ScriptOptions,
 };
 pub use modules::{
-    CALLERS_ENV, LOCAL_RUN, ModuleError, data_type, is_built_in, read_file, resolve,
+    CALLERS_ENV, LOCAL_RUN, ModuleError, check_names, data_type, is_built_in, read_file, resolve,
 };
 pub use spec::{
     SpecError,

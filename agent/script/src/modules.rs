@@ -22,6 +22,10 @@ pub const CALLERS_ENV: &str = "disco/env";
 /// it says about that cluster is ignored.
 pub const LOCAL_RUN: &str = ".local-run";
 
+/// The modules of Node that `prelude/on_demand/node.js` makes.
+const OF_NODE: &str = "assert, assert/strict, buffer, child_process, crypto, events, path, \
+    path/posix, perf_hooks, process, querystring, timers, timers/promises, url, util, zlib";
+
 /// Why a module cannot be imported.
 #[derive(Debug, thiserror::Error)]
 pub enum ModuleError {
@@ -49,22 +53,45 @@ impl From<ModuleError> for String {
 
 /// Whether this is one of Disco's built-in modules, which are not read from a folder.
 pub fn is_built_in(specifier: &str) -> bool {
-    matches!(
-        specifier,
-        "disco" | "@disco/provider" | "@disco/storage" | "@disco/cluster" | "node:crypto"
-    )
+    matches!(specifier, "disco" | "@disco/provider" | "@disco/storage" | "@disco/cluster")
+        || node_module(specifier).is_some()
+}
+
+/// The engine refuses each name that a built-in module lacks, but knows no way out.
+///
+/// # Errors
+/// One of the names is a usual way to start a program that does not work here.
+pub fn check_names(specifier: &str, names: Option<&[String]>) -> Result<(), String> {
+    let is_lacking = |name: &String| name.ends_with("Sync") || name == "spawn";
+    if node_module(specifier) == Some("child_process")
+        && names.unwrap_or_default().iter().any(is_lacking)
+    {
+        return Err(
+            "it has only `exec` and `execFile`: use these, or `await run(program, args)`".into()
+        );
+    }
+    Ok(())
+}
+
+fn node_module(specifier: &str) -> Option<&'static str> {
+    let name = specifier.trim_start_matches("node:");
+    OF_NODE.split(", ").find(|known| *known == name)
 }
 
 fn way_to_import(specifier: &str) -> String {
-    match specifier.strip_prefix("node:").unwrap_or(specifier) {
-        "crypto" => "write \"node:crypto\"".into(),
-        "buffer" => "`Buffer` is a global".into(),
-        "fs" | "fs/promises" => "to read a file, import it `with { type: \"text\" }`".into(),
-        "child_process" => "to start a program, call run(), or exec() of a service".into(),
-        "timers/promises" => "to wait, call delay()".into(),
-        _ if specifier.starts_with("node:") => {
-            "of Node's own modules, only \"node:crypto\" exists".into()
+    match specifier.trim_start_matches("node:").trim_end_matches("/promises") {
+        "fs" => {
+            "to read a file, import it `with { type: \"text\" }`; keep state in cluster.key(); \
+                 for the files of a service, call its exec()"
+                .into()
         }
+        "http" | "https" | "http2" => "for a request, call fetch(); a server is a service".into(),
+        "net" | "tls" | "dgram" | "dns" => "a script has no sockets: call fetch(), or start a \
+            program like nc, openssl or dig with run() or a service's exec()"
+            .into(),
+        "os" => "cluster.nodes() and cluster.usage() describe the machines".into(),
+        "stream" | "readline" => "a body is whole in memory: split its text()".into(),
+        _ if specifier.starts_with("node:") => format!("of Node's modules, there are {OF_NODE}"),
         _ if specifier.ends_with(".js") => format!("write \"./{specifier}\""),
         _ => {
             let file = specifier.rsplit('/').next().unwrap_or_default();
@@ -92,6 +119,9 @@ pub fn data_type(name: &str, given: Option<&str>) -> Option<&'static str> {
 /// The specifier is not a relative name, or it leaves the folder. The message is meant for the
 /// user.
 pub fn resolve(specifier: &str, from: Option<&Path>) -> Result<String, ModuleError> {
+    if let Some(name) = node_module(specifier) {
+        return Ok(format!("node:{name}"));
+    }
     if is_built_in(specifier) || specifier == CALLERS_ENV {
         return Ok(specifier.to_owned());
     }

@@ -31,7 +31,7 @@ use super::{
     channel::{Event, HostChannel},
     console,
     console::Console,
-    exception::describe,
+    exception::{PRELUDE_NAME, describe},
     fetch,
     job_queue::JobQueue,
     jobs::{Jobs, TimerKind},
@@ -260,6 +260,7 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
         ("sign", sign),
         ("run", run_program),
         ("set_timer", set_timer),
+        ("set_timer_kind", set_timer_kind),
         ("clear_timer", clear_timer),
         ("now", now),
         ("console", console),
@@ -270,6 +271,7 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
         ("web", web::web),
         ("expect_marks", expect_marks),
         ("has_mark", has_mark),
+        ("is_called_by_prelude", is_called_by_prelude),
         ("is_in_source", is_in_source),
         ("check_service", check_service),
         ("check_key", check_key),
@@ -429,12 +431,24 @@ fn set_timer(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<J
     let ms = args.get_or_undefined(1).to_number(context)?;
     // NaN and negative numbers mean "now", as in browsers. The longest delay is a year.
     let delay = Duration::from_secs_f64((ms / 1000.0).clamp(0.0, 366.0 * 86_400.0).max(0.0));
-    let kind = match raw_string(args, 2, context)?.as_str() {
+    let kind = timer_kind(&raw_string(args, 2, context)?);
+    let again = args.get_or_undefined(3).as_number().map(|id| id as u32);
+    bridge(context).jobs.set_timer(body, kind, delay, Instant::now(), again).map(JsValue::from)
+}
+
+fn set_timer_kind(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let id = args.get_or_undefined(0).to_u32(context)?;
+    let kind = timer_kind(&raw_string(args, 1, context)?);
+    bridge(context).jobs.set_timer_kind(id, kind);
+    Ok(JsValue::undefined())
+}
+
+fn timer_kind(name: &str) -> TimerKind {
+    match name {
         "deadline" => TimerKind::Deadline,
-        "interval" => TimerKind::Interval,
-        _ => TimerKind::Timeout,
-    };
-    bridge(context).jobs.set_timer(body, kind, delay, Instant::now()).map(JsValue::from)
+        "awaited" => TimerKind::Awaited,
+        _ => TimerKind::Dropped,
+    }
 }
 
 fn clear_timer(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
@@ -488,6 +502,12 @@ fn expect_marks(_: &JsValue, _: &[JsValue], _: &mut Context) -> JsResult<JsValue
 
 fn has_mark(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     Ok(secrets::has_mark(&raw_string(args, 0, context)?).into())
+}
+
+/// Whether the function that asks was itself called by the prelude.
+fn is_called_by_prelude(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let caller = context.stack_trace().nth(1).map(|frame| frame.position().path.to_string());
+    Ok((caller.as_deref() == Some(PRELUDE_NAME)).into())
 }
 
 fn is_in_source(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {

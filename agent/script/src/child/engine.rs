@@ -84,6 +84,7 @@ impl Engine {
             loader.register(&key.to_string(), &exports, &mut context)?;
         }
         let mut part = |name: &str| function(&made.get(js_string!(name), &mut context)?);
+        loader.node_module.replace(Some(part("node_module")?));
         let prelude = Prelude {
             options_of: part("options_of")?,
             encode: part("encode")?,

@@ -42,12 +42,12 @@ struct Timer {
 /// What becomes of a timer that is pending when its hook has returned.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum TimerKind {
-    /// It is dropped with a warning. Released hooks leave long ones behind, as in `Promise.race`.
-    Timeout,
+    /// It is dropped with a warning.
+    Dropped,
     /// It is dropped, because it only limits the time of something else.
     Deadline,
-    /// The hook goes on until it is cleared, as a program does in Node.
-    Interval,
+    /// The hook goes on until it has run or is cleared, as a program does in Node.
+    Awaited,
 }
 
 #[derive(Default)]
@@ -120,6 +120,7 @@ impl Jobs {
     // ---- timers
 
     /// Calls `body` after `delay`. Returns an id with which the timer can be cancelled.
+    /// `again`: the id of the timer that this one replaces.
     ///
     /// # Errors
     /// A `RangeError` if too many timers are pending.
@@ -129,7 +130,11 @@ impl Jobs {
         kind: TimerKind,
         delay: Duration,
         now: Instant,
+        again: Option<u32>,
     ) -> JsResult<u32> {
+        if let Some(id) = again {
+            self.clear_timer(id);
+        }
         let mut timers = self.timers.borrow_mut();
         if timers.len() == SCRIPT_TIMERS_MAX {
             return Err(JsNativeError::range()
@@ -137,7 +142,7 @@ impl Jobs {
                 .into());
         }
         self.last_timer.set(self.last_timer.get().wrapping_add(1));
-        let id = self.last_timer.get();
+        let id = again.unwrap_or(self.last_timer.get());
         timers.insert((now + delay, id), Timer { body, kind });
         Ok(id)
     }
@@ -146,8 +151,17 @@ impl Jobs {
         self.timers.borrow_mut().retain(|(_, known), _| *known != id);
     }
 
-    pub(super) fn has_timer(&self, kind: TimerKind) -> bool {
-        self.timers.borrow().values().any(|timer| timer.kind == kind)
+    pub(super) fn set_timer_kind(&self, id: u32, kind: TimerKind) {
+        for ((_, known), timer) in self.timers.borrow_mut().iter_mut() {
+            if *known == id {
+                timer.kind = kind;
+            }
+        }
+    }
+
+    /// When the next timer of this kind is due.
+    pub(super) fn next_timer(&self, kind: TimerKind) -> Option<Instant> {
+        self.timers.borrow().iter().find(|(_, timer)| timer.kind == kind).map(|((at, _), _)| *at)
     }
 
     pub(super) fn poll_deadline(&self) -> Option<Instant> {

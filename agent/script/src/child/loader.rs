@@ -10,7 +10,7 @@ use std::{
 use boa_engine::{
     Context, JsError, JsNativeError, JsResult, JsString, JsValue, Module, Source,
     module::{ModuleLoader, ModuleRequest, Referrer, SyntheticModuleInitializer},
-    object::JsObject,
+    object::{JsObject, builtins::JsFunction},
 };
 
 use crate::{
@@ -26,11 +26,18 @@ pub(super) struct Loader {
     source: Modules,
     loaded: RefCell<BTreeMap<String, Module>>,
     bytes: Cell<usize>,
+    /// The function of the prelude that returns the exports of one of Node's modules.
+    pub node_module: RefCell<Option<JsFunction>>,
 }
 
 impl Loader {
     pub(super) fn new(source: Modules) -> Loader {
-        Loader { source, loaded: RefCell::default(), bytes: Cell::new(0) }
+        Loader {
+            source,
+            loaded: RefCell::default(),
+            bytes: Cell::new(0),
+            node_module: RefCell::default(),
+        }
     }
 
     /// Makes `exports` (an object: name to value) importable as `name`.
@@ -69,6 +76,15 @@ impl Loader {
     pub(super) fn load(&self, name: &str, context: &mut Context) -> JsResult<Module> {
         if let Some(module) = self.loaded.borrow().get(name) {
             return Ok(module.clone());
+        }
+        if let Some(short) = name.strip_prefix("node:")
+            && let Some(exports_of) = &*self.node_module.borrow()
+        {
+            let short = JsValue::from(JsString::from(short));
+            let exports = exports_of.call(&JsValue::undefined(), &[short], context)?;
+            let exports = exports.to_object(context)?;
+            self.register(name, &exports, context)?;
+            return self.load(name, context);
         }
         let text = self.read(name).map_err(|why| JsNativeError::typ().with_message(why))?;
         let parsed =

@@ -48,6 +48,7 @@ use crate::{
     frame,
     frame::{CallTarget, ScriptMode, ToChild, ToHost},
 };
+use disco_model::base::limits::SCRIPT_HOOK_MS_MAX;
 use disco_os::{syscall, syscall::Resource};
 
 /// When a script has waited this long, the executor releases memory. Such a script may wait much
@@ -64,6 +65,8 @@ const NICE: i32 = 10;
 
 const PENDING_TIMER: &str = "warning: a delay() or setTimeout() was still pending at the end, so \
                              what follows it does not run; is an `await` or a clearTimeout() missing?";
+const LATE_TIMER: &str = "a timer is due only after the time limit of a hook: clear it, or store \
+                          the time in a key and look at that in every()";
 
 /// The main function of `disco` and `discod` when their first argument is `__script`. It never
 /// returns. The process exits with 0 when it is idle or its host has ended, with 1 if the executor
@@ -258,10 +261,16 @@ impl Executor {
     }
 
     fn advance(&mut self, task: Task, promise: JsPromise, progress: Progress) {
-        let waits =
-            self.bridge.waits_for_requests() || self.bridge.jobs.has_timer(TimerKind::Interval);
+        let timer = self.bridge.jobs.next_timer(TimerKind::Awaited);
+        let waits = self.bridge.waits_for_requests() || timer.is_some();
+        let waits_in_vain = self.bridge.mode.get() == ScriptMode::Live
+            && !self.bridge.waits_for_requests()
+            && timer > Some(Instant::now() + Duration::from_millis(SCRIPT_HOOK_MS_MAX));
         match progress {
             Progress::Failed(trouble) => self.finish(Err(trouble)),
+            Progress::Returned(_) if waits_in_vain => {
+                self.finish(Err(ScriptException::new(LATE_TIMER)))
+            }
             // A hook ends only when all its requests have ended. This ensures that a call like
             // `cluster.scale(3)` is carried out even without `await`.
             Progress::Returned(_) | Progress::Running if waits => {
@@ -306,7 +315,7 @@ impl Executor {
         self.current = None;
         if answer.is_ok()
             && self.bridge.mode.get() != ScriptMode::Client
-            && self.bridge.jobs.has_timer(TimerKind::Timeout)
+            && self.bridge.jobs.next_timer(TimerKind::Dropped).is_some()
         {
             self.bridge.print("warn", PENDING_TIMER.into());
         }

@@ -1,4 +1,4 @@
-//! The native functions behind `URL`, `TextEncoder`, `crypto` and time zones.
+//! The native functions behind `URL`, `TextEncoder`, `crypto`, `node:zlib` and time zones.
 
 use super::{
     natives::{functions, raw_string, string},
@@ -12,6 +12,7 @@ use boa_engine::{
     Context, JsArgs, JsError, JsNativeError, JsResult, JsString, JsValue,
     object::builtins::JsUint8Array,
 };
+use flate2::{Compression, read};
 use jiff::{Timestamp, tz::TimeZone};
 use ring::{
     digest, hmac,
@@ -19,6 +20,7 @@ use ring::{
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::io::Read;
 use url::{Url, form_urlencoded, quirks};
 
 /// Reads as forgivingly as `atob`.
@@ -43,6 +45,7 @@ pub(super) fn web(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult
             ("random", random),
             ("digest", digest_of),
             ("hmac", hmac_of),
+            ("zlib", zlib),
             ("zone_at", zone_at),
         ],
         context,
@@ -136,8 +139,11 @@ fn random(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsVa
 
 /// `digest(hash, bytes)`
 fn digest_of(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
-    let algorithm = algorithm(&string(args, 0, context)?).digest_algorithm();
-    array(digest::digest(algorithm, &bytes(args, 1, context)?).as_ref(), context)
+    let (hash, data) = (string(args, 0, context)?, bytes(args, 1, context)?);
+    if hash == "MD5" {
+        return array(&md5::compute(data).0, context);
+    }
+    array(digest::digest(algorithm(&hash).digest_algorithm(), &data).as_ref(), context)
 }
 
 /// `hmac(hash, key, bytes)`
@@ -171,6 +177,26 @@ fn algorithm(hash: &str) -> hmac::Algorithm {
         "SHA-512" => hmac::HMAC_SHA512,
         _ => hmac::HMAC_SHA256,
     }
+}
+
+/// `zlib(name of Node's function, bytes, level)`. The script's memory limit bounds the result.
+fn zlib(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let (name, data) = (string(args, 0, context)?, bytes(args, 1, context)?);
+    let level = Compression::new(args.get_or_undefined(2).to_u32(context)?.min(9));
+    let data = data.as_slice();
+    let mut reader: Box<dyn Read + '_> = match (name.as_str(), data) {
+        ("gzip", _) => Box::new(read::GzEncoder::new(data, level)),
+        ("deflate", _) => Box::new(read::ZlibEncoder::new(data, level)),
+        ("deflateRaw", _) => Box::new(read::DeflateEncoder::new(data, level)),
+        ("gunzip", _) | ("unzip", [0x1f, 0x8b, ..]) => Box::new(read::MultiGzDecoder::new(data)),
+        ("inflateRaw", _) => Box::new(read::DeflateDecoder::new(data)),
+        _ => Box::new(read::ZlibDecoder::new(data)),
+    };
+    let mut result = Vec::new();
+    reader
+        .read_to_end(&mut result)
+        .map_err(|error| JsNativeError::error().with_message(format!("{name}: {error}")))?;
+    array(&result, context)
 }
 
 /// `zone_at(name, ms)`: the zone's offset in seconds, its abbreviation and its name; or `undefined`.

@@ -1,6 +1,15 @@
 // Runs under Node and under Disco, and must give the same answers. like_node.rs has the server.
 
+import assert from "node:assert/strict";
+import { exec, execFile } from "node:child_process";
 import nodeCrypto, { createHash, createHmac } from "node:crypto";
+import EventEmitter, { once } from "node:events";
+import querystring from "node:querystring";
+import { setInterval as ticks, setTimeout as sleep } from "node:timers/promises";
+import { URL as NodeURL } from "node:url";
+import { format, inspect, isDeepStrictEqual, promisify } from "node:util";
+import zlib from "node:zlib";
+import paths from "path";
 
 const hex = (buffer) => Array.from(new Uint8Array(buffer), (byte) => byte.toString(16).padStart(2, "0")).join("");
 const utf8 = (text) => new TextEncoder().encode(text);
@@ -139,6 +148,66 @@ const texts = [
   ),
 ];
 
+const locales = [
+  ...each(["en-GB", "de", "fr-FR"], (locale) =>
+    [{}, { style: "percent" }, ...["EUR", "USD", "CHF", "JPY"].map((currency) => ({ style: "currency", currency }))].map((options) => (-1234.5).toLocaleString(locale, options)),
+  ),
+  ...each(
+    [
+      { notation: "compact" }, { notation: "compact", compactDisplay: "long", maximumFractionDigits: 1 }, { maximumSignificantDigits: 2 }, { signDisplay: "exceptZero" },
+      { style: "unit", unit: "megabyte-per-second" }, { style: "unit", unit: "day" }, { style: "unit", unit: "hour", unitDisplay: "long" }, { style: "unit", unit: "byte", unitDisplay: "narrow" }, { style: "unit" },
+    ],
+    (options) => [0, 1, 0.0456, -1250, 999999, 12345678n].map(new Intl.NumberFormat("en", options).format),
+  ),
+  ...each([["en"], ["en", { numeric: "auto", style: "short" }], ["en", { style: "narrow" }], ["de", { numeric: "auto" }]], (given) =>
+    ["second", "hours", "day", "month"].flatMap((unit) => [-2, -1, 0, 1.5].map((count) => new Intl.RelativeTimeFormat(...given).format(count, unit))),
+  ),
+  ...each([["en"], ["en", { style: "short" }], ["en", { type: "unit" }], ["en-GB", { type: "disjunction" }], ["de"]], (given) => ["", "a", "ab", "abc"].map((list) => new Intl.ListFormat(...given).format(list))),
+  ...each(["cardinal", "ordinal"], (type) => [0, 1, 12, 22, 103].map((count) => new Intl.PluralRules("en", { type }).select(count))),
+  ...each([{ month: "long", year: "numeric" }, { weekday: "short", day: "numeric", month: "short" }, { dateStyle: "full", timeStyle: "short" }, { dateStyle: "medium" }], (options) =>
+    [winter, summer].map((date) => date.toLocaleString("de-DE", { timeZone: "Europe/Berlin", ...options })),
+  ),
+];
+
+const modules = [
+  ...each(["", "/", "a", "/a/b.tar.gz", "../a/./../.env", "/a/b/"], (path) => [
+    ...["normalize", "dirname", "basename", "parse"].map((name) => paths[name](path)),
+    [paths.join("x", path), paths.resolve("/x", path), paths.relative("/a/c", `/${path}`), paths.format(paths.parse(path))],
+  ]),
+  () => [querystring.parse("a=1&a=b+c&d&e=%C3%BC=%"), querystring.stringify({ a: [1, "b c"], d: null }), NodeURL === URL],
+  () => [format("%s: %d%% %j", "a", "1", { b: 1 }, [{ c: "d" }]), inspect({ "a-b": new Map([[1n, new Set(["it's"])]]), at: winter, deep: { a: { b: { c: 1 } } }, none: [] })],
+  ...each([[{ a: [NaN] }, { a: [NaN] }], [{ a: 1 }, { a: "1" }], [winter, summer], [new Set([1, {}]), new Set([{}, 1])], [[], {}], [{}, { a: undefined }]], (pair) => isDeepStrictEqual(...pair)),
+  ...each([["ok", 0], ["equal", 1, "1"], ["notEqual", 1, 2], ["deepEqual", [1], [2]], ["match", "a", /a/], ["throws", () => assert(false), /Assertion/], ["rejects", async () => {}]], ([name, ...args]) => assert[name](...args)),
+  () => Promise.resolve(503).then((status) => assert.equal(status, 200)).catch(({ message, code, actual }) => [message, code, actual]),
+  async () => {
+    const heard = [];
+    const emitter = new EventEmitter().on("a", (value) => heard.push(value)).once("a", () => heard.push("once"));
+    setImmediate(() => emitter.emit("a", 1, 2));
+    return [await once(emitter, "a"), emitter.emit("a", 3), emitter.emit("b"), emitter.listenerCount("a"), heard];
+  },
+  () => new EventEmitter().emit("error", new RangeError()),
+  async () => [await sleep(1, "a"), await promisify(setTimeout)(1, "b")],
+  async () => {
+    const seen = [];
+    for await (const value of ticks(1, "c")) if (seen.push(value) === 2) break;
+    return seen;
+  },
+  () => sleep(60000, "a", { signal: AbortSignal.timeout(1) }),
+  ...each([["gzip", "gunzip"], ["gzip", "unzip"], ["deflate", "inflate"], ["deflateRaw", "inflateRaw"], ["deflate", "gunzip"]], async ([pack, unpack]) =>
+    String(await promisify(zlib[unpack])(zlib[`${pack}Sync`]("üü", { level: 9 }))),
+  ),
+  ...each(["gzip", "deflate"], (pack) => zlib.unzipSync(zlib[`${pack}Sync`]("it is cut off").subarray(0, -6))),
+  () => promisify(execFile)("/bin/sh", ["-c", "echo a"]),
+  () => promisify(exec)("echo b >&2; exit 3").catch(({ code, stderr }) => [code, stderr]),
+  async () => [process.env.TZ, process.env.NOT_SET, typeof process.hrtime.bigint(), process.hrtime(process.hrtime()).length, await new Promise((resolve) => process.nextTick(resolve, 1))],
+  () => [createHash("md5").update("a").digest("hex"), nodeCrypto.randomInt(3, 4), nodeCrypto.timingSafeEqual(utf8("a"), utf8("b"))],
+  () => {
+    const bytes = Buffer.alloc(9).subarray(1);
+    return [bytes.writeBigUInt64BE(2n ** 63n + 5n), bytes.readInt32BE(), bytes.readUInt16LE(6), bytes.readUInt8(7)];
+  },
+  () => Buffer.alloc(1).writeUInt8(256),
+];
+
 function requests(server) {
   const echo = async (path, options) => (await fetch(server + path, options)).text();
   const post = (body) => echo("/echo", { method: "POST", body });
@@ -185,7 +254,7 @@ function requests(server) {
 /** Each answer as JSON. Of an error, only the name counts. */
 export async function answers(server) {
   const found = [];
-  for (const [topic, cases] of Object.entries({ urls, encodings, cryptography, runtime, dates, texts, requests: requests(server) }))
+  for (const [topic, cases] of Object.entries({ urls, encodings, cryptography, runtime, dates, texts, locales, modules, requests: requests(server) }))
     for (const [number, run] of cases.entries()) {
       const answer = await (async () => JSON.stringify(await run()))().catch((error) => `throws ${error.name}`);
       // Some releases of Node put a narrow space before AM and PM.

@@ -43,7 +43,8 @@ fn service(options: &str) -> String {
 #[test]
 fn a_secret_is_part_of_a_text_in_env_and_files() {
     let body = service(
-        "env: { URL: `db://a:${pw}@db`, LIST: ['a', pw], WHOLE: JSON.parse(JSON.stringify(pw)), \
+        "env: { URL: ' db://a:{pw}@{host} '.replace('{pw}', pw).replace('{host}', 'db').trim(), \
+         LIST: ['a', pw], WHOLE: JSON.parse(JSON.stringify(pw)), \
          COPY: structuredClone({ pw }).pw, AT: new Date(0), MEANT: '[object Object]' }, files: { \
          '/a': JSON.stringify({ pw, auth: 'Bearer ' + pw }) }, command: ['run', pw]",
     );
@@ -69,7 +70,11 @@ fn a_value_that_would_be_converted_is_refused_with_its_place() {
     let misplaced = "a secret is used where it cannot get its value";
     for (body, expected) in [
         (service("env: { A: `${pw}`.toUpperCase() }"), changed),
-        (service("env: { A: `${pw}`.slice(0, 4) }"), changed),
+        (service("env: { A: `${pw}`.slice(1, 4) }"), "slice() cannot work on a text with a secret"),
+        (service("env: { A: `a@${pw}`.replace(/@/g, '%40') }"), "replace() cannot work"),
+        (service("env: { A: `${pw}/a`.replaceAll('http', 'ws') }"), "replaceAll() cannot work"),
+        (service("env: { A: `${pw}`.split(':')[0] }"), "split() cannot work"),
+        (service("env: { A: `${pw}`.trim() }"), "trim() cannot work"),
         (service("env: { A: encodeURIComponent(pw) }"), changed),
         (service("env: { A: Object.assign(new URL('db://a'), { password: pw }) }"), changed),
         ("new URL('/a', pw);".into(), "cannot take apart a secret that is a URL"),
@@ -165,6 +170,7 @@ fn data_is_imported_and_other_imports_name_the_way_that_works() {
         ("import a from './bad.json' with { type: 'json' };", "SyntaxError: bad.json: "),
         ("import { n } from './a.ts';", "Disco runs no TypeScript: compile it first"),
         ("import { z } from 'zod';", "`npx esbuild zod --bundle"),
+        ("import net from 'net';", "a script has no sockets: call fetch()"),
         ("import fs from 'node:fs';", "to read a file, import it"),
     ] {
         let error = import(imports, "").expect_err(imports);
@@ -175,7 +181,7 @@ fn data_is_imported_and_other_imports_name_the_way_that_works() {
 #[test]
 fn what_has_no_effect_gets_a_warning() {
     let session = Session::default();
-    let body = "for (const n of [1, 2]) n.toLocaleString('en', { notation: 'compact' });
+    let body = "for (const n of [1, 2]) n.toLocaleString('en', { notation: 'scientific' });
                 [1].forEach(async () => { await delay(60000); cluster.key('k').set('v'); });";
     declare_with("", body, false, &session).expect("these are only warnings");
     let [option, timer] = &session.lines()[..] else { panic!("{:?}", session.lines()) };
@@ -192,6 +198,18 @@ fn a_timer_takes_a_schedule_with_its_zone() {
     assert!(names.eq(["every(0 0 * * *, Asia/Tokyo) report", "every(0 9 * * 1, UTC) "]));
     let error = declare("every('0 9 * *', () => {});").expect_err("a field is missing");
     assert!(error.contains("a schedule has five fields"), "{error}");
+}
+
+#[test]
+fn a_call_waits_for_its_timeouts_unless_they_are_time_limits() {
+    let session = Session::default();
+    let mut host = ScriptHost::for_cluster(options(memory(&[("cluster.js", INIT)])));
+    let mut call = |text: &str| smol::block_on(host.evaluate(text, "c", &session));
+    call("setTimeout(console.log, 20, 'late'); setTimeout(() => {}, 1e6).unref();").expect("ends");
+    assert_eq!(session.lines(), ["log: late"]);
+    call("await Promise.race([1, delay(1e6)])").expect("the loser is dropped");
+    let error = call("setTimeout(() => {}, 1e6)").expect_err("it cannot run").in_words();
+    assert!(error.contains("only after the time limit of a hook"), "{error}");
 }
 
 #[test]

@@ -54,7 +54,8 @@ pub fn warnings(file: &str, source: &str) -> Vec<String> {
 
 fn hint(name: &str) -> String {
     match name {
-        "process" => "; for variables, there are `ENV` and \"disco/env\"".into(),
+        "CompressionStream" | "DecompressionStream" => "; import \"node:zlib\"".into(),
+        "EventTarget" => "; import \"node:events\"".into(),
         "require" => "; write `import`".into(),
         "cluster" => "; take it as a parameter, or write `disco.cluster`".into(),
         _ => nearest(name, disco_script::globals().map(String::from))

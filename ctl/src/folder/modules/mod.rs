@@ -197,9 +197,6 @@ impl Modules {
             };
             found.warnings.extend(globals::warnings(&importer, &modules[&importer]));
             for import in imports::imports(&modules[&importer]).map_err(unparsed)? {
-                if is_built_in(&import.specifier) {
-                    continue;
-                }
                 let refuse = |why: String| {
                     Failure::negative(format!(
                         "cannot send {ENTRY}: {importer} has an invalid import"
@@ -210,6 +207,11 @@ impl Modules {
                     ))
                     .because(why)
                 };
+                if is_built_in(&import.specifier) {
+                    disco_script::check_names(&import.specifier, import.names.as_deref())
+                        .map_err(refuse)?;
+                    continue;
+                }
                 let name = resolve(&import.specifier, Some(Path::new(&importer)))
                     .map_err(|why| refuse(why.into()))?;
                 if name == CALLERS_ENV {

@@ -27,8 +27,8 @@
   // What most scripts never use is compiled at its first use.
   for (const entry of native.on_demand.split(" ")) {
     const [file, name] = entry.split(".");
-    // A stored library that finds it would expect all of Node's.
-    if (name === "Buffer" && native.converts_values) continue;
+    // A stored library that finds these would expect all of Node's.
+    if ((name === "Buffer" || name === "process") && native.converts_values) continue;
     // It stays an accessor: Boa's inline cache would call the value of a property that its getter has replaced.
     let own;
     const set = (value) => {
@@ -36,19 +36,20 @@
     };
     Object.defineProperty(globalThis, name, { get: () => (own ? own.value : need(file)[name]), set, configurable: true });
   }
-  const node_crypto = {};
-  for (const name of "default createHash createHmac getRandomValues randomBytes randomUUID subtle webcrypto".split(" "))
-    Object.defineProperty(node_crypto, name, { get: () => need("node_crypto")[name] });
-  for (const [type, name] of [[Date, "toLocaleString"], [Date, "toLocaleDateString"], [Date, "toLocaleTimeString"], [Number, "toLocaleString"], [String, "localeCompare"]])
+  for (const [type, name] of [[Date, "toLocaleString"], [Date, "toLocaleDateString"], [Date, "toLocaleTimeString"], [Number, "toLocaleString"], [BigInt, "toLocaleString"], [String, "localeCompare"]])
     type.prototype[name] = function (...values) {
       return need("locale")[type.name][name](this, ...values);
     };
+  Array.fromAsync = (...values) => need("runtime").fromAsync(...values);
+  // An error has its stack already.
+  Error.captureStackTrace = () => {};
   const parse = (Date.parse = (text) => need("dates").parse(String(text)));
   const construct = (type, values, target) => Reflect.construct(type, values.length === 1 && typeof values[0] === "string" ? [parse(values[0])] : values, target);
   globalThis.Date = Date.prototype.constructor = new Proxy(Date, { construct });
 
   return {
-    modules: { disco: names, "@disco/provider": { Provider, LocalProvider, AwsProvider, HostsProvider, ScriptProvider }, "@disco/storage": { FileStorage }, "@disco/cluster": { Cluster }, "node:crypto": node_crypto },
+    modules: { disco: names, "@disco/provider": { Provider, LocalProvider, AwsProvider, HostsProvider, ScriptProvider }, "@disco/storage": { FileStorage }, "@disco/cluster": { Cluster } },
+    node_module: (name) => need("node").exports_of(name),
     options_of: (value) => { const options = optionsOf(value); started.cluster = value; return options && JSON.stringify(options); },
     encode: (value) => JSON.stringify(value),
     declared: () => {

@@ -1,24 +1,32 @@
 // The global functions.
 "use strict";
 
-(function ({ native, body_of, duration, host, known, loaded, need, register, show, text }) {
+(function ({ native, body_of, duration, host, known, need, register, show, text }) {
   function ask(question) {
     return host("ask", { question: String(question) }).then((answer) => answer === true);
   }
 
-  function setTimeout(body, ms = 0, ...args) {
-    if (typeof body !== "function") throw new TypeError("setTimeout needs a function");
-    return native.set_timer(() => { body(...args); }, Number(ms));
-  }
+  const setTimeout = (...values) => need("timers").setTimeout(...values);
+  const clearTimeout = native.clear_timer;
 
-  function clearTimeout(id) {
-    if (loaded.runtime) loaded.runtime.clearInterval(id);
-    else if (typeof id === "number") native.clear_timer(id);
+  // Versions of earlier releases count on it that their timers end with the hook.
+  const timer_kind = () => (native.mode() === "live" && !native.converts_values ? "awaited" : "dropped");
+
+  // The timer that was set just before Promise.race() is its time limit, which must not hold up the next hooks.
+  let newest;
+  function may_limit_race(timer) {
+    newest = timer;
+    Promise.resolve().then(() => (newest = undefined));
   }
+  const { race } = Promise;
+  Promise.race = function (promises) {
+    if (newest) native.set_timer_kind(newest, "dropped");
+    return race.call(this, promises);
+  };
 
   function delay(ms) {
     const start = native.now();
-    return new Promise((resolve) => native.set_timer(() => resolve((native.now() - start) / 1000), Number(ms)));
+    return new Promise((resolve) => may_limit_race(native.set_timer(() => resolve((native.now() - start) / 1000), Number(ms), timer_kind())));
   }
 
   const fetch = (url, options) => need("fetch").fetch(url, options);
@@ -57,5 +65,5 @@
   for (const level of ["log", "info", "warn", "error", "debug"]) console[level] = (...values) => native.console(level, ...(values.length > 1 && typeof values[0] === "string" && values[0].includes("%") ? need("console").formatted(values) : values));
   for (const name of ["assert", "count", "dir", "group", "groupEnd", "table", "time", "timeEnd", "trace"]) console[name] = (...values) => need("console").methods[name](...values);
 
-  return { ask, setTimeout, clearTimeout, delay, fetch, run, every, console };
+  return { ask, setTimeout, clearTimeout, delay, fetch, run, every, console, may_limit_race, timer_kind };
 });

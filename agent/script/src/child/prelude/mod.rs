@@ -26,7 +26,7 @@ const FILES: [&str; 12] = [
     include_str!("engine.js"),
 ];
 
-const ON_DEMAND: [(&str, &str); 19] = [
+const ON_DEMAND: [(&str, &str); 33] = [
     ("abort", include_str!("on_demand/abort.js")),
     ("buffer", include_str!("on_demand/buffer.js")),
     ("console", include_str!("on_demand/console.js")),
@@ -34,17 +34,31 @@ const ON_DEMAND: [(&str, &str); 19] = [
     ("date_formats", include_str!("on_demand/date_formats.js")),
     ("dates", include_str!("on_demand/dates.js")),
     ("encoding", include_str!("on_demand/encoding.js")),
+    ("equality", include_str!("on_demand/equality.js")),
     ("exec", include_str!("on_demand/exec.js")),
     ("fetch", include_str!("on_demand/fetch.js")),
     ("forms", include_str!("on_demand/forms.js")),
     ("headers", include_str!("on_demand/headers.js")),
+    ("inspect", include_str!("on_demand/inspect.js")),
     ("locale", include_str!("on_demand/locale.js")),
+    ("node", include_str!("on_demand/node.js")),
+    ("node_assert", include_str!("on_demand/node_assert.js")),
+    ("node_child_process", include_str!("on_demand/node_child_process.js")),
     ("node_crypto", include_str!("on_demand/node_crypto.js")),
+    ("node_events", include_str!("on_demand/node_events.js")),
+    ("node_path", include_str!("on_demand/node_path.js")),
+    ("node_querystring", include_str!("on_demand/node_querystring.js")),
+    ("node_util", include_str!("on_demand/node_util.js")),
+    ("node_zlib", include_str!("on_demand/node_zlib.js")),
+    ("number_formats", include_str!("on_demand/number_formats.js")),
+    ("phrases", include_str!("on_demand/phrases.js")),
+    ("process", include_str!("on_demand/process.js")),
     ("request", include_str!("on_demand/request.js")),
     ("response", include_str!("on_demand/response.js")),
     ("runtime", include_str!("on_demand/runtime.js")),
     ("secrets", include_str!("on_demand/secrets.js")),
     ("texts", include_str!("on_demand/texts.js")),
+    ("timers", include_str!("on_demand/timers.js")),
     ("url", include_str!("on_demand/url.js")),
 ];
 
@@ -52,9 +66,9 @@ const ON_DEMAND: [(&str, &str); 19] = [
 pub(crate) const GLOBALS_ON_DEMAND: &str = "abort.AbortController abort.AbortSignal \
     abort.DOMException crypto.crypto crypto.CryptoKey encoding.TextEncoder encoding.TextDecoder \
     encoding.atob encoding.btoa headers.Headers locale.Intl request.Request response.Response \
-    runtime.structuredClone runtime.queueMicrotask runtime.performance runtime.setInterval \
-    runtime.clearInterval url.URL url.URLSearchParams buffer.Buffer forms.Blob forms.File \
-    forms.FormData";
+    runtime.structuredClone runtime.queueMicrotask runtime.performance timers.setInterval \
+    timers.clearInterval url.URL url.URLSearchParams buffer.Buffer forms.Blob forms.File \
+    forms.FormData process.process timers.setImmediate timers.clearImmediate";
 
 /// The function of a file in `on_demand/`.
 pub(super) fn compile(name: &str, context: &mut Context) -> JsResult<JsValue> {

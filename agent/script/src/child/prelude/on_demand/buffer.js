@@ -1,4 +1,4 @@
-// The part of Node's `Buffer` that converts between texts and bytes.
+// The part of Node's `Buffer` that converts between bytes, texts and numbers.
 "use strict";
 
 (function ({ need }) {
@@ -96,6 +96,23 @@
     }
     toJSON() {
       return { type: "Buffer", data: [...this] };
+    }
+  }
+
+  // Like readUInt32BE() and writeDoubleLE().
+  const NUMBERS = { Int8: 1, UInt8: 1, Int16: 2, UInt16: 2, Int32: 4, UInt32: 4, BigInt64: 8, BigUInt64: 8, Float: 4, Double: 8 };
+  const view = (bytes) => new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
+  for (const [name, size] of Object.entries(NUMBERS)) {
+    const type = name.includes("Int") ? name.replace("UInt", "Uint") : `Float${size * 8}`;
+    for (const order of size === 1 ? [""] : ["BE", "LE"]) {
+      Buffer.prototype[`read${name}${order}`] = function (at = 0) {
+        return view(this)[`get${type}`](at, order === "LE");
+      };
+      Buffer.prototype[`write${name}${order}`] = function (value, at = 0) {
+        if (name.includes("Int") && Math.abs(Number(globalThis[`${type}Array`].of(value)[0] - value)) >= 1) throw new RangeError(`${value} is out of the range of ${name}`);
+        view(this)[`set${type}`](at, value, order === "LE");
+        return at + size;
+      };
     }
   }
 

@@ -1,9 +1,10 @@
 // The format strings of `console`, and its rarer methods.
 "use strict";
 
-(function ({ native, console }) {
+(function ({ native, console, need }) {
   const json = (value) => JSON.stringify(value);
-  const FORMATS = { s: (value) => (typeof value === "object" && value?.toString === Object.prototype.toString ? json(value) : String(value)), d: Number, i: parseInt, f: parseFloat, j: json, o: native.display, O: native.display, c: () => "" };
+  const inspect = (value, depth) => need("inspect").inspect(value, { depth });
+  const FORMATS = { s: (value) => (typeof value === "object" && value?.toString === Object.prototype.toString ? inspect(value, 0) : String(value)), d: Number, i: parseInt, f: parseFloat, j: json, o: inspect, O: inspect, c: () => "" };
 
   /** Fills `%s` and its like in the first value with the next ones. */
   function formatted([format, ...values]) {

@@ -4,6 +4,8 @@
 (function ({ need, warn }) {
   const MONTHS = "January February March April May June July August September October November December".split(" ");
   const DAYS = "Sunday Monday Tuesday Wednesday Thursday Friday Saturday".split(" ");
+  const GERMAN_MONTHS = "Januar Februar März April Mai Juni Juli August September Oktober November Dezember".split(" ");
+  const GERMAN_DAYS = "Sonntag Montag Dienstag Mittwoch Donnerstag Freitag Samstag".split(" ");
   /** `order` and `between` are for dates in numbers; `periods` follow a time of 12 hours. */
   const LOCALES = {
     "en-US": { order: ["month", "day", "year"], between: "/", has_12_hours: true, periods: ["AM", "PM"] },
@@ -19,24 +21,17 @@
   const DATE_STYLES = { full: { weekday: "long", month: "long" }, long: { month: "long" }, medium: { month: "short" }, short: {} };
   const TIME_STYLES = { full: { timeZoneName: "long" }, long: { timeZoneName: "short" }, medium: {}, short: { second: undefined } };
 
-  function locale_of(given) {
-    const wanted = [given].flat()[0] ?? "en-US";
-    const found = Object.keys(LOCALES).find((name) => [name, name.slice(0, 2), "default"].includes(wanted));
-    if (found === undefined) warn(`dates are written as in en-US, because Disco lacks the locale ${wanted} (it has ${Object.keys(LOCALES).join(", ")})`);
-    return found ?? "en-US";
-  }
-
   /** `needs`: the parts that are shown if the options name none. */
   function options_of(locale, given, needs) {
-    for (const name of Object.keys(given)) if (given[name] !== undefined && !OPTIONS.includes(name)) warn(`a date is written without the option \`${name}\`, which Disco lacks`);
     const o = { ...given };
     if (o.dateStyle) Object.assign(o, numeric(DATE.slice(1)), DATE_STYLES[o.dateStyle], o.dateStyle === "short" && /US|DE/.test(locale) ? { year: "2-digit" } : {});
+    if (o.dateStyle === "medium" && locale === "de-DE") o.month = "2-digit";
     if (o.timeStyle) Object.assign(o, numeric(TIME), TIME_STYLES[o.timeStyle]);
     const has = (fields) => fields.some((field) => o[field] !== undefined);
     const is_empty = !has(DATE) && !has(TIME);
     if (needs === "date" ? !has(DATE) : needs !== "time" && is_empty) Object.assign(o, numeric(DATE.slice(1)));
     if (needs === "time" ? !has(TIME) : needs === "both" && is_empty) Object.assign(o, numeric(TIME));
-    if (!locale.startsWith("en") && (o.weekday || /long|short|narrow/.test(o.month))) warn(`days and months have their English names, because Disco lacks those of ${locale}`);
+    if (locale === "sv-SE" && (o.weekday || /long|short|narrow/.test(o.month))) warn(`days and months have their English names, because Disco lacks those of ${locale}`);
     if (o.timeZoneName && o.timeZoneName !== "short") warn('the time zone is written as with `timeZoneName: "short"`');
     return o;
   }
@@ -47,6 +42,20 @@
   const two = (number) => String(number % 100).padStart(2, "0");
   const word = (name, style) => name.slice(0, { short: 3, narrow: 1 }[style]);
 
+  function weekday_name(locale, o, day) {
+    if (locale !== "de-DE") return word(DAYS[day], o.weekday);
+    return o.weekday === "short" ? GERMAN_DAYS[day].slice(0, 2) + (o.day || o.hour ? "." : "") : word(GERMAN_DAYS[day], o.weekday);
+  }
+
+  function month_name(locale, o, month) {
+    const name = (locale === "de-DE" ? GERMAN_MONTHS : MONTHS)[month];
+    const is_german_date = locale === "de-DE" && (o.day || o.year);
+    if (o.month !== "short" || !(is_german_date || locale === "en-GB")) return word(name, o.month);
+    const short = name.slice(0, name === "September" ? 4 : 3);
+    if (!is_german_date) return short;
+    return name.length > 4 ? `${short}.` : name;
+  }
+
   function date_parts(locale, o, date) {
     const { order, between, pads } = LOCALES[locale];
     const values = { year: date.getUTCFullYear(), month: date.getUTCMonth() + 1, day: date.getUTCDate() };
@@ -54,13 +63,13 @@
     const asks_padding = o.month === "2-digit" || o.day === "2-digit";
     const is_padded = !is_named && o.month && (o.year || (o.day && locale !== "sv-SE")) && ((pads && !(asks_padding && locale !== "en-GB")) || (o.dateStyle && locale === "de-DE"));
     const field = (name) => (o[name] ? [part(name, o[name] === "2-digit" || (is_padded && name !== "year") ? two(values[name]) : values[name])] : []);
-    const weekday = o.weekday ? [part("weekday", word(DAYS[date.getUTCDay()], o.weekday))] : [];
+    const weekday = o.weekday ? [part("weekday", weekday_name(locale, o, date.getUTCDay()))] : [];
     if (!is_named) {
       const numbers = locale === "sv-SE" && !o.year ? join("/", field("day"), field("month")) : join(between, ...order.map(field));
       return join(", ", weekday, locale === "de-DE" && o.month && o.day && !o.year ? [...numbers, part("literal", ".")] : numbers);
     }
-    const name = MONTHS[values.month - 1];
-    const month = [part("month", locale === "en-GB" && o.month === "short" && values.month === 9 ? "Sept" : word(name, o.month))];
+    const month = [part("month", month_name(locale, o, date.getUTCMonth()))];
+    if (locale === "de-DE") return join(", ", weekday, join(". ", field("day"), join(" ", month, field("year"))));
     if (/US|CA/.test(locale)) return join(", ", weekday, join(o.day ? ", " : " ", join(" ", month, field("day")), field("year")));
     return join(o.year ? ", " : " ", weekday, join(" ", field("day"), month, field("year")));
   }
@@ -99,7 +108,7 @@
   }
 
   function formatter(locales, given, needs) {
-    const locale = locale_of(locales);
+    const locale = need("locale").choose("a date is written", locales, Object.keys(LOCALES), given ?? {}, OPTIONS);
     const o = options_of(locale, given ?? {}, needs);
     const timeZone = zone_at(o.timeZone, 0)[2];
     function formatToParts(when = Date.now()) {
@@ -109,7 +118,8 @@
       const shifted = new Date(ms + offset * 1000);
       const zone = o.timeZoneName ? [part("timeZoneName", zone_name(locale, offset, abbreviation, timeZone))] : [];
       const is_weekday_alone = !o.year && !o.month && !o.day;
-      const between = locale === "sv-SE" || (is_weekday_alone && o.hour && !(o.minute && o.timeZoneName)) ? " " : o.month === "long" ? " at " : ", ";
+      const at = locale === "de-DE" ? " um " : " at ";
+      const between = locale === "sv-SE" || (is_weekday_alone && locale !== "de-DE" && o.hour && !(o.minute && o.timeZoneName)) ? " " : o.month === "long" ? at : ", ";
       return join(between, date_parts(locale, o, shifted), join(" ", time_parts(locale, o, shifted), zone));
     }
     const format = (when) => formatToParts(when).map(({ value }) => value).join("");

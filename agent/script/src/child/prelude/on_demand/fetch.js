@@ -5,6 +5,8 @@
   const OPTIONS = ["method", "headers", "body", "signal", "redirect", "timeout"];
   /** These concern a browser's cache, cookies and pages, so they have no effect in Node either. */
   const OF_BROWSERS = ["cache", "credentials", "duplex", "keepalive", "mode", "priority", "window"];
+  /** Node's names for the errors of a connection, by their numbers on Linux. */
+  const CODES = { 101: "ENETUNREACH", 104: "ECONNRESET", 110: "ETIMEDOUT", 111: "ECONNREFUSED", 113: "EHOSTUNREACH" };
   const joins = (value) => is_secret(value) || (Array.isArray(value) && value.some(is_secret));
   const is_unfilled = (part) => typeof part === "string" && /\[object Object\]|%5Bobject|:\{"secret":"/.test(part);
 
@@ -71,6 +73,7 @@
     } catch (reason) {
       signal?.throwIfAborted();
       failure.message = String(reason);
+      failure.cause = Object.assign(new Error(reason), { code: CODES[/\(os error (\d+)\)$/.exec(reason)?.[1]] });
       throw failure;
     } finally {
       signal?.removeEventListener("abort", abort);

@@ -1,11 +1,14 @@
-// The global `Intl` and the methods that follow a locale: numbers and the order of texts, as in English.
+// The global `Intl` and the methods that follow a locale, and the order of texts.
 "use strict";
 
 (function ({ need, warn }) {
-  function check(what, locales, options, known) {
-    const locale = [locales].flat()[0] ?? "en";
-    if (!/^(en(-(US|GB|CA))?|default)$/.test(locale)) warn(`${what} as in English, because Disco lacks the locale ${locale}`);
+  /** Returns the wanted one of the locales that are `present`. Warns of another, and of options that are not `known`. */
+  function choose(what, locales, present, options, known) {
+    const wanted = [locales].flat()[0] ?? "default";
+    const found = present.find((name) => [name, name.slice(0, 2), "default"].includes(wanted));
+    if (found === undefined) warn(`${what} as in en-US, because Disco lacks the locale ${wanted} (it has ${present.join(", ")})`);
     for (const name of Object.keys(options)) if (options[name] !== undefined && !known.includes(name)) warn(`${what} without the option \`${name}\`, which Disco lacks`);
+    return found ?? "en-US";
   }
 
   /** The order of Unicode's collation; digits and letters follow. */
@@ -31,7 +34,7 @@
   }
 
   function Collator(locales, options = {}) {
-    check("texts are compared", locales, options, ["numeric", "sensitivity", "caseFirst"]);
+    choose("texts are compared", locales, ["en-US", "en-GB", "en-CA", "de-DE", "fr-FR"], options, ["numeric", "sensitivity", "caseFirst"]);
     const levels = { base: [0], accent: [0, 1], case: [0, 2] }[options.sensitivity] ?? [0, 1, 2];
     const compare = (a, b) => {
       const [one, other] = [sort_keys(String(a), options), sort_keys(String(b), options)];
@@ -40,46 +43,25 @@
     return { compare };
   }
 
-  const CURRENCIES = { USD: "$", EUR: "€", GBP: "£" };
-
-  /** Rounds the shortest decimal form, so that 1.005 becomes 1.01. */
-  function fixed(number, places, shift) {
-    const [digits, exponent] = number.toExponential().split("e");
-    const scaled = Math.round(Number(`${digits}e${Number(exponent) + places + shift}`));
-    const [whole, power] = scaled.toExponential().split("e");
-    const text = whole.replace(".", "").padEnd(Number(power) + 1, "0").padStart(places + 1, "0");
-    return [text.slice(0, text.length - places), text.slice(text.length - places)];
-  }
-
-  function NumberFormat(locales, options = {}) {
-    check("a number is written", locales, options, ["style", "currency", "minimumFractionDigits", "maximumFractionDigits", "minimumIntegerDigits", "useGrouping"]);
-    const { style = "decimal", currency, minimumIntegerDigits = 1, useGrouping = true } = options;
-    const sign = style === "currency" ? CURRENCIES[currency] : "";
-    if (style === "unit" || sign === undefined) warn(`a number is written without its ${style}: Disco has only percent and ${Object.keys(CURRENCIES).join(", ")}`);
-    const least = options.minimumFractionDigits ?? Math.min(style === "currency" ? 2 : 0, options.maximumFractionDigits ?? 2);
-    const most = options.maximumFractionDigits ?? Math.max(least, { currency: 2, percent: 0 }[style] ?? 3);
-    function format(given) {
-      const number = Number(given);
-      if (Number.isNaN(number)) return "NaN";
-      const [whole, fraction] = Number.isFinite(number) ? fixed(Math.abs(number), most, style === "percent" ? 2 : 0) : ["∞", ""];
-      const padded = whole.padStart(minimumIntegerDigits, "0");
-      const places = fraction.replace(/0+$/, "").padEnd(least, "0");
-      const digits = (useGrouping ? padded.replace(/\B(?=(\d{3})+$)/g, ",") : padded) + (places && `.${places}`);
-      return (number < 0 || Object.is(number, -0) ? "-" : "") + (sign ?? "") + digits + (style === "percent" ? "%" : "");
-    }
-    return { format };
-  }
-
   function DateTimeFormat(locales, options) {
     return need("date_formats").formatter(locales, options, "any");
   }
 
+  const Intl = { Collator, DateTimeFormat };
+  for (const [name, file] of Object.entries({ NumberFormat: "number_formats", ListFormat: "phrases", PluralRules: "phrases", RelativeTimeFormat: "phrases" }))
+    Intl[name] = function (locales, options) {
+      return need(file)[name](locales, options);
+    };
+
+  const number = { toLocaleString: (self, locales, options) => Intl.NumberFormat(locales, options).format(self) };
   const date = (needs) => (self, locales, options) => (Number.isNaN(self.getTime()) ? "Invalid Date" : need("date_formats").formatter(locales, options, needs).format(self));
 
   return {
-    Intl: { Collator, DateTimeFormat, NumberFormat },
+    choose,
+    Intl,
     Date: { toLocaleString: date("both"), toLocaleDateString: date("date"), toLocaleTimeString: date("time") },
-    Number: { toLocaleString: (self, locales, options) => NumberFormat(locales, options).format(self) },
+    Number: number,
+    BigInt: number,
     String: { localeCompare: (self, other, locales, options) => Collator(locales, options).compare(self, other) },
   };
 });

@@ -8,7 +8,7 @@
 
   /** `finish` gets the name of the hash and all bytes. */
   function hasher(algorithm, finish) {
-    const hash = hash_of(String(algorithm).replace(/^sha-?/i, "SHA-"));
+    const hash = finish === web.digest && /^md5$/i.test(algorithm) ? "MD5" : hash_of(String(algorithm).replace(/^sha-?/i, "SHA-"));
     const pieces = [];
     return {
       update(data, encoding) {
@@ -33,6 +33,20 @@
     return done ? need("runtime").queueMicrotask(() => done(null, bytes)) : bytes;
   }
 
-  const module = { ...crypto, webcrypto: crypto, createHash: (algorithm) => hasher(algorithm, web.digest), createHmac, randomBytes };
-  return { ...module, default: module };
+  function randomInt(...bounds) {
+    const [min, max] = bounds.length === 1 ? [0, ...bounds] : bounds;
+    if (!(min < max) || bounds.length > 2) throw new RangeError("randomInt() needs a maximum above its minimum, and takes no callback");
+    // With so many bits, the remainder has no bias that could be measured.
+    return min + Number(BigInt(`0x${randomBytes(24).toString("hex")}`) % BigInt(max - min));
+  }
+
+  function timingSafeEqual(...both) {
+    const [one, other] = both.map((value) => need("encoding").bytes_of("what timingSafeEqual() compares", value));
+    if (one.length !== other.length) throw new RangeError("Input buffers must have the same byte length");
+    return one.reduce((differs, byte, at) => differs | (byte ^ other[at]), 0) === 0;
+  }
+
+  const createHash = (algorithm) => hasher(algorithm, web.digest);
+  const hash = (algorithm, data, encoding = "hex") => createHash(algorithm).update(data).digest(encoding);
+  return { ...crypto, webcrypto: crypto, createHash, createHmac, hash, randomBytes, randomInt, timingSafeEqual };
 });

@@ -1,7 +1,7 @@
 // The small globals of every runtime.
 "use strict";
 
-(function ({ native, body_of, is_secret, need, warn }) {
+(function ({ native, body_of, is_secret, need }) {
   const ERRORS = { EvalError, RangeError, ReferenceError, SyntaxError, TypeError, URIError };
 
   function clone(value, seen) {
@@ -27,31 +27,16 @@
     return copy;
   }
 
-  /** The present timer of each interval, by its first one. */
-  const intervals = new Map();
-
-  function setInterval(body, ms = 0, ...args) {
-    body_of("setInterval", body);
-    if (native.mode() === "recording") throw new Error("setInterval() works only within one call of a hook: for a timer that lasts, call every()");
-    if (ms >= 30_000) warn("this hook, and those after it, wait for clearInterval(): for a timer that lasts, call every()");
-    const tick = () => {
-      intervals.set(id, native.set_timer(tick, Math.max(Number(ms) || 1, 1), "interval"));
-      body(...args);
-    };
-    const id = native.set_timer(tick, Number(ms), "interval");
-    return id;
-  }
-
-  function clearInterval(id) {
-    if (typeof id === "number") native.clear_timer(intervals.get(id) ?? id);
-    intervals.delete(id);
+  async function fromAsync(items, change = (item) => item) {
+    const all = [];
+    for await (const item of items[Symbol.asyncIterator] ? items : Array.from(items)) all.push(await change(item, all.length));
+    return all;
   }
 
   return {
+    fromAsync,
     structuredClone: (value) => clone(value, new Map()),
     queueMicrotask: (body) => void Promise.resolve().then(body_of("queueMicrotask", body)),
     performance: { now: () => native.now(), timeOrigin: Date.now() - native.now() },
-    setInterval,
-    clearInterval,
   };
 });

@@ -24,6 +24,32 @@
   JSON.stringify = (...values) => stringify(...values)?.replace(MARKS, `${OPEN}${WORD}$1$2J${CLOSE}`);
   JSON.parse = (text, reviver) => parse(String(text).replace(MARKS, (_, id, depth) => OPEN + WORD + id + depth.slice(1) + CLOSE), reviver);
 
+  /** Makes methods of strings refuse a text with a secret, because they would work on the mark. `is_right` names the exceptions. */
+  function guard(names, is_right, length_max = Infinity) {
+    for (const name of names) {
+      const method = String.prototype[name];
+      String.prototype[name] = function (...args) {
+        const result = method.apply(this, args);
+        if (typeof this !== "string" || this.length > length_max || !this.includes(WORD)) return result;
+        if (native.is_called_by_prelude() || is_right(this, ...args)) return result;
+        throw new TypeError(`${name}() cannot work on a text with a secret, because a script never has its value; put the secret in last, or store the changed value as another secret`);
+      };
+    }
+  }
+
+  /** Whether the pattern is a secret, or something like {{host}} that the text around the secrets has. */
+  function fills_template(text, pattern) {
+    if (pattern instanceof RegExp) return false;
+    const wanted = String(pattern);
+    return wanted.includes(WORD) || (wanted.length >= 3 && text.replace(IN_URLS, OPEN).includes(wanted) && !text.match(IN_URLS)?.some((found) => found.includes(wanted)));
+  }
+
+  guard(["match", "matchAll", "normalize", "padEnd", "padStart", "split"], () => false);
+  guard(["replace", "replaceAll"], fills_template);
+  guard(["trim", "trimEnd", "trimStart"], (text) => !text.startsWith(OPEN) && !text.endsWith(CLOSE));
+  // A parser cuts a long text so often that searching it each time would take too long.
+  guard(["slice", "substr", "substring"], () => false, 4096);
+
   /** Splits a text into texts and secrets. `in_url`: a secret may be percent-encoded. */
   function parts_of(what, text, in_url) {
     const parts = [];
