@@ -3,6 +3,9 @@
 //! The runner only carries out the checks. The daemon decides when a task is unhealthy, because the
 //! daemon is also the one that restarts the task. So no checks run while no daemon is connected. A
 //! paused task is not checked either.
+//!
+//! A check's command in a container is not killed for a pause or a stop. Its children would fall to
+//! the container's first process, and PostgreSQL takes a killed child for a crash.
 
 use super::probe;
 use crate::{
@@ -12,6 +15,7 @@ use crate::{
 };
 use async_channel::Sender;
 use disco_model::{
+    base::limits::COPY_PAUSE_MS_MAX,
     projects::secret::TaskSecrets,
     services::{
         container_options::LifecycleHook,
@@ -60,7 +64,7 @@ pub(crate) struct Checks {
     /// Whether a check has passed since the task started.
     pub passed: bool,
     /// The async task that runs the checks, or `None` while checks are suspended. Dropping it also
-    /// cancels the current check.
+    /// discards the result of the current check.
     going_on: Option<smol::Task<()>>,
     task: TaskNumber,
     /// One of the task's processes, if the task has a network of its own.
@@ -161,6 +165,7 @@ impl Checks {
             secrets,
             self.passed,
             self.messages.clone(),
+            self.spawner.clone(),
         );
         self.going_on = Some(self.spawner.spawn(checking));
     }
@@ -175,6 +180,7 @@ async fn keep_checking(
     secrets: TaskSecrets,
     mut passed: bool,
     messages: Sender<Message>,
+    spawner: Arc<Executor<'static>>,
 ) {
     let (every, ends) = match &plan {
         Plan::Health(plan, _) => (Duration::from_millis(plan.every_ms), false),
@@ -185,7 +191,8 @@ async fn keep_checking(
     while !(ends && passed) {
         async_io::Timer::after(pause.min(every)).await;
         let began = Instant::now();
-        if let Some(result) = check((&plan, &mut hooks), (task, pid), &secrets, &messages).await {
+        let checked = check((&plan, &mut hooks), (task, pid), &secrets, &messages, &spawner).await;
+        if let Some(result) = checked {
             let works = result.is_ok();
             // Report the task's ports before reporting that it is healthy. Services that wait for
             // this task connect as soon as it is healthy, and their connections are forwarded only
@@ -217,10 +224,11 @@ async fn check(
     (task, pid): (TaskNumber, Option<u32>),
     secrets: &TaskSecrets,
     messages: &Sender<Message>,
+    spawner: &Executor<'static>,
 ) -> Option<Result<(), String>> {
     let (answer, beside) = async_channel::bounded(1);
     messages.send(Message::Exec { task, answer }).await.ok()?;
-    let _over = ExecOver(messages);
+    let over = ExecOver(messages.clone());
     let beside = beside.recv().await.ok()?.ok()?;
     let order = |command: &[String]| ExecOrder {
         task,
@@ -232,7 +240,8 @@ async fn check(
     };
     while let Some(LifecycleHook { command, user }) = hooks.first() {
         if let Err(why) =
-            run(beside.clone().with_user(user.clone()).ok()?, order(command), HOOK_MAX).await?
+            run(beside.clone().with_user(user.clone()).ok()?, order(command), HOOK_MAX, || true)
+                .await?
         {
             return Some(Err(format!("`post_start` has failed: {why}")));
         }
@@ -245,7 +254,18 @@ async fn check(
     let patience = Duration::from_millis(plan.timeout_ms);
     match &plan.check {
         HealthCheck::Off => None,
-        HealthCheck::Command(command) => run(beside, order(command), patience).await,
+        HealthCheck::Command(command) if beside.task.image.is_some() => {
+            let order = order(command);
+            let (answer, result) = async_channel::bounded(1);
+            let to_its_end = async move {
+                let ran = run(beside, order, patience, || !answer.is_closed()).await;
+                let _ = answer.try_send(ran);
+                drop(over);
+            };
+            spawner.spawn(to_its_end).detach();
+            result.recv().await.ok()?
+        }
+        HealthCheck::Command(command) => run(beside, order(command), patience, || true).await,
         HealthCheck::Tcp(port) => probe::tcp(beside, *port, patience).await,
         HealthCheck::Http(request) => probe::http(beside, request, headers, patience).await,
     }
@@ -279,9 +299,9 @@ async fn accept(
 }
 
 /// Tells the supervisor that the check is over, even if the check is cancelled.
-struct ExecOver<'a>(&'a Sender<Message>);
+struct ExecOver(Sender<Message>);
 
-impl Drop for ExecOver<'_> {
+impl Drop for ExecOver {
     fn drop(&mut self) {
         // The channel is unbounded. If the supervisor is gone, the runner is ending.
         let _ = self.0.try_send(Message::ExecOver);
@@ -289,17 +309,25 @@ impl Drop for ExecOver<'_> {
 }
 
 /// Runs a program in the environment of the task. When this returns, none of its processes is left.
+/// One whose result is no longer awaited may be paused, so it gets the longest pause of a backup too.
 async fn run(
     beside: ExecTarget,
     order: ExecOrder,
     patience: Duration,
+    is_awaited: impl FnOnce() -> bool,
 ) -> Option<Result<(), String>> {
     let over = beside.over.clone();
     let program = match helpers::unblock(move || exec::start(&beside, &order)).await {
         Ok(program) => program,
         Err(error) => return Some(Err(error.into())),
     };
-    let (exit, output) = program.until_ended(patience, OUTPUT_BYTES, &over).await?;
+    let limit = async move {
+        async_io::Timer::after(patience).await;
+        if !is_awaited() {
+            async_io::Timer::after(Duration::from_millis(COPY_PAUSE_MS_MAX)).await;
+        }
+    };
+    let (exit, output) = program.until_ended(limit, OUTPUT_BYTES, &over).await?;
     let what = match exit {
         Some(ProcessExit::Code(0)) => return Some(Ok(())),
         Some(ProcessExit::Code(code)) => format!("exit code {code}"),

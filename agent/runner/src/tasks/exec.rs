@@ -68,6 +68,8 @@ const AHEAD: usize = 1;
 const LAST_OUTPUT: Duration = Duration::from_secs(2);
 /// The same for a health check, whose time limit includes this wait.
 const LAST_OUTPUT_OF_CHECK: Duration = Duration::from_millis(200);
+/// How long a health check may still take when the runner is being upgraded.
+const CHECK_ENDS_WITHIN: Duration = Duration::from_secs(3);
 /// How often to check whether the connection is still open.
 const HANG_UP_LOOK: Duration = Duration::from_secs(1);
 
@@ -456,13 +458,13 @@ impl Running {
 }
 
 impl Running {
-    /// Waits until the program has ended, and kills it if that takes too long. Returns its exit
+    /// Waits until the program has ended, and kills it when `limit` is ready. Returns its exit
     /// status (`None` if it was killed) and the last `kept` bytes of its output. The whole result
     /// is `None` if the wait was aborted because the runner is being upgraded. When this returns,
     /// none of the program's processes is left.
     pub(crate) async fn until_ended(
         mut self,
-        patience: Duration,
+        limit: impl Future<Output = ()>,
         kept: usize,
         over: &Receiver<()>,
     ) -> Option<(Option<ProcessExit>, Vec<u8>)> {
@@ -509,11 +511,12 @@ impl Running {
             (true, true)
         };
         let late = async {
-            async_io::Timer::after(patience).await;
+            limit.await;
             (false, true)
         };
         let told_to_end = async {
             let _ = over.recv().await;
+            async_io::Timer::after(CHECK_ENDS_WITHIN).await;
             (false, false)
         };
         let (ended, counts) = ended.or(late).or(told_to_end).await;

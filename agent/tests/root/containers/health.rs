@@ -4,7 +4,7 @@
 use crate::containers::rig::{Ground, Rig, busybox, order, shell};
 use disco_model::services::{
     health::{HealthCheck, HealthSpec, HttpCheck},
-    task::{TaskCall, TaskEvent, TaskNumber},
+    task::{ProcessExit, TaskCall, TaskEvent, TaskNumber},
 };
 
 /// Returns health settings that run `check` every 200 ms.
@@ -63,6 +63,30 @@ fn the_check_of_an_image_runs_in_its_container_unless_the_service_turns_it_off()
     assert!(matches!(rig.event().1, TaskEvent::Up { ready: false, limits: None, .. }));
     end(&mut rig, 2);
     ground.assert_clean();
+}
+
+#[test]
+fn a_pause_does_not_kill_a_check_that_has_begun() {
+    let ground = Ground::new();
+    let mut image = busybox(&ground);
+    // Only the first check waits, and only it can write the second file.
+    let check = "mkdir /begun || exit 0; until [ -e /go ]; do sleep 0.1; done; touch /ended";
+    image.health = often(HealthCheck::Command(["sh", "-c", check].map(str::to_owned).into()))
+        .map(|health| HealthSpec { timeout_ms: Some(60_000), ..health });
+    let mut rig = ground.connect();
+    rig.start(&shell(1, "exec sleep 1000"), &image);
+    let after = |command: &str, file: &str| {
+        let wait = format!("for _ in $(busybox seq 100); do [ -e {file} ] || sleep 0.1; done");
+        ground.exec(1, &["sh", "-c", &format!("{command}; {wait}; ls -d {file}")], None)
+    };
+    let found = |file: &str| Ok((format!("{file}\n"), ProcessExit::Code(0)));
+    assert_eq!(after("true", "/begun"), found("/begun"));
+    for on in [true, false] {
+        rig.call(TaskCall::Pause { number: TaskNumber(1), on }, None);
+    }
+    until_passed(&mut rig);
+    assert_eq!(after("touch /go", "/ended"), found("/ended"));
+    end(&mut rig, 1);
 }
 
 #[test]
