@@ -58,7 +58,10 @@ pub(in crate::links) fn serve_member(
     to: Ipv4Address,
     port: u16,
 ) {
-    let setting = shared.setting();
+    // A predecessor may accept one more connection after it has got its empty table.
+    let setting = Some(shared.setting())
+        .filter(|setting| setting.table.network.is_some())
+        .unwrap_or_else(|| shared.switch.applied());
     let found = setting.table.network.as_ref().and_then(|network| {
         let (service, _) = network.members.iter().find(|(_, member)| {
             member.seats.iter().any(|seat| seat.node == setting.node && is_caller(seat))
