@@ -21,7 +21,7 @@ use std::{
 };
 use testkit::{
     image,
-    project::{Project, text, variant},
+    project::{Project, kill_together, text, variant},
     wait::wait_until,
 };
 
@@ -169,8 +169,9 @@ impl Load {
         println!("{} requests, {} failed", counts.iter().sum::<usize>(), failures.len());
         assert!(
             failures.is_empty() && counts.iter().all(|count| *count > 10),
-            "{counts:?} {failures:#?}\n{}",
-            project.tell()
+            "{counts:?} {failures:#?}\n{}{}",
+            project.tell(),
+            text(&project.disco(&["events"]).stdout)
         );
     }
 }
@@ -265,6 +266,17 @@ fn whole_rows(folder: &Path, noise: &[u8]) -> usize {
     rows.lines().count()
 }
 
+/// Ends the daemons, and raises their `lost_after`. Two of this test's programs are debug builds,
+/// which can take more than the usual 5 s to start, and the tasks of a lost node get no calls.
+fn allow_slow_starts(project: &Project) {
+    for file in project.instances().iter().map(|instance| instance.join("disco.toml")) {
+        let settings = fs::read_to_string(&file).expect("each instance has its settings");
+        fs::write(&file, format!("lost_after = \"60s\"\n{settings}")).expect("the disk works");
+    }
+    kill_together(&Vec::from_iter(project.running().into_iter().map(|(_, pid)| pid)));
+    wait_until(SOON, "the daemons to end", || project.running().is_empty(), || project.tell());
+}
+
 /// The programs in the folder `DISCO_BEFORE` make the cluster: those of the newest release, or of
 /// any other since f15b0fb3.
 #[test]
@@ -293,7 +305,11 @@ fn a_cluster_of_a_release_is_upgraded_and_no_request_fails() {
         text(&output.stdout)
     };
     project.write("cluster.js", &CLUSTER_JS.replace("const stop", "return; const stop"));
-    released(&["bootstrap", "--yes", "--discod", &older.to_string_lossy()]);
+    let bootstrap = || released(&["bootstrap", "--yes", "--discod", &older.to_string_lossy()]);
+    bootstrap();
+    allow_slow_starts(&project);
+    bootstrap();
+    project.wait_for_managers(3, SOON);
     released(&["image", "push", "box", &image::archive(folder.path(), "box").to_string_lossy()]);
     project.write("cluster.js", CLUSTER_JS);
     released(&["apply", "--yes"]);
