@@ -213,9 +213,11 @@ def lose(fleet: Fleet, number: str) -> None:
         fleet.must(f"cp /srv/written@backup:/ {heir.home}/srv/written")
         fleet.must("volume rm /srv/written --yes")
     if here & {"volume", "both"}:
-        # Services with other ties wait for the removal, and the restore may end with 1 because of them.
-        command = fleet.disco if here & {*OF_HOST, "replicas"} else fleet.must
-        command(f"node restore {server.name} --yes")
+        # Services with other ties wait for the removal, and the restore ends with 1 because of them.
+        tied = here & {*OF_HOST, "replicas"}
+        code, _ = fleet.disco(f"node restore {server.name} --yes")
+        if code != bool(tied) or fleet.missing(here & {"volume", "both"}):
+            raise Alarm(f"restore: it ends with {code}, and {fleet.missing(here)} do not run")
     # A recovery removes a node without data by itself.
     if state_of(fleet, server) != "left":
         fleet.must(f"node rm {server.name} --yes")

@@ -120,9 +120,36 @@ pub(in crate::commands) async fn restore(
         !service.stopped && (had_task || begun.contains(&service.name))
     };
     let services = status.services.iter().filter(is_awaited).map(|it| it.name.clone()).collect();
-    let running = until_running(&mut session, status, services).await;
+    let running = until_untied_run(&mut session, status, services, name).await;
     running.map_err(|failure| failure.inside(format!("{done}, but not all services run")))?;
     session.changed(&reply, done)
+}
+
+/// Services with other ties to the lost node fail the command, but only once the rest runs.
+async fn until_untied_run(
+    session: &mut ClusterSession,
+    before: &v1::Status,
+    mut services: Vec<String>,
+    node: &str,
+) -> Result<(), Failure> {
+    let status =
+        session.client.status(false).await.map_err(|e| e.failure("cannot look at them"))?;
+    let mut tied = Vec::new();
+    for problem in status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into())) {
+        if let Problem::ServiceWaitsForVolume { service, .. } = &problem
+            && services.contains(service)
+        {
+            services.retain(|other| other != service);
+            tied.push(problem.to_string());
+        }
+    }
+    until_running(session, before, services).await?;
+    if tied.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::negative(tied.join("; ")).hint(format!(
+        "once another node has what they need, `disco node rm {node}` lets them start there"
+    )))
 }
 
 pub(super) async fn accept(mut session: ClusterSession) -> Result<Exit, Failure> {

@@ -10,6 +10,7 @@ use disco_model::{
     command::{Command, ProjectChange},
     projects::{project::ProjectName, script::Declaration},
     services::{
+        condition::Reason,
         container::ContainerSpec,
         service::{PortSpec, Replicas, ServiceSpec, single_name},
     },
@@ -267,6 +268,8 @@ fn a_service_stays_with_its_host_until_an_option_lets_it_go() {
             wait(&mut cluster, 10);
             assert_eq!(cluster.spread("web"), [1, 0], "{tie}");
             assert!(cluster.problems().concat().contains("service web waits"), "{tie}");
+            let condition = cluster.state.condition(&cluster.state.services["web"]);
+            assert_eq!(condition.cause().map(|cause| cause.reason), Some(Reason::NodeLost));
             cluster.run("web", freed);
             wait(&mut cluster, 3);
             assert_eq!(cluster.spread("web"), [0, 1], "{tie}");

@@ -10,10 +10,7 @@ use disco_model::{
         service_record::ServiceRecord,
         task::{TaskRecord, TaskState},
     },
-    volumes::{
-        lease::Lease,
-        ties::{Tie, TieKind},
-    },
+    volumes::{lease::Lease, ties::TieKind},
 };
 
 /// Whether the task has finished, and its service has a fixed number of copies (not one on every
@@ -35,16 +32,11 @@ pub(super) fn bound(state: &State, task: &TaskRecord) -> Option<String> {
     let tie_of = |task: &TaskRecord| {
         let service = state.services.get(&task.service)?;
         let spec = service.specs.get(&task.version)?;
-        let binds = |tie: &Tie| {
-            tie.is_firm
-                && tie.nodes == [task.node]
-                && !matches!(tie.kind, TieKind::Folder | TieKind::NewFolder)
-        };
-        let tie = state.ties(&task.service, spec).into_iter().find(binds)?;
+        let tie = state.binding_tie(&task.service, spec, task.node)?;
         // An update may lift the tie.
         let lasts = tie.kind == TieKind::Volume
             || task.version == service.version
-            || state.ties(&task.service, service.spec()).iter().any(binds);
+            || state.binding_tie(&task.service, service.spec(), task.node).is_some();
         lasts.then_some(tie)
     };
     if let Some(tie) = tie_of(task) {

@@ -17,6 +17,7 @@ use disco_model::{
         service_record::{Rollout, ServiceRecord},
         task::{TaskRecord, TaskState},
     },
+    volumes::ties::Tie,
 };
 use std::collections::BTreeMap;
 
@@ -251,10 +252,20 @@ impl<'a> Assessor<'a> {
                 return Some((if moves { Reason::VolumeBusy } else { Reason::NodeLost }, why));
             }
         }
+        if let Some(tie) = self.tie_to_lost_node(service) {
+            return Some((Reason::NodeLost, state.explain_tie(&tie)));
+        }
         // A volume that is gone was renamed, which only a person can settle.
         let has_volumes = spec.data().all(|name| state.volume(name).is_some());
         let moves = if has_volumes { state.waits_for_move(spec) } else { None };
         Some((Reason::VolumeBusy, service.copies().awaited().or(moves)?))
+    }
+
+    /// A task with such a tie is not replaced, so it would look like one that starts.
+    fn tie_to_lost_node(&self, service: &ServiceRecord) -> Option<Tie> {
+        let state = self.state;
+        let task = self.current(service).find(|task| state.is_lost(task.node))?;
+        state.binding_tie(&service.name, service.spec(), task.node)
     }
 
     /// What the cluster is doing for a service that lacks nothing.

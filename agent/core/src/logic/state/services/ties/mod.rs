@@ -118,6 +118,20 @@ impl State {
         ties
     }
 
+    /// What keeps a task on this node, also if it is lost. A folder that a copy replaces does not.
+    pub(crate) fn binding_tie(
+        &self,
+        service: &str,
+        spec: &ServiceSpec,
+        node: NodeId,
+    ) -> Option<Tie> {
+        self.ties(service, spec).into_iter().find(|tie| {
+            tie.is_firm
+                && tie.nodes == [node]
+                && !matches!(tie.kind, TieKind::Folder | TieKind::NewFolder)
+        })
+    }
+
     /// What would keep the service from following its volumes to this node.
     pub(crate) fn tie_against(
         &self,
