@@ -208,6 +208,29 @@ def errors_and_known_differences_name_their_line(s: Ship) -> None:
     says(fails(s, web()), "warning: line 5 of the Dockerfile", "line 7 of the Dockerfile has failed")
     s.files({"Dockerfile": f"FROM {BASE}\nRNU true"})
     says(fails(s, web()), "line 2 of the Dockerfile: there is no instruction RNU")
+    s.cluster.forge.publish("preset:latest", image("box", {"Env": ["PATH=/bin", "MODE=base", "BLANK="], "Shell": ["/bin/sh", "-ec"]}))
+    steps = {
+        f"FROM {REGISTRY}/preset:latest AS base": "",
+        "ARG MODE=own OTHER=1": "MODE keeps the value",
+        "ENV A=${BLANK-a} B=${NONE-b}": "empty BLANK",
+        "CMD serve": "SHELL",
+        "FROM base": "",
+        "COPY --link Dockerfile /seed/": "`--link`",
+        "RUN --mount=from=base,target=/base install -d -o 7 /theirs /theirs/cache": "runs again",
+        "USER ann": "",
+        "RUN --mount=type=cache,target=/theirs/cache true": "root may get /theirs",
+        "COPY --from=base /seed/fil* /": "",
+        "COPY --from=base /none* /": "must match",
+        "COPY --chmod=u+x Dockerfile /": "only a number",
+        "ONBUILD RUN true": "ONBUILD",
+    }
+    s.files({"Dockerfile": "\n".join(steps)})
+    said = fails(s, web())
+    warnings = dict(re.findall(r"warning: line (\d+) of the Dockerfile: (.*)", said))
+    wanted = {str(line): words for line, words in enumerate(steps.values(), 1) if words}
+    same(f"the lines with a warning in {said}", set(warnings), set(wanted))
+    for line, words in wanted.items():
+        says(warnings[line], words)
 
 
 def root_of_a_build_is_an_ordinary_user_of_the_node(s: Ship) -> None:
