@@ -14,7 +14,6 @@ pub mod digest;
 #[cfg(target_os = "linux")]
 pub mod disk;
 pub mod folder;
-pub mod folder_sums;
 pub mod frame;
 pub mod free_space;
 pub mod helpers;

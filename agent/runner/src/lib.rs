@@ -410,7 +410,7 @@ async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
         }
         Ok(Some(Request::FolderSums(path))) => {
             answer(&stream, path, |path| {
-                with_all_files(|| disco_os::folder_sums::of(path.as_ref())).ok()
+                with_all_files(|| disco_os::folder::sums::of(path.as_ref())).ok()
             })
             .await
         }

@@ -12,7 +12,6 @@ pub mod client;
 pub mod docker;
 pub mod docker_logins;
 pub mod drain;
-pub mod folder_copies;
 pub mod identity;
 pub mod local_files;
 pub mod local_images;

@@ -8,6 +8,7 @@ pub mod admission;
 pub mod disks;
 pub mod drill;
 pub mod fitness;
+pub mod folder_copies;
 pub mod intent;
 pub mod options;
 pub mod ports;

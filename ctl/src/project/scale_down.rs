@@ -1,7 +1,8 @@
 //! Guards backups of volumes, and mounted files, against a lower number of nodes.
 
 use crate::{
-    cluster::{client::Client, folder_copies::Folders},
+    cluster::client::Client,
+    project::folder_copies::Folders,
     render::volumes::{self, backups_on},
     terminal::{message::Failure, out::Out, prompt::ask},
 };

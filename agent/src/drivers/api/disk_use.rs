@@ -4,7 +4,7 @@ use super::Api;
 use disco_model::{
     base::ids::NodeId, io::Input, services::runner::DiskUse, volumes::host_paths::PathContent,
 };
-use disco_os::{disk, folder_sums, helpers};
+use disco_os::{disk, folder::sums, helpers};
 use proto::{v1, wire::refusal::refuse, with_timeout};
 use std::{
     fs,
@@ -77,14 +77,14 @@ pub(super) async fn filled_and_shared(api: &Api, paths: &[String]) -> (Vec<Strin
 pub(super) async fn sum_up(api: &Api, query: &v1::FolderQuery) -> Option<Vec<u64>> {
     let (_, shared) = filled_and_shared(api, std::slice::from_ref(&query.path)).await;
     if query.skips_share && !shared.is_empty() {
-        return Some(folder_sums::EMPTY.to_vec());
+        return Some(sums::EMPTY.to_vec());
     }
     if let Ok(sums) = api.runner.folder_sums(&query.path).await {
         return sums;
     }
     // An older runner does not know the request.
     let path = PathBuf::from(&query.path);
-    helpers::unblock(move || folder_sums::of(&path)).await.ok()
+    helpers::unblock(move || sums::of(&path)).await.ok()
 }
 
 /// Asks a node about these paths, and reports its answer to the replica as `PathsSeen`.

@@ -1,10 +1,8 @@
 //! What `disco node rm` gives up only if `--abandon` names it.
 
 use crate::{
-    cluster::{
-        client::Client,
-        folder_copies::{Folders, has_own_files},
-    },
+    cluster::client::Client,
+    project::folder_copies::{Folders, has_own_files},
     render::volumes,
     terminal::{message::Failure, text::plain},
 };
@@ -71,7 +69,7 @@ pub(super) async fn old_copies(
     let mut text = String::new();
     for volume in used_volumes(status, node).filter(|volume| volume.name.starts_with('/')) {
         for other in status.nodes.iter().filter(|other| other.id != node.id && other.is_alive()) {
-            if has_own_files(client, other, &volume.name).await == Some(true) {
+            if has_own_files(client, other, &volume.name).await != Some(false) {
                 text += &format!(
                     " {} can then start on the files in {} on {}, which may be an old copy.",
                     volume.used_by.join(", "),

@@ -2,9 +2,9 @@
 
 use crate::{
     args::{GlobalFlags, table::InstanceCommand},
-    cluster::folder_copies::Folders,
     commands::session::ClusterSession,
     folder::context::Context,
+    project::folder_copies::Folders,
     provider::machines_of,
     render::{json, status as screen, volumes::backups_on},
     terminal::{

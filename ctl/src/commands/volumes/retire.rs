@@ -6,8 +6,9 @@
 
 use super::{backup::is_alive, ties, users::until_running, volume::move_to};
 use crate::{
-    cluster::{drain, folder_copies::Folders, mirrors, status_watch::StatusWatch},
+    cluster::{drain, mirrors, status_watch::StatusWatch},
     commands::session::ClusterSession,
+    project::folder_copies::Folders,
     render::volumes,
     terminal::{
         message::{Exit, Failure},

@@ -1,10 +1,8 @@
 //! Refuses to empty a node while a service is tied to it. The core finds the ties.
 
 use crate::{
-    cluster::{
-        client::{CallError, Client},
-        folder_copies::Folders,
-    },
+    cluster::client::{CallError, Client},
+    project::folder_copies::Folders,
     render::volumes,
     terminal::message::Failure,
 };

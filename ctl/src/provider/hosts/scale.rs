@@ -10,12 +10,11 @@ use crate::{
     cluster::{
         access::logins,
         client::{CallError, ManagerList, mismatched},
-        folder_copies::Folders,
         node_count,
         status_watch::StatusWatch,
     },
     install::machine::{ExistingInstall, InstallResult, Machine},
-    project::{Project, admission::FIRST_NODE_MAX, options::Options},
+    project::{Project, admission::FIRST_NODE_MAX, folder_copies::Folders, options::Options},
     provider::{
         inventory::{Entry, Inventory},
         ownership,

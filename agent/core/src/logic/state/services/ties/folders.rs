@@ -171,8 +171,8 @@ impl State {
         })
     }
 
-    /// Whether a person may have moved an empty folder's files during a stop of the service. A node
-    /// without its labels has other files on purpose.
+    /// Whether a person may have moved an empty folder's files during any stop of the service: a
+    /// later version must not end the wait. A node without its labels has other files on purpose.
     pub(crate) fn may_have_moved(&self, service: &str, spec: &ServiceSpec, path: &str) -> bool {
         self.declared_service(service).is_some_and(|it| it.resumed_version.is_some())
             && self.nodes.values().any(|node| {

@@ -1,4 +1,6 @@
-//! Deletes folders that hold the files of containers.
+//! Deletes and compares folders that hold the files of containers.
+
+pub mod sums;
 
 #[cfg(target_os = "linux")]
 use crate::user_namespace;

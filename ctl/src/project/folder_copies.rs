@@ -3,10 +3,9 @@
 //! The cluster knows only which nodes have any files there, because listing them can take minutes.
 //! It refuses by itself if no other node has any.
 
-use super::client::Client;
-use crate::terminal::message::Failure;
+use crate::{cluster::client::Client, terminal::message::Failure};
 use disco_model::volumes::ties::TieKind;
-use disco_os::folder_sums::{self, EMPTY};
+use disco_os::folder::sums::{EMPTY, covers};
 use proto::v1;
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -72,7 +71,7 @@ impl<'a> Folders<'a> {
             }
             for other in holders {
                 let copy = sums(client, other, path, false).await.map_err(again)?;
-                if !folder_sums::covers(&copy, &original) {
+                if !covers(&copy, &original) {
                     let why = format!("{path} on {} lacks files that {name} has", other.name);
                     let hint = format!("finish that copy, as with `rsync -a`; {otherwise}");
                     return Err(Failure::negative(why).hint(hint));
