@@ -13,13 +13,15 @@ use proto::v1;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Prints four lists. An object may vanish between two calls, which then still print the others.
-const INSPECT: &str = r#"docker version >/dev/null
+/// Defines `list KIND [-a]`. An object may vanish between its two calls, which then still print the
+/// others. A Docker that has ended meanwhile must not look empty.
+const LIST: &str = r#"list() {
+    all=$(docker $1 ls $2 -q)
+    if [ -n "$all" ]; then docker $1 inspect $all || docker version >/dev/null; else echo '[]'; fi
+}"#;
+const LIST_ALL: &str = r#"list container -a
 [ "$(docker info -f '{{.Name}}')" = "$(uname -n)" ] || { echo 'this Docker runs on another machine than the node' >&2; exit 1; }
-for list in 'container ls -a' 'volume ls' 'image ls -a' 'network ls'; do
-    all=$(docker $list -q)
-    if [ -n "$all" ]; then docker ${list%% *} inspect $all || true; else echo '[]'; fi
-done"#;
+list volume; list image -a; list network"#;
 
 /// Defines `tools OPTIONS…`, which runs `$script` in an empty container with the machine's own
 /// programs. So it needs no image and no root, and sees the owners that the stack's containers see.
@@ -35,21 +37,25 @@ tools() {
 const TAR: &str = "tar --numeric-owner --xattrs '--xattrs-include=*'";
 
 pub async fn inventory(host: &Host, stopped: &[FormerContainer]) -> Result<Inventory, Failure> {
-    let json = host.run("ask Docker", INSPECT).await.map_err(|failure| {
+    let [containers, volumes, images, networks] = lists(host, LIST_ALL).await?;
+    let containers = containers.into_iter().map(|json| Container::new(json, stopped)).collect();
+    Ok(Inventory { containers, volumes, images, networks, ..Inventory::default() })
+}
+
+/// An inventory of only the containers. It is quick enough for the time in which the stack is down.
+pub async fn containers(host: &Host) -> Result<Inventory, Failure> {
+    let [containers] = lists(host, "list container -a").await?;
+    let containers = containers.into_iter().map(|json| Container::new(json, &[])).collect();
+    Ok(Inventory { containers, ..Inventory::default() })
+}
+
+async fn lists<const N: usize>(host: &Host, script: &str) -> Result<[Vec<Value>; N], Failure> {
+    let json = host.run("ask Docker", &format!("{LIST}\n{script}")).await.map_err(|failure| {
         failure.hint(format!("`docker ps` must work on the machine of node {}", host.node.name))
     })?;
-    let mut lists = serde_json::Deserializer::from_str(&json).into_iter::<Vec<Value>>();
-    let mut next = || {
-        let list = lists.next().and_then(Result::ok);
-        list.ok_or_else(|| Failure::error("cannot read the output of `docker inspect`"))
-    };
-    Ok(Inventory {
-        containers: next()?.into_iter().map(|json| Container::new(json, stopped)).collect(),
-        volumes: next()?,
-        images: next()?,
-        networks: next()?,
-        ..Inventory::default()
-    })
+    let lists = serde_json::Deserializer::from_str(&json).into_iter::<Vec<Value>>();
+    let lists: Vec<Vec<Value>> = lists.map_while(Result::ok).collect();
+    lists.try_into().map_err(|_| Failure::error("cannot read the output of `docker inspect`"))
 }
 
 /// Whether the machine surely has neither Docker nor its data, like the new server after a restore.

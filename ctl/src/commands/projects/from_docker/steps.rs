@@ -70,7 +70,7 @@ impl Move<'_> {
         copies: &[CopiedVolume],
     ) -> Result<(), Failure> {
         let project = self.session.project()?;
-        let found = docker::inventory(&self.host, &[]).await?;
+        let found = docker::containers(&self.host).await?;
         let status = status(self.session).await?;
         let records = records(self.session).await?;
         let record = records.iter().find(|record| record.stack == self.stack.name);

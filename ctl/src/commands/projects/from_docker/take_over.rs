@@ -382,7 +382,7 @@ impl Move<'_> {
 
     async fn copy(&mut self, record: &mut TakenOver) -> Result<(), Failure> {
         // A container that crashes again and again has started since the survey.
-        let stopped = docker::inventory(&self.host, &record.containers).await?;
+        let stopped = docker::containers(&self.host).await?;
         for known in &mut record.containers {
             if let Some(now) = stopped.containers.iter().find(|it| it.former.id == known.id) {
                 known.started_at.clone_from(&now.former.started_at);
@@ -400,7 +400,7 @@ impl Move<'_> {
             let replaces = status.volumes.iter().any(|volume| volume.name == name);
             docker::copy_out(&self.host, from, &name, replaces).await?;
         }
-        if steps::has_run_since(record, &docker::inventory(&self.host, &[]).await?) {
+        if steps::has_run_since(record, &docker::containers(&self.host).await?) {
             return Err(Failure::negative("something has started Docker's containers again")
                 .because("a unit of systemd or a job of cron may do that; turn it off first"));
         }
