@@ -216,7 +216,7 @@ def errors_and_known_differences_name_their_line(s: Ship) -> None:
         "CMD serve": "SHELL",
         "FROM base": "",
         "COPY --link Dockerfile /seed/": "`--link`",
-        "RUN --mount=from=base,target=/base install -d -o 7 /theirs /theirs/cache": "runs again",
+        "RUN --mount=from=base,target=/base mkdir -p /theirs/cache; chown 7 /theirs": "runs again",
         "USER ann": "",
         "RUN --mount=type=cache,target=/theirs/cache true": "root may get /theirs",
         "COPY --from=base /seed/fil* /": "",
@@ -234,8 +234,8 @@ def errors_and_known_differences_name_their_line(s: Ship) -> None:
 
 
 def root_of_a_build_is_an_ordinary_user_of_the_node(s: Ship) -> None:
-    # Only root of the node may make a device.
-    steps = "RUN touch /own; chown 70000:7 /own; if mknod /null c 1 3; then rm /null; echo root; else echo user; fi >/who"
+    # The kernel's files belong to root of the node. No step may make a device.
+    steps = "RUN touch /own; chown 70000:7 /own; if [ -O /proc/version ]; then echo root; else echo user; fi >/who; ! mknod /null c 1 3"
     s.files({"Dockerfile": f'FROM {BASE}\n{steps}\nCMD ["serve"]'})
     for options, who in (("", "user"), ("user_namespace: false", "root"), ("user_namespace: true", "user")):
         if options:
