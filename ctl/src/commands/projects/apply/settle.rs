@@ -171,22 +171,28 @@ impl Planner {
         for service in &mut self.before.services {
             service.stopped |= trashed.stopped.contains(&service.name);
         }
-        let sent = self.send_on_new_base(session, plan).await;
-        if let Err(failure) = &sent {
-            trashed.bring_back(session).await.map_err(|it| it.inside(failure.in_one_line()))?;
-        }
-        sent
+        let failure = match self.renew_base(session, plan).await {
+            Ok(()) => {
+                let client = &mut session.client;
+                match version::send(client, &self.project, &self.draft, &plan.reply).await {
+                    Err(error) if !error.is_unanswered() => not_stored(error),
+                    // Without an answer, the new image may be starting.
+                    sent => return sent.map_err(not_stored),
+                }
+            }
+            Err(failure) => failure,
+        };
+        trashed.bring_back(session).await.map_err(|it| it.inside(failure.in_one_line()))?;
+        Err(failure)
     }
 
-    async fn send_on_new_base(
+    async fn renew_base(
         &mut self,
         session: &mut ClusterSession,
         plan: &mut Plan,
-    ) -> Result<u64, Failure> {
+    ) -> Result<(), Failure> {
         plan.reply.base = self.request(session).await?.reply.base;
-        self.check_current(session).await?;
-        let sent = version::send(&mut session.client, &self.project, &self.draft, &plan.reply);
-        sent.await.map_err(not_stored)
+        self.check_current(session).await
     }
 }
 
