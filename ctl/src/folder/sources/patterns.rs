@@ -111,13 +111,6 @@ fn cleaned(pattern: &str) -> String {
 /// Patterns that together mean the same, and have `**` only as a whole part. To Docker, `**` is
 /// nothing or any text up to a slash: `a**b` matches `ab` and `ax/y/b`, but not `axb`.
 fn with_whole_stars(pattern: &str) -> Vec<String> {
-    // The exception: a plain text after it is the end of a path, as in `**.log`.
-    if let Some(end) = pattern.strip_prefix("**")
-        && !end.starts_with('/')
-        && !end.contains(['*', '?', '[', ']', '\\'])
-    {
-        return vec![format!("**/*{end}")];
-    }
     let mut forms = vec![String::new()];
     let mut rest = pattern;
     while let Some((before, after)) = rest.split_once("**")
@@ -128,7 +121,9 @@ fn with_whole_stars(pattern: &str) -> Vec<String> {
         for form in std::mem::take(&mut forms) {
             let start = form + before;
             if start.is_empty() || start.ends_with('/') {
-                forms.push(start + "**/");
+                // `**.key` means `**/*.key`. To Docker it does only at the start of a plain
+                // pattern, but such lines keep secrets out of the images that nodes build.
+                forms.push(start + if after.starts_with('/') { "**/" } else { "**/*" });
             } else {
                 forms.extend([format!("{start}*/**/"), start]);
             }
@@ -206,7 +201,7 @@ mod tests {
                 &["README.md", "a/b.md"],
             ),
             ("a**b\nc**/d", &["ab", "a/b", "ax/y/b", "cd", "cx/y/d"], &["axb", "a/xb", "cxd"]),
-            ("a**\nb/**.c\n**d*", &["a", "ax/y", "b/x/.c", "x/dy"], &["xa", "b/x.c", "xd"]),
+            ("a**\nb/**.c\n**d*", &["a", "ax/y", "b/x/.c", "b/x.c", "x/dy"], &["xa", "x.c"]),
             ("a/../b\n/../c\n../d\ne/..", &["b", "c"], &["a", "a/b", "d", "e"]),
             ("*\n!src/main", &["a", "src/b"], &["src/main", "src/main/a"]),
             ("*.py[co]\n[^a-c]\n\\*x", &["a.pyc", "d", "*x"], &["a.py", "b", "ax"]),
