@@ -207,7 +207,8 @@ fn a_call_waits_for_its_timeouts_unless_they_are_time_limits() {
     let mut call = |text: &str| smol::block_on(host.evaluate(text, "c", &session));
     call("setTimeout(console.log, 20, 'late'); setTimeout(() => {}, 1e6).unref();").expect("ends");
     assert_eq!(session.lines(), ["log: late"]);
-    call("await Promise.race([1, delay(1e6)])").expect("the loser is dropped");
+    call("const a = delay(1e6); await delay(1); await Promise.race([a, delay(1e6).then(), delay(1)]);")
+        .expect("the losers are dropped");
     let error = call("setTimeout(() => {}, 1e6)").expect_err("it cannot run").in_words();
     assert!(error.contains("only after the time limit of a hook"), "{error}");
 }

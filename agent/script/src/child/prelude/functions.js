@@ -12,21 +12,25 @@
   // Versions of earlier releases count on it that their timers end with the hook.
   const timer_kind = () => (native.mode() === "live" && !native.converts_values ? "awaited" : "dropped");
 
-  // The timer that was set just before Promise.race() is its time limit, which must not hold up the next hooks.
-  let newest;
+  // The time limit of a Promise.race() must not hold up the next hooks. It is a delay() in the race, or a timer that was set just before.
+  const TIMER = Symbol("timer");
+  const fresh = [];
   function may_limit_race(timer) {
-    newest = timer;
-    Promise.resolve().then(() => (newest = undefined));
+    if (fresh.push(timer) === 1) Promise.resolve().then(() => fresh.splice(0));
   }
   const { race } = Promise;
   Promise.race = function (promises) {
-    if (newest) native.set_timer_kind(newest, "dropped");
+    const delays = Array.isArray(promises) ? promises.flatMap((promise) => promise?.[TIMER] ?? []) : [];
+    for (const timer of fresh.splice(0).concat(delays)) native.set_timer_kind(timer, "dropped");
     return race.call(this, promises);
   };
 
   function delay(ms) {
     const start = native.now();
-    return new Promise((resolve) => may_limit_race(native.set_timer(() => resolve((native.now() - start) / 1000), Number(ms), timer_kind())));
+    let timer;
+    const promise = new Promise((resolve) => (timer = native.set_timer(() => resolve((native.now() - start) / 1000), Number(ms), timer_kind())));
+    may_limit_race(timer);
+    return Object.assign(promise, { [TIMER]: timer });
   }
 
   const fetch = (url, options) => need("fetch").fetch(url, options);

@@ -1,7 +1,7 @@
 // The module "node:path". A script has no working folder, so `/` takes its place.
 "use strict";
 
-(function () {
+(function ({ native }) {
   const isAbsolute = (path) => path.startsWith("/");
 
   function segments(path) {
@@ -34,6 +34,7 @@
   }
 
   function parse(path) {
+    if (native.has_mark(path)) throw new TypeError("a script cannot take apart a path with a secret, because it never has its value");
     const root = isAbsolute(path) ? "/" : "";
     const folders = path.replace(/\/+$/, "").split("/");
     const base = folders.pop();

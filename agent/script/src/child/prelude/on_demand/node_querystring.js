@@ -1,10 +1,11 @@
 // The module "node:querystring".
 "use strict";
 
-(function ({ is_secret, need }) {
+(function ({ native, is_secret, need }) {
   const decoded = (text) => need("web").parse_query(`a=${text.replaceAll("&", "%26")}`)[0][1];
 
   function parse(text, between, equals) {
+    if (native.has_mark(text)) throw new TypeError("a script cannot take apart a query with a secret, because it never has its value");
     const found = Object.create(null);
     for (const pair of (text ?? "").split(between ?? "&").filter(Boolean)) {
       const [name, ...rest] = pair.split(equals ?? "=").map(decoded);
