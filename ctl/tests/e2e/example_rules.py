@@ -74,7 +74,7 @@ RULES: dict[str, dict[str, Rule]] = {
         "scripts/up": Rule("parsed", "starts a build and the tests; `scripts/test up` runs `scripts/up`"),
         "init --host": Rule("elsewhere", "two-commands"),
         "on_loss": Rule(swap={"x-disco:": "services: { db: { image: notes, volumes: ['data:/seed'] } }\nvolumes: { data: }\nx-disco:"}),
-        "smokeTest": Rule(then="disco hook run smokeTest --subject web"),
+        "smokeTest": Rule(swap={"web:8000/": "web:8000/cgi-bin/name"}, then="disco hook run smokeTest --subject web"),
         "": Rule("elsewhere", "wordpress"),
     },
     "docs/start/from-heroku.md": {
