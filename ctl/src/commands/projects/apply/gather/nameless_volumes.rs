@@ -148,7 +148,8 @@ pub struct Trashed {
 impl Trashed {
     pub async fn bring_back(self, session: &mut ClusterSession) -> Result<(), Failure> {
         for number in self.numbers {
-            let restore = v1::VolumeRestore { number, replace: false, import: None };
+            // Even a stopped service gets a new volume at once.
+            let restore = v1::VolumeRestore { number, replace: true, import: None };
             session.client.write(Op::VolumeRestore(restore)).await.map_err(|error| {
                 error.failure("cannot bring the nameless volumes back").hint(
                     "`disco up` starts their services on new ones; to keep the old ones, first \
