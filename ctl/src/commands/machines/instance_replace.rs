@@ -9,6 +9,7 @@ use crate::{
         session::ClusterSession,
         volumes::{backup, retire, ties},
     },
+    project::folder_copies::Folders,
     provider::site_of,
     render::{status::is_ready, volumes, volumes::backups_on},
     terminal::{
@@ -43,6 +44,12 @@ pub(in crate::commands) async fn run(
     }
     let status = ties::fresh_status(&mut session.client).await.map_err(|e| e.failure(CANNOT))?;
     let old = chosen(&status, &ids)?;
+    for (_, node) in &old {
+        Folders::on(&status, node)
+            .check(&mut session.client)
+            .await
+            .map_err(|e| e.inside(CANNOT))?;
+    }
     let names: Vec<String> = old.iter().map(|(id, node)| format!("{id} ({})", node.name)).collect();
     let mut question = format!(
         "Replace {} one by one? Services with volumes stop while their data moves.",
