@@ -207,7 +207,8 @@ def lose(fleet: Fleet, number: str) -> None:
     if not has_leader:
         # It is refused until the survivor has missed the leader.
         fleet.until_none("no-recovery", lambda: fleet.disco("recover --consent home")[0])
-        fleet.until_none("loss-unnoticed", lambda: state_of(fleet, server) not in ("lost", "left"))
+        if (state := state_of(fleet, server)) not in ("lost", "left"):
+            raise Alarm(f"loss-unnoticed: {server.name} is {state} after the recovery")
     if "written" in here:
         # No restore writes into a bind mount.
         fleet.must(f"cp /srv/written@backup:/ {heir.home}/srv/written")
