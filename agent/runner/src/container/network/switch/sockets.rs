@@ -14,6 +14,9 @@ const QUESTIONS_BYTES: usize = 2 << 20;
 /// What follows `LinkAnswer::Switch`, without the TUN device. The runner keeps these open, so
 /// callers wait while `discod links` restarts.
 pub(super) fn served() -> io::Result<Vec<OwnedFd>> {
+    // `discod links` closes the earlier runner's sockets, which would reset the connections that
+    // wait there. From Linux 5.14 on, the kernel can pass them to the new ones.
+    let _ = std::fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1");
     let bound = |kind, port| {
         let socket = socket(kind)?;
         // `discod links` still has the sockets of the runner before this one.
