@@ -2,9 +2,18 @@
 // A note like (client.js) marks a feature of that script only. Later versions add to this API.
 // Scripts are ECMAScript modules. The names below are globals; `import { Cluster } from "disco"` gives the same ones
 // (or `{ Cluster } from "@disco/cluster"`, `{ Provider } from "@disco/provider"`).
-// A script may import other files of its own folder by relative name.
-// The standard globals, like `console`, `URL` and `crypto`, have their types from your editor; docs/reference/scripting.md lists those
-// that exist. Nothing here collides with the types of browsers or of Node, so an app may be in the same folder.
+//
+// A script runs in Disco's own interpreter, not in Node, and outside your containers. It has no access to files or sockets: there is no
+// `require`, and no node:fs, os, net, tls, dns, http, https, stream, readline or worker_threads. Use these:
+//   files, programs, TCP, TLS, DNS   run("df", ["-P"]) on the script's machine; cluster.service("db").exec("psql", […]) in a task
+//   HTTP                             fetch(); a script cannot listen, and a body is no stream
+//   state                            cluster.key(); variables may be lost between two hooks, and the leader may be another machine by then
+//   later or repeated work           every(); hooks run one at a time, for at most five minutes, and their timers end with them
+//   files of the script's folder     import by relative name, also `with { type: "json" }` or "text"; bundle a package from npm first
+// It has console, timers, URL, Headers, Response, FormData, AbortController, TextEncoder, btoa and structuredClone, and the everyday parts
+// of crypto (random values, hashes, HMAC), Buffer, process (env), Intl (English and German), and of node:assert, child_process (exec and
+// execFile), crypto, events, path, querystring, timers/promises, url, util and zlib. docs/reference/scripting.md has the details.
+// Their types come from your editor. Nothing here collides with the types of browsers or of Node, so an app may be in the same folder.
 
 /** Waits `ms` milliseconds. Resolves with the number of seconds that passed. */
 declare function delay(ms: number): Promise<number>;
