@@ -15,7 +15,7 @@ use std::{
 const OPENS_WITHIN: Duration = Duration::from_secs(2);
 /// For this long after it got ready, a successor may lack the carriers that other nodes have
 /// offered to its predecessor.
-const YOUNG: Duration = Duration::from_secs(10);
+pub(super) const YOUNG: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct ProcessHandOver {

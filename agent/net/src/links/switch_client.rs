@@ -4,6 +4,7 @@
 //! descriptors that it has given before.
 
 use super::{
+    hand_over::YOUNG,
     name_server,
     proxy::{entry, listeners::accept_one, routing},
     state::LinksState,
@@ -18,10 +19,10 @@ use disco_model::{
     network::{switch::SwitchOrder, table::Ipv4Address},
     services::runner::{LinkAnswer, LinkRequest},
 };
-use disco_os::{descriptor, frame};
+use disco_os::{descriptor, frame, syscall};
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
 use ring::digest::{Digest, SHA256, digest};
-use rustix::net::sockopt;
+use rustix::net::{self, sockopt};
 use smol::{Async, Task};
 use std::{
     fs::File,
@@ -43,6 +44,8 @@ struct Client {
     shared: Rc<LinksState>,
     /// The async tasks that serve the descriptors.
     serving: Vec<Task<()>>,
+    /// See `divert_proxied`.
+    diverting: Option<Task<()>>,
     /// `None`: until the next change.
     pause: Option<Duration>,
     /// `LinkTable::node_hosts`, and the async task that looks them up.
@@ -52,8 +55,13 @@ struct Client {
 /// Runs for ever.
 pub(super) async fn run(shared: Rc<LinksState>) {
     let switch = &shared.switch;
-    let mut client =
-        Client { shared: shared.clone(), serving: Vec::new(), pause: None, hosts: None };
+    let mut client = Client {
+        shared: shared.clone(),
+        serving: Vec::new(),
+        diverting: None,
+        pause: None,
+        hosts: None,
+    };
     loop {
         until_changed(&shared, client.pause).await;
         client.slow_down();
@@ -104,6 +112,7 @@ impl Client {
     fn give_up(&mut self) {
         let switch = &self.shared.switch;
         (self.serving, self.pause) = (Vec::new(), None);
+        self.diverting = None;
         drop((
             switch.tun.take(),
             switch.tracked.take(),
@@ -142,7 +151,8 @@ impl Client {
         let next = || descriptor::receive(stream);
         let udp = Async::new(next().await?.into())?;
         let tcp = Async::new(next().await?.into())?;
-        let proxy = Async::new(next().await?.into())?;
+        let proxy = Async::new(TcpListener::from(next().await?))?;
+        let proxy_address = proxy.get_ref().local_addr()?;
         let tracked = File::from(next().await?);
         let tun =
             if has_tun { Some(Rc::new(Async::new(Tun::new(next().await?.into()))?)) } else { None };
@@ -158,6 +168,12 @@ impl Client {
         shared.switch.tracked.replace(Some(tracked));
         // They may belong to an earlier switch.
         shared.switch.sockets.take();
+        if shared.succession.is_young() && self.diverting.is_none() {
+            match divert_proxied(shared, proxy_address).await {
+                Ok(diverting) => self.diverting = Some(diverting),
+                Err(error) => log::debug!("the predecessor still gets new connections: {error}"),
+            }
+        }
         Ok(())
     }
 
@@ -246,6 +262,27 @@ async fn look_up_nodes(shared: Rc<LinksState>, hosts: Vec<String>) {
         }
         Timer::after(NAMES_AGAIN).await;
     }
+}
+
+/// Takes all new connections of the proxy at a second socket, while the predecessor retires. One of
+/// 5608299a or earlier would reset a connection that arrives together with its empty table.
+///
+/// # Errors
+/// Only root and the owner of the switch may open the proxy's port.
+async fn divert_proxied(shared: &Rc<LinksState>, address: SocketAddr) -> io::Result<Task<()>> {
+    // A socket for visitors has no mark, like the runner's listener.
+    let socket = shared.switch.socket(&shared.runner, true).await?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    sockopt::set_socket_reuseport(&socket, true)?;
+    net::bind(&socket, &address)?;
+    net::listen(&socket, i32::MAX)?;
+    syscall::prefer_second_listener(&socket)?;
+    let accepting = accept_proxied(shared.clone(), Async::new(TcpListener::from(socket))?);
+    // Only the runner's socket lets callers wait while this process restarts.
+    let retired = async {
+        Timer::after(YOUNG).await;
+    };
+    Ok(shared.executor.spawn(accepting.or(retired)))
 }
 
 /// Accepts the connections of containers to services that packets cannot reach.
