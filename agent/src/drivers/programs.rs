@@ -238,7 +238,10 @@ impl ProgramStore {
             if start.within_s.is_some() { ", on trial" } else { "" }
         );
         log::logger().flush();
-        let error = if self.is_whole(&start.program) {
+        // `try_next` has just read it. The node's port is closed now, and a new connection of a link
+        // waits only 2 s for it.
+        let is_checked = start.within_s.is_some() && self.0.restarts.load(Ordering::Relaxed);
+        let error = if is_checked || self.is_whole(&start.program) {
             process::execute(Command::new(&path).args(arguments), start.within_s.unwrap_or(0))
         } else {
             Error::new(ErrorKind::InvalidData, "it is missing or damaged")

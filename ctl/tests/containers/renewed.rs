@@ -368,6 +368,9 @@ fn a_cluster_of_a_release_is_upgraded_and_no_request_fails() {
         assert!(output.status.success(), "{}", project.tell());
     };
 
+    // The release reads all of the next program while its port is closed. For a debug build, that
+    // takes longer than a link waits for a new carrier. These connections leave spare ones.
+    drop([hold(), hold(), hold(), hold(), hold()]);
     let load = Load::start(&ingresses, &fronts);
     let mut held = hold();
     upgrade(&variant(folder.path(), "forwards-nothing").to_string_lossy());
