@@ -3,6 +3,7 @@
 
 pub mod blocking;
 
+use crate::syscall::BlockReuse;
 use disco_model::{base::codec, services::runner::MESSAGE_BYTES_MAX};
 use futures_lite::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use minicbor::{Decode, Encode};
@@ -99,7 +100,11 @@ async fn read_into(bytes: &mut Vec<u8>, stream: &mut (impl AsyncRead + Unpin)) -
 
 /// For one direction of a stream, so that musl does not map and unmap pages for each piece.
 #[derive(Default)]
-pub struct Buffer(Vec<u8>);
+pub struct Buffer {
+    bytes: Vec<u8>,
+    /// For the copies of each piece that libraries make.
+    reuse: Option<BlockReuse>,
+}
 
 impl Buffer {
     /// # Errors
@@ -109,8 +114,9 @@ impl Buffer {
         stream: &mut (impl AsyncWrite + Unpin),
         message: &T,
     ) -> io::Result<()> {
-        encode_into(&mut self.0, message)?;
-        stream.write_all(&self.0).await
+        encode_into(&mut self.bytes, message)?;
+        self.notice_bulk_data();
+        stream.write_all(&self.bytes).await
     }
 
     /// # Errors
@@ -119,6 +125,17 @@ impl Buffer {
         &mut self,
         stream: &mut (impl AsyncRead + Unpin),
     ) -> io::Result<Option<T>> {
-        if read_into(&mut self.0, stream).await? { decode(&self.0).map(Some) } else { Ok(None) }
+        if !read_into(&mut self.bytes, stream).await? {
+            return Ok(None);
+        }
+        self.notice_bulk_data();
+        decode(&self.bytes).map(Some)
+    }
+
+    fn notice_bulk_data(&mut self) {
+        const BULK_BYTES: usize = 32 * 1024;
+        if self.bytes.len() >= BULK_BYTES {
+            self.reuse.get_or_insert_with(BlockReuse::begin);
+        }
     }
 }

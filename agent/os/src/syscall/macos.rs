@@ -157,6 +157,14 @@ pub fn next_signal(_fd: &std::fs::File) -> io::Result<i32> {
 
 pub const CODE_KEPT: Duration = Duration::from_secs(3600);
 
+pub struct BlockReuse(());
+
+impl BlockReuse {
+    pub fn begin() -> BlockReuse {
+        BlockReuse(())
+    }
+}
+
 pub fn tune_memory() {}
 
 pub fn trim_allocator() {}

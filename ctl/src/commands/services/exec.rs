@@ -17,6 +17,7 @@ use crate::{
     },
 };
 use async_channel::Sender;
+use disco_os::syscall::BlockReuse;
 use futures_lite::FutureExt as _;
 use proto::v1::{self, exec_input::Input, exec_output::Output};
 use std::{
@@ -111,6 +112,7 @@ pub async fn attach(
         .map(|_| RawMode::begin())
         .transpose()
         .map_err(|error| Failure::error("cannot use the terminal").because(error.to_string()))?;
+    let _reuse = BlockReuse::begin();
     let typed = input.clone();
     // This thread cannot be ended while it waits for input. It ends with the process.
     let (failed, failure) = async_channel::bounded(1);

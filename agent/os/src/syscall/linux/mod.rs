@@ -1,5 +1,6 @@
 //! The calls that only Linux has, or that differ on macOS.
 
+mod allocator;
 mod containers;
 mod files;
 pub mod filter;
@@ -16,6 +17,7 @@ mod watchdog;
 mod writeback;
 mod xfs;
 
+pub use allocator::BlockReuse;
 pub use containers::{
     avoid_gateways, become_program, limit_unsent, new_cgroup_namespace, own_program,
     prefer_second_listener, restrict_mounts, set_defaults, socket_option,

@@ -1,0 +1,159 @@
+//! The system's allocator, which keeps a few large blocks while bulk data flows.
+//!
+//! musl maps and unmaps pages for each large block, and rustls, prost and minicbor allocate one for
+//! each piece of a stream. That would take a third of the stream's CPU time. Without a
+//! [`BlockReuse`], nothing is kept.
+
+use libc::c_void;
+use std::{
+    alloc::{GlobalAlloc, Layout, System},
+    ops::RangeInclusive,
+    ptr::null_mut,
+    sync::atomic::{AtomicPtr, AtomicUsize, Ordering::SeqCst},
+};
+
+/// From a TLS record to a message with 64 KiB of data.
+const KEPT_BYTES: RangeInclusive<usize> = 16 * 1024..=72 * 1024;
+/// Each block of malloc(3) has this alignment.
+const ALIGN: usize = align_of::<libc::max_align_t>();
+
+#[cfg_attr(target_env = "musl", global_allocator)]
+static ALLOCATOR: Allocator = Allocator;
+/// How many values of [`BlockReuse`] exist.
+static USERS: AtomicUsize = AtomicUsize::new(0);
+/// Each is null or a block of malloc(3), and who swaps it out owns it. A lock could be left locked
+/// in the child of a fork.
+static KEPT: [AtomicPtr<c_void>; 8] = [const { AtomicPtr::new(null_mut()) }; 8];
+
+/// While one exists, this process keeps up to 0.6 MB of freed blocks.
+pub struct BlockReuse(());
+
+impl BlockReuse {
+    pub fn begin() -> BlockReuse {
+        USERS.fetch_add(1, SeqCst);
+        BlockReuse(())
+    }
+}
+
+impl Drop for BlockReuse {
+    fn drop(&mut self) {
+        USERS.fetch_sub(1, SeqCst);
+        ALLOCATOR.free_unwanted();
+    }
+}
+
+struct Allocator;
+
+// SAFETY: the alignment, which a block never changes, decides between `System` and malloc(3). A
+// kept block is given out once, and only if it is large enough.
+unsafe impl GlobalAlloc for Allocator {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        if layout.align() > ALIGN {
+            // SAFETY: the caller's promise.
+            return unsafe { System.alloc(layout) };
+        }
+        self.take(layout.size()).cast()
+    }
+
+    // SAFETY: the caller's promise.
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        if layout.align() > ALIGN {
+            return unsafe { System.dealloc(block, layout) };
+        }
+        unsafe { self.give(block.cast()) }
+    }
+
+    // SAFETY: the caller's promise.
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        if layout.align() > ALIGN {
+            return unsafe { System.alloc_zeroed(layout) };
+        }
+        unsafe { libc::calloc(layout.size(), 1).cast() }
+    }
+
+    // SAFETY: the caller's promise.
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
+        if layout.align() > ALIGN {
+            return unsafe { System.realloc(block, layout, bytes) };
+        }
+        unsafe { libc::realloc(block.cast(), bytes).cast() }
+    }
+}
+
+// `take` and `give` have the arguments of malloc and free, so that their many callers do not grow.
+impl Allocator {
+    #[inline(never)]
+    fn take(&self, bytes: usize) -> *mut c_void {
+        if KEPT_BYTES.contains(&bytes) && USERS.load(SeqCst) > 0 {
+            for place in &KEPT {
+                let block = place.swap(null_mut(), SeqCst);
+                // SAFETY: both blocks come out of `KEPT`. Null has the size 0, and may be freed.
+                unsafe {
+                    if (bytes..2 * bytes).contains(&libc::malloc_usable_size(block)) {
+                        return block;
+                    }
+                    libc::free(place.swap(block, SeqCst));
+                }
+                self.free_unwanted();
+            }
+        }
+        // SAFETY: malloc takes a number.
+        unsafe { libc::malloc(bytes) }
+    }
+
+    /// # Safety
+    /// The block is from malloc(3), and is not used afterwards.
+    #[inline(never)]
+    unsafe fn give(&self, mut block: *mut c_void) {
+        // SAFETY: the caller's promise.
+        if USERS.load(SeqCst) > 0
+            && KEPT_BYTES.contains(&unsafe { libc::malloc_usable_size(block) })
+        {
+            // The others move up to the first gap. Without one, the oldest falls out.
+            for place in &KEPT {
+                block = place.swap(block, SeqCst);
+                if block.is_null() {
+                    break;
+                }
+            }
+            self.free_unwanted();
+        }
+        // SAFETY: it is the caller's block, or has come out of `KEPT`.
+        unsafe { libc::free(block) }
+    }
+
+    /// Also follows each addition to `KEPT`, because the last user may have left meanwhile.
+    fn free_unwanted(&self) {
+        if USERS.load(SeqCst) == 0 {
+            for place in &KEPT {
+                // SAFETY: the block comes out of `KEPT`.
+                unsafe { libc::free(place.swap(null_mut(), SeqCst)) };
+            }
+        }
+    }
+}
+
+#[cfg(all(test, not(target_env = "musl")))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_is_used_again_if_it_fits_and_none_outlasts_the_last_user() {
+        let kept = || KEPT.iter().filter(|place| !place.load(SeqCst).is_null()).count();
+        // SAFETY: each block is from `take`, and is given back once.
+        let give = |block| unsafe { ALLOCATOR.give(block) };
+        let (first, second) = (BlockReuse::begin(), BlockReuse::begin());
+        let block = ALLOCATOR.take(40_000);
+        give(block);
+        let others = [100, 17_000, 60_000, 100_000].map(|bytes| ALLOCATOR.take(bytes));
+        assert!(!others.contains(&block));
+        assert_eq!(ALLOCATOR.take(39_000), block);
+        others.into_iter().for_each(give);
+        drop(first);
+        assert_eq!(kept(), 2);
+        drop(second);
+        assert_eq!(kept(), 0);
+        give(block);
+        assert_eq!(kept(), 0);
+    }
+}
