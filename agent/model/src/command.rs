@@ -389,6 +389,14 @@ pub enum Command {
         #[n(1)]
         path: String,
     },
+    /// How much the nodes have of a read-only folder (kind 11).
+    #[n(195)]
+    FolderSizes {
+        #[n(0)]
+        path: String,
+        #[n(1)]
+        sizes: BTreeMap<NodeId, crate::volumes::host_paths::FolderSize>,
+    },
     /// Kind 8.
     #[n(210)]
     NodeOffer {
@@ -592,6 +600,7 @@ impl Command {
             NodeArchitecture { .. }
             | NodeHostname { .. }
             | NodePaths { .. }
+            | FolderSizes { .. }
             | NodeOffer { .. }
             | NodeDocker { .. }
             | NodeRoom { .. }
@@ -660,6 +669,7 @@ impl Command {
             | NodeArchitecture { .. }
             | NodeHostname { .. }
             | NodePaths { .. }
+            | FolderSizes { .. }
             | NodeOffer { .. }
             | NodeDocker { .. }
             | NodeRoom { .. }
@@ -732,7 +742,7 @@ impl Command {
         use self::Command::*;
         match self {
             Configure(change) => change.kind(),
-            NodeHostname { .. } | NodePaths { .. } | PathAbandon { .. } => 11,
+            NodeHostname { .. } | NodePaths { .. } | FolderSizes { .. } | PathAbandon { .. } => 11,
             NodeOffer { offer, .. } if offer.mirrors.is_some() => 9,
             BuildStart(order) => order.options.as_ref().map_or(8, |options| options.kind()),
             NodeArchitecture { .. }

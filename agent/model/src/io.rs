@@ -200,6 +200,11 @@ pub enum Input {
         asked: Vec<String>,
         found: Option<BTreeMap<String, crate::volumes::host_paths::PathContent>>,
     },
+    /// Answer to `Effect::MeasureFolder`, without the nodes that cannot tell.
+    FolderMeasured {
+        path: String,
+        bytes: BTreeMap<NodeId, u64>,
+    },
     /// Answer to `Effect::OrderMirror`. The error says why the node has not reported its status.
     Mirrored {
         id: u64,
@@ -444,6 +449,11 @@ pub enum Effect {
         node: NodeId,
         address: String,
         paths: Vec<String>,
+    },
+    /// Ask the nodes at these addresses for the size of a folder; answered by `FolderMeasured`.
+    MeasureFolder {
+        path: String,
+        nodes: Vec<(NodeId, String)>,
     },
     /// Delete this repository, given by its number, from its bucket; answered by `VolumeDeleted`.
     DeleteFromBucket(u64, Box<BucketAccess>),

@@ -96,6 +96,7 @@ coded! {
         ServiceNotReady = "service_not_ready" { service: String, reason: String, why: String },
         ServiceWaitsForVolume = "service_waits_for_volume" { service: String, why: String },
         FolderSplit = "folder_split" { service: String, path: String, nodes: Vec<String> },
+        FolderIncomplete = "folder_incomplete" { service: String, path: String, node: String },
         FilesHeldBack = "files_held_back" { service: String, path: String, files: String },
         TaskTroubled = "task_troubled" { service: String, task: String, why: String },
         RunWaits = "run_waits" { service: String, due_ms: u64, why: String },
@@ -263,6 +264,9 @@ impl Problem {
             ServiceNotReady { service, .. } => format!("service {service}"),
             ServiceWaitsForVolume { service, .. } => format!("service {service} data"),
             FolderSplit { service, path, .. } => format!("service {service} folder {path}"),
+            FolderIncomplete { service, path, node } => {
+                format!("service {service} folder {path} on {node}")
+            }
             FilesHeldBack { service, .. } => format!("service {service} files"),
             TaskTroubled { service, .. } => format!("service {service} output"),
             RunFailed { service, .. } => format!("service {service} run"),
@@ -801,6 +805,12 @@ impl fmt::Display for Problem {
                  `disco up -d --force-recreate`; if that is intended, set \
                  `place: {{ on_each_node: [\"{path}\"] }}`",
                 nodes.join(" and ")
+            ),
+            FolderIncomplete { service, path, node } => write!(
+                f,
+                "service {service} may lack files: {path} on {node} is not known to be as large as \
+                 its original; finish that copy, or run `disco volume accept {path}` if the copies \
+                 are right as they are"
             ),
             FilesHeldBack { service, path, files } => {
                 write!(

@@ -203,6 +203,7 @@ impl MainLoop {
             Effect::LookAtPaths { node, address, paths } => {
                 disk_use::look_at(&self.api, node, address, paths)
             }
+            Effect::MeasureFolder { path, nodes } => disk_use::measure(&self.api, path, nodes),
             Effect::UploadBackup { id, backup } => backup::upload(&self.api, id, *backup),
             Effect::Provide { id, call, script } => match &self.provider {
                 Some(provider) => {

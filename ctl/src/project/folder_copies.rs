@@ -1,7 +1,7 @@
 //! Compares a mounted folder with its copies, before its services or its node leave.
 //!
-//! The cluster knows only which nodes have any files there, because listing them can take minutes.
-//! It refuses by itself if no other node has any.
+//! The cluster knows only whether a copy has once reached the size of its original. This finds the
+//! files that the original has got since, which can take minutes.
 
 use crate::{cluster::client::Client, terminal::message::Failure};
 use disco_model::volumes::ties::TieKind;

@@ -74,6 +74,23 @@ pub struct PathContent {
     pub is_shared: bool,
 }
 
+/// How much a node has of a read-only folder.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct FolderSize {
+    /// The lengths of its files, and one for each.
+    #[n(0)]
+    pub bytes: u64,
+    /// The size of the original. 0 once this copy has reached it.
+    #[n(1)]
+    pub needed: u64,
+}
+
+impl FolderSize {
+    pub fn is_whole(self) -> bool {
+        self.needed == 0
+    }
+}
+
 /// What the cluster knows of a node's machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct HostRecord {
@@ -85,12 +102,15 @@ pub struct HostRecord {
     /// The paths to which Compose replicas have written here.
     #[n(2)]
     pub written: BTreeSet<String>,
+    #[n(3)]
+    pub sizes: BTreeMap<String, FolderSize>,
 }
 
 impl HostRecord {
     pub fn forget(&mut self, path: &str) {
         self.paths.insert(path.into(), PathContent::default());
         self.written.remove(path);
+        self.sizes.remove(path);
     }
 }
 

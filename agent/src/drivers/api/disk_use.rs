@@ -7,6 +7,7 @@ use disco_model::{
 use disco_os::{disk, folder::sums, helpers};
 use proto::{v1, wire::refusal::refuse, with_timeout};
 use std::{
+    collections::BTreeMap,
     fs,
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -16,6 +17,8 @@ use std::{
 use tonic::Status;
 
 const LOOK_MAX: Duration = Duration::from_secs(3);
+/// For all copies of a folder. The leader forgets a call after three minutes.
+const MEASURE_MAX: Duration = Duration::from_secs(150);
 
 /// # Errors
 /// The runner does not answer.
@@ -111,4 +114,33 @@ pub(crate) fn look_at(api: &Arc<Api>, node: NodeId, address: String, asked: Vec<
         api.replica.report(Input::PathsSeen { node, asked, found });
     };
     spawner.0.spawn(work).detach();
+}
+
+/// Asks the nodes for the size of a folder, and reports to the replica as `FolderMeasured`.
+pub(crate) fn measure(api: &Arc<Api>, path: String, nodes: Vec<(NodeId, String)>) {
+    let (api, spawner) = (api.clone(), api.peers.spawner().clone());
+    let work = async move {
+        let mut bytes = BTreeMap::new();
+        let ask_all = async {
+            for (node, address) in &nodes {
+                if let Some(size) = size_on(&api, *node, address, &path).await {
+                    bytes.insert(*node, size);
+                }
+            }
+        };
+        with_timeout(MEASURE_MAX, ask_all).await;
+        api.replica.report(Input::FolderMeasured { path, bytes });
+    };
+    spawner.0.spawn(work).detach();
+}
+
+async fn size_on(api: &Api, node: NodeId, address: &str, path: &str) -> Option<u64> {
+    let query = v1::FolderQuery { path: path.into(), skips_share: false };
+    let sums = if node == api.node {
+        sum_up(api, &query).await?
+    } else {
+        let request = v1::MachineRequest { folder: Some(query), ..Default::default() };
+        api.peers.machine(node, address, request).await.ok()?.folder_sums
+    };
+    sums.into_iter().reduce(u64::saturating_add)
 }

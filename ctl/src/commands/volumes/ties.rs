@@ -31,19 +31,6 @@ pub async fn check_move(
     let op = Op::VolumeMove(v1::VolumeMove { name: volume.name.clone(), node: to.id.clone() });
     client.check_all(&[op]).await.map_err(|e| e.failure(what.as_str()))?;
     let Some(from) = status.nodes.iter().find(|node| node.id == volume.node) else { return Ok(()) };
-    for service in status.services.iter().filter(|one| volume.used_by.contains(&one.name)) {
-        for tie in service.ties.iter().filter(|tie| tie.firm && !tie.nodes.contains(&to.id)) {
-            if let Some(kind) = TieKind::parse(&tie.kind)
-                && !kind.moves_with_volumes()
-                && tie.nodes.contains(&from.id)
-            {
-                return Err(Failure::negative(what)
-                    .because(format!("service {} cannot run on {}", service.name, to.name))
-                    .because(kind.explain(&tie.name, &from.name))
-                    .hint(kind.way_out(&tie.name)));
-            }
-        }
-    }
     let folders =
         Folders::on(status, from).used_by(&volume.used_by).copied_to(|node| node.id == to.id);
     folders.check(client).await.map_err(|failure| failure.inside(what))

@@ -172,6 +172,10 @@ pub enum PlannedCall {
         node: NodeId,
         paths: Vec<String>,
     },
+    MeasureFolder {
+        path: String,
+        nodes: Vec<NodeId>,
+    },
     /// Deletes the repository with this number from its bucket.
     DeleteFromBucket(u64),
     /// Asks the provider about a disk, or about all disks.
@@ -209,6 +213,7 @@ impl PlannedCall {
                 CallKey::Prune(*repository)
             }
             PlannedCall::LookAtPaths { node, .. } => CallKey::LookAtPaths(*node),
+            PlannedCall::MeasureFolder { .. } => CallKey::MeasureFolder,
             PlannedCall::Disk(key, _) => *key,
             PlannedCall::OrderDisk(_, order) => CallKey::Disk(order.number, order.turn),
             PlannedCall::OrderMirror(node, order) => CallKey::Mirror(order.number, *node),

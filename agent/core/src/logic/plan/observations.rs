@@ -75,6 +75,8 @@ pub enum CallKey {
     /// By the repository's number.
     Prune(u64),
     LookAtPaths(NodeId),
+    /// One folder at a time.
+    MeasureFolder,
     /// By the volume's number and the disk's turn.
     Disk(u64, u64),
     Disks,
@@ -561,6 +563,7 @@ impl LeaderObservations {
             _ if tries.not_before > now => true,
             CallKey::Describe
             | CallKey::Measure
+            | CallKey::MeasureFolder
             | CallKey::Attach
             | CallKey::Certificate
             | CallKey::Dns

@@ -576,6 +576,15 @@ impl Replica {
                     paths: paths.clone(),
                 });
             }
+            PlannedCall::MeasureFolder { path, nodes } => {
+                let nodes = nodes
+                    .iter()
+                    .filter_map(|node| Some((*node, address(&self.state, *node)?)))
+                    .collect();
+                leading.observed.begin(call.key(), self.now.mono);
+                leading.observed.host_paths.sizes.begin(&self.state, path, self.now.mono);
+                return self.outbox.push(Effect::MeasureFolder { path: path.clone(), nodes });
+            }
             PlannedCall::DeleteFromBucket(repository) => {
                 return self.delete_from_bucket(*repository);
             }
@@ -641,6 +650,16 @@ impl Replica {
         {
             leading.observed.end_key(CallKey::LookAtPaths(node));
             leading.observed.host_paths.set(node, asked, found, self.now.mono);
+            leading.plan_soon = true;
+        }
+    }
+
+    pub(super) fn handle_folder_measured(&mut self, path: &str, bytes: BTreeMap<NodeId, u64>) {
+        if let Some(leading) = &mut self.leading
+            && leading.observed.is_under_way(CallKey::MeasureFolder)
+        {
+            leading.observed.end_key(CallKey::MeasureFolder);
+            leading.observed.host_paths.sizes.end(path, bytes, self.now.mono);
             leading.plan_soon = true;
         }
     }

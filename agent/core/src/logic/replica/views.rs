@@ -130,6 +130,7 @@ impl Replica {
         status.notes.extend(self.with_plan_input(plan::memory_notes).unwrap_or_default());
         status.notes.extend(plan::spreading_notes(&self.state));
         status.notes.extend(self.state.share_notes());
+        status.notes.extend(self.state.folder_notes());
         status.notes.extend(self.state.deploy_notes());
         status.notes.extend(self.script.drift_notes());
         status.notes.extend(self.script.lost_call_notes());

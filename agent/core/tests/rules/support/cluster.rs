@@ -34,6 +34,8 @@ pub struct Cluster {
     pub has_provider: bool,
     /// The nodes, and the paths at which they have files. Those below /nfs are on a share.
     pub files: Vec<(u64, &'static str)>,
+    /// The size of each node's folders, if it is not 100.
+    pub folder_bytes: BTreeMap<u64, u64>,
     clock: ClusterClock,
 }
 
@@ -88,6 +90,7 @@ impl Cluster {
             observed: LeaderObservations::new(now.mono),
             has_provider: false,
             files: vec![],
+            folder_bytes: BTreeMap::new(),
             clock: ClusterClock::new(1, 1_000, 0),
         };
         for id in 2..=nodes {
@@ -215,6 +218,12 @@ impl Cluster {
             return;
         }
         for call in self.calls() {
+            if let PlannedCall::MeasureFolder { path, nodes } = &call {
+                let size = |node: &NodeId| self.folder_bytes.get(&node.0).copied().unwrap_or(100);
+                let bytes = nodes.iter().map(|node| (*node, size(node))).collect();
+                self.observed.host_paths.sizes.begin(&self.state, path, self.now.mono);
+                self.observed.host_paths.sizes.end(path, bytes, self.now.mono);
+            }
             let PlannedCall::LookAtPaths { node, paths } = call else { continue };
             let content = |path: &str| PathContent {
                 has_files: self.files.contains(&(node.0, path)),

@@ -338,7 +338,7 @@ fn a_written_path_that_each_node_has_ties_nothing() {
 #[test]
 fn a_move_stops_nothing_until_the_new_node_has_the_read_only_folder() {
     let mut cluster = grown(compose(1, &["data", "/photos:ro"]), &[(1, "/photos")]);
-    carry_out_move(&mut cluster, "data");
+    assert!(refusal(&mut cluster, move_to_n2("data")).ends_with("copy /photos to the other node"));
     assert_eq!(cluster.newest("web").number.0, 1);
     cluster.files.push((2, "/photos"));
     refresh(&mut cluster);
@@ -386,6 +386,71 @@ fn the_only_node_with_a_folder_goes_once_that_is_copied_abandoned_or_lost() {
         assert_eq!(cluster.index, index, "the same answers are not recorded again");
         way(&mut cluster);
         assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), CommandOutcome::Done);
+    }
+}
+
+/// n2 gets half of the folder that `web` reads on n1.
+fn half_copied(replicas: u32) -> Cluster {
+    let mut cluster = grown(compose(replicas, &["/photos:ro"]), &[(1, "/photos")]);
+    cluster.files.push((2, "/photos"));
+    cluster.folder_bytes.insert(2, 50);
+    cluster
+}
+
+#[test]
+fn a_half_copied_folder_gets_no_task_and_frees_no_node_until_it_is_whole() {
+    let mut cluster = half_copied(2);
+    assert_eq!(deploy(&mut cluster), [2, 0]);
+    let why = refusal(&mut cluster, Command::NodeRemove(NodeId(1)));
+    assert!(why.starts_with("n1 has the only full set of files in /photos"), "{why}");
+    let index = cluster.index;
+    cluster.folder_bytes = [(1, 120), (2, 110)].into();
+    refresh(&mut cluster);
+    assert_eq!(cluster.index, index, "folders that grow cause no write");
+    assert_eq!(cluster.problems(), [""; 0]);
+    cluster.folder_bytes.insert(2, 120);
+    refresh(&mut cluster);
+    assert_eq!(deploy(&mut cluster), [1, 1]);
+    cluster.advance(3_600_000);
+    assert!(!cluster.calls().iter().any(|call| matches!(call, PlannedCall::MeasureFolder { .. })));
+}
+
+#[test]
+fn a_failover_to_a_half_copied_folder_is_a_problem_until_that_is_whole_or_accepted() {
+    let ways: [fn(&mut Cluster); 2] = [
+        |cluster| cluster.folder_bytes.clear(),
+        |cluster| _ = cluster.apply(Command::Volume(VolumeChange::Accept("/photos".into()))),
+    ];
+    let is_told = |cluster: &Cluster| cluster.problems().concat().contains("web may lack files");
+    for way in ways {
+        let mut cluster = half_copied(1);
+        cluster.lose(NodeId(1));
+        cluster.change_leader(0);
+        wait(&mut cluster, 5);
+        assert_eq!(cluster.spread("web"), [0, 1]);
+        assert!(is_told(&cluster));
+        assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), CommandOutcome::Done);
+        wait(&mut cluster, 11);
+        assert!(is_told(&cluster), "the size of the original outlasts its node");
+        way(&mut cluster);
+        wait(&mut cluster, 11);
+        assert!(!is_told(&cluster));
+    }
+}
+
+#[test]
+fn the_original_is_the_folder_in_use_or_else_the_largest() {
+    for (nodes, spread) in [(1, [1, 0]), (2, [0, 1])] {
+        let mut cluster = Cluster::new(nodes);
+        cluster.files = vec![(1, "/photos"), (2, "/photos")];
+        cluster.folder_bytes.insert(1, 50);
+        cluster.run("web", compose(1, &["/photos:ro"]));
+        if nodes == 1 {
+            cluster.add(2);
+        }
+        wait(&mut cluster, 3);
+        assert_eq!([cluster.spread("web"), deploy(&mut cluster)], [spread; 2]);
+        assert_eq!(cluster.problems(), [""; 0]);
     }
 }
 

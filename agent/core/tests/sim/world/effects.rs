@@ -208,6 +208,12 @@ impl World {
                     },
                 );
             }
+            Effect::MeasureFolder { path, mut nodes } => {
+                nodes.retain(|(_, address)| self.host_at(address).is_some_and(|to| self.is_up(to)));
+                let bytes = nodes.into_iter().map(|(node, _)| (node, 100)).collect();
+                let input = Input::FolderMeasured { path, bytes };
+                self.later((1, 200), Event::Tell { host, life: Some(life), input });
+            }
             Effect::CopyVolume(order) => self.copy_volume(host, life, *order),
             Effect::OrderMirror { id, to, order } => {
                 self.order_mirror(host, life, id, to.0, *order)

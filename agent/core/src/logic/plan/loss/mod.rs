@@ -48,6 +48,12 @@ fn stores_beside<'a>(spec: &ServiceSpec, all: &Specs<'a>) -> Vec<&'a str> {
 /// is not firm, the service starts there all the same.
 fn irreplaceable(state: &State, service: &str, spec: &ServiceSpec) -> Vec<Tie> {
     let mut ties = state.ties(service, spec);
+    for tie in ties.iter_mut().filter(|tie| tie.kind == TieKind::Folder) {
+        let partial = state.partial_copies(&tie.name, &tie.nodes);
+        if partial.len() < tie.nodes.len() {
+            tie.nodes.retain(|node| !partial.contains(node));
+        }
+    }
     ties.retain(|tie| match tie.kind {
         TieKind::Volume | TieKind::Home => false,
         // Each of its nodes has other files.

@@ -30,6 +30,7 @@ pub(in crate::logic::plan) fn problems(
     problems.extend(input.state.rollback_problems());
     problems.extend(input.state.move_problems());
     problems.extend(input.state.split_folders());
+    problems.extend(input.state.incomplete_folders());
     let conditions = conditions(input, unplaced);
     // Skip the services that `disco run` creates, because that command reports their problems
     // itself.

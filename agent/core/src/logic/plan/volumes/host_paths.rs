@@ -1,9 +1,10 @@
 //! Asks the nodes what they have at the paths that services mount, and records it. The ties in
 //! `state/services/ties/` follow from that.
 
+use super::folder_sizes::{AWAITED_MS, FolderSizes};
 use crate::logic::{
     kinds,
-    plan::{Decision, PlanInput, PlannedCall},
+    plan::{Decision, PlanInput, PlannedCall, observations::CallKey},
     state::State,
 };
 use disco_model::{
@@ -32,6 +33,7 @@ pub struct HostPaths {
     requested_at: Option<u64>,
     /// For a forecast, which cannot wait for answers.
     pub trusts_state: bool,
+    pub sizes: FolderSizes,
 }
 
 #[derive(Clone, Debug)]
@@ -92,7 +94,14 @@ impl HostPaths {
         let first = sought(state, spec).next()?;
         let has_answered =
             |node| self.valid(node, now).is_some_and(|answer| answer.covers(sought(state, spec)));
-        (!self.trusts_state && !present(state).all(has_answered)).then_some(first)
+        let lacks_sizes = |path: &str| {
+            let found = present(state).filter_map(|node| self.content(node, path, now));
+            found.filter(|it| it.has_files && !it.is_shared).count() > 1
+                && state.allows(kinds::TIES)
+                && self.sizes.are_awaited(state, path, now)
+        };
+        let waits = !present(state).all(has_answered) || sought(state, spec).any(lacks_sizes);
+        (!self.trusts_state && waits).then_some(first)
     }
 
     /// Has all nodes asked again. Returns true once the state has their answers.
@@ -101,11 +110,15 @@ impl HostPaths {
             return true;
         }
         let since = self.request(now).unwrap_or(now);
-        let is_done = present(state).all(|node| {
-            self.answers
-                .get(&node)
-                .is_some_and(|answer| answer.at >= since && answer.news(state, node).is_none())
-        });
+        let has_sizes = now >= since + AWAITED_MS
+            || self.sizes.due(state, Some(since), now).is_none()
+                && self.sizes.news(state, now).is_empty();
+        let is_done = has_sizes
+            && present(state).all(|node| {
+                self.answers
+                    .get(&node)
+                    .is_some_and(|answer| answer.at >= since && answer.news(state, node).is_none())
+            });
         self.requested_at = (!is_done).then_some(since);
         is_done
     }
@@ -176,9 +189,12 @@ pub(in crate::logic::plan) fn decide<'a>(
         || unplaced.flat_map(of).any(|spec| sought(state, spec).next().is_some());
     let seen = &input.observed.host_paths;
     let news = present(state).filter_map(|node| seen.answers.get(&node)?.news(state, node));
-    decisions.extend(news.map(Decision::Propose));
+    let news: Vec<Command> = news.chain(seen.sizes.news(state, now)).collect();
+    let is_recorded = news.is_empty();
+    decisions.extend(news.into_iter().map(Decision::Propose));
     let request = seen.request(now);
-    if !is_awaited && request.is_none() && state.nodes.len() == 1 {
+    let round = seen.sizes.due(state, request, now);
+    if !is_awaited && request.is_none() && round.is_none() && state.nodes.len() == 1 {
         return;
     }
     let paths = all_paths(state, request.is_some());
@@ -189,10 +205,19 @@ pub(in crate::logic::plan) fn decide<'a>(
     };
     let key = |node| PlannedCall::LookAtPaths { node, paths: Vec::new() }.key();
     // All are asked together, because a placement needs all answers.
-    if paths.is_empty()
-        || present(state).any(|node| input.observed.is_under_way(key(node)))
-        || present(state).all(|node| seen.answers.get(&node).is_some_and(is_recent))
+    if paths.is_empty() || present(state).any(|node| input.observed.is_under_way(key(node))) {
+        return;
+    }
+    // The first node to answer must not pass for the only one with the folder.
+    let has_answered =
+        |node: NodeId| seen.answers.get(&node).is_some_and(|it| it.covers(paths.iter().copied()));
+    if is_recorded
+        && present(state).all(has_answered)
+        && !input.observed.is_under_way(CallKey::MeasureFolder)
     {
+        decisions.extend(round.map(Decision::Call));
+    }
+    if present(state).all(|node| seen.answers.get(&node).is_some_and(is_recent)) {
         return;
     }
     let paths: Vec<String> = paths.into_iter().map(str::to_owned).collect();

@@ -52,6 +52,18 @@ impl State {
             .collect()
     }
 
+    fn tie_against_move(&self, name: &str, to: NodeId) -> Option<String> {
+        let node = &self.nodes.get(&to)?.name;
+        let names = self.used_together(name);
+        let mut users =
+            self.services.values().filter(|it| it.spec().data().any(|data| names.contains(data)));
+        users.find_map(|service| {
+            let why =
+                self.explain_with_way_out(&self.tie_against(&service.name, service.spec(), to)?);
+            Some(format!("service {} cannot run on {node}: {why}", service.name))
+        })
+    }
+
     pub(super) fn volume_move(&mut self, name: &str, to: NodeId) -> CommandOutcome {
         let repositories_max = self.capacity().repositories;
         let volumes_max = self.capacity().volumes;
@@ -62,6 +74,11 @@ impl State {
         };
         if self.is_present(to) && self.follow_task(name, to) {
             return CommandOutcome::Done;
+        }
+        if to != from
+            && let Some(why) = self.tie_against_move(name, to)
+        {
+            return CommandOutcome::refused("invalid", why);
         }
         if self.used_together(name).iter().any(|other| self.disk_of(other).is_some()) {
             return self.disk_move(name, to);

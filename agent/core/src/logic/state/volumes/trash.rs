@@ -83,9 +83,10 @@ impl State {
             VolumeChange::MoveMirror { name, node } => self.move_mirror(&name, node, false),
             VolumeChange::Promote { name, node } => self.promote_mirror(&name, node),
             VolumeChange::PasswordSaved(name) => self.password_saved(&name),
-            VolumeChange::Accept(name) => {
-                self.accept_missing(&name).unwrap_or_else(|| self.accept_loss(&name))
-            }
+            VolumeChange::Accept(name) => self
+                .accept_missing(&name)
+                .or_else(|| self.accept_copies(&name))
+                .unwrap_or_else(|| self.accept_loss(&name)),
             VolumeChange::Standby { name, node } => self.set_standby(&name, node),
             VolumeChange::Unpacked { number, snapshot, problem } => {
                 self.standby_unpacked(number, snapshot, &problem)

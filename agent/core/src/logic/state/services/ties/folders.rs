@@ -72,6 +72,13 @@ impl State {
                     ties.push(tie(TieKind::Home, nodes, false));
                 }
             }
+            // Only a home: after a failover, a part of the files is better than no service.
+            let mut whole = with_files.clone().unwrap_or_default();
+            let partial = self.partial_copies(path, &whole);
+            whole.retain(|node| !partial.contains(node));
+            if !partial.is_empty() && !whole.is_empty() {
+                ties.push(tie(TieKind::Home, whole, false));
+            }
             ties.extend(with_files.map(|nodes| tie(TieKind::Folder, nodes, true)));
         }
         ties

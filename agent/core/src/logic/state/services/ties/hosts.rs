@@ -58,7 +58,14 @@ impl State {
         paths: BTreeMap<String, PathContent>,
     ) -> CommandOutcome {
         let in_use = self.folders_of_replicas_on(node);
+        // A folder that was empty is a new copy, unless a person refills it under its tasks.
+        let mut kept = paths.clone();
+        kept.retain(|path, now| {
+            now.has_files && self.content_at(node, path) == Some(*now)
+                || !self.readers_on(node, path).is_empty()
+        });
         self.change_host(node, |host| {
+            host.sizes.retain(|path, _| kept.contains_key(path));
             host.written.retain(|path| {
                 in_use.contains(path) || paths.get(path).is_none_or(|it| it.has_files)
             });

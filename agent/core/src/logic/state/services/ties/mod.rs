@@ -3,6 +3,7 @@
 //! A Compose file assumes one machine: its folders, its programs and its address. Placement, moves,
 //! standbys, mirrors and drains ask here before they choose another one.
 
+mod folder_copies;
 mod folders;
 mod homes;
 mod hosts;

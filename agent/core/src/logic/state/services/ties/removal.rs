@@ -23,11 +23,19 @@ impl State {
             return None;
         }
         if let Some(path) = self.sole_folder_on(node) {
+            let has_copy = self
+                .copies_of_folder(path)
+                .keys()
+                .any(|other| *other != id && !self.partial_copies(path, &[*other]).is_empty());
+            let (what, first) = if has_copy {
+                ("full set of files", "finish their copy and try again once it is compared")
+            } else {
+                ("files", "bring them to another node")
+            };
             return Some(RemovalObstacle {
-                what: format!("the only files in {path}"),
+                what: format!("the only {what} in {path}"),
                 way_out: format!(
-                    "bring them to another node, or give them up with `disco node rm {} --abandon \
-                     {path}`",
+                    "{first}, or give them up with `disco node rm {} --abandon {path}`",
                     node.name
                 ),
             });
@@ -49,10 +57,12 @@ impl State {
     fn sole_folder_on<'a>(&'a self, node: &'a NodeRecord) -> Option<&'a str> {
         let specs = || self.specs_in_use().map(|(_, spec)| spec);
         let is_sole = |path: &&str| {
+            let is_partial = |one: &NodeRecord| !self.partial_copies(path, &[one.id]).is_empty();
             let has_copy = |other: &NodeRecord| {
                 other.id != node.id
                     && self.stays(other)
                     && self.content_at(other.id, path).is_some_and(|it| it.has_files)
+                    && (is_partial(node) || !is_partial(other))
             };
             // What replicas have written is in no copy, and outlasts their service like a volume.
             if node.host.iter().any(|host| host.written.contains(*path)) {

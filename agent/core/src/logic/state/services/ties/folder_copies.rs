@@ -1,0 +1,146 @@
+//! Tells a whole copy of a read-only folder from one that a person has not finished.
+//!
+//! The largest folder need not be the right one, because a person may have shortened a file. So the
+//! original is the one that tasks use, and a copy that has once reached its size stays whole.
+
+use crate::logic::state::{State, apply::CommandOutcome, has_labels};
+use disco_model::{
+    base::ids::NodeId,
+    problem::Problem,
+    services::{container::contains, service::ServiceSpec},
+    volumes::host_paths::{FolderSize, PathKind},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+impl State {
+    /// The mounted folders that no service writes to.
+    pub(crate) fn compared_folders(&self) -> BTreeSet<&str> {
+        let mounts = self.services.values().flat_map(|it| it.spec().tying_paths(PathKind::Data));
+        let mut paths: BTreeSet<&str> =
+            mounts.filter(|(_, is_written)| !is_written).map(|(path, _)| path).collect();
+        // A single node has nothing to compare, unless it is left with a copy.
+        paths.retain(|path| {
+            (self.nodes.len() > 1 || self.copies_of_folder(path).values().any(Option::is_some))
+                && !self.has_writer(path)
+        });
+        paths
+    }
+
+    fn has_writer(&self, path: &str) -> bool {
+        let mut mounts =
+            self.services.values().flat_map(|it| it.spec().tying_paths(PathKind::Data));
+        mounts.any(|(other, writes)| writes && (contains(other, path) || contains(path, other)))
+    }
+
+    /// The nodes with files of their own at this path, also lost ones. `None`: not measured yet.
+    pub(crate) fn copies_of_folder(&self, path: &str) -> BTreeMap<NodeId, Option<FolderSize>> {
+        let mut copies = BTreeMap::new();
+        for node in self.nodes.values() {
+            if let Some(host) = &node.host
+                && host.paths.get(path).is_some_and(|it| it.has_files && !it.is_shared)
+            {
+                copies.insert(node.id, host.sizes.get(path).copied());
+            }
+        }
+        copies
+    }
+
+    /// Those of the nodes whose files at this path are not known to be all. Without any measured
+    /// size, there is nothing to fall short of.
+    pub(crate) fn partial_copies(&self, path: &str, nodes: &[NodeId]) -> Vec<NodeId> {
+        let copies = self.copies_of_folder(path);
+        if copies.values().all(Option::is_none) || self.has_writer(path) {
+            return Vec::new();
+        }
+        let is_partial = |node: &NodeId| {
+            !copies.get(node).copied().flatten().is_some_and(FolderSize::is_whole)
+                && !self.content_at(*node, path).is_some_and(|it| it.is_shared)
+        };
+        nodes.iter().copied().filter(is_partial).collect()
+    }
+
+    /// The services with a task on this node that mounts the folder.
+    pub(crate) fn readers_on(&self, node: NodeId, path: &str) -> BTreeMap<&str, &ServiceSpec> {
+        let mut readers = BTreeMap::new();
+        for task in self.tasks.on(node) {
+            if let Some(spec) = self.spec_of(task)
+                && spec.tying_paths(PathKind::Data).any(|(own, _)| own == path)
+            {
+                readers.insert(task.service.as_str(), spec);
+            }
+        }
+        readers
+    }
+
+    pub(in crate::logic::state) fn folder_measured(
+        &mut self,
+        path: &str,
+        sizes: &BTreeMap<NodeId, FolderSize>,
+    ) -> CommandOutcome {
+        for node in self.copies_of_folder(path).into_keys() {
+            if let Some(size) = sizes.get(&node) {
+                self.change_host(node, |host| _ = host.sizes.insert(path.into(), *size));
+            }
+        }
+        CommandOutcome::Done
+    }
+
+    /// Lets all copies of the folder count as whole. `None`: they do already.
+    pub(in crate::logic::state) fn accept_copies(&mut self, path: &str) -> Option<CommandOutcome> {
+        let copies = self.copies_of_folder(path);
+        let partial = self.partial_copies(path, &Vec::from_iter(copies.keys().copied()));
+        if partial.is_empty() {
+            return None;
+        }
+        let accepted = |node: &NodeId| FolderSize { needed: 0, ..copies[node].unwrap_or_default() };
+        let sizes = partial.iter().map(|node| (*node, accepted(node))).collect();
+        Some(self.folder_measured(path, &sizes))
+    }
+
+    /// The tasks that have found no node with a whole copy.
+    pub(crate) fn incomplete_folders(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for path in self.compared_folders() {
+            let mut whole: Vec<NodeId> = self.copies_of_folder(path).into_keys().collect();
+            let partial = self.partial_copies(path, &whole);
+            whole.retain(|node| !partial.contains(node));
+            for node in partial {
+                for (service, spec) in self.readers_on(node, path) {
+                    // A node without its labels has other files on purpose.
+                    if whole.is_empty() || whole.iter().any(|it| has_labels(&self.nodes[it], spec))
+                    {
+                        problems.push(Problem::FolderIncomplete {
+                            service: service.into(),
+                            path: path.into(),
+                            node: self.nodes[&node].name.clone(),
+                        });
+                    }
+                }
+            }
+        }
+        problems
+    }
+
+    pub(crate) fn folder_notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        for path in self.compared_folders() {
+            let copies = self.copies_of_folder(path);
+            for (node, size) in &copies {
+                let name = &self.nodes[node].name;
+                match size {
+                    None if copies.len() > 1 => {
+                        notes.push(format!("{path} on {name} is not compared with its copies yet"));
+                    }
+                    Some(size) if !size.is_whole() && self.readers_on(*node, path).is_empty() => {
+                        notes.push(format!(
+                            "{path} on {name} was smaller than its original, so tasks avoid it: \
+                             finish the copy, or run `disco volume accept {path}`"
+                        ));
+                    }
+                    _ => {}
+                }
+            }
+        }
+        notes
+    }
+}
