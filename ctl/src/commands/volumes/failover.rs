@@ -121,7 +121,8 @@ pub(in crate::commands) async fn restore(
     };
     let services = status.services.iter().filter(is_awaited).map(|it| it.name.clone()).collect();
     let running = until_untied_run(&mut session, status, services, name).await;
-    running.map_err(|failure| failure.inside(format!("{done}, but not all services run")))?;
+    running
+        .map_err(|failure| failure.inside(format!("{done}, but not all services run as before")))?;
     session.changed(&reply, done)
 }
 
@@ -143,13 +144,28 @@ async fn until_untied_run(
             tied.push(problem.to_string());
         }
     }
-    until_running(session, before, services).await?;
+    until_running(session, before, services.clone()).await?;
     if tied.is_empty() {
-        return Ok(());
+        return check_folders(session, &services).await;
     }
     Err(Failure::negative(tied.join("; ")).hint(format!(
         "once another node has what they need, `disco node rm {node}` lets them start there"
     )))
+}
+
+/// No backup fills a bind mount, so a service may have started on another node's files.
+async fn check_folders(session: &mut ClusterSession, services: &[String]) -> Result<(), Failure> {
+    let status =
+        session.client.status(false).await.map_err(|e| e.failure("cannot look at them"))?;
+    for problem in status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into())) {
+        if let Problem::FolderSplit { service, .. } | Problem::FolderIncomplete { service, .. } =
+            &problem
+            && services.contains(service)
+        {
+            return Err(Failure::negative(problem.to_string()));
+        }
+    }
+    Ok(())
 }
 
 pub(super) async fn accept(mut session: ClusterSession) -> Result<Exit, Failure> {
