@@ -282,11 +282,16 @@ fn logged(service: &v1::Service) -> String {
 }
 
 fn replaced(service: &v1::Service) -> Failure {
-    Failure::negative(format!("the update of service `{}` has failed", service.name))
-        .because(match service.roll_problem.as_str() {
-            "" => "another change of the service has replaced it".into(),
-            why => format!("the service went back: {why}"),
-        })
+    let name = &service.name;
+    if service.roll_problem.is_empty() {
+        return Failure::negative(format!("the update of service `{name}` was superseded"))
+            .because("another change of the service has replaced it")
+            .hint(
+                "`disco status` shows how that goes, and `disco plan` whether your files differ",
+            );
+    }
+    Failure::negative(format!("the update of service `{name}` has failed"))
+        .because(format!("the service went back: {}", service.roll_problem))
         .hint(format!("`disco logs {}` shows the output of its tasks", logged(service)))
 }
 
