@@ -452,13 +452,15 @@ impl Ledger {
         // An empty line in a new checkout is usually that of a copied sample.
         let is_edited = self.known.flags.send.contains(name)
             || memory.is_edited(&key, &digest).unwrap_or(clears && is_of_shell);
+        let is_undone = !self.known.flags.send.contains(name)
+            && self.set_ms(name).is_some_and(|ms| memory.is_undone(&key, &digest, ms));
         let mut found = self.found.borrow_mut();
         found.digests.insert((key, digest));
         if clears && !is_edited && !is_of_shell && self.set_ms(name).is_none() {
             found.emptied.insert(name.into());
         }
         let Some(set_ms) = self.set_ms(name) else { return false };
-        if is_edited || memory.replaced.get(name) >= Some(&set_ms) {
+        if !is_undone && (is_edited || memory.replaced.get(name) >= Some(&set_ms)) {
             found.ended_overrides.insert(name.into(), set_ms);
             return false;
         }

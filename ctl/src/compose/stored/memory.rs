@@ -19,6 +19,9 @@ pub struct Memory {
     pub counted_ms: BTreeMap<String, u64>,
     /// See `Manifest::replaced`. An edit still counts if its first apply has failed.
     pub replaced: BTreeMap<String, u64>,
+    /// For a line that was outdated before its edit: its digests then, and the time of the newer
+    /// value. If that value is back, the edit has failed, and undoing it is no further edit.
+    pub before_edit: BTreeMap<String, (BTreeSet<String>, u64)>,
 }
 
 impl Memory {
@@ -32,6 +35,13 @@ impl Memory {
             Some(earlier) => Some(!earlier.contains(digest)),
             None => self.unused.get(name).map(|earlier| earlier != digest),
         }
+    }
+
+    /// Whether the line is again as it was when the value of `given_ms` counted in its place.
+    pub(super) fn is_undone(&self, name: &str, digest: &str, given_ms: u64) -> bool {
+        self.before_edit
+            .get(name)
+            .is_some_and(|(line, ms)| *ms == given_ms && line.contains(digest))
     }
 
     /// The memory after an apply that has read the `stored` variables at `read_ms`.
@@ -65,8 +75,28 @@ impl Memory {
                 memory.note_counted(&entry.name, entry.given_ms);
             }
         }
+        for entry in found.entries.iter().chain(&found.removed) {
+            let name = &entry.name;
+            if entry.given_ms == read_ms + 1
+                && let Some(line) = self.digests.get(name)
+                && memory.digests.get(name) != Some(line)
+                && let Some(ms) = self.newer_ms(name, found, stored)
+            {
+                memory.before_edit.insert(name.clone(), (line.clone(), ms));
+            }
+        }
         memory.replaced.extend(found.ended_overrides.clone());
         memory
+    }
+
+    /// The time of the value that has counted in place of this line so far.
+    fn newer_ms(&self, name: &str, found: &Findings, stored: &[Entry]) -> Option<u64> {
+        if let Some(set_ms) = found.ended_overrides.get(name) {
+            return (self.replaced.get(name) < Some(set_ms)).then_some(*set_ms);
+        }
+        let given_ms =
+            stored.iter().filter(|old| old.name == name).map(|old| old.given_ms).max()?;
+        (self.counted_ms.get(name) < Some(&given_ms)).then_some(given_ms)
     }
 
     fn note_counted(&mut self, name: &str, at_ms: u64) {

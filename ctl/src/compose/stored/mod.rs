@@ -153,6 +153,7 @@ impl Known {
             _ => 0,
         };
         self.memory.is_edited(&stored.name, digest) == Some(false) && stored.given_ms > counted_ms
+            || self.memory.is_undone(&stored.name, digest, stored.given_ms)
     }
 
     /// Whether the manifest of a new version gives or removes a value.

@@ -140,6 +140,28 @@ fn a_rollback_makes_no_value_newer() {
 }
 
 #[test]
+fn undoing_a_failed_edit_replaces_no_newer_value() {
+    for (is_by_hand, verdict) in [(false, "HeldBack K"), (true, "Overridden K")] {
+        let mut team = Team::new(FORMS[0], "K=old");
+        team.play(&[("ann", "K=new", "Replaces K")]);
+        if is_by_hand {
+            team.cluster.by_hand.insert("K".into(), team.now_ms);
+        }
+        let before = team.cluster.clone();
+        for edit in ["K=bad", "K=worse"] {
+            team.play(&[("bob", edit, "Replaces K")]);
+            team.cluster = before.clone();
+        }
+        team.play(&[
+            ("bob", "K=old", verdict),
+            ("bob", "K=old", verdict),
+            ("bob", "K=good", "Replaces K"),
+            ("bob", "K=old", "Replaces K"),
+        ]);
+    }
+}
+
+#[test]
 fn the_shell_always_counts_and_in_its_own_folder_only_once() {
     Team::new(FORMS[0], "K=old").play(&[
         ("ann", "K=old $K=once", "Replaces K"),
