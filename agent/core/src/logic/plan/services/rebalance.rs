@@ -1,4 +1,4 @@
-//! When replicas may move to a node that has returned or joined. `rollout.rs` starts the new task
+//! When replicas may move to a node that has returned or joined. `rollout/` starts the new task
 //! first, and then drops the surplus one.
 
 use crate::logic::state::State;
