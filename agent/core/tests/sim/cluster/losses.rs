@@ -45,7 +45,7 @@ pub const LINKS: [(&str, &str); 3] = [("s1", "s0"), ("s2", "s0"), ("s2", "s1")];
 
 pub fn play_in(world: &mut World) {
     set_up(world);
-    let before = state(world).expect("a node leads").clone();
+    let before = world.leader_state().expect("a node leads").clone();
     let nodes: Vec<NodeId> = before.tasks.values().map(|task| task.node).collect();
     let node = world.rng.pick(&nodes).copied().unwrap_or(world.machines[0].identity.node);
     let running: Vec<&String> =
@@ -93,7 +93,7 @@ fn set_up(world: &mut World) {
     write(world, keep_machines());
     write(world, Command::Scale(count));
     until(world, "the nodes do not join", |world| {
-        state(world).is_some_and(|state| {
+        world.leader_state().is_some_and(|state| {
             let ready = state.nodes.values().filter(|node| node.state == NodeState::Ready);
             ready.count() == count as usize
         })
@@ -102,10 +102,10 @@ fn set_up(world: &mut World) {
     let text = script(&mut world.rng);
     write(world, Command::ModulesPut([("cluster.js".into(), text)].into()));
     until(world, "the script is not applied", |world| {
-        state(world).is_some_and(|state| !state.services.is_empty())
+        world.leader_state().is_some_and(|state| !state.services.is_empty())
     });
     until_quiet(world);
-    let volumes = state(world).expect("a node leads").volumes();
+    let volumes = world.leader_state().expect("a node leads").volumes();
     for name in Vec::from_iter(volumes.map(|(name, _)| name.to_owned())) {
         if world.rng.chance(800) {
             let backup = VolumeChange::Copy { name, node: None, is_planned: false };
@@ -125,7 +125,7 @@ fn until_quiet(world: &mut World) {
             state.tasks.values().all(|task| task.is_up())
                 && state.repositories().all(|(_, backups)| !backups.is_due)
         };
-        before == applied(world) && state(world).is_some_and(is_done)
+        before == applied(world) && world.leader_state().is_some_and(is_done)
     });
 }
 
@@ -223,7 +223,8 @@ fn differences(world: &World, before: &State, forecast: &LossForecast) -> Option
         return Some(format!("the leader is {:?}", world.leader()));
     }
     for loss in &forecast.volumes {
-        let (old, new) = (before.volume(&loss.volume)?, state(world)?.volume(&loss.volume)?);
+        let (old, new) =
+            (before.volume(&loss.volume)?, world.leader_state()?.volume(&loss.volume)?);
         let is_true = match loss.outcome {
             VolumeOutcome::Stays => new.node == old.node,
             VolumeOutcome::Restored => new.number != old.number,
@@ -234,8 +235,4 @@ fn differences(world: &World, before: &State, forecast: &LossForecast) -> Option
         }
     }
     None
-}
-
-fn state(world: &World) -> Option<&State> {
-    Some(world.replica(world.leader()?)?.state())
 }

@@ -89,7 +89,8 @@ pub fn play_in(world: &mut World) {
         for _ in 0..2 * DOWN_AFTER_MS / 500 {
             world.visitors.per_second = world.rng.between(260, 390);
             world.run_until(world.now + 500);
-            let sizes = state(world)
+            let sizes = world
+                .leader_state()
                 .map(|state| (state.desired(&state.services["web"]), state.desired_nodes));
             assert!(
                 sizes.is_none_or(|sizes| sizes == (4, 5)),
@@ -100,7 +101,9 @@ pub fn play_in(world: &mut World) {
     }
     world.visitors.per_second = 20;
     until(world, "no machine is given back", |world| {
-        state(world).is_some_and(|state| state.retiring.is_some() || state.desired_nodes < 5)
+        world
+            .leader_state()
+            .is_some_and(|state| state.retiring.is_some() || state.desired_nodes < 5)
     });
     restart_leader(world);
     reach(world, 1, 3);
@@ -145,10 +148,6 @@ pub fn services(text: &str) -> Option<BTreeMap<String, ServiceSpec>> {
     Some([("db".into(), db), ("web".into(), web)].into())
 }
 
-fn state(world: &World) -> Option<&State> {
-    Some(world.replica(world.leader()?)?.state())
-}
-
 fn restart_leader(world: &mut World) {
     let leader = world.leader().expect("a leader has just answered");
     world.stop_process(leader);
@@ -164,6 +163,6 @@ fn reach(world: &mut World, tasks: usize, nodes: usize) {
                 && state.retiring.is_none()
         };
         world.cloud.active() == nodes
-            && state(world).is_some_and(|state| all_run(state) && fits(state))
+            && world.leader_state().is_some_and(|state| all_run(state) && fits(state))
     });
 }

@@ -9,8 +9,8 @@
 //! - `after` holds after a power cut.
 
 use crate::{
-    cluster::forks::{keep_machines, until, write},
     mutants::Mutant,
+    projects::start_quiet_cluster,
     services::tasks::{BROKEN, TaskStep},
     world::{Event, World},
 };
@@ -77,16 +77,7 @@ struct User<'a> {
 }
 
 pub fn play_in(world: &mut World) {
-    world.workload.quiet();
-    world.workload.quiet = true;
-    write(world, keep_machines());
-    let nodes = if world.rng.chance(700) { 1 } else { 3 };
-    write(world, Command::Scale(nodes));
-    until(world, "the nodes do not come", |world| {
-        state(world).is_some_and(|state| {
-            state.nodes.values().filter(|node| node.seated).count() == nodes as usize
-        })
-    });
+    let nodes = start_quiet_cluster(world, 700);
     let file = SERVICES.map(|name| (name, "first".to_owned())).into();
     let mut user = User { world, file, stack: Stack::new(), typed: Vec::new() };
     user.up(None);
@@ -298,7 +289,7 @@ impl User<'_> {
     /// Reads the status. Returns whether the last command has had all of its effects.
     fn look(&mut self) -> bool {
         let is_loaded = |world: &World| {
-            let script = &state(world)?.script;
+            let script = &world.leader_state()?.script;
             (script.applied == script.version).then_some(script.version)
         };
         let version = is_loaded(self.world);
@@ -339,7 +330,7 @@ impl User<'_> {
     }
 
     fn state(&self) -> &State {
-        state(self.world).expect("a leader has just answered")
+        self.world.leader_state().expect("a leader has just answered")
     }
 
     fn check(&self, holds: bool, otherwise: &str) {
@@ -435,10 +426,6 @@ fn with_dependencies(name: Option<&'static str>) -> Vec<&'static str> {
 
 fn image_of(spec: &ServiceSpec) -> String {
     spec.container.as_ref().expect("all are containers").image.name.clone()
-}
-
-fn state(world: &World) -> Option<&State> {
-    Some(world.replica(world.leader()?)?.state())
 }
 
 type Applied = (u64, CommandOutcome);

@@ -5,12 +5,7 @@
 //! - Nothing else changes a service.
 //! - A write is refused only if the other person has written since its plan.
 
-use crate::{
-    cluster::forks::{keep_machines, until, write},
-    mutants::Mutant,
-    world::World,
-};
-use disco_core::logic::state::State;
+use crate::{cluster::forks::until, mutants::Mutant, projects::start_quiet_cluster, world::World};
 use disco_model::{
     base::{codec, ids::RequestId},
     command::{Command, ProjectChange},
@@ -45,16 +40,7 @@ struct Shown {
 }
 
 pub fn play_in(world: &mut World) {
-    world.workload.quiet();
-    world.workload.quiet = true;
-    write(world, keep_machines());
-    let nodes = if world.rng.chance(500) { 1 } else { 3 };
-    write(world, Command::Scale(nodes));
-    until(world, "the nodes do not come", |world| {
-        state(world).is_some_and(|state| {
-            state.nodes.values().filter(|node| node.seated).count() == nodes as usize
-        })
-    });
+    start_quiet_cluster(world, 500);
     let mut questions: [Option<Shown>; 2] = [None, None];
     let mut versions = BTreeMap::new();
     let mut before = Programs::new();
@@ -152,9 +138,9 @@ fn settle(world: &mut World) -> (Option<u32>, Programs) {
     ask(world, Request::Read { stale: false, query: Query::Status });
     world.run_until(world.now + 4_000);
     until(world, "the version does not take effect", |world| {
-        state(world).is_some_and(|state| state.script.applied == state.script.version)
+        world.leader_state().is_some_and(|state| state.script.applied == state.script.version)
     });
-    let state = state(world).expect("there is a leader");
+    let state = world.leader_state().expect("there is a leader");
     let services = state.services.values();
     let programs = services.map(|it| (it.name.clone(), it.spec().command[0].clone())).collect();
     (state.script.number_in_force, programs)
@@ -218,8 +204,4 @@ fn ask(world: &mut World, request: Request) -> Answer {
         assert!(world.now < end, "violation: the cluster does not answer");
         world.run_until(world.now + 200);
     }
-}
-
-fn state(world: &World) -> Option<&State> {
-    Some(world.replica(world.leader()?)?.state())
 }

@@ -30,10 +30,6 @@ use std::collections::BTreeSet;
 const SPREAD_WITHIN_MS: u64 = 1_100_000;
 const MOVED_WITHIN_MS: u64 = 120_000;
 
-fn state(world: &World) -> Option<&State> {
-    Some(world.replica(world.leader()?)?.state())
-}
-
 /// The services whose tasks may run on any node that has room.
 fn free_services(state: &State) -> impl Iterator<Item = &ServiceRecord> {
     state.services.values().filter(|service| {
@@ -82,14 +78,14 @@ fn crowded(state: &State) -> Option<&ServiceRecord> {
 /// Waits until the replicas have spread. Meanwhile no service may have fewer running tasks than
 /// before, and only one may have more.
 pub fn spread(world: &mut World) {
-    let Some(first) = state(world).filter(|state| crowded(state).is_some()) else { return };
+    let Some(first) = world.leader_state().filter(|state| crowded(state).is_some()) else { return };
     let before: Vec<(String, usize)> = free_services(first)
         .map(|service| (service.name.clone(), running(first, service)))
         .collect();
     let end = world.now + SPREAD_WITHIN_MS;
     loop {
         world.run_until(world.now + LOOK_EVERY_MS);
-        let Some(state) = state(world) else { continue };
+        let Some(state) = world.leader_state() else { continue };
         let mut surplus = 0;
         for (service, had) in
             before.iter().filter_map(|(name, had)| Some((state.services.get(name)?, *had)))
@@ -170,7 +166,7 @@ pub fn a_node_breaks(world: &mut World) {
     let end = world.now + MOVED_WITHIN_MS;
     loop {
         world.run_until(world.now + LOOK_EVERY_MS);
-        let Some(state) = state(world) else { continue };
+        let Some(state) = world.leader_state() else { continue };
         if world.now < earliest {
             continue;
         }

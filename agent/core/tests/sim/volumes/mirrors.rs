@@ -50,7 +50,7 @@ fn apply(world: &mut World, mirrors: u8, gib: u64) {
     let text = format!("#mirrors {mirrors} {gib};kept 1 final 0 1 0 0 - 300 redis,rows,files");
     write(world, Command::ModulesPut([("cluster.js".into(), text)].into()));
     until(world, "the script is not applied", |world| {
-        state(world).is_some_and(|state| {
+        world.leader_state().is_some_and(|state| {
             state.size_of(VOLUMES[0]) == Some(gib << 30)
                 && state.declared_mirror(VOLUMES[0]).is_some() == (mirrors == 2)
         })
@@ -95,12 +95,8 @@ pub fn play_in(world: &mut World) {
     });
 }
 
-fn state(world: &World) -> Option<&State> {
-    Some(world.replica(world.leader()?)?.state())
-}
-
 fn are_all_there(world: &mut World) -> bool {
-    state(world).is_some_and(|state| {
+    world.leader_state().is_some_and(|state| {
         let ready = state.nodes.values().filter(|node| node.state == NodeState::Ready);
         ready.clone().count() == world.workload.target as usize
             && ready.filter(|n| n.seated).count() >= 3
@@ -108,14 +104,14 @@ fn are_all_there(world: &mut World) -> bool {
 }
 
 fn numbers(world: &World) -> Option<[u64; 2]> {
-    let [first, second] = VOLUMES.map(|name| Some(state(world)?.volume(name)?.number));
+    let [first, second] = VOLUMES.map(|name| Some(world.leader_state()?.volume(name)?.number));
     Some([first?, second?])
 }
 
 /// The machine on which the service runs, and can write.
 fn serves(world: &World) -> Option<usize> {
     let numbers = numbers(world)?;
-    let host = world.host_of(state(world)?.volume(VOLUMES[0])?.node)?;
+    let host = world.host_of(world.leader_state()?.volume(VOLUMES[0])?.node)?;
     let writes = |number: &u64| {
         let status = world.drbd.get(&(*number, host)).map(|one| one.status);
         world.writers_of(*number).iter().any(|(writer, _)| *writer == host)
@@ -135,7 +131,7 @@ fn problems(world: &mut World) -> Option<Vec<Problem>> {
 /// Waits until all is in step, and the status is clean. Returns the writer and the mirror.
 fn at_rest(world: &mut World) -> (usize, usize) {
     let pair = |world: &World| {
-        let (writer, numbers, state) = (serves(world)?, numbers(world)?, state(world)?);
+        let (writer, numbers, state) = (serves(world)?, numbers(world)?, world.leader_state()?);
         let is_in_step = |number: &u64| {
             let device = world.drbd.get(&(*number, writer));
             let is_done = |one: &MirrorRecord| {
@@ -181,7 +177,11 @@ fn heal(world: &mut World) {
     for host in world.hosts() {
         switch_on(world, host);
         let node = world.machines[host].identity.node;
-        if state(world).and_then(|state| state.nodes.get(&node)).is_none_or(|node| node.drained) {
+        if world
+            .leader_state()
+            .and_then(|state| state.nodes.get(&node))
+            .is_none_or(|node| node.drained)
+        {
             until(world, "a drain does not end", |world| {
                 world.hosts().into_iter().for_each(|host| switch_on(world, host));
                 ask(world, WriteOp::NodeDrain { node: node.to_string(), drain: false })
@@ -218,7 +218,10 @@ fn must_wait(world: &mut World) {
 fn until_alone(world: &mut World) {
     until(world, "the writer does not go on alone", |world| {
         let is_alone = |number: &u64| {
-            state(world).and_then(|s| s.mirror(*number)).is_some_and(|m| m.in_step.is_none())
+            world
+                .leader_state()
+                .and_then(|s| s.mirror(*number))
+                .is_some_and(|m| m.in_step.is_none())
         };
         numbers(world).is_some_and(|all| all.iter().all(is_alone)) && serves(world).is_some()
     });
@@ -311,7 +314,8 @@ fn writer_is_wiped(world: &mut World, writer: usize, mirror: usize) {
     heal(world);
     let mirrors = world.rng.between(1, 2) as u8;
     until(world, "no node leads", |world| numbers(world).is_some());
-    let gib = state(world).and_then(|state| state.size_of(VOLUMES[0])).expect("it has one") >> 30;
+    let gib =
+        world.leader_state().and_then(|state| state.size_of(VOLUMES[0])).expect("it has one") >> 30;
     apply(world, mirrors, gib);
     must_wait(world);
     // The person accepts the loss.

@@ -9,12 +9,12 @@
 //! A *history* is one run of the simulator with one seed.
 
 use crate::{counts::Count, mutants::Mutant, world::World};
-use disco_model::base::ids::Now;
+use disco_model::base::{duration, ids::Now};
 
 /// The simulated world's time 0, in milliseconds since 1970.
 const WALL_ORIGIN_MS: i64 = 1_760_000_000_000;
 const HOUR_MS: i64 = 3_600_000;
-const DAY_MS: i64 = 24 * HOUR_MS;
+const DAY_MS: i64 = duration::DAY_MS as i64;
 /// The possible skews after a large jump. They model a user who sets the wrong hour, a dead battery
 /// that resets the date, and a correction of the clock (0).
 const LEAPS_MS: [i64; 6] = [HOUR_MS, 300 * DAY_MS, -HOUR_MS, -30 * DAY_MS, 0, 0];

@@ -14,7 +14,7 @@ use crate::{
         node::{Body, Process},
     },
 };
-use disco_core::logic::{raft::RaftNode, replica::Replica};
+use disco_core::logic::{raft::RaftNode, replica::Replica, state::State};
 use disco_model::{
     io::{Effect, Input, ProviderCall, ProviderResult},
     machines::instance::{InstanceDesired, InstanceObservation, InstanceRecord, InstanceState},
@@ -699,6 +699,10 @@ impl World {
         let hosts = (0..self.machines.len())
             .filter(|host| !self.hangs(*host) && !self.old_disks.outcasts.contains(host));
         hosts.filter_map(|host| Some((term(host)?, host))).max().map(|(_, host)| host)
+    }
+
+    pub fn leader_state(&self) -> Option<&State> {
+        Some(self.replica(self.leader()?)?.state())
     }
 }
 
