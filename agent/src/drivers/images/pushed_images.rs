@@ -27,7 +27,8 @@ const TRY_AGAIN: Duration = Duration::from_secs(30);
 /// How often a departing node asks whether another manager has its images.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
-/// The images that this node must have, and for each whether all projects may use it.
+/// The images that this node must have, and for each whether all projects may use it. That is
+/// known before the image arrives; the store gets its `Proof::Shared` only afterwards.
 type WantedImages = BTreeMap<Digest, bool>;
 
 #[derive(Default)]

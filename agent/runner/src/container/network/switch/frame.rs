@@ -323,7 +323,7 @@ impl SwitchNamespace {
             let index = veth::configure(address.ip(), address_6)?;
             // A route brings questions to the name server. So the container needs no NAT, and its
             // own programs can have port 53.
-            fs::write("/proc/sys/net/ipv4/conf/eth0/route_localnet", "1")?;
+            set("ipv4/conf/eth0/route_localnet", "1")?;
             let to_names =
                 routes::route_in(routes::LOCAL, index, NAME_SERVER.into(), Some(GATEWAY.into()));
             // A VPN client takes the default route away.
@@ -416,7 +416,7 @@ fn take_address(own: Ipv4Address) -> io::Result<()> {
     )
 }
 
-fn set(name: &str, value: &str) -> io::Result<()> {
+pub(super) fn set(name: &str, value: &str) -> io::Result<()> {
     fs::write(format!("/proc/sys/net/{name}"), value)
         .map_err(|error| io::Error::new(error.kind(), format!("{name}: {error}")))
 }
