@@ -62,7 +62,7 @@ def a_branch_has_a_site_that_sleeps_and_goes_with_it(s: Ship) -> None:
     answers(s, site, "cart 2")
     same("its data", inside(s, preview, "ls /data; echo $DB"), ["only-in-the-preview", password])
     says(s.disco("deploy"), f"https://{site}.{DOMAIN}")
-    says(str(outcome(lambda: s.disco("status"))), f"https://{site}.{DOMAIN}")
+    says(s.result_of("status").stdout, f"https://{site}.{DOMAIN}")
 
     repo.git("push", "origin", "HEAD:feature/more", "HEAD:other")
     becomes("it gives way", lambda: f"preview of {s.project}, parked" in s.disco("project", "ls"))

@@ -14,7 +14,7 @@ from unittest.mock import patch
 from urllib.request import urlopen
 
 from rig.box import FILES, image
-from rig.driver import refusal_of
+from rig.driver import ends_with, refusal_of
 from rig.forge import write_files
 from rig.pages import type_in
 from rig.scene import becomes, not_run, outcome, same, says
@@ -64,8 +64,8 @@ def a_machine_without_a_builder_has_a_node_build(s: Ship) -> None:
     s.files({"Dockerfile": f'FROM {BASE}\nRUN echo step-$((6*7))\nCOPY . /app\nHEALTHCHECK --interval=1s CMD touch /checked'})
     s.files({"cluster.js": s.script('cluster.service("web", { build: ".", command: ["serve"], stop: { signal: "SIGKILL" } });')})
     s.host("ln -s .disco/admin.key link; chmod 751 index.html")
-    says(str(outcome(lambda: s.disco("plan", **bare))), "can take control of the node")
-    refused = str(outcome(lambda: s.disco("apply", **bare)))
+    says(ends_with(2, lambda: s.disco("plan", **bare)), "can take control of the node")
+    refused = refusal_of(lambda: s.disco("apply", **bare))
     says(refused, "+ service web", "Build on a node, and apply 1 to add, 0 to change, 0 to remove? no")
     same("an image without consent", f"{s.project}/" in s.disco("image", "ls", "--json"), False)
 

@@ -2,7 +2,8 @@
 
 import json
 
-from rig.scene import becomes, outcome, same, says
+from rig.driver import refusal_of
+from rig.scene import becomes, same, says
 from rig.shipyard import BASE, Ship
 
 
@@ -22,7 +23,7 @@ def a_migration_runs_once_and_a_failed_one_stops_the_update(s: Ship) -> None:
     same("migrations", runs(), ["one sesame rows"])
     apply("two")
     with s.visitor("/cgi-bin/name") as visits:
-        said = str(outcome(lambda: apply("three", "echo no column $((6 * 7)); exit 3")))
+        said = refusal_of(lambda: apply("three", "echo no column $((6 * 7)); exit 3"))
     says(said, "error:", "`update.before` failed", "| no column 42")
     same("pages", visits.pages, {"two\n"})
     says(str(s.problems()), "exit code 3", "disco logs web~before")
@@ -35,11 +36,11 @@ def a_migration_runs_once_and_a_failed_one_stops_the_update(s: Ship) -> None:
 
 
 def a_failed_migration_of_a_compose_file_starts_no_task(s: Ship) -> None:
-    said = outcome(lambda: s.up(web=f'image: "{BASE}", x-disco: {{ update: {{ before: [sleep, 0, never] }} }}'))
-    says(str(said), "`update.before` failed", "invalid number 'never'")
+    said = refusal_of(lambda: s.up(web=f'image: "{BASE}", x-disco: {{ update: {{ before: [sleep, 0, never] }} }}'))
+    says(said, "`update.before` failed", "invalid number 'never'")
     same("tasks", s.tasks("web"), [])
-    said = outcome(lambda: s.up(web=f'image: "{BASE}", x-disco: {{ update: {{ before: [missing] }} }}'))
-    says(str(said), "`update.before` failed: `missing` is in none")
+    said = refusal_of(lambda: s.up(web=f'image: "{BASE}", x-disco: {{ update: {{ before: [missing] }} }}'))
+    says(said, "`update.before` failed: `missing` is in none")
 
 
 def a_failed_migration_takes_its_files_back(s: Ship) -> None:
@@ -48,7 +49,7 @@ def a_failed_migration_takes_its_files_back(s: Ship) -> None:
         return s.apply(f'cluster.service("web", {{ image: "{BASE}", volumes: ["./site:/site"], update: {{ before: ["{before}"] }} }});')
 
     apply("true")
-    says(str(outcome(lambda: apply("false"))), "the old tasks see the new files in ./site until", "version 1 runs again")
+    says(refusal_of(lambda: apply("false")), "the old tasks see the new files in ./site until", "version 1 runs again")
     same("the file", s.disco("exec", "web", "--", "cat", "/site/page").strip(), "true")
 
 

@@ -14,7 +14,8 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
-from rig.scene import becomes, outcome, same, says
+from rig.driver import refusal_of
+from rig.scene import becomes, same, says
 from rig.shipyard import BASE, Ship
 from rig.sites import DOMAIN, listening
 from rig.world import COMMAND_SECONDS, PATIENCE, Failed, start
@@ -188,7 +189,7 @@ def the_page_opens_each_of_ten_projects_and_its_commands_work(s: Ship) -> None:
     blog = apps["blog"]
     blog.apply(web(blog, "two"))
     migration = f'image: "{BASE}", update: {{ before: ["sh", "-c", "echo no column $((6 * 7)); exit 3"] }}'
-    says(str(outcome(lambda: blog.apply(web(blog, "three", migration)))), "`update.before` failed")
+    says(refusal_of(lambda: blog.apply(web(blog, "three", migration))), "`update.before` failed")
     page.click('nav a[href="#projects"]')
     page.shows('[data-name="blog"]', "v2", "failed")
     page.click('[data-name="blog"] .name')

@@ -7,7 +7,7 @@ from changes import E2E, ROOT
 
 sys.path.append(str(ROOT / E2E))
 
-from rig.driver import Driver, refusal_of
+from rig.driver import Driver, ends_with, refusal_of
 from rig.scene import becomes, outcome
 from rig.world import Crashed, Failed, Result, TimedOut
 
@@ -33,6 +33,11 @@ class Commands(unittest.TestCase):
     def test_a_success_or_a_signal_is_no_refusal(self):
         self.assertRaisesRegex(Failed, "has succeeded", self.shell.refused, "echo no")
         self.assertRaisesRegex(Failed, "signal 9", self.shell.refused, "echo no; kill -9 $$")
+
+    def test_the_right_words_with_another_exit_code_fail(self):
+        self.assertEqual(ends_with(2, lambda: self.shell.disco("echo no; exit 2")), "no")
+        for end in ("exit 0", "exit 1", "kill -9 $$"):
+            self.assertRaises(Failed, ends_with, 2, lambda end=end: self.shell.disco(f"echo no; {end}"))
 
     def test_a_timeout_is_no_refusal(self):
         self.shell.command_seconds = 0.05

@@ -8,13 +8,20 @@ from pathlib import Path
 from rig.world import COMMAND_SECONDS, Failed, Refused, Result, execute, programs
 
 
-def refusal_of(command: Callable[[], object]) -> str:
-    """What a command has said that must fail. A timeout, a signal or a panic is no refusal."""
+def ends_with(code: int, command: Callable[[], object]) -> str:
+    """What a command has said that must fail with this exit code. A timeout, a signal or a panic does not count."""
     try:
         said = command()
     except Refused as refusal:
+        if refusal.code != code:
+            raise Failed(f"a command has ended with {refusal.code}, not {code}: {refusal}") from None
         return str(refusal)
     raise Failed(f"a command has ended with 0 although it must fail: {said}")
+
+
+def refusal_of(command: Callable[[], object]) -> str:
+    """What `disco` has said with a negative answer."""
+    return ends_with(1, command)
 
 
 class Driver:
@@ -56,4 +63,4 @@ class Driver:
         result = self.result_of(*words)
         if result.code == 0:
             raise Failed(f"`disco {' '.join(words)}` has succeeded: {result.text(errors=True)}")
-        return refusal_of(result.text)
+        return ends_with(result.code, result.text)

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from rig.world import COMMAND_SECONDS, ROOT, Crashed, Failed, TimedOut, has_panic
+from rig.world import COMMAND_SECONDS, ROOT, Crashed, Failed, Refused, TimedOut, has_panic
 
 FENCE = re.compile(r"^ *(```+|~~~+)([^\n]*)\n(.*?)^ *\1$", re.M | re.S)
 # What a person answers, by the end of the question.
@@ -98,7 +98,8 @@ def type_in(line: str, folder: str | Path, enter: Sequence[str | Path] = (), unt
         if has_panic(said):
             raise Crashed(f"`{line}` panics:\n{said}")
         if process.wait() or until:
-            raise Failed(f"`{line}` ends with {process.returncode}:\n{said}")
+            text = f"`{line}` ends with {process.returncode}:\n{said}"
+            raise Refused(text, process.returncode) if process.returncode > 0 else Failed(text)
         return said
     finally:
         os.close(keyboard)

@@ -56,7 +56,7 @@ def stderr_of(lan: Lan, *words: str, stdin: str = "") -> str:
     if done.code not in (0, 1):
         raise Crashed(f"`disco {words[0]}` has ended with {done.code}: {done.stderr}")
     if done.code:
-        raise Refused(done.stderr)
+        raise Refused(done.stderr, done.code)
     return done.stderr
 
 

@@ -35,6 +35,10 @@ class TimedOut(Failed):
 class Refused(Failed):
     """A command has ended by itself, with an exit code other than 0."""
 
+    def __init__(self, said: str, code: int) -> None:
+        super().__init__(said)
+        self.code = code
+
 
 class Crashed(Exception):
     """A program has panicked or crashed. This is no `Failed`, so that no wait and no expected failure hides it."""
@@ -52,7 +56,7 @@ class Result:
         if self.code < 0:
             raise Failed(f"ended by signal {-self.code}: {both.strip()}")
         if self.code:
-            raise Refused(both.strip())
+            raise Refused(both.strip(), self.code)
         return both if errors else self.stdout
 
 
