@@ -11,7 +11,7 @@ from pathlib import Path
 from shlex import quote
 
 from job import Job
-from programs import TARGET, messages, scenarios, tests, units, whole
+from programs import TARGET, Expand, messages, scenarios, tests, units, whole
 
 ARCH = platform.machine()
 TOOLS = os.environ["DISCO_TOOLS"]
@@ -64,6 +64,11 @@ def build(name: str, arguments: str, *, after: Sequence[str] = ("build",)) -> Jo
 
 def cheap(*jobs: Job) -> list[Job]:
     return [replace(job, cheap=True) for job in jobs]
+
+
+def histories(name: str, expand: Expand) -> Job:
+    """One at a time: together, they would take as much CPU time as the optimized build, for which the scenes wait."""
+    return Job(name, after=["build"], patient=True, lock="sim", expand=expand)
 
 
 def released(name: str, env: Mapping[str, str], commit: str = "") -> Job:
@@ -142,7 +147,7 @@ BASIC = cheap(
     sample("containers", "tools:busybox", needs=ROOTLESS),
 )
 # Each seed that has ever failed, and 40 others. `sim:histories` has these too. The test is found by its name, as nextest does it.
-SEEDS = Job("seeds", after=["build"], patient=True, expand=tests("sim", only=["histories"]))
+SEEDS = histories("seeds", tests("sim", only=["histories"]))
 
 CLIPPY = "cargo clippy --workspace --locked --keep-going"
 CHECKS = cheap(
@@ -168,9 +173,9 @@ FULL = [
     # The time limit for a mutant is long, because the job may get little CPU time.
     # `--mix` takes the faults of a mutant without its bug: here, those of mirrored volumes, everyday commands and two appliers.
     Job("sim:histories", after=["compile:sim"], patient=True, expand=whole("--seeds", "1000")),
-    Job("sim:mirrors", after=["build"], patient=True, expand=whole("--mix", "writer-does-not-freeze", "--seeds", "20")),
-    Job("sim:everyday", after=["build"], patient=True, expand=whole("--mix", "refused-halfway", "--seeds", "8")),
-    Job("sim:team", after=["build"], patient=True, expand=whole("--mix", "plan-without-base", "--seeds", "8")),
+    histories("sim:mirrors", whole("--mix", "writer-does-not-freeze", "--seeds", "20")),
+    histories("sim:everyday", whole("--mix", "refused-halfway", "--seeds", "8")),
+    histories("sim:team", whole("--mix", "plan-without-base", "--seeds", "8")),
     Job("sim:losses", after=["compile:sim"], patient=True, expand=whole("--mix", "forecast-trusts-options", "--seeds", "1000")),
     Job("sim:mutants", after=["compile:sim"], patient=True, expand=whole("--mutants", "--budget", "3000")),
     # Real daemons and clusters whose processes are killed, and whose services are declared, moved, replaced and rolled back.
