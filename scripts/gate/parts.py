@@ -25,6 +25,8 @@ BEFORE = {"DISCO_BEFORE": str(TARGET / "test/released")}
 # The release before the newest.
 OLDER = "88f832cc"
 BEFORE_OLDER = {"DISCO_BEFORE": str(TARGET / "test/older")}
+# A test in sample.txt kills a leader at a random moment. Only scripts/soak draws a new one in each run.
+FIXED_SEED = {} if os.environ.get("DISCO_SOAK") else {"DISCO_SEED": os.environ.get("DISCO_SEED", "7")}
 
 # These tests begin with the programs of a release, which DISCO_BEFORE names.
 UPGRADE = "renewed::a_cluster_of_a_release_is_upgraded_and_no_request_fails"
@@ -143,7 +145,7 @@ BASIC = cheap(
     # The tests of this folder.
     Job("scheduler", ["python3", "-m", "unittest", "discover", "-s", "tests", "-t", "."], folder="scripts/gate"),
     sample("node"),
-    sample("cluster"),
+    replace(sample("cluster"), env=FIXED_SEED),
     sample("containers", "tools:busybox", needs=ROOTLESS),
 )
 # Each seed that has ever failed, and 40 others. `sim:histories` has these too. The test is found by its name, as nextest does it.
