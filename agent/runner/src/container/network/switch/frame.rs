@@ -8,7 +8,9 @@ use super::{
         tables, veth,
         veth::{GATEWAY, GATEWAY_6, HostInterface, name_of},
     },
-    INTERNAL, NODES, TASKS, rules, sockets, traffic,
+    INTERNAL, NODES, TASKS, rules, sockets,
+    sysctl::set,
+    traffic,
 };
 use crate::container::netlink::{
     namespace::{inside, on_own_thread},
@@ -414,11 +416,6 @@ fn take_address(own: Ipv4Address) -> io::Result<()> {
             routes::route_to_range(index_of(NODES).ok(), own.ip()),
         ],
     )
-}
-
-pub(super) fn set(name: &str, value: &str) -> io::Result<()> {
-    fs::write(format!("/proc/sys/net/{name}"), value)
-        .map_err(|error| io::Error::new(error.kind(), format!("{name}: {error}")))
 }
 
 /// By itself, the kernel tracks only about 8,000 connections for 1 GB of memory. A higher setting

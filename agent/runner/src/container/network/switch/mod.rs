@@ -14,6 +14,7 @@ mod policy;
 mod port_mappings;
 mod rules;
 mod sockets;
+mod sysctl;
 mod traffic;
 
 pub(crate) use frame::remove;

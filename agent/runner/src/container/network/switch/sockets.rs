@@ -1,7 +1,7 @@
 //! The descriptors through which `discod links` works in the switch, which it has no right to
 //! enter. Call these functions in the switch.
 
-use super::{super::veth::NAMES, NODES, PROXY_PORT, frame, rules::OF_PROXY};
+use super::{super::veth::NAMES, NODES, PROXY_PORT, rules::OF_PROXY, sysctl};
 use disco_model::network::table::NAME_SERVER;
 use disco_os::syscall;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
@@ -16,7 +16,7 @@ const QUESTIONS_BYTES: usize = 2 << 20;
 pub(super) fn served() -> io::Result<Vec<OwnedFd>> {
     // `discod links` closes the earlier runner's sockets, which would reset the connections that
     // wait there. From Linux 5.14 on, the kernel can pass them to the new ones.
-    let _ = frame::set("ipv4/tcp_migrate_req", "1");
+    let _ = sysctl::set("ipv4/tcp_migrate_req", "1");
     let bound = |kind, port| {
         let socket = socket(kind)?;
         // `discod links` still has the sockets of the runner before this one.
