@@ -34,7 +34,7 @@ use disco_os::{
 /// When poll(2) reports a pipe as writable, this many bytes can be written without blocking (POSIX
 /// PIPE_BUF).
 const PIPE_BUF: usize = if cfg!(target_os = "macos") { 512 } else { 4096 };
-/// How long to keep reading output after a program has ended. After that, only a process that has
+/// How long to wait for output after a program has ended. After that, only a process that has
 /// left the program's group can still have the output open.
 const LAST_OUTPUT: Duration = Duration::from_millis(100);
 
@@ -141,7 +141,7 @@ impl From<io::Error> for RunError {
 }
 
 /// Writes the program's input and reads its output at the same time, until the program has ended.
-/// Then reads the rest of the output, for at most [`LAST_OUTPUT`].
+/// Then reads the rest of the output, and waits at most [`LAST_OUTPUT`] for more.
 fn talk(
     child: &mut Child,
     mut input: &[u8],
@@ -159,13 +159,17 @@ fn talk(
             stdin = None;
         }
         let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return if process.is_some() { Err(RunError::TooLong) } else { Ok((stdout, stderr)) };
+        if left.is_zero() && process.is_some() {
+            return Err(RunError::TooLong);
         }
         let can_write = stdin.as_ref().map(|s| (s.as_fd(), PollInterest::Write));
         let wanted =
             [can_write, readable(out.as_ref()), readable(err.as_ref()), readable(process.as_ref())];
         let [can_write, out_ready, err_ready, ended] = syscall::poll(wanted, left)?;
+        // On a busy machine, the time may be over before the pipes are empty.
+        if left.is_zero() && !out_ready && !err_ready {
+            break;
+        }
         if can_write {
             feed(&mut stdin, &mut input);
         }
