@@ -201,7 +201,7 @@ impl Session {
                 && status != OrderStatus::Pending
                 && key.is_none()
             {
-                block_on(proof.remove(&mut order));
+                block_on(proof.remove(&mut order)).map_err(failed)?;
             }
             match (status, key) {
                 (OrderStatus::Invalid, _) => {

@@ -64,9 +64,17 @@ impl<'a> DnsChallenge<'a> {
     }
 
     /// Removes the records. A failure is only logged, because leftover records are harmless.
-    pub(super) async fn remove(&self, order: &mut Order) {
+    ///
+    /// # Errors
+    /// The authority has refused a nonce, which only asks for the same request again.
+    pub(super) async fn remove(&self, order: &mut Order) -> Result<(), Error> {
         let mut authorizations = order.authorizations();
-        while let Some(Ok(mut authorization)) = authorizations.next().await {
+        while let Some(authorization) = authorizations.next().await {
+            let mut authorization = match authorization {
+                Ok(authorization) => authorization,
+                Err(error) if super::is_problem(&error, "badNonce") => return Err(error),
+                Err(_) => break,
+            };
             let Some(challenge) = authorization.challenge(ChallengeType::Dns01) else { continue };
             let text = challenge.key_authorization().dns_value();
             if let Err(why) = dns::set_text(self.access, &self.record, &text, false, self.evaluate)
@@ -75,5 +83,6 @@ impl<'a> DnsChallenge<'a> {
                 log::warn!("cannot remove the DNS record {}: {why}", self.record);
             }
         }
+        Ok(())
     }
 }

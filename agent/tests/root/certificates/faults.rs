@@ -3,7 +3,6 @@
 //! front of pebble injects these faults.
 
 use crate::certificates::{answer_challenges, is_accepted, no_script};
-use agent::drivers::acme;
 use disco_model::network::certificate::{CertificateAuthority, CertificateCall, CertificateResult};
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use rustls::{
@@ -131,10 +130,7 @@ fn pass_on(mut caller: impl Read + Write, tls: &Arc<ClientConfig>) -> io::Result
 /// Injects the fault, and repeats the call until it has a result.
 fn with(fault: Option<(&'static str, Fault)>, call: &CertificateCall) -> CertificateResult {
     *FAULT.lock().expect("no holder panics") = fault;
-    until("a result", BOUND, || {
-        Some(acme::carry_out(call, &no_script).1)
-            .filter(|result| !matches!(result, CertificateResult::Pending { .. }))
-    })
+    super::outcome(call, &no_script)
 }
 
 #[test]

@@ -56,6 +56,18 @@ fn no_script(_: String) -> Result<(), String> {
     Err("these names need no DNS records".into())
 }
 
+/// Repeats a step while it is pending, as the leader does. Any step can be: pebble refuses a fifth
+/// of all nonces.
+fn outcome(
+    call: &CertificateCall,
+    script: &dyn Fn(String) -> Result<(), String>,
+) -> CertificateResult {
+    until("an answer", BOUND, || {
+        Some(acme::carry_out(call, script).1)
+            .filter(|said| !matches!(said, CertificateResult::Pending { .. }))
+    })
+}
+
 /// Whether a browser that trusts only `issuer` accepts the certificate for this name.
 fn is_accepted(issuer: &str, chain: &str, name: &str) -> bool {
     let of_pem = |text: &str| -> Vec<CertificateDer> {
@@ -185,10 +197,7 @@ fn an_authority_that_serves_only_its_customers_gets_their_credentials() {
             insists: false,
             dns: None,
         };
-        until("an answer", BOUND, || {
-            Some(acme::carry_out(&call, &no_script).1)
-                .filter(|said| !matches!(said, CertificateResult::Pending { .. }))
-        })
+        outcome(&call, &no_script)
     };
     for binding in [None, Some(KEY.to_owned())] {
         let said = order(binding);
@@ -257,7 +266,7 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
         insists: false,
         dns: dns.clone(),
     };
-    let CertificateResult::Ordered { url, key, .. } = acme::carry_out(&call, &script).1 else {
+    let CertificateResult::Ordered { url, key, .. } = outcome(&call, &script) else {
         panic!("the order must begin even though no server answers at the name")
     };
     let chain = until("the certificate arrives", BOUND, || {
@@ -311,12 +320,7 @@ fn a_name_gets_its_certificate_although_the_node_sees_a_routers_page_there() {
     }
     let pebble = Pebble::start(LONG_SECS);
     let issuer = until("pebble answers", BOUND, || pebble.issuer());
-    let step = |call: CertificateCall| {
-        until("an answer", BOUND, || {
-            Some(acme::carry_out(&call, &no_script).1)
-                .filter(|said| !matches!(said, CertificateResult::Pending { .. }))
-        })
-    };
+    let step = |call: CertificateCall| outcome(&call, &no_script);
     let CertificateResult::AccountMade { key: account, thumbprint } =
         step(CertificateCall::MakeAccount)
     else {
