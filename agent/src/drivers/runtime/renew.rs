@@ -40,7 +40,8 @@ pub async fn renew(
 ) -> io::Result<RenewOutcome> {
     let Some(stream) = connect(socket).await? else { return Ok(RenewOutcome::NoRunner) };
     let own = helpers::unblock(own).await?;
-    if program_of(socket)
+    // The runner may have to hash its file first. Giving up on that would renew it for nothing.
+    if program_within(ANSWERS_WITHIN, socket)
         .await
         .is_ok_and(|program| program.is_some_and(|program| program == own.as_str()))
     {
@@ -63,9 +64,13 @@ pub async fn renew(
 /// # Errors
 /// The runner does not answer, or does not know this request.
 pub async fn program_of(socket: &Path) -> io::Result<Option<String>> {
+    program_within(TELLS_WITHIN, socket).await
+}
+
+async fn program_within(limit: Duration, socket: &Path) -> io::Result<Option<String>> {
     let Some(stream) = connect(socket).await? else { return Ok(None) };
     frame::send(&mut &stream, &Request::Program).await?;
-    in_time(TELLS_WITHIN, frame::receive(&mut &stream))
+    in_time(limit, frame::receive(&mut &stream))
         .await?
         .ok_or_else(|| ErrorKind::UnexpectedEof.into())
         .map(Some)
