@@ -492,11 +492,11 @@ fn an_unread_transfer_waits_without_a_time_limit_and_holds_up_no_other_call() {
 fn a_quiet_transfer_lasts_until_its_peer_is_silent() {
     stage::run(async |stage: Stage| {
         let relay = stage::Relay::to(stage.listen(limits()));
-        let channel =
-            stage.channel_with(relay.address, |limits| limits.ping_timeout = Duration::ZERO);
+        // This channel gives up after five seconds of silence.
+        let channel = stage.channel(relay.address);
         let mut echo =
             channel.admin_client().tunnel(stream::pending()).await.expect("stream").into_inner();
-        assert!(proto::with_timeout(Duration::from_secs(5), echo.message()).await.is_none());
+        assert!(proto::with_timeout(Duration::from_secs(7), echo.message()).await.is_none());
         relay.freeze();
         let error = echo.message().await.expect_err("the peer is silent");
         assert_eq!(error.message(), format!("lost the connection to {}: timed out", relay.address));

@@ -170,7 +170,7 @@ fn slow_pages_share_the_time_limit_of_one_call() {
             reply(&mut stream, "200 OK", "<a><reservationSet/><nextToken>on</nextToken></a>");
         }
     });
-    let error = ask(&address);
+    let error = ask_within(&address, PATIENT);
     assert!(matches!(error, Error::TimeLimit { .. }), "{error}");
 }
 

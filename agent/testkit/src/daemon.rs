@@ -63,8 +63,8 @@ pub fn block_on<T>(work: impl AsyncFnOnce(Spawner) -> T) -> T {
     }))
 }
 
-/// Limits for a test's channel to a node's port. The usual ones are too short for a busy machine.
-pub(crate) fn patient() -> ChannelLimits {
+/// Limits for a test's channel to a node. The usual ones are too short for a busy machine.
+pub fn patient() -> ChannelLimits {
     ChannelLimits {
         connect_timeout: BOUND,
         request_timeout: BOUND,
@@ -81,8 +81,7 @@ pub fn ask<T>(
     ) -> Result<tonic::Response<T>, Status>,
 ) -> Result<T, Status> {
     block_on(async |spawner| {
-        question(Channel::unix(spawner, socket.to_owned(), ChannelLimits::default()).admin_client())
-            .await
+        question(Channel::unix(spawner, socket.to_owned(), patient()).admin_client()).await
     })
     .map(tonic::Response::into_inner)
 }
@@ -259,7 +258,7 @@ impl Daemon {
     ) -> Result<v1::ReadReply, Status> {
         let path = self.data().join("control.sock");
         block_on(async |spawner| {
-            let mut disco = Channel::unix(spawner, path, ChannelLimits::default()).admin_client();
+            let mut disco = Channel::unix(spawner, path, patient()).admin_client();
             Ok(disco.read(v1::ReadRequest { stale, query: Some(query) }).await?.into_inner())
         })
     }
@@ -274,7 +273,7 @@ impl Daemon {
             op: Some(op),
         };
         block_on(async |spawner| {
-            let mut disco = Channel::unix(spawner, path, ChannelLimits::default()).admin_client();
+            let mut disco = Channel::unix(spawner, path, patient()).admin_client();
             Ok(disco.write(request).await?.into_inner())
         })
     }
@@ -305,8 +304,7 @@ impl Daemon {
         // A node that has just become a manager may not know the leader yet.
         let issued = until("an administrator's certificate", BOUND, || {
             let reply = block_on(async |spawner| {
-                let mut disco =
-                    Channel::unix(spawner, path.clone(), ChannelLimits::default()).admin_client();
+                let mut disco = Channel::unix(spawner, path.clone(), patient()).admin_client();
                 disco.issue_admin(request.clone()).await
             });
             match reply {

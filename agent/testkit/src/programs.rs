@@ -1,5 +1,7 @@
 //! The programs that tests start: those that cargo has built, and the test program itself.
 
+use disco_model::services::runner::RUNNER_PID;
+use disco_os::process::ProcessRecord;
 use std::{
     env,
     path::{Path, PathBuf},
@@ -57,6 +59,18 @@ pub fn kill_tasks(data_dir: &Path) -> bool {
             .arg(tasks)
             .status()
             .is_ok_and(|status| status.success())
+}
+
+/// Waits until all output of an ended task is in its log, which is when the runner closes the task's
+/// pipe. The runner itself waits only half a second for that before it reports the end.
+pub fn until_logged(tasks: &Path, number: u64) {
+    let runner = ProcessRecord::read(&tasks.join(RUNNER_PID)).expect("the disk works");
+    let Some(runner) = runner else { return };
+    let pipe = format!("{number}/out");
+    crate::wait::eventually("the last output of the task", || {
+        let open = std::fs::read_dir(format!("/proc/{}/fd", runner.pid)).into_iter().flatten();
+        !open.flatten().any(|file| file.path().read_link().is_ok_and(|to| to.ends_with(&pipe)))
+    });
 }
 
 /// The full name of the test `$name` of the module in which this stands.

@@ -406,16 +406,13 @@ fn a_leader_that_stops_transfers_the_leadership_first() {
         // The leader must have transferred its leadership before it ended. If it did, its successor
         // was elected in the very next term, without waiting for an election timeout.
         let next = &nodes[(place + 1) % 3];
-        let successors: Vec<v1::Member> = nodes
-            .iter()
-            .enumerate()
-            .filter(|(n, _)| *n != place)
-            .map(|(_, node)| node.member())
-            .collect();
-        assert!(
-            successors.iter().all(|member| member.term == term + 1),
-            "{old} stopped in term {term}: {successors:?}"
-        );
+        let terms = || [1, 2].map(|n| nodes[(place + n) % 3].member().term);
+        assert!(terms().contains(&(term + 1)), "{old} stopped in term {term}: {:?}", terms());
+        // The old leader's vote is enough, so the third node may hear of the election later.
+        let terms = until("both know of the election", BOUND, || {
+            Some(terms()).filter(|terms| terms.iter().all(|seen| *seen > term))
+        });
+        assert_eq!(terms, [term + 1; 2]);
         next.set("k", &old).expect("the new leader accepts a write");
         nodes[place].start();
     }

@@ -6,7 +6,7 @@ use disco_os::{
     syscall,
     syscall::{ProcessHandle, SIGCONT, SIGHUP, SIGSTOP},
 };
-use proto::{Channel, ChannelLimits, v1};
+use proto::{Channel, v1};
 use std::{
     fs,
     os::unix::net::UnixDatagram,
@@ -130,7 +130,7 @@ fn a_watcher_receives_each_change_once() {
     };
     block_on(async |spawner| {
         let mut disco =
-            Channel::unix(spawner, node.data().join("control.sock"), ChannelLimits::default())
+            Channel::unix(spawner, node.data().join("control.sock"), testkit::daemon::patient())
                 .admin_client();
         let mut watch = disco
             .watch(v1::ReadRequest { stale: false, query })

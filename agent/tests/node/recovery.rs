@@ -2,7 +2,7 @@
 //! without the lost managers. Also tests nodes that start from an old copy of their data folder, or
 //! from a copy that another machine is using too.
 
-use proto::{Channel, ChannelLimits, v1, v1::write_request::Op};
+use proto::{Channel, v1, v1::write_request::Op};
 use std::{fs, path::Path, process::Command};
 use testkit::{
     daemon::Daemon,
@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 fn recover(node: &Daemon, lost: &[String]) -> Result<v1::RecoverReply, Status> {
     let path = node.data().join("control.sock");
     testkit::daemon::block_on(async |spawner| {
-        let mut disco = Channel::unix(spawner, path, ChannelLimits::default()).admin_client();
+        let mut disco = Channel::unix(spawner, path, testkit::daemon::patient()).admin_client();
         Ok(disco.recover(v1::RecoverRequest { lost: lost.to_vec() }).await?.into_inner())
     })
 }

@@ -3,7 +3,7 @@
 
 use disco_pki::{KeyFiles, public_key};
 use futures_lite::stream;
-use proto::{Channel, ChannelLimits, Spawner, v1};
+use proto::{Channel, Spawner, v1};
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 use testkit::{
     daemon::Daemon,
@@ -217,7 +217,7 @@ fn limited(leader: &Daemon, asked: v1::IssueAdminRequest) -> Intruder {
     let asked =
         v1::IssueAdminRequest { csr: disco_pki::new_csr(&key).expect("the key is valid"), ..asked };
     let issued = testkit::daemon::block_on(async |spawner: Spawner| {
-        Channel::unix(spawner, leader.data().join("control.sock"), ChannelLimits::default())
+        Channel::unix(spawner, leader.data().join("control.sock"), testkit::daemon::patient())
             .admin_client()
             .issue_admin(asked)
             .await
@@ -300,7 +300,7 @@ fn each_caller_may_call_what_the_table_says_and_nothing_else() {
         let socket = Channel::unix(
             spawner.clone(),
             leader.data().join("control.sock"),
-            ChannelLimits::default(),
+            testkit::daemon::patient(),
         );
         let channels = callers
             .iter()

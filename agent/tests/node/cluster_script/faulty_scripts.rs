@@ -138,8 +138,8 @@ fn too_much_output_and_too_many_writes_are_limited() {
     // The executor (the process that runs the script) forwards at most 200 lines a second. The node
     // logs 20 of these lines a second, although it allows a larger burst after a quiet period.
     let shown = || node.log().matches("spam").count();
-    let lines = shown();
     let began = Instant::now();
+    let lines = shown();
     until("the script still runs", PATIENCE, || (shown() >= lines + 80).then_some(()));
     assert!(
         began.elapsed() > Duration::from_secs(2),

@@ -9,10 +9,6 @@ use testkit::{
     wait::{BOUND, until},
 };
 
-/// How long to wait for the node to stop an endless loop. The node's limit is on CPU time, so
-/// reaching it takes longer on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(90);
-
 fn of_project(name: &str, rest: &str) -> String {
     format!("export const project = {name:?};\n{rest}\n")
 }
@@ -78,7 +74,7 @@ fn a_script_that_loops_delays_no_other_project() {
         running.len() <= 2,
         "expected one executor for the loop and one for all other projects: {running:?}"
     );
-    until("the node stops the loop", PATIENCE, || {
+    until("the node stops the loop", BOUND, || {
         node.status()
             .ok()
             .filter(|status| state_of(status, "loops").error.contains("is there an endless loop?"))

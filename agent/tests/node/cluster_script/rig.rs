@@ -1,6 +1,6 @@
 //! Helpers for tests of cluster.js: start a node, upload a script, and wait for its effects.
 
-use proto::{Channel, ChannelLimits, v1};
+use proto::{Channel, v1};
 use std::{collections::HashMap, fs};
 use testkit::{
     daemon::{Daemon, block_on},
@@ -61,7 +61,7 @@ pub fn until_key(node: &Daemon, key: &str, wanted: &str) {
 pub fn eval(node: &Daemon, expression: &str) -> v1::EvalReply {
     let path = node.data().join("control.sock");
     block_on(async |spawner| {
-        let mut disco = Channel::unix(spawner, path, ChannelLimits::default()).admin_client();
+        let mut disco = Channel::unix(spawner, path, testkit::daemon::patient()).admin_client();
         disco
             .eval(v1::EvalRequest { expression: expression.into(), ..Default::default() })
             .await
@@ -73,7 +73,7 @@ pub fn eval(node: &Daemon, expression: &str) -> v1::EvalReply {
 pub fn plan(node: &Daemon, cluster_js: &str) -> v1::PlanReply {
     let path = node.data().join("control.sock");
     block_on(async |spawner| {
-        let mut disco = Channel::unix(spawner, path, ChannelLimits::default()).admin_client();
+        let mut disco = Channel::unix(spawner, path, testkit::daemon::patient()).admin_client();
         disco
             .plan(v1::PlanRequest { files: files(cluster_js), ..Default::default() })
             .await

@@ -47,8 +47,10 @@ fn serve(stream: &TcpStream, idle: Duration) -> io::Result<()> {
     let port = stream.local_addr()?.port();
     let mut reader = BufReader::new(stream);
     let mut out = stream;
+    // A connection is idle only after its first request.
+    let mut limit = None;
     loop {
-        stream.set_read_timeout(Some(idle))?;
+        stream.set_read_timeout(limit.replace(idle))?;
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             if reader.read_line(&mut head)? == 0 {

@@ -184,6 +184,7 @@ impl End {
         });
         loop {
             if let Ok(Input::Task { event: TaskEvent::Ended(exit), .. }) = self.tasks.recv().await {
+                testkit::programs::until_logged(&self._folder.path().join("tasks"), number.0);
                 return assert_eq!(exit, ProcessExit::Code(0));
             }
         }

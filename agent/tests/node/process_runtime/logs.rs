@@ -69,13 +69,11 @@ fn a_log_is_cut_at_a_line_and_has_the_time_of_each_line() {
 fn lines_of_several_tasks_come_in_time_order_and_can_be_followed() {
     on_a_node(async |rig, _| {
         for (number, text) in [(1, "one"), (2, "two"), (3, "three")] {
-            rig.start(shell(number, &format!("echo {text}; printf rest"))).await;
-            rig.ended().await;
+            rig.run(shell(number, &format!("echo {text}; printf rest"))).await;
         }
         let mut other = shell(4, "echo four");
         other.service = "db".into();
-        rig.start(other).await;
-        rig.ended().await;
+        rig.run(other).await;
         let text = |lines: Vec<LogLine>| {
             lines
                 .into_iter()
@@ -129,8 +127,7 @@ fn no_line_is_lost_however_a_program_opens_its_output() {
         let script = "echo 1; echo 2 >/dev/stderr; echo 3 | tee /dev/stderr; echo 4 \
                       >>/dev/stdout; echo 5 >/proc/self/fd/2; truncate -s 0 /dev/stdout; perl -e \
                       'open my $f, \"+<\", \"/dev/stdout\" or die; print $f \"6\\n\"'; echo 7";
-        rig.start(shell(1, script)).await;
-        rig.ended().await;
+        rig.run(shell(1, script)).await;
         let lines = rig.lines(LineFilter { service: "web".into(), ..LineFilter::default() }).await;
         let text: Vec<&str> =
             lines.iter().map(|line| std::str::from_utf8(&line.text).expect("text")).collect();
@@ -160,8 +157,7 @@ fn a_fifo_instead_of_a_log_file_blocks_no_other_log_or_task() {
                 .is_ok_and(|about| std::os::unix::fs::FileTypeExt::is_fifo(&about.file_type()))
         };
         until("the task to replace its log", BOUND, || is_fifo().then_some(()));
-        rig.start(shell(2, "echo two")).await;
-        rig.ended().await;
+        rig.run(shell(2, "echo two")).await;
         let lines = rig.lines(LineFilter { service: "web".into(), ..LineFilter::default() }).await;
         assert_eq!(lines.iter().map(|line| line.text.as_slice()).collect::<Vec<_>>(), [b"two"]);
         rig.stop(1, 9, 0).await;

@@ -69,6 +69,7 @@ fn a_task_has_exactly_the_documented_environment() {
             .into();
         let (_, ports) = rig.start(wanted).await;
         assert_eq!(rig.ended().await, ProcessExit::Code(0));
+        testkit::programs::until_logged(&rig.tasks, 3);
         let text: Vec<String> = rig
             .lines(LineFilter { service: "web".into(), ..LineFilter::default() })
             .await
@@ -255,6 +256,7 @@ fn a_stop_waits_for_the_program_behind_a_shell() {
             ProcessExit::Signal(15),
             "the shell must end at once"
         );
+        testkit::programs::until_logged(&rig.tasks, 1);
         let lines =
             rig.lines(LineFilter { service: "web".into(), tail: 1, ..LineFilter::default() }).await;
         assert_eq!(lines[0].text, b"saved", "the server must get the full stop timeout");

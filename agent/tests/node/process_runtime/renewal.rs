@@ -147,15 +147,17 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
             );
         }
         // The runner must also reap the processes that it started before a renewal.
+        // One read for both facts, because a zombie may be gone before a second one.
+        let parent = format!("\nPPid:\t{runner}\n");
         let is_zombie = |pid: &u32| {
             fs::read_to_string(format!("/proc/{pid}/status"))
-                .is_ok_and(|status| status.contains("State:\tZ"))
+                .is_ok_and(|status| status.contains("State:\tZ") && status.contains(&parent))
         };
         let children = || {
             let all = fs::read_dir("/proc").expect("/proc exists").flatten();
             let pids: Vec<u32> =
                 all.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
-            pids.into_iter().filter(is_zombie).filter(|pid| parent_of(*pid) == runner).count()
+            pids.into_iter().filter(is_zombie).count()
         };
         until("no zombie to be left", BOUND, || (children() == 0).then_some(()));
         assert_eq!(rig.stop(100, 15, 5_000).await, ProcessExit::Signal(15));

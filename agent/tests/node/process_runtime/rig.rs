@@ -139,6 +139,14 @@ impl Rig {
         }
     }
 
+    /// Runs a task until it has ended and all its output is in its log.
+    pub async fn run(&self, order: TaskOrder) {
+        let number = order.number.0;
+        self.start(order).await;
+        self.ended().await;
+        testkit::programs::until_logged(&self.tasks, number);
+    }
+
     pub async fn stop(&self, number: u64, signal: u32, timeout_ms: u64) -> ProcessExit {
         self.runtime.carry_out(TaskCall::Stop {
             number: TaskNumber(number),

@@ -324,11 +324,7 @@ fn an_instance_that_ignores_sigterm_is_killed() {
     let provider = project.provider();
     provider.launch(&request(2)).expect("the instance is launched");
     let deaf = project.folder.path().join("deaf");
-    let bound = std::time::Instant::now() + std::time::Duration::from_secs(10);
-    while !deaf.exists() {
-        assert!(std::time::Instant::now() < bound, "the script did not start");
-        std::thread::yield_now();
-    }
+    testkit::wait::eventually("the script to start", || deaf.exists());
     provider.stop("i-2").expect("the instance is killed");
     assert_eq!(
         (states(&project), project.alive()),
@@ -422,11 +418,7 @@ fn simultaneous_launches_start_one_instance() {
         assert!(launcher.wait().expect("this test started the process").success());
     }
     let recorded = project.process("i-2").expect("the process id was recorded").pid;
-    let bound = std::time::Instant::now() + std::time::Duration::from_secs(10);
-    while project.started().is_empty() {
-        assert!(std::time::Instant::now() < bound, "the recorded process never started");
-        std::thread::yield_now();
-    }
+    testkit::wait::eventually("the recorded process to start", || !project.started().is_empty());
     assert_eq!(project.started(), [recorded]);
 }
 

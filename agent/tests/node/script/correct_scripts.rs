@@ -89,16 +89,20 @@ fn both_import_styles_and_the_globals_are_the_same_objects() {
 
 #[test]
 fn timers_come_in_order_and_delay_says_how_long_it_was() {
+    // Any time may pass between two statements, so only the first timer is overtaken.
     let value = returns(
         r#"const order = [];
-           setTimeout(() => order.push("30"), 30);
+           const last = setTimeout(() => order.push("last"), 200_000);
+           setTimeout(() => order.push("0"));
            setTimeout((...words) => order.push(...words), 10, "10", "arguments");
            clearTimeout(setTimeout(() => order.push("cancelled"), 5));
-           setTimeout(() => order.push("0"));
+           setTimeout(() => order.push("30"), 30);
            Promise.resolve().then(() => order.push("reaction"));
            order.push("now");
+           const before = Date.now();
            const seconds = await delay(60);
-           return [order, seconds >= 0.06 && seconds < 5];"#,
+           clearTimeout(last);
+           return [order, seconds >= 0.06 && seconds * 1000 <= Date.now() - before + 2];"#,
     );
     assert_eq!(value, json!([["now", "reaction", "0", "10", "arguments", "30"], true]));
 }

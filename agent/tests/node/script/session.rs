@@ -1,12 +1,6 @@
 //! A fake host that answers the calls of scripts in these tests, and helpers that run scripts.
 
-use std::{
-    cell::RefCell,
-    future::Future,
-    path::PathBuf,
-    pin::Pin,
-    time::{Duration, Instant},
-};
+use std::{cell::RefCell, future::Future, path::PathBuf, pin::Pin};
 
 use disco_script::{HostOps, Modules, ScriptError, ScriptHost, ScriptOptions};
 use serde_json::{Value, json};
@@ -101,11 +95,7 @@ pub fn returns(statements: &str) -> Value {
 }
 
 pub fn wait_until(condition: impl Fn() -> bool) {
-    let end = Instant::now() + Duration::from_secs(20);
-    while !condition() {
-        assert!(Instant::now() < end, "the condition was not met within 20 s");
-        std::thread::park_timeout(Duration::from_millis(10));
-    }
+    testkit::wait::eventually("the condition", condition);
 }
 
 /// Whether a process has ended. A zombie counts as ended.

@@ -222,7 +222,7 @@ fn cloud(ground: &Ground) -> Network {
 }
 
 fn only_the_name_server_at_the_metadata_address_is_reached(way: Way) {
-    let over_tcp = visit(METADATA, 53) + &visit(METADATA, 80);
+    let over_tcp = patient_visit(METADATA, 53) + &visit(METADATA, 80);
     let over_both =
         format!("{over_tcp} busybox nslookup -type=a example.org {METADATA} | grep -o 192.0.2.7");
     let reached = |output: &str| output.matches("reached").count();

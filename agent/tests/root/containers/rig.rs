@@ -281,6 +281,7 @@ impl Ground {
         let mut rig = Rig {
             stream,
             last: 0,
+            tasks: self.tasks(),
             logs: self.path().join("data/logs"),
             found: BTreeMap::new(),
             switch: None,
@@ -412,6 +413,7 @@ impl Drop for Ground {
 pub struct Rig {
     stream: UnixStream,
     last: u64,
+    tasks: PathBuf,
     logs: PathBuf,
     /// The tasks that the runner reported when this connection was opened.
     pub found: BTreeMap<u64, TaskEvent>,
@@ -505,6 +507,7 @@ impl Rig {
 
     /// Returns the output lines of a task that has ended.
     pub fn output(&self, number: u64) -> Vec<String> {
+        testkit::programs::until_logged(&self.tasks, number);
         let text = fs::read_to_string(self.log(number)).unwrap_or_default();
         text.lines().map(str::to_owned).collect()
     }
