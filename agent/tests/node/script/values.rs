@@ -201,15 +201,16 @@ fn a_timer_takes_a_schedule_with_its_zone() {
 }
 
 #[test]
-fn a_call_waits_for_its_timeouts_unless_they_are_time_limits() {
+fn a_call_waits_for_a_timeout_only_after_ref() {
     let session = Session::default();
     let mut host = ScriptHost::for_cluster(options(memory(&[("cluster.js", INIT)])));
     let mut call = |text: &str| smol::block_on(host.evaluate(text, "c", &session));
-    call("setTimeout(console.log, 20, 'late'); setTimeout(() => {}, 1e6).unref();").expect("ends");
+    call("setTimeout(console.log, 20, 'late').ref(); setTimeout(() => {}, 1e6).unref();")
+        .expect("ends");
     assert_eq!(session.lines(), ["log: late"]);
-    call("const a = delay(1e6); await delay(1); await Promise.race([a, delay(1e6).then(), delay(1)]);")
-        .expect("the losers are dropped");
-    let error = call("setTimeout(() => {}, 1e6)").expect_err("it cannot run").in_words();
+    call("setTimeout(console.log, 6e4, 'watchdog'); delay(1e6);").expect("both are dropped");
+    assert!(session.lines().last().is_some_and(|line| line.contains("still pending")));
+    let error = call("setTimeout(() => {}, 1e6).ref()").expect_err("it cannot run").in_words();
     assert!(error.contains("only after the time limit of a hook"), "{error}");
 }
 

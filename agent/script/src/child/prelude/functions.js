@@ -9,28 +9,9 @@
   const setTimeout = (...values) => need("timers").setTimeout(...values);
   const clearTimeout = native.clear_timer;
 
-  // Versions of earlier releases count on it that their timers end with the hook.
-  const timer_kind = () => (native.mode() === "live" && !native.converts_values ? "awaited" : "dropped");
-
-  // The time limit of a Promise.race() must not hold up the next hooks. It is a delay() in the race, or a timer that was set just before.
-  const TIMER = Symbol("timer");
-  const fresh = [];
-  function may_limit_race(timer) {
-    if (fresh.push(timer) === 1) Promise.resolve().then(() => fresh.splice(0));
-  }
-  const { race } = Promise;
-  Promise.race = function (promises) {
-    const delays = Array.isArray(promises) ? promises.flatMap((promise) => promise?.[TIMER] ?? []) : [];
-    for (const timer of fresh.splice(0).concat(delays)) native.set_timer_kind(timer, "dropped");
-    return race.call(this, promises);
-  };
-
   function delay(ms) {
     const start = native.now();
-    let timer;
-    const promise = new Promise((resolve) => (timer = native.set_timer(() => resolve((native.now() - start) / 1000), Number(ms), timer_kind())));
-    may_limit_race(timer);
-    return Object.assign(promise, { [TIMER]: timer });
+    return new Promise((resolve) => native.set_timer(() => resolve((native.now() - start) / 1000), Number(ms), "dropped"));
   }
 
   const fetch = (url, options) => need("fetch").fetch(url, options);
@@ -69,5 +50,5 @@
   for (const level of ["log", "info", "warn", "error", "debug"]) console[level] = (...values) => native.console(level, ...(values.length > 1 && typeof values[0] === "string" && values[0].includes("%") ? need("console").formatted(values) : values));
   for (const name of ["assert", "count", "dir", "group", "groupEnd", "table", "time", "timeEnd", "trace"]) console[name] = (...values) => need("console").methods[name](...values);
 
-  return { ask, setTimeout, clearTimeout, delay, fetch, run, every, console, may_limit_race, timer_kind };
+  return { ask, setTimeout, clearTimeout, delay, fetch, run, every, console };
 });

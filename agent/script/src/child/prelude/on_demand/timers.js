@@ -1,7 +1,7 @@
 // `setTimeout` and its like. jobs.rs says what each kind of timer does at the end of a hook.
 "use strict";
 
-(function ({ native, body_of, may_limit_race, timer_kind, warn }) {
+(function ({ native, body_of, warn }) {
   class Timeout {
     #id;
     #body;
@@ -16,7 +16,7 @@
       return this;
     }
     ref() {
-      native.set_timer_kind(this.#id, (this.#kind = timer_kind()));
+      native.set_timer_kind(this.#id, (this.#kind = "awaited"));
       return this;
     }
     unref() {
@@ -33,8 +33,8 @@
 
   function setTimeout(body, ms = 0, ...args) {
     body_of("setTimeout", body);
-    const timer = new Timeout(() => body(...args), ms, timer_kind());
-    may_limit_race(timer);
+    // Released scripts count on it that a watchdog which they leave behind never fires.
+    const timer = new Timeout(() => body(...args), ms, "dropped");
     return native.converts_values ? Number(timer) : timer;
   }
 
