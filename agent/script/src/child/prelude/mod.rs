@@ -26,7 +26,7 @@ const FILES: [&str; 12] = [
     include_str!("engine.js"),
 ];
 
-const ON_DEMAND: [(&str, &str); 33] = [
+const ON_DEMAND: [(&str, &str); 34] = [
     ("abort", include_str!("on_demand/abort.js")),
     ("buffer", include_str!("on_demand/buffer.js")),
     ("console", include_str!("on_demand/console.js")),
@@ -57,6 +57,7 @@ const ON_DEMAND: [(&str, &str); 33] = [
     ("response", include_str!("on_demand/response.js")),
     ("runtime", include_str!("on_demand/runtime.js")),
     ("secrets", include_str!("on_demand/secrets.js")),
+    ("stack_options", include_str!("on_demand/stack_options.js")),
     ("texts", include_str!("on_demand/texts.js")),
     ("timers", include_str!("on_demand/timers.js")),
     ("url", include_str!("on_demand/url.js")),

@@ -1,7 +1,7 @@
 // Makes the specs of services from stacks and options.
 "use strict";
 
-(function ({ native, integer, is_generated, is_object, is_secret, known, link_map, loaded, need, recorded, show, text }) {
+(function ({ native, integer, is_generated, is_object, known, loaded, need, recorded, show, text }) {
   class Secret {
     toString() {
       return need("secrets").mark(this.secret, false);
@@ -30,98 +30,10 @@
     recorded.generated.set(name, length);
   }
 
-  /** Objects are merged, null removes an entry, and everything else replaces what was there. `is_map`: the user chooses the keys. */
-  function merged(base, change, is_map) {
-    if (!is_object(change) || (!is_map && is_secret(change))) return change;
-    const entries = new Map(is_object(base) && (is_map || !is_secret(base)) ? Object.entries(base) : []);
-    for (const [name, value] of Object.entries(change)) {
-      if (value === null) entries.delete(name);
-      // An undefined entry of a map stays, so that spec_text() refuses it.
-      else if (value !== undefined || is_map) entries.set(name, merged(entries.get(name), value, !is_map && Object.hasOwn(maps, name)));
-    }
-    return Object.fromEntries(entries);
-  }
-
-  /** The spec of a stack's service with the options that cluster.stack() got for it. `full` gives the name in the cluster for a short one. */
-  function with_options(spec, given, full) {
-    const [base, change] = [{ ...spec }, { ...given }];
-    const each = (list, name_of) => (Array.isArray(list) ? list.map((name) => (typeof name === "string" ? name_of(name) : name)) : list);
-    const entries = (object, entry_of) => Object.fromEntries(Object.entries(object).map(entry_of));
-    change.links = link_map(change.links);
-    // Release 5608299a's `disco init --host` takes a site's port 80 away here. A local run keeps the others, which an override file may have published.
-    if (native.local_cluster && change.public && Array.isArray(change.ports) && Array.isArray(base.ports)) {
-      const published = base.ports.filter((port) => port.public !== 80);
-      const inside = (port) => port?.port ?? port;
-      const named = change.ports.map((port) => published.find((own) => inside(own) === inside(port)) ?? inside(port));
-      change.ports = [...new Set([...named, ...published])];
-    }
-    if (Array.isArray(change.networks)) change.networks = Object.fromEntries(change.networks.map((network) => [network, base.networks?.[network] ?? []]));
-    if (typeof change.network === "string") change.network = change.network.replace(/^service:(.*)/, (_, owner) => `service:${full(owner)}`);
-    if (is_object(change.links)) change.links = entries(change.links, ([name, service]) => [name, full(service)]);
-    if (is_object(change.after)) change.after = entries(change.after, ([service, state]) => [full(service), state]);
-    if (is_object(change.place)) change.place = { ...change.place, avoid: each(change.place.avoid, full) };
-    if (typeof base.restart === "string") base.restart = { policy: base.restart };
-    if (typeof change.restart === "string") change.restart = { policy: change.restart };
-    if (is_object(change.restart)) change.restart = { ...change.restart, with: each(change.restart.with, full) };
-    change.volumes_from = each(change.volumes_from, (source) => source.replace(/^[^:]*/, full));
-    // New names must not drop a password or an address list.
-    if (change.public && change.public !== true && !is_object(change.public) && is_object(base.public)) change.public = { names: change.public };
-    if (is_object(change.public)) {
-      const with_auth = (route) => (is_object(route?.auth) ? { ...route, auth: { ...route.auth, service: full(route.auth.service) } } : route);
-      const { names, routes, headers } = (change.public = { ...with_auth(change.public) });
-      if (Array.isArray(routes)) change.public.routes = routes.map(with_auth);
-      // Here a null removes the header from the message, so it must outlast the merge.
-      if (is_object(headers)) change.public.headers = entries(headers, ([side, map]) => [side, is_object(map) ? entries(map, ([name, value]) => [name, value ?? ""]) : map]);
-      if (base.public !== undefined && !is_object(base.public)) base.public = { names: base.public };
-      if (names || routes) base.public = merged(base.public, { names: null, routes: null, if_exposed: null });
-    }
-    // These options exclude each other, so a new one replaces the old one.
-    if (change.image || change.build) [base.image, base.build] = [undefined, undefined];
-    if (is_object(base.health) && (change.health?.command || change.health?.http || change.health?.tcp)) base.health = merged(base.health, { command: null, http: null, tcp: null });
-    return merged(base, change);
-  }
-
-  const protections = (spec) => [spec.public].concat(spec.public?.routes).flatMap((route) => [route?.password, route?.allow, route?.deny, route?.auth]).filter(Boolean).length;
-
-  /** The ports that the options open although the file closes them. Beside `public`, `ports` may be an old copy of the file's list. */
-  function reopened_ports(spec, given) {
-    if (native.local_cluster || !Array.isArray(given.ports)) return [];
-    const is_closed = (port) => {
-      const in_file = (spec.ports ?? []).filter((own) => own.public === port.public && (own.protocol ?? "tcp") === (port.protocol ?? "tcp"));
-      if (in_file.length === 0) return Boolean(given.public);
-      return !in_file.some((own) => [undefined, "::", "0.0.0.0", port.at].includes(own.at));
-    };
-    return given.ports.filter((port) => port?.public && is_closed(port));
-  }
-
   /** The services of a stack by their names in the cluster, with the second argument of cluster.stack(). */
   function services_of(stack, options) {
     const services = new Map(Object.entries(stack.services).map(([name, spec]) => [name, { ...spec, ...stack.later?.[name], ...stack.kind_10?.[name], ...stack.kind_11?.[name] }]));
-    if (options === undefined) return services;
-    // Release f15b0fb3 ignored this argument, and its stacks lack the option `compose`. An upgrade must not change their services.
-    if (![...services.values()].some((spec) => spec.compose)) {
-      recorded.warnings.push(`the options of cluster.stack() have no effect, because an older \`disco\` has read ${stack.file}`);
-      return services;
-    }
-    if (!is_object(options)) throw new TypeError(`the second argument of cluster.stack() must be an object like { web: { public: "example.org" } }, not ${show(options)}`);
-    const prefix = `${stack.stack}-`;
-    const in_stack = (name) => (typeof name === "string" ? [prefix + name.replaceAll(".", "-")].find((full) => services.has(full)) : undefined);
-    for (const [name, given] of Object.entries(options)) {
-      const service = in_stack(name);
-      if (service === undefined) throw new TypeError(`${stack.file} has no service \`${name}\` (it has ${[...services.keys()].map((full) => full.slice(prefix.length)).join(", ")})`);
-      if (!is_object(given)) throw new TypeError(`cluster.stack(): \`${name}\` must be an object with options of a service, not ${show(given)}`);
-      // A null would remove a misspelt option before the spec is checked.
-      known(`service \`${service}\``, given, native.service_options.split(" "));
-      for (const port of reopened_ports(services.get(service), given)) {
-        recorded.warnings.push(`cluster.js opens port ${port.public} of \`${name}\`, which ${stack.file} keeps closed: \`ports\` in cluster.stack() replaces the file's list, so close it there`);
-      }
-      const had = protections(services.get(service));
-      services.set(service, with_options(services.get(service), plain(given, `${name}.`, (text) => text), (other) => in_stack(other) ?? other));
-      const exposed = stack.exposed?.[service];
-      if (given.public && exposed && !services.get(service).ports) services.set(service, { ...services.get(service), ports: [exposed] });
-      if (given.public && protections(services.get(service)) < had) recorded.warnings.push(`\`public\` of \`${name}\` in cluster.stack() replaces routes that ${stack.file} protects with \`password\`, \`allow\`, \`deny\` or \`auth\``);
-    }
-    return services;
+    return options === undefined ? services : need("stack_options").changed(services, stack, options);
   }
 
   /** The service options that are maps whose keys the user chooses. */
@@ -163,5 +75,5 @@
     });
   }
 
-  return { plain, secret, services_of, spec_text };
+  return { maps, plain, secret, services_of, spec_text };
 });
