@@ -66,7 +66,8 @@ pub(super) fn describe(error: JsError, context: &mut Context) -> ScriptException
         ("", message) => message.to_owned(),
         (name, message) => format!("{name}: {message}"),
     };
-    let mut trouble = ScriptException { message: shortened(message), stack: own_lines(&stack) };
+    let stack = own_lines(stack.strip_prefix(message.as_str()).unwrap_or(&stack));
+    let mut trouble = ScriptException { message: shortened(message), stack };
     if name == "ReferenceError" {
         place_unknown_name(&mut trouble, context);
     }
@@ -108,6 +109,7 @@ fn number(text: Option<&str>) -> usize {
 fn own_lines(stack: &str) -> String {
     let own: Vec<String> = stack
         .lines()
+        .skip_while(|line| !line.trim_start().starts_with("at "))
         .filter(|line| {
             !line.contains("(native")
                 && !line.contains(PRELUDE_NAME)

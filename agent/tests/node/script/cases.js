@@ -206,6 +206,10 @@ const modules = [
     return [bytes.writeBigUInt64BE(2n ** 63n + 5n), bytes.readInt32BE(), bytes.readUInt16LE(6), bytes.readUInt8(7)];
   },
   () => Buffer.alloc(1).writeUInt8(256),
+  () => Buffer.from(Buffer.allocUnsafe(2).fill("a").toJSON()),
+  () => new RangeError("too far").stack.split("\n")[0],
+  () => format("%s", [1, 2], utf8("a"), new URLSearchParams("a=b")),
+  ...each(["shortOffset", "longOffset"], (timeZoneName) => winter.toLocaleString("en-US", { timeZone: "America/New_York", timeZoneName })),
 ];
 
 function requests(server) {

@@ -110,11 +110,11 @@ fn timers_come_in_order_and_delay_says_how_long_it_was() {
 #[test]
 fn console_prints_words_objects_and_errors() {
     let (result, session) = seen(&body(
-        r#"console.log("a", 1, [1, 2], { b: true }); console.warn(new Error("careful")); console.error("no"); console.info("i"); console.debug("d");"#,
+        r#"console.log("a", 1, [1, 2], { b: [[]] }); console.warn(new Error("careful")); console.error("no"); console.info("i"); console.debug("d");"#,
     ));
     result.expect("the process runs");
     let lines = session.lines();
-    assert!(lines[0].starts_with("log: a 1 [ 1, 2 ]") && lines[0].contains("b: true"), "{lines:?}");
+    assert_eq!(lines[0], "log: a 1 [ 1, 2 ] { b: [ [] ] }");
     assert_eq!(lines[1], "warn: Error: careful\n    at bootstrap (client.js:2:58)");
     assert_eq!(lines[2..], ["error: no", "info: i", "debug: d"]);
 }

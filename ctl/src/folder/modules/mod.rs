@@ -16,6 +16,7 @@ pub mod sources;
 mod stacks;
 pub mod staging;
 mod syntax;
+mod unlike_node;
 
 pub use draft::{BuildFlags, Draft};
 pub use project::project;
@@ -196,6 +197,7 @@ impl Modules {
                     .because(format!("{importer}: {why}"))
             };
             found.warnings.extend(globals::warnings(&importer, &modules[&importer]));
+            found.warnings.extend(unlike_node::warnings(&importer, &modules[&importer]));
             for import in imports::imports(&modules[&importer]).map_err(unparsed)? {
                 let refuse = |why: String| {
                     Failure::negative(format!(

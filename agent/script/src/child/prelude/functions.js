@@ -47,8 +47,9 @@
   }
 
   const console = {};
-  for (const level of ["log", "info", "warn", "error", "debug"]) console[level] = (...values) => native.console(level, ...(values.length > 1 && typeof values[0] === "string" && values[0].includes("%") ? need("console").formatted(values) : values));
-  for (const name of ["assert", "count", "dir", "group", "groupEnd", "table", "time", "timeEnd", "trace"]) console[name] = (...values) => need("console").methods[name](...values);
+  const is_plain = (values) => values.every((value) => typeof value !== "object") && !(values.length > 1 && typeof values[0] === "string" && values[0].includes("%"));
+  for (const level of ["log", "info", "warn", "error", "debug"]) console[level] = (...values) => native.console(level, ...(is_plain(values) ? values : need("console").words(values)));
+  for (const name of ["assert", "count", "dir", "group", "groupEnd", "table", "time", "timeEnd", "timeLog", "trace"]) console[name] = (...values) => need("console").methods[name](...values);
 
   return { ask, setTimeout, clearTimeout, delay, fetch, run, every, console };
 });

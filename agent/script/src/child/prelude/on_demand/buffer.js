@@ -45,11 +45,15 @@
       refuse_secret("Buffer.from()", value);
       if (typeof value === "string") return new Buffer(encoding_of(rest[0]).read(value));
       if (value instanceof ArrayBuffer) return new Buffer(value, ...rest);
+      if (value?.type === "Buffer") return new Buffer(value.data);
       if (typeof value?.length !== "number") throw new TypeError("Buffer.from() needs a string, an ArrayBuffer or a list of bytes");
       return new Buffer(value);
     }
     static alloc(length, fill = 0, encoding) {
       return new Buffer(length).fill(fill, 0, length, encoding);
+    }
+    static allocUnsafe(length) {
+      return new Buffer(length);
     }
     static concat(list, length = list.reduce((sum, bytes) => sum + bytes.length, 0)) {
       const all = new Buffer(length);

@@ -32,7 +32,7 @@
     if (needs === "date" ? !has(DATE) : needs !== "time" && is_empty) Object.assign(o, numeric(DATE.slice(1)));
     if (needs === "time" ? !has(TIME) : needs === "both" && is_empty) Object.assign(o, numeric(TIME));
     if (locale === "sv-SE" && (o.weekday || /long|short|narrow/.test(o.month))) warn(`days and months have their English names, because Disco lacks those of ${locale}`);
-    if (o.timeZoneName && o.timeZoneName !== "short") warn('the time zone is written as with `timeZoneName: "short"`');
+    if (o.timeZoneName && !["short", "shortOffset", "longOffset"].includes(o.timeZoneName)) warn('the time zone is written as with `timeZoneName: "short"`');
     return o;
   }
 
@@ -92,11 +92,12 @@
   }
 
   /** A locale abbreviates only the zones of its own region. */
-  function zone_name(locale, offset, abbreviation, zone) {
+  function zone_name(locale, offset, abbreviation, zone, style) {
     const own = /US|CA/.test(locale) ? /^(America|US|Pacific)\/.* (AK|[ECMPAH])[SD]T$/ : locale === "en-GB" ? /^Europe\/.* (BST|[CEW]ES?T)$/ : /^Europe\/.* [CEW]ES?T$/;
-    if (abbreviation === "UTC" || own.test(`${zone} ${abbreviation}`)) return locale === "de-DE" ? abbreviation.replace(/^([CEW])(ES?)T$/, (_, side, rest) => `${{ C: "M", E: "O" }[side] ?? side}${rest}Z`) : abbreviation;
+    if (!style.endsWith("Offset") && (abbreviation === "UTC" || own.test(`${zone} ${abbreviation}`))) return locale === "de-DE" ? abbreviation.replace(/^([CEW])(ES?)T$/, (_, side, rest) => `${{ C: "M", E: "O" }[side] ?? side}${rest}Z`) : abbreviation;
     const minutes = Math.abs(offset) / 60;
     const sign = offset > 0 ? "+" : locale === "sv-SE" ? "−" : "-";
+    if (style === "longOffset" && offset !== 0) return `GMT${sign}${two(Math.floor(minutes / 60))}:${two(minutes % 60)}`;
     return offset === 0 ? "GMT" : `GMT${sign}${Math.floor(minutes / 60)}${minutes % 60 ? `:${two(minutes % 60)}` : ""}`;
   }
 
@@ -116,7 +117,7 @@
       if (!Number.isFinite(ms)) throw new RangeError("Invalid time value");
       const [offset, abbreviation] = zone_at(o.timeZone, ms);
       const shifted = new Date(ms + offset * 1000);
-      const zone = o.timeZoneName ? [part("timeZoneName", zone_name(locale, offset, abbreviation, timeZone))] : [];
+      const zone = o.timeZoneName ? [part("timeZoneName", zone_name(locale, offset, abbreviation, timeZone, o.timeZoneName))] : [];
       const is_weekday_alone = !o.year && !o.month && !o.day;
       const at = locale === "de-DE" ? " um " : " at ";
       const between = locale === "sv-SE" || (is_weekday_alone && locale !== "de-DE" && o.hour && !(o.minute && o.timeZoneName)) ? " " : o.month === "long" ? at : ", ";

@@ -46,5 +46,8 @@
     },
   };
 
+  for (const name of ["arch", "pid", "platform", "version"])
+    Object.defineProperty(process, name, { get: () => warn(`process.${name} is undefined: for facts about machines, call cluster.nodes() or run()`), configurable: true });
+
   return { process };
 });
