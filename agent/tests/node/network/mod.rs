@@ -349,9 +349,12 @@ fn a_burst_of_visits_fills_the_places_of_either_node_and_goes_on_to_a_local_task
                     answers.push(frame::receive::<UpstreamReply>(&mut ours).await?);
                 }
                 answers.retain(|answer| answer.as_ref() != Some(&others));
+                let far = Some(UpstreamReply::Relayed { task: Some(TaskNumber(1)) });
+                let (right, wrong): (Vec<_>, Vec<_>) =
+                    answers.into_iter().partition(|answer| *answer == far);
                 assert_eq!(
-                    answers,
-                    vec![Some(UpstreamReply::Relayed { task: Some(TaskNumber(1)) }); relayed],
+                    (right.len(), wrong),
+                    (relayed, vec![]),
                     "{target}, node {small} is small"
                 );
             }

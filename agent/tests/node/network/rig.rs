@@ -84,7 +84,10 @@ impl Node {
         let taking = links.clone();
         let accepting = Some(spawner.0.spawn(async move {
             loop {
-                taking.take(port.accept().await?.0.into_inner()?);
+                let (connection, _) = port.accept().await?;
+                // The daemon passes a connection on only when its greeting has arrived.
+                connection.readable().await?;
+                taking.take(connection.into_inner()?);
             }
         }));
         let (tun, queue) = UnixDatagram::pair()?;

@@ -218,7 +218,11 @@ pub(super) async fn connect_upstream<'a>(
                 }
             }
             if begun.elapsed() >= PATIENCE {
-                break;
+                if endpoint.node == setting.node {
+                    break;
+                }
+                // A slow node must not use up the chance of a task here.
+                left.retain(|other| other.node == setting.node);
             }
         }
         // If the calling task has only just started, the other node may not know about it yet and

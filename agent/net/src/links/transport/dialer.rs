@@ -6,7 +6,7 @@
 //! closed during its handshake is also tried again.
 
 use disco_model::base::ids::NodeId;
-use smol::lock::Semaphore;
+use smol::lock::{Mutex, Semaphore};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
@@ -31,6 +31,8 @@ pub(in crate::links) struct Dialer(RefCell<BTreeMap<NodeId, Weak<Queue>>>);
 /// node does not delay the others.
 struct Queue {
     turns: Semaphore,
+    /// Held while waiting for a turn. The semaphore alone lets newcomers pass those that wait.
+    first_in_line: Mutex<()>,
     /// Counts the successful attempts.
     opened: Cell<u64>,
     /// The kind and the text of the failure that has ended this queue.
@@ -50,7 +52,9 @@ impl Dialer {
         attempt: impl AsyncFn() -> io::Result<T>,
     ) -> io::Result<T> {
         let queue = self.queue_of(node);
+        let first_in_line = queue.first_in_line.lock().await;
         let _turn = queue.turns.acquire().await;
+        drop(first_in_line);
         if let Some((kind, why)) = queue.failure.borrow().clone() {
             return Err(io::Error::new(kind, why));
         }
@@ -91,6 +95,7 @@ impl Dialer {
         queues.get(&node).and_then(Weak::upgrade).unwrap_or_else(|| {
             let queue = Rc::new(Queue {
                 turns: Semaphore::new(TURNS),
+                first_in_line: Mutex::new(()),
                 opened: Cell::new(0),
                 failure: RefCell::default(),
             });
@@ -103,7 +108,7 @@ impl Dialer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures_lite::future::block_on;
+    use futures_lite::future::{block_on, pending, poll_once};
     use smol::LocalExecutor;
 
     /// Opens 100 carriers at once to a node that takes `places` handshakes at a time, and fails the
@@ -125,6 +130,27 @@ mod tests {
             (0..100).map(|_| executor.spawn(dialing.open(NodeId(1), &attempt))).collect();
         let opened = all.into_iter().filter_map(|one| block_on(executor.run(one)).ok()).count();
         (opened, attempts.get())
+    }
+
+    #[test]
+    fn a_newcomer_does_not_take_the_turn_of_one_that_waits() {
+        let dialing = Dialer::default();
+        let begun = RefCell::new(Vec::new());
+        let open = |number: usize| {
+            let begun = &begun;
+            let mut opening = Box::pin(dialing.open(NodeId(1), async move || {
+                begun.borrow_mut().push(number);
+                pending::<io::Result<()>>().await
+            }));
+            block_on(poll_once(&mut opening));
+            opening
+        };
+        let mut with_turn: Vec<_> = (0..TURNS).map(open).collect();
+        let waiting = open(TURNS);
+        with_turn.pop();
+        let _newcomer = open(TURNS + 1);
+        block_on(poll_once(waiting));
+        assert_eq!(*begun.borrow(), Vec::from_iter(0..=TURNS));
     }
 
     #[test]
