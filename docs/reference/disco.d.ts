@@ -325,7 +325,7 @@ declare class Cluster {
   backups(options: { to?: "node" | "s3" | `s3://${string}` | `/${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size; keep?: Duration; verify?: Duration }): void;
   /**
    * In configure() of the first project: keeps `project` at the newest commit of a branch (docs/reference/deploy.md). This grants builds:
-   * whoever can push to the branch gets root on the node that builds.
+   * whoever can push to the branch runs code on the node that builds, and as its root unless builds have a user namespace.
    */
   deploy(project: string, from: {
     /** "https://HOST/PATH", "ssh://git@HOST/PATH" or "git@HOST:PATH" */

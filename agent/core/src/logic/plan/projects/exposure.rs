@@ -100,7 +100,7 @@ fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<
         let also = also.unwrap_or_default();
         format!(
             "deploys project `{project}` from {git}{also} and grants it {allow}: whoever can push \
-                 there gets root on the node that builds"
+                 there runs code on the node that builds, possibly as its root"
         )
     });
     deploys.chain(spec.node_privileges().iter().map(ToString::to_string)).chain(lists).collect()
