@@ -95,10 +95,16 @@ pub(super) fn read(
         return Err(lacks(&layer.digest));
     }
     let mut is_damaged = false;
-    for layer in record.all_layers().filter(|layer| !contents.sent.contains(&layer.digest)) {
+    for layer in record.all_layers() {
         // An image may have one layer twice.
-        if store.has(layer) {
-            is_damaged |= store.delete_damaged(&layer.digest).map_err(cannot("read a layer"))?;
+        if !store.has(layer) || store.is_known_sound(&layer.digest) {
+            continue;
+        }
+        let is_sent = contents.sent.contains(&layer.digest);
+        if !is_sent && store.delete_damaged(&layer.digest).map_err(cannot("read a layer"))? {
+            is_damaged = true;
+        } else {
+            store.note_sound(layer).map_err(ImageStoreError::Disk)?;
         }
     }
     if is_damaged {

@@ -6,10 +6,15 @@
 //! A proof is an empty file, `proofs/HEX.HASH`, so processes add them without a lock. It is deleted
 //! with the blob `HEX`.
 
-use super::{blobs::BlobStore, name::ImageName, record::ImageRecord};
+use super::{blobs::BlobStore, manifest::Blob, name::ImageName, record::ImageRecord};
 use disco_model::{base::digest::Digest, services::image::owner};
 use disco_os::digest::digest_of;
-use std::{fs::File, io, path::PathBuf};
+use std::{fs::File, io, os::unix::fs::MetadataExt as _, path::PathBuf, time::Duration};
+
+/// How long `Proof::Sound` holds: a disk can also damage a file without a write.
+const SOUND_FOR: Duration = Duration::from_secs(3600);
+/// Reading a smaller blob again costs less than that proof.
+const SOUND_BYTES_MIN: u64 = 1 << 20;
 
 /// In place of a repository: the cluster itself names the image, so it may have come from anywhere.
 pub(crate) const ANY_ORIGIN: &str = "";
@@ -36,6 +41,8 @@ pub(super) enum Proof<'a> {
     /// It describes an image that an administrator has pushed for all projects.
     Shared,
     UnpacksTo(Digest),
+    /// At the time of the proof, it was on the disk and matched its digest.
+    Sound,
 }
 
 impl BlobStore {
@@ -45,6 +52,24 @@ impl BlobStore {
 
     pub(super) fn add_proof(&self, blob: &Digest, proof: Proof) -> io::Result<()> {
         File::create(self.proof_path(blob, proof)).map(drop)
+    }
+
+    /// Call this when the blob has just matched its digest.
+    pub(super) fn note_sound(&self, blob: &Blob) -> io::Result<()> {
+        if blob.bytes < SOUND_BYTES_MIN {
+            return Ok(());
+        }
+        File::open(self.path(&blob.digest))?.sync_all()?;
+        self.add_proof(&blob.digest, Proof::Sound)
+    }
+
+    /// Whether the blob has matched its digest lately, and nothing has written to it since.
+    pub(super) fn is_known_sound(&self, blob: &Digest) -> bool {
+        let Ok(proof) = self.proof_path(blob, Proof::Sound).metadata() else { return false };
+        let Ok(file) = self.path(blob).metadata() else { return false };
+        let age = proof.modified().ok().and_then(|time| time.elapsed().ok());
+        age.is_some_and(|age| age < SOUND_FOR)
+            && (file.ctime(), file.ctime_nsec()) < (proof.mtime(), proof.mtime_nsec())
     }
 
     pub(super) fn credit_file(&self, blob: &Digest, origin: &str) -> io::Result<()> {
@@ -100,6 +125,7 @@ impl BlobStore {
             Proof::FileAt(place) => format!("file {place}"),
             Proof::ImageAt(origin) => format!("image {origin}"),
             Proof::Shared => "shared".into(),
+            Proof::Sound => "sound".into(),
             Proof::UnpacksTo(layer) => format!("layer {layer}"),
         };
         self.proofs.join(blob.hex()).with_extension(digest_of(text.as_bytes()).hex())
