@@ -35,6 +35,8 @@ const GIVEN_BYTES_MAX: u64 = 1 << 20;
 pub struct BuildInput {
     given: Vec<u8>,
     folders: Vec<Folder>,
+    /// See `BuildRecipe::narrowed`.
+    is_narrow: bool,
     /// See `BuildOrder::secrets`.
     pub secrets: Vec<String>,
 }
@@ -64,7 +66,9 @@ impl BuildInput {
         architecture: &str,
         is_whole: bool,
     ) -> Result<BuildInput, Failure> {
-        let mut input = BuildInput { given: Vec::new(), folders: Vec::new(), secrets: Vec::new() };
+        let is_narrow = !recipe.part.is_empty();
+        let mut input =
+            BuildInput { given: Vec::new(), folders: Vec::new(), is_narrow, secrets: Vec::new() };
         for sources in recipe.bases.iter().chain([recipe]).flat_map(BuildRecipe::sources) {
             if input.number_of(&sources).is_none() {
                 let folder = Folder::of(recipe, &sources, architecture, is_whole);
@@ -77,6 +81,9 @@ impl BuildInput {
         input.add(recipe, architecture, "")?;
         if recipe.listings.are_stored() {
             input.ask_to_keep();
+        }
+        if is_narrow {
+            input.given.extend(given_file("narrow", b""));
         }
         input.given.push(b'\n');
         Ok(input)
@@ -201,7 +208,8 @@ impl BuildInput {
             listing.pack(&difference.changed, Path::new(&number.to_string()), &mut archive)?;
         }
         // A builder that keeps nothing must not take a part for the whole.
-        let name: &[u8] = if self.is_partial() { b"partial" } else { b"complete" };
+        let name: &[u8] =
+            if self.is_partial() || self.is_narrow { b"partial" } else { b"complete" };
         Header { name, kind: Kind::Folder, mode: 0o755, owner: (0, 0), modified: 0 }
             .write(&mut archive)?;
         archive.write_all(&END)?;
@@ -216,7 +224,7 @@ impl Folder {
         architecture: &str,
         is_whole: bool,
     ) -> io::Result<Folder> {
-        let key = sources.key().to_owned();
+        let key = sources.key();
         let listing = recipe.listings.of(sources)?;
         // All checkouts of a project share one folder, so that none leaves files behind.
         let place = key.strip_prefix(recipe.folder).unwrap_or(&key);

@@ -6,7 +6,7 @@ use crate::{
         guard::outside,
         modules::{BuildFlags, Draft},
         private_files::reaches_image,
-        sources::{Listings, Sources},
+        sources::{Listings, Sources, copied_paths},
     },
     terminal::{message::Failure, out::Out, text::plain},
 };
@@ -67,10 +67,14 @@ impl Builder {
     }
 
     /// Whether a build can write an OCI layout, and leaves out the files that it finds there. That is
-    /// far faster than `docker save`, but needs buildx and the containerd image store.
-    pub async fn writes_layouts(self) -> bool {
+    /// far faster than `docker save`, but needs buildx and the containerd image store. Asking takes a
+    /// start of each of Docker's plugins, which `did_last_time` spares.
+    pub async fn writes_layouts(self, did_last_time: bool) -> bool {
         if self.0 != "docker" || env::var("DOCKER_BUILDKIT").is_ok_and(|is_on| is_on != "1") {
             return false;
+        }
+        if did_last_time {
+            return true;
         }
         let mut info = Command::new(self.0);
         let facts =
@@ -135,9 +139,20 @@ pub struct BuildRecipe<'a> {
     pub bases: Vec<BuildRecipe<'a>>,
     /// The name by which other builds find this one.
     pub tag: Option<String>,
+    /// Patterns for the part of the context that counts. Empty: all of it.
+    pub part: Vec<String>,
 }
 
 impl<'a> BuildRecipe<'a> {
+    /// The same build on a node, from only the files that its Dockerfile copies, if they are certain.
+    pub fn narrowed(&self) -> Self {
+        // The node keeps each part under the name of its Dockerfile.
+        let can_keep = self.listings.are_stored() && self.build.inline.is_none();
+        let folder = self.context().filter(|_| can_keep);
+        let part = folder.and_then(|folder| copied_paths(&folder, &self.text()?));
+        BuildRecipe { part: part.unwrap_or_default(), ..self.clone() }
+    }
+
     /// Fills in `bases`.
     ///
     /// # Errors
@@ -339,6 +354,7 @@ impl<'a> BuildRecipe<'a> {
         // secret does not count.
         let mut hasher = Hasher::default();
         hasher.update(self.architectures.concat().as_bytes());
+        hasher.update(self.part.join(" ").as_bytes());
         for base in &self.bases {
             let Some(sources) = base.fingerprint_without(left_out)? else { return Ok(None) };
             hasher.update(format!("{sources} {:?}", base.build).as_bytes());
@@ -637,6 +653,7 @@ impl<'a> BuildRecipe<'a> {
     pub fn sources(&self) -> Vec<Sources> {
         let main = self.context().map(|folder| {
             Sources::new(&folder, self.build.dockerfile.as_deref().unwrap_or("Dockerfile"))
+                .only(&self.part)
         });
         let others = self.build.contexts.values().filter(|place| !BuildSpec::is_address(place));
         main.into_iter()
@@ -719,6 +736,7 @@ mod tests {
             architectures: Vec::new(),
             bases: Vec::new(),
             tag: None,
+            part: Vec::new(),
         })
     }
 

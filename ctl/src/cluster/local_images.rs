@@ -43,7 +43,7 @@ use std::{
 const SENT: &str = "images";
 
 /// The record of a sent image: its source and its digest.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Sent {
     /// The SHA-256 of the file, or the id that the builder gave to the image. Empty: nodes have
     /// built it.
@@ -56,6 +56,29 @@ struct Sent {
     /// The same without the paths that its services mount, if there are any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unmounted: Option<String>,
+    /// Both are those of [`BuildRecipe::narrowed`].
+    #[serde(default)]
+    is_narrow: bool,
+    /// See [`Builder::writes_layouts`].
+    #[serde(default)]
+    is_from_layout: bool,
+}
+
+impl Sent {
+    /// The record of a build, without its result. Take it first, so that a file that changes during
+    /// the build counts as changed.
+    fn before_build(recipe: &BuildRecipe, last: Option<&Sent>, out: Out) -> Sent {
+        recipe.warn_of_private_files(out);
+        let fingerprint = recipe.fingerprint().ok().flatten();
+        let unmounted = compare_unmounted(recipe, fingerprint.as_ref(), last, out);
+        Sent { fingerprint, unmounted, is_narrow: !recipe.part.is_empty(), ..Sent::default() }
+    }
+
+    /// `None`: only a build can tell.
+    fn has_sources_of(&self, recipe: &BuildRecipe) -> Option<bool> {
+        let recipe = if self.is_narrow { recipe.narrowed() } else { recipe.clone() };
+        Some(*self.fingerprint.as_ref()? == recipe.fingerprint().ok()??)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -119,8 +142,7 @@ pub async fn send_changed(
                     None => Sent {
                         digest: send_file(client, out, &full, &path).await?,
                         source: id,
-                        fingerprint: None,
-                        unmounted: None,
+                        ..Sent::default()
                     },
                 }
             }
@@ -136,19 +158,9 @@ pub async fn send_changed(
             {
                 BuildSite::Here(builder) => {
                     recipe.hide_keys(out)?;
-                    recipe.warn_of_private_files(out);
-                    // Taken first, so that a file that changes during the build counts as changed.
-                    let fingerprint = recipe.fingerprint().ok().flatten();
-                    let unmounted = compare_unmounted(&recipe, fingerprint.as_ref(), last, out);
-                    let layers = if builder.writes_layouts().await {
-                        Some(layers_in_cluster(client, &full).await)
-                    } else {
-                        None
-                    };
-                    let mut images = Vec::new();
-                    for architecture in &recipe.architectures {
-                        images.push(recipe.run(builder, architecture, layers.as_deref()).await?);
-                    }
+                    let before = Sent::before_build(&recipe, last, out);
+                    let images = build_here(client, &full, &recipe, builder, last).await?;
+                    let is_from_layout = images.iter().any(|image| image.layout.is_some());
                     let ids: String = images.iter().map(|image| image.id.as_str()).collect();
                     let is_mixed = on_nodes.as_ref().is_some_and(|planned| {
                         planned.of_nodes.iter().any(|other| *other != plan.architecture)
@@ -161,22 +173,19 @@ pub async fn send_changed(
                                     .await?;
                         }
                     }
-                    Sent { digest, source: ids, fingerprint, unmounted }
+                    Sent { digest, source: ids, is_from_layout, ..before }
                 }
                 BuildSite::Nodes(planned) => {
-                    let fingerprint = recipe.fingerprint().ok().flatten();
                     let is_due = draft.asked_build.is_some()
                         || recipe.build.pull
                         || recipe.bases.iter().any(|base| base.build.pull)
                         || recipe.build.contexts.values().any(|place| BuildSpec::is_address(place));
-                    if !is_due
-                        && fingerprint.is_some()
-                        && known("").is_some_and(|known| known.fingerprint == fingerprint)
+                    if !is_due && known("").and_then(|it| it.has_sources_of(&recipe)) == Some(true)
                     {
                         continue;
                     }
-                    recipe.warn_of_private_files(out);
-                    let unmounted = compare_unmounted(&recipe, fingerprint.as_ref(), last, out);
+                    let mut tried = recipe.narrowed();
+                    let mut before = Sent::before_build(&tried, last, out);
                     out.say(built_on_node(&recipe));
                     if policy == BuildPolicy::AskForNodes && planned.options.is_none() {
                         return Ok(Outcome { is_any_new, awaits_build: true, changes: Vec::new() });
@@ -184,11 +193,14 @@ pub async fn send_changed(
                     if !std::mem::replace(&mut has_builder, true) && has_usual_builder(planned) {
                         builder_image::provide(client, context, out, project, planned).await?;
                     }
-                    Sent {
-                        digest: node_builder::build(client, out, project, &recipe, planned).await?,
-                        source: String::new(),
-                        fingerprint,
-                        unmounted,
+                    loop {
+                        let built =
+                            node_builder::build(client, out, project, &tried, planned).await?;
+                        if let Some(digest) = built {
+                            break Sent { digest, ..before };
+                        }
+                        tried.part.clear();
+                        before = Sent::before_build(&tried, last, out);
                     }
                 }
             },
@@ -212,6 +224,30 @@ pub async fn send_changed(
         }
     }
     Ok(Outcome { is_any_new, ..Outcome::default() })
+}
+
+/// Returns an image for each architecture. `name`: the full one.
+async fn build_here(
+    client: &mut Client,
+    name: &str,
+    recipe: &BuildRecipe<'_>,
+    builder: Builder,
+    last: Option<&Sent>,
+) -> Result<Vec<BuiltImage>, Failure> {
+    let mut layers = None;
+    if builder.writes_layouts(last.is_some_and(|last| last.is_from_layout)).await {
+        layers = Some(layers_in_cluster(client, name).await);
+    }
+    let mut images = Vec::new();
+    for architecture in &recipe.architectures {
+        let mut built = recipe.run(builder, architecture, layers.as_deref()).await;
+        // Docker may have got another image store since the last build.
+        if built.is_err() && layers.is_some() && !builder.writes_layouts(false).await {
+            built = recipe.run(builder, architecture, None).await;
+        }
+        images.push(built?);
+    }
+    Ok(images)
 }
 
 /// Returns `Sent::unmounted`. Says so if the services see all edits since the `last` build without
@@ -303,9 +339,7 @@ pub async fn changed(
         let is_same =
             sent.get(&full).filter(|sent| sent.digest == *digest).and_then(|sent| match &source {
                 LocalImageSource::Archive(path) => Some(archive_id(path).ok()? == sent.source),
-                LocalImageSource::Built(recipe) => {
-                    Some(*sent.fingerprint.as_ref()? == recipe.fingerprint().ok()??)
-                }
+                LocalImageSource::Built(recipe) => sent.has_sources_of(recipe),
             });
         match is_same {
             Some(true) => on_nodes.retain(|other| *other != name),
@@ -444,6 +478,7 @@ impl<'a> LocalImageSource<'a> {
                         architectures,
                         bases: Vec::new(),
                         tag: None,
+                        part: Vec::new(),
                     };
                     let recipe = recipe.with_bases()?;
                     (recipe.check()?, LocalImageSource::Built(recipe.into()))

@@ -44,6 +44,8 @@ const TELL_EVERY: Duration = Duration::from_secs(5);
 
 /// With this line of its log, `disco-build` says that it has the folders and keeps them.
 const KEPT: &str = "\u{1e}kept";
+/// With this one, it says that steps of a base image may read any file of the context.
+const NEEDS_ALL: &str = "\u{1e}all";
 const OLD_BUILDER: &str = "warning: the cluster's builder image is of an earlier release, which \
     makes no user namespace and differs more from Docker; after `disco image rm disco-builder`, \
     an administrator's next build sends the one that lies beside `disco`";
@@ -53,9 +55,11 @@ const OLD_BUILDER: &str = "warning: the cluster's builder image is of an earlier
 struct Log {
     last_line: Option<String>,
     is_kept: bool,
+    needs_all: bool,
 }
 
 /// Builds for one architecture after the other. Returns the digest of the image that has them all.
+/// `None`: the recipe is narrowed, and the builder needs the whole context.
 ///
 /// # Errors
 /// A build fails, or is interrupted again and again.
@@ -65,7 +69,7 @@ pub async fn build(
     project: &ProjectName,
     recipe: &BuildRecipe<'_>,
     planned: &PlannedBuilds,
-) -> Result<String, Failure> {
+) -> Result<Option<String>, Failure> {
     let mut digest = String::new();
     for architecture in &recipe.architectures {
         let mut input = Arc::new(BuildInput::of(recipe, architecture, false)?);
@@ -105,9 +109,13 @@ pub async fn build(
             let failure = recipe.cannot().because_of(&status);
             if status.code() != Code::Unavailable && !matches!(code_of(&status), "" | "busy") {
                 // The node has lost the folder or has another version, or its builder keeps none.
-                if input.is_partial() && log.last_line.is_some() && !log.is_kept {
+                let is_refused = log.last_line.is_some() && !log.is_kept;
+                if is_refused && input.is_partial() {
                     input = Arc::new(BuildInput::of(recipe, architecture, true)?);
                     continue;
+                }
+                if (is_refused || log.needs_all) && !recipe.part.is_empty() {
+                    return Ok(None);
                 }
                 return Err(log.last_line.into_iter().fold(failure, Failure::because));
             }
@@ -120,7 +128,7 @@ pub async fn build(
             Timer::after(Duration::from_secs(pause)).await;
         };
     }
-    Ok(digest)
+    Ok(Some(digest))
 }
 
 /// Returns the cluster's last word: the digest, or why there is none.
@@ -161,8 +169,10 @@ async fn follow(
                         )
                         .collect();
                     // A slow reader must not keep the connection from answering pings.
-                    let Log { last_line, is_kept } = smol::unblock(move || show(out, &lines)).await;
+                    let Log { last_line, is_kept, needs_all } =
+                        smol::unblock(move || show(out, &lines)).await;
                     log.last_line = last_line.or(log.last_line.take());
+                    log.needs_all |= needs_all;
                     // At once, because the person may interrupt the build.
                     if is_kept && !std::mem::replace(&mut log.is_kept, true) {
                         input.note_kept(recipe.listings);
@@ -189,6 +199,8 @@ fn show(out: Out, text: &[u8]) -> Log {
     for line in String::from_utf8_lossy(text).split(['\r', '\n']).filter(|line| !line.is_empty()) {
         if line == KEPT {
             log.is_kept = true;
+        } else if line == NEEDS_ALL {
+            log.needs_all = true;
         } else {
             out.say(line);
             log.last_line = Some(plain(line));

@@ -242,7 +242,7 @@ fn tcp_port(word: &str) -> Option<u16> {
 }
 
 /// The words of each instruction, without their quotes.
-fn instructions(text: &str) -> Vec<Vec<String>> {
+pub fn instructions(text: &str) -> Vec<Vec<String>> {
     let text = text.trim_start_matches('\u{feff}');
     let mut directives = text.lines().take_while(|line| line.starts_with('#'));
     let is_backtick = |line: &str| line.replace(' ', "").eq_ignore_ascii_case("#escape=`");

@@ -33,7 +33,7 @@ mod yaml;
 mod tests;
 
 pub use dockerfile::{
-    DOCKERFILE_SERVICE, images_of_dockerfile, is_dockerfile, steps_of_dockerfile,
+    DOCKERFILE_SERVICE, images_of_dockerfile, instructions, is_dockerfile, steps_of_dockerfile,
 };
 pub use env_file::read_env_file;
 pub use files::ReadFile;

@@ -203,6 +203,25 @@ def a_node_keeps_the_folder_and_a_sound_cache(s: Ship) -> None:
     same("the files after a power cut", files, "kind link link/a one same two")
 
 
+def a_node_gets_only_what_the_steps_copy(s: Ship) -> None:
+    def build(files: dict[str, str]) -> str:
+        s.files(files)
+        return s.apply(web())
+
+    steps = 'COPY parts/web /app\nCMD ["serve"]'
+    build({"Dockerfile": f"FROM {BASE}\n{steps}", "parts/web/page": "one ", "parts/other/page": "one"})
+    kept = (path for each in caches(s) for path in each.glob(f"cache/project-{s.project}/contexts/*/files/parts/*"))
+    same("the node's files", [path.name for path in kept], ["web"])
+    same("another part's edit builds", "building on" in build({"parts/other/page": "two"}), False)
+    build({"parts/web/page": "two "})
+    same("the page", inside(s, "cat /app/page"), "two")
+    # This step would also succeed without the other part.
+    s.cluster.forge.publish("triggers:latest", image("box", {"Env": ["PATH=/bin"], "OnBuild": ["COPY parts /all"]}))
+    says(build({"Dockerfile": f"FROM {REGISTRY}/triggers\n{steps}"}), "needs the whole folder")
+    says(build({"parts/other/page": "three"}), "building on")
+    same("the file of ONBUILD", inside(s, "cat /all/other/page"), "three")
+
+
 def errors_and_known_differences_name_their_line(s: Ship) -> None:
     s.files({"Dockerfile": f"FROM {BASE} AS base\n\nARG A\nFROM base\nRUN --network=none true\n# why\nRUN false\nCMD serve"})
     says(fails(s, web()), "warning: line 5 of the Dockerfile", "line 7 of the Dockerfile has failed")
@@ -361,6 +380,7 @@ TOGETHER = [
     a_node_builds_the_base_of_another_service_first,
     projects_share_no_build_cache,
     a_build_that_a_person_asks_for_reaches_the_service,
+    a_node_gets_only_what_the_steps_copy,
     errors_and_known_differences_name_their_line,
 ]
 ALONE = [

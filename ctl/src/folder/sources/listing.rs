@@ -82,16 +82,16 @@ impl Listings {
     pub fn of(&self, sources: &Sources) -> io::Result<Arc<Listing>> {
         let mut walked = self.walked.lock().expect("no walk has panicked");
         let key = sources.key();
-        if let Some(listing) = walked.get(key) {
+        if let Some(listing) = walked.get(&key) {
             return Ok(listing.clone());
         }
-        let stored = self.load(key);
+        let stored = self.load(&key);
         let earlier = stored.as_ref().map_or(&[][..], |(_, listing)| &listing.entries);
         let (listing, has_news) = Listing::take(sources, earlier, SystemTime::now())?;
         if has_news {
-            self.save(key, "", &listing);
+            self.save(&key, "", &listing);
         }
-        Ok(walked.entry(key.into()).or_insert(Arc::new(listing)).clone())
+        Ok(walked.entry(key).or_insert(Arc::new(listing)).clone())
     }
 
     pub(super) fn forget(&self) {
@@ -149,7 +149,7 @@ impl Listing {
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut entries = Vec::new();
         let mut has_news = false;
-        let keys = walk(&folder, &[sources.ignored()?], &mut |path, about| {
+        let keys = walk(&folder, &[sources.ignored()?, sources.unread()], &mut |path, about| {
             let inside = path.strip_prefix(&folder).unwrap_or(path).as_os_str();
             let is_settled = is_settled(about, now);
             let stamp = if is_settled { stamp_of(about) } else { 0 };

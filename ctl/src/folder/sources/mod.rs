@@ -1,10 +1,12 @@
 //! The files from which an image is built: those of a folder, without what its `.dockerignore`
 //! leaves out. Builds, their warnings and `watch` share this walker and its patterns.
 
+mod copied;
 mod listing;
 mod patterns;
 mod secrets;
 
+pub use copied::copied_paths;
 pub use listing::{Difference, Listing, Listings};
 pub use patterns::{Patterns, fits};
 
@@ -28,13 +30,30 @@ pub struct Sources {
     /// The files in which builders look for what to leave out. Each builder takes the first that it
     /// knows and finds.
     lists: [PathBuf; 3],
+    /// Its path in the folder, as one name.
+    dockerfile: String,
+    /// Only what these patterns match counts. Empty: all does.
+    part: Vec<String>,
 }
 
 impl Sources {
     pub fn new(folder: &Path, dockerfile: &str) -> Sources {
         let lists = [&format!("{dockerfile}.dockerignore"), ".containerignore", ".dockerignore"]
             .map(|name| folder.join(name));
-        Sources { folder: folder.to_owned(), lists }
+        let dockerfile = dockerfile.replace('/', "%2F");
+        Sources { folder: folder.to_owned(), lists, dockerfile, part: Vec::new() }
+    }
+
+    /// `part`: from [`copied_paths`].
+    pub fn only(self, part: &[String]) -> Sources {
+        Sources { part: part.to_vec(), ..self }
+    }
+
+    /// What lies outside of the part.
+    fn unread(&self) -> Patterns {
+        let exceptions = Vec::from_iter(self.part.iter().map(|path| format!("!{path}")));
+        let all = (!self.part.is_empty()).then_some("*");
+        Patterns::parse(&self.folder, all.into_iter().chain(exceptions.iter().map(String::as_str)))
     }
 
     /// The list that counts. Docker does not know `.containerignore`, so that one comes last.
@@ -44,9 +63,10 @@ impl Sources {
     }
 
     /// Builds with the same key get the same files.
-    pub fn key(&self) -> &Path {
+    pub fn key(&self) -> PathBuf {
         let [own, _, usual] = &self.lists;
-        if own.exists() { own } else { usual }
+        let list = if own.exists() { own } else { usual };
+        if self.part.is_empty() { list.clone() } else { list.join(&self.dockerfile) }
     }
 
     /// # Errors

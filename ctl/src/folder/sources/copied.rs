@@ -1,0 +1,100 @@
+//! Finds the part of a context that a Dockerfile copies, so that a build need not look at the rest.
+
+use super::fits;
+use crate::compose::instructions;
+use std::{fs, path::Path};
+
+/// With these flags, a step reads only its sources.
+const PLAIN_FLAGS: [&str; 4] = ["--chown=", "--chmod=", "--link", "--exclude="];
+
+/// Patterns for all that the steps read in `folder`. `None`: they may read anything. The `ONBUILD`
+/// steps of a base image are not seen here, so the builder must rule them out.
+pub fn copied_paths(folder: &Path, dockerfile: &str) -> Option<Vec<String>> {
+    // A shell's `<<` can pass for a here-document, which would hide the later steps.
+    if dockerfile.contains("<<") {
+        return None;
+    }
+    let mut paths = Vec::new();
+    for step in instructions(dockerfile) {
+        let Some((verb, words)) = step.split_first() else { continue };
+        let (flags, operands) =
+            words.split_at(words.iter().take_while(|word| word.starts_with("--")).count());
+        match verb.to_ascii_uppercase().as_str() {
+            "ONBUILD" => return None,
+            "RUN" if flags.iter().any(|flag| may_mount_context(flag)) => return None,
+            "COPY" | "ADD" if !flags.iter().any(|flag| names_other_source(flag)) => {
+                if !flags.iter().all(|flag| PLAIN_FLAGS.iter().any(|it| flag.starts_with(it))) {
+                    return None;
+                }
+                for source in operands.split_last()?.1 {
+                    paths.push(pattern_of(folder, source)?);
+                }
+                // A JSON list without spaces is one word.
+                if operands.len() < 2 {
+                    return None;
+                }
+            }
+            _ => {}
+        }
+    }
+    Some(paths)
+}
+
+fn may_mount_context(flag: &str) -> bool {
+    let is_other = |option: &str| matches!(option, "type=cache" | "type=secret" | "type=ssh");
+    flag.strip_prefix("--mount=").is_some_and(|mount| !mount.split(',').any(is_other))
+}
+
+fn names_other_source(flag: &str) -> bool {
+    flag.strip_prefix("--from=").is_some_and(|name| name.starts_with(char::is_alphanumeric))
+}
+
+fn pattern_of(folder: &Path, source: &str) -> Option<String> {
+    let is_plain = source.chars().all(|it| it.is_ascii_alphanumeric() || "/._-@+*?".contains(it));
+    let parts = Vec::from_iter(source.split('/').filter(|part| !matches!(*part, "" | ".")));
+    if !is_plain || source.contains("..") || source.contains("**") || parts.is_empty() {
+        return None;
+    }
+    (!meets_link(folder, &parts)).then(|| parts.join("/"))
+}
+
+/// `COPY` follows a link that a source names or passes, but none inside a copied folder.
+fn meets_link(folder: &Path, parts: &[&str]) -> bool {
+    let Some((part, rest)) = parts.split_first() else { return false };
+    let Ok(entries) = fs::read_dir(folder) else { return false };
+    entries
+        .flatten()
+        .filter(|entry| fits(part, &entry.file_name().to_string_lossy()))
+        .any(|entry| entry.path().is_symlink() || meets_link(&entry.path(), rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_context_is_narrowed_only_if_all_sources_are_certain() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir(folder.path().join("app")).unwrap();
+        std::os::unix::fs::symlink("../lib", folder.path().join("app/link")).unwrap();
+        for (steps, expected) in [
+            ("copy --chown=1 ./app/ \\\n /p*.json $HOME", Some("lock app p*.json")),
+            ("COPY --from=build . .\nRUN --mount=type=cache,target=/c make", Some("lock")),
+            ("COPY . .", None),
+            ("COPY app/.. .", None),
+            ("COPY app/$NAME .", None),
+            ("COPY --from=$STAGE a .", None),
+            ("COPY --parents app/a .", None),
+            ("ADD [\"a\",\"b\"]", None),
+            ("ADD [\"a\", \"b\"]", None),
+            ("COPY app/* .", None),
+            ("COPY app/link/a .", None),
+            ("RUN --mount=target=/s make", None),
+            ("RUN echo $((1 <<2))\nCOPY a .", None),
+            ("ONBUILD COPY a .", None),
+        ] {
+            let paths = copied_paths(folder.path(), &format!("FROM a\nCOPY lock .\n{steps}"));
+            assert_eq!(paths.map(|paths| paths.join(" ")).as_deref(), expected, "{steps}");
+        }
+    }
+}
