@@ -347,6 +347,17 @@ fn a_move_stops_nothing_until_the_new_node_has_the_read_only_folder() {
 }
 
 #[test]
+fn no_tie_refuses_a_move_that_an_earlier_release_may_have_logged() {
+    for mount in ["/photos:ro", "/run/db:ro"] {
+        let mut cluster = grown(compose(1, &["data", mount]), &[(1, "/photos")]);
+        assert!(refusal(&mut cluster, move_to_n2("data")).contains("web cannot run on n2"));
+        cluster.state.kinds_allowed = Some(kinds::TIES - 1);
+        assert_eq!(cluster.apply(move_to_n2("data")), CommandOutcome::Done);
+        assert!(cluster.state.moving().is_some());
+    }
+}
+
+#[test]
 fn a_written_bind_mount_moves_into_an_empty_folder_and_never_into_the_trash() {
     let mut cluster = grown(compose(1, &["/up"]), &[(1, "/up"), (2, "/up")]);
     refresh(&mut cluster);
