@@ -7,7 +7,7 @@ use std::{fs, io::Write as _, process::Stdio, time::Duration};
 use testkit::{
     pebble::{LONG_SECS, Pebble, RECORDS, inside},
     project::{Project, kill},
-    wait::wait_until,
+    wait::{BOUND, until, wait_until},
 };
 use ureq::{
     Agent, ResponseExt as _,
@@ -144,8 +144,8 @@ fn public_names_get_their_certificates_although_leaders_end_during_the_orders() 
         );
         // If the last victim were still down, this kill would take the majority.
         wait_until(SOON, "three daemons", || project.running().len() == 3, || project.tell());
-        let leader = project.leader_instance().and_then(|leader| project.pid(&leader));
-        kill(leader.expect("a leader has ordered them"));
+        // A busy machine may be in another election just now.
+        kill(until("a leader", BOUND, || project.pid(&project.leader_instance()?)));
         wait_until(
             SOON,
             "the next leader",
