@@ -53,6 +53,8 @@ const NODES_WITHOUT_PAUSE: usize = 16;
 /// then share one plan, and one look at all orders.
 const CHANGING_TASKS_WITHOUT_PAUSE: usize = 40;
 const PAUSE_FOR_TASKS_MS_MAX: usize = 100;
+/// That pause counts once for each so many services, because they make a plan dearer.
+const SERVICES_PER_PAUSE: usize = 50;
 /// A node that sent a message within this time is alive, even if the provider's list omits its
 /// instance.
 const HEARD_RECENTLY_MS: u64 = 2_000;
@@ -257,9 +259,11 @@ impl LeaderState {
         self.planned_at = now;
         let live = state.tasks.values().filter(|task| !task.seen.state.ended());
         let changing = live.filter(|task| !task.wanted || !task.started).count();
-        let for_tasks = changing.saturating_sub(CHANGING_TASKS_WITHOUT_PAUSE);
+        let for_tasks =
+            changing.saturating_sub(CHANGING_TASKS_WITHOUT_PAUSE).min(PAUSE_FOR_TASKS_MS_MAX)
+                * (state.services.len() / SERVICES_PER_PAUSE).max(1);
         let for_nodes = state.nodes.len().saturating_sub(NODES_WITHOUT_PAUSE);
-        self.pause_ms = for_nodes.max(for_tasks.min(PAUSE_FOR_TASKS_MS_MAX)) as u64;
+        self.pause_ms = for_nodes.max(for_tasks.min(PLAN_EVERY_MS as usize)) as u64;
         self.observed.watch(state, now);
         if let Some(consensus) = seat.consensus() {
             let group = consensus.membership();

@@ -80,7 +80,7 @@ fn too_many(input: &PlanInput) -> usize {
     let is_lost = |node: NodeId| {
         input.state.nodes.get(&node).is_some_and(|node| node.state == NodeState::Lost)
     };
-    let counts = |i: &&InstanceRecord| !(has_data(input, i) && i.node.is_some_and(is_lost));
+    let counts = |i: &&InstanceRecord| !(i.node.is_some_and(is_lost) && has_data(input, i));
     input.state.machines().filter(counts).count().saturating_sub(input.state.desired_nodes as usize)
 }
 
@@ -269,6 +269,10 @@ fn is_drained(input: &PlanInput, machine: &InstanceRecord) -> bool {
 /// If there are too many machines, and one is drained or all others have volumes, that machine must
 /// end. Returns its node. If that node is the leader, another node must become the leader first.
 pub(in crate::logic::plan) fn must_end(input: &PlanInput) -> Option<NodeId> {
+    // This comes first, because the search for data looks at all tasks.
+    if !input.has_provider || too_many(input) == 0 {
+        return None;
+    }
     let may_end = || {
         input
             .state
@@ -289,8 +293,7 @@ pub(in crate::logic::plan) fn must_end(input: &PlanInput) -> Option<NodeId> {
     } else {
         return None;
     };
-    let node = only.node?;
-    if input.has_provider && too_many(input) > 0 { Some(node) } else { None }
+    only.node
 }
 
 /// Whether all machines must end, `max_nodes` allows no launch until one of them has ended, and

@@ -279,13 +279,11 @@ impl<'a> FreeCapacity<'a> {
         for task in
             state.tasks.on(node).filter(|task| task.service != service && !task.seen.state.ended())
         {
-            let other = state
-                .services
-                .get(&task.service)
-                .filter(|other| other.roll == Rollout::InProgress && !state.is_held_back(other));
             let is_given_up = |port: &&PortSpec| {
-                other.is_some_and(|other| {
-                    fixed_ports(other.spec()).all(|new| !new.collides_with(port))
+                state.services.get(&task.service).is_some_and(|other| {
+                    other.roll == Rollout::InProgress
+                        && fixed_ports(other.spec()).all(|new| !new.collides_with(port))
+                        && !state.is_held_back(other)
                 })
             };
             remove_each(

@@ -63,10 +63,9 @@ impl State {
 
     /// Whether the service still runs as before, while another member is being updated.
     pub(crate) fn awaits_its_turn(&self, service: &ServiceRecord) -> bool {
-        !self.is_out(service)
-            && self
-                .members(service)
-                .any(|member| member.roll == Rollout::InProgress && self.is_out(member))
+        self.members(service)
+            .any(|member| member.roll == Rollout::InProgress && self.is_out(member))
+            && !self.is_out(service)
     }
 }
 
