@@ -29,7 +29,11 @@ use crate::{
     review::{Caller, Command, Guard, Intent, guards, review},
     terminal::{interrupt::Interruption, message::Failure, out::now_ms, text::size},
 };
-use disco_model::{base::codec, projects::project::ProjectName, services::service::ServiceSpec};
+use disco_model::{
+    base::codec,
+    projects::{plan_line::PlannedChange, project::ProjectName},
+    services::service::ServiceSpec,
+};
 use proto::v1;
 use std::{collections::BTreeSet, path::Path};
 
@@ -74,7 +78,7 @@ impl Move<'_> {
             self.finish(&record, index, BTreeSet::new()).await?;
             return Ok(Outcome::Moved);
         }
-        let is_docker_newer = earlier.is_some() && !is_moved;
+        let at_docker = if is_moved { None } else { earlier.as_ref() };
         let docker_project = match self.docker_project(&found, earlier.as_ref()) {
             Ok(name) => name,
             Err(failure) => return self.go_on_without_docker(earlier, failure).await,
@@ -98,7 +102,7 @@ impl Move<'_> {
         self.choose_uploads(&mut survey, &found).await?;
         self.rehearse(&mut survey).await?;
         self.compare_override(&mut survey);
-        if !self.ask(&mut survey, is_docker_newer).await? {
+        if !self.ask(&mut survey, at_docker).await? {
             return Ok(Outcome::Declined);
         }
         self.prepare(&mut survey).await?;
@@ -254,11 +258,12 @@ impl Move<'_> {
         Planner::new(self.session, draft, intent).await
     }
 
-    /// Shows what would happen, and asks. It changes nothing.
+    /// Shows what would happen, and asks. It changes nothing. `at_docker`: the earlier record, if
+    /// it says that Docker has the newest data.
     async fn ask(
         &mut self,
         survey: &mut Survey<'_>,
-        is_docker_newer: bool,
+        at_docker: Option<&TakenOver>,
     ) -> Result<bool, Failure> {
         let project = self.session.project()?;
         let status = steps::status(self.session).await?;
@@ -286,7 +291,7 @@ impl Move<'_> {
                 format!("is copied from {} ({})", shown_volume(&copied.in_docker), size(*bytes));
             if status.volumes.iter().any(|volume| volume.name == project.full_name(&copied.name)) {
                 fate += "; its PRESENT data goes into the trash";
-                if !is_docker_newer {
+                if at_docker.is_none() {
                     let what = format!(
                         "volume {} exists here, and may be newer than Docker's",
                         copied.name
@@ -324,7 +329,20 @@ impl Move<'_> {
             .lines
             .into_iter()
             .filter(|it| it.guard(&planner.intent, false) != Guard::Update);
-        lines.extend(weighty.map(|line| (line.shown.subject, line.shown.detail)));
+        for line in weighty {
+            let fate = match (line.change, at_docker) {
+                (Some(PlannedChange::VolumeLeft { volume, service, new, .. }), Some(earlier))
+                    if was_copied_to(earlier, &volume, &new) =>
+                {
+                    format!(
+                        "was copied to {new}, where {service} goes on; `disco volume rm {volume}` \
+                         removes it after the move"
+                    )
+                }
+                _ => line.shown.detail,
+            };
+            lines.insert((line.shown.subject, fate));
+        }
 
         images.retain(|name, _| status.images.iter().all(|image| image.name != *name));
         // A node keeps an image packed and unpacked.
@@ -464,4 +482,11 @@ impl Move<'_> {
         );
         self.session.changed(&v1::WriteReply { index, ..Default::default() }, words).map(drop)
     }
+}
+
+/// Whether the way back has put the files of this volume at that path.
+fn was_copied_to(record: &TakenOver, volume: &str, path: &str) -> bool {
+    let path = Path::new(path);
+    path.is_absolute()
+        && record.volumes.iter().any(|it| it.name == volume && path.starts_with(&it.in_docker))
 }
