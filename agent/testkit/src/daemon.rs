@@ -117,11 +117,14 @@ impl Daemon {
     /// `data_dir`.
     pub fn new(config: &str) -> Daemon {
         let address = address();
-        Daemon::placed(&address, &address, None, config)
+        // With the usual times, a stall of one second deposes the leader that a test counts on.
+        let elections = "election_timeout_min = \"5s\"\nelection_timeout_max = \"7s\"\n";
+        Daemon::placed(&address, &address, None, &format!("{elections}{config}"))
     }
 
     /// Like [`Daemon::new`], for a daemon that listens at `address` and that other nodes reach at
     /// `advertised`. `namespace` is the path of the network namespace in which the daemon runs.
+    /// It has the default election timeouts.
     pub fn placed(
         address: &str,
         advertised: &str,
