@@ -59,7 +59,7 @@ const REST_AFTER: Duration = Duration::from_millis(300);
 const CODE_KEPT: Duration = Duration::from_secs(1);
 /// Between two collections of garbage, calls may take this many times as long as the last one took.
 /// Boa by itself would wait for more than 2 MB of garbage.
-const WORK_PER_COLLECTION: u32 = 5;
+const WORK_PER_COLLECTION: u32 = 3;
 /// Scripts have a lower priority than normal processes (nice(2)).
 const NICE: i32 = 10;
 
@@ -341,16 +341,18 @@ impl Executor {
         self.bridge.line.note_busy(false);
         let processor_time = || syscall::processor_time(process::id()).unwrap_or_default();
         let before = processor_time();
-        if has_declared || self.released.elapsed() >= CODE_KEPT {
-            self.released = Instant::now();
-            rest();
-        } else if before >= self.collects_at {
-            boa_gc::force_collect();
-        } else {
+        let releases = has_declared || self.released.elapsed() >= CODE_KEPT;
+        if !releases && before < self.collects_at {
             return;
         }
-        let after = processor_time();
-        self.collects_at = after + after.saturating_sub(before) * WORK_PER_COLLECTION;
+        boa_gc::force_collect();
+        // The time of a release does not count, or more garbage would pile up after each.
+        let took = processor_time().saturating_sub(before);
+        if releases {
+            self.released = Instant::now();
+            release_pages();
+        }
+        self.collects_at = processor_time() + took * WORK_PER_COLLECTION;
     }
 
     /// Sleeps until an event arrives, and returns it. Returns `None` if a deadline comes first: a
@@ -387,7 +389,10 @@ impl Executor {
         let rests_at = Instant::now() + REST_AFTER;
         if deadline.is_none_or(|at| at > rests_at) {
             match self.events.recv_timeout(REST_AFTER) {
-                Err(RecvTimeoutError::Timeout) => rest(),
+                Err(RecvTimeoutError::Timeout) => {
+                    boa_gc::force_collect();
+                    release_pages();
+                }
                 other => return other,
             }
         }
@@ -398,11 +403,9 @@ impl Executor {
     }
 }
 
-/// Releases memory that a waiting script does not need: garbage (Boa itself collects only once a
-/// megabyte has accumulated), free heap memory, stack pages that only deep calls needed, and pages
-/// of the interpreter's code.
-fn rest() {
-    boa_gc::force_collect();
+/// Releases memory that a waiting script does not need: free heap memory, stack pages that only
+/// deep calls needed, and pages of the interpreter's code.
+fn release_pages() {
     syscall::trim_allocator();
     // Ignore a failure: then the process only uses more memory.
     let _ = syscall::release_stack();
