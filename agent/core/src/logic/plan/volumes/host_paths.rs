@@ -4,7 +4,7 @@
 use super::folder_sizes::{AWAITED_MS, FolderSizes};
 use crate::logic::{
     kinds,
-    plan::{Decision, PlanInput, PlannedCall, observations::CallKey},
+    plan::{Decision, PlanInput, PlannedCall},
     state::State,
 };
 use disco_model::{
@@ -213,9 +213,10 @@ pub(in crate::logic::plan) fn decide<'a>(
         |node: NodeId| seen.answers.get(&node).is_some_and(|it| it.covers(paths.iter().copied()));
     if is_recorded
         && present(state).all(has_answered)
-        && !input.observed.is_under_way(CallKey::MeasureFolder)
+        && let Some(call) = round
+        && !input.observed.is_under_way(call.key())
     {
-        decisions.extend(round.map(Decision::Call));
+        decisions.push(Decision::Call(call));
     }
     if present(state).all(|node| seen.answers.get(&node).is_some_and(is_recent)) {
         return;
