@@ -143,6 +143,8 @@ fn a_folder_that_only_one_node_has_is_named_until_it_is_copied() {
     cluster.files.push((2, "/geoip"));
     cluster.advance(3_600_000);
     cluster.plan();
+    assert_eq!(without(&cluster, 1).services[2].back_after_ms, None, "it is not measured yet");
+    cluster.plan();
     assert_eq!(without(&cluster, 1).services[2].back_after_ms, Some(10_000));
 }
 

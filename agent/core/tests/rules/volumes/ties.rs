@@ -410,20 +410,25 @@ fn half_copied(replicas: u32) -> Cluster {
 
 #[test]
 fn a_half_copied_folder_gets_no_task_and_frees_no_node_until_it_is_whole() {
+    let measures = |cluster: &Cluster| {
+        cluster.calls().iter().any(|call| matches!(call, PlannedCall::MeasureFolder { .. }))
+    };
     let mut cluster = half_copied(2);
     assert_eq!(deploy(&mut cluster), [2, 0]);
     let why = refusal(&mut cluster, Command::NodeRemove(NodeId(1)));
     assert!(why.starts_with("n1 has the only full set of files in /photos"), "{why}");
     let index = cluster.index;
     cluster.folder_bytes = [(1, 120), (2, 110)].into();
-    refresh(&mut cluster);
+    cluster.advance(600_000);
+    assert!(measures(&cluster));
+    cluster.plan();
     assert_eq!(cluster.index, index, "folders that grow cause no write");
     assert_eq!(cluster.problems(), [""; 0]);
     cluster.folder_bytes.insert(2, 120);
     refresh(&mut cluster);
     assert_eq!(deploy(&mut cluster), [1, 1]);
     cluster.advance(3_600_000);
-    assert!(!cluster.calls().iter().any(|call| matches!(call, PlannedCall::MeasureFolder { .. })));
+    assert!(!measures(&cluster));
 }
 
 #[test]
