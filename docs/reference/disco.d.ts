@@ -36,8 +36,9 @@ interface FetchOptions extends Omit<RequestInit, "headers" | "body"> {
 /**
  * Runs a program without a shell. Limits: 1 MiB of output, 60 s (`timeout` changes this), and 16 programs at once (on a node:
  * `external_commands_max`); further programs wait. Modules of a deploy certificate need the permission `run` (docs/concepts/access.md).
+ * `env` replaces all variables, as in Node: `{ ...ENV, LC_ALL: "C" }`.
  */
-declare function run(program: string, args?: string[], options?: ExecOptions & { cwd?: string }): Promise<ProgramResult>;
+declare function run(program: string, args?: string[], options?: ExecOptions & { cwd?: string; env?: Record<string, string | undefined> }): Promise<ProgramResult>;
 interface ExecOptions { stdin?: string; timeout?: Duration }
 interface ProgramResult { status: number | null; signal: number | null; stdout: string; stderr: string }
 /**

@@ -71,7 +71,17 @@ pub(super) fn describe(error: JsError, context: &mut Context) -> ScriptException
     if name == "ReferenceError" {
         place_unknown_name(&mut trouble, context);
     }
+    if let Some(place) = place_of_missing_export(&trouble.message, context) {
+        trouble.stack = format!("    at {place}");
+    }
     trouble
+}
+
+/// Boa's error has only the name, and only in its text.
+fn place_of_missing_export(message: &str, context: &Context) -> Option<String> {
+    let word = message.strip_prefix("SyntaxError: could not find export `")?.strip_suffix('`')?;
+    // The import of a default does not spell out that word.
+    context.downcast_module_loader::<Loader>().filter(|_| word != "default")?.place_of(word)
 }
 
 /// Corrects the position in the error for an undefined name. Boa reports a position that is too

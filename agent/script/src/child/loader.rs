@@ -146,6 +146,14 @@ impl Loader {
         None
     }
 
+    /// The first place in the loaded files that has `word`, as `file:line:column`.
+    pub(super) fn place_of(&self, word: &str) -> Option<String> {
+        self.loaded.borrow().keys().find_map(|name| {
+            let (line, column) = self.find(name, word, (1, 1))?;
+            Some(format!("{name}:{line}:{column}"))
+        })
+    }
+
     fn text(&self, name: &str) -> Result<String, String> {
         match &self.source {
             Modules::Memory(texts) => {

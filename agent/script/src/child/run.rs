@@ -10,6 +10,7 @@
 //! ends the executor, it kills the whole session. So the script's programs end with the executor.
 
 use std::{
+    collections::BTreeMap,
     io::{self, Read, Write},
     os::{
         fd::{AsFd, BorrowedFd},
@@ -44,6 +45,7 @@ struct Request {
     args: Vec<String>,
     stdin: Option<String>,
     cwd: Option<String>,
+    env: Option<BTreeMap<String, String>>,
     timeout_ms: Option<u64>,
 }
 
@@ -81,6 +83,9 @@ fn spawn(request: &Request) -> io::Result<Child> {
     command.args(&request.args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     if let Some(folder) = &request.cwd {
         command.current_dir(folder);
+    }
+    if let Some(variables) = &request.env {
+        command.env_clear().envs(variables);
     }
     command.process_group(0);
     let own_limit = syscall::limit(Resource::As);

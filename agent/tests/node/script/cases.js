@@ -198,6 +198,8 @@ const modules = [
   ),
   ...each(["gzip", "deflate"], (pack) => zlib.unzipSync(zlib[`${pack}Sync`]("it is cut off").subarray(0, -6))),
   () => promisify(execFile)("/bin/sh", ["-c", "echo a"]),
+  () => promisify(exec)("echo $A $B $TZ", { env: { A: 1, B: undefined }, shell: "/bin/sh" }),
+  ...each([0, 2, 30, 400], (days) => new Intl.DateTimeFormat("en-US", { dateStyle: "medium" }).formatRange(winter, Number(winter) + days * 864e5).replace(/\s/g, " ")),
   () => promisify(exec)("echo b >&2; exit 3").catch(({ code, stderr }) => [code, stderr]),
   async () => [process.env.TZ, process.env.NOT_SET, typeof process.hrtime.bigint(), process.hrtime(process.hrtime()).length, await new Promise((resolve) => process.nextTick(resolve, 1))],
   () => [createHash("md5").update("a").digest("hex"), nodeCrypto.randomInt(3, 4), nodeCrypto.timingSafeEqual(utf8("a"), utf8("b"))],

@@ -4,7 +4,7 @@
 (function ({
   native, ask, AwsProvider, clearTimeout, Cluster, console, delay, disco, every, fetch, FileStorage, hook, HostsProvider, inner,
   join_old_stacks, Key, LocalProvider, named, need, optionsOf, prefer_own_stacks, Provider, recorded, run, ScriptProvider, secret, Service,
-  setTimeout, started, warn,
+  setTimeout, started, lacks,
 }) {
   /** Converts a value to the text that `disco eval` prints. */
   function print(value) {
@@ -41,7 +41,7 @@
       return need("locale")[type.name][name](this, ...values);
     };
   Array.fromAsync = (...values) => need("runtime").fromAsync(...values);
-  Object.defineProperty(RegExp, "$1", { get: () => warn("RegExp.$1 is always undefined: use the result of exec() or match()"), configurable: true });
+  lacks(RegExp, "RegExp", ["$1"], "use the result of exec() or match()");
   // As in Node, a stack begins with the message, because scripts report it in place of the error.
   const frames = Object.getOwnPropertyDescriptor(Error.prototype, "stack").get;
   Object.defineProperty(Error.prototype, "stack", {

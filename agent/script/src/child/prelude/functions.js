@@ -17,11 +17,12 @@
   const fetch = (url, options) => need("fetch").fetch(url, options);
 
   async function run(program, args = [], options = {}) {
-    const o = known("run()", options, ["stdin", "timeout", "cwd"]);
+    const o = known("run()", options, ["stdin", "timeout", "cwd", "env"]);
     if (!Array.isArray(args)) throw new TypeError(`run()'s arguments must be a list of strings, not ${show(args)}`);
     const request = { program: text("run()'s program", program), args: args.map(String) };
     if (o.stdin !== undefined) request.stdin = String(o.stdin);
     if (o.cwd !== undefined) request.cwd = text("`cwd`", o.cwd);
+    if (o.env !== undefined) request.env = need("exec").variables_of(o.env);
     if (o.timeout !== undefined) request.timeout_ms = duration("`timeout`", o.timeout);
     const failure = new Error();
     try {

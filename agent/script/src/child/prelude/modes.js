@@ -9,6 +9,17 @@
   /** Warns once, with the caller's line. */
   const warn = (text) => native.warn(text, new Error());
 
+  /** These members of Node's stay undefined, but warn: the interpreter's own error, if there is one, names nothing. */
+  function lacks(object, owner, names, way) {
+    for (const name of names) {
+      let own;
+      const set = (value) => {
+        own = value;
+      };
+      Object.defineProperty(object, name, { get: () => own ?? warn(`Disco has no ${owner}.${name}: ${way}`), set, configurable: true });
+    }
+  }
+
   /** Sends a request to the parent process. The error is created before the `await`, while the caller's line is still on the stack. */
   async function host(op, args) {
     const failure = new Error();
@@ -55,5 +66,5 @@
 
   const inner = Symbol("made by init()");
 
-  return { loaded, need, warn, host, only_in_client, not_in_client, changes, body_of, recorded, register, inner };
+  return { loaded, need, warn, lacks, host, only_in_client, not_in_client, changes, body_of, recorded, register, inner };
 });

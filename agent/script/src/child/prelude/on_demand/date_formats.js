@@ -124,7 +124,20 @@
       return join(between, date_parts(locale, o, shifted), join(" ", time_parts(locale, o, shifted), zone));
     }
     const format = (when) => formatToParts(when).map(({ value }) => value).join("");
-    return { format, formatToParts, resolvedOptions: () => ({ locale, calendar: "gregory", numberingSystem: "latn", ...given, timeZone }) };
+    function formatRange(from, to) {
+      const dash = "\u2009–\u2009";
+      const has_day_and_month = locale === "en-US" && o.day === "numeric" && /long|short/.test(o.month);
+      if (!has_day_and_month || [...TIME, "weekday", "timeZoneName"].some((field) => o[field])) {
+        warn("formatRange() writes both ends in full; it shortens only ranges like `Jan 5 – 12` of en-US");
+        return [...new Set([format(from), format(to)])].join(dash);
+      }
+      const whole = formatter(locale, { year: o.year ?? "numeric", month: o.month, day: o.day, timeZone: o.timeZone }, needs);
+      const [first, last] = [from, to].map((end) => Object.fromEntries(whole.formatToParts(end).map(({ type, value }) => [type, value])));
+      if (first.year !== last.year) return whole.format(from) + dash + whole.format(to);
+      if (first.month !== last.month) return `${first.month} ${first.day}${dash}${format(to)}`;
+      return first.day === last.day ? format(to) : format(to).replace(" ", ` ${first.day}${dash}`);
+    }
+    return { format, formatRange, formatToParts, resolvedOptions: () => ({ locale, calendar: "gregory", numberingSystem: "latn", ...given, timeZone }) };
   }
 
   return { formatter };

@@ -1,7 +1,7 @@
-// Reads the arguments of a service's exec().
+// Reads the arguments of a service's exec(), and the variables of run().
 "use strict";
 
-(function ({ duration, known, show, text }) {
+(function ({ duration, is_object, known, show, text }) {
   /** Takes `(program, args, options)` like run(), or `(command, options)`. */
   function request_of(first, ...rest) {
     const [args = [], options = {}] = Array.isArray(first) ? [first.slice(1), rest[0]] : rest;
@@ -13,5 +13,12 @@
     return request;
   }
 
-  return { request_of };
+  /** The option `env` of run(). */
+  function variables_of(env) {
+    if (!is_object(env) || env instanceof Map) throw new TypeError('`env` must be an object like { ...ENV, LC_ALL: "C" }');
+    const given = Object.entries(env).filter(([, value]) => value !== undefined);
+    return Object.fromEntries(given.map(([name, value]) => [name, String(value)]));
+  }
+
+  return { request_of, variables_of };
 });

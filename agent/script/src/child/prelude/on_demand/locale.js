@@ -1,7 +1,7 @@
 // The global `Intl` and the methods that follow a locale, and the order of texts.
 "use strict";
 
-(function ({ need, warn }) {
+(function ({ lacks, need, warn }) {
   /** Returns the wanted one of the locales that are `present`. Warns of another, and of options that are not `known`. */
   function choose(what, locales, present, options, known) {
     const wanted = [locales].flat()[0] ?? "default";
@@ -52,6 +52,7 @@
     Intl[name] = function (locales, options) {
       return need(file)[name](locales, options);
     };
+  lacks(Intl, "Intl", ["DisplayNames", "DurationFormat", "Locale", "Segmenter", "supportedValuesOf"], "import the data as JSON, or bundle a package");
 
   const number = { toLocaleString: (self, locales, options) => Intl.NumberFormat(locales, options).format(self) };
   const date = (needs) => (self, locales, options) => (Number.isNaN(self.getTime()) ? "Invalid Date" : need("date_formats").formatter(locales, options, needs).format(self));

@@ -4,11 +4,13 @@
 (function ({ known, run }) {
   async function execFile(program, ...rest) {
     const [args, options = {}] = Array.isArray(rest[0]) ? rest : [[], rest[0]];
-    const { cwd, timeout, encoding = "utf8" } = known("a child process", options, ["cwd", "timeout", "encoding", "maxBuffer"]);
+    const { cwd, env, shell, timeout, encoding = "utf8" } = known("a child process", options, ["cwd", "env", "shell", "timeout", "encoding", "maxBuffer"]);
     if (!/^utf-?8$/i.test(encoding)) throw new TypeError("the output of a child process is always a text in UTF-8");
-    const { status, signal, stdout, stderr } = await run(program, args, { cwd, timeout: timeout || undefined });
+    const line = [program, ...args].join(" ");
+    const command = shell ? [shell === true ? "/bin/sh" : shell, ["-c", line]] : [program, args];
+    const { status, signal, stdout, stderr } = await run(...command, { cwd, env, timeout: timeout || undefined });
     if (status === 0) return { stdout, stderr };
-    throw Object.assign(new Error(`Command failed: ${[program, ...args].join(" ")}\n${stderr}`), { code: status, signal, stdout, stderr });
+    throw Object.assign(new Error(`Command failed: ${line}\n${stderr}`), { code: status, signal, stdout, stderr });
   }
 
   function with_callback(promised) {
@@ -23,5 +25,5 @@
     return Object.assign(start, { [Symbol.for("nodejs.util.promisify.custom")]: promised });
   }
 
-  return { execFile: with_callback(execFile), exec: with_callback((command, options) => execFile("/bin/sh", ["-c", command], options)) };
+  return { execFile: with_callback(execFile), exec: with_callback((command, options) => execFile(command, { ...options, shell: options?.shell || true })) };
 });

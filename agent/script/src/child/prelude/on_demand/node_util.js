@@ -19,12 +19,18 @@
     return values.map((value) => (typeof value === "string" ? value : inspect(value))).join(" ");
   }
 
+  function parseEnv(text) {
+    const entries = text.replaceAll("\r", "").matchAll(/^[ \t]*(?:export +)?([^\s#=]+)[ \t]*=[ \t]*(?:(["'`])([^]*?)\2|([^#\n]*))/gm);
+    return Object.fromEntries(Array.from(entries, ([, name, quote, quoted, bare]) => [name, quote === '"' ? quoted.replaceAll("\\n", "\n") : (quoted ?? bare.trim())]));
+  }
+
   const TYPES = { isDate: Date, isMap: Map, isNativeError: Error, isPromise: Promise, isRegExp: RegExp, isSet: Set, isUint8Array: Uint8Array };
   const ESCAPE = "\x1b";
 
   return {
     format,
     inspect,
+    parseEnv,
     promisify,
     TextDecoder,
     TextEncoder,

@@ -1,7 +1,7 @@
 // The global `process`. It tells no more about the machine than `ENV` does.
 "use strict";
 
-(function ({ native, console, need, warn }) {
+(function ({ native, console, lacks, need, warn }) {
   const env = new Proxy(native.env(), {
     get(variables, name) {
       if (native.mode() !== "client" && !(name in variables) && /^[A-Z\d_]+$/.test(String(name)))
@@ -46,8 +46,7 @@
     },
   };
 
-  for (const name of ["arch", "pid", "platform", "version"])
-    Object.defineProperty(process, name, { get: () => warn(`process.${name} is undefined: for facts about machines, call cluster.nodes() or run()`), configurable: true });
+  lacks(process, "process", ["arch", "cwd", "memoryUsage", "pid", "platform", "version"], "for facts about machines, call cluster.usage() or run()");
 
   return { process };
 });
