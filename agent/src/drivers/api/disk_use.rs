@@ -17,7 +17,7 @@ use std::{
 use tonic::Status;
 
 const LOOK_MAX: Duration = Duration::from_secs(3);
-/// For all copies of a folder. The leader forgets a call after three minutes.
+/// The leader forgets a call after three minutes.
 const MEASURE_MAX: Duration = Duration::from_secs(150);
 
 /// # Errors
@@ -120,15 +120,20 @@ pub(crate) fn look_at(api: &Arc<Api>, node: NodeId, address: String, asked: Vec<
 pub(crate) fn measure(api: &Arc<Api>, path: String, nodes: Vec<(NodeId, String)>) {
     let (api, spawner) = (api.clone(), api.peers.spawner().clone());
     let work = async move {
+        let mut calls = Vec::new();
+        for (node, address) in nodes {
+            let (own, path) = (api.clone(), path.clone());
+            let call = async move {
+                with_timeout(MEASURE_MAX, size_on(&own, node, &address, &path)).await.flatten()
+            };
+            calls.push((node, api.peers.spawner().0.spawn(call)));
+        }
         let mut bytes = BTreeMap::new();
-        let ask_all = async {
-            for (node, address) in &nodes {
-                if let Some(size) = size_on(&api, *node, address, &path).await {
-                    bytes.insert(*node, size);
-                }
+        for (node, call) in calls {
+            if let Some(size) = call.await {
+                bytes.insert(node, size);
             }
-        };
-        with_timeout(MEASURE_MAX, ask_all).await;
+        }
         api.replica.report(Input::FolderMeasured { path, bytes });
     };
     spawner.0.spawn(work).detach();

@@ -1,7 +1,7 @@
 //! The two commands for all volumes of a lost node: `disco node restore` makes a failover, and
 //! `disco volume accept --failover` accepts one that `on_loss` has made.
 
-use super::{backup, users::until_running};
+use super::{backup, ties::fresh_status, users::until_running};
 use crate::{
     commands::session::ClusterSession,
     render::volumes,
@@ -156,7 +156,7 @@ async fn until_untied_run(
 /// No backup fills a bind mount, so a service may have started on another node's files.
 async fn check_folders(session: &mut ClusterSession, services: &[String]) -> Result<(), Failure> {
     let status =
-        session.client.status(false).await.map_err(|e| e.failure("cannot look at them"))?;
+        fresh_status(&mut session.client).await.map_err(|e| e.failure("cannot look at them"))?;
     for problem in status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into())) {
         if let Problem::FolderSplit { service, .. } | Problem::FolderIncomplete { service, .. } =
             &problem

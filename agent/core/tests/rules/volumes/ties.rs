@@ -424,6 +424,10 @@ fn a_half_copied_folder_gets_no_task_and_frees_no_node_until_it_is_whole() {
     cluster.plan();
     assert_eq!(cluster.index, index, "folders that grow cause no write");
     assert_eq!(cluster.problems(), [""; 0]);
+    let sizes = &mut cluster.observed.host_paths.sizes;
+    sizes.end("/photos", [(NodeId(2), 110)].into(), cluster.now.mono);
+    cluster.plan();
+    assert_eq!(cluster.index, index, "a running original does not count with its old size");
     cluster.folder_bytes.insert(2, 120);
     refresh(&mut cluster);
     assert_eq!(deploy(&mut cluster), [1, 1]);

@@ -43,9 +43,18 @@ impl Round {
     fn needed(&self, state: &State, path: &str) -> Option<u64> {
         let copies = state.copies_of_folder(path);
         let known = || copies.iter().filter_map(|(node, size)| Some((node, (*size)?)));
-        let whole = known().filter(|(_, size)| size.is_whole());
-        let of_whole =
-            whole.map(|(node, size)| self.bytes.get(node).copied().unwrap_or(size.bytes));
+        let mut whole: Vec<_> = known().filter(|(_, size)| size.is_whole()).collect();
+        // A copy that no task uses may be outdated, and so may a recorded size.
+        if whole.iter().any(|(node, _)| self.in_use.contains(node)) {
+            whole.retain(|(node, _)| self.in_use.contains(node));
+        }
+        if whole.iter().any(|(node, _)| state.is_present(**node) && !self.bytes.contains_key(*node))
+        {
+            return None;
+        }
+        let of_whole = whole
+            .into_iter()
+            .map(|(node, size)| self.bytes.get(node).copied().unwrap_or(size.bytes));
         // A partial copy remembers an original whose node is removed.
         if let Some(bytes) = of_whole.min().or(known().map(|(_, size)| size.needed).min()) {
             return Some(bytes);

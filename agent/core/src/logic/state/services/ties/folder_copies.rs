@@ -125,9 +125,14 @@ impl State {
         let mut notes = Vec::new();
         for path in self.compared_folders() {
             let copies = self.copies_of_folder(path);
+            let has_size = copies.values().any(Option::is_some);
             for (node, size) in &copies {
                 let name = &self.nodes[node].name;
                 match size {
+                    None if has_size => notes.push(format!(
+                        "{path} on {name} is not compared with its original yet: if that lasts, \
+                         and the copy is whole, run `disco volume accept {path}`"
+                    )),
                     None if copies.len() > 1 => {
                         notes.push(format!("{path} on {name} is not compared with its copies yet"));
                     }

@@ -28,7 +28,10 @@ impl State {
                 .keys()
                 .any(|other| *other != id && !self.partial_copies(path, &[*other]).is_empty());
             let (what, first) = if has_copy {
-                ("full set of files", "finish their copy and try again once it is compared")
+                (
+                    "full set of files",
+                    "finish their copy, which `disco status` names until it is whole",
+                )
             } else {
                 ("files", "bring them to another node")
             };
