@@ -2,6 +2,7 @@
 
 use crate::compose::{Stack, read, read_options::ReadOptions};
 use proptest::{collection::vec, prelude::any};
+use serde_json::Value;
 use std::{collections::BTreeMap, io, path::Path};
 use testkit::property::{check, mutated};
 
@@ -114,6 +115,20 @@ fn utf16_and_a_comment_in_latin1_are_read() {
     }
 }
 
+/// The script's prelude takes this option out of each secret before the cluster reads a service.
+fn remove_generate(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(remove_generate),
+        Value::Object(fields) => {
+            if fields.contains_key("secret") {
+                fields.remove("generate");
+            }
+            fields.values_mut().for_each(remove_generate);
+        }
+        _ => {}
+    }
+}
+
 #[test]
 fn property_a_damaged_compose_file_is_read_or_refused_by_name() {
     let cases = super::TABLES
@@ -123,7 +138,9 @@ fn property_a_damaged_compose_file_is_read_or_refused_by_name() {
     check(1_500, mutated(cases.collect()), |bytes| match stack(&[("s.yaml", bytes)]) {
         Ok(stack) => {
             for (name, options) in stack.services {
-                disco_script::read_service(&name, &options.into())
+                let mut options = Value::from(options);
+                remove_generate(&mut options);
+                disco_script::read_service(&name, &options)
                     .expect("the cluster accepts what `disco` accepts");
             }
         }
