@@ -115,6 +115,7 @@ pub async fn build(
                     continue;
                 }
                 if (is_refused || log.needs_all) && !recipe.part.is_empty() {
+                    out.say("the build begins again, with the whole folder in place of a part");
                     return Ok(None);
                 }
                 return Err(log.last_line.into_iter().fold(failure, Failure::because));

@@ -59,12 +59,15 @@ pub struct Difference {
     pub changed: Vec<PathBuf>,
 }
 
+/// A Dockerfile may be edited during a command, and then name another part.
+type KeyAndPart = (PathBuf, Vec<String>);
+
 /// Walks through each folder once.
 #[derive(Default)]
 pub struct Listings {
     /// Where they are stored. `None`: nowhere.
     store: Option<PathBuf>,
-    walked: Mutex<BTreeMap<PathBuf, Arc<Listing>>>,
+    walked: Mutex<BTreeMap<KeyAndPart, Arc<Listing>>>,
 }
 
 impl Listings {
@@ -82,7 +85,8 @@ impl Listings {
     pub fn of(&self, sources: &Sources) -> io::Result<Arc<Listing>> {
         let mut walked = self.walked.lock().expect("no walk has panicked");
         let key = sources.key();
-        if let Some(listing) = walked.get(&key) {
+        let key_and_part = (key.clone(), sources.part.clone());
+        if let Some(listing) = walked.get(&key_and_part) {
             return Ok(listing.clone());
         }
         let stored = self.load(&key);
@@ -91,7 +95,7 @@ impl Listings {
         if has_news {
             self.save(&key, "", &listing);
         }
-        Ok(walked.entry(key).or_insert(Arc::new(listing)).clone())
+        Ok(walked.entry(key_and_part).or_insert(Arc::new(listing)).clone())
     }
 
     pub(super) fn forget(&self) {
