@@ -125,11 +125,15 @@ impl Allocator {
     /// Also follows each addition to `KEPT`, because the last user may have left meanwhile.
     fn free_unwanted(&self) {
         if USERS.load(SeqCst) == 0 {
-            for place in &KEPT {
-                // SAFETY: the block comes out of `KEPT`.
-                unsafe { libc::free(place.swap(null_mut(), SeqCst)) };
-            }
+            free_kept_blocks();
         }
+    }
+}
+
+pub(super) fn free_kept_blocks() {
+    for place in &KEPT {
+        // SAFETY: the block comes out of `KEPT`.
+        unsafe { libc::free(place.swap(null_mut(), SeqCst)) };
     }
 }
 

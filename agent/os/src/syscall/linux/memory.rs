@@ -1,7 +1,7 @@
 //! Low memory use is one of Disco's goals. The functions in this file avoid unnecessary allocations
 //! and return unused pages to the kernel.
 
-use super::check;
+use super::{allocator::free_kept_blocks, check};
 use crate::mappings;
 use std::{io, ops::Range, sync::Once, time::Duration};
 
@@ -34,9 +34,10 @@ pub(super) fn set_huge_pages(allowed: bool) {
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, disable, none, none, none) };
 }
 
-/// Returns the allocator's free pages to the kernel. Useful after a burst of work. Does nothing on
-/// musl.
+/// Returns the allocator's free pages to the kernel. Useful after a burst of work. musl does
+/// that by itself, except for the blocks that are kept for a stream.
 pub fn trim_allocator() {
+    free_kept_blocks();
     #[cfg(target_env = "gnu")]
     // SAFETY: malloc_trim only touches the allocator's own free memory, under its own locks.
     unsafe {
