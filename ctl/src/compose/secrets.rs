@@ -61,6 +61,7 @@ impl Secrets {
             }
         }
         stack.variables = self.ledger.finish(&places);
+        stack.warnings.extend(self.ledger.warnings());
     }
 
     /// The text for which a secret in a declaration stands, for a place that shows it.

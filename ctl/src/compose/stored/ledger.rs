@@ -304,6 +304,25 @@ impl Ledger {
         found
     }
 
+    /// An edit that was not rolled back has replaced the newer value, so undoing it cannot keep that.
+    pub fn warnings(&self) -> Vec<String> {
+        let Known { memory, flags, .. } = &self.known;
+        let found = self.found.borrow();
+        let mut warnings = Vec::new();
+        for (name, digest) in &found.digests {
+            if found.has(name, Verdict::Replaces)
+                && !flags.send.contains(name)
+                && memory.before_edit.get(name).is_some_and(|(line, _)| line.contains(digest))
+            {
+                warnings.push(format!(
+                    "the line {name} is back at an outdated value: the project had a newer one \
+                     before your edit, which only a rollback to that version brings back"
+                ));
+            }
+        }
+        warnings
+    }
+
     /// The cluster's value of a variable that the folder lacks, unless the folder has taken it out.
     fn keep(&self, file: &str, name: &str, file_exists: bool) -> Option<&str> {
         let Some((entry, text)) = self.stored(file, name) else {

@@ -27,6 +27,7 @@ struct Team {
     memories: BTreeMap<String, Memory>,
     /// The secrets of the last apply.
     sent: String,
+    warnings: String,
 }
 
 impl Team {
@@ -94,6 +95,7 @@ impl Team {
         self.cluster.manifest = Some(serde_json::json!(manifest).to_string());
         self.cluster.composed = stack.uses.keys().cloned().collect();
         self.memories.insert(folder.into(), known.next_memory(found));
+        self.warnings = stack.warnings.concat();
         self.sent = stack.secrets.values().map(|value| String::from_utf8_lossy(value)).collect();
         let verdicts = found.verdicts.iter().map(|(name, verdict)| format!("{verdict:?} {name}"));
         Ok(verdicts.collect::<Vec<_>>().join(", "))
@@ -158,6 +160,7 @@ fn undoing_a_failed_edit_replaces_no_newer_value() {
             ("bob", "K=good", "Replaces K"),
             ("bob", "K=old", "Replaces K"),
         ]);
+        assert!(team.warnings.contains("K is back at an outdated value"));
     }
 }
 
