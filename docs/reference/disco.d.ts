@@ -11,9 +11,15 @@
 //   later or repeated work           every(); hooks run one at a time, for at most five minutes, and their timers end with them
 //   files of the script's folder     import by relative name, also `with { type: "json" }` or "text"; bundle a package from npm first
 // It has console, timers, URL, Headers, Response, FormData, AbortController, TextEncoder, btoa and structuredClone, and the everyday parts
-// of crypto (random values, hashes, HMAC), Buffer, process (env), Intl (English and German), and of node:assert, child_process (exec and
-// execFile), crypto, events, path, querystring, timers/promises, url, util and zlib. docs/reference/scripting.md has the details.
-// Their types come from your editor. Nothing here collides with the types of browsers or of Node, so an app may be in the same folder.
+// of Buffer, process (env), and of node:assert, child_process (exec and execFile, nothing synchronous), crypto, events, path, querystring,
+// timers/promises, url, util and zlib (no Brotli). docs/reference/scripting.md has the details.
+//   crypto    has random values, MD5, SHA-1, SHA-2, HMAC, and the names, dates and fingerprints of an X509Certificate.
+//             It lacks ciphers, key pairs and their signatures (RS256), PBKDF2 and scrypt: use run("openssl", […]).
+//   Intl      has DateTimeFormat (all zones), NumberFormat, RelativeTimeFormat, ListFormat, PluralRules and Collator, in English and German.
+//             It lacks DisplayNames, DurationFormat, Locale and Segmenter.
+//   secret()  cannot be cut, hashed or encoded, so btoa(), Buffer and createHmac() refuse it. For an HMAC, use crypto.subtle.
+//             For Basic authentication, write fetch(`https://${encodeURIComponent(user)}:${secret("token")}@host/path`).
+// The types of all these come from your editor. Nothing here collides with the types of browsers or of Node, so an app may share the folder.
 
 /** Waits `ms` milliseconds. Resolves with the number of seconds that passed. */
 declare function delay(ms: number): Promise<number>;

@@ -2,12 +2,12 @@
 
 import assert from "node:assert/strict";
 import { exec, execFile } from "node:child_process";
-import nodeCrypto, { createHash, createHmac } from "node:crypto";
-import EventEmitter, { once } from "node:events";
+import nodeCrypto, { createHash, createHmac, X509Certificate } from "node:crypto";
+import EventEmitter, { on, once } from "node:events";
 import querystring from "node:querystring";
 import { setInterval as ticks, setTimeout as sleep } from "node:timers/promises";
 import { URL as NodeURL } from "node:url";
-import { format, inspect, isDeepStrictEqual, promisify } from "node:util";
+import { format, inspect, isDeepStrictEqual, parseArgs, promisify } from "node:util";
 import zlib from "node:zlib";
 import paths from "path";
 
@@ -212,7 +212,44 @@ const modules = [
   () => new RangeError("too far").stack.split("\n")[0],
   () => format("%s", [1, 2], utf8("a"), new URLSearchParams("a=b")),
   ...each(["shortOffset", "longOffset"], (timeZoneName) => winter.toLocaleString("en-US", { timeZone: "America/New_York", timeZoneName })),
+  ...each(["", "a", "ab", "abc", "b"], (text) => [Buffer.from("ab").compare(utf8(text)), Buffer.from(text).copy(Buffer.alloc(3), 1)]),
+  () => nodeCrypto.randomFillSync(Buffer.alloc(8), 2).subarray(0, 2),
+  ...each([null, 0], assert.ifError),
+  ...each([undefined, RangeError], (type) => assert.doesNotThrow(() => JSON.parse("{"), type)),
+  ...each(["1", "{"], (text) => assert.doesNotReject(async () => JSON.parse(text))),
+  async () => {
+    const [emitter, heard] = [new EventEmitter(), []];
+    setTimeout(() => [1, 2, 3].forEach((number) => emitter.emit("job", number)));
+    for await (const args of on(emitter, "job")) if (heard.push(args) === 2) break;
+    return [heard, emitter.eventNames()];
+  },
 ];
+
+const pem = `-----BEGIN CERTIFICATE-----
+MIIBoTCCAVOgAwIBAgIUZz53Cj8x8spZQBTWiVkm0q3rWe0wBQYDK2VwMCsxEzAR
+BgNVBAoMCkLDpHIsIEluYy4xFDASBgNVBAMMC2V4YW1wbGUub3JnMCAXDTI3MDEw
+MjAwNDg0M1oYDzIwNTEwODI0MDA0ODQzWjArMRMwEQYDVQQKDApCw6RyLCBJbmMu
+MRQwEgYDVQQDDAtleGFtcGxlLm9yZzAqMAUGAytlcAMhALGcu7p51nqJjUqOvD7U
+HKRwbU7G0NVuqD2rHIsKPeuEo4GGMIGDMB0GA1UdDgQWBBRonby5Lr/ftPEiiHFg
+lTPboDmUSzAfBgNVHSMEGDAWgBRonby5Lr/ftPEiiHFglTPboDmUSzAPBgNVHRMB
+Af8EBTADAQH/MDAGA1UdEQQpMCeCDSouZXhhbXBsZS5vcmeHBAoAAAGHEP0AAAAA
+AAAAAAAAAAAAAAEwBQYDK2VwA0EAxf8xtb8svPVuyhYG1aWiXbnHJm4yjfva8+YT
+hb4u9KgVqCwXTSDXT10nsQt9V3TMxJB68UUDYv85b96o3jU0Bg==
+-----END CERTIFICATE-----`;
+
+const certificates = [
+  ...each(["subject", "issuer", "subjectAltName", "serialNumber", "ca", "validFrom", "validTo", "fingerprint256"], (name) => new X509Certificate(pem)[name]),
+  ...each(["A.example.org", "a.b.example.org", "example.org"], (host) => new X509Certificate(pem).checkHost(host)),
+  ...each(["", "nothing", pem.replace(/\n.*\n-/, "\n-"), `CONNECTED\n${pem}\n${pem}`], (text) => new X509Certificate(new X509Certificate(text).raw)),
+  () => new Date(new X509Certificate(pem).validFrom),
+];
+
+const commands = [true, false].flatMap((strict) =>
+  each(["web -vn5 --tag a --tag=b=c", "-vn 5 - -- -x", "--tail=", "--tail", "-n -v", "--verbose=1", "--constructor"], (line) => {
+    const options = { tail: { type: "string", short: "n", default: "10" }, verbose: { type: "boolean", short: "v" }, tag: { type: "string", multiple: true } };
+    return parseArgs({ args: line.split(" "), options, strict, allowPositionals: true, tokens: true });
+  }),
+);
 
 function requests(server) {
   const echo = async (path, options) => (await fetch(server + path, options)).text();
@@ -234,6 +271,7 @@ function requests(server) {
     }),
     () => echo("/elsewhere", secret),
     () => echo('/echo?q=a b"ü|{}#top'),
+    ...each(["gzip, br", "br"], (codings) => echo("/best", { headers: { "Accept-Encoding": codings } })),
     () => echo("/loop"),
     () => echo("/redirect/302", { redirect: "error" }),
     () => echo("/gzip", { headers: { "accept-encoding": "gzip" } }),
@@ -260,7 +298,7 @@ function requests(server) {
 /** Each answer as JSON. Of an error, only the name counts. */
 export async function answers(server) {
   const found = [];
-  for (const [topic, cases] of Object.entries({ urls, encodings, cryptography, runtime, dates, texts, locales, modules, requests: requests(server) }))
+  for (const [topic, cases] of Object.entries({ urls, encodings, cryptography, runtime, dates, texts, locales, modules, certificates, commands, requests: requests(server) }))
     for (const [number, run] of cases.entries()) {
       const answer = await (async () => JSON.stringify(await run()))().catch((error) => `throws ${error.name}`);
       // Some releases of Node put a narrow space before AM and PM.

@@ -46,6 +46,10 @@ fn answer(mut connection: TcpStream, elsewhere: &str) {
         ("/elsewhere", _) => (format!("307 Moved\r\nlocation: {elsewhere}/echo"), Vec::new()),
         ("/loop", _) => ("302 Found\r\nlocation: loop".into(), Vec::new()),
         ("/gzip", _) => ("200 OK\r\ncontent-encoding: gzip".into(), PACKED.to_vec()),
+        ("/best", _) if header("accept-encoding").is_some_and(|all| all.contains("br")) => {
+            ("200 OK\r\ncontent-encoding: br".into(), b"\x8b\x02\x80packed\x03".to_vec())
+        }
+        ("/best", _) => ("200 OK".into(), b"packed".to_vec()),
         ("/binary", _) => ("200 OK".into(), vec![0, 0xff, 0xc3]),
         (_, Some(status)) => (format!("{status} Found\r\nlocation: /echo"), Vec::new()),
         _ => ("404 Not Found".into(), b"nothing here".to_vec()),

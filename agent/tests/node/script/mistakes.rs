@@ -28,7 +28,11 @@ fn mistakes_are_named_with_file_and_line() {
             "import { x } from './none.js';",
             "client.js failed: TypeError: there is no module none.js",
         ),
-        ("import { Clutser } from 'disco';", "export `Clutser`\n    at client.js:1:10"),
+        (
+            "import { Clutser } from 'disco';",
+            "export `Clutser`; if Node has it, Disco lacks it: \
+             see docs/reference/scripting.md\n    at client.js:1:10",
+        ),
         (
             "nonsense();",
             "client.js failed: ReferenceError: nonsense is not defined\n    at client.js:1:1",

@@ -26,9 +26,11 @@ const FILES: [&str; 12] = [
     include_str!("engine.js"),
 ];
 
-const ON_DEMAND: [(&str, &str); 34] = [
+const ON_DEMAND: [(&str, &str); 36] = [
     ("abort", include_str!("on_demand/abort.js")),
+    ("arguments", include_str!("on_demand/arguments.js")),
     ("buffer", include_str!("on_demand/buffer.js")),
+    ("certificates", include_str!("on_demand/certificates.js")),
     ("console", include_str!("on_demand/console.js")),
     ("crypto", include_str!("on_demand/crypto.js")),
     ("date_formats", include_str!("on_demand/date_formats.js")),

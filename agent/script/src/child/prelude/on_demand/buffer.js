@@ -70,6 +70,19 @@
     static isBuffer(value) {
       return value instanceof Buffer;
     }
+    static compare(one, other) {
+      const at = one.findIndex((byte, index) => byte !== other[index]);
+      return Math.sign(at < 0 || at >= other.length ? one.length - other.length : one[at] - other[at]);
+    }
+    compare(other, otherStart, otherEnd, start, end) {
+      return Buffer.compare(this.subarray(start, end), other.subarray(otherStart, otherEnd));
+    }
+    copy(target, at, start, end) {
+      const room = target.subarray(at);
+      const part = this.subarray(start, end).subarray(0, room.length);
+      room.set(part);
+      return part.length;
+    }
     equals(other) {
       return this.length === other.length && this.every((byte, at) => byte === other[at]);
     }

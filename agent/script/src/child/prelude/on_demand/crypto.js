@@ -1,7 +1,7 @@
 // The global `crypto`: random values, digests and HMAC.
 "use strict";
 
-(function ({ native, inner, is_secret, loaded, need }) {
+(function ({ native, inner, is_secret, lacks, loaded, need }) {
   const web = need("web");
   const { bytes_of } = need("encoding");
   const refusal = (message, name) => new (need("abort").DOMException)(message, name);
@@ -74,6 +74,7 @@
       return given.length === right.length && right.reduce((differs, byte, at) => differs | (byte ^ given[at]), 0) === 0;
     },
   };
+  lacks(subtle, "crypto.subtle", ["decrypt", "deriveBits", "deriveKey", "encrypt"], "start openssl with run()");
 
   const crypto = {
     subtle,

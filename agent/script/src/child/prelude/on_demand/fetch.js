@@ -19,11 +19,18 @@
     });
   }
 
+  /** The header `accept-encoding` without the codings that fetch.rs cannot unpack. */
+  function unpackable(codings) {
+    const kept = codings.split(",").filter((coding) => ["gzip", "deflate", "identity"].includes(coding.split(";")[0].trim().toLowerCase()));
+    return kept.join(",").trim() || "identity";
+  }
+
   function headers_of(given) {
     const pairs = given?.[Symbol.iterator] ? [...given] : Object.entries(given ?? {});
     return pairs.map(([name, value]) => {
       const parts = parts_of(`the header \`${name}\``, value, false);
       if (parts.some((part) => typeof part === "string" && part.includes("[object Object]"))) throw new TypeError(`the header \`${name}\` has an object in its text`);
+      if (String(name).toLowerCase() === "accept-encoding") return ["accept-encoding", [unpackable(parts.join(""))]];
       return [String(name).toLowerCase(), parts];
     });
   }

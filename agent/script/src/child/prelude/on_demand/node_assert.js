@@ -63,8 +63,30 @@
     );
   }
 
+  function ifError(value) {
+    ok(value === undefined || value === null, `ifError got unwanted exception: ${value?.message ?? value}`);
+  }
+
+  function unwanted(error, expected, message) {
+    if (!is_expected(error, expected)) throw error;
+    fail(`Got unwanted exception: ${(typeof expected === "string" ? expected : message) ?? shown(error)}`);
+  }
+
+  function doesNotThrow(body, ...rest) {
+    body_of("doesNotThrow()", body);
+    try {
+      body();
+    } catch (error) {
+      unwanted(error, ...rest);
+    }
+  }
+
+  async function doesNotReject(body, ...rest) {
+    await (typeof body === "function" ? body() : body).catch((error) => unwanted(error, ...rest));
+  }
+
   const strict = (...args) => ok(...args);
-  Object.assign(ok, { AssertionError, fail, ok, rejects, strict, throws });
+  Object.assign(ok, { AssertionError, doesNotReject, doesNotThrow, fail, ifError, ok, rejects, strict, throws });
   Object.assign(strict, ok, { equal: ok.strictEqual, notEqual: ok.notStrictEqual, deepEqual: ok.deepStrictEqual, notDeepEqual: ok.notDeepStrictEqual });
   return ok;
 });

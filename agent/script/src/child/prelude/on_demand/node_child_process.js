@@ -4,7 +4,7 @@
 (function ({ known, run }) {
   async function execFile(program, ...rest) {
     const [args, options = {}] = Array.isArray(rest[0]) ? rest : [[], rest[0]];
-    const { cwd, env, shell, timeout, encoding = "utf8" } = known("a child process", options, ["cwd", "env", "shell", "timeout", "encoding", "maxBuffer"]);
+    const { cwd, env, shell, timeout, encoding = "utf8" } = known("a child process", options, ["cwd", "env", "shell", "timeout", "encoding", "maxBuffer", "windowsHide"]);
     if (!/^utf-?8$/i.test(encoding)) throw new TypeError("the output of a child process is always a text in UTF-8");
     const line = [program, ...args].join(" ");
     const command = shell ? [shell === true ? "/bin/sh" : shell, ["-c", line]] : [program, args];

@@ -1,7 +1,7 @@
 // The module "node:crypto": what the global `crypto` can do, under Node's names.
 "use strict";
 
-(function ({ native, need }) {
+(function ({ native, lacks, need }) {
   const web = need("web");
   const { Buffer } = need("buffer");
   const { crypto, hash_of } = need("crypto");
@@ -46,7 +46,23 @@
     return one.reduce((differs, byte, at) => differs | (byte ^ other[at]), 0) === 0;
   }
 
+  function randomFillSync(array, offset = 0, size) {
+    const width = array.BYTES_PER_ELEMENT ?? 1;
+    crypto.getRandomValues(need("encoding").bytes_of("the array", array).subarray(offset * width, size === undefined ? undefined : (offset + size) * width));
+    return array;
+  }
+
+  const WAY = "start openssl with run()";
+
+  function X509Certificate(data) {
+    Object.assign(this, need("certificates").members_of(data));
+    lacks(this, "X509Certificate", ["checkEmail", "checkIP", "checkIssued", "infoAccess", "keyUsage", "publicKey", "toLegacyObject", "verify"], WAY);
+  }
+
   const createHash = (algorithm) => hasher(algorithm, web.digest);
   const hash = (algorithm, data, encoding = "hex") => createHash(algorithm).update(data).digest(encoding);
-  return { ...crypto, webcrypto: crypto, createHash, createHmac, hash, randomBytes, randomInt, timingSafeEqual };
+  const module = { ...crypto, webcrypto: crypto, createHash, createHmac, hash, randomBytes, randomFillSync, randomInt, timingSafeEqual, X509Certificate };
+  lacks(module, "crypto", ["createCipheriv", "createDecipheriv", "pbkdf2", "pbkdf2Sync", "scrypt", "scryptSync"], WAY);
+  lacks(module, "crypto", ["createPrivateKey", "createPublicKey", "createSign", "createVerify", "generateKeyPairSync", "sign", "verify"], WAY);
+  return module;
 });

@@ -1,7 +1,7 @@
 // The module "node:events".
 "use strict";
 
-(function ({ body_of, need }) {
+(function ({ body_of, known, need }) {
   class EventEmitter {
     #entries = [];
     #add(at, name, listener, is_once) {
@@ -63,5 +63,31 @@
     });
   }
 
-  return Object.assign(EventEmitter, { EventEmitter, once });
+  function on(emitter, name, options = {}) {
+    known("on()", options, ["signal"]);
+    const waiting = [];
+    const arrivals = new EventEmitter();
+    const queue = (entry) => {
+      waiting.push(entry);
+      arrivals.emit("next");
+    };
+    const [heard, failed] = [(...args) => queue({ args }), (error) => queue({ error })];
+    emitter.on(name, heard);
+    if (name !== "error") emitter.on("error", failed);
+    async function* events() {
+      try {
+        for (;;) {
+          if (waiting.length === 0) await once(arrivals, "next", options);
+          const { args, error } = waiting.shift();
+          if (!args) throw error;
+          yield args;
+        }
+      } finally {
+        emitter.off(name, heard).off("error", failed);
+      }
+    }
+    return events();
+  }
+
+  return Object.assign(EventEmitter, { EventEmitter, on, once });
 });

@@ -34,6 +34,9 @@
     promisify,
     TextDecoder,
     TextEncoder,
+    parseArgs: (config) => need("arguments").parseArgs(config),
+    // As in Node 22 when the output is no terminal.
+    styleText: (_style, text) => text,
     isDeepStrictEqual: (a, b) => need("equality").is_deep_equal(a, b, true),
     stripVTControlCharacters: (text) => text.replace(new RegExp(`${ESCAPE}\\[[0-?]*[ -/]*[@-~]`, "g"), ""),
     types: Object.fromEntries(Object.entries(TYPES).map(([name, type]) => [name, (value) => value instanceof type])),

@@ -1,7 +1,7 @@
 // The module "node:zlib", without streams and Brotli.
 "use strict";
 
-(function ({ known, need }) {
+(function ({ known, lacks, need }) {
   const { Buffer } = need("buffer");
   const zlib = { constants: { Z_NO_COMPRESSION: 0, Z_BEST_SPEED: 1, Z_BEST_COMPRESSION: 9, Z_DEFAULT_COMPRESSION: -1 } };
 
@@ -17,6 +17,8 @@
       Promise.try(convert, ...args).then((bytes) => done(null, bytes), done);
     };
   }
+
+  lacks(zlib, "zlib", ["brotliCompress", "brotliCompressSync", "brotliDecompress", "brotliDecompressSync", "createGunzip", "createGzip"], "use gzipSync() and gunzipSync()");
 
   return zlib;
 });
