@@ -227,9 +227,13 @@ fn a_certificate_past_two_thirds_of_its_life_is_renewed_and_no_connection_breaks
         age_certificate(node, &authority, 22);
         node.start();
     }
-    let breaks = || first.log().matches("broke").count();
+    let breaks = || first.log().matches("lost the connection").count();
     first.until("all nodes are ready again", all_there);
+    until("the leader's new connection", BOUND, || {
+        (second.member().leader_member == first.member().member).then_some(())
+    });
     let before = breaks();
+    assert!(before > 0, "the restart has broken one: {}", first.log());
     until_renewed(&second);
     until_renewed(&worker);
     for turn in 0..20 {
