@@ -6,8 +6,7 @@ use crate::folder::files::replace_file;
 use disco_model::base::codec;
 use disco_os::digest::{Digest, Hasher, digest_of};
 use std::{
-    cell::LazyCell,
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     ffi::{OsStr, OsString},
     fs,
     io::{self, Write},
@@ -153,7 +152,7 @@ impl Listing {
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut entries = Vec::new();
         let mut has_news = false;
-        let keys = walk(&folder, &[sources.ignored()?, sources.unread()], &mut |path, about| {
+        let mut add = |path: &Path, about: &fs::Metadata| {
             let inside = path.strip_prefix(&folder).unwrap_or(path).as_os_str();
             let is_settled = is_settled(about, now);
             let stamp = if is_settled { stamp_of(about) } else { 0 };
@@ -172,6 +171,16 @@ impl Listing {
                     }
                 }
             });
+        };
+        let mut last = folder.clone();
+        let keys = walk(&folder, &[sources.ignored()?, sources.unread()], &mut |path, about| {
+            // An ignored folder is sent with its mode as long as an exception lies in it.
+            let ignored = path.ancestors().skip(1).take_while(|above| !last.starts_with(above));
+            for above in Vec::from_iter(ignored).into_iter().rev() {
+                add(above, &fs::symlink_metadata(above)?);
+            }
+            add(path, about);
+            path.clone_into(&mut last);
             Ok(())
         });
         let keys = keys.map_err(|error| named(&folder, &error))?;
@@ -216,15 +225,6 @@ impl Listing {
         let goes = |deleted: &BTreeSet<PathBuf>, entry: &Entry| {
             !deleted.is_empty() && Path::new(&entry.path).ancestors().any(|it| deleted.contains(it))
         };
-        // An ignored folder has no entry. It exists as long as an exception in it does.
-        let folders = LazyCell::new(|| {
-            let above = self.entries.iter().flat_map(|it| Path::new(&it.path).ancestors().skip(1));
-            above.collect::<HashSet<&Path>>()
-        });
-        let is_empty = |folder: &&Path| {
-            let name = folder.as_os_str();
-            !name.is_empty() && !old.contains_key(name) && !folders.contains(*folder)
-        };
         for entry in earlier {
             // `tar` replaces only a file by a file, and a folder by a folder.
             let kind = entry.mode & TYPE;
@@ -232,15 +232,13 @@ impl Listing {
                 is_same(entry, now) || [FOLDER, FILE].contains(&kind) && now.mode & TYPE == kind
             });
             if !stays && !goes(&deleted, entry) {
-                let path = Path::new(&entry.path);
-                let emptied = path.ancestors().skip(1).take_while(is_empty).last();
-                deleted.insert(emptied.unwrap_or(path).into());
+                deleted.insert(entry.path.clone().into());
             }
         }
-        // A folder that is now ignored may have an exception in it.
-        let changed = self.entries.iter().filter(|entry| {
-            goes(&deleted, entry) || old.get(&*entry.path).is_none_or(|it| !is_same(it, entry))
-        });
+        let changed = self
+            .entries
+            .iter()
+            .filter(|entry| old.get(&*entry.path).is_none_or(|it| !is_same(it, entry)));
         let changed = changed.map(|entry| entry.path.clone().into()).collect();
         Difference { deleted: Vec::from_iter(deleted), changed }
     }
@@ -319,12 +317,12 @@ mod tests {
 
         sh("cd app; mkdir half; touch half/a half/b");
         let whole = take(later);
-        sh("cd app; printf 'half\\n!half/a' >>.dockerignore");
-        let (deleted, changed) = (paths("half"), paths(".dockerignore half/a"));
+        sh("cd app; printf 'half\\n!half/a' >>.dockerignore; chmod 707 half");
+        let (deleted, changed) = (paths("half/b"), paths(".dockerignore half"));
         assert_eq!(take(later).since(Some(&whole)), Difference { deleted, changed });
 
         let young = take(UNIX_EPOCH);
-        assert_eq!(young.since(Some(&young)).changed.len(), 7, "their times prove nothing");
+        assert_eq!(young.since(Some(&young)).changed.len(), 8, "their times prove nothing");
 
         let with_exception = take(later);
         sh("rm app/half/a");
