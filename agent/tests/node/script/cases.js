@@ -6,7 +6,7 @@ import nodeCrypto, { createHash, createHmac, X509Certificate } from "node:crypto
 import EventEmitter, { on, once } from "node:events";
 import querystring from "node:querystring";
 import { setInterval as ticks, setTimeout as sleep } from "node:timers/promises";
-import { URL as NodeURL } from "node:url";
+import { domainToASCII, fileURLToPath, pathToFileURL, URL as NodeURL } from "node:url";
 import { format, inspect, isDeepStrictEqual, parseArgs, promisify } from "node:util";
 import zlib from "node:zlib";
 import paths from "path";
@@ -20,6 +20,9 @@ const summer = new Date("2027-07-04T13:05:00Z");
 const hmacKey = (hash, usages) => crypto.subtle.importKey("raw", utf8("key"), { name: "HMAC", hash }, false, usages);
 
 const urls = [
+  ...each(["Example.COM", "Bücher.example", "日本語。jp", "пример.рф", "a b"], domainToASCII),
+  ...each(["file:///a%20b/c", "file:///a%2Fb", "http://a/b"], fileURLToPath),
+  ...each(["/a b/../ü#?%", "/a/"], pathToFileURL),
   ...each(
     ["postgres://app:p%40ss@db:5432/app?ssl=1", "HTTP://Example.ORG:80/a/../b c?q=ü \"x\"#top", "http://[::1]:8080", "mailto:a@b", "http://0x7f.1/", "nothing", "http://a b/"],
     (text) => [URL.canParse(text), fields(new URL(text))],
@@ -43,6 +46,12 @@ const urls = [
 ];
 
 const encodings = [
+  ...each(["latin1", "ISO-8859-1", "ascii", "utf-16", "utf-16be", "none"], (label) => [new TextDecoder(label).encoding, new TextDecoder(label).decode(new Uint8Array([0x61, 0x62, 0x4e, 0xe4]))]),
+  () => new TextDecoder("utf-16le", { fatal: true }).decode(new Uint8Array([0x61])),
+  () => {
+    const decoder = new TextDecoder("utf-16le");
+    return [[0xff, 0xfe, 0x61, 0, 0x3d], [0xd8, 0], [0xde]].map((bytes) => decoder.decode(new Uint8Array(bytes), { stream: true })).join("");
+  },
   () => [[...utf8("aü€😀\uD800")], new TextDecoder().decode(new Uint8Array([0xef, 0xbb, 0xbf, 0x61, 0xff, 0xe2, 0x82]))],
   () => new TextDecoder("utf-8", { fatal: true }).decode(new Uint8Array([0xff])),
   () => {
@@ -158,6 +167,9 @@ const locales = [
       { style: "unit", unit: "megabyte-per-second" }, { style: "unit", unit: "day" }, { style: "unit", unit: "hour", unitDisplay: "long" }, { style: "unit", unit: "byte", unitDisplay: "narrow" }, { style: "unit" },
     ],
     (options) => [0, 1, 0.0456, -1250, 999999, 12345678n].map(new Intl.NumberFormat("en", options).format),
+  ),
+  ...each(["celsius", "foot", "kilogram", "mile-per-hour", "meter-per-second", "parsec"], (unit) =>
+    ["short", "long"].map((unitDisplay) => [1, 43].map(new Intl.NumberFormat("en", { style: "unit", unit, unitDisplay }).format)),
   ),
   ...each([["en"], ["en", { numeric: "auto", style: "short" }], ["en", { style: "narrow" }], ["de", { numeric: "auto" }]], (given) =>
     ["second", "hours", "day", "month"].flatMap((unit) => [-2, -1, 0, 1.5].map((count) => new Intl.RelativeTimeFormat(...given).format(count, unit))),

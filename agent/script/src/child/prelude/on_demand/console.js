@@ -40,9 +40,10 @@
     },
     // A log has no indentation to end.
     groupEnd() {},
-    table(rows) {
+    table(rows, columns) {
+      const shown = (row) => (columns && typeof row === "object" && row !== null ? Object.fromEntries(columns.map((name) => [name, row[name]])) : row);
       if (typeof rows !== "object" || rows === null) console.log(rows);
-      else for (const [index, row] of rows.entries?.() ?? Object.entries(rows)) console.log(`${index}: ${json(row)}`);
+      else for (const [index, row] of rows.entries?.() ?? Object.entries(rows)) console.log(`${index}: ${json(shown(row))}`);
     },
     time(label = "default") {
       began.set(label, native.now());

@@ -44,21 +44,49 @@
     return 0;
   }
 
+  /** The bytes 0x80 to 0x9F. All others are their own code. */
+  const WINDOWS_1252 = "€\x81‚ƒ„…†‡ˆ‰Š‹Œ\x8DŽ\x8F\x90‘’“”•–—˜™š›œ\x9DžŸ";
+  const from_windows_1252 = (bytes) => from_units(bytes).replace(/[\x80-\x9F]/g, (sign) => WINDOWS_1252[sign.charCodeAt(0) - 0x80]);
+
+  /** `high` is the place of the high byte in a pair. */
+  function utf_16(labels, high) {
+    function unfinished(bytes) {
+      const odd = bytes.length % 2;
+      const ends_with_lead = (bytes[bytes.length - odd - 2 + high] & 0xfc) === 0xd8;
+      return ends_with_lead ? odd + 2 : odd;
+    }
+    function decode(bytes, fatal) {
+      const rest = unfinished(bytes);
+      const text = from_units(new Uint16Array((bytes.length - rest) / 2).map((_, at) => bytes[2 * at + high] * 256 + bytes[2 * at + 1 - high]));
+      if (fatal && (rest > 0 || !text.isWellFormed())) throw new TypeError("The encoded data is not valid UTF-16");
+      return text.toWellFormed() + (rest > 0 ? "\uFFFD" : "");
+    }
+    return { labels, unfinished, decode };
+  }
+
+  const ENCODINGS = {
+    "utf-8": { labels: /^(unicode-1-1-)?utf-?8$/i, unfinished, decode: web.decode },
+    "utf-16le": utf_16(/^(utf-16(le)?|ucs-2|unicode)$/i, 1),
+    "utf-16be": utf_16(/^utf-16be$/i, 0),
+    "windows-1252": { labels: /^(windows-1252|cp1252|latin1|l1|iso[-_]?8859-1|(us-)?ascii)$/i, unfinished: () => 0, decode: from_windows_1252 },
+  };
+
   class TextDecoder {
     #rest = new Uint8Array();
     #has_begun = false;
     constructor(label = "utf-8", { fatal = false, ignoreBOM = false } = {}) {
-      if (!/^\s*(unicode-1-1-)?utf-?8\s*$/i.test(label)) throw new RangeError(`The "${label}" encoding is not supported: Disco decodes only UTF-8`);
-      Object.assign(this, { encoding: "utf-8", fatal, ignoreBOM });
+      const encoding = Object.keys(ENCODINGS).find((name) => ENCODINGS[name].labels.test(String(label).trim()));
+      if (encoding === undefined) throw new RangeError(`The "${label}" encoding is not supported: Disco decodes only UTF-8, UTF-16 and windows-1252 (latin1, ascii)`);
+      Object.assign(this, { encoding, fatal, ignoreBOM });
     }
     decode(given = new Uint8Array(), { stream = false } = {}) {
       const fresh = bytes_of("what decode() gets", given);
       const bytes = new Uint8Array(this.#rest.length + fresh.length);
       bytes.set(this.#rest);
       bytes.set(fresh, this.#rest.length);
-      const end = bytes.length - (stream ? unfinished(bytes) : 0);
+      const end = bytes.length - (stream ? ENCODINGS[this.encoding].unfinished(bytes) : 0);
       this.#rest = bytes.slice(end);
-      const text = web.decode(bytes.subarray(0, end), this.fatal);
+      const text = ENCODINGS[this.encoding].decode(bytes.subarray(0, end), this.fatal);
       const has_bom = !this.#has_begun && !this.ignoreBOM && text.startsWith("\uFEFF");
       this.#has_begun = stream && (this.#has_begun || text !== "");
       return has_bom ? text.slice(1) : text;

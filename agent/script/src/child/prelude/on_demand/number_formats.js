@@ -17,7 +17,18 @@
     byte: ["B", "byte"], kilobyte: ["kB"], megabyte: ["MB"], gigabyte: ["GB"], terabyte: ["TB"], petabyte: ["PB"],
     millisecond: ["ms"], second: ["s", "sec"], minute: ["m", "min"], hour: ["h", "hr"],
     day: ["d", "day", "days"], week: ["w", "wk", "wks"], month: ["m", "mth", "mths"], year: ["y", "yr", "yrs"],
+    terabit: ["Tb"], microsecond: ["μs"], nanosecond: ["ns"], percent: ["%"], celsius: ["°C"], fahrenheit: ["°", "°F"], degree: ["°", "deg"],
+    millimeter: ["mm"], centimeter: ["cm"], meter: ["m"], kilometer: ["km"], inch: ["″", "in"], foot: ["′", "ft"], yard: ["yd"], mile: ["mi"], "mile-scandinavian": ["smi"],
+    gram: ["g"], kilogram: ["kg"], ounce: ["oz"], pound: ["#", "lb"], stone: ["st"], acre: ["ac"], hectare: ["ha"],
+    milliliter: ["mL"], liter: ["L"], gallon: ["gal"], "fluid-ounce": ["fl oz"], "mile-per-hour": ["mph"], "mile-per-gallon": ["mpg"],
   };
+  /** The long form and its plural, where they are not the name and the name with an s. */
+  const LONG_UNITS = {
+    celsius: ["degree Celsius", "degrees Celsius"], fahrenheit: ["degree Fahrenheit", "degrees Fahrenheit"], percent: ["percent", "percent"],
+    inch: ["inch", "inches"], foot: ["foot", "feet"], "fluid-ounce": ["fluid ounce", "fluid ounces"], "mile-scandinavian": ["mile-scandinavian", "miles-scandinavian"],
+  };
+  /** The narrow and the short form after a slash, where they differ from those above. */
+  const DIVISORS = { second: ["s"], minute: ["min"], hour: ["h"], day: ["d"], week: ["w"], month: ["m"], year: ["y"], inch: ["in"], foot: ["ft"], pound: ["lb"], gallon: ["gal", "gal US"] };
   const THOUSANDS = { short: ["", "K", "M", "B", "T"], long: ["", " thousand", " million", " billion", " trillion"] };
   const OPTIONS = ["style", "currency", "unit", "unitDisplay", "notation", "compactDisplay", "signDisplay", "useGrouping", "minimumIntegerDigits", "minimumFractionDigits", "maximumFractionDigits", "maximumSignificantDigits"];
 
@@ -49,15 +60,16 @@
     return [digits.slice(0, point).padEnd(point, "0"), digits.slice(point).replace(/0+$/, "").padEnd(least, "0"), THOUSANDS[o.compactDisplay ?? "short"][thousands]];
   }
 
+  const is_unit = (unit) => unit.split("-per-").every((name, at) => at < 2 && Object.hasOwn(UNITS, name));
+  const long_unit = (name, is_one) => (LONG_UNITS[name] ?? [name, `${name}s`])[is_one ? 0 : 1];
+
   function unit_pattern({ unit, unitDisplay }, is_one) {
-    const [name, per] = unit.split("-per-");
-    if (name === "percent") return unitDisplay === "long" ? "# percent" : "#%";
-    const is_known = name in UNITS && (per === undefined || per in UNITS);
-    if (!is_known) warn(`the unit ${unit} is written out, because Disco has only those of data and time`);
-    if (unitDisplay === "long" || !is_known) return `# ${name}${is_one ? "" : "s"}${per ? ` per ${per}` : ""}`;
+    const [name, per] = unit in UNITS && unitDisplay !== "long" ? [unit] : unit.split("-per-");
+    if (unitDisplay === "long") return `# ${long_unit(name, is_one)}${per ? ` per ${long_unit(per, true)}` : ""}`;
     const [narrow, short = narrow, plural = short] = UNITS[name];
-    const divisor = per ? `/${per === "minute" ? "min" : UNITS[per][0]}` : "";
-    return unitDisplay === "narrow" ? `#${narrow}${divisor}` : `# ${is_one ? short : plural}${divisor}`;
+    const [per_narrow, per_short = per_narrow] = per ? (DIVISORS[per] ?? UNITS[per]).map((form) => `/${form}`) : [""];
+    if (unitDisplay === "narrow") return `#${narrow}${per_narrow}`;
+    return `#${/^[%°]/.test(short) ? "" : " "}${is_one ? short : plural}${per_short}`;
   }
 
   function pattern_of(locale, o, is_one) {
@@ -77,6 +89,7 @@
     const name = need("locale").choose("a number is written", locales, Object.keys(LOCALES), given, OPTIONS);
     const [locale, o] = [LOCALES[name], { ...given, currency: given.currency?.toUpperCase() }];
     if (["currency", "unit"].includes(o.style) && !o[o.style]) throw new TypeError(`the style "${o.style}" needs the option \`${o.style}\``);
+    if (o.style === "unit" && !is_unit(o.unit)) throw new RangeError(`Invalid unit "${o.unit}": write one like "celsius" or "megabyte-per-second"`);
     if (o.style === "currency" && !(o.currency in CURRENCIES)) warn(`${o.currency} is written with its code and two decimals, because Disco lacks this currency`);
     if (["scientific", "engineering"].includes(o.notation)) warn(`a number is written without the \`notation\` ${o.notation}, which Disco lacks`);
     if (!name.startsWith("en") && (o.style === "unit" || o.notation === "compact")) warn(`units and thousands have their English names, because Disco lacks those of ${name}`);
