@@ -65,6 +65,20 @@ fn a_secret_is_part_of_a_text_in_env_and_files() {
 }
 
 #[test]
+fn the_first_use_of_a_secret_can_be_in_json() {
+    for (value, expected) in [
+        ("JSON.stringify({ pw })", r#"{"pw":"x\""}"#),
+        ("JSON.stringify([`a${pw}`])", r#"["ax\""]"#),
+        ("JSON.parse(JSON.stringify(`a${pw}`))", "ax\""),
+    ] {
+        let declared = declare(&service(&format!("env: {{ A: {value} }}"))).expect("it is right");
+        let env = declared.declaration.services["web"].env_secrets.as_ref().expect("it has one");
+        let filled = secret_text::fill(&env["A"], |_| Some("x\"")).expect("it has a value");
+        assert_eq!(filled, expected, "{value}");
+    }
+}
+
+#[test]
 fn a_value_that_would_be_converted_is_refused_with_its_place() {
     let changed = "`env.A` has a secret that was cut, encoded or otherwise changed";
     let misplaced = "a secret is used where it cannot get its value";

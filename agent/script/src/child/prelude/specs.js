@@ -11,6 +11,14 @@
     }
   }
 
+  // These cannot wait for secrets.js, because the first secret may load it in the middle of a call.
+  const { stringify, parse } = JSON;
+  JSON.stringify = (value, replacer, space) => {
+    const json = stringify(value, replacer, space);
+    return loaded.secrets ? loaded.secrets.into_json(json) : json;
+  };
+  JSON.parse = (json, reviver) => parse(loaded.secrets ? loaded.secrets.out_of_json(json) : json, reviver);
+
   /** Names a secret of the project. Scripts never see its value. */
   function secret(name, options, list) {
     text("secret()'s name", name);

@@ -20,9 +20,8 @@
   }
 
   // A mark has a J for each JSON string around it, so that the value is escaped as often.
-  const { stringify, parse } = JSON;
-  JSON.stringify = (...values) => stringify(...values)?.replace(MARKS, `${OPEN}${WORD}$1$2J${CLOSE}`);
-  JSON.parse = (text, reviver) => parse(String(text).replace(MARKS, (_, id, depth) => OPEN + WORD + id + depth.slice(1) + CLOSE), reviver);
+  const into_json = (json) => json?.replace(MARKS, `${OPEN}${WORD}$1$2J${CLOSE}`);
+  const out_of_json = (text) => String(text).replace(MARKS, (_, id, depth) => OPEN + WORD + id + depth.slice(1) + CLOSE);
 
   /** Makes methods of strings refuse a text with a secret, because they would work on the mark. `is_right` names the exceptions. */
   function guard(names, is_right, length_max = Infinity) {
@@ -95,5 +94,5 @@
   }
   for (const name of ["length", "byteLength", "buffer", Symbol.iterator, Symbol.toPrimitive, "toJSON"]) Object.defineProperty(SecretBytes.prototype, name, { get: unreadable });
 
-  return { mark, parts_of, whole, shielded, SecretBytes };
+  return { mark, into_json, out_of_json, parts_of, whole, shielded, SecretBytes };
 });
