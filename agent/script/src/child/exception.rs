@@ -82,7 +82,10 @@ pub(super) fn describe(error: JsError, context: &mut Context) -> ScriptException
 fn place_of_missing_export(message: &str, context: &Context) -> Option<String> {
     let word = message.strip_prefix("SyntaxError: could not find export `")?.strip_suffix('`')?;
     // The import of a default does not spell out that word.
-    context.downcast_module_loader::<Loader>().filter(|_| word != "default")?.place_of(word)
+    if word == "default" {
+        return None;
+    }
+    context.downcast_module_loader::<Loader>()?.place_of(word)
 }
 
 /// Corrects the position in the error for an undefined name. Boa reports a position that is too

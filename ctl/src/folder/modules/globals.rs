@@ -3,9 +3,8 @@
 //!
 //! A name counts as defined if the module declares it anywhere, or asks for its `typeof`.
 
-use super::syntax::parse;
 use boa_ast::{
-    Expression, Spanned,
+    Expression, Module, Spanned,
     expression::{
         Identifier,
         access::PropertyAccessField,
@@ -15,7 +14,7 @@ use boa_ast::{
     property::PropertyName,
     visitor::{VisitWith, Visitor},
 };
-use boa_interner::Sym;
+use boa_interner::{Interner, Sym};
 use disco_model::base::spelling::nearest;
 use std::{
     collections::{HashMap, HashSet},
@@ -26,20 +25,17 @@ use std::{
 /// For each module.
 const WARNINGS_MAX: usize = 5;
 
-pub fn warnings(file: &str, source: &str) -> Vec<String> {
+pub fn warnings(file: &str, source: &str, module: &Module, interner: &Interner) -> Vec<String> {
     // Packages have branches for other runtimes, and their users cannot change them.
     if file.contains("node_modules/") {
         return Vec::new();
     }
-    let found = parse(source, |module, interner| {
-        let mut search = Search::default();
-        let ControlFlow::Continue(()) = search.visit_module(module);
-        let unknown = search.used.iter().filter(|(name, _)| !search.defined.contains(name));
-        Vec::from_iter(
-            unknown.map(|(name, line)| (*line, interner.resolve_expect(*name).to_string())),
-        )
-    });
-    let mut unknown = found.unwrap_or_default();
+    let mut search = Search::default();
+    let ControlFlow::Continue(()) = search.visit_module(module);
+    let unknown = search.used.iter().filter(|(name, _)| !search.defined.contains(name));
+    let mut unknown = Vec::from_iter(
+        unknown.map(|(name, line)| (*line, interner.resolve_expect(*name).to_string())),
+    );
     unknown.retain(|(_, name)| {
         name != "arguments"
             && disco_script::globals().all(|known| known != name)
@@ -133,7 +129,7 @@ impl<'ast> Visitor<'ast> for Search {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::folder::modules::warnings;
 
     #[test]
     fn only_names_that_nothing_defines_get_a_warning() {

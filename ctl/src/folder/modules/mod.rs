@@ -196,8 +196,7 @@ impl Modules {
                 Failure::negative(format!("cannot send {ENTRY}"))
                     .because(format!("{importer}: {why}"))
             };
-            found.warnings.extend(globals::warnings(&importer, &modules[&importer]));
-            found.warnings.extend(unlike_node::warnings(&importer, &modules[&importer]));
+            found.warnings.extend(warnings(&importer, &modules[&importer]));
             for import in imports::imports(&modules[&importer]).map_err(unparsed)? {
                 let refuse = |why: String| {
                     Failure::negative(format!(
@@ -431,6 +430,16 @@ fn with_files<T>(
     let found = work(environment, &read)
         .map_err(|why| Failure::negative(format!("cannot use {name}")).because(why))?;
     Ok((found, others.into_inner()))
+}
+
+/// A module with a syntax error gets none, because the error is reported when it runs.
+fn warnings(file: &str, source: &str) -> Vec<String> {
+    let found = syntax::parse(source, |module, interner| {
+        let mut found = globals::warnings(file, source, module, interner);
+        found.extend(unlike_node::warnings(file, module));
+        found
+    });
+    found.unwrap_or_default()
 }
 
 /// Checks the number and size of the modules. The cluster enforces the same limits, but here the

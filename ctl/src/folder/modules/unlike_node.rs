@@ -1,8 +1,7 @@
 //! Finds code for which the interpreter, Boa 0.22, gives another value than Node, and no error.
 
-use super::syntax::parse;
 use boa_ast::{
-    Expression, Spanned,
+    Expression, Module, Spanned,
     expression::operator::{Binary, assign::AssignTarget, binary::BinaryOp, update::UpdateTarget},
     pattern::{ObjectPattern, ObjectPatternElement},
     visitor::{VisitWith, Visitor},
@@ -16,13 +15,10 @@ const OPERAND: &str = "unlike in Node, the variable on the left of the operator 
                        the value that the right side gives it; change it in a statement of its own";
 const META: &str = "`import.meta` is empty; to read a file of this folder, import it";
 
-pub fn warnings(file: &str, source: &str) -> Vec<String> {
-    let found = parse(source, |module, _| {
-        let mut search = Search::default();
-        let ControlFlow::Continue(()) = search.visit_module(module);
-        search.found
-    });
-    found.unwrap_or_default().iter().map(|(line, text)| format!("{file}:{line}: {text}")).collect()
+pub fn warnings(file: &str, module: &Module) -> Vec<String> {
+    let mut search = Search::default();
+    let ControlFlow::Continue(()) = search.visit_module(module);
+    search.found.iter().map(|(line, text)| format!("{file}:{line}: {text}")).collect()
 }
 
 #[derive(Default)]
@@ -90,6 +86,7 @@ impl<'ast> Visitor<'ast> for Search {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::folder::modules::syntax::parse;
 
     #[test]
     fn only_what_differs_from_node_gets_a_warning() {
@@ -100,6 +97,7 @@ mod tests {
             f(import.meta.url);";
         let expected = [(2, REST), (3, OPERAND), (4, OPERAND), (5, META)];
         let expected = expected.map(|(line, text)| format!("a.js:{line}: {text}"));
-        assert_eq!(warnings("a.js", source), expected);
+        let found = parse(source, |module, _| warnings("a.js", module));
+        assert_eq!(found.unwrap_or_default(), expected);
     }
 }
