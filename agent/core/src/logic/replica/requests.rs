@@ -713,33 +713,34 @@ impl Replica {
         };
         let group = consensus.membership();
         let leaves = group.outgoing.iter().filter(|m| !group.voters.contains(m));
-        let is_missed = |m: &&MemberId| {
-            **m != consensus.member() && self.contact.is_missed(**m, &self.state, self.now.mono)
+        let is_missed = |m: &MemberId| {
+            *m != consensus.member() && self.contact.is_missed(*m, &self.state, self.now.mono)
         };
         let missing: Vec<String> = group
             .voters
             .iter()
             .chain(leaves)
-            .filter(is_missed)
+            .filter(|m| is_missed(m))
             .map(|m| {
                 self.state
                     .node_of_member(*m)
                     .map_or(format!("member {}", m.0), |n| format!("{} ({})", n.name, n.address))
             })
             .collect();
-        let voters = group.voters.len();
-        match missing.is_empty() {
-            true => self
-                .monitors
-                .returning
-                .why_behind(&self.config, &self.seat, self.contact.leaderless_for_ms(self.now.mono))
-                .unwrap_or_else(|| "no leader is elected at the moment".into()),
-            false => format!(
-                "no majority of the {voters} managers: waiting for {}; if they are off for good, \
+        let missing = missing.join(", ");
+        if !missing.is_empty() && !group.is_majority(|m| !is_missed(m)) {
+            return format!(
+                "no majority of the {} managers: waiting for {missing}; if they are off for good, \
                  `disco recover` continues without them",
-                missing.join(", ")
-            ),
+                group.voters.len()
+            );
         }
+        let why = self
+            .monitors
+            .returning
+            .why_behind(&self.config, &self.seat, self.contact.leaderless_for_ms(self.now.mono))
+            .unwrap_or_else(|| "no leader is elected at the moment".into());
+        if missing.is_empty() { why } else { format!("no contact with {missing}; {why}") }
     }
 }
 

@@ -4,6 +4,7 @@
 pub mod admins;
 pub mod backup;
 pub mod departures;
+mod elections;
 pub mod formation;
 pub mod heartbeat;
 pub mod joins;
