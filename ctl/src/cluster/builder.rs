@@ -148,7 +148,7 @@ impl<'a> BuildRecipe<'a> {
     pub fn narrowed(&self) -> Self {
         // The node keeps each part under the name of its Dockerfile.
         let can_keep = self.listings.are_stored() && self.build.inline.is_none();
-        let folder = self.context().filter(|_| can_keep);
+        let folder = if can_keep { self.context() } else { None };
         let part = folder.and_then(|folder| copied_paths(&folder, &self.text()?));
         BuildRecipe { part: part.unwrap_or_default(), ..self.clone() }
     }
