@@ -395,7 +395,7 @@ pub enum Command {
         #[n(0)]
         path: String,
         #[n(1)]
-        sizes: BTreeMap<NodeId, crate::volumes::host_paths::FolderSize>,
+        sizes: BTreeMap<NodeId, crate::volumes::host_paths::FolderCopy>,
     },
     /// Kind 8.
     #[n(210)]

@@ -203,7 +203,7 @@ pub enum Input {
     /// Answer to `Effect::MeasureFolder`, without the nodes that cannot tell.
     FolderMeasured {
         path: String,
-        bytes: BTreeMap<NodeId, u64>,
+        sizes: BTreeMap<NodeId, crate::volumes::host_paths::FolderSize>,
     },
     /// Answer to `Effect::OrderMirror`. The error says why the node has not reported its status.
     Mirrored {

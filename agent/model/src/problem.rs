@@ -808,9 +808,9 @@ impl fmt::Display for Problem {
             ),
             FolderIncomplete { service, path, node } => write!(
                 f,
-                "service {service} may lack files: {path} on {node} is not known to be as large as \
-                 its original; finish that copy, or run `disco volume accept {path}` if the copies \
-                 are right as they are"
+                "service {service} may lack files: {path} on {node} is not known to match its \
+                 original; update that copy, as with `rsync -a --delete`, or run \
+                 `disco volume accept {path}` if the copies are right as they are"
             ),
             FilesHeldBack { service, path, files } => {
                 write!(

@@ -1,7 +1,6 @@
 //! Compares a mounted folder with its copies, before its services or its node leave.
 //!
-//! The cluster knows only whether a copy has once reached the size of its original. This finds the
-//! files that the original has got since, which can take minutes.
+//! The cluster's own comparison may be old, or lack a large folder. This one can take minutes.
 
 use crate::{cluster::client::Client, terminal::message::Failure};
 use disco_model::volumes::ties::TieKind;

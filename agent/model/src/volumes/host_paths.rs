@@ -80,14 +80,28 @@ pub struct FolderSize {
     /// The lengths of its files, and one for each.
     #[n(0)]
     pub bytes: u64,
-    /// The size of the original. 0 once this copy has reached it.
+    /// Equal for folders that have the same files.
     #[n(1)]
-    pub needed: u64,
+    pub digest: u64,
 }
 
-impl FolderSize {
+/// A read-only folder of one node, as of its last listing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct FolderCopy {
+    /// `None`: it was accepted without a listing.
+    #[n(0)]
+    pub size: Option<FolderSize>,
+    /// The original, if this copy has yet to match it.
+    #[n(1)]
+    pub needed: Option<FolderSize>,
+    /// It was mounted when tasks were last seen with the folder.
+    #[n(2)]
+    pub was_used: bool,
+}
+
+impl FolderCopy {
     pub fn is_whole(self) -> bool {
-        self.needed == 0
+        self.needed.is_none()
     }
 }
 
@@ -103,7 +117,7 @@ pub struct HostRecord {
     #[n(2)]
     pub written: BTreeSet<String>,
     #[n(3)]
-    pub sizes: BTreeMap<String, FolderSize>,
+    pub sizes: BTreeMap<String, FolderCopy>,
 }
 
 impl HostRecord {

@@ -1,24 +1,41 @@
 //! Sums up a folder, so that two machines can compare theirs without a list of all files.
 
+use crate::plain_file;
 use disco_model::volumes::local_files::PLACEHOLDERS;
-use ring::digest::{SHA256, digest};
-use std::{fs, io, os::unix::ffi::OsStrExt, path::Path};
+use ring::digest::{Context, SHA256, digest};
+use std::{
+    fs,
+    io::{self, Read},
+    os::unix::ffi::OsStrExt,
+    path::Path,
+};
 
 /// The sums of a missing or empty folder.
 pub const EMPTY: [u64; 256] = [0; 256];
+/// The contents of files up to this length count, unless a folder has too many to read each minute.
+const SMALL_BYTES: u64 = 64 * 1024;
+const SMALL_FILES_MAX: usize = 1_000;
 
 /// The hash of a file's name chooses a sum, to which the file adds its length and one. So further
 /// files in a copy hardly make up for missing ones.
 ///
+/// Also returns a digest of names, lengths and small contents. Times differ between true copies.
+///
 /// # Errors
 /// This process may not look there, or the disk fails.
-pub fn of(top: &Path) -> io::Result<Vec<u64>> {
+pub fn of(top: &Path) -> io::Result<(Vec<u64>, u64)> {
     let mut sums = EMPTY.to_vec();
+    let (mut of_names, mut of_contents, mut small_files) = (0, 0, 0);
     let mut add = |path: &Path, about: &fs::Metadata| {
         let name = path.strip_prefix(top).unwrap_or(path).as_os_str();
         let sum = &mut sums[usize::from(digest(&SHA256, name.as_bytes()).as_ref()[0])];
         if about.is_file() || about.is_symlink() {
             *sum = sum.saturating_add(about.len() + 1);
+            of_names ^= hash(name.as_bytes(), &about.len().to_le_bytes());
+            if about.len() <= SMALL_BYTES && small_files <= SMALL_FILES_MAX {
+                small_files += 1;
+                of_contents ^= hash(&content(path, about).unwrap_or_default(), name.as_bytes());
+            }
         }
     };
     let mut folders = Vec::new();
@@ -40,7 +57,24 @@ pub fn of(top: &Path) -> io::Result<Vec<u64>> {
             }
         }
     }
-    Ok(sums)
+    // All or none, because each machine lists in another order.
+    Ok((sums, if small_files > SMALL_FILES_MAX { of_names } else { of_names ^ of_contents }))
+}
+
+fn content(path: &Path, about: &fs::Metadata) -> io::Result<Vec<u8>> {
+    if about.is_symlink() {
+        return Ok(fs::read_link(path)?.into_os_string().into_encoded_bytes());
+    }
+    let mut bytes = Vec::new();
+    plain_file::open(path)?.take(about.len()).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+fn hash(first: &[u8], second: &[u8]) -> u64 {
+    let mut context = Context::new(&SHA256);
+    context.update(first);
+    context.update(second);
+    u64::from_le_bytes(*context.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
 }
 
 /// Whether the copy seems to have each file of the original, in its full length.
@@ -59,13 +93,25 @@ fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 mod tests {
     use super::*;
 
-    fn sums(files: &[(&str, &str)]) -> Vec<u64> {
+    fn listed(files: &[(&str, &str)]) -> (Vec<u64>, u64) {
         let top = tempfile::tempdir().expect("a temporary folder");
         fs::create_dir(top.path().join("in")).expect("the disk works");
         for (name, text) in files {
             fs::write(top.path().join(name), text).expect("the disk works");
         }
         of(top.path()).expect("the disk works")
+    }
+
+    fn sums(files: &[(&str, &str)]) -> Vec<u64> {
+        listed(files).0
+    }
+
+    #[test]
+    fn the_digest_shows_an_edit_or_a_renaming_of_the_same_length() {
+        let original = listed(&[("a", "1"), ("in/b", "2")]).1;
+        assert_eq!(listed(&[("in/b", "2"), ("a", "1")]).1, original);
+        assert_ne!(listed(&[("a", "2"), ("in/b", "1")]).1, original);
+        assert_ne!(listed(&[("a", "1"), ("in/c", "2")]).1, original);
     }
 
     #[test]

@@ -2,7 +2,10 @@
 
 use super::Api;
 use disco_model::{
-    base::ids::NodeId, io::Input, services::runner::DiskUse, volumes::host_paths::PathContent,
+    base::ids::NodeId,
+    io::Input,
+    services::runner::DiskUse,
+    volumes::host_paths::{FolderSize, PathContent},
 };
 use disco_os::{disk, folder::sums, helpers};
 use proto::{v1, wire::refusal::refuse, with_timeout};
@@ -76,11 +79,11 @@ pub(super) async fn filled_and_shared(api: &Api, paths: &[String]) -> (Vec<Strin
     (filled, shared)
 }
 
-/// `None`: the files cannot be listed.
-pub(super) async fn sum_up(api: &Api, query: &v1::FolderQuery) -> Option<Vec<u64>> {
+/// The sums and the digest. `None`: the files cannot be listed.
+pub(super) async fn sum_up(api: &Api, query: &v1::FolderQuery) -> Option<(Vec<u64>, u64)> {
     let (_, shared) = filled_and_shared(api, std::slice::from_ref(&query.path)).await;
     if query.skips_share && !shared.is_empty() {
-        return Some(sums::EMPTY.to_vec());
+        return Some((sums::EMPTY.to_vec(), 0));
     }
     if let Ok(sums) = api.runner.folder_sums(&query.path).await {
         return sums;
@@ -128,24 +131,25 @@ pub(crate) fn measure(api: &Arc<Api>, path: String, nodes: Vec<(NodeId, String)>
             };
             calls.push((node, api.peers.spawner().0.spawn(call)));
         }
-        let mut bytes = BTreeMap::new();
+        let mut sizes = BTreeMap::new();
         for (node, call) in calls {
             if let Some(size) = call.await {
-                bytes.insert(node, size);
+                sizes.insert(node, size);
             }
         }
-        api.replica.report(Input::FolderMeasured { path, bytes });
+        api.replica.report(Input::FolderMeasured { path, sizes });
     };
     spawner.0.spawn(work).detach();
 }
 
-async fn size_on(api: &Api, node: NodeId, address: &str, path: &str) -> Option<u64> {
+async fn size_on(api: &Api, node: NodeId, address: &str, path: &str) -> Option<FolderSize> {
     let query = v1::FolderQuery { path: path.into(), skips_share: false };
-    let sums = if node == api.node {
+    let (sums, digest) = if node == api.node {
         sum_up(api, &query).await?
     } else {
         let request = v1::MachineRequest { folder: Some(query), ..Default::default() };
-        api.peers.machine(node, address, request).await.ok()?.folder_sums
+        let reply = api.peers.machine(node, address, request).await.ok()?;
+        (reply.folder_sums, reply.folder_digest)
     };
-    sums.into_iter().reduce(u64::saturating_add)
+    Some(FolderSize { bytes: sums.into_iter().reduce(u64::saturating_add)?, digest })
 }

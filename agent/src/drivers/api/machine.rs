@@ -71,7 +71,8 @@ pub(super) async fn here(
         reply.neighbours = codec::encode(&report);
     }
     if let Some(query) = &asked.folder {
-        reply.folder_sums = super::disk_use::sum_up(api, query).await.unwrap_or_default();
+        (reply.folder_sums, reply.folder_digest) =
+            super::disk_use::sum_up(api, query).await.unwrap_or_default();
     }
     if asked.disk_use {
         reply.disk_use = super::disk_use::here(api).await?;

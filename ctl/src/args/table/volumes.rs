@@ -346,7 +346,7 @@ A volume that has the new name already goes into the trash, as by `disco volume 
         about: "This ends the problem in `disco status`. Data that `on_loss` has set aside stays, \
                 and held backups expire as usual.\nAfter `disco restore`, NAME can be a host path that \
                 is missing: its services then start with what is there. \
-                For a read-only bind mount, its smaller copies then count as whole.",
+                For a read-only bind mount, its unequal copies then count as whole.",
         parse: |w| match (w.operand(0), w.switch("failover")) {
             (Some(name), false) => Ok(Command::Volume(VolumeCommand::Accept { name: name.into() })),
             (None, true) => Ok(Command::Volume(VolumeCommand::AcceptFailover)),

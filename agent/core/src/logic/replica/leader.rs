@@ -658,12 +658,16 @@ impl Replica {
         }
     }
 
-    pub(super) fn handle_folder_measured(&mut self, path: &str, bytes: BTreeMap<NodeId, u64>) {
+    pub(super) fn handle_folder_measured(
+        &mut self,
+        path: &str,
+        sizes: BTreeMap<NodeId, disco_model::volumes::host_paths::FolderSize>,
+    ) {
         if let Some(leading) = &mut self.leading
             && leading.observed.is_under_way(CallKey::MeasureFolder)
         {
             leading.observed.end_key(CallKey::MeasureFolder);
-            leading.observed.host_paths.sizes.end(path, bytes, self.now.mono);
+            leading.observed.host_paths.sizes.end(path, sizes, self.now.mono);
             leading.plan_soon = true;
         }
     }

@@ -308,7 +308,7 @@ impl Replica {
             Input::Pruned { repository, round, outcome } => {
                 self.handle_pruned(repository, round, outcome)
             }
-            Input::FolderMeasured { path, bytes } => self.handle_folder_measured(&path, bytes),
+            Input::FolderMeasured { path, sizes } => self.handle_folder_measured(&path, sizes),
             Input::PathsSeen { node, asked, found } => self.handle_paths_seen(node, asked, found),
             Input::BackupUploaded { id, outcome } => {
                 if let Some(leading) = &mut self.leading {

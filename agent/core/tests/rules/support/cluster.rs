@@ -22,7 +22,11 @@ use disco_model::{
         service_record::ServiceRecord,
         task::{ProcessExit, TaskNumber, TaskRecord, TaskReport, TaskState},
     },
-    volumes::{copies::CopyRecord, host_paths::PathContent, volume::VolumeChange},
+    volumes::{
+        copies::CopyRecord,
+        host_paths::{FolderSize, PathContent},
+        volume::VolumeChange,
+    },
 };
 use std::collections::BTreeMap;
 
@@ -36,6 +40,7 @@ pub struct Cluster {
     pub files: Vec<(u64, &'static str)>,
     /// The size of each node's folders, if it is not 100.
     pub folder_bytes: BTreeMap<u64, u64>,
+    pub folder_digests: BTreeMap<u64, u64>,
     clock: ClusterClock,
 }
 
@@ -91,6 +96,7 @@ impl Cluster {
             has_provider: false,
             files: vec![],
             folder_bytes: BTreeMap::new(),
+            folder_digests: BTreeMap::new(),
             clock: ClusterClock::new(1, 1_000, 0),
         };
         for id in 2..=nodes {
@@ -219,10 +225,13 @@ impl Cluster {
         }
         for call in self.calls() {
             if let PlannedCall::MeasureFolder { path, nodes } = &call {
-                let size = |node: &NodeId| self.folder_bytes.get(&node.0).copied().unwrap_or(100);
-                let bytes = nodes.iter().map(|node| (*node, size(node))).collect();
+                let size = |node: &NodeId| FolderSize {
+                    bytes: self.folder_bytes.get(&node.0).copied().unwrap_or(100),
+                    digest: self.folder_digests.get(&node.0).copied().unwrap_or(0),
+                };
+                let sizes = nodes.iter().map(|node| (*node, size(node))).collect();
                 self.observed.host_paths.sizes.begin(&self.state, path, self.now.mono);
-                self.observed.host_paths.sizes.end(path, bytes, self.now.mono);
+                self.observed.host_paths.sizes.end(path, sizes, self.now.mono);
             }
             let PlannedCall::LookAtPaths { node, paths } = call else { continue };
             let content = |path: &str| PathContent {

@@ -15,6 +15,7 @@ use disco_model::{
         service::{PortSpec, Replicas, ServiceSpec, single_name},
     },
     volumes::{
+        host_paths::FolderSize,
         ties::{AT_MOST_ONE_LEASE_MS, Placement},
         volume::VolumeChange,
     },
@@ -417,22 +418,87 @@ fn a_half_copied_folder_gets_no_task_and_frees_no_node_until_it_is_whole() {
     assert_eq!(deploy(&mut cluster), [2, 0]);
     let why = refusal(&mut cluster, Command::NodeRemove(NodeId(1)));
     assert!(why.starts_with("n1 has the only full set of files in /photos"), "{why}");
-    let index = cluster.index;
     cluster.folder_bytes = [(1, 120), (2, 110)].into();
     cluster.advance(600_000);
     assert!(measures(&cluster));
     cluster.plan();
-    assert_eq!(cluster.index, index, "folders that grow cause no write");
+    let index = cluster.index;
     assert_eq!(cluster.problems(), [""; 0]);
     let sizes = &mut cluster.observed.host_paths.sizes;
-    sizes.end("/photos", [(NodeId(2), 110)].into(), cluster.now.mono);
+    sizes.end(
+        "/photos",
+        [(NodeId(2), FolderSize { bytes: 120, digest: 0 })].into(),
+        cluster.now.mono,
+    );
     cluster.plan();
     assert_eq!(cluster.index, index, "a running original does not count with its old size");
     cluster.folder_bytes.insert(2, 120);
     refresh(&mut cluster);
     assert_eq!(deploy(&mut cluster), [1, 1]);
+    wait(&mut cluster, 11);
+    let index = cluster.index;
+    cluster.advance(61_000);
+    assert!(measures(&cluster));
+    cluster.plan();
+    assert_eq!(cluster.index, index, "folders at rest cause no write");
+    cluster.files.pop();
+    refresh(&mut cluster);
     cluster.advance(3_600_000);
-    assert!(!measures(&cluster));
+    assert!(!measures(&cluster), "a folder without a copy is left alone");
+}
+
+fn copied() -> Cluster {
+    grown(compose(1, &["/photos:ro"]), &[(1, "/photos"), (2, "/photos")])
+}
+
+fn is_told(cluster: &Cluster) -> bool {
+    cluster.problems().concat().contains("web may lack files")
+}
+
+#[test]
+fn a_failover_is_a_problem_if_either_folder_has_changed_without_the_other() {
+    for bytes in [120, 80, 100] {
+        for edited in [&[1][..], &[2], &[1, 2]] {
+            let mut cluster = copied();
+            for node in edited {
+                cluster.folder_bytes.insert(*node, bytes);
+                cluster.folder_digests.insert(*node, 1);
+                wait(&mut cluster, 61);
+                assert!(!is_told(&cluster));
+            }
+            cluster.lose(NodeId(1));
+            cluster.change_leader(0);
+            wait(&mut cluster, 11);
+            assert_eq!(cluster.spread("web"), [0, 1]);
+            assert_eq!(is_told(&cluster), edited.len() == 1, "{bytes} bytes on {edited:?}");
+        }
+    }
+}
+
+#[test]
+fn an_edit_just_before_a_failover_shows_when_its_node_returns() {
+    let mut cluster = copied();
+    cluster.folder_digests.insert(1, 1);
+    cluster.lose(NodeId(1));
+    wait(&mut cluster, 11);
+    bring_back(&mut cluster, 1);
+    wait(&mut cluster, 61);
+    assert!(is_told(&cluster));
+    assert_eq!(deploy(&mut cluster), [1, 0]);
+}
+
+#[test]
+fn an_accepted_copy_is_outdated_by_the_next_edit() {
+    for is_edited in [false, true] {
+        let mut cluster = half_copied(1);
+        wait(&mut cluster, 61);
+        cluster.apply(Command::Volume(VolumeChange::Accept("/photos".into())));
+        cluster.folder_digests.insert(1, is_edited.into());
+        wait(&mut cluster, 61);
+        cluster.lose(NodeId(1));
+        wait(&mut cluster, 11);
+        assert_eq!(is_told(&cluster), is_edited);
+    }
 }
 
 #[test]
@@ -441,7 +507,6 @@ fn a_failover_to_a_half_copied_folder_is_a_problem_until_that_is_whole_or_accept
         |cluster| cluster.folder_bytes.clear(),
         |cluster| _ = cluster.apply(Command::Volume(VolumeChange::Accept("/photos".into()))),
     ];
-    let is_told = |cluster: &Cluster| cluster.problems().concat().contains("web may lack files");
     for way in ways {
         let mut cluster = half_copied(1);
         cluster.lose(NodeId(1));

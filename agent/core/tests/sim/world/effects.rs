@@ -210,8 +210,9 @@ impl World {
             }
             Effect::MeasureFolder { path, mut nodes } => {
                 nodes.retain(|(_, address)| self.host_at(address).is_some_and(|to| self.is_up(to)));
-                let bytes = nodes.into_iter().map(|(node, _)| (node, 100)).collect();
-                let input = Input::FolderMeasured { path, bytes };
+                let size = disco_model::volumes::host_paths::FolderSize { bytes: 100, digest: 0 };
+                let sizes = nodes.into_iter().map(|(node, _)| (node, size)).collect();
+                let input = Input::FolderMeasured { path, sizes };
                 self.later((1, 200), Event::Tell { host, life: Some(life), input });
             }
             Effect::CopyVolume(order) => self.copy_volume(host, life, *order),

@@ -49,9 +49,9 @@ fn stores_beside<'a>(spec: &ServiceSpec, all: &Specs<'a>) -> Vec<&'a str> {
 fn irreplaceable(state: &State, service: &str, spec: &ServiceSpec) -> Vec<Tie> {
     let mut ties = state.ties(service, spec);
     for tie in ties.iter_mut().filter(|tie| tie.kind == TieKind::Folder) {
-        let partial = state.partial_copies(&tie.name, &tie.nodes);
-        if partial.len() < tie.nodes.len() {
-            tie.nodes.retain(|node| !partial.contains(node));
+        let whole = state.whole_copies(&tie.name, &tie.nodes);
+        if !whole.is_empty() {
+            tie.nodes = whole;
         }
     }
     ties.retain(|tie| match tie.kind {

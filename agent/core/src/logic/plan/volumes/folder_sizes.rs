@@ -1,20 +1,25 @@
-//! Measures the copies of a read-only folder until each is whole, see `ties/folder_copies.rs`.
+//! Compares the copies of a read-only folder with their original, see `ties/folder_copies.rs`.
 //!
 //! A folder without a copy is measured once too: when a person makes one, its node may be lost.
 
 use crate::logic::{plan::PlannedCall, state::State};
-use disco_model::{base::ids::NodeId, command::Command, volumes::host_paths::FolderSize};
+use disco_model::{
+    base::ids::NodeId,
+    command::Command,
+    volumes::host_paths::{FolderCopy, FolderSize},
+};
 use std::collections::BTreeMap;
 
 /// How long a client or a new service waits for sizes.
 pub(super) const AWAITED_MS: u64 = 3_000;
 /// Sizes count for this long.
 const VALID_MS: u64 = 5_000;
-/// The pauses between two rounds: for a copy that is new or in use, and for any other.
+/// The pause between two rounds for a copy that is new, newly used, or used though it differs.
 const SOON_MS: u64 = 10_000;
-const SELDOM_MS: u64 = 600_000;
 /// A pause also lasts this many times as long as the round before it.
 const PAUSE_FACTOR: u64 = 50;
+/// Any other pause is this many times as long.
+const REST_FACTOR: u64 = 6;
 
 #[derive(Clone, Debug, Default)]
 pub struct FolderSizes {
@@ -29,41 +34,60 @@ struct Round {
     /// The nodes on which tasks had the folder at the beginning.
     in_use: Vec<NodeId>,
     /// Without the nodes that could not tell.
-    bytes: BTreeMap<NodeId, u64>,
+    sizes: BTreeMap<NodeId, FolderSize>,
     /// How many rounds before it have lacked an answer, in a row.
     failures: u32,
 }
 
 impl Round {
     fn is_complete(&self, state: &State, path: &str) -> bool {
-        holders(state, path).iter().all(|node| self.bytes.contains_key(node))
+        holders(state, path).iter().all(|node| self.sizes.contains_key(node))
     }
 
-    /// The size from which a copy is whole.
-    fn needed(&self, state: &State, path: &str) -> Option<u64> {
+    fn has_changed(&self, node: NodeId, old: FolderCopy) -> bool {
+        old.size.zip(self.sizes.get(&node)).is_some_and(|(old, new)| old != *new)
+    }
+
+    /// What the state shall know of each copy. `None`: the original is not certain.
+    fn verdicts(&self, state: &State, path: &str) -> Option<BTreeMap<NodeId, FolderCopy>> {
         let copies = state.copies_of_folder(path);
-        let known = || copies.iter().filter_map(|(node, size)| Some((node, (*size)?)));
-        let mut whole: Vec<_> = known().filter(|(_, size)| size.is_whole()).collect();
-        // A copy that no task uses may be outdated, and so may a recorded size.
-        if whole.iter().any(|(node, _)| self.in_use.contains(node)) {
-            whole.retain(|(node, _)| self.in_use.contains(node));
-        }
-        if whole.iter().any(|(node, _)| state.is_present(**node) && !self.bytes.contains_key(*node))
-        {
+        let is_first = copies.values().all(Option::is_none);
+        let old = |node: NodeId| copies[&node].unwrap_or_default();
+        let size = |node: NodeId| self.sizes.get(&node).copied().or(old(node).size);
+        let whole = state.whole_copies(path, &Vec::from_iter(copies.keys().copied()));
+        // People edit where the tasks run, and those may have left since. The size comes last,
+        // because an edit may delete files.
+        let original = whole.iter().copied().max_by_key(|&node| {
+            let has_changed = self.has_changed(node, old(node));
+            let bytes = size(node).map(|it| it.bytes);
+            (old(node).was_used, has_changed, self.in_use.contains(&node), bytes)
+        });
+        let is_silent = |node: NodeId| state.is_present(node) && !self.sizes.contains_key(&node);
+        if original.is_some_and(is_silent) || is_first && !self.is_complete(state, path) {
             return None;
         }
-        let of_whole = whole
-            .into_iter()
-            .map(|(node, size)| self.bytes.get(node).copied().unwrap_or(size.bytes));
-        // A partial copy remembers an original whose node is removed.
-        if let Some(bytes) = of_whole.min().or(known().map(|(_, size)| size.needed).min()) {
-            return Some(bytes);
+        let needed = match original {
+            Some(node) => size(node),
+            // The other copies remember an original whose node is removed.
+            None => copies.values().flatten().find_map(|copy| copy.needed),
+        }?;
+        let needed_before = original.and_then(|node| old(node).size);
+        let mut verdicts = BTreeMap::new();
+        for node in copies.keys().copied().filter(|node| size(*node).is_some()) {
+            let mut copy = old(node);
+            let is_used = self.in_use.contains(&node);
+            // An accepted difference lasts until the next edit, or as long as tasks use the copy.
+            let is_as_before = needed_before == Some(needed) && !self.has_changed(node, copy);
+            let is_apart = is_used && (is_first || copy.size != needed_before);
+            let may_differ = whole.contains(&node) && (is_as_before || is_apart);
+            copy.size = size(node);
+            copy.needed = if may_differ || copy.size == Some(needed) { None } else { Some(needed) };
+            if self.sizes.contains_key(&node) && !self.in_use.is_empty() {
+                copy.was_used = is_used;
+            }
+            verdicts.insert(node, copy);
         }
-        if !self.is_complete(state, path) {
-            return None;
-        }
-        let of_used = self.in_use.iter().filter_map(|node| self.bytes.get(node));
-        of_used.min().or(self.bytes.values().max()).copied()
+        Some(verdicts)
     }
 }
 
@@ -75,35 +99,27 @@ impl FolderSizes {
         let failures = failed.map_or(0, |round| round.failures + 1);
         let mut in_use = holders(state, path);
         in_use.retain(|node| !state.readers_on(*node, path).is_empty());
-        let round = Round { began: now, ended: None, in_use, bytes: BTreeMap::new(), failures };
+        let round = Round { began: now, ended: None, in_use, sizes: BTreeMap::new(), failures };
         self.rounds.insert(path.into(), round);
     }
 
-    pub fn end(&mut self, path: &str, bytes: BTreeMap<NodeId, u64>, now: u64) {
+    pub fn end(&mut self, path: &str, sizes: BTreeMap<NodeId, FolderSize>, now: u64) {
         if let Some(round) = self.rounds.get_mut(path) {
             round.ended = Some(now);
-            round.bytes = bytes;
+            round.sizes = sizes;
         }
     }
 
-    /// The commands that record new verdicts. Folders that only grow cause no write.
+    /// The commands that record what has changed.
     pub(super) fn news(&self, state: &State, now: u64) -> Vec<Command> {
         let mut commands = Vec::new();
         for (path, round) in &self.rounds {
             if round.ended.is_none_or(|at| now >= at + VALID_MS) {
                 continue;
             }
-            let Some(needed) = round.needed(state, path) else { continue };
-            let mut sizes = BTreeMap::new();
-            let mut is_new = false;
-            for (node, old) in state.copies_of_folder(path) {
-                let Some(&bytes) = round.bytes.get(&node) else { continue };
-                let is_whole = bytes >= needed || old.is_some_and(FolderSize::is_whole);
-                let size = FolderSize { bytes, needed: if is_whole { 0 } else { needed } };
-                is_new |= old.is_none_or(|old| size.needed < old.needed);
-                sizes.insert(node, size);
-            }
-            if is_new {
+            let Some(sizes) = round.verdicts(state, path) else { continue };
+            let old = state.copies_of_folder(path);
+            if sizes.iter().any(|(node, copy)| old[node] != Some(*copy)) {
                 commands.push(Command::FolderSizes { path: path.clone(), sizes });
             }
         }
@@ -117,22 +133,24 @@ impl FolderSizes {
         requested_at: Option<u64>,
         now: u64,
     ) -> Option<PlannedCall> {
-        let is_due = |path: &str, node: NodeId, size: Option<FolderSize>| {
+        let is_due = |path: &str, node: NodeId, copy: Option<FolderCopy>| {
             let Some(round) = self.rounds.get(path) else { return true };
             let Some(ended) = round.ended else { return true };
-            let pause_ms = if size.is_none() || !state.readers_on(node, path).is_empty() {
-                SOON_MS << round.failures.min(6)
-            } else {
-                SELDOM_MS
-            };
-            Some(round.began) < requested_at
-                || now >= ended + pause_ms.max(PAUSE_FACTOR * (ended - round.began))
+            let mut pause_ms =
+                (SOON_MS << round.failures.min(6)).max(PAUSE_FACTOR * (ended - round.began));
+            if let Some(copy) = copy
+                && (copy.is_whole() && copy.was_used || state.readers_on(node, path).is_empty())
+            {
+                pause_ms *= REST_FACTOR;
+            }
+            Some(round.began) < requested_at || now >= ended + pause_ms
         };
         let path = state.compared_folders().into_iter().find(|path| {
-            state.copies_of_folder(path).into_iter().any(|(node, size)| {
+            let copies = state.copies_of_folder(path);
+            copies.iter().any(|(&node, &copy)| {
                 state.is_present(node)
-                    && !size.is_some_and(FolderSize::is_whole)
-                    && is_due(path, node, size)
+                    && (copies.len() > 1 || !copy.is_some_and(FolderCopy::is_whole))
+                    && is_due(path, node, copy)
             })
         })?;
         Some(PlannedCall::MeasureFolder { path: path.into(), nodes: holders(state, path) })

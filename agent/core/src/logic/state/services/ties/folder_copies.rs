@@ -1,39 +1,35 @@
-//! Tells a whole copy of a read-only folder from one that a person has not finished.
-//!
-//! The largest folder need not be the right one, because a person may have shortened a file. So the
-//! original is the one that tasks use, and a copy that has once reached its size stays whole.
+//! Tells a whole copy of a read-only folder from one that is unfinished or outdated. The verdicts
+//! come from `plan/volumes/folder_sizes.rs`.
 
 use crate::logic::state::{State, apply::CommandOutcome, has_labels};
 use disco_model::{
     base::ids::NodeId,
     problem::Problem,
     services::{container::contains, service::ServiceSpec},
-    volumes::host_paths::{FolderSize, PathKind},
+    volumes::host_paths::{FolderCopy, PathKind},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
     /// The mounted folders that no service writes to.
     pub(crate) fn compared_folders(&self) -> BTreeSet<&str> {
-        let mounts = self.services.values().flat_map(|it| it.spec().tying_paths(PathKind::Data));
-        let mut paths: BTreeSet<&str> =
-            mounts.filter(|(_, is_written)| !is_written).map(|(path, _)| path).collect();
+        let mut paths = self.mounted_folders(false);
+        let written = self.mounted_folders(true);
         // A single node has nothing to compare, unless it is left with a copy.
         paths.retain(|path| {
             (self.nodes.len() > 1 || self.copies_of_folder(path).values().any(Option::is_some))
-                && !self.has_writer(path)
+                && !overlaps(&written, path)
         });
         paths
     }
 
-    fn has_writer(&self, path: &str) -> bool {
-        let mut mounts =
-            self.services.values().flat_map(|it| it.spec().tying_paths(PathKind::Data));
-        mounts.any(|(other, writes)| writes && (contains(other, path) || contains(path, other)))
+    fn mounted_folders(&self, is_written: bool) -> BTreeSet<&str> {
+        let mounts = self.services.values().flat_map(|it| it.spec().tying_paths(PathKind::Data));
+        mounts.filter(|(_, writes)| *writes == is_written).map(|(path, _)| path).collect()
     }
 
     /// The nodes with files of their own at this path, also lost ones. `None`: not measured yet.
-    pub(crate) fn copies_of_folder(&self, path: &str) -> BTreeMap<NodeId, Option<FolderSize>> {
+    pub(crate) fn copies_of_folder(&self, path: &str) -> BTreeMap<NodeId, Option<FolderCopy>> {
         let mut copies = BTreeMap::new();
         for node in self.nodes.values() {
             if let Some(host) = &node.host
@@ -45,18 +41,21 @@ impl State {
         copies
     }
 
-    /// Those of the nodes whose files at this path are not known to be all. Without any measured
-    /// size, there is nothing to fall short of.
-    pub(crate) fn partial_copies(&self, path: &str, nodes: &[NodeId]) -> Vec<NodeId> {
+    /// Those of the nodes that have the right files at this path. Without any listing, there is
+    /// nothing to fall short of.
+    pub(crate) fn whole_copies(&self, path: &str, nodes: &[NodeId]) -> Vec<NodeId> {
         let copies = self.copies_of_folder(path);
-        if copies.values().all(Option::is_none) || self.has_writer(path) {
-            return Vec::new();
-        }
-        let is_partial = |node: &NodeId| {
-            !copies.get(node).copied().flatten().is_some_and(FolderSize::is_whole)
-                && !self.content_at(*node, path).is_some_and(|it| it.is_shared)
+        let is_whole = |node: &NodeId| {
+            copies.get(node).copied().flatten().is_some_and(FolderCopy::is_whole)
+                || self.content_at(*node, path).is_some_and(|it| it.is_shared)
         };
-        nodes.iter().copied().filter(is_partial).collect()
+        if nodes.iter().all(is_whole)
+            || copies.values().all(Option::is_none)
+            || overlaps(&self.mounted_folders(true), path)
+        {
+            return nodes.to_vec();
+        }
+        nodes.iter().copied().filter(is_whole).collect()
     }
 
     /// The services with a task on this node that mounts the folder.
@@ -75,7 +74,7 @@ impl State {
     pub(in crate::logic::state) fn folder_measured(
         &mut self,
         path: &str,
-        sizes: &BTreeMap<NodeId, FolderSize>,
+        sizes: &BTreeMap<NodeId, FolderCopy>,
     ) -> CommandOutcome {
         for node in self.copies_of_folder(path).into_keys() {
             if let Some(size) = sizes.get(&node) {
@@ -88,12 +87,13 @@ impl State {
     /// Lets all copies of the folder count as whole. `None`: they do already.
     pub(in crate::logic::state) fn accept_copies(&mut self, path: &str) -> Option<CommandOutcome> {
         let copies = self.copies_of_folder(path);
-        let partial = self.partial_copies(path, &Vec::from_iter(copies.keys().copied()));
-        if partial.is_empty() {
+        let nodes = Vec::from_iter(copies.keys().copied());
+        if self.whole_copies(path, &nodes) == nodes {
             return None;
         }
-        let accepted = |node: &NodeId| FolderSize { needed: 0, ..copies[node].unwrap_or_default() };
-        let sizes = partial.iter().map(|node| (*node, accepted(node))).collect();
+        let accepted =
+            |node: &NodeId| FolderCopy { needed: None, ..copies[node].unwrap_or_default() };
+        let sizes = nodes.iter().map(|node| (*node, accepted(node))).collect();
         Some(self.folder_measured(path, &sizes))
     }
 
@@ -101,10 +101,9 @@ impl State {
     pub(crate) fn incomplete_folders(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for path in self.compared_folders() {
-            let mut whole: Vec<NodeId> = self.copies_of_folder(path).into_keys().collect();
-            let partial = self.partial_copies(path, &whole);
-            whole.retain(|node| !partial.contains(node));
-            for node in partial {
+            let nodes: Vec<NodeId> = self.copies_of_folder(path).into_keys().collect();
+            let whole = self.whole_copies(path, &nodes);
+            for node in nodes.into_iter().filter(|node| !whole.contains(node)) {
                 for (service, spec) in self.readers_on(node, path) {
                     // A node without its labels has other files on purpose.
                     if whole.is_empty() || whole.iter().any(|it| has_labels(&self.nodes[it], spec))
@@ -138,8 +137,13 @@ impl State {
                     }
                     Some(size) if !size.is_whole() && self.readers_on(*node, path).is_empty() => {
                         notes.push(format!(
-                            "{path} on {name} was smaller than its original, so tasks avoid it: \
-                             finish the copy, or run `disco volume accept {path}`"
+                            "{path} on {name} differs from its original, so tasks avoid it: \
+                             update the copy, or run `disco volume accept {path}`"
+                        ));
+                    }
+                    Some(size) if size.was_used && copies.len() > 1 && !self.is_present(*node) => {
+                        notes.push(format!(
+                            "{name} is away: the copies of {path} may lack its last changes there"
                         ));
                     }
                     _ => {}
@@ -148,4 +152,8 @@ impl State {
         }
         notes
     }
+}
+
+fn overlaps(folders: &BTreeSet<&str>, path: &str) -> bool {
+    folders.iter().any(|other| contains(other, path) || contains(path, other))
 }

@@ -73,10 +73,9 @@ impl State {
                 }
             }
             // Only a home: after a failover, a part of the files is better than no service.
-            let mut whole = with_files.clone().unwrap_or_default();
-            let partial = self.partial_copies(path, &whole);
-            whole.retain(|node| !partial.contains(node));
-            if !partial.is_empty() && !whole.is_empty() {
+            let holders = with_files.as_deref().unwrap_or_default();
+            let whole = self.whole_copies(path, holders);
+            if !whole.is_empty() && whole.len() < holders.len() {
                 ties.push(tie(TieKind::Home, whole, false));
             }
             ties.extend(with_files.map(|nodes| tie(TieKind::Folder, nodes, true)));

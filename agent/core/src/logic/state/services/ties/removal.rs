@@ -26,7 +26,7 @@ impl State {
             let has_copy = self
                 .copies_of_folder(path)
                 .keys()
-                .any(|other| *other != id && !self.partial_copies(path, &[*other]).is_empty());
+                .any(|other| *other != id && self.whole_copies(path, &[*other]).is_empty());
             let (what, first) = if has_copy {
                 (
                     "full set of files",
@@ -60,7 +60,7 @@ impl State {
     fn sole_folder_on<'a>(&'a self, node: &'a NodeRecord) -> Option<&'a str> {
         let specs = || self.specs_in_use().map(|(_, spec)| spec);
         let is_sole = |path: &&str| {
-            let is_partial = |one: &NodeRecord| !self.partial_copies(path, &[one.id]).is_empty();
+            let is_partial = |one: &NodeRecord| self.whole_copies(path, &[one.id]).is_empty();
             let has_copy = |other: &NodeRecord| {
                 other.id != node.id
                     && self.stays(other)
