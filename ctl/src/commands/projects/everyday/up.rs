@@ -176,7 +176,12 @@ async fn start(
     let mut chosen = selection::names(&before);
     chosen.retain(|name| draft.concerns(&project.short_name(name)));
     let mut recreated = chosen.clone();
-    recreated.retain(|name| args.recreates || draft.renewed.contains(&*project.short_name(name)));
+    recreated.retain(|name| {
+        let name = project.short_name(name).into_owned();
+        // As in Compose, the services that the named ones need keep their containers.
+        let is_named = wait.named.as_ref().is_none_or(|named| named.contains(&name));
+        args.recreates && is_named || draft.renewed.contains(&name)
+    });
     intent.skips_reload = ended.is_empty();
 
     let session = &mut session;
