@@ -193,6 +193,6 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
 /// about several projects.
 fn is_everyday(command: &Command) -> bool {
     use Command::*;
-    matches!(command, Up(_) | Plan | Apply { .. } | Build(_) | Run(_) | Everyday(_))
+    matches!(command, Up(_) | Plan | Apply { .. } | Build(_) | Pull(_) | Run(_) | Everyday(_))
         || matches!(command, Logs(_) | LogsOfMany(..) | Exec(_) | Copy { .. } | Forward { .. })
 }

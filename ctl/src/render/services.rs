@@ -414,6 +414,9 @@ pub fn task_list(
             ]);
         }
     }
+    if compact::is_on() {
+        table.drop_last_column_if_empty();
+    }
     table.render(
         |h| paint.dim(h),
         |column, cell| if column == 2 { paint.state(cell) } else { cell.to_owned() },

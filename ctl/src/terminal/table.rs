@@ -19,6 +19,16 @@ impl Table {
         self.rows.push(cells.iter().map(|c| plain(c)).collect());
     }
 
+    /// Its heading alone could make the first line wrap.
+    pub fn drop_last_column_if_empty(&mut self) {
+        if self.rows.iter().all(|row| row.last().is_some_and(String::is_empty)) {
+            self.headings.pop();
+            for row in &mut self.rows {
+                row.pop();
+            }
+        }
+    }
+
     /// Renders the table as text, without trailing spaces. `paint` is called with each cell's
     /// column index and text.
     pub fn render(

@@ -127,6 +127,12 @@ impl Reported {
                 .filter_map(|name| Some((name.clone(), self.services[name].crashed.clone()?)))
                 .collect();
             seen.failure = result(&failed, wait);
+            // The error follows at once, and begins with the same words.
+            if compact::is_on()
+                && let Some(failure) = &seen.failure
+            {
+                seen.lines.retain(|line| line != failure.what());
+            }
         }
         seen
     }

@@ -4,6 +4,7 @@ use crate::{
     args::table::BackupChoice,
     cluster::client::CallError,
     commands::{
+        services::service::task_name,
         session::ClusterSession,
         volumes::{backup, volume},
     },
@@ -54,7 +55,7 @@ impl Remote {
         };
         let name = match holder {
             Holder::Task(task) => {
-                remote.files.task = session.service_name(task).await?;
+                remote.files.task = task_name(session, task).await?;
                 return Ok(remote);
             }
             Holder::Volume(name) | Holder::Backup(name) => name,

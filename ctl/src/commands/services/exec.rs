@@ -6,6 +6,7 @@
 //! Other threads read the input and write the output. If a slow reader blocked the main thread, the
 //! connection would not answer pings, and the node would close it.
 
+use super::service::task_name;
 use crate::{
     args::table::ExecArgs,
     cluster::client::CallError,
@@ -39,7 +40,7 @@ const READ_AGAIN: Duration = Duration::from_millis(10);
 const SIGNAL_CODE: i32 = 128;
 
 pub async fn run(mut session: ClusterSession, args: ExecArgs) -> Result<Exit, Failure> {
-    let task = session.service_name(&args.task).await?;
+    let task = task_name(&mut session, &args.task).await?;
     let what = format!("cannot run a program in task `{task}`");
     let command = program(&session.context, &args)?;
     attach(session, task, command, args.terminal, args.user, &what).await
@@ -106,7 +107,7 @@ pub async fn attach(
                 .because("a node's release is too old for `--user`")
                 .hint("`disco upgrade` replaces it")
         }
-        error => error.failure(what),
+        error => error.failure(what).with_shown_names(),
     })?;
     let raw = terminal
         .map(|_| RawMode::begin())

@@ -24,6 +24,7 @@ use crate::{
     terminal::{
         message::{Exit, Failure},
         meter::ProgressBar,
+        names::shown,
         out::Out,
         progress::Progress,
         text::plain,
@@ -80,7 +81,7 @@ pub async fn run(
     }
     let mut session = ClusterSession::open(&global, out, spawner)?;
     let service = session.service_name(&args.service).await?;
-    let cannot = format!("cannot run a program with service `{service}`");
+    let cannot = format!("cannot run a program with service `{}`", shown(&service));
     let status = session.client.status(false).await.map_err(|e| e.failure(cannot.as_str()))?;
     session.remember(&status).await;
     if args.changes.detach {
@@ -305,7 +306,11 @@ async fn until_started(
             None => String::new(),
         };
         if !news.is_empty() && news != told {
-            progress.line(&news);
+            if task.is_some_and(|task| task.fetched.is_some()) {
+                progress.step(&news);
+            } else {
+                progress.line(&news);
+            }
             told = news;
         }
         if let Some(percent) = task.and_then(|task| task.fetched) {

@@ -8,6 +8,7 @@ use crate::{
     commands::session::ClusterSession,
     render::{json, services as screen},
     terminal::{
+        compact,
         message::{Exit, Failure},
         names,
         progress::Progress,
@@ -21,6 +22,10 @@ use disco_model::{
     services::service::{ServiceSpec, single_of},
 };
 use proto::v1::{self, project_read::Query, project_write::Change, read_reply, write_request};
+use std::{
+    collections::BTreeMap,
+    io::{IsTerminal as _, stderr},
+};
 
 pub async fn run(session: ClusterSession, command: ServiceCommand) -> Result<Exit, Failure> {
     match command {
@@ -253,6 +258,21 @@ async fn remove(mut session: ClusterSession, name: String, yes: bool) -> Result<
     session.changed(&reply, format!("service {name} is removed; its tasks end"))
 }
 
+/// The full name of a service or task. A node can only say that no such task runs, so a compact
+/// screen first looks whether the service is misspelt.
+pub async fn task_name(session: &mut ClusterSession, typed: &str) -> Result<String, Failure> {
+    let name = session.service_name(typed).await?;
+    if compact::is_on() && !name.contains('.') {
+        let status = session.client.status(false).await;
+        let status = status.map_err(|e| e.failure(format!("cannot find service `{typed}`")))?;
+        // If `cp` gets a volume, the node says how to name that.
+        if !status.volumes.iter().any(|volume| volume.name.ends_with(typed)) {
+            find(&status.services, &name)?;
+        }
+    }
+    Ok(name)
+}
+
 async fn known(
     session: &mut ClusterSession,
     name: &str,
@@ -279,6 +299,10 @@ pub fn find<'a>(services: &'a [v1::Service], name: &str) -> Result<&'a v1::Servi
         .not_found(Some(RefusalReason::NoService { service: name.into() }));
         let near = if is_shortened {
             names::likeliest(&short, own.map(|service| names::shown(&service.name)))
+        } else if stderr().is_terminal()
+            && let Some(near) = with_similar_end(&short, own)
+        {
+            Some(near)
         } else {
             nearest(name, services.iter().map(|s| s.name.clone()))
         };
@@ -287,6 +311,21 @@ pub fn find<'a>(services: &'a [v1::Service], name: &str) -> Result<&'a v1::Servi
             None => failure.hint("`disco service ls` lists them"),
         }
     })
+}
+
+/// Finds `shop-web` for `wbe`.
+fn with_similar_end<'a>(
+    typed: &str,
+    services: impl Iterator<Item = &'a v1::Service>,
+) -> Option<String> {
+    let mut by_end = BTreeMap::new();
+    for service in services.filter(|service| service.of_compose) {
+        for (at, _) in service.name.match_indices('-') {
+            by_end.insert(service.name[at + 1..].to_owned(), service.name.clone());
+        }
+    }
+    let end = names::likeliest(typed, by_end.keys().cloned())?;
+    by_end.remove(&end)
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use crate::{
     },
     terminal::{
         message::{Exit, Failure},
+        names::shown,
         out::Out,
         text::plain,
     },
@@ -80,7 +81,7 @@ pub async fn run(
             }
             true => "is found; `disco up` fetches and runs it",
         };
-        out.say(format!("{name}: {} {words}", plain(&newest.name)));
+        out.say(format!("{}: {} {words}", shown(&name), plain(&newest.name)));
         document.push(json!({ "service": name, "image": newest.name, "digest": newest.digest, "newer": newest.is_new }));
     }
     if out.json {
