@@ -207,18 +207,19 @@ fn a_failing_script_changes_nothing_and_is_reported_with_its_line() {
     assert_eq!(run(&project, &["status"]).0, 0);
     let good = json(&project, &["status", "--json"])["script"].clone();
     assert_eq!((&good["version"], &good["error"]), (&good["applied"], &Value::Null));
-    for (source, part) in [
-        ("throw new Error('again')", "again"),
-        ("cluster.service('tick', { comand: ['x'] })", "`comand`"),
-        ("return missing()", "missing is not defined"),
-        ("}}", "cluster.js:"),
+    let undefined = "warning: cluster.js:3: `missing` is not defined, so the script fails there\n";
+    for (source, warning, part) in [
+        ("throw new Error('again')", "", "again"),
+        ("cluster.service('tick', { comand: ['x'] })", "", "`comand`"),
+        ("return missing()", undefined, "missing is not defined"),
+        ("}}", "", "cluster.js:"),
     ] {
         declare(&project, source);
         for command in [&["plan"][..], &["apply", "--yes"]] {
             let (code, _, words) = run(&project, command);
             assert!(
                 code == 1
-                    && words.starts_with("error: the script failed\n")
+                    && words.starts_with(&format!("{warning}error: the script failed\n"))
                     && words.contains(part),
                 "{source}: {words}"
             );

@@ -19,7 +19,8 @@ export function configure(cluster) {
   cluster.volume("data", { disk: "1GiB" });
   const write = "echo $DISCO_NODE_NAME >>/data/rows; /busybox sync /data/rows /data; exec /busybox sleep 9999";
   const command = ["/busybox", "sh", "-c", write];
-  cluster.service("db", { image: "app", network: "host", stop: { signal: "SIGKILL" }, volumes: ["data:/data"], command });
+  const place = { on_each_node: ["network"] };
+  cluster.service("db", { image: "app", network: "host", place, stop: { signal: "SIGKILL" }, volumes: ["data:/data"], command });
 }
 "#;
 
