@@ -196,6 +196,7 @@ RULES: dict[str, dict[str, Rule]] = {
             (cat head; echo "export const configure = (cluster) => { cluster.key('n').set('$n') };") >cluster.js; disco apply --yes; done
         """),
     },
+    "docs/concepts/memory.md": {"stopped:": Rule("text", "output")},
     "docs/reference/aws.md": {
         "disk:": Rule(needs=providers.cluster_on_aws, then="disco volume ls | grep vol-; disco exec db -- mount | grep 'loop.*/data '"),
         'to: "s3"': Rule(beside=NOTES, then="disco volume backup notes; disco volume password notes | grep /disco-example-"),
@@ -254,6 +255,11 @@ RULES: dict[str, dict[str, Rule]] = {
         ),
         "cluster.deploy": Rule(repository=WEB, then="disco exec blog/blog-web -- true"),
         "disco logs": Rule(until={"logs": "blog"}),
+    },
+    "docs/reference/everyday.md": {
+        "develop:": Rule(files={"src/app": "", "package.json": "{}"}, swap={"develop:": "web:\n image: shop\n develop:"}),
+        "node_modules": Rule(swap={"volumes:": "web:\n image: shop\n volumes:"}),
+        "-V web": Rule(before="disco exec web touch /app/node_modules/old", then="disco exec web test ! -e /app/node_modules/old"),
     },
     "docs/reference/hosts.md": {"": Rule(by=providers.bootstrap_on_hosts)},
     "docs/start/installing.md": {
