@@ -286,7 +286,7 @@ pub enum Request {
     #[n(19)]
     Memory,
     /// Kind 11. The first and only request on a connection of its own. The answer has the sums and
-    /// the digest of the files at this path, or is `None` if they cannot be listed.
+    /// the size of the files at this path, or is `None` if they cannot be listed.
     #[n(20)]
     FolderSums(#[n(0)] String),
     /// For `disco cp`. The first and only request on a connection of its own. `FilesOutput`

@@ -85,10 +85,10 @@ pub struct FolderSize {
     pub digest: u64,
 }
 
-/// A read-only folder of one node, as of its last listing.
+/// A read-only folder of one node, as of the last new verdict.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct FolderCopy {
-    /// `None`: it was accepted without a listing.
+    /// `None`: it has not been listed since it was accepted.
     #[n(0)]
     pub size: Option<FolderSize>,
     /// The original, if this copy has yet to match it.

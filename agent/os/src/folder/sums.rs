@@ -1,7 +1,7 @@
 //! Sums up a folder, so that two machines can compare theirs without a list of all files.
 
 use crate::plain_file;
-use disco_model::volumes::local_files::PLACEHOLDERS;
+use disco_model::volumes::{host_paths::FolderSize, local_files::PLACEHOLDERS};
 use ring::digest::{Context, SHA256, digest};
 use std::{
     fs,
@@ -19,18 +19,24 @@ const SMALL_FILES_MAX: usize = 1_000;
 /// The hash of a file's name chooses a sum, to which the file adds its length and one. So further
 /// files in a copy hardly make up for missing ones.
 ///
-/// Also returns a digest of names, lengths and small contents. Times differ between true copies.
+/// The digest covers names, lengths and small contents. It and the size leave out times and `.git`,
+/// which differ between true copies.
 ///
 /// # Errors
 /// This process may not look there, or the disk fails.
-pub fn of(top: &Path) -> io::Result<(Vec<u64>, u64)> {
+pub fn of(top: &Path) -> io::Result<(Vec<u64>, FolderSize)> {
     let mut sums = EMPTY.to_vec();
     let (mut of_names, mut of_contents, mut small_files) = (0, 0, 0);
+    let mut bytes: u64 = 0;
     let mut add = |path: &Path, about: &fs::Metadata| {
         let name = path.strip_prefix(top).unwrap_or(path).as_os_str();
         let sum = &mut sums[usize::from(digest(&SHA256, name.as_bytes()).as_ref()[0])];
         if about.is_file() || about.is_symlink() {
             *sum = sum.saturating_add(about.len() + 1);
+            if Path::new(name).iter().any(|part| part == ".git") {
+                return;
+            }
+            bytes = bytes.saturating_add(about.len() + 1);
             of_names ^= hash(name.as_bytes(), &about.len().to_le_bytes());
             if about.len() <= SMALL_BYTES && small_files <= SMALL_FILES_MAX {
                 small_files += 1;
@@ -58,7 +64,8 @@ pub fn of(top: &Path) -> io::Result<(Vec<u64>, u64)> {
         }
     }
     // All or none, because each machine lists in another order.
-    Ok((sums, if small_files > SMALL_FILES_MAX { of_names } else { of_names ^ of_contents }))
+    let digest = if small_files > SMALL_FILES_MAX { of_names } else { of_names ^ of_contents };
+    Ok((sums, FolderSize { bytes, digest }))
 }
 
 fn content(path: &Path, about: &fs::Metadata) -> io::Result<Vec<u8>> {
@@ -93,7 +100,7 @@ fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 mod tests {
     use super::*;
 
-    fn listed(files: &[(&str, &str)]) -> (Vec<u64>, u64) {
+    fn listed(files: &[(&str, &str)]) -> (Vec<u64>, FolderSize) {
         let top = tempfile::tempdir().expect("a temporary folder");
         fs::create_dir(top.path().join("in")).expect("the disk works");
         for (name, text) in files {
@@ -109,7 +116,7 @@ mod tests {
     #[test]
     fn the_digest_shows_an_edit_or_a_renaming_of_the_same_length() {
         let original = listed(&[("a", "1"), ("in/b", "2")]).1;
-        assert_eq!(listed(&[("in/b", "2"), ("a", "1")]).1, original);
+        assert_eq!(listed(&[("in/b", "2"), ("a", "1"), ("in/.git", "x")]).1, original);
         assert_ne!(listed(&[("a", "2"), ("in/b", "1")]).1, original);
         assert_ne!(listed(&[("a", "1"), ("in/c", "2")]).1, original);
     }

@@ -79,11 +79,11 @@ pub(super) async fn filled_and_shared(api: &Api, paths: &[String]) -> (Vec<Strin
     (filled, shared)
 }
 
-/// The sums and the digest. `None`: the files cannot be listed.
-pub(super) async fn sum_up(api: &Api, query: &v1::FolderQuery) -> Option<(Vec<u64>, u64)> {
+/// `None`: the files cannot be listed.
+pub(super) async fn sum_up(api: &Api, query: &v1::FolderQuery) -> Option<(Vec<u64>, FolderSize)> {
     let (_, shared) = filled_and_shared(api, std::slice::from_ref(&query.path)).await;
     if query.skips_share && !shared.is_empty() {
-        return Some((sums::EMPTY.to_vec(), 0));
+        return Some((sums::EMPTY.to_vec(), FolderSize::default()));
     }
     if let Ok(sums) = api.runner.folder_sums(&query.path).await {
         return sums;
@@ -144,12 +144,11 @@ pub(crate) fn measure(api: &Arc<Api>, path: String, nodes: Vec<(NodeId, String)>
 
 async fn size_on(api: &Api, node: NodeId, address: &str, path: &str) -> Option<FolderSize> {
     let query = v1::FolderQuery { path: path.into(), skips_share: false };
-    let (sums, digest) = if node == api.node {
-        sum_up(api, &query).await?
-    } else {
-        let request = v1::MachineRequest { folder: Some(query), ..Default::default() };
-        let reply = api.peers.machine(node, address, request).await.ok()?;
-        (reply.folder_sums, reply.folder_digest)
-    };
-    Some(FolderSize { bytes: sums.into_iter().reduce(u64::saturating_add)?, digest })
+    if node == api.node {
+        return sum_up(api, &query).await.map(|(_, size)| size);
+    }
+    let request = v1::MachineRequest { folder: Some(query), ..Default::default() };
+    let reply = api.peers.machine(node, address, request).await.ok()?;
+    let size = FolderSize { bytes: reply.folder_bytes, digest: reply.folder_digest };
+    (!reply.folder_sums.is_empty()).then_some(size)
 }

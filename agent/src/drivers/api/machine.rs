@@ -71,8 +71,9 @@ pub(super) async fn here(
         reply.neighbours = codec::encode(&report);
     }
     if let Some(query) = &asked.folder {
-        (reply.folder_sums, reply.folder_digest) =
-            super::disk_use::sum_up(api, query).await.unwrap_or_default();
+        let (sums, size) = super::disk_use::sum_up(api, query).await.unwrap_or_default();
+        reply.folder_sums = sums;
+        (reply.folder_bytes, reply.folder_digest) = (size.bytes, size.digest);
     }
     if asked.disk_use {
         reply.disk_use = super::disk_use::here(api).await?;

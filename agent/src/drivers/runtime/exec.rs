@@ -219,7 +219,10 @@ impl RunnerHandle {
         ask(&stream, &Request::Neighbours { cluster: self.node.cluster, query: query.into() }).await
     }
 
-    pub(crate) async fn folder_sums(&self, path: &str) -> io::Result<Option<(Vec<u64>, u64)>> {
+    pub(crate) async fn folder_sums(
+        &self,
+        path: &str,
+    ) -> io::Result<Option<(Vec<u64>, disco_model::volumes::host_paths::FolderSize)>> {
         ask(&self.wake().await?, &Request::FolderSums(path.into())).await
     }
 

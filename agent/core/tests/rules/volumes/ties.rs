@@ -418,16 +418,17 @@ fn a_half_copied_folder_gets_no_task_and_frees_no_node_until_it_is_whole() {
     assert_eq!(deploy(&mut cluster), [2, 0]);
     let why = refusal(&mut cluster, Command::NodeRemove(NodeId(1)));
     assert!(why.starts_with("n1 has the only full set of files in /photos"), "{why}");
+    let index = cluster.index;
     cluster.folder_bytes = [(1, 120), (2, 110)].into();
     cluster.advance(600_000);
     assert!(measures(&cluster));
     cluster.plan();
-    let index = cluster.index;
+    assert_eq!(cluster.index, index, "folders that grow cause no write");
     assert_eq!(cluster.problems(), [""; 0]);
     let sizes = &mut cluster.observed.host_paths.sizes;
     sizes.end(
         "/photos",
-        [(NodeId(2), FolderSize { bytes: 120, digest: 0 })].into(),
+        [(NodeId(2), FolderSize { bytes: 100, digest: 0 })].into(),
         cluster.now.mono,
     );
     cluster.plan();
@@ -488,11 +489,37 @@ fn an_edit_just_before_a_failover_shows_when_its_node_returns() {
 }
 
 #[test]
+fn a_copy_that_stays_one_edit_behind_is_not_whole() {
+    let mut cluster = copied();
+    for edit in 1..3 {
+        cluster.folder_digests = [(1, edit), (2, edit - 1)].into();
+        wait(&mut cluster, 61);
+    }
+    cluster.lose(NodeId(1));
+    wait(&mut cluster, 11);
+    assert!(is_told(&cluster));
+}
+
+#[test]
+fn an_original_that_has_lost_files_does_not_free_the_node_of_its_copy() {
+    for bytes in [0, 50] {
+        let mut cluster = copied();
+        cluster.folder_bytes.insert(1, bytes);
+        wait(&mut cluster, 61);
+        assert_eq!(is_told(&cluster), bytes == 0, "an empty folder is no original");
+        let why = refusal(&mut cluster, Command::NodeRemove(NodeId(2)));
+        assert!(why.starts_with("n2 has the only full set of files"), "{why}");
+    }
+}
+
+#[test]
 fn an_accepted_copy_is_outdated_by_the_next_edit() {
     for is_edited in [false, true] {
         let mut cluster = half_copied(1);
         wait(&mut cluster, 61);
+        cluster.folder_bytes.insert(1, 120);
         cluster.apply(Command::Volume(VolumeChange::Accept("/photos".into())));
+        wait(&mut cluster, 11);
         cluster.folder_digests.insert(1, is_edited.into());
         wait(&mut cluster, 61);
         cluster.lose(NodeId(1));

@@ -56,11 +56,11 @@ impl Round {
         let size = |node: NodeId| self.sizes.get(&node).copied().or(old(node).size);
         let whole = state.whole_copies(path, &Vec::from_iter(copies.keys().copied()));
         // People edit where the tasks run, and those may have left since. The size comes last,
-        // because an edit may delete files.
+        // because an edit may delete files. An empty folder has been moved, or lacks its disk.
         let original = whole.iter().copied().max_by_key(|&node| {
             let has_changed = self.has_changed(node, old(node));
             let bytes = size(node).map(|it| it.bytes);
-            (old(node).was_used, has_changed, self.in_use.contains(&node), bytes)
+            (bytes != Some(0), old(node).was_used, has_changed, self.in_use.contains(&node), bytes)
         });
         let is_silent = |node: NodeId| state.is_present(node) && !self.sizes.contains_key(&node);
         if original.is_some_and(is_silent) || is_first && !self.is_complete(state, path) {
@@ -77,7 +77,8 @@ impl Round {
             let mut copy = old(node);
             let is_used = self.in_use.contains(&node);
             // An accepted difference lasts until the next edit, or as long as tasks use the copy.
-            let is_as_before = needed_before == Some(needed) && !self.has_changed(node, copy);
+            let is_as_before =
+                needed_before.is_none_or(|it| it == needed) && !self.has_changed(node, copy);
             let is_apart = is_used && (is_first || copy.size != needed_before);
             let may_differ = whole.contains(&node) && (is_as_before || is_apart);
             copy.size = size(node);
@@ -110,7 +111,7 @@ impl FolderSizes {
         }
     }
 
-    /// The commands that record what has changed.
+    /// The commands that record new verdicts. Folders that go on differing cause no write.
     pub(super) fn news(&self, state: &State, now: u64) -> Vec<Command> {
         let mut commands = Vec::new();
         for (path, round) in &self.rounds {
@@ -119,7 +120,16 @@ impl FolderSizes {
             }
             let Some(sizes) = round.verdicts(state, path) else { continue };
             let old = state.copies_of_folder(path);
-            if sizes.iter().any(|(node, copy)| old[node] != Some(*copy)) {
+            let is_new = |(node, new): (&NodeId, &FolderCopy)| {
+                let old = old[node].unwrap_or_default();
+                let has_twin = sizes.values().filter(|it| it.size == new.size).count() > 1;
+                old.size.is_none()
+                    || (old.is_whole(), old.was_used) != (new.is_whole(), new.was_used)
+                    || has_twin && old.size != new.size
+                    // After a loss, it would match what the original no longer has.
+                    || old.needed == new.size
+            };
+            if sizes.iter().any(is_new) {
                 commands.push(Command::FolderSizes { path: path.clone(), sizes });
             }
         }
@@ -139,6 +149,7 @@ impl FolderSizes {
             let mut pause_ms =
                 (SOON_MS << round.failures.min(6)).max(PAUSE_FACTOR * (ended - round.began));
             if let Some(copy) = copy
+                && copy.size.is_some()
                 && (copy.is_whole() && copy.was_used || state.readers_on(node, path).is_empty())
             {
                 pause_ms *= REST_FACTOR;
@@ -149,7 +160,8 @@ impl FolderSizes {
             let copies = state.copies_of_folder(path);
             copies.iter().any(|(&node, &copy)| {
                 state.is_present(node)
-                    && (copies.len() > 1 || !copy.is_some_and(FolderCopy::is_whole))
+                    && (copies.len() > 1
+                        || !copy.is_some_and(|it| it.is_whole() && it.size.is_some()))
                     && is_due(path, node, copy)
             })
         })?;

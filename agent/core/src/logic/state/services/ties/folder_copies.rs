@@ -91,8 +91,12 @@ impl State {
         if self.whole_copies(path, &nodes) == nodes {
             return None;
         }
-        let accepted =
-            |node: &NodeId| FolderCopy { needed: None, ..copies[node].unwrap_or_default() };
+        let accepted = |node: &NodeId| {
+            let old = copies[node].unwrap_or_default();
+            // The recorded size may be old, and the next listing would then pass for an edit.
+            let size = if self.is_present(*node) { None } else { old.size };
+            FolderCopy { size, needed: None, ..old }
+        };
         let sizes = nodes.iter().map(|node| (*node, accepted(node))).collect();
         Some(self.folder_measured(path, &sizes))
     }
@@ -138,7 +142,8 @@ impl State {
                     Some(size) if !size.is_whole() && self.readers_on(*node, path).is_empty() => {
                         notes.push(format!(
                             "{path} on {name} differs from its original, so tasks avoid it: \
-                             update the copy, or run `disco volume accept {path}`"
+                             copy the right folder over the other, run `disco volume accept \
+                             {path}`, or set `place.on_each_node` if they are meant to differ"
                         ));
                     }
                     Some(size) if size.was_used && copies.len() > 1 && !self.is_present(*node) => {

@@ -23,14 +23,12 @@ impl State {
             return None;
         }
         if let Some(path) = self.sole_folder_on(node) {
-            let has_copy = self
-                .copies_of_folder(path)
-                .keys()
-                .any(|other| *other != id && self.whole_copies(path, &[*other]).is_empty());
+            let nodes = Vec::from_iter(self.copies_of_folder(path).into_keys());
+            let has_copy = nodes.len() > 1 && self.whole_copies(path, &nodes) != nodes;
             let (what, first) = if has_copy {
                 (
                     "full set of files",
-                    "finish their copy, which `disco status` names until it is whole",
+                    "make the copies equal or accept them, as `disco status` explains",
                 )
             } else {
                 ("files", "bring them to another node")
@@ -61,11 +59,14 @@ impl State {
         let specs = || self.specs_in_use().map(|(_, spec)| spec);
         let is_sole = |path: &&str| {
             let is_partial = |one: &NodeRecord| self.whole_copies(path, &[one.id]).is_empty();
+            // What the original lacks may have been deleted by mistake.
+            let bytes = |one: &NodeRecord| Some(one.host.as_ref()?.sizes.get(*path)?.size?.bytes);
+            let is_smaller = |one: &NodeRecord| bytes(one).is_some() && bytes(one) < bytes(node);
             let has_copy = |other: &NodeRecord| {
                 other.id != node.id
                     && self.stays(other)
                     && self.content_at(other.id, path).is_some_and(|it| it.has_files)
-                    && (is_partial(node) || !is_partial(other))
+                    && if is_partial(node) { !is_smaller(other) } else { !is_partial(other) }
             };
             // What replicas have written is in no copy, and outlasts their service like a volume.
             if node.host.iter().any(|host| host.written.contains(*path)) {
