@@ -436,7 +436,8 @@ fn a_half_copied_folder_gets_no_task_and_frees_no_node_until_it_is_whole() {
     cluster.folder_bytes.insert(2, 120);
     refresh(&mut cluster);
     assert_eq!(deploy(&mut cluster), [1, 1]);
-    wait(&mut cluster, 11);
+    // The missing answer has doubled the pause.
+    wait(&mut cluster, 21);
     let index = cluster.index;
     cluster.advance(61_000);
     assert!(measures(&cluster));

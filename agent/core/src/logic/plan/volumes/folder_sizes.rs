@@ -33,6 +33,7 @@ struct Round {
     ended: Option<u64>,
     /// The nodes on which tasks had the folder at the beginning.
     in_use: Vec<NodeId>,
+    nodes_asked: usize,
     /// Without the nodes that could not tell.
     sizes: BTreeMap<NodeId, FolderSize>,
     /// How many rounds before it have lacked an answer, in a row.
@@ -96,11 +97,19 @@ impl FolderSizes {
     pub fn begin(&mut self, state: &State, path: &str, now: u64) {
         let compared = state.compared_folders();
         self.rounds.retain(|path, round| round.ended.is_some() && compared.contains(path.as_str()));
-        let failed = self.rounds.get(path).filter(|round| !round.is_complete(state, path));
+        let failed = self.rounds.get(path).filter(|round| round.sizes.len() < round.nodes_asked);
         let failures = failed.map_or(0, |round| round.failures + 1);
         let mut in_use = holders(state, path);
+        let nodes_asked = in_use.len();
         in_use.retain(|node| !state.readers_on(*node, path).is_empty());
-        let round = Round { began: now, ended: None, in_use, sizes: BTreeMap::new(), failures };
+        let round = Round {
+            began: now,
+            ended: None,
+            in_use,
+            nodes_asked,
+            sizes: BTreeMap::new(),
+            failures,
+        };
         self.rounds.insert(path.into(), round);
     }
 
