@@ -244,6 +244,29 @@ fn a_disk_follows_to_a_node_in_its_zone() {
 }
 
 #[test]
+fn a_firm_tie_to_the_host_keeps_a_disk_until_its_machine_is_terminated() {
+    let drained = |has_firm_ties: Option<bool>| {
+        let mut cluster = running(&["a", "a"]);
+        let service = cluster.state.services.get_mut("db").expect("it is declared");
+        service.has_firm_ties = has_firm_ties;
+        for spec in service.specs.values_mut() {
+            spec.container.as_mut().expect("it has an image").host_network = true;
+        }
+        cluster.apply(Command::NodeDrain { node: NodeId(2), drain: true });
+        complete(&mut cluster);
+        cluster
+    };
+    assert_eq!(drained(None).tasks("db"), ["3:a"], "a service from before the upgrade moves");
+
+    let mut cluster = drained(Some(true));
+    assert_eq!(cluster.tasks("db"), ["2:a"]);
+    assert_problem(&cluster, &["it uses the network of n2", "on_each_node"]);
+    machine_is(&mut cluster, 2, InstanceState::Terminated);
+    complete(&mut cluster);
+    assert_eq!((cluster.tasks("db"), disk(&cluster).step), (vec!["3:a".into()], Ready));
+}
+
+#[test]
 fn a_node_closes_its_disk_only_after_the_task_has_ended_and_gets_it_back_under_a_new_name() {
     let mut cluster = running(&["a", "a", "b"]);
     assert_refused(move_to(&mut cluster, 4), "zone a, and n4 is not; `disco volume backup data`");
