@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 from rig.world import run
@@ -11,12 +12,18 @@ from rig.world import run
 FIRST_SUBORDINATE_ID = 900_000_000
 
 
+def copy_unless_gone(source: str, target: str) -> None:
+    """Another test's useradd has lock files in /etc for a moment."""
+    with suppress(FileNotFoundError):
+        shutil.copy2(source, target)
+
+
 def add_user(work: Path, uid: int) -> list[str]:
     """Returns the words that run a command as her."""
     ids = f"ann:{FIRST_SUBORDINATE_ID}:65536\n"
     users = f"root:x:0:0::/root:/bin/sh\nann:x:{uid}:{uid}::{work}:/bin/sh\n"
     # A mount over a single file would vanish when another test's useradd replaces that file.
-    shutil.copytree("/etc", work / "etc", symlinks=True)
+    shutil.copytree("/etc", work / "etc", symlinks=True, copy_function=copy_unless_gone)
     for name, text in {"subuid": ids, "subgid": ids, "passwd": users}.items():
         (work / "etc" / name).write_text(text)
     run("mount", "--bind", work / "etc", "/etc")
