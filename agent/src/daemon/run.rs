@@ -498,7 +498,7 @@ fn begin(
         links: links.clone(),
         ingress: ingress.clone(),
         fetches: runtime.fetches.clone(),
-        room: images.room.clone(),
+        images: images.clone(),
         replica: handle.clone(),
         spawner: spawner.clone(),
         lasting: damage,

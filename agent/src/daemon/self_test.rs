@@ -3,7 +3,7 @@
 
 use super::memory_meter::MemoryMeter;
 use crate::drivers::{
-    disk_space::SpaceRequests,
+    images::Images,
     inbox::ReplicaHandle,
     moved_folder::exit_if_moved,
     runtime::{Fetches, exec::RunnerHandle},
@@ -49,7 +49,7 @@ pub(super) struct SelfTest {
     pub links: Links,
     pub ingress: Ingress,
     pub fetches: Arc<Fetches>,
-    pub room: Arc<SpaceRequests>,
+    pub images: Arc<Images>,
     pub replica: ReplicaHandle,
     pub spawner: Spawner,
     pub memory: MemoryMeter,
@@ -193,6 +193,10 @@ impl SelfTest {
             );
             list.extend(disks.into_iter().filter_map(|disk| judge(disk, &told)));
             list.extend(writers.iter().cloned());
+            let lacking = self.images.lacking();
+            if !lacking.is_empty() {
+                list.push(NodeCondition::LacksImages(lacking));
+            }
             list.truncate(CONDITIONS_MAX);
             // A leader may still have the list of the daemon before this one.
             if list != told || round == 1 {
@@ -205,7 +209,7 @@ impl SelfTest {
             // The code of this test need not stay in memory until the next one.
             let _ = syscall::release_code_pages();
             async { _ = Timer::after(if is_urgent { SOON } else { EVERY }).await }
-                .or(self.room.news())
+                .or(self.images.room.news())
                 .or(self.ingress.port_news())
                 .or(self.memory.follow_starts())
                 .await;
@@ -242,7 +246,7 @@ impl SelfTest {
 
     /// How many bytes a push, a pull or a copy lacks.
     fn missing(&self) -> Option<u64> {
-        self.room.missing(File::open(&self.data_dir).and_then(free_space::left).ok()?)
+        self.images.room.missing(File::open(&self.data_dir).and_then(free_space::left).ok()?)
     }
 
     /// No version and no copy is deleted if all of them together would not be enough.

@@ -1,8 +1,12 @@
 //! What a node finds when it tests itself. The leader keeps these in memory only, because a node
 //! with a full disk must be able to say so.
 
-use crate::{base::ids::NodeId, problem::Problem, services::runner::ResidentProcess};
-use alloc::{string::String, vec};
+use crate::{
+    base::{digest::Digest, ids::NodeId},
+    problem::Problem,
+    services::runner::ResidentProcess,
+};
+use alloc::{string::String, vec, vec::Vec};
 use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -65,6 +69,9 @@ pub enum NodeCondition {
     /// The node needs this other node, and cannot connect to it.
     #[n(30)]
     CannotReach(#[n(0)] NodeId),
+    /// The pushed images that this manager has still to copy.
+    #[n(31)]
+    LacksImages(#[n(0)] Vec<Digest>),
 }
 
 /// A file system that the node or its tasks write to.
@@ -142,6 +149,7 @@ impl NodeCondition {
             NodeCondition::SecondWriter { service, path, other } => vec![service, path, other],
             NodeCondition::RoomWanted(_)
             | NodeCondition::RoomFreed(_)
+            | NodeCondition::LacksImages(_)
             | NodeCondition::CannotReach(_) => vec![],
         };
         texts.into_iter()
@@ -169,6 +177,8 @@ impl NodeCondition {
             }
             NodeCondition::DockerRunsStack(stack) => Problem::DockerRunsStack { node, stack },
             NodeCondition::RoomWanted(_) | NodeCondition::RoomFreed(_) => return None,
+            // Only a note, because it follows each push.
+            NodeCondition::LacksImages(_) => return None,
             // Only the leader knows whether the other node should answer.
             NodeCondition::CannotReach(_) => return None,
         })

@@ -32,7 +32,11 @@ const ASK_AGAIN: Duration = Duration::from_millis(200);
 type WantedImages = BTreeMap<Digest, bool>;
 
 #[derive(Default)]
-pub(super) struct PushedImages(Mutex<(WantedImages, Option<smol::Task<()>>)>);
+pub(super) struct PushedImages {
+    wanted: Mutex<(WantedImages, Option<smol::Task<()>>)>,
+    /// What the newest copying has still to get.
+    lacking: Mutex<Vec<Digest>>,
+}
 
 /// A newly imported image. As long as this value exists, the image is protected from deletion, even
 /// though no task needs it yet.
@@ -109,11 +113,35 @@ impl Images {
         self.room.look_again();
     }
 
+    /// The images that this node must have, and has not copied yet.
+    pub(crate) fn lacking(&self) -> Vec<Digest> {
+        let mut lacking = self.pushed.lacking().clone();
+        lacking.retain(|digest| self.pushed.lock().0.contains_key(digest));
+        lacking
+    }
+
+    /// A change wakes the node's test of itself, which tells the leader.
+    fn set_lacking(&self, lacking: &[Digest]) {
+        let before = std::mem::replace(&mut *self.pushed.lacking(), lacking.to_vec());
+        if before != lacking {
+            self.room.look_again();
+        }
+    }
+
     async fn get(self: Arc<Images>, mut images: Vec<Image>) {
         // The images that are here must not wait for one that no node gives.
         for image in &images {
             let _ = self.mark_shared(image).await;
         }
+        let mut lacking = Vec::new();
+        for image in &images {
+            if let Some(digest) = image.digest
+                && self.complete(digest).await.is_none()
+            {
+                lacking.push(digest);
+            }
+        }
+        self.set_lacking(&lacking);
         loop {
             let mut missing = Vec::new();
             for image in images {
@@ -124,6 +152,9 @@ impl Images {
                 if let Err(why) = fetched.await.map_err(String::from) {
                     log::warn!("this manager lacks the image {image}: {why}");
                     missing.push(image);
+                } else {
+                    lacking.retain(|digest| Some(*digest) != image.digest);
+                    self.set_lacking(&lacking);
                 }
             }
             if missing.is_empty() {
@@ -212,7 +243,11 @@ impl PushedImages {
         self.lock().0.get(image) == Some(&true)
     }
 
+    fn lacking(&self) -> MutexGuard<'_, Vec<Digest>> {
+        self.lacking.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn lock(&self) -> MutexGuard<'_, (WantedImages, Option<smol::Task<()>>)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

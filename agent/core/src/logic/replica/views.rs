@@ -137,6 +137,9 @@ impl Replica {
         status.notes.extend(self.state.sharing_notes());
         status.notes.extend(self.backup_note());
         status.notes.extend(self.with_plan_input(plan::backup_notes).unwrap_or_default());
+        if let Some(leading) = &self.leading {
+            status.notes.extend(leading.observed.conditions.image_notes(&self.state));
+        }
         self.explain(&mut status.services, unplaced);
         status
     }

@@ -1,11 +1,11 @@
 //! Tests where tasks run when nodes return, come and go, cannot start them, or lack their folders.
 
 use crate::{
-    support::cluster::{Cluster, spec},
+    support::cluster::{Cluster, container, spec},
     volumes::placement::{bring_back, with},
 };
 use disco_model::{
-    base::ids::NodeId,
+    base::{digest::Digest, ids::NodeId},
     cluster::condition::{NodeCondition, NodeDisk},
     command::Command,
     services::{
@@ -175,4 +175,27 @@ fn a_task_follows_its_folder_and_never_starts_on_an_empty_one() {
     cluster.apply(Command::NodeRemove(NodeId(2)));
     wait(&mut cluster, 10);
     assert_eq!(cluster.tasks("films").len(), 1);
+}
+
+#[test]
+fn a_note_names_the_services_whose_images_a_manager_has_not_copied() {
+    let mut cluster = Cluster::new(2);
+    let [used, unused] = [1, 2].map(|byte| Digest::new([byte; 32]));
+    let mut web = container("a", 1);
+    web.container.as_mut().expect("it has a container").image.digest = Some(used);
+    cluster.run("web", web);
+    cluster.run("other", container("a", 1));
+    let problems = cluster.problems();
+    let notes = |cluster: &mut Cluster, lacking: &[Digest]| {
+        let list = vec![NodeCondition::LacksImages(lacking.to_vec())];
+        cluster.observed.conditions.set(NodeId(2), list, cluster.now.mono);
+        cluster.observed.conditions.image_notes(&cluster.state).concat()
+    };
+
+    let said = notes(&mut cluster, &[unused, used]);
+    assert!(said.starts_with("n2 has not yet copied the images or files of web, which"), "{said}");
+    assert_eq!(cluster.problems(), problems);
+    assert_eq!(notes(&mut cluster, &[unused]), "");
+    cluster.mark_lost(2);
+    assert_eq!(notes(&mut cluster, &[used]), "");
 }

@@ -46,6 +46,30 @@ impl Conditions {
         self.broken_since.get(&node).is_some_and(|since| since + WATCHDOG_MS <= now)
     }
 
+    /// Names the services that a manager could not take over, because it lacks their images.
+    pub fn image_notes(&self, state: &State) -> Vec<String> {
+        let mut notes = Vec::new();
+        for node in state.nodes.values().filter(|node| node.state != NodeState::Lost) {
+            for condition in self.of(node.id) {
+                let NodeCondition::LacksImages(lacking) = condition else { continue };
+                let services = state.services.values().filter(|service| {
+                    let container = service.spec().container.as_ref();
+                    container.is_some_and(|one| one.digests().any(|image| lacking.contains(&image)))
+                });
+                let names: Vec<&str> = services.map(|service| service.name.as_str()).collect();
+                if !names.is_empty() && state.nodes.len() > 1 {
+                    notes.push(format!(
+                        "{} has not yet copied the images or files of {}, which cannot start there \
+                         if the nodes that have them are lost; if this lasts, its log says why",
+                        node.name,
+                        names.join(", ")
+                    ));
+                }
+            }
+        }
+        notes
+    }
+
     /// What a lost node has said last about its disks still counts, because it may be why the node
     /// is silent.
     pub(in crate::logic::plan) fn problems<'a>(
