@@ -322,8 +322,9 @@ impl Images {
                 if !self.copy_from_any(image, digest, origin, &progress).await? {
                     if owner(&image.name).is_some() {
                         return Err(format!(
-                            "no reachable node has {}; `disco apply` sends it again",
-                            image.name
+                            "no reachable node has {}; {}",
+                            image.name,
+                            neighbours::how_to_send_again(&image.name)
                         )
                         .into());
                     }

@@ -17,6 +17,7 @@ use disco_model::{
     base::{digest::Digest, ids::NodeId, limits::IMAGE_MANIFEST_BYTES_MAX},
     query::ImageSources,
     services::{container::Image, image::owner},
+    volumes::local_files,
 };
 use disco_os::helpers;
 use futures_lite::StreamExt;
@@ -149,14 +150,9 @@ impl Images {
             if since.elapsed() > PATIENCE {
                 let name = &image.name;
                 let why = last.unwrap_or_else(|| "no reachable manager has it".into());
-                let again = if owner(name).is_some() {
-                    "disco apply".into()
-                } else {
-                    format!("disco image push {name}")
-                };
                 return Err(format!(
-                    "cannot get the pushed image `{name}` from another node: {why}; `{again}` \
-                     sends it again"
+                    "cannot get the pushed image `{name}` from another node: {why}; {}",
+                    how_to_send_again(name)
                 )
                 .into());
             }
@@ -303,6 +299,17 @@ impl Images {
             part = now;
         }
         Err(format!("it was asked for {}, but sent data with another digest", piece.digest).into())
+    }
+}
+
+/// A plain `disco apply` skips an unchanged image that the cluster lists, even if no node has it.
+pub(super) fn how_to_send_again(name: &str) -> String {
+    if owner(name).is_none() {
+        format!("`disco image push {name}` sends it again")
+    } else if local_files::is_image_name(name) {
+        "after an edit to those files, `disco apply` sends them again".into()
+    } else {
+        "`rm -f .disco/images; disco apply` sends it again".into()
     }
 }
 
