@@ -10,8 +10,9 @@ import threading
 from collections.abc import Callable
 
 from mirror_rounds import Managers
+from rig.driver import refusal_of
 from rig.mirror_machines import Machine
-from rig.scene import outcome, same, says
+from rig.scene import same, says
 from rig.world import programs, run
 
 VOLUME_MIB, NOISE_MIB = 40, 26
@@ -153,9 +154,9 @@ def upgraded_and_killed(nodes: Managers) -> None:
     upgrade_programs(nodes)
     until_in_step(nodes)
     refusal = "cannot change its size yet"
-    nodes.wait("a new size is refused", lambda: refusal in str(outcome(lambda: declare(nodes, mirrors=True, mib=2 * VOLUME_MIB))))
+    nodes.wait("a new size is refused", lambda: refusal in refusal_of(lambda: declare(nodes, mirrors=True, mib=2 * VOLUME_MIB)))
     move = ("volume", "move", "db", nodes.third.name, "--yes")
-    nodes.wait("a third node is refused", lambda: "must first be compared" in str(outcome(lambda: nodes.lan.disco(*move))))
+    nodes.wait("a third node is refused", lambda: "must first be compared" in refusal_of(lambda: nodes.lan.disco(*move)))
     first = nodes.volume()["node"]
     nodes.writer.cut_power()
     nodes.wait("the mirror has taken over", lambda: nodes.volume()["node"] != first)
