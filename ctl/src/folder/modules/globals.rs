@@ -129,7 +129,12 @@ impl<'ast> Visitor<'ast> for Search {
 
 #[cfg(test)]
 mod tests {
-    use crate::folder::modules::warnings;
+    use crate::folder::modules::syntax::parse;
+
+    fn warnings(file: &str, source: &str) -> Vec<String> {
+        parse(source, |module, interner| super::warnings(file, source, module, interner))
+            .expect("the syntax is right")
+    }
 
     #[test]
     fn only_names_that_nothing_defines_get_a_warning() {
