@@ -298,7 +298,6 @@ FULL = [
         scenes("small:server", "small-server", needs=["openssh-client"]),
         after=["static", "small:debian-image", "tools:images", "tools:builder"],
         env=STATIC,
-        patient=True,
     ),
     # The memory of a node in every state that has a budget.
     Job(
