@@ -79,13 +79,11 @@ impl State {
 
     /// The images that the managers keep for a version.
     fn pushed_for(&self, project: &ProjectName, set: &ModuleSet) -> Vec<Digest> {
-        let is_pushed =
-            |name: &str| self.images.iter().any(|images| images.contains_key(&full_name(name)));
         let images = set
             .images
             .iter()
             .flatten()
-            .filter(|(name, _)| is_pushed(name))
+            .filter(|(name, _)| self.is_pushed(&full_name(name)))
             .map(|(_, digest)| *digest);
         images
             .chain(
