@@ -138,7 +138,7 @@ samples! {
     NodeOffer: [Command::NodeOffer { node: NodeId(1), offer: offer(None).into() }, Command::NodeOffer { node: NodeId(1), offer: offer(Some(MirrorSupport::Ready)).into() }],
     NodeHostname: [Command::NodeHostname { node: NodeId(1), name: "db1".into() }],
     NodePaths: [Command::NodePaths { node: NodeId(1), paths: [("/mnt".into(), disco_model::volumes::host_paths::PathContent { has_files: true, is_shared: true })].into() }],
-    FolderSizes: [Command::FolderSizes { path: "/mnt".into(), sizes: [(NodeId(1), disco_model::volumes::host_paths::FolderCopy { size: Some(disco_model::volumes::host_paths::FolderSize { bytes: 1, digest: 2 }), needed: None, was_used: true })].into() }],
+    FolderSizes: [Command::FolderSizes { path: "/mnt".into(), sizes: [(NodeId(1), disco_model::volumes::host_paths::FolderCopy { size: Some(disco_model::volumes::host_paths::FolderSize { bytes: 1, digest: 2 }), needed: Some(disco_model::volumes::host_paths::FolderSize { bytes: 3, digest: 4 }), was_used: true })].into() }],
     PathAbandon: [Command::PathAbandon { node: NodeId(1), path: "/mnt".into() }],
     NodeArchitecture: [Command::NodeArchitecture { node: NodeId(1), architecture: "x86_64".into() }],
     NodeDocker: [Command::NodeDocker { node: NodeId(1), docker: Some(Box::new(disco_model::services::docker::DockerObservation { socket: "/run/docker.sock".into(), trouble: Some("late".into()), containers: [("pg".into(), Default::default())].into() })) }],

@@ -78,8 +78,9 @@ impl Round {
             let mut copy = old(node);
             let is_used = self.in_use.contains(&node);
             // An accepted difference lasts until the next edit, or as long as tasks use the copy.
-            let is_as_before =
-                needed_before.is_none_or(|it| it == needed) && !self.has_changed(node, copy);
+            let is_as_before = !is_first
+                && needed_before.is_none_or(|it| it == needed)
+                && !self.has_changed(node, copy);
             let is_apart = is_used && (is_first || copy.size != needed_before);
             let may_differ = whole.contains(&node) && (is_as_before || is_apart);
             copy.size = size(node);
