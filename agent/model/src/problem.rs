@@ -809,8 +809,9 @@ impl fmt::Display for Problem {
             FolderIncomplete { service, path, node } => write!(
                 f,
                 "service {service} may lack files: {path} on {node} is not known to match its \
-                 original; copy the right folder over the other, run `disco volume accept {path}` \
-                 if this one is right, or set `place.on_each_node` if they are meant to differ"
+                 original; copy the right folder over the other with its times (`rsync -a`), run \
+                 `disco volume accept {path}` if this one is right, or set `place.on_each_node` if \
+                 they are meant to differ"
             ),
             FilesHeldBack { service, path, files } => {
                 write!(

@@ -6,42 +6,59 @@ use ring::digest::{Context, SHA256, digest};
 use std::{
     fs,
     io::{self, Read},
-    os::unix::ffi::OsStrExt,
+    os::unix::{ffi::OsStrExt, fs::MetadataExt},
     path::Path,
 };
 
 /// The sums of a missing or empty folder.
 pub const EMPTY: [u64; 256] = [0; 256];
-/// The contents of files up to this length count, unless a folder has too many to read each minute.
-const SMALL_BYTES: u64 = 64 * 1024;
-const SMALL_FILES_MAX: usize = 1_000;
+/// A larger folder is not read: a deploy waits for the listing, which also repeats each minute.
+const READ_BYTES_MAX: u64 = 64 << 20;
+const READ_FILES_MAX: usize = 4_000;
 
 /// The hash of a file's name chooses a sum, to which the file adds its length and one. So further
 /// files in a copy hardly make up for missing ones.
 ///
-/// The digest covers names, lengths and small contents. It and the size leave out times and `.git`,
-/// which differ between true copies.
+/// The digest covers names, lengths and contents. Where those are not read, the time of the last
+/// edit stands for them, as in rsync. It and the size leave out `.git`, which differs between true
+/// copies.
 ///
 /// # Errors
 /// This process may not look there, or the disk fails.
 pub fn of(top: &Path) -> io::Result<(Vec<u64>, FolderSize)> {
     let mut sums = EMPTY.to_vec();
-    let (mut of_names, mut of_contents, mut small_files) = (0, 0, 0);
-    let mut bytes: u64 = 0;
+    let mut size = FolderSize::default();
+    let mut files = 0;
+    for_each_file(top, |path, name, about| {
+        let sum = &mut sums[usize::from(digest(&SHA256, name.as_os_str().as_bytes()).as_ref()[0])];
+        *sum = sum.saturating_add(about.len() + 1);
+        if !is_in_git(name) {
+            size.bytes = size.bytes.saturating_add(about.len() + 1);
+            size.digest ^= hash(path, name, about, false);
+            files += 1;
+        }
+    })?;
+    // All or none, because each machine lists in another order.
+    if size.bytes <= READ_BYTES_MAX && files <= READ_FILES_MAX {
+        size.digest = 0;
+        for_each_file(top, |path, name, about| {
+            if !is_in_git(name) {
+                size.digest ^= hash(path, name, about, true);
+            }
+        })?;
+    }
+    Ok((sums, size))
+}
+
+fn is_in_git(name: &Path) -> bool {
+    name.iter().any(|part| part == ".git")
+}
+
+/// Visits each file and symbolic link, with its path and its name below `top`.
+fn for_each_file(top: &Path, mut visit: impl FnMut(&Path, &Path, &fs::Metadata)) -> io::Result<()> {
     let mut add = |path: &Path, about: &fs::Metadata| {
-        let name = path.strip_prefix(top).unwrap_or(path).as_os_str();
-        let sum = &mut sums[usize::from(digest(&SHA256, name.as_bytes()).as_ref()[0])];
         if about.is_file() || about.is_symlink() {
-            *sum = sum.saturating_add(about.len() + 1);
-            if Path::new(name).iter().any(|part| part == ".git") {
-                return;
-            }
-            bytes = bytes.saturating_add(about.len() + 1);
-            of_names ^= hash(name.as_bytes(), &about.len().to_le_bytes());
-            if about.len() <= SMALL_BYTES && small_files <= SMALL_FILES_MAX {
-                small_files += 1;
-                of_contents ^= hash(&content(path, about).unwrap_or_default(), name.as_bytes());
-            }
+            visit(path, path.strip_prefix(top).unwrap_or(path), about);
         }
     };
     let mut folders = Vec::new();
@@ -63,25 +80,34 @@ pub fn of(top: &Path) -> io::Result<(Vec<u64>, FolderSize)> {
             }
         }
     }
-    // All or none, because each machine lists in another order.
-    let digest = if small_files > SMALL_FILES_MAX { of_names } else { of_names ^ of_contents };
-    Ok((sums, FolderSize { bytes, digest }))
+    Ok(())
 }
 
-fn content(path: &Path, about: &fs::Metadata) -> io::Result<Vec<u8>> {
-    if about.is_symlink() {
-        return Ok(fs::read_link(path)?.into_os_string().into_encoded_bytes());
-    }
-    let mut bytes = Vec::new();
-    plain_file::open(path)?.take(about.len()).read_to_end(&mut bytes)?;
-    Ok(bytes)
-}
-
-fn hash(first: &[u8], second: &[u8]) -> u64 {
+fn hash(path: &Path, name: &Path, about: &fs::Metadata, reads_content: bool) -> u64 {
     let mut context = Context::new(&SHA256);
-    context.update(first);
-    context.update(second);
+    context.update(name.as_os_str().as_bytes());
+    context.update(&about.len().to_le_bytes());
+    // Few programs copy the time of a link.
+    let is_read = (reads_content || about.is_symlink()) && read(path, about, &mut context).is_ok();
+    if !is_read {
+        context.update(&about.mtime().to_le_bytes());
+    }
     u64::from_le_bytes(*context.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
+}
+
+fn read(path: &Path, about: &fs::Metadata, context: &mut Context) -> io::Result<()> {
+    if about.is_symlink() {
+        context.update(fs::read_link(path)?.as_os_str().as_bytes());
+        return Ok(());
+    }
+    let mut file = plain_file::open(path)?.take(about.len());
+    let mut piece = [0; 16 * 1024];
+    loop {
+        match file.read(&mut piece)? {
+            0 => return Ok(()),
+            length => context.update(&piece[..length]),
+        }
+    }
 }
 
 /// Whether the copy seems to have each file of the original, in its full length.
@@ -99,6 +125,10 @@ fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::{
+        os::unix::fs::FileExt,
+        time::{Duration, UNIX_EPOCH},
+    };
 
     fn listed(files: &[(&str, &str)]) -> (Vec<u64>, FolderSize) {
         let top = tempfile::tempdir().expect("a temporary folder");
@@ -119,6 +149,28 @@ mod tests {
         assert_eq!(listed(&[("in/b", "2"), ("a", "1"), ("in/.git", "x")]).1, original);
         assert_ne!(listed(&[("a", "2"), ("in/b", "1")]).1, original);
         assert_ne!(listed(&[("a", "1"), ("in/c", "2")]).1, original);
+    }
+
+    #[test]
+    fn an_edit_shows_in_a_folder_of_any_size_and_only_a_large_one_needs_equal_times() {
+        for (bytes, others, is_read) in
+            [(1 << 20, 1_500, true), (READ_BYTES_MAX, 0, false), (1, READ_FILES_MAX, false)]
+        {
+            let top = tempfile::tempdir().expect("a temporary folder");
+            for number in 0..others {
+                fs::write(top.path().join(number.to_string()), "").expect("the disk works");
+            }
+            let edited = |last: &[u8], seconds| {
+                let file = fs::File::create(top.path().join("data")).expect("the disk works");
+                file.write_all_at(last, bytes - 1).expect("the disk works");
+                file.set_modified(UNIX_EPOCH + Duration::from_secs(seconds)).expect("it is ours");
+                of(top.path()).expect("the disk works").1
+            };
+            let original = edited(b"a", 1);
+            assert_eq!(edited(b"a", 1), original);
+            assert_ne!(edited(b"b", 2), original);
+            assert_eq!(edited(b"a", 2) == original, is_read);
+        }
     }
 
     #[test]

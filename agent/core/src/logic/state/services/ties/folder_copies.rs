@@ -142,8 +142,9 @@ impl State {
                     Some(size) if !size.is_whole() && self.readers_on(*node, path).is_empty() => {
                         notes.push(format!(
                             "{path} on {name} differs from its original, so tasks avoid it: \
-                             copy the right folder over the other, run `disco volume accept \
-                             {path}`, or set `place.on_each_node` if they are meant to differ"
+                             copy the right folder over the other with its times (`rsync -a`), \
+                             run `disco volume accept {path}`, or set `place.on_each_node` if \
+                             they are meant to differ"
                         ));
                     }
                     Some(size) if size.was_used && copies.len() > 1 && !self.is_present(*node) => {
