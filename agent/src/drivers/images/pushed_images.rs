@@ -27,15 +27,17 @@ const TRY_AGAIN: Duration = Duration::from_secs(30);
 /// How often a departing node asks whether another manager has its images.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
-/// The images that this node must have, and for each whether all projects may use it. That is
-/// known before the image arrives; the store gets its `Proof::Shared` only afterwards.
-type WantedImages = BTreeMap<Digest, bool>;
+#[derive(Default)]
+pub(super) struct PushedImages(Mutex<Copies>);
 
 #[derive(Default)]
-pub(super) struct PushedImages {
-    wanted: Mutex<(WantedImages, Option<smol::Task<()>>)>,
+struct Copies {
+    /// The images that this node must have, and for each whether all projects may use it. That is
+    /// known before the image arrives; the store gets its `Proof::Shared` only afterwards.
+    wanted: BTreeMap<Digest, bool>,
     /// What the newest copying has still to get.
-    lacking: Mutex<Vec<Digest>>,
+    lacking: Vec<Digest>,
+    copying: Option<smol::Task<()>>,
 }
 
 /// A newly imported image. As long as this value exists, the image is protected from deletion, even
@@ -108,21 +110,23 @@ impl Images {
         let neighbours = if images.is_empty() { None } else { self.neighbours.as_ref() };
         let copying = neighbours
             .map(|neighbours| neighbours.peers.spawner().0.spawn(self.clone().get(images)));
+        let mut copies = self.pushed.lock();
+        copies.wanted = digests;
         // The assignment drops, and thereby cancels, the async task that the previous call started.
-        *self.pushed.lock() = (digests, copying);
+        copies.copying = copying;
+        drop(copies);
         self.room.look_again();
     }
 
     /// The images that this node must have, and has not copied yet.
     pub(crate) fn lacking(&self) -> Vec<Digest> {
-        let mut lacking = self.pushed.lacking().clone();
-        lacking.retain(|digest| self.pushed.lock().0.contains_key(digest));
-        lacking
+        let copies = self.pushed.lock();
+        copies.lacking.iter().copied().filter(|it| copies.wanted.contains_key(it)).collect()
     }
 
     /// A change wakes the node's test of itself, which tells the leader.
     fn set_lacking(&self, lacking: &[Digest]) {
-        let before = std::mem::replace(&mut *self.pushed.lacking(), lacking.to_vec());
+        let before = std::mem::replace(&mut self.pushed.lock().lacking, lacking.to_vec());
         if before != lacking {
             self.room.look_again();
         }
@@ -236,18 +240,14 @@ impl Images {
 
 impl PushedImages {
     pub(super) fn digests(&self) -> Vec<Digest> {
-        self.lock().0.keys().copied().collect()
+        self.lock().wanted.keys().copied().collect()
     }
 
     pub(super) fn is_shared(&self, image: &Digest) -> bool {
-        self.lock().0.get(image) == Some(&true)
+        self.lock().wanted.get(image) == Some(&true)
     }
 
-    fn lacking(&self) -> MutexGuard<'_, Vec<Digest>> {
-        self.lacking.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, (WantedImages, Option<smol::Task<()>>)> {
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Copies> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
