@@ -6,6 +6,7 @@ use crate::{
     folder::modules::Modules,
     render::volumes,
     terminal::{
+        compact,
         message::{Exit, Failure},
         names::shown,
         prompt::ask,
@@ -70,9 +71,11 @@ pub async fn run(
             service.own_data.join(" and ")
         ));
     }
+    // Scripts may look for the words of earlier releases.
+    let verb = if compact::is_on() { "goes into" } else { "is in" };
     doubts.extend(going.iter().map(|volume| {
         format!(
-            "{} is in the trash: its data is deleted after 7 days{}",
+            "{} {verb} the trash: its data is deleted after 7 days{}",
             volumes::sentence(volume, &status),
             volumes::fate_of_backups(volume)
         )
