@@ -4,7 +4,7 @@ use crate::{
     args::table::BackupChoice,
     cluster::client::CallError,
     commands::{
-        services::service::task_name,
+        services::service::or_misspelt,
         session::ClusterSession,
         volumes::{backup, volume},
     },
@@ -55,7 +55,7 @@ impl Remote {
         };
         let name = match holder {
             Holder::Task(task) => {
-                remote.files.task = task_name(session, task).await?;
+                remote.files.task = session.service_name(task).await?;
                 return Ok(remote);
             }
             Holder::Volume(name) | Holder::Backup(name) => name,
@@ -121,6 +121,9 @@ impl Remote {
         let ask = v1::VolumeAsk { files: Some(self.files.clone()), ..self.ask.clone() };
         let mut stream = match session.client.volume(ask, inputs).await {
             Err(CallError::Refused { code: Code::InvalidArgument, .. }) => return Ok(None),
+            Err(error) if !self.files.task.is_empty() => {
+                return Err(or_misspelt(session, &self.files.task, error.failure(what)).await);
+            }
             stream => stream.map_err(|error| error.failure(what))?,
         };
         let first = stream.message().await;

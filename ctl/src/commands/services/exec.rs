@@ -6,7 +6,7 @@
 //! Other threads read the input and write the output. If a slow reader blocked the main thread, the
 //! connection would not answer pings, and the node would close it.
 
-use super::service::task_name;
+use super::service::or_misspelt;
 use crate::{
     args::table::ExecArgs,
     cluster::client::CallError,
@@ -40,7 +40,7 @@ const READ_AGAIN: Duration = Duration::from_millis(10);
 const SIGNAL_CODE: i32 = 128;
 
 pub async fn run(mut session: ClusterSession, args: ExecArgs) -> Result<Exit, Failure> {
-    let task = task_name(&mut session, &args.task).await?;
+    let task = session.service_name(&args.task).await?;
     let what = format!("cannot run a program in task `{task}`");
     let command = program(&session.context, &args)?;
     attach(session, task, command, args.terminal, args.user, &what).await
@@ -94,21 +94,26 @@ pub async fn attach(
 ) -> Result<Exit, Failure> {
     let terminal = if terminal { raw::size().map(size) } else { None };
     let kind = std::env::var("TERM").unwrap_or_else(|_| "xterm".into());
-    let start = v1::ExecStart { task, command, terminal, terminal_kind: kind, signal: None };
+    let start =
+        v1::ExecStart { task: task.clone(), command, terminal, terminal_kind: kind, signal: None };
     let (input, inputs) = async_channel::bounded(AHEAD);
     let has_user = user.is_some();
     let start = match user {
         Some(user) => Input::StartAs(v1::ExecStartAs { start: Some(start), user }),
         None => Input::Start(start),
     };
-    let mut outputs = session.client.exec(start, inputs).await.map_err(|error| match error {
-        CallError::Refused { code: Code::InvalidArgument, .. } if has_user => {
-            Failure::negative(what)
+    let mut outputs = match session.client.exec(start, inputs).await {
+        Ok(outputs) => outputs,
+        Err(CallError::Refused { code: Code::InvalidArgument, .. }) if has_user => {
+            return Err(Failure::negative(what)
                 .because("a node's release is too old for `--user`")
-                .hint("`disco upgrade` replaces it")
+                .hint("`disco upgrade` replaces it"));
         }
-        error => error.failure(what).with_shown_names(),
-    })?;
+        Err(error) => {
+            let failure = error.failure(what).with_shown_names();
+            return Err(or_misspelt(&mut session, &task, failure).await);
+        }
+    };
     let raw = terminal
         .map(|_| RawMode::begin())
         .transpose()

@@ -258,19 +258,19 @@ async fn remove(mut session: ClusterSession, name: String, yes: bool) -> Result<
     session.changed(&reply, format!("service {name} is removed; its tasks end"))
 }
 
-/// The full name of a service or task. A node can only say that no such task runs, so a compact
-/// screen first looks whether the service is misspelt.
-pub async fn task_name(session: &mut ClusterSession, typed: &str) -> Result<String, Failure> {
-    let name = session.service_name(typed).await?;
-    if compact::is_on() && !name.contains('.') {
-        let status = session.client.status(false).await;
-        let status = status.map_err(|e| e.failure(format!("cannot find service `{typed}`")))?;
-        // If `cp` gets a volume, the node says how to name that.
-        if !status.volumes.iter().any(|volume| volume.name.ends_with(typed)) {
-            find(&status.services, &name)?;
-        }
+/// A node can only say that no such task runs. If the service is misspelt, a compact screen says
+/// that in place of `failure`. `name`: the full one of a service or task.
+pub async fn or_misspelt(session: &mut ClusterSession, name: &str, failure: Failure) -> Failure {
+    if !compact::is_on() || !failure.is_not_found() || name.contains('.') {
+        return failure;
     }
-    Ok(name)
+    let Ok(status) = session.client.status(true).await else { return failure };
+    // If `cp` gets a volume, the node says how to name that.
+    let short = ProjectName::of(name).short_name(name).into_owned();
+    if status.volumes.iter().any(|volume| volume.name.ends_with(&short)) {
+        return failure;
+    }
+    find(&status.services, name).err().unwrap_or(failure)
 }
 
 async fn known(
