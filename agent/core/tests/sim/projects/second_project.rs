@@ -84,7 +84,14 @@ fn belongings(state: &State, project: &ProjectName) -> impl PartialEq + use<> {
     let services: Vec<_> = services
         .map(|s| (s.name.clone(), s.version, s.specs.clone(), s.replicas_by_hand, s.last_completed))
         .collect();
-    (state.script_of(project).cloned(), state.keys_of(project).cloned(), services)
+    let mut script = state.script_of(project).cloned();
+    // The first project sets this for all. It means nothing before a project's own declaration.
+    if let Some(script) = &mut script
+        && script.applied == 0
+    {
+        script.takes_default_place = None;
+    }
+    (script, state.keys_of(project).cloned(), services)
 }
 
 impl World {
