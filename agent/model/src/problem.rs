@@ -809,7 +809,7 @@ impl fmt::Display for Problem {
             FolderIncomplete { service, path, node } => write!(
                 f,
                 "service {service} may lack files: {path} on {node} is not known to match its \
-                 original; copy the right folder over the other with its times (`rsync -a`), run \
+                 original; copy the right folder over the other with its times and deletions, run \
                  `disco volume accept {path}` if this one is right, or set `place.on_each_node` if \
                  they are meant to differ"
             ),

@@ -80,7 +80,7 @@ pub struct FolderSize {
     /// The lengths of its files, and one for each.
     #[n(0)]
     pub bytes: u64,
-    /// Equal for folders that have the same files.
+    /// Equal for folders that have the same files, and in a large folder the same times.
     #[n(1)]
     pub digest: u64,
 }

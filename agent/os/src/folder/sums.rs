@@ -12,9 +12,9 @@ use std::{
 
 /// The sums of a missing or empty folder.
 pub const EMPTY: [u64; 256] = [0; 256];
-/// A larger folder is not read: a deploy waits for the listing, which also repeats each minute.
+/// A listing reads no more, because a deploy waits for it, and it repeats each minute.
 const READ_BYTES_MAX: u64 = 64 << 20;
-const READ_FILES_MAX: usize = 4_000;
+const READ_FILES_MAX: u64 = 4_000;
 
 /// The hash of a file's name chooses a sum, to which the file adds its length and one. So further
 /// files in a copy hardly make up for missing ones.
@@ -38,12 +38,14 @@ pub fn of(top: &Path) -> io::Result<(Vec<u64>, FolderSize)> {
             files += 1;
         }
     })?;
-    // All or none, because each machine lists in another order.
-    if size.bytes <= READ_BYTES_MAX && files <= READ_FILES_MAX {
+    // The choice must not depend on the order, which differs between machines.
+    if files <= READ_FILES_MAX {
+        let length_max =
+            if size.bytes <= READ_BYTES_MAX { READ_BYTES_MAX } else { READ_BYTES_MAX / files };
         size.digest = 0;
         for_each_file(top, |path, name, about| {
             if !is_in_git(name) {
-                size.digest ^= hash(path, name, about, true);
+                size.digest ^= hash(path, name, about, about.len() <= length_max);
             }
         })?;
     }
@@ -154,7 +156,7 @@ mod tests {
     #[test]
     fn an_edit_shows_in_a_folder_of_any_size_and_only_a_large_one_needs_equal_times() {
         for (bytes, others, is_read) in
-            [(1 << 20, 1_500, true), (READ_BYTES_MAX, 0, false), (1, READ_FILES_MAX, false)]
+            [(1 << 20, 1_500, true), (READ_BYTES_MAX, 1, false), (1, READ_FILES_MAX, false)]
         {
             let top = tempfile::tempdir().expect("a temporary folder");
             for number in 0..others {

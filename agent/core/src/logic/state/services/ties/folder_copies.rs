@@ -142,7 +142,7 @@ impl State {
                     Some(size) if !size.is_whole() && self.readers_on(*node, path).is_empty() => {
                         notes.push(format!(
                             "{path} on {name} differs from its original, so tasks avoid it: \
-                             copy the right folder over the other with its times (`rsync -a`), \
+                             copy the right folder over the other with its times and deletions, \
                              run `disco volume accept {path}`, or set `place.on_each_node` if \
                              they are meant to differ"
                         ));
