@@ -264,7 +264,7 @@ pub async fn or_misspelt(session: &mut ClusterSession, name: &str, failure: Fail
     if !compact::is_on() || !failure.is_not_found() || name.contains('.') {
         return failure;
     }
-    let Ok(status) = session.client.status(true).await else { return failure };
+    let Ok(status) = session.client.status(false).await else { return failure };
     // If `cp` gets a volume, the node says how to name that.
     let short = ProjectName::of(name).short_name(name).into_owned();
     if status.volumes.iter().any(|volume| volume.name.ends_with(&short)) {
