@@ -3,6 +3,7 @@
 
 use super::scalar;
 use super::yaml::{FilePosition, Node, Text, TextStyle, Value};
+use disco_model::base::duration::DAY_MS;
 
 /// The accepted spellings of true and false. YAML 1.1 has more forms than YAML 1.2, and people use
 /// all of them.
@@ -184,7 +185,7 @@ fn duration_ms(text: &str) -> Option<u64> {
         ("s", 1_000.0),
         ("m", 60_000.0),
         ("h", 3_600_000.0),
-        ("d", 86_400_000.0),
+        ("d", DAY_MS as f64),
         ("w", 604_800_000.0),
     ];
     let mut rest = text.trim();

@@ -4,6 +4,8 @@
 //! `scripts/references` makes docs/reference/limits.md from this file, with a section for each `//
 //! # Title`.
 
+use super::duration::DAY_MS;
+
 // # Nodes and their log
 
 /// The length of one Raft tick.
@@ -116,7 +118,7 @@ pub const EVENTS_KEPT: usize = 256;
 /// How many older events are kept besides. The services share these places.
 pub const OLDER_EVENTS_KEPT: usize = 256;
 /// The maximum age of these older events.
-pub const OLDER_EVENTS_KEPT_MS: u64 = 30 * 86_400_000;
+pub const OLDER_EVENTS_KEPT_MS: u64 = 30 * DAY_MS;
 pub const EVENT_TEXT_BYTES_MAX: usize = 256;
 pub const LABELS_MAX: usize = 16;
 pub const NAME_BYTES_MAX: usize = 64;
@@ -164,9 +166,9 @@ pub const READS_PENDING_MAX: usize = 512;
 pub const REQUEST_TIMEOUT_MS: u64 = 10_000;
 
 pub const TOKEN_TTL_DEFAULT_MS: u64 = 3_600_000;
-pub const CERTIFICATE_TTL_MS: u64 = 30 * 24 * 3_600_000;
-pub const CERTIFICATE_BACKDATE_MS: u64 = 24 * 3_600_000;
-pub const ADMIN_CERTIFICATE_TTL_MS: u64 = 365 * 24 * 3_600_000;
+pub const CERTIFICATE_TTL_MS: u64 = 30 * DAY_MS;
+pub const CERTIFICATE_BACKDATE_MS: u64 = DAY_MS;
+pub const ADMIN_CERTIFICATE_TTL_MS: u64 = 365 * DAY_MS;
 /// A launch that is older than this is never repeated: the leader looks for a machine with its tag
 /// instead.
 pub const LAUNCH_RETRY_MAX_MS: u64 = 12 * 3_600_000;
@@ -304,7 +306,7 @@ pub const DNS_NAMES_MAX: usize = 2 * PUBLIC_HOSTS_MAX;
 pub const CERTIFICATE_CHAIN_BYTES_MAX: usize = 16 * 1024;
 /// A certificate that the user supplied is reported as a problem when it expires within this time,
 /// or within a third of its lifetime if that is shorter.
-pub const CERTIFICATE_ENDS_SOON_MS: u64 = 21 * 24 * 3_600_000;
+pub const CERTIFICATE_ENDS_SOON_MS: u64 = 21 * DAY_MS;
 /// A certificate with a shorter lifetime is refused. Otherwise, the cluster would keep ordering
 /// certificates from a faulty authority.
 pub const CERTIFICATE_LIFE_MS_MIN: u64 = 10_000;
@@ -312,11 +314,11 @@ pub const CERTIFICATE_LIFE_MS_MIN: u64 = 10_000;
 /// `CERTIFICATES_COUNTED_MS`, or within the lifetime of the last certificate if that is shorter.
 /// Let's Encrypt allows five a week.
 pub const CERTIFICATES_PER_NAME_MAX: usize = 2;
-pub const CERTIFICATES_COUNTED_MS: u64 = 7 * 24 * 3_600_000;
+pub const CERTIFICATES_COUNTED_MS: u64 = 7 * DAY_MS;
 /// How long to wait after the first failed order for a name, the second one, and so on.
 pub const ORDER_WAITS_MS: [u64; 5] = [60_000, 5 * 60_000, 20 * 60_000, 3_600_000, 6 * 3_600_000];
 /// An order that has not ended after this long is abandoned.
-pub const ORDER_MS_MAX: u64 = 24 * 3_600_000;
+pub const ORDER_MS_MAX: u64 = DAY_MS;
 /// Maximum sizes of the root certificate (PEM) for an authority's own server, and of the URL of the
 /// authority's directory.
 pub(crate) const AUTHORITY_ROOT_BYTES_MAX: usize = 8 * 1024;
@@ -375,14 +377,14 @@ pub const REPOSITORIES_PER_VOLUME_MAX: usize = 12;
 /// and its traffic may cost money.
 pub const COPY_UNASKED_BYTES_MAX: u64 = 10 << 30;
 /// All stored data of a repository is read back within this time, a share after each backup.
-pub const COPIES_READ_WITHIN_MS: u64 = 7 * 24 * 3_600_000;
+pub const COPIES_READ_WITHIN_MS: u64 = 7 * DAY_MS;
 /// The same for a bucket, whose downloads may cost money: half of it in the longest month.
-pub const BUCKET_READ_WITHIN_MS: u64 = 62 * 24 * 3_600_000;
+pub const BUCKET_READ_WITHIN_MS: u64 = 62 * DAY_MS;
 /// A backup is deleted at this age. `keep` in cluster.js overrides this duration, and must lie
 /// between the two limits below.
-pub const COPIES_KEPT_MS: u64 = 60 * 24 * 3_600_000;
-pub(crate) const COPIES_KEPT_MS_MIN: u64 = 24 * 3_600_000;
-pub(crate) const COPIES_KEPT_MS_MAX: u64 = 366 * 24 * 3_600_000;
+pub const COPIES_KEPT_MS: u64 = 60 * DAY_MS;
+pub(crate) const COPIES_KEPT_MS_MIN: u64 = DAY_MS;
+pub(crate) const COPIES_KEPT_MS_MAX: u64 = 366 * DAY_MS;
 /// How many earlier backups (those before the newest) the state lists, per repository and in total.
 /// Each takes 20 bytes.
 pub const EARLIER_COPIES_PER_REPOSITORY_MAX: usize = 64;
@@ -412,11 +414,11 @@ pub const ZONE_BYTES_MAX: usize = 64;
 pub const COPY_SPOOL_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 /// How long the leader waits for one backup or restore that makes progress. At the default rate,
 /// that is enough for 25 TB.
-pub const COPY_MS_MAX: u64 = 30 * 24 * 3_600_000;
+pub const COPY_MS_MAX: u64 = 30 * DAY_MS;
 /// How long the data of a removed volume is kept, so that a user can restore it.
-pub const VOLUME_KEPT_MS: u64 = 7 * 24 * 3_600_000;
+pub const VOLUME_KEPT_MS: u64 = 7 * DAY_MS;
 /// How long the data of a new volume may take to arrive.
-pub(crate) const IMPORT_MS_MAX: u64 = 24 * 3_600_000;
+pub(crate) const IMPORT_MS_MAX: u64 = DAY_MS;
 
 // # Declarations and tasks
 
@@ -450,7 +452,7 @@ pub const TASK_LOG_BYTES_MIN: u64 = 64 * 1024;
 /// many that were stopped, and this many that have succeeded.
 pub const TASK_LOGS_KEPT: usize = 16;
 /// How long after its end the log of a deleted task is kept.
-pub const TASK_LOGS_KEPT_MS: u64 = 30 * 86_400_000;
+pub const TASK_LOGS_KEPT_MS: u64 = 30 * DAY_MS;
 /// The logs of deleted tasks may take 1/`TASK_LOGS_DISK_PART` of a node's disk. That amount is
 /// clamped to the two bounds below.
 pub const TASK_LOGS_DISK_PART: u64 = 50;
@@ -515,7 +517,7 @@ pub const TAGS_LOOKED_UP_MAX: usize = 8;
 pub const IMAGES_PUSHED_MAX: usize = 2048;
 pub const IMAGE_NAME_BYTES_MAX: usize = 512;
 /// A pushed image that no service needs is deleted after this long.
-pub const IMAGE_UNUSED_MS_MAX: u64 = 24 * 3_600_000;
+pub const IMAGE_UNUSED_MS_MAX: u64 = DAY_MS;
 /// Maximum size of one local file or folder (beside cluster.js) that is mounted into containers.
 pub const LOCAL_FILES_BYTES_MAX: u64 = 100 * 1024 * 1024;
 /// How many nodes are asked for an image before its registry is asked.

@@ -14,7 +14,7 @@ use super::{
     version::SealedSecrets,
 };
 use crate::{
-    base::{digest::Digest, units},
+    base::{digest::Digest, duration::DAY_MS, units},
     cluster::settings::SettingsChange,
     services::{schedule::Schedule, service::ServiceSpec},
     volumes::{
@@ -455,7 +455,7 @@ impl fmt::Display for RegistrationKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Every { interval_ms: ms } => {
-                let larger = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min")];
+                let larger = [(DAY_MS, "d"), (3_600_000, "h"), (60_000, "min")];
                 match larger.into_iter().find(|(unit, _)| *ms > 60_000 && ms.is_multiple_of(*unit))
                 {
                     Some((unit, name)) => write!(f, "every({} {name})", ms / unit),

@@ -11,6 +11,7 @@ use super::{
     tasks::UpstreamPort,
 };
 use disco_model::{
+    base::duration::DAY_MS,
     network::{
         ingress::IngressRoute,
         public::is_wildcard,
@@ -31,7 +32,7 @@ use std::{
 const CHALLENGE: &str = "/.well-known/acme-challenge/";
 const TOKEN_BYTES_MAX: usize = 128;
 /// A year, which stands for no limit.
-const GRPC_QUIET_MS: u64 = 365 * 86_400_000;
+const GRPC_QUIET_MS: u64 = 365 * DAY_MS;
 
 /// The other end of a connection.
 pub(super) struct ClientPeer {

@@ -6,7 +6,10 @@ use super::{
     secrets::content,
 };
 use disco_model::{
-    base::limits::{NAME_BYTES_MAX, PROJECTS_MAX},
+    base::{
+        duration::DAY_MS,
+        limits::{NAME_BYTES_MAX, PROJECTS_MAX},
+    },
     network::public::{PublicName, PublicSpec, is_wildcard},
     projects::{
         builds::BUILDER,
@@ -135,7 +138,7 @@ fn preview_options(project: &ProjectName, fields: &Fields) -> Result<Box<Preview
         branches: branches.ok_or("`previews.branches` is missing: write one like \"feature/*\"")?,
         public: public.ok_or("`previews.public` must be like \"*.preview.example.org\"")?,
         max: max.unwrap_or(20),
-        keep_ms: time("keep", 7 * 24 * 3_600_000)?,
+        keep_ms: time("keep", 7 * DAY_MS)?,
         sleep_ms: time("sleep", 10 * 60_000)?,
         password: fields.read("password", secret_name)?,
         certificate: fields.read("certificate", secret_name)?,

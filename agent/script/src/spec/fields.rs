@@ -3,11 +3,14 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use disco_model::base::{duration::duration_ms, spelling::nearest};
+use disco_model::base::{
+    duration::{DAY_MS, duration_ms},
+    spelling::nearest,
+};
 use serde_json::{Map, Value};
 
 /// Ten years. A longer duration is assumed to be a mistake.
-const DURATION_MS_MAX: f64 = 3650.0 * 86_400_000.0;
+const DURATION_MS_MAX: f64 = 3650.0 * DAY_MS as f64;
 /// Messages show at most this much of a wrong value.
 const SHOWN_CHARS_MAX: usize = 60;
 

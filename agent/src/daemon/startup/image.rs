@@ -7,6 +7,7 @@
 
 use crate::daemon::config::Config;
 use disco_model::{
+    base::duration::DAY_MS,
     cluster::{node::Role, token::TokenRecord},
     machines::node_image::{LABEL, VOLUNTEER, VOLUNTEER_TOKEN},
 };
@@ -14,7 +15,7 @@ use disco_pki::{Authority, BadToken, FilesError, ImageFiles, JoinToken, PkiError
 use std::{fs, io, path::Path};
 
 /// Ten years, the longest lifetime of a token.
-const TOKEN_TTL_MS: u64 = 10 * 365 * 24 * 3_600_000;
+const TOKEN_TTL_MS: u64 = 10 * 365 * DAY_MS;
 
 #[derive(Debug, thiserror::Error)]
 pub(in crate::daemon) enum ImageError {

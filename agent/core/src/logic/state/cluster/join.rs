@@ -7,6 +7,7 @@ use crate::logic::{
 };
 use disco_model::{
     base::{
+        duration::DAY_MS,
         ids::{NodeId, OperationId},
         limits::{LABELS_MAX, NAME_BYTES_MAX, REMOVED_NODES_KEPT, TOKENS_MAX},
     },
@@ -22,7 +23,7 @@ use disco_model::{
 use std::collections::BTreeMap;
 
 /// Token lifetimes are limited to ten years, so that a time stamp plus a lifetime cannot overflow.
-const TTL_MAX_MS: u64 = 10 * 365 * 24 * 3_600_000;
+const TTL_MAX_MS: u64 = 10 * 365 * DAY_MS;
 
 pub(in crate::logic::state) fn record(
     joiner: JoiningNode,
