@@ -13,6 +13,7 @@ from rig.engines import NODE_RIGHTS
 from rig.internet import S3
 from rig.pages import Block
 from rig.shipyard import BASE
+from rig.world import must_refuse
 
 if TYPE_CHECKING:
     from example_stage import Stage
@@ -180,7 +181,7 @@ RULES: dict[str, dict[str, Rule]] = {
     "docs/guides/team.md": {
         "ca issue": Rule(needs=guides.running_shop),
         "disco connect": Rule(needs=guides.in_clone),
-        "ca ls": Rule(needs=guides.in_shop, then="! disco --dir ../clone ps"),
+        "ca ls": Rule(needs=guides.in_shop, then=must_refuse("disco --dir ../clone ps")),
     },
     "docs/guides/variables.md": {
         "services:": Rule(needs=guides.empty_shop),

@@ -104,7 +104,7 @@ class Fleet(Site):
         command = self.spawn(line.split())
         said = command.communicate(timeout=COMMAND_SECONDS)[0]
         print(f"    $ disco {line} [{command.returncode}]", *said.splitlines(), sep="\n    | ")
-        if has_panic(said):
+        if has_panic(said) or command.returncode < 0:
             raise Alarm(f"panic: disco {line}")
         return command.returncode, said
 

@@ -13,7 +13,7 @@ from rig.box import image
 from rig.example_lan import TOOL, Lan
 from rig.scene import becomes, same, says
 from rig.sites import TOOLS
-from rig.world import COMMAND_SECONDS, enter_world, programs, run
+from rig.world import COMMAND_SECONDS, enter_world, must_refuse, programs, run
 
 VOLUMES = {"/of-image": {}, "/outer/below": {}}
 UP, BACK = "disco up --from-docker --yes", "disco down --to-docker --yes"
@@ -88,7 +88,7 @@ class DockerServer:
         self.as_user = ["setpriv", "--reuid=1000", "--regid=1000", "--groups=50", "env", "HOME=/srv/admin"]
 
     def refused(self, line: str, *words: str) -> None:
-        says(self.user(f"if {line}; then exit 1; fi"), *words)
+        says(self.user(must_refuse(line)), *words)
 
     def interrupt(self, line: str, words: str, moment: str = "sleep 0.2") -> None:
         """Kills only `disco`, a moment after these words. What it has started goes on."""

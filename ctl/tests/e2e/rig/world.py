@@ -65,6 +65,11 @@ def has_panic(said: str) -> bool:
     return bool(re.search(r"thread '.*panicked at", said))
 
 
+def must_refuse(line: str) -> str:
+    """Shell code that succeeds only if this line fails by itself. Codes from 124 on mean a timeout, a missing program or a signal."""
+    return f"if {line}; then exit 1; else [ $? -lt 124 ]; fi"
+
+
 def execute(*command: str | Path, cwd: Path | None = None, stdin: bytes = b"", limit: float = COMMAND_SECONDS) -> Result:
     """Accepts any exit code, but raises TimedOut and Crashed. The command gets ${OUT} with `cwd`."""
     env = {**os.environ, "NO_COLOR": "1", **({"OUT": f"{cwd}.out"} if cwd else {})}
