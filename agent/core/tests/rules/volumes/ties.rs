@@ -418,12 +418,14 @@ fn a_half_copied_folder_gets_no_task_and_frees_no_node_until_it_is_whole() {
     assert_eq!(deploy(&mut cluster), [2, 0]);
     let why = refusal(&mut cluster, Command::NodeRemove(NodeId(1)));
     assert!(why.starts_with("n1 has the only full set of files in /photos"), "{why}");
+    cluster.folder_bytes.insert(1, 120);
+    wait(&mut cluster, 61);
     let index = cluster.index;
-    cluster.folder_bytes = [(1, 120), (2, 110)].into();
+    cluster.folder_bytes.insert(2, 110);
     cluster.advance(600_000);
     assert!(measures(&cluster));
     cluster.plan();
-    assert_eq!(cluster.index, index, "folders that grow cause no write");
+    assert_eq!(cluster.index, index, "a copy that grows causes no write");
     assert_eq!(cluster.problems(), [""; 0]);
     let sizes = &mut cluster.observed.host_paths.sizes;
     sizes.end(
@@ -499,6 +501,21 @@ fn a_copy_that_stays_one_edit_behind_is_not_whole() {
     cluster.lose(NodeId(1));
     wait(&mut cluster, 11);
     assert!(is_told(&cluster));
+}
+
+#[test]
+fn only_the_last_listed_version_of_a_lost_original_is_whole() {
+    for restored in [1, 2] {
+        let mut cluster = copied();
+        for edit in [1, 2] {
+            cluster.folder_digests.insert(1, edit);
+            wait(&mut cluster, 61);
+        }
+        cluster.lose(NodeId(1));
+        cluster.folder_digests.insert(2, restored);
+        wait(&mut cluster, 61);
+        assert_eq!(is_told(&cluster), restored == 1);
+    }
 }
 
 #[test]

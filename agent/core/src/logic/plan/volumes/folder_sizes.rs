@@ -121,7 +121,8 @@ impl FolderSizes {
         }
     }
 
-    /// The commands that record new verdicts. Folders that go on differing cause no write.
+    /// The commands that record new verdicts. Each edit of an original is one, because after
+    /// its loss only the record can tell whether a copy has caught up.
     pub(super) fn news(&self, state: &State, now: u64) -> Vec<Command> {
         let mut commands = Vec::new();
         for (path, round) in &self.rounds {
@@ -134,10 +135,8 @@ impl FolderSizes {
                 let old = old[node].unwrap_or_default();
                 let has_twin = sizes.values().filter(|it| it.size == new.size).count() > 1;
                 old.size.is_none()
-                    || (old.is_whole(), old.was_used) != (new.is_whole(), new.was_used)
+                    || (old.needed, old.was_used) != (new.needed, new.was_used)
                     || has_twin && old.size != new.size
-                    // After a loss, it would match what the original no longer has.
-                    || old.needed == new.size
             };
             if sizes.iter().any(is_new) {
                 commands.push(Command::FolderSizes { path: path.clone(), sizes });

@@ -140,11 +140,15 @@ impl State {
                         notes.push(format!("{path} on {name} is not compared with its copies yet"));
                     }
                     Some(size) if !size.is_whole() && self.readers_on(*node, path).is_empty() => {
+                        let original = copies.iter().find_map(|(other, copy)| {
+                            ((*copy)?.size == size.needed).then(|| &self.nodes[other].name)
+                        });
+                        let place = original.map(|it| format!(" on {it}")).unwrap_or_default();
                         notes.push(format!(
-                            "{path} on {name} differs from its original, so tasks avoid it: \
-                             copy the right folder over the other with its times and deletions, \
-                             run `disco volume accept {path}`, or set `place.on_each_node` if \
-                             they are meant to differ"
+                            "{path} on {name} differs from its original{place}, so tasks avoid \
+                             it: either copy the right folder over the other with its times and \
+                             deletions, or run `disco volume accept {path}`, or set \
+                             `place.on_each_node` if they are meant to differ"
                         ));
                     }
                     Some(size) if size.was_used && copies.len() > 1 && !self.is_present(*node) => {
