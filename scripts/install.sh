@@ -3,8 +3,8 @@
 #
 #     sh install.sh [--from FOLDER|URL] [--to FOLDER] [--no-builder]
 #
-# --from: where SHA256SUMS and the archives are. Default: the folder of this script. This option is required if the script is piped into a
-# shell.
+# --from: where SHA256SUMS and the archives are. Default: the folder of this script if it has SHA256SUMS, and otherwise the address at which
+# this release is published.
 # --to: where the programs go. Default: /usr/local/bin for root, ~/.local/bin for everybody else.
 # --no-builder: leaves out the images for builds on nodes.
 #
@@ -14,6 +14,9 @@
 set -eu
 # If CDPATH is set, `cd` may print the path of the folder.
 unset CDPATH
+
+# The download address of this release. scripts/release fills it in.
+published_at=''
 
 fail() {
     printf 'error: %s\nhint: %s\n' "$1" "$2" >&2
@@ -35,6 +38,15 @@ platform() {
     esac
 }
 
+# fetch_with_wget URL FILE: fails if a download that began with https was redirected to another protocol. wget has no option for that, so
+# this function checks the response headers afterwards.
+fetch_with_wget() {
+    wget -q -S -O "$2" "$1" 2>"$new/headers" || return
+    case $1 in
+        https://*) ! grep -i '^ *location:[[:space:]]*[a-z][a-z0-9+.-]*:' "$new/headers" | grep -qiv '^ *location:[[:space:]]*https:' ;;
+    esac
+}
+
 # fetch NAME: copies or downloads this file of the release into $new.
 fetch() {
     case $from in
@@ -43,14 +55,10 @@ fetch() {
                 # A redirect must not lead from https to http.
                 curl -fsSL --proto-redir =https --connect-timeout 20 -o "$new/$1" "$from/$1"
             elif command -v wget >/dev/null; then
-                # wget cannot refuse redirects to http while allowing other redirects. So for an https address, refuse all redirects.
-                case $from in
-                    https://*) wget -q --max-redirect=0 -O "$new/$1" "$from/$1" ;;
-                    *) wget -q -O "$new/$1" "$from/$1" ;;
-                esac
+                fetch_with_wget "$from/$1" "$new/$1"
             else
                 fail "there is neither \`curl\` nor \`wget\` on this machine" "install one of them, or download the release and name its folder with --from"
-            fi || fail "cannot download $from/$1" "check the address and the network, then run this again; without curl, an https address must not redirect"
+            fi || fail "cannot download $from/$1" "check the address and the network, then run this again; a redirect must lead to an https address"
             ;;
         *)
             [ -f "$from/$1" ] || fail "there is no file $from/$1" "name the folder or the URL of the release: --from https://…"
@@ -65,6 +73,7 @@ main() {
     # If a shell reads this script from a pipe, `$0` is the name of the shell. In that case, do not default to the current folder: it may
     # contain other users' files.
     case ${0##*/} in install.sh) from=$(dirname "$0") ;; *) from= ;; esac
+    if [ -z "$from" ] || [ ! -f "$from/SHA256SUMS" ]; then from=${published_at:-$from}; fi
     if [ "$(id -u)" = 0 ]; then to=/usr/local/bin; else to=${HOME-}/.local/bin; fi
     while [ $# -gt 0 ]; do
         case $1 in

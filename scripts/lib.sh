@@ -54,6 +54,13 @@ install_packages() {
     "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "$@" >&2 </dev/null
 }
 
+# need_programs COMMAND...: exits with an error that names all missing commands. Call it before a long build.
+need_programs() {
+    local program missing=()
+    for program in "$@"; do command -v "$program" >/dev/null || missing+=("$program"); done
+    [ ${#missing[@]} = 0 ] || die "these programs are missing: ${missing[*]}; install them and run this again"
+}
+
 need_toolchain() {
     command -v cargo >/dev/null || [ ! -x "$HOME/.cargo/bin/cargo" ] || PATH=$HOME/.cargo/bin:$PATH
     command -v cargo >/dev/null || die "there is no cargo in PATH; install Rust first (these scripts do not install it)"

@@ -184,7 +184,7 @@ FULL = [
     Job(
         "node",
         after=["compile:node", "tools:busybox", "tools:clouds", "tools:crates"],
-        needs=[*DAEMONS, "root", "e2fsprogs", "mount", "nodejs"],
+        needs=[*DAEMONS, "root", "e2fsprogs", "mount", "nodejs", "wget"],
         apart=True,
         expand=tests(),
     ),

@@ -7,7 +7,7 @@
 use disco_os::syscall::{SIGTERM, effective_uid, signal_group};
 use std::{
     fs,
-    io::{Read, Write},
+    io::{BufRead, BufReader, Read, Write},
     net::{TcpListener, TcpStream},
     os::unix::{
         fs::{PermissionsExt, symlink},
@@ -35,6 +35,11 @@ fn make_release(name: &str) -> PathBuf {
 }
 
 fn make_release_for(name: &str, platforms: &[&str]) -> PathBuf {
+    make_release_at(name, platforms, "")
+}
+
+/// Makes a release whose installer downloads from `url`. An empty `url` means no address.
+fn make_release_at(name: &str, platforms: &[&str], url: &str) -> PathBuf {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     let programs = folder.join("programs");
     let dist = folder.join("dist");
@@ -54,6 +59,7 @@ fn make_release_for(name: &str, platforms: &[&str]) -> PathBuf {
         .args(platforms)
         .env("DISCO_PROGRAMS", programs)
         .env("DISCO_DIST", &dist)
+        .env("DISCO_URL", url)
         .output();
     let made = made.unwrap();
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
@@ -313,6 +319,73 @@ fn a_piped_installer_takes_nothing_from_the_current_folder() {
         "{said}"
     );
     assert_eq!(machine.programs(), ("disco old\ndiscod old\n".into(), 0));
+}
+
+/// An HTTPS server that prints its port, and runs until its input is closed. Like GitHub, it answers
+/// a download with a redirect: to itself for `/safe/`, and to the URL in its argument for
+/// `/downgraded/`.
+const REDIRECTING_SERVER: &str = r#"
+import http.server, ssl, sys, threading
+class Handler(http.server.SimpleHTTPRequestHandler):
+    def do_GET(self):
+        _, folder, name = self.path.split("/")
+        target = {"safe": f"https://{self.headers['Host']}/release", "downgraded": sys.argv[1]}.get(folder)
+        if not target:
+            return super().do_GET()
+        self.send_response(302)
+        self.send_header("Location", f"{target}/{name}")
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+server = http.server.HTTPServer(("127.0.0.1", 0), Handler)
+tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+tls.load_cert_chain("server.pem", "server.key")
+server.socket = tls.wrap_socket(server.socket, server_side=True)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+print(server.server_port, flush=True)
+sys.stdin.read()
+"#;
+
+#[test]
+fn a_piped_installer_downloads_its_own_release_through_https_redirects() {
+    let site = Machine::new();
+    let request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=127.0.0.1 -keyout server.key \
+                   -out server.pem -addext subjectAltName=IP:127.0.0.1";
+    let made = Command::new("openssl").args(request.split(' ')).current_dir(&site.folder).output();
+    assert!(made.unwrap().status.success());
+    let certificate = site.path("server.pem");
+    fs::write(site.path("wgetrc"), format!("ca_certificate={}\n", certificate.display())).unwrap();
+
+    let (without_tls, _) = serve(site.path("release"), Sends::All);
+    let mut server = Command::new("python3")
+        .args(["-c", REDIRECTING_SERVER, &without_tls])
+        .current_dir(&site.folder)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let port = BufReader::new(server.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    let url = format!("https://127.0.0.1:{port}");
+    let dist = make_release_at("published", &[ARCH], &format!("{url}/safe"));
+
+    for downloader in ["curl", "wget"] {
+        let install = |flags: &[&str]| {
+            let machine = Machine::new();
+            let others = "tar gzip sha256sum mkdir mktemp rm grep cut chmod sync mv cp";
+            let tools: Vec<&str> = others.split(' ').chain([downloader]).collect();
+            let mut command = Command::new("/bin/sh");
+            only_tools(&machine, &mut command, &tools);
+            command.args(["-s", "--", "--to"]).arg(machine.path("bin")).args(flags);
+            command.env("CURL_CA_BUNDLE", &certificate).env("WGETRC", site.path("wgetrc"));
+            command.env("no_proxy", "127.0.0.1");
+            let status = command.stdin(fs::File::open(dist.join("install.sh")).unwrap()).status();
+            (status.unwrap().success(), machine.programs().0)
+        };
+
+        assert_eq!(install(&[]), (true, "disco new\ndiscod new\n".into()), "{downloader}");
+        let downgraded = install(&["--from", &format!("{url}/downgraded")]);
+        assert_eq!(downgraded, (false, "disco old\ndiscod old\n".into()), "{downloader}");
+    }
+    server.wait().unwrap();
 }
 
 #[test]
