@@ -61,7 +61,14 @@ need_programs() {
     [ ${#missing[@]} = 0 ] || die "these programs are missing: ${missing[*]}; install them and run this again"
 }
 
+# Succeeds if scripts/tools can download and verify Debian's packages on this machine.
+can_fetch_from_debian() {
+    [ "$(uname -m)" = x86_64 ] && command -v apt-get >/dev/null && [ -s /usr/share/keyrings/debian-archive-keyring.gpg ]
+}
+
 need_toolchain() {
+    [ "$(uname -s)" = Linux ] || die "these scripts need Linux; to build only the command \`disco\`, run: cargo install --locked --path ctl"
+    need_programs flock
     command -v cargo >/dev/null || [ ! -x "$HOME/.cargo/bin/cargo" ] || PATH=$HOME/.cargo/bin:$PATH
     command -v cargo >/dev/null || die "there is no cargo in PATH; install Rust first (these scripts do not install it)"
     command -v cc >/dev/null || install_packages gcc libc6-dev
@@ -171,7 +178,14 @@ link_release() {
 debug_build() {
     local program
     need_toolchain
+    need_programs strip
     take_crates debug
+    # Some distributions, like Fedora, package the static C library separately. Local nodes do not need it.
+    if [ ! -f "$(cc -print-file-name=libc.a)" ]; then
+        say "note: there is no static C library, so this build runs only on machines like this one"
+        cargo build --workspace --locked "$@"
+        return
+    fi
     # Cargo does not notice the wrapper. So if plain cargo has linked a program dynamically, delete it to force a new link.
     for program in "${CARGO_TARGET_DIR:-target}"/debug/{disco,discod}; do
         if ldd "$program" >/dev/null 2>&1; then find "${program%/*}/deps" -samefile "$program" -delete; fi

@@ -57,10 +57,19 @@ def has_subuids() -> bool:
     return os.geteuid() == 0 or all(succeeds("grep", "-E", user, file) for file in ("/etc/subuid", "/etc/subgid"))
 
 
+def allows_user_namespaces() -> bool:
+    """Tests whether this user gets root's rights inside a new user namespace. Ubuntu forbids that by default."""
+    return os.geteuid() == 0 or succeeds("unshare", "--user", "--map-root-user", "--mount", "true")
+
+
 # The other needs: a test, and what to say if it fails.
 OTHERS: dict[str, tuple[Callable[[], bool], str]] = {
     "root": (lambda: os.geteuid() == 0 or succeeds("sudo", "-n", "true"), "root, or sudo without a password, or after `sudo -v`"),
     "subuids": (has_subuids, "root, or a line for this user in /etc/subuid and /etc/subgid"),
+    "user-namespaces": (
+        allows_user_namespaces,
+        "root, or user namespaces (on Ubuntu: `sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0`)",
+    ),
     "micromamba": (lambda: succeeds("micromamba", "--version"), "micromamba, for programs from conda-forge"),
     "rustfmt": (lambda: succeeds("cargo", "fmt", "--version"), "rustfmt"),
     "clippy": (lambda: succeeds("cargo", "clippy", "--version"), "clippy"),
