@@ -10,6 +10,8 @@ tools=${DISCO_TOOLS:-$cache/tools}
 export DISCO_TOOLS=$tools
 # An ordinary user's PATH lacks these on Debian.
 export PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin
+# The Node.js of `scripts/tools node` comes before the machine's own.
+PATH=$tools/node/bin:$PATH
 case ${CI-} in 0 | false) unset CI ;; esac
 
 say() { printf '%s\n' "$*" >&2; }

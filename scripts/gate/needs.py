@@ -15,7 +15,7 @@ from job import Job
 
 # Debian packages, each with a program or a file that shows that it is there.
 FILES = {
-    **{name: name for name in ("age", "chromium", "curl", "docker-registry", "fcgiwrap", "git", "haproxy", "iptables", "mount", "npm")},
+    **{name: name for name in ("age", "chromium", "curl", "docker-registry", "fcgiwrap", "git", "haproxy", "iptables", "mount")},
     **{name: name for name in ("openssl", "pebble", "restic", "shellcheck", "skopeo", "wget", "wrk")},
     "binutils": "readelf",
     "bsdutils": "script",
@@ -30,7 +30,6 @@ FILES = {
     "nftables": "nft",
     "nghttp2-client": "h2load",
     "nginx-light": "nginx",
-    "nodejs": "node",
     "openssh-client": "ssh-keygen",
     "passwd": "useradd",
     "perl-base": "perl",

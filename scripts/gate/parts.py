@@ -96,6 +96,7 @@ BUILDS = [
     *(build(f"compile:{name}", f"--test {name}") for name in ("root", "restic", "machines", "machine", "cloud", "chaos")),
     # With an optimized core, the simulator is three times as fast.
     build("compile:sim", "--test sim --config=profile.dev.package.disco-{core,model}.opt-level=1"),
+    *cheap(fetch("node", "", "micromamba")),
     fetch("rust", "", "python3-venv", "micromamba"),
     Job("static:discod", ["scripts/static", ARCH, "--only-discod"], ["tools:rust"], STATIC_NEEDS, patient=True, lock="target/static"),
     Job(
@@ -120,7 +121,7 @@ BUILDS = [
     fetch("network"),
     fetch("wordpress"),
     fetch("traefik", "", "micromamba"),
-    fetch("visitors", "", "nodejs", "npm", "micromamba"),
+    fetch("visitors", "scripts/tools node visitors", "micromamba"),
     fetch("builder", f"scripts/tools ship builder-{ARCH}", "micromamba"),
     fetch("weed", "conda_tool weed seaweedfs", "micromamba"),
     fetch("docker"),
@@ -156,7 +157,7 @@ CHECKS = cheap(
     # Checks Python and shell scripts, except the older ones in scripts/lint/older.txt, and the workflows.
     Job("lint:scripts", ["scripts/lint/run"], needs=["git", "python3-venv", "shellcheck"], patient=True),
     # Checks the manual's examples against disco.d.ts, and lints the JavaScript inside the programs.
-    Job("lint:javascript", ["scripts/lint/javascript"], needs=["nodejs", "npm"], patient=True),
+    Job("lint:javascript", ["scripts/lint/javascript"], after=["tools:node"], patient=True),
     Job("lint:workflow", shell("conda_tool actionlint; actionlint .github/workflows/*.yml"), needs=["micromamba"], patient=True),
     # The advisories need the internet, so only the workflow checks them.
     Job("lint:deny", shell("conda_tool cargo-deny; cargo-deny --locked check bans licenses sources"), needs=["micromamba"], patient=True),
@@ -183,8 +184,8 @@ FULL = [
     # Real daemons and clusters whose processes are killed, and whose services are declared, moved, replaced and rolled back.
     Job(
         "node",
-        after=["compile:node", "tools:busybox", "tools:clouds", "tools:crates"],
-        needs=[*DAEMONS, "root", "e2fsprogs", "mount", "nodejs", "wget"],
+        after=["compile:node", "tools:busybox", "tools:clouds", "tools:crates", "tools:node"],
+        needs=[*DAEMONS, "root", "e2fsprogs", "mount", "wget"],
         apart=True,
         expand=tests(),
     ),
