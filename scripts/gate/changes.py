@@ -75,6 +75,7 @@ OTHER_FILES = {
     r"\.ci/|scripts/(test$|lib\.sh|apart|debug-rustc|gate/(parts|tiers)\.py)": "gate",
     r"memprof/|scripts/(order/|static)": "memprof release",
     r"scripts/(deb|node-image|release|sbom|install\.sh)$|ctl/tests/e2e/plain-image": "packages node:install::",
+    r"scripts/smoke/": "packages",
     r"scripts/released|agent/examples/": "upgrade older cluster:upgrade::",
     r"scripts/(up$|down$|examples/(local|containers)/)": "up cluster",
     r"scripts/(builder|images/(builder|python)/|examples/guestbook/)|ctl/tests/e2e/(ship_|dockerfiles)": "ship deploy",

@@ -21,6 +21,7 @@ STATIC = {"DISCO_BIN": os.path.abspath(f"target/gate/{ARCH}")}
 # Both programs of a release.
 RELEASE = {"DISCO_BIN": os.path.abspath(f"target/static/{ARCH}")}
 DIST = {"DISCO_DIST": str(TARGET / "test/dist")}
+ARM64_DIST = {"DISCO_DIST": str(TARGET / "test/dist-arm64")}
 BEFORE = {"DISCO_BEFORE": str(TARGET / "test/released")}
 # The release before the newest.
 OLDER = "88f832cc"
@@ -335,6 +336,8 @@ FULL = [
         env=DIST,
     ),
     Job("packages:install", ["ctl/tests/packages", DIST["DISCO_DIST"]], ["packages:pack"], [*WORLD, *PACKAGES], apart=True),
+    # The archive deploys a stack to a server over SSH.
+    replace(scenes("packages:smoke", "smoke", needs=SHIP), after=["packages:pack", "tools:machines"], env=DIST),
     # The README's `scripts/up` and `scripts/down`, in this clone.
     Job("up", ["ctl/tests/up"], ["static", "tools:images"], [*ROOTLESS, "passwd", "util-linux"], apart=True, env=STATIC),
 ]
@@ -352,6 +355,16 @@ EXTRA = [
     # The release for arm64, and the memory of a node there in a few typical states, in a virtual machine.
     Job("arm64:build", ["scripts/static", "aarch64", "--memprof"], ["tools:rust"], ["binutils"], patient=True, lock="target/static"),
     Job("arm64:memory", ["scripts/footprint", "idle", "tasks", "script"], ["arm64:build"], patient=True, env={"DISCO_NO_BUILD": "1"}),
+    # The smoke test of a package, from this machine to an emulated arm64 server.
+    replace(fetch("arm64-server", "scripts/tools vm arm64-server builder-aarch64"), name="arm64:tools"),
+    Job(
+        "arm64:pack",
+        shell('rm -rf "$DISCO_DIST"; DISCO_PROGRAMS=target/static DISCO_BUILDERS=aarch64 scripts/release x86_64 aarch64'),
+        ["release:build", "arm64:build", "arm64:tools"],
+        patient=True,
+        env=ARM64_DIST,
+    ),
+    replace(scenes("arm64:smoke", "smoke --arm64", needs=[*SHIP, "e2fsprogs"]), after=["arm64:pack", "tools:machines"], env=ARM64_DIST),
     # Checks that `disco` compiles for macOS.
     Job("macos", ["scripts/static", "--check", "macos-aarch64"], ["tools:rust"], patient=True, lock="target/static"),
 ]

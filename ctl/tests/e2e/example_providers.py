@@ -67,7 +67,7 @@ def cluster_on_aws(stage: Stage) -> None:
 def prove_on_aws(stage: Stage, text: str) -> None:
     stage.disco("destroy", "--yes")  # the account's quota has room for one cluster
     (stage.home / "scripts").symlink_to(ROOT / "scripts")
-    type_in(swapped(text, {"DIR": str(programs())}), stage.home)
+    type_in(swapped(text, {"DIR": f"{programs()} --no-containers"}), stage.home)
     says((stage.home / "real-cloud.md").read_text(), "| upgrade | passed", "| destroy | passed")
 
 

@@ -60,14 +60,14 @@ def tar(files: dict[str, tuple[int, int, bytes]], links: dict[str, str]) -> byte
     return out.getvalue()
 
 
-def image(name: str, settings: dict[str, object], *further: bytes) -> bytes:
-    """The image `box` with other settings and `further` layers, in the format of `docker save`."""
+def image(name: str, settings: dict[str, object], *further: bytes, arm64_busybox: Path | None = None) -> bytes:
+    """The image `box` with other settings and `further` layers, in the format of `docker save`. With `arm64_busybox`, it is for arm64."""
     files = {path: (mode, owner, text.encode()) for path, (mode, owner, text) in FILES.items()}
-    files["bin/busybox"] = (0o755, 0, Path(shutil.which("busybox") or "busybox").read_bytes())
+    files["bin/busybox"] = (0o755, 0, Path(arm64_busybox or shutil.which("busybox") or "busybox").read_bytes())
     layer = tar(files, {f"bin/{applet}": "busybox" for applet in run("busybox", "--list").split() if applet != "busybox"})
     layers = {"layer.tar": layer} | {f"layer{number}.tar": data for number, data in enumerate(further)}
     config = {
-        "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()],
+        "architecture": "arm64" if arm64_busybox else {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()],
         "os": "linux",
         "config": {"Cmd": ["serve"], **settings},
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(data).hexdigest()}" for data in layers.values()]},
