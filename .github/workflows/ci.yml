@@ -4,6 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:
   schedule:
     - cron: "17 5 * * 1"
 permissions:
@@ -28,11 +29,12 @@ jobs:
   gate:
     if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 180
     # The tests need Debian 12, namespaces and loop devices. Their folders cannot be on the container's overlay file system.
     container:
       image: rust:1.95-bookworm
-      options: --privileged --init --volume /tmp --volume /dev:/dev
+      options: --privileged --init
+      volumes: [/tmp, "/dev:/dev", "/usr/local/lib/android:/unused/android", "/usr/share/dotnet:/unused/dotnet"]
     env:
       DISCO_CACHE: /tmp/disco-cache
     steps:
@@ -41,16 +43,13 @@ jobs:
           # The upgrade test builds the newest release from the history.
           fetch-depth: 0
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
+      - uses: ./.github/actions/prepare
       # Compiled libraries, tools and the newest release. Nothing in it is built from the source under test.
       - uses: actions/cache@v4
         with:
           path: /tmp/disco-cache
           key: gate-${{ hashFiles('Cargo.*', 'scripts/tools', 'scripts/static', 'scripts/released', '.github/workflows/ci.yml') }}
           restore-keys: gate-
-      - run: git config --global --add safe.directory "$PWD" && rustup component add clippy rustfmt
       - run: .ci/run
       - if: failure()
         uses: actions/upload-artifact@v4

@@ -104,7 +104,7 @@ def jobs_of(words: Sequence[str], failures: Failures) -> list[Job]:
 
 
 def main(words: Sequence[str]) -> int:
-    usage = HELP + "".join(f"\n{tier + ':':7}{' '.join(parts)}" for tier, parts in TIERS.items() if tier != "all")
+    usage = HELP + "".join(f"\n{tier + ':':7}{' '.join(TIERS[tier])}" for tier in ("basic", "gate", "full", "extra"))
     if {"-h", "--help"} & {*words}:
         print(usage)
         return 0

@@ -52,3 +52,16 @@ TIERS = {
     "extra": ["release", *parts(*EXTRA)],
 }
 TIERS["all"] = TIERS["full"]
+
+# `full` and `extra`, divided among the jobs of .github/workflows/full.yml. Parts that need the same builds and tools share a shard.
+SHARDS = {
+    "logic": [*parts(*BASIC, *CHECKS), "sim", "macos"],
+    "daemons": ["node", "cluster", "restic", "root", "containers", "upgrade", "older", "cloud", "chaos", "machines", "memprof", "up"],
+    "emulated": ["machine", "mirrors", "small"],
+    "deploys": ["static", "ship", "deploy", "total-loss", "two-commands", "guides"],
+    "packages": ["release", "packages", "manual"],
+    "arm64": ["arm64"],
+}
+# The last shard takes all other parts, so a new part cannot be forgotten.
+SHARDS["scenes"] = [part for part in parts(*FULL, *EXTRA) if not any(part in shard for shard in SHARDS.values())]
+TIERS |= {f"shard-{name}": shard for name, shard in SHARDS.items()}

@@ -8,6 +8,7 @@ import unittest
 
 from changes import ALWAYS, OTHER_FILES, ROOT, SUBJECTS, tests_of
 from choice import choose, with_earlier
+from tiers import SHARDS
 
 
 def names(*words):
@@ -19,6 +20,11 @@ class Tiers(unittest.TestCase):
         self.assertLess(names("basic"), names("gate"))
         # `sim:histories` has these seeds.
         self.assertEqual(names("gate") - names("full"), {"seeds"})
+
+    def test_the_jobs_of_the_workflow_together_run_full_and_extra(self):
+        shards = re.search(r"shard: \[(.*)\]", (ROOT / ".github/workflows/full.yml").read_text())[1].split(", ")
+        self.assertEqual(shards, list(SHARDS))
+        self.assertEqual(names(*(f"shard-{name}" for name in shards)), names("full", "extra"))
 
     def test_the_gate_optimizes_only_discod(self):
         self.assertEqual(names("gate") & {"static:discod", "release:build", "compile:sim"}, {"static:discod"})
