@@ -26,7 +26,7 @@ use disco_model::problem::Problem;
 use disco_os::machine;
 use proto::{Spawner, states::NodeState, v1, with_timeout};
 use serde_json::{Value, json};
-use std::{fmt::Write as _, ops::RangeInclusive, time::Duration};
+use std::{cmp::Ordering, fmt::Write as _, ops::RangeInclusive, time::Duration};
 
 const VERSION: &str = env!("DISCO_VERSION");
 /// A script may wait for something that never happens in a rehearsal.
@@ -342,20 +342,42 @@ has_run_out: problems.any(|one| matches!(one, Problem::NodeOutOfMemory { node: f
     found
 }
 
+/// Returns the numbers of a version like `0.2.0 (commit, target)`.
+fn release_number(version: &str) -> Vec<u32> {
+    version.split(['.', ' ', '-']).map_while(|part| part.parse().ok()).collect()
+}
+
+/// Warns of nodes that run another release than this `disco`, and says which side is older.
 fn versions(nodes: &[Node], own: &str) -> Option<Finding> {
-    // A version is like `0.1.0 (commit, target)`, and the target may differ.
-    let release = |version: &str| version.split(',').next().map(str::to_owned);
-    let differs = |node: &&Node| {
-        node.version.as_deref().is_some_and(|version| release(version) != release(own))
+    let mut differences = Vec::new();
+    let mut orders = Vec::new();
+    for node in nodes {
+        let Some(version) = node.version.as_deref() else { continue };
+        // The target, which follows the comma, may differ.
+        if version.split(',').next() == own.split(',').next() {
+            continue;
+        }
+
+        let order = release_number(version).cmp(&release_number(own));
+        let relation = match order {
+            Ordering::Less => "the older release",
+            Ordering::Equal => "another build of",
+            Ordering::Greater => "the newer release",
+        };
+        let number = version.split(' ').next().unwrap_or(version);
+        differences.push(format!("{} runs {relation} {number}", node.name));
+        orders.push(order);
+    }
+
+    // The newest node decides, so that the hint never leads to a downgrade.
+    let hint = match orders.into_iter().max()? {
+        Ordering::Less => "run `disco upgrade` to upgrade the nodes",
+        Ordering::Equal => "run `disco upgrade` with the build that you want to keep",
+        Ordering::Greater => "install the newer release on this machine",
     };
-    let names: Vec<&str> = nodes.iter().filter(differs).map(|node| node.name.as_str()).collect();
-    let failure =
-        Failure::negative(format!("the release of this disco is not that of {}", names.join(", ")))
-            .hint(
-                "run `disco upgrade` with the newer release, or install the disco of the \
-                 cluster's release",
-            );
-    (!names.is_empty()).then(|| Finding::warning("version_differs", failure))
+    let own_number = own.split(' ').next().unwrap_or(own);
+    let message = format!("this disco is {own_number}, but {}", differences.join(", "));
+    Some(Finding::warning("version_differs", Failure::negative(message).hint(hint)))
 }
 
 #[cfg(test)]
@@ -458,9 +480,15 @@ mod tests {
             runs("n3", Some("1.0 (def, x86)")),
         ];
         assert!(versions(&nodes[..2], "1.0 (abc, x86)").is_none());
-        assert!(
-            versions(&nodes, "1.0 (abc, x86)")
-                .is_some_and(|finding| finding.failure.what().ends_with("that of n3"))
-        );
+        for (own, message, hint) in [
+            ("1.0 (abc, x86)", "n3 runs another build of 1.0", "the build that you want"),
+            ("0.10 (abc, x86)", "n3 runs the newer release 1.0", "on this machine"),
+            ("1.1 (abc, x86)", "n3 runs the older release 1.0", "upgrade the nodes"),
+        ] {
+            let failure = versions(&nodes, own).expect("the releases differ").failure;
+            assert!(failure.what().ends_with(message), "{}", failure.what());
+            assert!(failure.remedy().is_some_and(|remedy| remedy.contains(hint)), "{own}");
+        }
+        assert!(release_number("0.10.0 (abc, x86)") > release_number("0.9.1 (def, x86)"));
     }
 }
