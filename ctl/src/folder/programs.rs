@@ -9,12 +9,16 @@
 //! The name of a file does not say reliably which architecture the program is for. So `disco` reads
 //! the architecture from the ELF header.
 
-use crate::{folder::files::read_whole, terminal::message::Failure};
+use crate::{
+    folder::files::read_whole,
+    terminal::{message::Failure, out::Out},
+};
 use disco_pki::sha256;
 use std::{
     fs::File,
-    io::Read as _,
+    io::{BufRead as _, Read as _},
     path::{Path, PathBuf},
+    sync::Once,
 };
 
 /// The size limit for a program. No real `discod` is larger.
@@ -33,6 +37,36 @@ pub struct Program {
     pub bytes: Vec<u8>,
     /// In hex, as sha256sum(1) prints it.
     pub sha256: String,
+}
+
+impl Program {
+    /// Warns if this is a debug build. Call it before installing the program on a server. A command
+    /// warns only once, however many servers it installs.
+    pub fn warn_if_debug_build(&self) {
+        static WARNED: Once = Once::new();
+
+        if !is_debug_build(&self.bytes) {
+            return;
+        }
+        let warning = format!(
+            "warning: {} is a debug build, which is slow and needs more memory; for production, use \
+             a release or build one with `scripts/static`",
+            self.path.display()
+        );
+        WARNED.call_once(|| Out::new(false).say(warning));
+    }
+}
+
+/// Searches a program for the version string that `agent/build.rs` gives to debug builds. The program
+/// may be for another architecture, so it cannot be asked with `--version`.
+fn is_debug_build(mut bytes: &[u8]) -> bool {
+    // `skip_until` is fast even if `disco` is a debug build itself.
+    while bytes.skip_until(b'(').is_ok_and(|skipped| skipped > 0) {
+        if bytes.starts_with(b"debug build, ") {
+            return true;
+        }
+    }
+    false
 }
 
 /// Where to look for programs.
@@ -97,8 +131,8 @@ impl SearchPaths {
             false => others.into_iter().fold(failure, Failure::because),
         };
         Err(failure.hint(format!(
-            "put discod-{arch} beside disco or in the project folder, or name its folder with \
-             --binaries DIR"
+            "put the discod-{arch} of a release beside disco; or run `scripts/static {arch}` in \
+             Disco's source folder, and pass `--binaries SOURCE/target/static`"
         )))
     }
 }
@@ -177,6 +211,12 @@ mod tests {
         let alone = SearchPaths { folder: Some(dir.path().join("empty")), ..places };
         let failure = alone.find("x86_64").err().expect("only the named folder must be searched");
         assert!(failure.in_one_line().contains("empty/discod-x86_64"), "{}", failure.in_one_line());
+    }
+
+    #[test]
+    fn only_a_debug_build_is_reported_as_one() {
+        assert!(is_debug_build(b"(\xff(0.2.0 (debug build, x86_64-unknown-linux-gnu)"));
+        assert!(!is_debug_build(b"(\xff(0.2.0 (0123456789ab, x86_64-unknown-linux-musl)("));
     }
 
     #[test]

@@ -229,6 +229,7 @@ impl Machine {
                 self.as_root_by_stdin("run `setup`", unit::once(&script), OWN_SETUP_MAX).await?;
             }
             if found.program.as_ref() != Some(&program.sha256) {
+                program.warn_if_debug_build();
                 if found.waiting.as_ref() != Some(&program.sha256) {
                     installed.sent = Some((program.path, program.bytes.len()));
                     self.upload(program.bytes, &program.sha256, unit::PROGRAM_NEW).await?;

@@ -105,13 +105,13 @@ fn has_program_for(context: &Context, kind: &str, arch: &str) -> Result<(), Fail
 
 /// Adds the second way out to the error about a missing program.
 pub(super) fn or_another_type(context: &Context, failure: Failure) -> Failure {
-    match type_with_program(context) {
-        Some(kind) => failure.hint(format!(
-            "set `instance_type: \"{kind}\"` in client.js, or put the discod for the other \
-             architecture beside disco (docs/start/installing.md)"
-        )),
-        None => failure,
-    }
+    let Some(kind) = type_with_program(context) else { return failure };
+
+    let get_program = failure.remedy().unwrap_or_default().to_owned();
+    failure.hint(format!(
+        "set `instance_type: \"{kind}\"` in client.js, and remove `image` if you have set it; or \
+         {get_program}"
+    ))
 }
 
 /// What the checks would find, without a request to AWS. `pair`: the arguments of

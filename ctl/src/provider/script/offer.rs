@@ -61,10 +61,10 @@ impl CloudOffer {
     /// Checks that there is a `discod` for the machines.
     pub fn check_program(&self, context: &Context) -> Result<(), Failure> {
         context.places().locate(self.architecture()).map(drop).map_err(|failure| {
-            failure.inside("cannot install a node on such a machine").hint(
-                "choose another `instance_type` in client.js, or put the discod for this \
-                 architecture beside disco (docs/start/installing.md)",
-            )
+            let get_program = failure.remedy().unwrap_or_default().to_owned();
+            failure
+                .inside("cannot install a node on such a machine")
+                .hint(format!("choose another `instance_type` in client.js; or {get_program}"))
         })
     }
 

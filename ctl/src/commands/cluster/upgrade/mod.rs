@@ -107,6 +107,9 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
             true => Target { sha256: runs.before, program: None, returns: true },
             false => {
                 let program = programs.find(&runs.arch)?;
+                if program.sha256 != runs.sha256 && session.context.remote_cluster().is_some() {
+                    program.warn_if_debug_build();
+                }
                 Target { sha256: program.sha256.clone(), program: Some(program), returns: false }
             }
         };
