@@ -1,41 +1,27 @@
 //! One task's log. The mover appends to the file `log`. From time to time it looks at the log's
-//! length. If the length has changed, the mover adds a record to the file `times`. Such a record is
-//! called a look, and holds the time and the length at that time.
+//! length. If the length has changed, the mover adds a mark to the file `times`.
 //!
-//! Lines have no timestamps of their own. Instead, a line gets the time of the first look at which
-//! the log contained the complete line. For recent lines, this time is at most a fraction of a
-//! second too late. For older lines it is less accurate, because some of the older looks are
-//! deleted.
+//! Lines have no timestamps of their own. Instead, a line gets the time of the first mark at which
+//! the log contained the complete line. This time is at most a fraction of a second too late.
 
+use super::times::{TimeMark, TimeMarks};
 use disco_model::base::limits;
 use disco_os::{plain_file, process, syscall};
 use std::{
     fs::{self, DirBuilder, File, OpenOptions},
-    io::{self, ErrorKind, Read, Write},
+    io::{self, ErrorKind},
     os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
-/// The maximum number of looks to keep. When it is reached, every other look in the older half is
-/// deleted.
-const LOOKS_MAX: usize = 1024;
-const LOOK_BYTES: usize = 16;
 /// The file with the log's size limit, if that is not the default. Readers need it too.
 const LIMIT: &str = "limit";
-
-/// One record in `times`: the log's length at one time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TimeMark {
-    /// Milliseconds since 1970.
-    pub at_ms: u64,
-    pub length: u64,
-}
 
 /// The files in one task's folder.
 #[derive(Clone, Debug)]
 pub struct LogFile {
     pub log: PathBuf,
-    times: PathBuf,
+    pub(super) times: PathBuf,
 }
 
 impl LogFile {
@@ -47,28 +33,16 @@ impl LogFile {
     /// if it exceeds the size limit.
     pub fn look(&self, now_ms: u64) -> io::Result<bool> {
         let length = self.length()?;
-        let (count, last) = self.last_look()?;
-        if last.map_or(0, |look| look.length) == length {
+        if length == 0 {
             return Ok(false);
         }
-        if count >= LOOKS_MAX {
-            let looks = self.looks()?;
-            let (older, newer) = looks.split_at(looks.len() / 2);
-            let kept: Vec<u8> = older
-                .iter()
-                .skip(1)
-                .step_by(2)
-                .chain(newer)
-                .flat_map(|look| bytes(*look))
-                .collect();
-            process::replace_unsynced(&self.times, &kept, 0o600)?;
-        }
-        let mut times =
-            plain_file::open_with(OpenOptions::new().append(true).create(true), &self.times)?;
-        times.write_all(&bytes(TimeMark { at_ms: now_ms, length }))?;
+
+        // Shorten the log even if the disk is too full for the mark.
+        let mark = TimeMark { at_ms: now_ms, length };
+        let has_grown = TimeMarks::create(&self.times).and_then(|mut marks| marks.record(mark));
         let bytes_max = self.bytes_max();
         self.shorten(bytes_max, bytes_max / 2)?;
-        Ok(true)
+        has_grown
     }
 
     /// Opens the log for writing. Creates the log and its folder if they do not exist.
@@ -105,31 +79,6 @@ impl LogFile {
         }
     }
 
-    /// All recorded looks, oldest first.
-    pub fn looks(&self) -> io::Result<Vec<TimeMark>> {
-        let mut all = Vec::new();
-        match plain_file::open(&self.times) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            file => file?.take((LOOKS_MAX * LOOK_BYTES * 2) as u64).read_to_end(&mut all)?,
-        };
-        // `chunks_exact` ignores the last look if it was only partly written.
-        Ok(all.chunks_exact(LOOK_BYTES).map(look_of).collect())
-    }
-
-    fn last_look(&self) -> io::Result<(usize, Option<TimeMark>)> {
-        let file = match plain_file::open(&self.times) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok((0, None)),
-            file => file?,
-        };
-        let count = file.metadata()?.len() as usize / LOOK_BYTES;
-        if count == 0 {
-            return Ok((0, None));
-        }
-        let mut last = [0; LOOK_BYTES];
-        file.read_exact_at(&mut last, ((count - 1) * LOOK_BYTES) as u64)?;
-        Ok((count, Some(look_of(&last))))
-    }
-
     /// Returns the offset at which readers start to read. See [`begin`].
     pub fn begin(&self) -> io::Result<u64> {
         match plain_file::open(&self.log) {
@@ -138,16 +87,20 @@ impl LogFile {
         }
     }
 
-    /// If the log takes more than `bytes_max`, frees all but its newest `bytes_left`.
+    /// If the log and its marks take more than `bytes_max`, frees all but the newest `bytes_left`.
     pub(super) fn shorten(&self, bytes_max: u64, bytes_left: u64) -> io::Result<()> {
         let file = plain_file::open_with(OpenOptions::new().read(true).write(true), &self.log)?;
         let length = file.metadata()?.len();
+        let marks = TimeMarks::create(&self.times)?;
+
         // Measure from the first byte that still takes disk space. Readers may start later than
         // that (see `begin`).
-        if length - syscall::data_from(&file, 0)?.unwrap_or(length).min(length) <= bytes_max {
+        let stored = length - syscall::data_from(&file, 0)?.unwrap_or(length).min(length);
+        if stored + marks.bytes() <= bytes_max {
             return Ok(());
         }
-        let from = length - bytes_left;
+
+        let from = marks.offset_that_leaves(bytes_left, length)?;
         let mut piece = vec![0; limits::TASK_LOG_LINE_BYTES_MAX];
         let read = file.read_at(&mut piece, from)?;
         // Cut after the next line feed. If there is none within the maximum line length, cut in the
@@ -156,29 +109,18 @@ impl LogFile {
             .iter()
             .position(|byte| *byte == b'\n')
             .map_or(from, |line| from + line as u64 + 1);
+
         match syscall::punch(&file, cut) {
-            Ok(()) => Ok(()),
-            // This file system cannot punch holes, so empty the whole log. Also delete the looks,
+            Ok(()) => marks.free_before(cut),
+            // This file system cannot punch holes, so empty the whole log. Also delete the marks,
             // because their lengths refer to the old content.
             Err(error) if error.raw_os_error() == Some(syscall::EOPNOTSUPP) => {
                 file.set_len(0)?;
-                process::replace_unsynced(&self.times, &[], 0o600)
+                marks.clear()
             }
             Err(error) => Err(error),
         }
     }
-}
-
-fn bytes(look: TimeMark) -> [u8; LOOK_BYTES] {
-    let mut bytes = [0; LOOK_BYTES];
-    bytes[..8].copy_from_slice(&look.at_ms.to_le_bytes());
-    bytes[8..].copy_from_slice(&look.length.to_le_bytes());
-    bytes
-}
-
-fn look_of(bytes: &[u8]) -> TimeMark {
-    let number = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes).unwrap_or_default();
-    TimeMark { at_ms: number(&bytes[..8]), length: number(&bytes[8..]) }
 }
 
 /// The offset at which readers start to read a log. It is after the part that was punched out, and

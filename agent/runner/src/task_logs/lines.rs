@@ -8,7 +8,8 @@
 
 use super::{
     KeptLog, Logs,
-    file::{self, LogFile, TimeMark},
+    file::{self, LogFile},
+    times::{TimeMark, TimeMarks},
 };
 use disco_model::{base::limits::TASK_LOG_LINE_BYTES_MAX, services::task::TaskNumber};
 use disco_os::{plain_file, wall_clock::wall_ms};
@@ -163,7 +164,8 @@ struct Cursor {
     /// How many bytes were deleted before this reader could read them. The reader reports this
     /// number in an extra line before it continues.
     missed: u64,
-    looks: Vec<TimeMark>,
+    /// The marks of the next lines.
+    marks: Vec<TimeMark>,
     head: Option<LogLine>,
 }
 
@@ -171,7 +173,6 @@ impl Cursor {
     fn open(id: String, kept: &KeptLog, wanted: &LineFilter) -> io::Result<Cursor> {
         let source = LogFile::in_folder(&kept.folder);
         let file = plain_file::open(&source.log)?;
-        let looks = source.looks()?;
         let bytes_max = source.bytes_max();
         let begin = file::begin(&file, bytes_max)?;
         let mut offset = if wanted.tail == 0 {
@@ -179,17 +180,20 @@ impl Cursor {
         } else {
             tail(&file, begin, file.metadata()?.len(), wanted.tail)?
         };
-        // Skip lines that ended before `since_ms`. A `TimeMark` records how long the log was at a
-        // certain time. Stop at the first look at or after `since_ms`, because if the clock was set
-        // back, looks further on in the list may have earlier times.
-        if let Some(old) = looks.iter().take_while(|look| look.at_ms < wanted.since_ms).last() {
-            // `+ 1`: if the log ended with a line feed at that look, the next line begins right
+
+        // Skip lines that ended before `since_ms`.
+        if wanted.since_ms > 0
+            && let Some(marks) = TimeMarks::open(&source.times)?
+        {
+            // `+ 1`: if the log ended with a line feed at that mark, the next line begins right
             // after it.
-            offset = offset.max(tail(&file, begin, old.length + 1, 1)?);
+            let length = marks.length_before(wanted.since_ms)? + 1;
+            offset = offset.max(tail(&file, begin, length, 1)?);
         }
+
         Ok(Cursor {
             id,
-            looks,
+            marks: Vec::new(),
             source,
             file,
             bytes_max,
@@ -260,6 +264,7 @@ impl Cursor {
         if length < self.offset {
             // The log was truncated to zero, which happens on file systems that cannot punch holes.
             (self.offset, self.piece) = (0, Vec::new());
+            self.marks.clear();
         }
         let mut piece = vec![0; PIECE];
         let read = self.file.read_at(&mut piece, self.offset)?;
@@ -277,13 +282,16 @@ impl Cursor {
     }
 
     /// Returns the time of the first `TimeMark` at which the log was at least `end` bytes long.
-    /// Returns the current time if there is no such look yet.
+    /// Returns the current time if there is no such mark yet.
     fn time_of(&mut self, end: u64) -> io::Result<u64> {
-        if self.looks.last().is_none_or(|look| look.length < end) {
-            self.looks = self.source.looks()?;
+        if self.marks.last().is_none_or(|mark| mark.length < end)
+            && let Some(marks) = TimeMarks::open(&self.source.times)?
+        {
+            self.marks = marks.reaching(end)?;
         }
-        let after = self.looks.partition_point(|look| look.length < end);
-        Ok(self.looks.get(after).map_or_else(wall_ms, |look| look.at_ms))
+
+        let after = self.marks.partition_point(|mark| mark.length < end);
+        Ok(self.marks.get(after).map_or_else(wall_ms, |mark| mark.at_ms))
     }
 }
 
@@ -346,6 +354,42 @@ mod tests {
         cursor.fill(0, false).expect("the disk works");
         let deleted = cursor.head.expect("there is a line").deleted;
         assert!(deleted > 0 && deleted == log.begin().expect("the disk works"), "{deleted}");
+    }
+
+    #[test]
+    fn every_line_keeps_its_time_while_the_log_and_its_marks_stay_within_the_limit() {
+        const LIMIT: u64 = 128 << 10;
+        const LINES: u64 = 14_500;
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let log = LogFile::in_folder(folder.path());
+        let file = log.create(Some(LIMIT)).expect("the disk works");
+        for at_ms in 1..=LINES {
+            let line = format!("{at_ms:05}\n");
+            file.write_all_at(line.as_bytes(), (at_ms - 1) * 6).expect("the disk works");
+            log.look(at_ms).expect("the disk works");
+        }
+
+        let (_, lines) = read(folder.path(), 0, 0);
+        assert!(lines.len() > 2_900, "only {} lines", lines.len());
+        for line in &lines {
+            assert_eq!(line.text, format!("{:05}", line.at_ms).as_bytes());
+        }
+        assert!(read(folder.path(), lines[9].at_ms, 0).1 == lines[9..]);
+
+        let on_disk = |path| fs::metadata(path).expect("the disk works").blocks() * 512;
+        assert!(on_disk(&log.log) + on_disk(&log.times) <= LIMIT + 2 * 4096);
+    }
+
+    #[test]
+    fn new_lines_do_not_get_the_times_of_output_that_a_power_cut_has_lost() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let log = LogFile::in_folder(folder.path());
+        for (at_ms, text) in [(10, "one\n"), (20, "one\na lost line\n"), (30, "one\ntwo\n")] {
+            fs::write(&log.log, text).expect("the disk works");
+            log.look(at_ms).expect("the disk works");
+        }
+
+        assert!(read(folder.path(), 0, 0).1.iter().map(|line| line.at_ms).eq([10, 30]));
     }
 
     #[test]

@@ -13,6 +13,7 @@ pub(super) mod output;
 pub(super) mod packets;
 pub(super) mod pipe;
 mod retention;
+mod times;
 pub mod writer;
 
 pub use retention::Ending;
@@ -67,7 +68,9 @@ impl KeptLog {
     fn as_ended(&self, now: SystemTime) -> EndedLog<'_> {
         let mark = MARKS.iter().find(|(_, mark)| self.folder.join(mark).exists());
         let folder = fs::symlink_metadata(&self.folder).ok();
-        let log = fs::symlink_metadata(LogFile::in_folder(&self.folder).log).ok();
+        let files = LogFile::in_folder(&self.folder);
+        let [log, times] = [files.log, files.times].map(|path| fs::symlink_metadata(path).ok());
+
         // Earlier releases did not note the end, so the last output counts too.
         let ended = folder.iter().chain(&log).filter_map(|about| about.modified().ok()).max();
         let age = ended.and_then(|ended| now.duration_since(ended).ok()).unwrap_or_default();
@@ -75,7 +78,7 @@ impl KeptLog {
             service: &self.service,
             ending: mark.map_or(Ending::Stopped, |(ending, _)| *ending),
             age_ms: age.as_millis() as u64,
-            bytes: log.map_or(0, |log| log.blocks() * 512),
+            bytes: log.iter().chain(&times).map(|file| file.blocks() * 512).sum(),
         }
     }
 }

@@ -1,0 +1,152 @@
+//! The file `times` beside a log: a row of fixed-size marks, each with a time and the log's length
+//! at that time.
+//!
+//! A mark stays as long as its lines. Older marks are freed by punching a hole, so a mark never
+//! moves, and a freed one reads as zeros. Readers search the file instead of loading it.
+
+use disco_os::{plain_file, syscall};
+use std::{
+    fs::{File, OpenOptions},
+    io::{self, ErrorKind},
+    os::unix::fs::FileExt,
+    path::Path,
+};
+
+const MARK_BYTES: u64 = 16;
+/// How many marks a reader holds in memory.
+const MARKS_PER_READ: u64 = 256;
+
+/// The log's length at one time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct TimeMark {
+    /// Milliseconds since 1970.
+    pub at_ms: u64,
+    pub length: u64,
+}
+
+pub(super) struct TimeMarks {
+    file: File,
+    /// The index of the first mark that takes disk space.
+    first: u64,
+    /// The index after the last complete mark.
+    end: u64,
+}
+
+impl TimeMarks {
+    /// Opens the file for reading. Returns `None` if the log has no marks yet.
+    pub(super) fn open(path: &Path) -> io::Result<Option<TimeMarks>> {
+        match plain_file::open(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            file => TimeMarks::of(file?).map(Some),
+        }
+    }
+
+    /// Opens the file for writing, and creates it if necessary.
+    pub(super) fn create(path: &Path) -> io::Result<TimeMarks> {
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(false);
+        TimeMarks::of(plain_file::open_with(&mut options, path)?)
+    }
+
+    fn of(file: File) -> io::Result<TimeMarks> {
+        let end = file.metadata()?.len() / MARK_BYTES;
+        let first = syscall::data_from(&file, 0)?.map_or(end, |at| end.min(at / MARK_BYTES));
+        Ok(TimeMarks { file, first, end })
+    }
+
+    /// The disk space that the marks take.
+    pub(super) fn bytes(&self) -> u64 {
+        (self.end - self.first) * MARK_BYTES
+    }
+
+    /// Appends the mark if the log has grown since the last one. Returns whether it has.
+    pub(super) fn record(&mut self, new: TimeMark) -> io::Result<bool> {
+        // A power cut can leave zeros, or marks of lost output. A search needs ascending lengths.
+        while self.end > self.first {
+            let last = self.get(self.end - 1)?;
+            if last.length == new.length {
+                return Ok(false);
+            }
+            if (1..new.length).contains(&last.length) {
+                break;
+            }
+            self.end -= 1;
+            self.file.set_len(self.end * MARK_BYTES)?;
+        }
+
+        let bytes = [new.at_ms.to_le_bytes(), new.length.to_le_bytes()];
+        self.file.write_all_at(bytes.as_flattened(), self.end * MARK_BYTES)?;
+        self.end += 1;
+        Ok(true)
+    }
+
+    /// Returns the next few marks, from the first one at which the log had at least `length` bytes.
+    pub(super) fn reaching(&self, length: u64) -> io::Result<Vec<TimeMark>> {
+        self.read(self.partition_point(|_, mark| mark.length < length)?, MARKS_PER_READ)
+    }
+
+    /// Returns a length that the log had before it got its first line at or after `at_ms`. This
+    /// scans the marks, because their times are not sorted if the clock was set back.
+    pub(super) fn length_before(&self, at_ms: u64) -> io::Result<u64> {
+        let mut length = 0;
+        for index in (self.first..self.end).step_by(MARKS_PER_READ as usize) {
+            for mark in self.read(index, MARKS_PER_READ)? {
+                if mark.at_ms >= at_ms {
+                    return Ok(length);
+                }
+                length = mark.length;
+            }
+        }
+        Ok(length)
+    }
+
+    /// Returns the offset from which the rest of a log of `length` bytes fits into `bytes`, together
+    /// with its marks.
+    pub(super) fn offset_that_leaves(&self, bytes: u64, length: u64) -> io::Result<u64> {
+        let marks_from = |index: u64| (self.end - index) * MARK_BYTES;
+        let oldest = self.partition_point(|index, mark| {
+            length.saturating_sub(mark.length) + marks_from(index) > bytes
+        })?;
+        Ok(length.saturating_sub(bytes.saturating_sub(marks_from(oldest))))
+    }
+
+    /// Frees the marks that only the bytes before this offset of the log need.
+    pub(super) fn free_before(&self, offset: u64) -> io::Result<()> {
+        match self.partition_point(|_, mark| mark.length < offset)? {
+            0 => Ok(()),
+            index => syscall::punch(&self.file, index * MARK_BYTES),
+        }
+    }
+
+    pub(super) fn clear(self) -> io::Result<()> {
+        self.file.set_len(0)
+    }
+
+    /// Finds the first index for which `is_before` is false, by binary search.
+    fn partition_point(&self, is_before: impl Fn(u64, TimeMark) -> bool) -> io::Result<u64> {
+        let mut range = self.first..self.end;
+        while !range.is_empty() {
+            let middle = range.start.midpoint(range.end);
+            if is_before(middle, self.get(middle)?) {
+                range.start = middle + 1;
+            } else {
+                range.end = middle;
+            }
+        }
+        Ok(range.start)
+    }
+
+    fn get(&self, index: u64) -> io::Result<TimeMark> {
+        Ok(self.read(index, 1)?.pop().unwrap_or_default())
+    }
+
+    fn read(&self, index: u64, count: u64) -> io::Result<Vec<TimeMark>> {
+        let mut bytes = vec![0; (count * MARK_BYTES) as usize];
+        let read = self.file.read_at(&mut bytes, index * MARK_BYTES)?;
+
+        let number = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes).unwrap_or_default();
+        let mark =
+            |bytes: &[u8]| TimeMark { at_ms: number(&bytes[..8]), length: number(&bytes[8..]) };
+        Ok(bytes[..read].chunks_exact(MARK_BYTES as usize).map(mark).collect())
+    }
+}
