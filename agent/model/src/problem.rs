@@ -890,8 +890,8 @@ impl fmt::Display for Problem {
             VolumeShrunk { volume, bytes, had_bytes, snapshot } => write!(
                 f,
                 "volume {volume} has lost most of its data or files (its backup has {}, and had \
-                 {}), so the older backups stay: {} brings the data back, and `disco volume \
-                 backup {volume} --accept` says that it is meant",
+                 {}), so the older backups stay: if that is intended, as after a compaction, run \
+                 `disco volume accept {volume}`; otherwise {} brings the data back",
                 size(*bytes),
                 size(*had_bytes),
                 restore_command(volume, snapshot)

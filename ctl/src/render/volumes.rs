@@ -206,7 +206,9 @@ pub fn shrunk(volume: &v1::Volume) -> Option<String> {
         latest(volume).is_some_and(|newest| !newest.of_other_data && newest.at_ms > held.at_ms)
     })?;
     Some(format!(
-        "has lost most of its data: {} brings it back",
+        "has lost most of its data: if that is intended, as after a compaction, run `disco volume \
+         accept {}`; otherwise {} brings it back",
+        volume.name,
         restore_command(&volume.name, held.snapshot)
     ))
 }

@@ -174,3 +174,5 @@ pub(crate) const HOOK_RECORDS: u32 = 11;
 pub(crate) const PLAIN_VALUES: u32 = 11;
 /// A build gets the memory that is free, and Compose files set `swap` and `oom_score_adj`.
 pub(crate) const MEMORY_OPTIONS: u32 = 11;
+/// A volume remembers the sizes to which a person has let it shrink.
+pub(crate) const ACCEPTED_SIZES: u32 = 12;

@@ -385,6 +385,8 @@ pub const BUCKET_READ_WITHIN_MS: u64 = 62 * DAY_MS;
 pub const COPIES_KEPT_MS: u64 = 60 * DAY_MS;
 pub(crate) const COPIES_KEPT_MS_MIN: u64 = DAY_MS;
 pub(crate) const COPIES_KEPT_MS_MAX: u64 = 366 * DAY_MS;
+/// How many of the sizes that `disco volume accept` has accepted a volume remembers.
+pub(crate) const ACCEPTED_SIZES_MAX: usize = 8;
 /// How many earlier backups (those before the newest) the state lists, per repository and in total.
 /// Each takes 20 bytes.
 pub const EARLIER_COPIES_PER_REPOSITORY_MAX: usize = 64;

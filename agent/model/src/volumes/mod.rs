@@ -17,6 +17,7 @@ pub mod mirror;
 pub mod mirror_support;
 pub mod neighbours;
 pub mod nfs;
+pub mod shrinkage;
 pub mod ties;
 pub mod update_copy;
 pub mod volume;

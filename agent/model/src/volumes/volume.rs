@@ -51,6 +51,9 @@ pub struct VolumeRecord {
     /// The last images that have run on it, in the order of their first runs (kind 9).
     #[n(7)]
     pub writers: Option<Vec<crate::projects::rollback::VolumeWriter>>,
+    /// Set once a backup has lacked most of the data of the one before it (kind 12).
+    #[n(8)]
+    pub shrinkage: Option<super::shrinkage::Shrinkage>,
 }
 
 /// The writes that a volume lacks, because a backup has replaced it.
@@ -75,6 +78,7 @@ impl VolumeRecord {
             former_names: None,
             dropped: None,
             writers: None,
+            shrinkage: None,
         }
     }
 

@@ -183,9 +183,7 @@ pub async fn make(
             _ if accept => {
                 session.client.write(acceptance()).await.map_err(|e| e.failure(what))?;
             }
-            Some(shrunk) => session
-                .out
-                .say(format!("warning: {full} {shrunk}, and --accept says that it is meant")),
+            Some(shrunk) => session.out.say(format!("warning: {full} {shrunk}")),
             None => {}
         }
         let own = if volume.is_some_and(|volume| volumes::is_on_own_disk(volume, done)) {

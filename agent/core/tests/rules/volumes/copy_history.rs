@@ -108,6 +108,31 @@ fn a_copy_that_has_lost_its_data_pushes_out_no_older_one_until_a_person_accepts(
 }
 
 #[test]
+fn an_accepted_compaction_raises_no_further_alarm_but_another_size_or_an_empty_volume_does() {
+    let cluster = &mut with_db();
+    let alarms = |cluster: &mut Cluster, megabytes: &[u64]| {
+        for size in megabytes {
+            copy_of(cluster, size << 20);
+        }
+        !cluster.problems().is_empty()
+    };
+
+    // The size that counts is that of the fall, although the file has grown since.
+    assert!(alarms(cluster, &[60, 5, 25]));
+    let hint = cluster.problems().remove(0);
+    let places = ["compaction", "volume accept", "volume restore"].map(|words| hint.find(words));
+    assert!(places[0].is_some() && places.is_sorted(), "{hint}");
+    change(cluster, Accept("data".into()));
+    for (size, is_alarm) in [(5, false), (3, false), (9, false), (1, true), (25, true), (0, true)] {
+        assert_eq!(alarms(cluster, &[60, size]), is_alarm, "{size} MiB");
+    }
+
+    change(cluster, Accept("data".into()));
+    assert!(alarms(cluster, &[60, 0]), "an accepted empty volume excuses no later one");
+    assert!(alarms(cluster, &[5]), "growing to an accepted size does not undo a loss");
+}
+
+#[test]
 fn a_restore_goes_back_to_a_sound_copy_and_only_another_name_takes_a_damaged_one() {
     for name in ["data", "rest"] {
         let mut cluster = with_db();

@@ -10,12 +10,9 @@ use disco_model::{
         service::ServiceSpec,
         task::{ProcessExit, TaskNumber, TaskRecord},
     },
-    volumes::volume::VolumeRecord,
+    volumes::{shrinkage::EMPTY_BYTES_MAX, volume::VolumeRecord},
 };
 use std::collections::BTreeMap;
-
-/// Programs delete their pid files and locks when they end, and some volumes have nothing else.
-const CLEARED_BYTES_MAX: u64 = 1024;
 
 impl State {
     /// The numbers of the spec's volumes that have content.
@@ -41,7 +38,7 @@ impl State {
             self.backup_of(name).every_ms?;
             let newest = self.current_backup(number)?.1;
             let bytes = self.held_backup(number).unwrap_or(newest).bytes;
-            (bytes > 0).then_some((number, bytes > CLEARED_BYTES_MAX))
+            (bytes > 0).then_some((number, bytes > EMPTY_BYTES_MAX))
         };
         spec.data().filter_map(had_data).collect()
     }

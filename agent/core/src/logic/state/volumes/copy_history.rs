@@ -20,6 +20,7 @@ use disco_model::{
     volumes::{
         backup_options::BackupOptions,
         copies::{CopyRecord, EarlierCopy, Repository},
+        shrinkage::Shrinkage,
     },
 };
 use std::collections::BTreeSet;
@@ -106,19 +107,36 @@ impl State {
             .filter(move |repository| repository.node() == Some(node))
     }
 
-    /// Compares a new backup with those before it.
+    /// Holds the backups before `new` if it lacks most of their data, unless a person has accepted
+    /// a fall to about this size before.
     pub(super) fn hold_if_shrunk(&mut self, volume: u64, new: &CopyRecord) {
+        let sizes = self.volume_by_number(volume).and_then(|(_, it)| it.shrinkage.as_ref());
+        let is_accepted = sizes.is_some_and(|sizes| sizes.allows(new));
+        let fuller = match self.current_backup(volume) {
+            Some((number, before)) if new.has_lost_most_of(before) && !is_accepted => Some(number),
+            _ => None,
+        };
+        if fuller.is_some()
+            && let Some(sizes) = self.change_shrinkage(volume)
+        {
+            sizes.record_fall(new);
+        }
+
         match self.held_backup(volume) {
             Some(held) if new.has_lost_most_of(held) => return,
             _ => self.release_backups(volume),
         }
-        let fuller = self
-            .current_backup(volume)
-            .filter(|(_, before)| new.has_lost_most_of(before))
-            .map(|(number, _)| number);
         if let Some(repository) = fuller.and_then(|number| self.change_repository(number)) {
             repository.held.clone_from(&repository.newest);
         }
+    }
+
+    fn change_shrinkage(&mut self, volume: u64) -> Option<&mut Shrinkage> {
+        if !self.allows(kinds::ACCEPTED_SIZES) {
+            return None;
+        }
+        let record = self.volumes.as_mut()?.by_name.values_mut().find(|it| it.number == volume)?;
+        Some(record.shrinkage.get_or_insert_default())
     }
 
     pub(super) fn accept_loss(&mut self, name: &str) -> CommandOutcome {
@@ -127,7 +145,12 @@ impl State {
                 volume: bounded(name, NAME_BYTES_MAX),
             });
         };
-        self.release_backups(volume.number);
+        let number = volume.number;
+
+        if let Some(sizes) = self.change_shrinkage(number) {
+            sizes.accept_last_fall();
+        }
+        self.release_backups(number);
         self.forget_dropped_writes(|volume, _| volume == name);
         CommandOutcome::Done
     }

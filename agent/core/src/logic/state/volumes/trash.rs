@@ -213,6 +213,7 @@ impl State {
             && let Some(present) = self.volume(&name)
         {
             record.writers = writers_until(present, restored_ms.unwrap_or(u64::MAX));
+            record.shrinkage = present.shrinkage.as_ref().map(|sizes| sizes.after_restore());
         }
         record.former_names = self
             .volume(&name)

@@ -1,0 +1,63 @@
+//! The sizes to which a volume may shrink without an alarm.
+//!
+//! A compaction looks like a loss of data, and only a person can tell them apart. But a program
+//! compacts to about the same size each time, so one answer also covers the later ones.
+
+use super::copy_record::CopyRecord;
+use crate::base::limits::ACCEPTED_SIZES_MAX;
+use alloc::vec::Vec;
+use minicbor::{Decode, Encode};
+
+/// A volume of at most this size counts as empty: it may have only pid files and locks.
+pub const EMPTY_BYTES_MAX: u64 = 1024;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Shrinkage {
+    /// The size after the last fall that raised an alarm. The volume may have grown again by the
+    /// time that a person accepts it.
+    #[n(0)]
+    unaccepted: Option<BackupSize>,
+    /// The oldest first.
+    #[n(1)]
+    accepted: Vec<BackupSize>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+struct BackupSize {
+    #[n(0)]
+    bytes: u64,
+    #[n(1)]
+    files: u64,
+}
+
+impl BackupSize {
+    fn of(backup: &CopyRecord) -> BackupSize {
+        BackupSize { bytes: backup.bytes, files: backup.facts.map_or(0, |facts| facts.files) }
+    }
+}
+
+impl Shrinkage {
+    /// Whether the backup has between half and twice an accepted size, and is not empty.
+    pub fn allows(&self, backup: &CopyRecord) -> bool {
+        let new = BackupSize::of(backup);
+        let is_similar = |size: &BackupSize| {
+            (size.bytes / 2..=size.bytes.saturating_mul(2)).contains(&new.bytes)
+                && new.files >= size.files / 2
+        };
+        new.bytes > EMPTY_BYTES_MAX && self.accepted.iter().any(is_similar)
+    }
+
+    pub fn record_fall(&mut self, backup: &CopyRecord) {
+        self.unaccepted = Some(BackupSize::of(backup));
+    }
+
+    pub fn accept_last_fall(&mut self) {
+        self.accepted.extend(self.unaccepted.take());
+        self.accepted.drain(..self.accepted.len().saturating_sub(ACCEPTED_SIZES_MAX));
+    }
+
+    /// What remains when the volume is restored from a backup, which undoes its last fall.
+    pub fn after_restore(&self) -> Shrinkage {
+        Shrinkage { unaccepted: None, accepted: self.accepted.clone() }
+    }
+}
