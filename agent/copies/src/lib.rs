@@ -55,7 +55,7 @@ pub use check::{CheckSample, check, read_back};
 pub use copy::copy;
 pub use error::Error;
 pub use place::{FolderStorage, RepositoryStorage, is_name};
-pub use prune::{ExpiredSnapshots, prune};
+pub use prune::{ExpiredSnapshots, THINNABLE_TAG, prune};
 pub use restore::{
     SnapshotOwner, UnfinishedRestore,
     browse::{Selection, StoredFile, StoredKind, browse},

@@ -19,6 +19,10 @@ use std::collections::BTreeMap;
 /// repository is.
 const UNUSED_PART: u64 = 5;
 
+/// The tag of the snapshots that thinning may delete. A node reports the id of each new snapshot, so
+/// without this tag a wrong id could have any older backup deleted.
+pub const THINNABLE_TAG: &str = "disco:thinnable";
+
 /// Which snapshots go: `up_to` and all older ones, unless they are `kept` or not newer than `held`.
 /// Each is an id, or its first digits.
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,6 +33,8 @@ pub struct ExpiredSnapshots<'a> {
     pub held: Option<&'a str>,
     /// They must exist, so that no data goes because a listing was incomplete.
     pub kept: &'a [String],
+    /// These go whatever their times are, unless they are `kept` or lack [`THINNABLE_TAG`].
+    pub thinned: &'a [String],
 }
 
 /// Nothing else may use the repository meanwhile. `room` says how many bytes `place` can take now.
@@ -63,18 +69,22 @@ fn forget(
     expired: ExpiredSnapshots<'_>,
 ) -> Result<Vec<Id>, Error> {
     let snapshots = repository.snapshots()?;
-    let find =
-        |digits: &str| snapshots.iter().position(|(id, _)| id.to_string().starts_with(digits));
+    let ids: Vec<String> = snapshots.iter().map(|(id, _)| id.to_string()).collect();
+    let find = |digits: &str| ids.iter().position(|id| id.starts_with(digits));
     let needed = |digits: &str| {
         find(digits).ok_or_else(|| damaged(&format!("snapshots/{digits}"), "it is missing"))
     };
     let kept = expired.kept.iter().map(|digits| needed(digits)).collect::<Result<Vec<_>, _>>()?;
     let held = expired.held.map(needed).transpose()?;
     let up_to = expired.up_to.and_then(find);
+    let thinned: Vec<usize> = expired.thinned.iter().filter_map(|digits| find(digits)).collect();
+
     let mut trees = Vec::new();
     // The oldest goes first, so that `up_to` is still there if this is interrupted.
-    for (at, (id, SnapshotFile { tree, .. })) in snapshots.iter().enumerate() {
-        if Some(at) <= up_to && (Some(at) > held || Some(at) == up_to) && !kept.contains(&at) {
+    for (at, (id, SnapshotFile { tree, tags, .. })) in snapshots.iter().enumerate() {
+        let is_expired = Some(at) <= up_to && (Some(at) > held || Some(at) == up_to);
+        let is_thinned = thinned.contains(&at) && tags.iter().any(|tag| tag == THINNABLE_TAG);
+        if (is_expired || is_thinned) && !kept.contains(&at) {
             delete(repository.place, &format!("snapshots/{id}"))?;
         } else {
             trees.push(*tree);

@@ -1,7 +1,7 @@
 //! Old snapshots go, and `restic` accepts what stays, wherever the pruning ends.
 
 use super::*;
-use disco_copies::{ExpiredSnapshots, prune};
+use disco_copies::{ExpiredSnapshots, THINNABLE_TAG, prune};
 
 /// Ends like a killed process before its change number `changes_left`.
 struct Dying {
@@ -38,7 +38,7 @@ impl RepositoryStorage for Dying {
 const FILE_BYTES: usize = 200 << 10;
 
 /// Each night changes one file wholly, and adds one that stays. So its pack is partly needed by all
-/// later snapshots.
+/// later snapshots. The snapshots of odd nights are tagged for thinning.
 fn nights(around: &Path, count: u64) -> (FolderStorage, Vec<String>) {
     let (data, mut place) = prepared(around);
     let night = |night: u64| {
@@ -47,7 +47,11 @@ fn nights(around: &Path, count: u64) -> (FolderStorage, Vec<String>) {
             .expect("the disk works");
         // Snapshots are ordered by a clock that ticks every few milliseconds.
         thread::sleep(Duration::from_millis(20));
-        back_up_now(&mut place, &data, around).snapshot
+        let tags = Vec::from_iter((night % 2 == 1).then(|| THINNABLE_TAG.to_owned()));
+        let options = CopyOptions { tags, ..options(around) };
+        copy(&mut place, &SECRET, &[("data", &data)], &options, &mut |_| Ok(()))
+            .expect("a copy")
+            .snapshot
     };
     let ids = (0..count).map(night).collect();
     (place, ids)
@@ -71,7 +75,12 @@ fn old_snapshots_and_only_their_data_go_unless_they_are_kept_or_held() {
     // So many copies have merged their index files.
     let (mut place, all) = nights(around.path(), 12);
     let kept = [all[4][..16].to_owned(), all[11].clone()];
-    let expired = ExpiredSnapshots { up_to: Some(&all[9][..16]), held: Some(&all[1]), kept: &kept };
+    let expired = ExpiredSnapshots {
+        up_to: Some(&all[9][..16]),
+        held: Some(&all[1]),
+        kept: &kept,
+        thinned: &[],
+    };
     prune(&mut place, &SECRET, expired, |_| 0).expect("it needs no room");
     let left = [0, 1, 4, 10, 11].map(|night| all[night].clone());
     assert_eq!(ids(&mut place), left);
@@ -102,7 +111,8 @@ fn old_snapshots_and_only_their_data_go_unless_they_are_kept_or_held() {
 fn a_pruning_that_is_killed_at_any_change_leaves_a_sound_repository_and_the_next_one_finishes_it() {
     let around = folder();
     let (whole, all) = nights(around.path(), 3);
-    let expired = ExpiredSnapshots { up_to: Some(&all[1]), held: None, kept: &all[2..] };
+    let expired =
+        ExpiredSnapshots { up_to: Some(&all[0]), held: None, kept: &all[2..], thinned: &all[1..2] };
     for changes_left in 0.. {
         let copy = around.path().join(format!("killed-{changes_left}"));
         assert!(
@@ -129,6 +139,18 @@ fn a_pruning_that_is_killed_at_any_change_leaves_a_sound_repository_and_the_next
 }
 
 #[test]
+fn thinning_deletes_only_snapshots_that_are_named_and_tagged_and_not_kept() {
+    let around = folder();
+    let (mut place, all) = nights(around.path(), 6);
+    let expired = ExpiredSnapshots { kept: &all[5..], thinned: &all[2..], ..Default::default() };
+
+    prune(&mut place, &SECRET, expired, |_| u64::MAX).expect("the repository is sound");
+
+    assert_eq!(ids(&mut place), [0, 1, 2, 4, 5].map(|night| all[night].clone()));
+    restic(&place.0, &["check", "--read-data"]);
+}
+
+#[test]
 fn nothing_goes_if_a_kept_snapshot_is_missing() {
     let around = folder();
     let (mut place, all) = nights(around.path(), 3);
@@ -137,7 +159,7 @@ fn nothing_goes_if_a_kept_snapshot_is_missing() {
     let error = prune(
         &mut place,
         &SECRET,
-        ExpiredSnapshots { up_to: Some(&all[0]), held: None, kept: &all[1..] },
+        ExpiredSnapshots { up_to: Some(&all[0]), held: None, kept: &all[1..], thinned: &[] },
         |_| u64::MAX,
     );
     assert!(matches!(error, Err(Error::Damaged { .. })), "{error:?}");

@@ -176,3 +176,5 @@ pub(crate) const PLAIN_VALUES: u32 = 11;
 pub(crate) const MEMORY_OPTIONS: u32 = 11;
 /// A volume remembers the sizes to which a person has let it shrink.
 pub(crate) const ACCEPTED_SIZES: u32 = 12;
+/// Backups of schedules that are more frequent than hourly are thinned.
+pub(crate) const THINNING: u32 = 12;

@@ -388,9 +388,13 @@ pub(crate) const COPIES_KEPT_MS_MAX: u64 = 366 * DAY_MS;
 /// How many of the sizes that `disco volume accept` has accepted a volume remembers.
 pub(crate) const ACCEPTED_SIZES_MAX: usize = 8;
 /// How many earlier backups (those before the newest) the state lists, per repository and in total.
-/// Each takes 20 bytes.
+/// Each takes 20 bytes. Backups that are subject to thinning do not count.
 pub const EARLIER_COPIES_PER_REPOSITORY_MAX: usize = 64;
 pub const EARLIER_COPIES_MAX: usize = 4096;
+/// How many backups can be subject to thinning, per repository and in total. `every: "5m"` needs
+/// about 180. Further backups stay for all of `keep`.
+pub const THINNABLE_COPIES_PER_REPOSITORY_MAX: usize = 2048;
+pub const THINNABLE_COPIES_MAX: usize = 32_768;
 /// The shortest `on_loss.restore`. The lease of a task must outlast the election of a leader.
 pub const RESTORE_AFTER_MS_MIN: u64 = 20_000;
 /// For how many nodes `disco status` forecasts a loss. Those with volumes come first.

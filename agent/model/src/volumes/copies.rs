@@ -117,6 +117,15 @@ pub struct Repository {
     /// Set if a person has said that the password is kept outside of the cluster.
     #[n(30)]
     pub is_password_saved: Option<bool>,
+    /// [`EarlierCopy::round_ms`] of the backup that is due (kind 12, as are the next fields).
+    #[n(31)]
+    pub due_round_ms: Option<u64>,
+    /// [`EarlierCopy::round_ms`] of the newest backup.
+    #[n(32)]
+    pub newest_round_ms: Option<u64>,
+    /// The snapshots that thinning has taken off the list, until a pruning has deleted them.
+    #[n(33)]
+    pub thinned: Option<Vec<String>>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -157,6 +166,9 @@ pub struct Retention {
     pub held: Option<String>,
     #[n(2)]
     pub kept: Vec<String>,
+    /// These go too, unless they are `kept`, or their snapshots lack the tag for thinning.
+    #[n(3)]
+    pub thinned: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -215,6 +227,9 @@ impl Repository {
             unverified_ms: None,
             found_at: None,
             is_password_saved: None,
+            due_round_ms: None,
+            newest_round_ms: None,
+            thinned: None,
         }
     }
 
@@ -230,7 +245,14 @@ impl Repository {
 
     /// The listed backups, the oldest first.
     pub fn listed(&self) -> impl Iterator<Item = EarlierCopy> {
-        self.earlier.iter().copied().chain(self.newest.as_ref().and_then(EarlierCopy::of))
+        self.earlier.iter().copied().chain(self.newest_listed())
+    }
+
+    /// The newest backup as an entry of the list.
+    pub fn newest_listed(&self) -> Option<EarlierCopy> {
+        let mut backup = EarlierCopy::of(self.newest.as_ref()?)?;
+        backup.round_ms = self.newest_round_ms;
+        Some(backup)
     }
 
     /// The node that has the repository; `None`: it depends on no particular node.
@@ -460,6 +482,8 @@ pub struct CopyOrder {
     pub fill_from: Option<String>,
     /// True if this backup was requested by the plan rather than by a user.
     pub is_planned: bool,
+    /// Tag the snapshot as one that thinning may delete.
+    pub is_thinnable: bool,
     /// Verify the finished backup by reading it back.
     pub is_to_prove: bool,
     /// Also read back the packs whose ids begin with these 16 bits: the first value, and how many

@@ -76,6 +76,10 @@ pub struct EarlierCopy {
     /// The first 16 hexadecimal digits of the snapshot's id.
     #[n(1)]
     id: u64,
+    /// Set if thinning may delete the backup: when the schedule asked for it. Volumes that are
+    /// backed up together have the same value (kind 12).
+    #[n(2)]
+    pub round_ms: Option<u64>,
 }
 
 impl EarlierCopy {
@@ -84,6 +88,7 @@ impl EarlierCopy {
         Some(EarlierCopy {
             at_ms: backup.at_ms,
             id: u64::from_str_radix(backup.snapshot.get(..16)?, 16).ok()?,
+            round_ms: None,
         })
     }
 

@@ -16,7 +16,7 @@ use crate::{
     error::{RunnerError, cannot},
     storage::{COPY_LOCK, beside, look, loop_volume, owners},
 };
-use disco_copies::{CheckSample, CopyOptions, RepositorySecret, RepositoryStorage};
+use disco_copies::{CheckSample, CopyOptions, RepositorySecret, RepositoryStorage, THINNABLE_TAG};
 use disco_model::{
     base::limits::{COPY_SPOOL_BYTES_MAX, COPY_UNASKED_BYTES_MAX},
     services::runner::VolumeData,
@@ -170,6 +170,7 @@ fn carry_out(
         tags: [order.name.clone()]
             .into_iter()
             .chain(only.is_some().then(|| FILE_TAG.into()))
+            .chain(order.is_thinnable.then(|| THINNABLE_TAG.into()))
             .collect(),
         only: only.clone(),
         skip: order.skip.iter().chain(hidden).cloned().collect(),

@@ -82,6 +82,10 @@ pub struct ChildOrder {
     #[n(25)]
     #[cbor(default)]
     pub may_stay_unverified: bool,
+    /// See [`CopyOrder::is_thinnable`].
+    #[n(26)]
+    #[cbor(default)]
+    pub is_thinnable: bool,
 }
 
 impl ChildOrder {
@@ -113,6 +117,7 @@ impl ChildOrder {
             reports_damage: order.reports_damage,
             may_lack_files: order.may_lack_files,
             may_stay_unverified: order.may_stay_unverified,
+            is_thinnable: order.is_thinnable,
             share: order.share,
             parent: order.parent.clone(),
             is_standby: order.is_standby,

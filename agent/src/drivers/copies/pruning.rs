@@ -32,7 +32,7 @@ pub(crate) fn main() -> ExitCode {
     let Ok(mut stream) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else {
         return ExitCode::FAILURE;
     };
-    let Ok(Some((secret, Retention { up_to, held, kept }))) =
+    let Ok(Some((secret, Retention { up_to, held, kept, thinned }))) =
         receive::<(SecretValue, Retention)>(&mut stream)
     else {
         return ExitCode::FAILURE;
@@ -41,7 +41,12 @@ pub(crate) fn main() -> ExitCode {
         return ExitCode::FAILURE;
     };
     let mut files = RemoteRepository::new(stream, false);
-    let expired = ExpiredSnapshots { up_to: up_to.as_deref(), held: held.as_deref(), kept: &kept };
+    let expired = ExpiredSnapshots {
+        up_to: up_to.as_deref(),
+        held: held.as_deref(),
+        kept: &kept,
+        thinned: &thinned,
+    };
     let outcome = match disco_copies::prune(&mut files, &secret, expired, |files| {
         files.room().unwrap_or(0)
     }) {

@@ -115,6 +115,7 @@ fn to_copy() -> ChildOrder {
         size: None,
         reports_damage: true,
         may_stay_unverified: false,
+        is_thinnable: false,
         may_lack_files: false,
         share: Some((0, 65536)),
         parent: None,

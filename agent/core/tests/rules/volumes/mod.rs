@@ -14,5 +14,6 @@ pub mod placement;
 mod places;
 pub mod retention;
 pub mod sizes;
+mod thinning;
 mod ties;
 pub mod update_copies;

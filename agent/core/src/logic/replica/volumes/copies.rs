@@ -402,6 +402,7 @@ fn copy_order(
         at_ms,
         fill_from: None,
         is_planned: false,
+        is_thinnable: false,
         is_to_prove: false,
         share: None,
         parent: None,
@@ -474,6 +475,7 @@ fn copy_order(
         if is_awaited { at_ms } else { target.read_until_ms.unwrap_or(target.made_ms) };
     Some(CopyOrder {
         is_planned: target.is_planned,
+        is_thinnable: target.due_round_ms.is_some(),
         is_to_prove: is_read_whole(target, at_ms, verify_ms, is_awaited),
         may_stay_unverified: target.is_in_bucket() && state.allows(kinds::PLACES),
         share: state.allows(kinds::HISTORY).then(|| share(read_until_ms, at_ms, verify_ms)),

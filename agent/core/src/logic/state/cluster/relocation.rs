@@ -327,8 +327,8 @@ fn named_parts(state: &State) -> BTreeSet<String> {
 /// Lists only the backups that are among these snapshots. Returns whether there are later ones.
 fn take_snapshots(repository: &mut Repository, snapshots: &[String]) -> bool {
     let is_there = |id: &str| snapshots.iter().any(|there| there.starts_with(id));
-    let lists_all = repository.earlier.len() < EARLIER_COPIES_PER_REPOSITORY_MAX
-        && repository.pruning.is_none();
+    let counted = repository.earlier.iter().filter(|backup| backup.round_ms.is_none()).count();
+    let lists_all = counted < EARLIER_COPIES_PER_REPOSITORY_MAX && repository.pruning.is_none();
     let has_others =
         repository.listed().filter(|backup| is_there(&backup.snapshot())).count() < snapshots.len();
     repository.earlier.retain(|backup| is_there(&backup.snapshot()));

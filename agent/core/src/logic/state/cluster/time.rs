@@ -138,6 +138,11 @@ impl State {
                     .iter_mut()
                     .chain(&mut repository.held)
                     .for_each(|backup| by.correct(&mut backup.at_ms));
+                let rounds = repository.earlier.iter_mut().map(|backup| &mut backup.round_ms);
+                rounds
+                    .chain([&mut repository.newest_round_ms, &mut repository.due_round_ms])
+                    .flatten()
+                    .for_each(|at| by.correct(at));
                 let unlisted = repository.pruning.iter_mut().flat_map(|pruning| &mut pruning.up_to);
                 repository
                     .earlier

@@ -21,10 +21,19 @@ use disco_model::{
     refusal::RefusalReason,
     volumes::{
         backup_options::BackupPlace,
-        copies::{CopyRecord, EarlierCopy, Repository, RepositoryLocation},
+        copies::{CopyRecord, Repository, RepositoryLocation},
         volume::VolumeRecord,
     },
 };
+
+/// Why a backup is made.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CopyCause {
+    Person,
+    Schedule,
+    /// An update is about to change the data, or the volume has got other data.
+    Change,
+}
 
 impl State {
     /// All repositories, by their numbers.
@@ -74,7 +83,7 @@ impl State {
         &mut self,
         name: &str,
         node: Option<NodeId>,
-        is_planned: bool,
+        cause: CopyCause,
     ) -> CommandOutcome {
         let repositories_max = self.capacity().repositories;
         let short = bounded(name, NAME_BYTES_MAX);
@@ -123,11 +132,14 @@ impl State {
                 format!("there are backups in {repositories_max} places, the most a cluster keeps"),
             );
         }
+
+        let is_planned = cause != CopyCause::Person;
+        let round_ms = if cause == CopyCause::Schedule { self.new_round(name) } else { None };
         let mut linked = self.copied_with(name);
         linked.retain(|(other, _)| !frozen.contains(other));
         let first = linked.first().map_or(volume.number, |(_, first)| first.number);
         let place = linked.iter().position(|(other, _)| other == name).unwrap_or(0);
-        self.make_due(name, &volume, keeper, is_planned, (first, place as u32));
+        self.make_due(name, &volume, keeper, is_planned, (first, place as u32), round_ms);
         for (place, (other, record)) in (0..).zip(&linked).filter(|(_, (other, _))| other != name) {
             let is_asked_for = self
                 .repositories_of(record.number)
@@ -136,7 +148,7 @@ impl State {
                 .any_keeper(self.place_for(other), record)
                 .filter(|keeper| !is_asked_for && self.has_repository_for(record, keeper))
             {
-                self.make_due(other, record, keeper, true, (first, place));
+                self.make_due(other, record, keeper, true, (first, place), round_ms);
             }
         }
         CommandOutcome::Done
@@ -183,7 +195,9 @@ impl State {
         keeper: RepositoryLocation,
         is_planned: bool,
         turn: (u64, u32),
+        round_ms: Option<u64>,
     ) {
+        let is_in_round = round_ms.is_some() && self.may_join_round(volume.number);
         let now = self.stamp_ms;
         let known = self.open_repository(volume, &keeper);
         let failures = self.last_tried(volume).map_or(0, |last| last.failures);
@@ -206,6 +220,7 @@ impl State {
         let repository = volumes.repositories.entry(number).or_insert(new);
         (repository.is_due, repository.changed_ms, repository.is_planned) = (true, now, is_planned);
         (repository.failures, repository.is_full, repository.turn) = (failures, false, turn);
+        repository.due_round_ms = if is_in_round { round_ms } else { None };
         repository.problem.clear();
     }
 
@@ -366,10 +381,18 @@ impl State {
         // A request that arrived while this backup was being made asks for newer data, so in that
         // case another backup is still due.
         repository.is_due &= backup.at_ms < repository.changed_ms;
-        repository.earlier.extend(repository.newest.as_ref().and_then(EarlierCopy::of));
+
+        // The last backup of data that was replaced since is never thinned.
+        if repository.former.is_some() {
+            repository.newest_round_ms = None;
+        }
+        repository.earlier.extend(repository.newest_listed());
+        repository.newest_round_ms = repository.due_round_ms;
         (repository.changed_ms, repository.newest, repository.failures, repository.former) =
             (now, Some(backup), 0, None);
         repository.problem.clear();
+
+        self.thin_backups(number);
         if self.allows(kinds::PRUNING) {
             self.expire_backups(volume);
         }
@@ -424,7 +447,7 @@ impl State {
             && !before.is_over
             && self.has_repository_for(&of, &before.keeper)
         {
-            self.make_due(&name, &of, before.keeper, before.is_planned, before.turn);
+            self.make_due(&name, &of, before.keeper, before.is_planned, before.turn, None);
         }
         CommandOutcome::Done
     }

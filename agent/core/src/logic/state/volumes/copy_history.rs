@@ -316,9 +316,10 @@ impl State {
 
 /// Drops backups from the list until `max` are left. Each round drops the backup whose removal
 /// leaves the smallest gap, relative to the age of that gap. The first and last backups are always
-/// kept, and so are those of the times in `named`.
+/// kept, and so are those of the times in `named`. Backups that belong to a round stay listed and do
+/// not count, because `thinning.rs` deletes them.
 fn thin_out(backups: &mut Vec<EarlierCopy>, max: usize, now: u64, named: &BTreeSet<u64>) {
-    while backups.len() > max {
+    while backups.iter().filter(|backup| backup.round_ms.is_none()).count() > max {
         let gap = |at: &usize| {
             let before = backups[at - 1].at_ms;
             let after = backups[at + 1].at_ms;
@@ -326,7 +327,7 @@ fn thin_out(backups: &mut Vec<EarlierCopy>, max: usize, now: u64, named: &BTreeS
                 / u128::from(now.saturating_sub(before).max(1))
         };
         let Some(at) = (1..backups.len() - 1)
-            .filter(|at| !named.contains(&backups[*at].at_ms))
+            .filter(|at| backups[*at].round_ms.is_none() && !named.contains(&backups[*at].at_ms))
             .min_by_key(gap)
         else {
             return;

@@ -21,5 +21,6 @@ pub(super) mod retention;
 pub(super) mod shared_folders;
 pub(super) mod sizes;
 pub(super) mod standbys;
+pub(super) mod thinning;
 pub(super) mod trash;
 pub(super) mod update_copies;

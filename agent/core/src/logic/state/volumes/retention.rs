@@ -1,5 +1,5 @@
 //! Which backups of volumes go: those that are older than `keep`, and the oldest ones on a node
-//! without room.
+//! without room. `thinning.rs` deletes most backups of frequent schedules earlier.
 //!
 //! A backup first leaves the state's list, so that no restore can choose it. Then the leader prunes
 //! its repository.
@@ -113,7 +113,7 @@ impl State {
 
     /// The backups that may leave the repository, the oldest first. If its newest one is among
     /// them, the whole repository may.
-    fn unprotected(&self, number: u64, repository: &Repository) -> Vec<EarlierCopy> {
+    pub(super) fn unprotected(&self, number: u64, repository: &Repository) -> Vec<EarlierCopy> {
         let is_moved = self
             .moving()
             .is_some_and(|moving| moving.parts.iter().any(|part| part.repository == number));
@@ -226,15 +226,25 @@ impl State {
     }
 
     pub(super) fn pruned(&mut self, number: u64, round: u64) -> CommandOutcome {
-        self.change_repository(number)
-            .and_then(|repository| repository.pruning.take_if(|pruning| pruning.round == round));
+        if let Some(repository) = self.change_repository(number)
+            && repository.pruning.take_if(|pruning| pruning.round == round).is_some()
+        {
+            repository.thinned = None;
+        }
         CommandOutcome::Done
     }
 
     /// What the pruning of this repository deletes.
-    pub(crate) fn retention(&self, repository: &Repository) -> Retention {
+    pub fn retention(&self, repository: &Repository) -> Retention {
         let held_ms = self.held_until_ms(repository.volume);
+
+        // A slow standby may have finished unpacking a backup after that was taken off the list.
+        let unpacked = self.standby_of(repository.volume).and_then(|it| it.snapshot.as_deref());
+        let mut thinned = repository.thinned.clone().unwrap_or_default();
+        thinned.retain(|digits| unpacked.is_none_or(|id| !id.starts_with(digits)));
+
         Retention {
+            thinned,
             up_to: repository
                 .pruning
                 .and_then(|pruning| pruning.up_to)

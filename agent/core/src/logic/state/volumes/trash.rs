@@ -5,7 +5,7 @@
 //! services never see partial data. If an import is interrupted, its data is deleted like that of
 //! any given-up volume.
 
-use super::image_history::writers_until;
+use super::{copies::CopyCause, image_history::writers_until};
 use crate::logic::{
     kinds,
     state::{State, apply::CommandOutcome, events::bounded},
@@ -46,7 +46,8 @@ impl State {
                 self.refuse_missing(&name)
             }
             VolumeChange::Copy { name, node, is_planned } => {
-                self.volume_copy(&name, node, is_planned)
+                let cause = if is_planned { CopyCause::Schedule } else { CopyCause::Person };
+                self.volume_copy(&name, node, cause)
             }
             VolumeChange::Copied { repository, copy: backup } => {
                 self.volume_copied(repository, backup)
@@ -245,7 +246,7 @@ impl State {
         let is_outdated = self.current_backup(number).is_none()
             && self.repositories_of(number).any(|(_, repository)| repository.former.is_some());
         if import.is_none() && is_outdated && self.backup_of(&name).every_ms.is_some() {
-            self.volume_copy(&name, None, true);
+            self.volume_copy(&name, None, CopyCause::Change);
         }
         self.event(if import.is_some() { "volume.created" } else { "volume.restored" }, &name, "");
         CommandOutcome::Done

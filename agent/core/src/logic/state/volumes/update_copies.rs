@@ -4,6 +4,7 @@
 //! fails, the update stops. Where no backup is possible or likely, the plan says so and the update
 //! goes on, because it may be the repair that the service needs.
 
+use super::copies::CopyCause;
 use crate::logic::{kinds, state::State};
 use disco_model::{
     base::limits::COPY_UNASKED_BYTES_MAX,
@@ -153,7 +154,7 @@ impl State {
                     | UpdateCopyPlan::Tried
                     | UpdateCopyPlan::OwnDisk
             ) {
-                self.volume_copy(volume, None, true);
+                self.volume_copy(volume, None, CopyCause::Change);
                 let earlier =
                     before.iter().find(|backup| backup.volume == volume).and_then(|backup| {
                         match is_unfinished {

@@ -1,0 +1,112 @@
+//! Thins the backups of frequent schedules: the recent ones all stay, then one an hour, and then one
+//! a day until `keep` ends.
+//!
+//! A *round* is one request of the schedule, for all volumes that are backed up together. Only a
+//! backup with a round can be thinned, and it stays listed until then. The state chooses by the
+//! cluster's time and names each snapshot that goes, so neither a node's clock nor a gap in the list
+//! deletes anything.
+
+use super::retention::ask_for_pruning;
+use crate::logic::{
+    kinds,
+    state::{HOUR_MS, State},
+};
+use disco_model::{
+    base::{
+        duration::DAY_MS,
+        limits::{THINNABLE_COPIES_MAX, THINNABLE_COPIES_PER_REPOSITORY_MAX},
+    },
+    volumes::copies::{EarlierCopy, Repository},
+};
+use std::collections::BTreeSet;
+
+/// All rounds stay for at least this long.
+const ALL_KEPT_MS: u64 = 2 * HOUR_MS;
+/// The first round of each hour stays for at least this long.
+const HOURLY_KEPT_MS: u64 = 2 * DAY_MS;
+/// Ages advance in steps of this length, because each pruning reads all snapshots.
+const BATCH_MS: u64 = 4 * HOUR_MS;
+
+impl State {
+    /// Returns the round for a backup that the volume's schedule asks for now, or `None` if that
+    /// backup must stay for all of `keep`.
+    pub(super) fn new_round(&self, volume: &str) -> Option<u64> {
+        let is_frequent = self.backup_of(volume).every_ms.is_some_and(|ms| ms < HOUR_MS);
+        (self.allows(kinds::THINNING) && is_frequent).then_some(self.stamp_ms)
+    }
+
+    /// Whether the next backup of this volume may belong to a round. It may not if a person or an
+    /// update waits for it too, or if the lists are full.
+    pub(super) fn may_join_round(&self, volume: u64) -> bool {
+        let is_open = |repository: &Repository| {
+            (!repository.is_due || repository.due_round_ms.is_some())
+                && rounds(repository).count() < THINNABLE_COPIES_PER_REPOSITORY_MAX
+        };
+        let total = self.repositories().flat_map(|(_, repository)| rounds(repository)).count();
+
+        total < THINNABLE_COPIES_MAX && self.repositories_of(volume).all(|(_, it)| is_open(it))
+    }
+
+    /// Takes the backups that are no longer needed off the repository's list, and asks for their
+    /// deletion. Called when the repository has got a backup.
+    pub(super) fn thin_backups(&mut self, number: u64) {
+        // Wait for the last pruning, so that backups stay listed if their place refuses deletions.
+        let Some(repository) = self.repository(number).filter(|it| it.pruning.is_none()) else {
+            return;
+        };
+        let mut spare: BTreeSet<u64> = rounds(repository).collect();
+        spare = &spare - &rounds_to_keep(&spare, self.stamp_ms);
+
+        // A round that one of its volumes needs stays for all of them.
+        for (other_number, other) in self.repositories().filter(|(_, other)| !other.is_over) {
+            if rounds(other).any(|round| spare.contains(&round)) {
+                spare = &spare - &self.needed_rounds(other_number, other);
+            }
+        }
+        if spare.is_empty() {
+            return;
+        }
+
+        let Some(repository) = self.change_repository(number) else { return };
+        let is_spare =
+            |backup: &mut EarlierCopy| backup.round_ms.is_some_and(|ms| spare.contains(&ms));
+        let thinned = repository.earlier.extract_if(.., is_spare).map(|backup| backup.snapshot());
+        repository.thinned = Some(thinned.collect());
+        ask_for_pruning(repository, None);
+    }
+
+    /// The rounds that this repository keeps for its history, or whose backups are protected.
+    fn needed_rounds(&self, number: u64, repository: &Repository) -> BTreeSet<u64> {
+        let unprotected = self.unprotected(number, repository);
+        let restored_ms =
+            self.volume_by_number(repository.volume).and_then(|(_, it)| it.restored_ms);
+        let protected = repository
+            .listed()
+            .filter(|backup| !unprotected.contains(backup) || Some(backup.at_ms) == restored_ms);
+
+        let mut needed = rounds_to_keep(&rounds(repository).collect(), self.stamp_ms);
+        needed.extend(protected.filter_map(|backup| backup.round_ms));
+        needed
+    }
+}
+
+fn rounds(repository: &Repository) -> impl Iterator<Item = u64> {
+    repository.listed().filter_map(|backup| backup.round_ms)
+}
+
+/// Selects the first round of each hour or day, so that a new backup never displaces an older one.
+/// Also selects the last round before an outage, which may have damaged the data.
+fn rounds_to_keep(rounds: &BTreeSet<u64>, now_ms: u64) -> BTreeSet<u64> {
+    let batch_ms = now_ms - now_ms % BATCH_MS;
+    let stays = |round: &u64| {
+        let period_ms = match batch_ms.saturating_sub(*round) {
+            ..ALL_KEPT_MS => return true,
+            ALL_KEPT_MS..HOURLY_KEPT_MS => HOUR_MS,
+            _ => DAY_MS,
+        };
+        let is_first = rounds.range(round - round % period_ms..).next() == Some(round);
+        let next = rounds.range(*round..).nth(1);
+        is_first || next.is_none_or(|next| next - round > period_ms)
+    };
+    rounds.iter().copied().filter(stays).collect()
+}
