@@ -195,7 +195,19 @@ pub fn snapshots(
     place: &mut dyn RepositoryStorage,
     secret: &RepositorySecret,
 ) -> Result<Vec<Snapshot>, Error> {
-    let snapshots = Repository::open(place, secret)?.snapshots()?;
+    find_snapshots(place, secret, "")
+}
+
+/// Finds the snapshots whose ids begin with `digits`, the oldest first.
+///
+/// # Errors
+/// As [`snapshots`].
+pub fn find_snapshots(
+    place: &mut dyn RepositoryStorage,
+    secret: &RepositorySecret,
+    digits: &str,
+) -> Result<Vec<Snapshot>, Error> {
+    let snapshots = Repository::open(place, secret)?.snapshots_beginning_with(digits)?;
     let public = |(id, file): (Id, format::SnapshotFile)| Snapshot {
         id: id.to_string(),
         time: file.time.system(),

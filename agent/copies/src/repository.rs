@@ -152,9 +152,19 @@ impl<'a> Repository<'a> {
 
     /// The snapshots and their ids, the oldest first.
     pub(crate) fn snapshots(&mut self) -> Result<Vec<(Id, SnapshotFile)>, Error> {
+        self.snapshots_beginning_with("")
+    }
+
+    /// Like [`Repository::snapshots`], but reads only those whose ids begin with `digits`.
+    pub(crate) fn snapshots_beginning_with(
+        &mut self,
+        digits: &str,
+    ) -> Result<Vec<(Id, SnapshotFile)>, Error> {
         let mut snapshots = Vec::new();
         for (id, _) in self.list("snapshots")? {
-            snapshots.push((id, self.file(&format!("snapshots/{id}"))?));
+            if id.to_string().starts_with(digits) {
+                snapshots.push((id, self.file(&format!("snapshots/{id}"))?));
+            }
         }
         snapshots.sort_by_key(|(_, snapshot): &(Id, SnapshotFile)| snapshot.time);
         Ok(snapshots)

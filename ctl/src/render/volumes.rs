@@ -180,6 +180,11 @@ pub struct ListedBackup<'a> {
 }
 
 impl ListedBackup<'_> {
+    /// Whether `id` is this backup's id, or the beginning of it.
+    pub fn has_id(&self, id: &str) -> bool {
+        self.snapshot.starts_with(id) || id.starts_with(self.snapshot)
+    }
+
     pub fn is_unverified(&self) -> bool {
         (1..=self.at_ms).contains(&self.place.unverified_ms)
     }

@@ -135,13 +135,16 @@ pub fn write(
             let node = if node.is_empty() { None } else { Some(node_id(&node)?) };
             volume(VolumeChange::Copy { name, node, is_planned: false })
         }
-        Wire::VolumeFromCopy(v1::VolumeFromCopy { name, node, repository, import, at_ms }) => {
-            volume(VolumeChange::FromCopy {
-                name,
-                node: node_id(&node)?,
-                repository,
-                import,
-                at_ms,
+        Wire::VolumeFromCopy(request) => {
+            let v1::VolumeFromCopy { name, node, repository, import, at_ms, snapshot } = request;
+            let node = node_id(&node)?;
+            let is_id = |id: &str| id.len() == 64 && id.bytes().all(|it| it.is_ascii_hexdigit());
+            volume(match (snapshot, at_ms) {
+                (None, _) => VolumeChange::FromCopy { name, node, repository, import, at_ms },
+                (Some(snapshot), Some(at_ms)) if is_id(&snapshot) => {
+                    VolumeChange::FromSnapshot { name, node, repository, import, at_ms, snapshot }
+                }
+                _ => return Err(refuse("invalid", "`snapshot` needs a whole id, and `at_ms`")),
             })
         }
         Wire::ImageSet(set) => {

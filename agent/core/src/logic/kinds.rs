@@ -178,3 +178,5 @@ pub(crate) const MEMORY_OPTIONS: u32 = 11;
 pub(crate) const ACCEPTED_SIZES: u32 = 12;
 /// Backups of schedules that are more frequent than hourly are thinned.
 pub(crate) const THINNING: u32 = 12;
+/// A backup that the state does not list can be restored by its id.
+pub const UNLISTED_BACKUPS: u32 = 12;

@@ -489,6 +489,24 @@ pub enum VolumeChange {
     /// A person keeps the password of this volume's backups outside of the cluster.
     #[n(55)]
     PasswordSaved(#[n(0)] String),
+    /// Like `FromCopy`, for a backup that is in the repository but not in the state's list.
+    #[n(63)]
+    FromSnapshot {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        node: NodeId,
+        #[n(2)]
+        repository: u64,
+        #[n(3)]
+        import: u64,
+        /// The time that the snapshot records.
+        #[n(4)]
+        at_ms: u64,
+        /// Its whole id.
+        #[n(5)]
+        snapshot: String,
+    },
 }
 
 impl VolumeChange {
@@ -499,6 +517,7 @@ impl VolumeChange {
             Copied { copy: backup, .. } if backup.facts.is_some_and(|it| it.is_file.is_some()) => {
                 11
             }
+            FromSnapshot { .. } => 12,
             PasswordSaved(_) => 10,
             Copied { copy: backup, .. }
                 if backup.facts.is_some_and(|facts| facts.is_unverified.is_some()) =>
@@ -538,6 +557,7 @@ impl VolumeChange {
             | Delete { .. }
             | Copy { .. }
             | FromCopy { .. }
+            | FromSnapshot { .. }
             | Move { .. } => CommandTopic::Cluster,
             PasswordSaved(_) | Rename { .. } | Accept(_) | MoveCopies { .. } => {
                 CommandTopic::Cluster

@@ -43,7 +43,7 @@ pub(super) async fn anywhere(
 ) -> Result<VolumeReplies, Status> {
     let (mut files, work) = work_of(&mut ask)?;
     if let Some(repository) = files.repository {
-        return of_backup(api, repository, files.snapshot, work).await;
+        return of_backup(api, repository, files, work).await;
     }
     let status = api.leaders_status(principal).await?;
     // What is written during a move might stay behind.
@@ -156,7 +156,7 @@ pub(super) async fn here(
 async fn of_backup(
     api: &Arc<Api>,
     repository: u64,
-    snapshot: String,
+    files: v1::FilesAsk,
     work: FilesWork,
 ) -> Result<VolumeReplies, Status> {
     let answer = api.replica.ask(Principal::Admin, Request::CopiesAccess(repository)).await;
@@ -172,7 +172,8 @@ async fn of_backup(
     let mut child = CopyEndpoint::new("the process that reads backups", |pieces| {
         copies::talk_to_child(api, stream.into(), pieces)
     });
-    child.send(codec::encode(&(secret, snapshot, work))).await?;
+    let work = (!files.find_snapshots).then_some(work);
+    child.send(codec::encode(&(secret, files.snapshot, work))).await?;
     let relay = async move {
         match copies::relay(child, keeper, None, |_| {}).await {
             Ok(_) => future::pending().await,

@@ -1,7 +1,7 @@
 //! The hidden command `discod __browse`, which reads files from a backup for `disco cp`. Standard
 //! input is a socket over which it reaches the repository's files, and the result goes to
 //! descriptor 3. A manager runs it, without privileges, so it needs neither the volume nor its
-//! node.
+//! node. Without a `FilesWork`, it looks up snapshots by the beginning of their ids.
 
 use disco_copies::{Error, RepositorySecret, Selection, StoredFile, StoredKind};
 use disco_model::{
@@ -9,7 +9,7 @@ use disco_model::{
     projects::secret::SecretValue,
     volumes::{
         copies::CopyOutcome,
-        files::{FilesAction, FilesWork},
+        files::{FilesAction, FilesOutput, FilesWork, ListedFile},
     },
 };
 use disco_os::{
@@ -31,6 +31,7 @@ use std::{
     io,
     os::{fd::AsFd, unix::net::UnixStream},
     process::ExitCode,
+    time::UNIX_EPOCH,
 };
 
 /// If memory runs out, this process goes first.
@@ -46,7 +47,7 @@ pub(crate) fn main() -> ExitCode {
         return ExitCode::FAILURE;
     };
     let Ok(Some((secret, snapshot, work))) =
-        receive::<(SecretValue, String, FilesWork)>(&mut keeper)
+        receive::<(SecretValue, String, Option<FilesWork>)>(&mut keeper)
     else {
         return ExitCode::FAILURE;
     };
@@ -54,22 +55,60 @@ pub(crate) fn main() -> ExitCode {
         return ExitCode::FAILURE;
     };
     let mut files = RemoteRepository::new(keeper, false);
+
+    let done = match work {
+        Some(work) => send_files(&daemon, &mut files, &secret, &snapshot, &work),
+        None => send_snapshots(&daemon, &mut files, &secret, &snapshot).map(|()| 0),
+    };
+
+    // This lets go of the repository.
+    let _ = send(&mut files.stream, &FromChild::Over(CopyOutcome::Ready));
+    transfer::finish(&daemon, done);
+    ExitCode::SUCCESS
+}
+
+fn send_files(
+    daemon: &UnixStream,
+    files: &mut RemoteRepository,
+    secret: &RepositorySecret,
+    snapshot: &str,
+    work: &FilesWork,
+) -> io::Result<u64> {
     let path = work.path.as_bytes();
-    let selection =
-        Selection { snapshot: &snapshot, folder: FOLDER, path, follows_link: work.follows_link };
-    let done = transfer::send_files(&daemon, work.action, |visit| {
-        let read = disco_copies::browse(&mut files, &secret, selection, &mut |file, content| {
+    let selection = Selection { snapshot, folder: FOLDER, path, follows_link: work.follows_link };
+    transfer::send_files(daemon, work.action, |visit| {
+        let read = disco_copies::browse(files, secret, selection, &mut |file, content| {
             visit(&entry_of(file, name_of(path), work.action), content)
         });
         read.map(|()| 0).map_err(|error| match &error {
             Error::File { source, .. } => io::Error::new(source.kind(), with_causes(&error)),
             _ => io::Error::other(with_causes(&error)),
         })
-    });
-    // This lets go of the repository.
-    let _ = send(&mut files.stream, &FromChild::Over(CopyOutcome::Ready));
-    transfer::finish(&daemon, done);
-    ExitCode::SUCCESS
+    })
+}
+
+/// Lists each snapshot whose id begins with `digits` like a folder with that name.
+fn send_snapshots(
+    mut daemon: &UnixStream,
+    files: &mut RemoteRepository,
+    secret: &RepositorySecret,
+    digits: &str,
+) -> io::Result<()> {
+    send(&mut daemon, &FilesOutput::Ready)?;
+    let found = disco_copies::find_snapshots(files, secret, digits);
+
+    for snapshot in found.map_err(|error| io::Error::other(with_causes(&error)))? {
+        let time = snapshot.time.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let entry = ListedFile {
+            path: snapshot.id,
+            kind: "folder".into(),
+            bytes: 0,
+            modified_ms: time.as_millis() as u64,
+            link: String::new(),
+        };
+        send(&mut daemon, &FilesOutput::Listed(entry))?;
+    }
+    Ok(())
 }
 
 /// `top`: the name of the selected file or folder.

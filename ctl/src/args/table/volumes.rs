@@ -112,7 +112,7 @@ pub(super) const AT: Flag = valued(
 pub(super) const SNAPSHOT: Flag = valued(
     "snapshot",
     "ID",
-    "use the backup with this id, as `disco volume copies` shows it, or `latest`",
+    "use the backup with this id, as `disco volume copies` or restic shows it, or `latest`",
 );
 
 pub const SPECS: &[Spec] = &[

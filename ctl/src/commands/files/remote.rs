@@ -6,7 +6,7 @@ use crate::{
     commands::{
         services::service::or_misspelt,
         session::ClusterSession,
-        volumes::{backup, volume},
+        volumes::{backup, unlisted, volume},
     },
     render::volumes::doubt,
     terminal::{message::Failure, out::now_ms},
@@ -65,8 +65,9 @@ impl Remote {
         if let Holder::Backup(_) = holder {
             let volume = volume::with_backups(&status, &project, name)?;
             let at_ms = choice.at.map(|at| at.at_ms(now_ms()));
-            let wanted = (at_ms, choice.snapshot.as_deref());
-            let (backup, is_chosen) = backup::choose(volume, &status, wanted, what)?;
+            let snapshot = choice.snapshot.as_deref();
+            let volume = &unlisted::include(session, &status, volume, snapshot, what).await?;
+            let (backup, is_chosen) = backup::choose(volume, &status, (at_ms, snapshot), what)?;
             if let Some(warning) = doubt(volume)
                 && !is_chosen
             {

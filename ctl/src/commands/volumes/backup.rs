@@ -3,6 +3,7 @@
 //! The cluster does the work, and continues even if this process ends. This process only waits for
 //! the result.
 
+use super::unlisted;
 use crate::{
     cluster::{status_watch::StatusWatch, taken_over},
     commands::{cluster::backup_file, session::ClusterSession},
@@ -239,9 +240,7 @@ pub fn choose<'a>(
             .hint(format!("`disco volume copies {}` lists them", volume.name))
     };
     if let Some(id) = snapshot.filter(|id| *id != LATEST) {
-        let mut fitting = all
-            .into_iter()
-            .filter(|backup| backup.snapshot.starts_with(id) || id.starts_with(backup.snapshot));
+        let mut fitting = all.into_iter().filter(|backup| backup.has_id(id));
         return match (fitting.next(), fitting.next()) {
             (Some(backup), None) if !id.is_empty() => Ok((backup, true)),
             _ => Err(lacks(format!("`{id}` is not the id of exactly one of its backups"))),
@@ -319,6 +318,7 @@ pub async fn restore(
 ) -> Result<Exit, Failure> {
     let what = format!("cannot restore volume `{}` from a backup", volume.name);
     let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
+    let volume = &unlisted::include(&mut session, status, volume, target.snapshot, &what).await?;
     let (backup, is_chosen) = choose(volume, status, (target.at_ms, target.snapshot), &what)?;
     let backups = backup.place;
     let name = match target.name {
@@ -407,6 +407,7 @@ pub(super) async fn fill(
         repository: backups.repository,
         import,
         at_ms,
+        snapshot: unlisted::id_of(&backup, status),
     };
     let reply = session
         .client

@@ -7,5 +7,6 @@ mod mirror;
 pub(super) mod retire;
 mod source_writers;
 pub(super) mod ties;
+pub(super) mod unlisted;
 mod users;
 pub mod volume;

@@ -45,6 +45,7 @@ const ADMINS_MAY: &[&str] = &[
     "Volume Delete",
     "Volume Copy",
     "Volume FromCopy",
+    "Volume FromSnapshot",
     "Volume Move",
     "Volume MoveMirror",
     "Volume Promote",

@@ -429,7 +429,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 38] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 34] {
+fn volume_changes() -> [(&'static str, VolumeChange); 35] {
     use VolumeChange::*;
     let facts = CopyFacts {
         files: 3,
@@ -458,6 +458,14 @@ fn volume_changes() -> [(&'static str, VolumeChange); 34] {
             },
         },
         FromCopy { name: "data".into(), node: NodeId(1), repository: 2, import: 7, at_ms: Some(7) },
+        FromSnapshot {
+            name: "data".into(),
+            node: NodeId(1),
+            repository: 2,
+            import: 7,
+            at_ms: 7,
+            snapshot: "ab".into(),
+        },
         Filled(1),
         CopyFailed {
             repository: 2,
@@ -535,6 +543,7 @@ fn volume_changes() -> [(&'static str, VolumeChange); 34] {
             Copy { .. } => "VolumeChange::Copy",
             Copied { .. } => "VolumeChange::Copied",
             FromCopy { .. } => "VolumeChange::FromCopy",
+            FromSnapshot { .. } => "VolumeChange::FromSnapshot",
             Filled(_) => "VolumeChange::Filled",
             CopyFailed { .. } => "VolumeChange::CopyFailed",
             Move { .. } => "VolumeChange::Move",

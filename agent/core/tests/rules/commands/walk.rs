@@ -462,6 +462,10 @@ impl Walker {
                         (*name, *node) = (self.pick(names, "none".into()), self.node());
                         *repository = self.pick(repositories, 99);
                     }
+                    VolumeChange::FromSnapshot { name, node, repository, .. } => {
+                        (*name, *node) = (self.pick(names, "none".into()), self.node());
+                        *repository = self.pick(repositories, 99);
+                    }
                     VolumeChange::Move { name, node } | VolumeChange::Lost { name, node, .. } => {
                         (*name, *node) = (self.pick(names, "none".into()), self.node())
                     }

@@ -55,6 +55,7 @@ pub(super) async fn fill(
             repository: backups.repository,
             import: random(),
             at_ms: None,
+            snapshot: None,
         };
         match client.write(Op::VolumeFromCopy(request)).await {
             Ok(_) => {}

@@ -24,13 +24,27 @@ impl State {
         import: u64,
         at_ms: Option<u64>,
     ) -> CommandOutcome {
+        let snapshot = self.repository(repository).and_then(|source| source.snapshot(at_ms));
+        self.volume_from_snapshot(name, node, repository, import, at_ms, snapshot)
+    }
+
+    /// Like `volume_from_copy`, with the id of the backup. `None`: there is no such backup.
+    pub(super) fn volume_from_snapshot(
+        &mut self,
+        name: String,
+        node: NodeId,
+        repository: u64,
+        import: u64,
+        at_ms: Option<u64>,
+        snapshot: Option<String>,
+    ) -> CommandOutcome {
         let Some(source) = self.repository(repository).filter(|source| !source.is_over) else {
             return CommandOutcome::refused(
                 "not_found",
                 format!("there are no backups with the number {repository}"),
             );
         };
-        let Some(snapshot) = source.snapshot(at_ms) else {
+        let Some(snapshot) = snapshot else {
             let why = if at_ms.is_some() {
                 "this volume has no backup of that time"
             } else {

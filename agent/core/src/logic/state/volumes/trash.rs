@@ -55,6 +55,8 @@ impl State {
             VolumeChange::FromCopy { name, node, repository, import, at_ms } => {
                 self.volume_from_copy(name, node, repository, import, at_ms)
             }
+            VolumeChange::FromSnapshot { name, node, repository, import, at_ms, snapshot } => self
+                .volume_from_snapshot(name, node, repository, import, Some(at_ms), Some(snapshot)),
             VolumeChange::Filled(number) => self.volume_filled(number),
             VolumeChange::CopyFailed { repository, volume, why, is_full } => {
                 self.volume_copy_failed(repository, volume, why, is_full)

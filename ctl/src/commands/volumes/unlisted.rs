@@ -1,0 +1,82 @@
+//! Finds a backup that the cluster's bounded list leaves out, by asking the volume's repositories.
+
+use crate::{
+    commands::session::ClusterSession,
+    render::volumes::{self, ListedBackup},
+    terminal::message::Failure,
+};
+use disco_core::logic::kinds;
+use disco_model::volumes::{copies::LATEST, files::FilesAction};
+use proto::v1::{self, volume_output::Output};
+
+/// Returns the volume with the backup that `--snapshot` names added to its list, if that backup
+/// exists and is not listed yet. `what`: the first line of a failure.
+pub async fn include(
+    session: &mut ClusterSession,
+    status: &v1::Status,
+    volume: &v1::Volume,
+    snapshot: Option<&str>,
+    what: &str,
+) -> Result<v1::Volume, Failure> {
+    let mut volume = volume.clone();
+    let Some(id) = snapshot.filter(|id| *id != LATEST) else { return Ok(volume) };
+    let is_listed = volumes::copies(&volume).iter().any(|backup| backup.has_id(id));
+    if is_listed || status.kinds_allowed < kinds::UNLISTED_BACKUPS {
+        return Ok(volume);
+    }
+
+    // An unreadable repository matters only if no other one has the backup.
+    let mut unreadable = None;
+    for place in volume.copies.iter_mut().rev().filter(|place| place.at_ms > 0) {
+        match find(session, place.repository, id, what).await {
+            Ok(found) if found.is_empty() => {}
+            Ok(found) => {
+                place.earlier.extend(found);
+                unreadable = None;
+                break;
+            }
+            Err(failure) => unreadable = Some(failure),
+        }
+    }
+    unreadable.map_or(Ok(volume), Err)
+}
+
+/// Returns the id of a backup that the cluster does not list, and so cannot find by its time.
+pub(super) fn id_of(backup: &ListedBackup<'_>, status: &v1::Status) -> Option<String> {
+    let all = status.volumes.iter().chain(&status.left_copies).chain(&status.given_up_volumes);
+    let is_listed = all.flat_map(volumes::copies).any(|it| it.snapshot == backup.snapshot);
+    (!is_listed).then(|| backup.snapshot.to_owned())
+}
+
+async fn find(
+    session: &mut ClusterSession,
+    repository: u64,
+    id: &str,
+    what: &str,
+) -> Result<Vec<v1::EarlierCopy>, Failure> {
+    let files = v1::FilesAsk {
+        action: FilesAction::List.as_str().into(),
+        repository: Some(repository),
+        snapshot: id.into(),
+        find_snapshots: true,
+        ..Default::default()
+    };
+    let ask = v1::VolumeAsk { work: "files".into(), files: Some(files), ..Default::default() };
+    let (_input, inputs) = async_channel::bounded(1);
+    let mut replies = session.client.volume(ask, inputs).await.map_err(|e| e.failure(what))?;
+
+    let mut found = Vec::new();
+    loop {
+        let reply = replies.message().await.map_err(|e| Failure::negative(what).because_of(&e))?;
+        match reply.and_then(|reply| reply.output) {
+            Some(Output::Entry(entry)) => {
+                found.push(v1::EarlierCopy { at_ms: entry.modified_ms, snapshot: entry.path });
+            }
+            Some(Output::LeftOut(_)) => return Ok(found),
+            Some(_) => {}
+            None => {
+                return Err(Failure::negative(what).because("the node has ended the connection"));
+            }
+        }
+    }
+}
