@@ -180,3 +180,5 @@ pub(crate) const ACCEPTED_SIZES: u32 = 12;
 pub(crate) const THINNING: u32 = 12;
 /// A backup that the state does not list can be restored by its id.
 pub const UNLISTED_BACKUPS: u32 = 12;
+/// All secrets of a removed project stay as long as its data.
+pub const KEPT_SECRETS: u32 = 12;

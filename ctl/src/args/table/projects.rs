@@ -82,7 +82,8 @@ or if new commits cannot arrive.",
         operands: &[needs("NAME")],
         flags: &[YES],
         summary: "remove a project with its services and keys",
-        about: "Its folder stays. `disco apply` in that folder creates the project again, but \
+        about: "Its folder and its volumes stay, and its secrets stay as long as the volumes or \
+                their backups. `disco apply` in that folder creates the project again, but \
                 without the keys that were set by hand.",
         parse: |w| {
             Ok(Command::Project(ProjectCommand::Rm { name: w.required(0), yes: w.switch("yes") }))

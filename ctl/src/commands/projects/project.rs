@@ -11,10 +11,12 @@ use crate::{
         text::plain,
     },
 };
+use disco_core::logic::kinds;
 use disco_model::{
     base::spelling::nearest, projects::project::ProjectName, refusal::RefusalReason,
 };
 use proto::v1::{self, project_write::Change};
+use std::collections::BTreeSet;
 
 pub async fn run(mut session: ClusterSession, command: ProjectCommand) -> Result<Exit, Failure> {
     match command {
@@ -62,6 +64,8 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
                  it into the trash"
             ));
         }
+        session.out.say(fate_of_secrets(&status, &project));
+
         let question =
             format!("Remove project `{project}` ({})?", screen::contents(&status, &project));
         if !ask(session.out, yes, &question).await? {
@@ -74,6 +78,26 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         .await
         .map_err(|e| e.failure(cannot))?;
     session.changed(&reply, format!("project {project} is removed; its tasks end"))
+}
+
+/// Says what the removal of the project does to its secrets.
+fn fate_of_secrets(status: &v1::Status, project: &ProjectName) -> String {
+    let all = status.volumes.iter().chain(&status.given_up_volumes).chain(&status.left_copies);
+    let data = all.filter(|volume| {
+        project.owns(&volume.name) || volume.used_by.iter().any(|user| project.owns(user))
+    });
+    let names: BTreeSet<&str> = data.map(|volume| volume.name.as_str()).collect();
+    if names.is_empty() {
+        return format!("project {project} has no volumes, so its secrets are deleted with it");
+    }
+
+    let secrets = if status.kinds_allowed >= kinds::KEPT_SECRETS {
+        "its secrets stay as long as these volumes or their backups"
+    } else {
+        "its secrets are deleted, except for generated ones"
+    };
+    let names = plain(&Vec::from_iter(names).join(", "));
+    format!("the volumes of project {project} stay ({names}); {secrets}")
 }
 
 fn find(status: &v1::Status, name: &str) -> Result<ProjectName, Failure> {

@@ -155,7 +155,7 @@ fn a_secret_of_a_deploy_reaches_each_version_that_had_its_value() {
 }
 
 #[test]
-fn a_generated_secret_stays_as_long_as_the_data_of_its_removed_project() {
+fn all_secrets_stay_as_long_as_the_data_of_their_removed_project() {
     let world = &mut World::new();
     let mut spec = site();
     spec.container.as_mut().expect("it has an image").mounts =
@@ -177,7 +177,7 @@ fn a_generated_secret_stays_as_long_as_the_data_of_its_removed_project() {
     let number = world.replica.state().volume("blog/data").expect("the volume stays").number;
     let to_trash = VolumeChange::Remove { name: "blog/data".into(), used: false };
     for step in [to_trash, VolumeChange::Delete { number, early: true }] {
-        assert_eq!(world.replica.state().secrets.iter().flatten().count(), 1);
+        assert_eq!(world.replica.state().secrets.iter().flatten().count(), 2);
         written(world.ask(Principal::Admin, WriteOp::Command(Command::Volume(step))))
             .expect("nothing uses it");
         world.advance(5_000);

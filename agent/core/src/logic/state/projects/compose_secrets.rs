@@ -5,7 +5,7 @@
 //! only with the password that made it.
 
 use super::secrets::{SecretOrigin, SecretRecord};
-use crate::logic::state::State;
+use crate::logic::{kinds, state::State};
 use disco_model::projects::{
     project::ProjectName,
     script::ModuleSet,
@@ -162,8 +162,11 @@ impl State {
         }
         let present: BTreeSet<&String> = wanted.values().map(|secret| &secret.stack).collect();
         left.retain(|_, record| {
-            record.stack().is_some_and(|stack| present.contains(stack))
-                || self.volumes_keeping(project, record).next().is_none()
+            // A project that was removed and made again has forgotten the volumes of its stacks.
+            let has_data = self.volumes_keeping(project, record).next().is_some()
+                || (self.allows(kinds::KEPT_SECRETS)
+                    && !self.data_keeping(project, record).is_empty());
+            record.stack().is_some_and(|stack| present.contains(stack)) || !has_data
         });
         // A service that goes back to its earlier version needs the secrets of that version.
         let specs = self

@@ -258,6 +258,8 @@ impl State {
             );
             return CommandOutcome::refused("in_use", why);
         }
+
+        let is_preview = self.preview_mark(project).is_some();
         let Some(record) = self.projects.as_mut().and_then(|projects| projects.remove(project))
         else {
             return no_project(project);
@@ -269,7 +271,7 @@ impl State {
             record.kv.iter().map(|(key, kept)| (key.len() + kept.value.len()) as u64).sum::<u64>();
         let services: Vec<String> =
             self.services.keys().filter(|name| project.owns(name)).cloned().collect();
-        self.drop_secrets_of(project, &record.script);
+        self.drop_secrets_of(project, &record.script, is_preview);
         self.remove_services(&services);
         self.event(
             "script.reloaded",

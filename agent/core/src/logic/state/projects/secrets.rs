@@ -496,10 +496,16 @@ impl State {
         users
     }
 
-    /// For a project that is being removed, while it still has its services. Nobody has seen its
-    /// generated passwords, and its data opens only with them, so they stay.
-    pub(super) fn drop_secrets_of(&mut self, project: &ProjectName, script: &ScriptRecord) {
-        let keeps = self.allows(kinds::VARIABLES);
+    /// For a project that is being removed, while it still has its services. Its data may open only
+    /// with its secrets, so they stay as long as that data. A preview keeps only generated ones.
+    pub(super) fn drop_secrets_of(
+        &mut self,
+        project: &ProjectName,
+        script: &ScriptRecord,
+        is_preview: bool,
+    ) {
+        let keeps_generated = self.allows(kinds::VARIABLES);
+        let keeps_all = self.allows(kinds::KEPT_SECRETS) && !is_preview;
         let data: BTreeSet<String> = self
             .services_of(project)
             .flat_map(|service| service.spec().data())
@@ -513,7 +519,9 @@ impl State {
             record.kept_for.get_or_insert_default().extend(data.iter().cloned());
             let is_declared =
                 script.generated_secrets.as_ref().is_some_and(|all| all.contains_key(&key.name));
-            keeps && (is_declared || record.set_by == Some(SecretOrigin::Generated))
+            let is_generated = is_declared || record.set_by == Some(SecretOrigin::Generated);
+            let is_of_run = matches!(record.set_by, Some(SecretOrigin::Run(_)));
+            if is_generated { keeps_generated } else { keeps_all && !is_of_run }
         });
         self.secrets.take_if(|secrets| secrets.is_empty());
         self.drop_secrets_without_data();
