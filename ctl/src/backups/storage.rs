@@ -8,7 +8,10 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use disco_core::logic::state::PlaceContent;
 use disco_model::{
     base::{ids::ClusterId, limits::BACKUP_BYTES_MAX},
-    volumes::backup_options::Bucket,
+    volumes::{
+        backup_options::Bucket,
+        daily_backups::{self, DailyBackups},
+    },
 };
 use sigv4_ec2::{Credentials, S3};
 use std::{
@@ -113,6 +116,20 @@ impl Storage {
     /// The clusters that have a folder here.
     pub fn clusters(&self) -> io::Result<BTreeSet<ClusterId>> {
         Ok(self.names("")?.iter().filter_map(|name| cluster_id(name.strip_suffix('/')?)).collect())
+    }
+
+    /// Reads the last dated backup that the cluster has made at or before `at_ms`.
+    pub fn daily_backup(&self, cluster: ClusterId, at_ms: u64) -> io::Result<Vec<u8>> {
+        let folder = format!("{cluster}/{}", daily_backups::FOLDER);
+        let stored = DailyBackups::among(self.names(&folder)?);
+        if let Some(name) = stored.until(at_ms).last() {
+            return self.read(&format!("{folder}{name}"));
+        }
+
+        Err(io::Error::other(match stored.oldest_time() {
+            Some(time) => format!("there is none of that time; `--at {time}` takes the oldest one"),
+            None => "there are no daily ones; leave out --at to take the newest one".into(),
+        }))
     }
 
     /// The cluster's repositories that have snapshots. Each is `NUMBER`, `VOLUME.NUMBER` or

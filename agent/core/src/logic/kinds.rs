@@ -182,3 +182,5 @@ pub(crate) const THINNING: u32 = 12;
 pub const UNLISTED_BACKUPS: u32 = 12;
 /// All secrets of a removed project stay as long as its data.
 pub const KEPT_SECRETS: u32 = 12;
+/// Each place keeps one cluster backup a day.
+pub const DAILY_BACKUPS: u32 = 12;

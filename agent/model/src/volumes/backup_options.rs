@@ -212,6 +212,8 @@ pub struct PlainBackup {
     pub images_passphrase: SecretValue,
     pub kept_ms: u64,
     pub at_ms: u64,
+    /// Also store it as the dated backup of its day, unless the place has one.
+    pub is_daily: bool,
 }
 
 impl BackupOptions {

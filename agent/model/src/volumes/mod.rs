@@ -4,6 +4,7 @@ pub mod backup_options;
 pub mod copies;
 pub mod copy_progress;
 pub(super) mod copy_record;
+pub mod daily_backups;
 pub mod defaults;
 pub mod disk;
 pub mod files;

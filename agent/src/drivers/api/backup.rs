@@ -19,6 +19,7 @@ use disco_model::{
     volumes::{
         backup_options::{FILE, PlainBackup},
         copies::RepositoryAccess,
+        daily_backups::{self, DailyBackups},
     },
 };
 use disco_os::helpers;
@@ -81,10 +82,36 @@ async fn store(
         }
     };
     let images = api.images.back_up(&backup, place.clone()).await;
-    helpers::unblock(move || place.put_object(FILE, &sealed(backup)?))
+    helpers::unblock(move || store_files(&*place, backup))
         .await
         .map_err(|error| error.to_string())
         .and(images)
+}
+
+/// Replaces the newest cluster backup. Once a day, also adds a dated one and deletes expired ones.
+fn store_files(place: &dyn PlaceFiles, backup: PlainBackup) -> io::Result<()> {
+    let PlainBackup { at_ms, kept_ms, is_daily, .. } = backup;
+    let file = sealed(backup)?;
+    place.put_object(FILE, &file)?;
+    if !is_daily {
+        return Ok(());
+    }
+
+    let folder = daily_backups::FOLDER;
+    let paths = place.objects(folder)?.into_iter();
+    let stored = DailyBackups::among(
+        paths.filter_map(|(path, _)| Some(path.strip_prefix(folder)?.to_owned())),
+    );
+    let Some(name) = stored.new_name(at_ms) else { return Ok(()) };
+    place.put_object(&format!("{folder}{name}"), &file)?;
+
+    // A bucket may forbid deletion. The backup is complete nevertheless.
+    let mut expired = stored.expired(at_ms, kept_ms).iter();
+    if let Err(error) = expired.try_for_each(|name| place.delete_object(&format!("{folder}{name}")))
+    {
+        log::warn!("cannot delete old cluster backups: {error}");
+    }
+    Ok(())
 }
 
 /// The leader's side of a `PlaceFolder`.

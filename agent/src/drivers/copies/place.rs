@@ -1,8 +1,11 @@
-//! The files of a place that belong to no repository: the cluster backup and its images.
+//! The files of a place that belong to no repository: the cluster backups and their images.
 
 use super::keeper::RepositoryStore;
 use disco_copies::RepositoryStorage;
-use disco_model::{services::image_backup::FOLDER, volumes::backup_options::FILE};
+use disco_model::{
+    services::image_backup,
+    volumes::{backup_options::FILE, daily_backups},
+};
 use disco_os::free_space;
 use std::{
     fs::{self, File},
@@ -26,10 +29,11 @@ pub(crate) struct PlaceFolder(pub PathBuf);
 
 impl PlaceFolder {
     fn path(&self, name: &str) -> io::Result<PathBuf> {
-        let is_image = name
-            .strip_prefix(FOLDER)
-            .is_some_and(|name| !name.contains('/') && !name.starts_with('.'));
-        if name == FILE || is_image {
+        let is_in = |folder: &str| {
+            name.strip_prefix(folder)
+                .is_some_and(|name| !name.contains('/') && !name.starts_with('.'))
+        };
+        if name == FILE || is_in(image_backup::FOLDER) || is_in(daily_backups::FOLDER) {
             Ok(self.0.join(name))
         } else {
             Err(ErrorKind::InvalidInput.into())
@@ -40,7 +44,7 @@ impl PlaceFolder {
 impl RepositoryStorage for PlaceFolder {
     fn put(&mut self, name: &str, _length: u64, content: &mut dyn Read) -> io::Result<()> {
         let path = self.path(name)?;
-        fs::create_dir_all(self.0.join(FOLDER))?;
+        fs::create_dir_all(path.parent().unwrap_or(&self.0))?;
         let mut file = tempfile::Builder::new().prefix(UNFINISHED).tempfile_in(&self.0)?;
         io::copy(content, &mut file)?;
         file.as_file().sync_all()?;

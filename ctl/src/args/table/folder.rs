@@ -4,7 +4,10 @@ use super::{
     Command, ComposeFiles, REMOVE_VAR, SEND_FILES, SEND_VAR, SHARE, STALE, Spec, YES, may_have,
     needs, switch, valued,
 };
-use crate::args::spec::{Flag, ParsedArguments};
+use crate::args::{
+    spec::{Flag, ParsedArguments},
+    units::{self, Since},
+};
 use crate::terminal::message::Failure;
 
 /// What `disco init --image` writes.
@@ -37,6 +40,8 @@ pub struct RestoreArgs {
     pub region: Option<String>,
     /// The beginning of an id, or a name.
     pub cluster: Option<String>,
+    /// Take the last daily cluster backup up to this time, instead of the newest one.
+    pub at: Option<Since>,
     pub as_is: bool,
     pub drill: bool,
     pub yes: bool,
@@ -287,7 +292,7 @@ service has failed or the script fails; a failed script changes nothing. If you 
         flags: &[],
         summary: "save the cluster's services, keys and secrets under a passphrase",
         about: "Asks for a passphrase, or reads it from standard input. From then on, each bucket or folder of `cluster.backups()` has a
-current cluster backup with this passphrase (docs/reference/backups.md). FILE gets one too.",
+current cluster backup with this passphrase (docs/reference/backups.md). FILE gets one too. Earlier daily backups keep their passphrase.",
         parse: |w| Ok(Command::Backup(w.operand(0).map(str::to_owned))),
     },
     Spec {
@@ -297,6 +302,7 @@ current cluster backup with this passphrase (docs/reference/backups.md). FILE ge
             valued("endpoint", "URL", "the address of a bucket that is not at AWS"),
             valued("region", "REGION", "the bucket's region"),
             valued("cluster", "ID", "which cluster, if the place has several"),
+            valued("at", "TIME", "take services and secrets from the last daily backup up to TIME, like 3d; the data is the newest"),
             switch("drill", "only try it, in a cluster that is cut off from the world (docs/guides/drill.md)"),
             switch("as-is", "take the services of a file, although its place has a newer one"),
             YES,
@@ -313,6 +319,7 @@ The exit status is 1 if something is missing, or a service does not run.",
                 endpoint: w.value("endpoint").map(str::to_owned),
                 region: w.value("region").map(str::to_owned),
                 cluster: w.value("cluster").map(str::to_owned),
+                at: w.value("at").map(units::since).transpose()?,
                 as_is: w.switch("as-is"),
                 drill: w.switch("drill"),
                 yes: w.switch("yes"),

@@ -14,7 +14,7 @@ use crate::{
         text::{counted, plain, size},
     },
 };
-use disco_core::logic::state::ClusterBackup;
+use disco_core::logic::{kinds, state::ClusterBackup};
 use disco_model::{
     base::limits::BACKUP_BYTES_MAX,
     problem::Problem,
@@ -54,7 +54,8 @@ pub async fn run(mut session: ClusterSession, file: Option<&str>) -> Result<Exit
             .hint("name one with `cluster.backups({ to })`, or run `disco backup FILE`"));
     }
     let (_, reply) =
-        set_passphrase(&mut session.client, new_passphrase(session.out).await?).await?;
+        set_passphrase(&mut session.client, session.out, new_passphrase(session.out).await?)
+            .await?;
     until_stored(&mut session.client, session.out).await.map_err(|failure| {
         failure.hint("the passphrase is set, and the cluster tries again every minute")
     })?;
@@ -73,7 +74,7 @@ pub(in crate::commands) async fn offer_passphrase(client: &mut Client, out: Out)
             "to restore these backups without this cluster, you need a passphrase; Ctrl-D \
              leaves it for later",
         );
-        let set = async { set_passphrase(client, new_passphrase(out).await?).await };
+        let set = async { set_passphrase(client, out, new_passphrase(out).await?).await };
         match set.await {
             Ok(_) => return out.say(KEEP_IT),
             Err(failure) => out.say(format!("no passphrase is set: {}", failure.what())),
@@ -87,12 +88,26 @@ pub(in crate::commands) async fn offer_passphrase(client: &mut Client, out: Out)
 
 async fn set_passphrase(
     client: &mut Client,
+    out: Out,
     passphrase: Vec<u8>,
 ) -> Result<(Key, v1::WriteReply), Failure> {
+    let what = "cannot set the passphrase";
+    let status = client.status(false).await.map_err(|e| e.failure(what))?;
+    let has_uploads = [UploadState::Stored, UploadState::Pending, UploadState::Failed]
+        .into_iter()
+        .any(|state| status.cluster_backup == state.as_str());
+
     let key = smol::unblock(move || Key::new(&passphrase, age::WORK)).await;
     let set = Change::SecretSet(v1::SecretSet { name: BACKUP_KEY.into(), value: key.to_bytes() });
-    let reply = client.change(&ProjectName::FIRST, set).await;
-    Ok((key, reply.map_err(|e| e.failure("cannot set the passphrase"))?))
+    let reply = client.change(&ProjectName::FIRST, set).await.map_err(|e| e.failure(what))?;
+
+    if has_uploads && status.kinds_allowed >= kinds::DAILY_BACKUPS {
+        out.say(
+            "the earlier daily cluster backups stay until `keep` ends; if this passphrase is a \
+             new one, the old passphrase still opens them",
+        );
+    }
+    Ok((key, reply))
 }
 
 /// Waits while the leader stores the cluster backup in its places.
@@ -155,7 +170,7 @@ async fn write_file(mut session: ClusterSession, file: &str) -> Result<Exit, Fai
         }
     }
     let (key, v1::WriteReply { index, .. }) =
-        set_passphrase(&mut session.client, passphrase).await?;
+        set_passphrase(&mut session.client, session.out, passphrase).await?;
     let what = format!("{what}; the nightly backups have the new passphrase already");
     let mut pieces = session.client.backup(index).await.map_err(|e| e.failure(what.as_str()))?;
     let failed = |why: &str| Failure::negative(what.as_str()).because(why);

@@ -33,12 +33,22 @@ impl BackupFile {
     }
 }
 
-/// `own`: the cluster that an interrupted restore has made.
-pub(super) fn read(places: &[OpenPlace], passphrase: &[u8], own: Option<ClusterId>) -> Clusters {
+/// `own`: the cluster that an interrupted restore has made. `at_ms`: read the daily backups of this
+/// time instead of the newest backups.
+pub(super) fn read(
+    places: &[OpenPlace],
+    passphrase: &[u8],
+    own: Option<ClusterId>,
+    at_ms: Option<u64>,
+) -> Clusters {
     let mut clusters = Clusters::new();
     for place in places {
         for id in place.clusters.iter().filter(|id| Some(**id) != own) {
-            let file = match place.storage.read(&format!("{id}/{FILE}")) {
+            let bytes = match at_ms {
+                Some(at_ms) => place.storage.daily_backup(*id, at_ms),
+                None => place.storage.read(&format!("{id}/{FILE}")),
+            };
+            let file = match bytes {
                 Ok(bytes) => BackupFile::open(bytes, passphrase),
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 Err(error) => Err(error.to_string()),

@@ -45,14 +45,19 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
         async || backup_file::passphrase(out, &format!("passphrase of {}", args.source)).await;
     let path = Path::new(&args.source);
     let is_file = path.exists() && !path.is_dir();
+    let at_ms = args.at.map(|at| at.at_ms(now_ms()));
     let mut places = Vec::new();
     let mut others = Clusters::new();
     let passphrase;
     let given = if is_file {
         let failed = || Failure::negative(format!("cannot use the backup {}", args.source));
-        if args.endpoint.is_some() || args.region.is_some() || args.cluster.is_some() {
+        if args.endpoint.is_some()
+            || args.region.is_some()
+            || args.cluster.is_some()
+            || at_ms.is_some()
+        {
             return Err(Failure::error(
-                "--endpoint, --region and --cluster are for a place, not for a file",
+                "--at, --endpoint, --region and --cluster are for a place, not for a file",
             )
             .hint("a place needs no file: `disco restore s3://BUCKET/FOLDER`"));
         }
@@ -64,7 +69,7 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
         let (address, in_path) = access::address(args)?;
         places = access::open(context, out, &address, None).await?;
         passphrase = ask_passphrase().await?;
-        others = clusters::read(&places, &passphrase, own);
+        others = clusters::read(&places, &passphrase, own, at_ms);
         let folders = places.iter().flat_map(|place| &place.clusters);
         for id in folders.filter(|id| Some(**id) != own && !others.contains_key(id)) {
             out.say(format!("warning: cluster {id} has a folder there, but no cluster backup"));
@@ -73,7 +78,7 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
         clusters::choose(out, &mut others, wanted.as_deref())?
     };
     let cluster = given.backup.state.cluster;
-    let request = (cluster, is_file.then_some(given.backup.index), args.as_is);
+    let request = (cluster, (is_file || at_ms.is_some()).then_some(given.backup.index), args.as_is);
     // The choice for a file outlasts the restore, so that the same command stays a repetition.
     let prefix = if is_file { "restored-".to_owned() } else { format!("{CHOSEN}/") };
     let kept = format!("{prefix}{:x}.age", fingerprint(format!("{request:?}").as_bytes()));
@@ -91,6 +96,15 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
         older_images: BTreeSet::new(),
         warnings: Vec::new(),
     };
+
+    // A daily backup gives the services and secrets. The data is the newest, as with `--as-is`.
+    if at_ms.is_some() {
+        others = clusters::read(&places, &passphrase, own, None);
+        if let Some(newest) = others.remove(&cluster) {
+            source.compare(out, newest, false);
+        }
+    }
+
     // What was found in the given place says which of the cluster's places that is.
     for place in &places {
         source.locate(place)?;
@@ -98,7 +112,7 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
     let mut tried: Vec<BackupPlace> = places.iter().map(|place| place.address.clone()).collect();
     let mut named = source.open_named(context, out, &mut tried, is_file).await;
     if is_file {
-        others = clusters::read(&named, &passphrase, own);
+        others = clusters::read(&named, &passphrase, own, None);
         if let Some(stored) = others.remove(&cluster) {
             source.compare(out, stored, may_take_newer);
         }

@@ -7,6 +7,7 @@
 
 use super::time::ClockTracker;
 use crate::logic::{
+    kinds,
     plan::period_begin,
     replica::{Config, Replica, outbox::Outbox, projects::secret_encryption::open_named},
     seal::SecretCipher,
@@ -53,6 +54,8 @@ struct Marks {
     urgent: u64,
     routine: u64,
     images: u64,
+    /// The number of the day (UTC), if places get dated backups.
+    day: Option<u64>,
 }
 
 /// The last upload to a target.
@@ -246,10 +249,13 @@ impl Replica {
         if uploads.under_way.is_some() || !has_backup_key(&self.state) {
             return;
         }
+
+        let today = self.time.reading(self.now.mono) / DAY_MS;
         let marks = Marks {
             urgent: urgent_mark(&self.state),
             routine: routine_mark(&self.state, &self.config, &self.time, self.now.mono),
             images: images_mark(&self.state),
+            day: self.state.allows(kinds::DAILY_BACKUPS).then_some(today),
         };
         let due = upload_targets(&self.state)
             .into_iter()
@@ -257,6 +263,10 @@ impl Replica {
             .filter_map(|target| Some((target.access(&self.state, &self.config)?, target)))
             .min_by_key(|(_, target)| uploads.last(target).map(|last| last.ended));
         let Some((access, target)) = due else { return };
+        let has_daily = uploads
+            .last(&target)
+            .is_some_and(|last| last.failure.is_none() && last.marks.day == marks.day);
+
         let id = leading.call_id(0);
         let (Some(backup), Some(leading)) = (
             plain_backup(
@@ -270,6 +280,7 @@ impl Replica {
         ) else {
             return;
         };
+        let backup = PlainBackup { is_daily: marks.day.is_some() && !has_daily, ..backup };
         leading.uploads.under_way = Some((id, target, marks));
         self.outbox.push(Effect::UploadBackup { id, backup: Box::new((access, backup)) });
     }
@@ -448,5 +459,6 @@ fn plain_backup(
         images_passphrase: backup.images_passphrase(),
         kept_ms: state.script.backups.as_ref().map_or(COPIES_KEPT_MS, |backups| backups.kept_ms()),
         at_ms,
+        is_daily: false,
     })
 }
