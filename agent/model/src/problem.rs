@@ -472,8 +472,8 @@ impl fmt::Display for Problem {
                 };
                 write!(
                     f,
-                    ": limit what grows with `memory` (Compose: `mem_limit`), run less there, or \
-                     {more}"
+                    ": limit the largest task with `memory` (Compose: `mem_limit`), run less \
+                     there, or {more}"
                 )
             }
             TaskOutOfMemory { task, node, limit, .. } => {
@@ -481,7 +481,8 @@ impl fmt::Display for Problem {
                 write!(
                     f,
                     "task {task} on {node} has reached its memory limit{of}, which has killed \
-                     processes of it: raise `memory` (Compose: `mem_limit`), or make it use less"
+                     processes of it: fix the leak if it has one, or else raise `memory` (Compose: \
+                     `mem_limit`)"
                 )
             }
             NodeDiskFails { node, disk, why } => write!(

@@ -141,11 +141,19 @@ pub(crate) struct StopRequest {
     /// Whether to wait, before sending the signal, until the task's clients have closed their
     /// connections. See `TaskCall::Stop`.
     pub drains: bool,
+    /// Send the signal before recording the stop. On a machine that stalls, writing the record could
+    /// take the whole timeout.
+    pub is_urgent: bool,
 }
 
 impl StopRequest {
-    pub(crate) const KILL: StopRequest =
-        StopRequest { signal: SIGKILL as u32, timeout_ms: 0, failure: None, drains: false };
+    pub(crate) const KILL: StopRequest = StopRequest {
+        signal: SIGKILL as u32,
+        timeout_ms: 0,
+        failure: None,
+        drains: false,
+        is_urgent: false,
+    };
 }
 
 impl TaskFile {

@@ -69,6 +69,7 @@ impl RunningTask {
             timeout_ms: task.order.spec.stop_timeout_ms,
             failure: Some("the task whose network it shares has ended".into()),
             drains: false,
+            is_urgent: false,
         };
         RunningTask {
             attachment: task.attachment(),

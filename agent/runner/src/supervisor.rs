@@ -333,6 +333,7 @@ impl Supervisor {
                 timeout_ms,
                 failure: task.returns_after_shutdown().then(|| SHUT_DOWN.into()),
                 drains: false,
+                is_urgent: false,
             });
         }
     }
@@ -555,6 +556,7 @@ impl Supervisor {
                         timeout_ms,
                         failure: Some(share::FULL.into()),
                         drains: false,
+                        is_urgent: false,
                     },
                 )
                 .await;
@@ -578,7 +580,11 @@ impl Supervisor {
                     .await;
             }
             TaskCall::Stop { number, signal, timeout_ms, failure, drains } => {
-                self.stop(number, StopRequest { signal, timeout_ms, failure, drains }).await
+                self.stop(
+                    number,
+                    StopRequest { signal, timeout_ms, failure, drains, is_urgent: false },
+                )
+                .await
             }
             TaskCall::Pause { number, on } => {
                 if let Some(running) = self.running.get_mut(&number) {

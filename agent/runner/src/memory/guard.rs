@@ -5,13 +5,12 @@
 
 use super::{
     Notice,
-    growth::Growth,
     kills::Kills,
     measure,
     pressure::{Sample, Stall},
     reserve::{self, Ceiling},
-    victim::{self, Role},
-    workload::{GRACE_MS, Workload},
+    victim::{self, GRACE_MS, NOISE_BYTES},
+    workload::Workload,
 };
 use crate::cgroups::groups::OomCounts;
 use async_channel::Receiver;
@@ -21,7 +20,7 @@ use disco_model::{
     cluster::memory::{KillCause, MemoryReport},
     services::migration::awaits_program,
 };
-use disco_os::helpers;
+use disco_os::{helpers, syscall};
 use futures_lite::FutureExt;
 use std::{
     collections::BTreeMap,
@@ -36,13 +35,20 @@ const URGENT_MS: u64 = 100;
 const TIGHT_MS: u64 = 500;
 const CHANGING_MS: u64 = 2_000;
 const IDLE_MS: u64 = SELF_TEST_EVERY_MS * 3 / 2;
+/// The guard looks more often for this long after a task has started or grown.
+const WATCHFUL_MS: u64 = 5_000;
 /// A victim that outlives SIGKILL holds up the next decision for no longer than this.
 const ENDS_WITHIN_MS: u64 = 10_000;
 
-/// The victim that has got its stop signal.
+/// The victim for whose exit the guard is waiting.
 struct Ending {
+    /// The first process of the workload.
     pid: u32,
-    since_ms: u64,
+    /// Set if only this child process was killed.
+    child: Option<u32>,
+    grace_ms: u64,
+    /// The machine's state when the victim was chosen.
+    stopped: Sample,
 }
 
 pub(super) struct Guard {
@@ -53,8 +59,9 @@ pub(super) struct Guard {
     slice: Option<PathBuf>,
     ceiling: Option<Ceiling>,
     workloads: Vec<Workload>,
-    /// All programs that are not tasks.
-    others: Option<Growth>,
+    /// The lowest total use of the workloads since it last rose. It only sets the pace of the looks.
+    low_use: u64,
+    watchful_until_ms: u64,
     sample: Sample,
     measured_ms: u64,
     stall: Stall,
@@ -71,7 +78,8 @@ impl Guard {
             slice: reserve::slice(),
             ceiling: None,
             workloads: Vec::new(),
-            others: None,
+            low_use: 0,
+            watchful_until_ms: 0,
             sample: Sample::default(),
             measured_ms: 0,
             stall: Stall::default(),
@@ -115,8 +123,7 @@ impl Guard {
     }
 
     fn pause_ms(&self) -> u64 {
-        let is_changing =
-            self.workloads.iter().any(|one| one.candidate.growth.is_changing(self.sample.at_ms));
+        let is_changing = self.sample.at_ms < self.watchful_until_ms;
         if self.ending.is_some() {
             URGENT_MS
         } else if self.sample.is_tight() && (is_changing || !self.stall.is_over()) {
@@ -130,7 +137,12 @@ impl Guard {
 
     fn handle(&mut self, notice: Option<Notice>) {
         self.sample = measure::sample(self.began.elapsed().as_millis() as u64);
+        if self.sample.memory.swap_free > 0 {
+            let pinned = self.workloads.iter().filter(|one| !one.may_swap());
+            self.sample = self.sample.with_usable_swap(pinned.map(Workload::used).sum());
+        }
         self.stall.note(&self.sample);
+
         let mut asker = None;
         match notice {
             Some(Notice::Switch(is_on)) => self.switch(is_on),
@@ -140,6 +152,7 @@ impl Guard {
             None => {}
         }
         self.kills.search(self.sample.kernel_kills, &mut self.workloads);
+
         // Page cache alone can keep the tasks at their ceiling. Such a look must be cheap.
         let is_stale = self.sample.at_ms - self.measured_ms >= CHANGING_MS;
         if asker.is_some() || is_stale || self.sample.is_tight() {
@@ -148,6 +161,7 @@ impl Guard {
         if self.is_on {
             self.act();
         }
+
         if let Some(slice) = &self.slice
             && (is_stale || asker.is_some())
         {
@@ -168,15 +182,13 @@ impl Guard {
     }
 
     fn add(&mut self, mut workload: Workload, is_adopted: bool) {
-        let mut used = 0;
         let counts = OomCounts::of(workload.group.as_deref());
-        if is_adopted {
-            // Its size is no growth, and an earlier runner has reported its kills.
-            used = workload.measure();
-        } else {
+        // An earlier runner has reported the kills of an adopted task.
+        if !is_adopted {
             self.kills.count(&mut workload, counts, false);
         }
-        workload.candidate.growth = Growth::new(self.sample.at_ms, used);
+
+        self.watchful_until_ms = self.sample.at_ms + WATCHFUL_MS;
         workload.counts = counts;
         self.workloads.push(workload);
     }
@@ -185,73 +197,85 @@ impl Guard {
         let Some(index) = self.workloads.iter().position(|one| one.pid == pid) else { return };
         self.kills.count(&mut self.workloads[index], counts, is_killed);
         self.kills.search(self.sample.kernel_kills, &mut self.workloads);
-        let ended = self.workloads.swap_remove(index);
-        if !ended.is_ending {
-            return;
-        }
-        self.ending = None;
-        self.stall = Stall::default();
-        // A second victim needs new evidence. But a build goes first even if it is not the cause,
-        // and a program beside a task may have left its files in that task's tmpfs.
-        if ended.candidate.role != Role::Build {
-            for workload in self.workloads.iter_mut().filter(|one| one.task != ended.task) {
-                workload.candidate.growth.settle();
-            }
-        }
+        self.workloads.swap_remove(index);
     }
 
     fn measure(&mut self) {
-        let now_ms = self.sample.at_ms;
-        let is_stalling = !self.stall.is_over();
-        let mut rest = self.sample.anonymous;
-        for workload in &mut self.workloads {
-            let used = workload.measure();
-            workload.candidate.growth.note(now_ms, used, is_stalling);
-            rest = rest.saturating_sub(used);
+        self.workloads.iter_mut().for_each(Workload::measure);
+        self.measured_ms = self.sample.at_ms;
+
+        let used: u64 = self.workloads.iter().map(Workload::used).sum();
+        if used >= self.low_use + NOISE_BYTES {
+            self.watchful_until_ms = self.sample.at_ms + WATCHFUL_MS;
+            self.low_use = used;
+        } else {
+            self.low_use = self.low_use.min(used);
         }
-        let others = self.others.get_or_insert_with(|| Growth::new(now_ms, rest));
-        others.note(now_ms, rest, is_stalling);
-        self.measured_ms = now_ms;
     }
 
     fn act(&mut self) {
-        if self.sample.memory.swap_free > 0 {
-            let pinned = self.workloads.iter().filter(|one| !one.may_swap());
-            self.sample = self.sample.with_usable_swap(pinned.map(Workload::used).sum());
-        }
-        let now_ms = self.sample.at_ms;
-        self.ending.take_if(|ending| now_ms - ending.since_ms > ENDS_WITHIN_MS);
-        if let Some(Ending { pid, since_ms }) = self.ending
-            && let Some(victim) = self.workloads.iter().find(|one| one.pid == pid)
-        {
-            let grows_on = victim.candidate.growth.rose_ms > since_ms;
-            if now_ms - since_ms >= GRACE_MS || grows_on && self.sample.is_at_end() {
-                victim.kill();
+        match &self.ending {
+            None => self.ending = self.stop_victim(),
+            Some(ending) if self.is_over(ending) => {
+                // A second victim needs new evidence.
+                self.ending = None;
+                self.stall = Stall::default();
             }
-        } else if let Some(pid) = self.stop_victim() {
-            self.ending = Some(Ending { pid, since_ms: now_ms });
-        } else if let Some(ceiling) = &self.ceiling {
+            Some(ending) => self.enforce_grace(ending),
+        }
+
+        // A fixed ceiling slows a burst down while the victim exits. But it slows all other tasks
+        // too, so it does not stay fixed for the whole of a long stop timeout.
+        let is_recent = |ending: &Ending| self.sample.at_ms - ending.stopped.at_ms < GRACE_MS;
+        if let Some(ceiling) = &self.ceiling
+            && !self.ending.as_ref().is_some_and(is_recent)
+        {
             ceiling.adjust(&self.sample);
         }
     }
 
-    fn stop_victim(&mut self) -> Option<u32> {
-        let mut running: Vec<_> = self.workloads.iter_mut().filter(|one| !one.is_ending).collect();
-        let candidates: Vec<_> = running.iter().map(|one| &one.candidate).collect();
+    /// Whether the victim has exited, or the guard has waited long enough for that.
+    fn is_over(&self, ending: &Ending) -> bool {
+        let has_exited = match ending.child {
+            // The last thread of a process may still be freeing its memory.
+            Some(child) => syscall::process_started(child).is_none() && !self.sample.is_exhausted(),
+            None => self.workloads.iter().all(|one| one.pid != ending.pid),
+        };
+        let waited_ms = self.sample.at_ms - ending.stopped.at_ms;
+        has_exited || waited_ms > ending.grace_ms.saturating_add(ENDS_WITHIN_MS)
+    }
+
+    /// Kills a workload that has got its stop signal and can be given no more time.
+    fn enforce_grace(&self, ending: &Ending) {
+        if ending.child.is_none()
+            && victim::is_grace_over(&ending.stopped, &self.sample, ending.grace_ms)
+            && let Some(victim) = self.workloads.iter().find(|one| one.pid == ending.pid)
+        {
+            victim.kill();
+        }
+    }
+
+    /// Stops a workload or kills one of its processes, if the machine is out of memory.
+    fn stop_victim(&mut self) -> Option<Ending> {
+        let candidates: Vec<_> = self.workloads.iter().map(|one| one.candidate).collect();
         let stall_ms = self.stall.length_ms();
-        let index = victim::choose(&self.sample, stall_ms, &candidates, self.others.as_ref()?)?;
-        let victim = running.swap_remove(index);
-        victim.stop();
-        self.kills.add(victim, KillCause::Guard, 0);
+        let victim = &mut self.workloads[victim::choose(&self.sample, stall_ms, &candidates)?];
+
+        let child = victim.kill_oversized_child();
+        if child.is_none() {
+            victim.stop();
+        }
+
+        self.kills.add(victim, KillCause::Guard, child.is_some().into());
         log::warn!(
-            "stopping {}.{}, which uses {} MiB: {} MiB of memory are left, after a stall of \
-             {stall_ms} ms",
+            "{} {}.{}, which uses {} MiB: {} MiB of memory are left, after a stall of {stall_ms} ms",
+            if child.is_some() { "killing a process of" } else { "stopping" },
             victim.service,
             victim.task.0,
             victim.used() >> 20,
             self.sample.left() >> 20
         );
-        Some(victim.pid)
+        Some(Ending { pid: victim.pid, child, grace_ms: victim.grace_ms, stopped: self.sample })
     }
 
     fn report(&mut self) -> MemoryReport {

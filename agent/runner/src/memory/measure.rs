@@ -81,16 +81,21 @@ pub(super) fn held_by(group: &Path) -> Option<u64> {
 
 /// What these processes use, without cache. This may wait for a process that waits for a disk.
 pub(super) fn of_processes(pids: &[u32]) -> u64 {
-    let kib = |pid: &u32| {
+    let bytes = |pid: &u32| {
         // Workers share pages with their parent. To find out which, the kernel must visit them all.
         let rollup =
             if pids.len() > 1 { read(format!("/proc/{pid}/smaps_rollup")) } else { String::new() };
         match sum(&rollup, &["Pss_Anon:", "Pss_Shmem:", "SwapPss:"]) {
-            0 => sum(&read(format!("/proc/{pid}/status")), &["RssAnon:", "RssShmem:", "VmSwap:"]),
-            proportional => proportional,
+            0 => of_process(*pid),
+            proportional => 1024 * proportional,
         }
     };
-    1024 * pids.iter().map(kib).sum::<u64>()
+    pids.iter().map(bytes).sum()
+}
+
+/// What one process uses, with shared pages in full and without cache. This never waits.
+pub(super) fn of_process(pid: u32) -> u64 {
+    1024 * sum(&read(format!("/proc/{pid}/status")), &["RssAnon:", "RssShmem:", "VmSwap:"])
 }
 
 /// The files in a tmpfs of this process's container.

@@ -1,7 +1,6 @@
-//! The memory guard: it measures what the tasks use, and ends the one that would freeze the
-//! machine. `growth`, `pressure` and `victim` decide; the other modules talk to the kernel.
+//! The memory guard: it measures what the tasks use, and stops the task that would freeze the
+//! machine. `pressure` and `victim` decide; the other modules talk to the kernel.
 
-mod growth;
 mod guard;
 mod kills;
 mod measure;
@@ -12,7 +11,7 @@ mod tests;
 mod victim;
 mod workload;
 
-pub(crate) use workload::{GRACE_MS, Workload};
+pub(crate) use workload::Workload;
 
 use crate::cgroups::groups::{Cgroups, OomCounts};
 use async_channel::Sender;

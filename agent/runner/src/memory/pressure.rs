@@ -8,8 +8,8 @@
 //! | below | the machine is | which means |
 //! |---|---|---|
 //! | 80 MiB available | tight | a stall counts, and the ceiling rises slowly |
-//! | 13 MiB of headroom | exhausted | the cause is stopped without waiting for a stall |
-//! | 8 MiB of headroom | at its end | a victim that still grows loses its grace |
+//! | 13 MiB of headroom | exhausted | the largest task is stopped without waiting for a stall |
+//! | 8 MiB of headroom | at its end | a victim is killed if the use of memory still grows |
 
 use disco_model::cluster::memory::{MachineMemory, reserve};
 
@@ -17,7 +17,10 @@ use disco_model::cluster::memory::{MachineMemory, reserve};
 const INTERVAL_MS_MIN: u64 = 450;
 /// A single measurement adds at most this to the length of a stall.
 const STEP_MS_MAX: u64 = 2_000;
-const STALL_MS_MAX: u64 = 30_000;
+/// The guard acts after a stall of this length.
+const STALL_LIMIT_MS: u64 = 10_000;
+/// The same while swap is left. A burst of swapping usually passes by itself.
+const SWAPPING_LIMIT_MS: u64 = 60_000;
 /// A stall of this length is reported, for `REPORTED_FOR_MS`.
 const REPORTED_FROM_MS: u64 = 5_000;
 const REPORTED_FOR_MS: u64 = 30_000;
@@ -63,6 +66,17 @@ impl Sample {
         self.memory.total > 0 && self.memory.available < 2 * self.reserve()
     }
 
+    /// Whether the guard must act, after a stall that has lasted `stall_ms`.
+    pub(super) fn is_out_of_memory(&self, stall_ms: u64) -> bool {
+        let limit_ms = if self.has_swap_left() { SWAPPING_LIMIT_MS } else { STALL_LIMIT_MS };
+        self.is_tight() && (self.is_exhausted() || stall_ms >= limit_ms)
+    }
+
+    /// Whether free swap makes up for the memory that a tight machine lacks.
+    fn has_swap_left(&self) -> bool {
+        self.left() >= 2 * self.reserve()
+    }
+
     /// The kernel is about to kill a process.
     pub(super) fn is_exhausted(&self) -> bool {
         self.headroom() < self.reserve() / 3
@@ -104,8 +118,10 @@ impl Sample {
         let per_second =
             |now: u64, then: u64| now.saturating_sub(then) * 1000 / (self.at_ms - before.at_ms);
         let faults = per_second(self.major_faults, before.major_faults);
+        // A read from swap counts twice: as a wait for memory, and as a wait for the disk.
+        let waited_ms_min = if self.has_swap_left() { 600 } else { 300 };
         let waits = match self.waited_ms.zip(before.waited_ms) {
-            Some((now, then)) => faults >= 5 && per_second(now, then) >= 300,
+            Some((now, then)) => faults >= 5 && per_second(now, then) >= waited_ms_min,
             None => faults >= 25,
         };
         self.is_tight() && waits && per_second(self.refaults, before.refaults) >= 100
@@ -131,7 +147,7 @@ impl Stall {
         self.last = Some(*sample);
         self.is_on = sample.has_stalled_since(&before);
         self.level_ms = if self.is_on {
-            (self.level_ms + passed_ms.min(STEP_MS_MAX)).min(STALL_MS_MAX)
+            (self.level_ms + passed_ms.min(STEP_MS_MAX)).min(SWAPPING_LIMIT_MS)
         } else {
             self.level_ms.saturating_sub(passed_ms)
         };

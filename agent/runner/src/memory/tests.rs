@@ -1,12 +1,12 @@
-//! Plays histories of a machine with 464 MiB to the guard's decisions. Sizes are MiB here.
+//! Replays the memory use of a machine, by default with 464 MiB, to the guard's decisions. Sizes
+//! are MiB here.
 
 use super::{
-    growth::Growth,
     measure,
     pressure::{Sample, Stall},
     victim::{
-        self, Candidate,
-        Role::{self, Build, Stateless, WithData},
+        self, Candidate, ProcessUse,
+        Role::{self, Build, Stateful, Stateless},
     },
 };
 use disco_model::cluster::memory::MachineMemory;
@@ -14,6 +14,8 @@ use disco_model::cluster::memory::MachineMemory;
 const MIB: u64 = 1 << 20;
 /// The second at which the trouble begins.
 const T: u64 = 1_000;
+const HOUR: u64 = 3_600;
+const DAY: u64 = 24 * HOUR;
 
 /// The use at each second.
 type Curve = fn(u64) -> u64;
@@ -32,9 +34,14 @@ fn machine(available: u64) -> Sample {
     Sample { memory, free_and_cache: available, ..Sample::default() }
 }
 
-/// With the defaults, 150 MiB are available.
+fn task(role: Role, used: u64) -> Candidate {
+    Candidate { role, oom_score_adj: 0, used: used * MIB }
+}
+
+/// A machine with a database, a site, an app and other programs. In `CALM`, 150 MiB are available.
 #[derive(Clone, Copy)]
 struct Play {
+    total: u64,
     db: Curve,
     site: Curve,
     app: Curve,
@@ -42,11 +49,14 @@ struct Play {
     app_score: i16,
     others: Curve,
     swap_free: u64,
-    /// From `T` on, the machine stalls with less available than this.
+    /// The machine stalls with less available than this.
     stalls_below: u64,
+    /// How long programs wait in each second of a stall.
+    waits_ms: u64,
 }
 
 const CALM: Play = Play {
+    total: 464,
     db: |_| 150,
     site: |_| 60,
     app: |_| 24,
@@ -55,104 +65,169 @@ const CALM: Play = Play {
     others: |_| 80,
     swap_free: 0,
     stalls_below: 40,
+    waits_ms: 900,
 };
 
+/// What the kernel and the guard have counted during a play.
+#[derive(Default)]
+struct Counters {
+    stalled_seconds: u64,
+    stall: Stall,
+}
+
 impl Play {
-    /// Who is ended first, and how many seconds after `T`.
+    /// Returns the task that the guard stops in this second, in which the app uses `app`.
+    fn look(&self, counters: &mut Counters, second: u64, app: u64) -> Option<&'static str> {
+        let [db, site, others] = [self.db, self.site, self.others].map(|curve| curve(second));
+        let used = db + site + app + others;
+        let available = self.total.saturating_sub(used);
+        counters.stalled_seconds += u64::from(second > T && available < self.stalls_below);
+
+        let mut sample = Sample {
+            at_ms: second * 1000,
+            anonymous: used * MIB,
+            major_faults: counters.stalled_seconds * 40,
+            refaults: counters.stalled_seconds * 1300,
+            waited_ms: Some(counters.stalled_seconds * self.waits_ms),
+            ..machine(available)
+        };
+        sample.memory.total = self.total * MIB;
+        sample.memory.swap_free = self.swap_free * MIB;
+        counters.stall.note(&sample);
+
+        let app = Candidate { oom_score_adj: self.app_score, ..task(self.app_role, app) };
+        let tasks = [task(Stateful, db), task(Stateless, site), app];
+        let index = victim::choose(&sample, counters.stall.length_ms(), &tasks)?;
+        Some(["db", "site", "app"][index])
+    }
+
+    /// Returns the task that is stopped first, and how many seconds after `T`.
     fn victim(self) -> Option<(&'static str, u64)> {
-        let new =
-            |(role, oom_score_adj)| Candidate { role, oom_score_adj, growth: Growth::new(0, 0) };
-        let mut tasks = [(WithData, 0), (Stateless, 0), (self.app_role, self.app_score)].map(new);
-        let mut others = Growth::new(0, 0);
-        let mut stall = Stall::default();
-        let mut stalled = 0;
-        (0..T + 20_000).find_map(|second| {
-            let used = [self.db, self.site, self.app, self.others].map(|curve| curve(second));
-            let available = 464_u64.saturating_sub(used.iter().sum());
-            stalled += u64::from(second > T && available < self.stalls_below);
-            let mut sample = Sample {
-                at_ms: second * 1000,
-                major_faults: stalled * 40,
-                refaults: stalled * 1300,
-                waited_ms: Some(stalled * 900),
-                ..machine(available)
-            };
-            sample.memory.swap_free = self.swap_free * MIB;
-            stall.note(&sample);
-            let all = tasks.iter_mut().map(|task| &mut task.growth).chain([&mut others]);
-            for (growth, used) in all.zip(used) {
-                growth.note(sample.at_ms, used * MIB, !stall.is_over());
-            }
-            let index = victim::choose(&sample, stall.length_ms(), &tasks.each_ref(), &others)?;
-            Some((["db", "site", "app"][index], since(second)))
+        let mut counters = Counters::default();
+        (T..T + 20_000).find_map(|second| {
+            Some((self.look(&mut counters, second, (self.app)(second))?, since(second)))
         })
     }
 }
 
 #[test]
-fn the_task_that_causes_the_lack_of_memory_is_ended() {
+fn the_largest_task_is_stopped_when_memory_runs_out() {
     let leak = Play { app: |s| 24 + 2 * since(s), ..CALM };
-    let both = Play { site: |s| 60 + 3 * since(s), ..leak };
+    let site_leaks = Play { site: |s| 60 + 2 * since(s), ..CALM };
+    let old_leak = Play { app: |_| 130, ..CALM };
     for (name, play, victim) in [
-        ("a leak", leak, ("app", 58)),
-        ("a leak beside much code", Play { stalls_below: 75, ..leak }, ("app", 45)),
+        ("a leak", leak, ("app", 65)),
+        ("a leak beside much code", Play { stalls_below: 75, ..leak }, ("app", 47)),
         ("a leak without a stall", Play { stalls_below: 0, ..leak }, ("app", 69)),
-        ("1 MiB a minute", Play { app: |s| 24 + since(s) / 60, ..CALM }, ("app", 6679)),
         ("a burst", Play { app: |s| 24 + step(s, 145), ..CALM }, ("app", 1)),
-        ("a burst that ends in a stall", Play { app: |s| 24 + step(s, 120), ..CALM }, ("app", 8)),
-        (
-            "a step, then a leak",
-            Play { app: |s| 24 + step(s + 20, 120) + since(s) / 4, ..CALM },
-            ("app", 16),
-        ),
-        ("a leak on a full machine", Play { app: |s| 144 + since(s) / 4, ..CALM }, ("app", 20)),
-        ("the database leaks", Play { db: |s| 150 + 2 * since(s), ..CALM }, ("db", 58)),
-        ("the database grows too", Play { db: |s| 150 + 3 * since(s), ..leak }, ("app", 25)),
-        ("the faster of two", both, ("site", 25)),
-        ("the higher score of two", Play { app_score: 500, ..both }, ("app", 25)),
-        (
-            "a build goes first",
-            Play { site: |s| 60 + 2 * since(s), app_role: Build, ..CALM },
-            ("app", 58),
-        ),
-        (
-            "a burst beside a slow leak",
-            Play { site: |s| 60 + s / 10, db: |s| 150 + step(s, 45), ..CALM },
-            ("db", 1),
-        ),
+        ("a query after an old leak", Play { db: |s| 150 + step(s, 40), ..old_leak }, ("app", 1)),
+        ("visitors after an old leak", Play { stalls_below: 50, ..old_leak }, ("app", 10)),
+        ("a lasting stall with swap", Play { swap_free: 900, ..leak }, ("app", 115)),
+        ("the swap is nearly full", Play { swap_free: 20, ..leak }, ("app", 65)),
+        ("the database leaks", Play { db: |s| 150 + 2 * since(s), ..CALM }, ("db", 65)),
+        ("a high score", Play { app_score: 500, ..site_leaks }, ("app", 65)),
+        ("a score below the difference", Play { app_score: 100, ..site_leaks }, ("site", 65)),
+        ("a small exempt task", Play { app_score: -1000, ..site_leaks }, ("site", 65)),
+        ("too small to help", Play { app: |_| 18, app_score: 1000, ..site_leaks }, ("site", 68)),
+        ("a build goes first", Play { app_role: Build, ..site_leaks }, ("app", 65)),
     ] {
         assert_eq!(play.victim(), Some(victim), "{name}");
     }
 }
 
 #[test]
-fn no_task_is_ended_for_a_lack_of_memory_that_it_does_not_cause() {
+fn a_leak_of_an_hour_or_a_month_costs_only_the_leaking_app() {
+    // The database needs 50 MiB more for the first 20 seconds of each hour.
+    let db: Curve = |second| if second % HOUR < 20 { 150 } else { 100 };
+    let shop = Play { db, site: |_| 10, others: |_| 40, stalls_below: 30, ..CALM };
+    let quiet = Play { db: |_| 100, ..shop };
+    let with_uploads = Play { app_role: Stateful, ..shop };
+
+    for total in [464, 960, 1950, 3900] {
+        for fills_in in [HOUR, 6 * HOUR, DAY, 3 * DAY, 7 * DAY, 14 * DAY, 30 * DAY] {
+            for play in [shop, quiet, with_uploads] {
+                let play = Play { total, ..play };
+                let mut counters = Counters::default();
+                let mut second = HOUR;
+                let victim = loop {
+                    // A stall also halts the leak.
+                    let leaked = (total - 174) * (second - HOUR) / fills_in;
+                    let app = (24 + leaked).min(total - 150 - 29);
+                    if let Some(victim) = play.look(&mut counters, second, app) {
+                        break victim;
+                    }
+                    assert!(counters.stalled_seconds < 20, "{total} MiB in {fills_in} s");
+
+                    let is_eventful = counters.stalled_seconds > 0 || second % HOUR < 20;
+                    second += if is_eventful { 1 } else { 300 - second % 300 };
+                };
+                assert_eq!(victim, "app", "{total} MiB in {fills_in} s");
+            }
+        }
+    }
+}
+
+#[test]
+fn nothing_is_stopped_while_the_machine_responds_or_for_memory_that_cannot_be_freed() {
     let full = Play { app: |_| 150, ..CALM };
     let leak = Play { app: |s| 24 + 2 * since(s), ..CALM };
     for (name, play) in [
-        ("full but steady, even in a stall", full),
-        ("a start that just fits", Play { app: |s| step(s, 150), stalls_below: 0, ..CALM }),
-        ("a stall soon after a start", Play { app: |s| step(s + 8, 150), ..CALM }),
-        ("clients pile up in a stall", Play { db: |s| 150 + since(s).min(15), ..full }),
-        ("a heap swings in a stall", Play { site: |s| 60 + since(s).min(5), ..full }),
+        ("full, but without a stall", Play { stalls_below: 0, ..full }),
+        ("full, and the disk keeps up", Play { waits_ms: 100, ..full }),
+        ("short stalls", Play { app: |s| if s % 60 < 8 { 150 } else { 100 }, ..CALM }),
         (
-            "a swing after another program's step",
-            Play { others: |s| 80 + step(s + 20, 108), site: |s| 60 + step(s, 5), ..CALM },
+            "bursts of swapping",
+            Play { app: |s| if s % 300 < 45 { 400 } else { 100 }, swap_free: 900, ..CALM },
         ),
-        ("a pull", Play { others: |s| 80 + step(s, 15), ..full }),
-        (
-            "another program bursts",
-            Play { others: |s| 80 + step(s, 140), app: |s| 24 + since(s).min(9), ..CALM },
-        ),
+        ("steady, light swapping", Play { swap_free: 900, waits_ms: 400, ..full }),
+        ("another program bursts", Play { others: |s| 80 + step(s, 140), ..CALM }),
         ("another program leaks", Play { others: |s| 80 + since(s) / 60, ..CALM }),
-        ("swap is left", Play { swap_free: 200, ..leak }),
-        ("the cause is exempt", Play { app_score: -1000, ..leak }),
         (
-            "a stall with memory to spare",
-            Play { app: |s| 24 + since(s).min(60), stalls_below: 464, ..CALM },
+            "another program beside a large database",
+            Play { db: |_| 220, others: |s| 30 + step(s, 125), ..CALM },
         ),
+        ("the largest task is exempt", Play { app_score: -1000, ..leak }),
+        ("a stall with memory to spare", Play { app: |_| 84, stalls_below: 464, ..CALM }),
     ] {
         assert_eq!(play.victim(), None, "{name}");
+    }
+}
+
+#[test]
+fn only_the_child_is_killed_if_it_holds_most_of_a_stateless_task() {
+    for (name, role, sizes, expected) in [
+        ("an export", Stateless, [100, 10, 190], Some(3)),
+        ("the main process leaks", Stateless, [280, 10, 10], None),
+        ("all workers leak", Stateless, [20, 140, 140], None),
+        ("forks share their pages", Stateless, [1, 280, 290], None),
+        ("files in a tmpfs", Stateless, [1, 1, 5], None),
+        ("a database's backend", Stateful, [10, 10, 280], None),
+        ("a build's step", Build, [10, 10, 280], None),
+    ] {
+        let processes = (1..).zip(sizes).map(|(pid, size)| ProcessUse { pid, used: size * MIB });
+        assert_eq!(victim::oversized_child(&task(role, 300), 1, processes), expected, "{name}");
+    }
+}
+
+#[test]
+fn a_stateful_task_gets_its_stop_timeout_while_memory_lasts() {
+    let at = |second: u64, available: u64| Sample {
+        at_ms: second * 1000,
+        anonymous: (464 - available) * MIB,
+        ..machine(available)
+    };
+    for (name, role, stopped, now, expected) in [
+        ("it saves its data", Stateful, at(0, 12), at(29, 10), false),
+        ("little is left, but it lasts", Stateful, at(0, 6), at(29, 6), false),
+        ("the last memory goes", Stateful, at(0, 12), at(1, 6), true),
+        ("its timeout is over", Stateful, at(0, 12), at(30, 12), true),
+        ("a stateless task", Stateless, at(0, 12), at(3, 12), true),
+    ] {
+        assert_eq!(
+            victim::is_grace_over(&stopped, &now, role.grace_ms(30_000)),
+            expected,
+            "{name}"
+        );
     }
 }
 

@@ -1,106 +1,106 @@
-//! Decides which task must end so that the machine lives. This module has no I/O.
+//! Decides what to stop when the machine runs out of memory. This module has no I/O.
+//!
+//! The choice depends on size alone. Growth would mislead: a leak takes days, and the last
+//! megabytes then go to whichever task does ordinary work.
 
-use super::{growth::Growth, pressure::Sample};
+use super::pressure::Sample;
 
-/// How long the machine must have stalled: for a task that is growing into the reserve, for one
-/// that has grown up to the stall, and for one that leaks over minutes or hours.
-const GROWING_STALL_MS: u64 = 3_000;
-const GROWN_STALL_MS: u64 = 8_000;
-const LEAKING_STALL_MS: u64 = 20_000;
-/// As for the kernel, this `oom_score_adj` means never.
-const EXEMPT: i16 = -1000;
+/// As for the kernel, a task with this `oom_score_adj` is never chosen.
+pub(super) const EXEMPT: i16 = -1000;
+/// The longest time between the stop signal and SIGKILL, except for a stateful task.
+pub(super) const GRACE_MS: u64 = 3_000;
+/// A smaller increase in the use of memory is noise.
+pub(super) const NOISE_BYTES: u64 = 1 << 20;
 
-/// The greatest goes first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    WithData,
+    Stateful,
     Stateless,
     Build,
 }
 
-#[derive(Clone, Debug)]
+impl Role {
+    /// Returns how long a victim may take to exit. A stateful task gets its whole stop timeout,
+    /// because it may have data to save.
+    pub(super) fn grace_ms(self, stop_timeout_ms: u64) -> u64 {
+        if self == Role::Stateful { stop_timeout_ms } else { stop_timeout_ms.min(GRACE_MS) }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate {
     pub role: Role,
     pub oom_score_adj: i16,
-    pub growth: Growth,
+    /// Bytes in memory and in swap, without cache.
+    pub used: u64,
 }
 
 impl Candidate {
-    /// A build is never part of the machine's steady load.
-    fn recent(&self) -> u64 {
-        if self.role == Role::Build { self.growth.used } else { self.growth.recent() }
+    /// Returns the size by which tasks are compared. A stateful task counts half, because a database
+    /// is large by design, and its restart affects all its clients.
+    fn size(&self) -> u64 {
+        if self.role == Role::Stateful { self.used / 2 } else { self.used }
     }
 
-    fn grown(&self) -> u64 {
-        self.recent().max(self.growth.lasting())
-    }
-
-    /// How much it must have grown to be the cause. Any heap swings by a few MiB, and so does a
-    /// server whose clients pile up in a stall. So little growth counts only with more evidence.
-    fn growth_min(
-        &self,
-        sample: &Sample,
-        stall_ms: u64,
-        tasks: &[&Candidate],
-        others: &Growth,
-    ) -> u64 {
-        let much = sample.reserve() / 2;
-        let little = sample.reserve() / 10;
-        let stateless = tasks.iter().filter(|task| task.role != Role::WithData);
-        let net_max = stateless.map(|task| task.growth.net()).fold(others.net(), u64::max);
-        let has_filled_machine =
-            self.role != Role::WithData && self.growth.net() >= net_max.max(much);
-        let grows_on_alone = self.growth.net() >= net_max
-            && self.growth.is_changing(sample.at_ms)
-            && stall_ms >= LEAKING_STALL_MS;
-        if has_filled_machine || grows_on_alone { little } else { much }
-    }
-
-    fn is_due(&self, sample: &Sample, stall_ms: u64, growth_min: u64) -> bool {
-        let is_growing = sample.at_ms - self.growth.rose_ms < GROWING_STALL_MS / 2;
-        let has_grown = self.recent() >= growth_min;
-        if sample.is_exhausted() && (is_growing || has_grown) {
-            true
-        } else if !has_grown {
-            stall_ms >= LEAKING_STALL_MS
-        } else if is_growing && sample.left() < sample.reserve() {
-            stall_ms >= GROWING_STALL_MS
-        } else {
-            stall_ms >= GROWN_STALL_MS
-        }
+    /// Adds `oom_score_adj` to the size. As in the kernel, each point is a thousandth of all memory
+    /// and swap.
+    fn score(&self, sample: &Sample) -> i64 {
+        let point = (sample.memory.total + sample.memory.swap_total) / 1000;
+        self.size().cast_signed() + i64::from(self.oom_score_adj) * point.cast_signed()
     }
 }
 
-/// The index of the task to end now. `others`: the memory of all programs that are not tasks.
-pub(super) fn choose(
-    sample: &Sample,
-    stall_ms: u64,
-    tasks: &[&Candidate],
-    others: &Growth,
-) -> Option<usize> {
-    if !sample.is_tight() || sample.left() >= 2 * sample.reserve() {
+/// Returns the index of the task to stop now, if any.
+pub(super) fn choose(sample: &Sample, stall_ms: u64, tasks: &[Candidate]) -> Option<usize> {
+    if !sample.is_out_of_memory(stall_ms) {
         return None;
     }
-    // What has just taken much memory is the cause, whatever has leaked over the hours before.
-    let recent: u64 = tasks.iter().map(|task| task.recent()).sum();
-    let is_sudden = recent + others.recent() >= sample.reserve();
-    let blame = |task: &Candidate| if is_sudden { task.recent() } else { task.grown() };
-    let of_others = if is_sudden { others.recent() } else { others.recent().max(others.lasting()) };
-    if of_others > tasks.iter().map(|task| blame(task)).sum() {
+
+    // Stopping a small task would not help.
+    let is_eligible =
+        |task: &Candidate| task.oom_score_adj != EXEMPT && task.used >= sample.reserve() / 2;
+    let build = tasks.iter().position(|task| task.role == Role::Build && is_eligible(task));
+    if build.is_some() {
+        return build;
+    }
+
+    // No service pays for memory that the guard cannot free.
+    let largest = tasks.iter().max_by_key(|task| task.size())?;
+    let other_programs = sample.anonymous.saturating_sub(tasks.iter().map(|task| task.used).sum());
+    if largest.oom_score_adj == EXEMPT || other_programs > largest.size() {
         return None;
     }
-    let most = tasks.iter().map(|task| blame(task)).max()?;
-    let growth_min = |task: &Candidate| task.growth_min(sample, stall_ms, tasks, others);
-    let build = tasks.iter().position(|task| task.role == Role::Build);
-    let is_cause = |task: &Candidate| {
-        blame(task) >= growth_min(task).max(most / 2)
-            && task.growth.used >= sample.reserve() / 2
-            && (task.oom_score_adj != EXEMPT || build.is_some())
-    };
-    let (index, cause) = tasks
-        .iter()
-        .enumerate()
-        .filter(|(_, task)| is_cause(task))
-        .max_by_key(|(_, task)| (task.role, task.oom_score_adj, blame(task)))?;
-    cause.is_due(sample, stall_ms, growth_min(cause)).then_some(build.unwrap_or(index))
+
+    let eligible = tasks.iter().enumerate().filter(|(_, task)| is_eligible(task));
+    eligible.max_by_key(|(_, task)| task.score(sample)).map(|(index, _)| index)
+}
+
+/// The memory of one process, including the pages that it shares with other processes.
+pub(super) struct ProcessUse {
+    pub pid: u32,
+    pub used: u64,
+}
+
+/// Returns the child process that holds most of a stateless task's memory, if there is one.
+///
+/// Two processes of that size share their pages after a fork, so killing one would free little.
+pub(super) fn oversized_child(
+    task: &Candidate,
+    main_pid: u32,
+    processes: impl Iterator<Item = ProcessUse>,
+) -> Option<u32> {
+    if task.role != Role::Stateless {
+        return None;
+    }
+
+    let mut large = processes.filter(|process| process.used > task.used / 2);
+    let pid = large.next()?.pid;
+    (pid != main_pid && large.next().is_none()).then_some(pid)
+}
+
+/// Whether a victim that got its stop signal at `stopped` must be killed now: its time is up, or
+/// programs have gone on to take the last memory.
+pub(super) fn is_grace_over(stopped: &Sample, now: &Sample, grace_ms: u64) -> bool {
+    let has_grown = now.anonymous >= stopped.anonymous + NOISE_BYTES;
+    now.at_ms - stopped.at_ms >= grace_ms || has_grown && now.is_at_end()
 }

@@ -2,9 +2,8 @@
 //! A program of `disco exec` that takes all memory must not cost its task's life.
 
 use super::{
-    growth::Growth,
     measure,
-    victim::{Candidate, Role},
+    victim::{self, Candidate, EXEMPT, GRACE_MS, ProcessUse, Role},
 };
 use crate::{
     cgroups::groups::{self, OomCounts},
@@ -14,9 +13,6 @@ use async_channel::Sender;
 use disco_model::{base::units, services::task::TaskNumber};
 use disco_os::syscall::{self, ProcessHandle, SIGKILL, SIGTERM};
 use std::{fs, path::PathBuf};
-
-/// The most time between the stop signal and SIGKILL.
-pub(crate) const GRACE_MS: u64 = 3_000;
 
 pub(crate) struct Workload {
     pub(super) task: TaskNumber,
@@ -35,7 +31,7 @@ pub(crate) struct Workload {
     pub(super) group: Option<PathBuf>,
     tmpfs: Vec<String>,
     signal: u32,
-    grace_ms: u64,
+    pub(super) grace_ms: u64,
     stop: Sender<StopRequest>,
 }
 
@@ -47,9 +43,10 @@ impl Workload {
         workload.is_beside = false;
         workload.candidate.oom_score_adj = spec.oom_score_adj().unwrap_or(0);
         workload.signal = spec.stop_signal;
-        workload.grace_ms = spec.stop_timeout_ms.min(GRACE_MS);
         workload.candidate.role =
-            if spec.data().next().is_some() { Role::WithData } else { Role::Stateless };
+            if spec.data().next().is_some() { Role::Stateful } else { Role::Stateless };
+        workload.grace_ms = workload.candidate.role.grace_ms(spec.stop_timeout_ms);
+
         if let Some(container) = &spec.container {
             let is_own = |path: &String| container.mounts.iter().all(|mount| mount.path != *path);
             let others = container.tmpfs.iter().filter(|path| *path != "/dev/shm").cloned();
@@ -74,7 +71,7 @@ impl Workload {
             candidate: Candidate {
                 role: if spec.builds_on.is_some() { Role::Build } else { Role::Stateless },
                 oom_score_adj: 0,
-                growth: Growth::new(0, 0),
+                used: 0,
             },
             counts: OomCounts::default(),
             seen: vec![pid],
@@ -89,18 +86,18 @@ impl Workload {
     }
 
     pub(super) fn used(&self) -> u64 {
-        self.candidate.growth.used
+        self.candidate.used
     }
 
-    pub(super) fn measure(&mut self) -> u64 {
+    pub(super) fn measure(&mut self) {
         let files = self.tmpfs.iter().map(|path| measure::of_tmpfs(self.pid, path)).sum();
-        match &self.group {
+        self.candidate.used = match &self.group {
             Some(group) if self.has_controller => measure::of_group(group, files),
             _ => {
                 self.seen = self.processes();
                 measure::of_processes(&self.seen) + files
             }
-        }
+        };
     }
 
     pub(super) fn may_swap(&self) -> bool {
@@ -111,31 +108,58 @@ impl Workload {
         self.group.as_deref().map_or_else(|| measure::family(self.pid), groups::members)
     }
 
+    /// Kills the child process that holds most of the task's memory, if there is one, and returns
+    /// its id.
+    pub(super) fn kill_oversized_child(&self) -> Option<u32> {
+        // A command like `pg_dump | gzip` would report success after losing a process.
+        if self.is_beside {
+            return None;
+        }
+
+        let measured = |pid| ProcessUse { pid, used: measure::of_process(pid) };
+        let processes = self.processes().into_iter().map(measured);
+        let child = victim::oversized_child(&self.candidate, self.pid, processes)?;
+        kill_process(child);
+        Some(child)
+    }
+
+    /// Asks for the stop signal to be sent. The workload cannot be chosen again.
     pub(super) fn stop(&mut self) {
         self.is_ending = true;
+        self.candidate.oom_score_adj = EXEMPT;
+
         // If the kernel cannot wait for the end of the grace, it must make the same choice.
         for pid in self.processes() {
             let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), "1000");
         }
+
         let used = units::size(self.used() >> 20 << 20);
-        let why =
-            format!("stopped: the machine was running out of memory, and it had grown to {used}");
+        let why = format!(
+            "stopped: the machine was running out of memory, and the task was using {used}"
+        );
         // If the channel is full, it is being stopped already.
         let _ = self.stop.try_send(StopRequest {
             signal: self.signal,
             timeout_ms: self.grace_ms,
             failure: Some(why),
             drains: false,
+            is_urgent: true,
         });
     }
 
     /// Unlike an ordinary stop, this does not wait for a disk.
     pub(super) fn kill(&self) {
         if self.group.as_deref().is_none_or(|group| groups::kill(group).is_err()) {
-            let open = |pid| ProcessHandle::open(pid, syscall::process_started(pid)?).ok()?;
-            for process in self.processes().into_iter().filter_map(open) {
-                let _ = process.signal(SIGKILL);
-            }
+            self.processes().into_iter().for_each(kill_process);
         }
+    }
+}
+
+/// Sends SIGKILL. Errors are ignored, because the process may have exited already.
+fn kill_process(pid: u32) {
+    if let Some(started) = syscall::process_started(pid)
+        && let Ok(Some(process)) = ProcessHandle::open(pid, started)
+    {
+        let _ = process.signal(SIGKILL);
     }
 }

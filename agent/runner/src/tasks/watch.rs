@@ -11,7 +11,7 @@ use super::{kill, kill::sweep, open_ports};
 use crate::{
     cgroups::groups::{Cgroups, OomCounts},
     container,
-    memory::{GRACE_MS, GuardHandle},
+    memory::GuardHandle,
     record::{StopRecord, StopRequest, TaskFile, TaskRecords},
     task_logs::output::TaskOutput,
 };
@@ -185,8 +185,7 @@ impl WatchedTask {
                 }
                 Event::Wish(request) if self.task.image.is_some() => {
                     let signal = container::to_end(&self.task, stop.ask(&request));
-                    // On a machine that stalls, writing the record could take all of a short grace.
-                    if request.failure.is_some() && (1..=GRACE_MS).contains(&request.timeout_ms) {
+                    if request.is_urgent {
                         self.end_container(process, signal, stop).await;
                         self.record_stop(stop, signal).await;
                     } else {
@@ -223,6 +222,7 @@ impl WatchedTask {
             timeout_ms: spec.stop_timeout_ms,
             failure: None,
             drains: false,
+            is_urgent: false,
         }
     }
 

@@ -134,7 +134,7 @@ pub(crate) const KEYS: &[Key] = &[
     row(
         "memory_guard",
         "BOOL",
-        "stop the task that is about to use up the machine's memory (default: true on an installed server)",
+        "stop the largest task when the machine runs out of memory (default: true on an installed server)",
         "true or false",
     ),
     row(
