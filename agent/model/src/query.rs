@@ -162,6 +162,8 @@ pub enum Request {
     ImageSources(Digest),
     /// The stacks that have come from the Docker of this node. Only the daemon itself may ask.
     MovedStacks,
+    /// The fingerprints of the cluster's projects. Only the daemon itself may ask.
+    ProjectFingerprints,
 }
 
 /// A change that a client asks for.
@@ -358,6 +360,8 @@ pub enum Answer {
     CopiesAccess(Result<Box<(SecretValue, RepositoryAccess)>, String>),
     ImageSources(ImageSources),
     MovedStacks(Vec<MovedStack>),
+    /// `None`: no leader has sent the list.
+    ProjectFingerprints(Option<Vec<u64>>),
     /// Queues are full; nothing was changed. Try again.
     Busy,
     /// There is no leader or no quorum now; `why` names the missing members, as far as they are

@@ -408,6 +408,14 @@ async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
             };
             answer(&stream, layers, usage).await
         }
+        Ok(Some(Request::CleanBuildCache { cluster, order })) => {
+            let cache = storage::build_cache::folder(top(&layers), cluster);
+            let clean = move |tasks: Vec<_>| storage::build_cache::serve(&cache, &order, &tasks);
+            let _ = messages.send(Message::Unpacking).await;
+            let served = answer(&stream, running(&messages).await, clean).await;
+            let _ = messages.send(Message::ExecOver).await;
+            served
+        }
         Ok(Some(Request::FolderSums(path))) => {
             answer(&stream, path, |path| {
                 with_all_files(|| disco_os::folder::sums::of(path.as_ref())).ok()

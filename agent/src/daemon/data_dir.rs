@@ -242,6 +242,7 @@ impl DataDir {
             tables: None,
             upcoming_images: None,
             memory_needs: None,
+            projects: None,
         }))
     }
 
@@ -265,6 +266,7 @@ impl DataDir {
             tables: _,
             upcoming_images: _,
             memory_needs: _,
+            projects: _,
         } = orders;
         let ingress =
             (!ingress.routes.is_empty()).then(|| sealer.seal(INGRESS, &codec::encode(&ingress)));

@@ -4,6 +4,7 @@ mod address;
 mod clock;
 pub mod config;
 mod data_dir;
+mod disk_cleaner;
 mod dns;
 mod forwarder;
 mod keys;

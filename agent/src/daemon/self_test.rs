@@ -1,7 +1,10 @@
 //! Tests this node's disks, memory and processes again and again, and tells the replica what is
-//! wrong. Deletes unused images when room is short.
+//! wrong. Each round also runs the disk cleaner.
 
-use super::memory_meter::MemoryMeter;
+use super::{
+    disk_cleaner::{DiskCleaner, NextStep},
+    memory_meter::MemoryMeter,
+};
 use crate::drivers::{
     images::Images,
     inbox::ReplicaHandle,
@@ -20,11 +23,10 @@ use disco_model::{
     volumes::neighbours::{NeighbourQuery, SharedFolder},
 };
 use disco_net::{ingress::Ingress, links::Links};
-use disco_os::{disk, free_space, helpers, reserve::DiskReserve, syscall};
+use disco_os::{disk, helpers, reserve::DiskReserve, syscall};
 use futures_lite::{FutureExt, future::zip};
 use proto::{Spawner, with_timeout};
 use std::{
-    fs::File,
     io,
     mem::discriminant,
     path::{Path, PathBuf},
@@ -55,14 +57,6 @@ pub(super) struct SelfTest {
     pub memory: MemoryMeter,
     /// What holds as long as this process runs.
     pub lasting: Option<NodeCondition>,
-}
-
-/// Why the node asks the leader for room.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Want {
-    Short,
-    /// A push, a pull or a copy waits for it.
-    Awaited,
 }
 
 /// A test of disks. A hung disk holds a thread, so no further test begins before it has ended.
@@ -100,6 +94,14 @@ impl DiskTest {
 
 impl SelfTest {
     pub(super) async fn run(mut self) {
+        let mut cleaner = DiskCleaner {
+            data_dir: self.data_dir.clone(),
+            runner: self.runner.clone(),
+            fetches: self.fetches.clone(),
+            images: self.images.clone(),
+            replica: self.replica.clone(),
+            cleaned_for: None,
+        };
         let mut own = DiskTest::default();
         let mut of_tasks = DiskTest::default();
         let mut told = Vec::from_iter(self.lasting.clone());
@@ -147,25 +149,26 @@ impl SelfTest {
             }
             let mut disks =
                 own.results(|| self.test_data_dir(), &self.data_dir.display().to_string()).await;
-            let mut wants_room = None;
-            let is_short = |disk: &DiskState| {
-                disk.disk.is_system
-                    && disk.used_percent >= DISK_SHORT_PERCENT
-                    && (disk.lacks_inodes || disk.free < DISK_AMPLE_BYTES)
-            };
+
             // At first the replica may not have applied the entries that name pushed images.
-            if began.elapsed() >= SETTLED_AFTER
-                && (self.missing().is_some() || disks.iter().chain(&of_tasks.last).any(is_short))
-            {
-                let before = self.free();
-                self.fetches.make_room().await;
-                let bytes = self.free().saturating_sub(before);
-                freed = (bytes >= STEP_BYTES).then(|| (bytes, Instant::now())).or(freed);
-                disks = own
-                    .results(|| self.test_data_dir(), &self.data_dir.display().to_string())
-                    .await;
-                wants_room = self.wants_room(disks.first().is_some_and(is_short)).await;
+            let mut next = NextStep::Nothing;
+            if began.elapsed() >= SETTLED_AFTER {
+                let before = cleaner.free();
+                let needs_space = cleaner.clean_images(&disks, &of_tasks.last).await;
+                if needs_space {
+                    disks = own
+                        .results(|| self.test_data_dir(), &self.data_dir.display().to_string())
+                        .await;
+                }
+                if let Some(disk) = disks.first() {
+                    next = cleaner.clean_further(disk, &of_tasks.last).await;
+                }
+                let bytes = cleaner.free().saturating_sub(before);
+                if needs_space && bytes >= STEP_BYTES {
+                    freed = Some((bytes, Instant::now()));
+                }
             }
+
             let free = disks.first().map_or(0, |disk| disk.free);
             for other in
                 of_tasks.results(|| self.test_runners_disks(), "a folder that tasks mount").await
@@ -185,7 +188,9 @@ impl SelfTest {
             if ingress.has_closed_port {
                 list.extend(ingress.problem.map(NodeCondition::PortClosed));
             }
-            list.extend(wants_room.map(|_| NodeCondition::RoomWanted(round)));
+            if matches!(next, NextStep::AskLeader { .. }) {
+                list.push(NodeCondition::RoomWanted(round));
+            }
             list.extend(
                 freed
                     .filter(|(_, at)| at.elapsed() < EVERY)
@@ -202,9 +207,12 @@ impl SelfTest {
             if list != told || round == 1 {
                 self.replica.report(Input::Conditions(list.clone()));
             }
-            let is_urgent = self.missing().is_some() && began.elapsed() < SETTLED_AFTER
-                || wants_room
-                    .is_some_and(|want| want == Want::Awaited || free > free_before + STEP_BYTES);
+
+            let is_urgent = match next {
+                NextStep::Nothing => began.elapsed() < SETTLED_AFTER && cleaner.missing().is_some(),
+                NextStep::MeasureAgain => true,
+                NextStep::AskLeader { is_awaited } => is_awaited || free > free_before + STEP_BYTES,
+            };
             (told, free_before) = (list, free);
             // The code of this test need not stay in memory until the next one.
             let _ = syscall::release_code_pages();
@@ -238,33 +246,6 @@ impl SelfTest {
         let twins = moved.into_iter().map(|stack| NodeCondition::DockerRunsStack(stack.name));
         let writers = report.shared.into_iter().filter(|it| it.is_second_writer).map(condition);
         Some(writers.chain(twins).collect())
-    }
-
-    fn free(&self) -> u64 {
-        free_space::size(&self.data_dir).map_or(0, |(_, free)| free)
-    }
-
-    /// How many bytes a push, a pull or a copy lacks.
-    fn missing(&self) -> Option<u64> {
-        self.images.room.missing(File::open(&self.data_dir).and_then(free_space::left).ok()?)
-    }
-
-    /// No version and no copy is deleted if all of them together would not be enough.
-    async fn wants_room(&self, is_short: bool) -> Option<Want> {
-        let (all, free) = free_space::size(&self.data_dir).ok()?;
-        let short_of = if is_short && free < DISK_AMPLE_BYTES {
-            (all / 100 * u64::from(100 - DISK_SHORT_PERCENT)).checked_sub(free)
-        } else {
-            None
-        };
-        let wants = [(self.missing(), Want::Awaited), (short_of, Want::Short)];
-        wants.iter().find_map(|(bytes, _)| *bytes)?;
-        let folder = self.data_dir.clone();
-        let most = helpers::unblock(move || {
-            disk::bytes_in(&folder.join("images")) + disk::bytes_in(&folder.join("copies"))
-        })
-        .await;
-        wants.into_iter().find_map(|(bytes, want)| (bytes? <= most).then_some(want))
     }
 
     fn test_data_dir(&self) -> smol::Task<Vec<DiskState>> {

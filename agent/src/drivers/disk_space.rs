@@ -1,4 +1,4 @@
-//! Lets a push, a pull or a copy that does not fit ask the node for room. `daemon/self_test.rs`
+//! Lets a push, a pull or a copy that does not fit ask the node for room. `daemon/disk_cleaner.rs`
 //! makes it.
 
 use async_channel::{Receiver, Sender};

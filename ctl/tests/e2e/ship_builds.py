@@ -127,9 +127,18 @@ def a_build_gets_its_options_and_leaves_no_secret(s: Ship) -> None:
 
 
 def projects_share_no_build_cache(s: Ship) -> None:
-    for each in (s, Ship(s.cluster, f"{s.project}-other", s.stack)):
+    def has_cache(ship: Ship) -> bool:
+        return any((path / f"cache/project-{ship.project}").exists() for path in caches(s))
+
+    other = Ship(s.cluster, f"{s.project}-other", s.stack)
+    for each in (s, other):
         each.files({"Dockerfile": f"FROM {BASE}\nRUN --mount=type=cache,target=/c echo >>/c/builds; echo builds-$(wc -l </c/builds)"})
         says(each.apply(web(rest="replicas: 0")), "builds-1")
+        same("the project has a cache", has_cache(each), True)
+
+    other.disco("project", "rm", other.project, "--yes")
+    becomes("the removed project has a cache", lambda: has_cache(other), False)
+    same("the remaining project has a cache", has_cache(s), True)
 
 
 def a_compose_file_builds_a_git_address(s: Ship) -> None:

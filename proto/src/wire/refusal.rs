@@ -122,6 +122,7 @@ pub fn into_status(answer: Answer) -> Status {
         | Answer::CopiesSecret(_)
         | Answer::CopiesAccess(_)
         | Answer::MovedStacks(_)
+        | Answer::ProjectFingerprints(_)
         | Answer::ImageSources(_) => {
             refuse("internal", "internal error: the answer belongs to another request")
         }

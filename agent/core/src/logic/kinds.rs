@@ -184,3 +184,5 @@ pub const UNLISTED_BACKUPS: u32 = 12;
 pub const KEPT_SECRETS: u32 = 12;
 /// Each place keeps one cluster backup a day.
 pub const DAILY_BACKUPS: u32 = 12;
+/// Nodes delete build caches for space, and a repository remembers that it has lost backups for space.
+pub(crate) const DISK_CLEANER: u32 = 12;

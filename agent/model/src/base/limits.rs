@@ -493,8 +493,8 @@ pub const LAYER_ENTRIES_MAX: u64 = 4_000_000;
 pub const LAYER_DEPTH_MAX: usize = 256;
 /// Maximum size of the names and attributes of one file in an archive.
 pub const ARCHIVE_HEADER_BYTES_MAX: usize = 256 * 1024;
-/// From this use on, a node deletes unused images, old versions and old backups from the disk with
-/// its data dir.
+/// From this use on, a node deletes unused images, build caches, old versions and old backups from
+/// the disk with its data dir.
 pub const DISK_SHORT_PERCENT: u8 = 88;
 /// From this use of its bytes or inodes on, a disk is a problem, until it is below
 /// `DISK_SHORT_PERCENT` again.

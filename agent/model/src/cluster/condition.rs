@@ -47,7 +47,7 @@ pub enum NodeCondition {
     /// its attempts, so that the leader can tell a new measurement from an old one.
     #[n(5)]
     RoomWanted(#[n(0)] u64),
-    /// The node has just deleted this many bytes of unused images and layers.
+    /// The node has just deleted this many bytes of unused images, layers and build caches.
     #[n(6)]
     RoomFreed(#[n(0)] u64),
     /// The machine keeps containers from the network. The text has the command that mends it.

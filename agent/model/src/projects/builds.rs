@@ -25,6 +25,37 @@ const BUILDER_BYTES: u64 = 64 << 20;
 /// Kinds of processors, as Rust names them: `x86_64`, `aarch64`.
 pub type Architectures = BTreeSet<String>;
 
+/// Tells the runner what to delete from its node's build cache.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct CacheCleanup {
+    /// The fingerprints of the projects that exist. `None`: they are unknown.
+    #[n(0)]
+    pub projects: Option<Vec<u64>>,
+    /// The file systems that are short of space. On those, existing projects lose their caches too.
+    #[n(1)]
+    pub short_devices: Vec<u64>,
+}
+
+impl CacheCleanup {
+    pub fn is_removed(&self, project: &ProjectName) -> bool {
+        self.projects.as_ref().is_some_and(|all| !all.contains(&project.fingerprint()))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum CacheCleanupResult {
+    /// There is nothing to delete.
+    #[n(0)]
+    Done,
+    /// One part of the cache was deleted, or is being deleted. More may follow.
+    #[n(1)]
+    Progress,
+    /// A running build uses all that could be deleted.
+    #[n(2)]
+    InUse,
+}
+
 /// The options of `cluster.builds()`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct BuildOptions {

@@ -48,6 +48,11 @@ impl ProjectName {
         &self.0
     }
 
+    /// Returns a hash of the name, by which a node can recognize a project that it knows already.
+    pub fn fingerprint(&self) -> u64 {
+        crate::base::codec::fingerprint(self.0.as_bytes())
+    }
+
     /// The names of which this may be an environment: `my` and `my-shop` for `my-shop-staging`.
     pub fn stems(&self) -> impl Iterator<Item = &str> {
         self.0.match_indices('-').map(|(at, _)| &self.0[..at])

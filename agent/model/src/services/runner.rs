@@ -289,6 +289,15 @@ pub enum Request {
     /// the size of the files at this path, or is `None` if they cannot be listed.
     #[n(20)]
     FolderSums(#[n(0)] String),
+    /// Kind 12. The first and only request on a connection of its own. A `CacheCleanupResult`
+    /// follows.
+    #[n(25)]
+    CleanBuildCache {
+        #[n(0)]
+        cluster: ClusterId,
+        #[n(1)]
+        order: crate::projects::builds::CacheCleanup,
+    },
     /// For `disco cp`. The first and only request on a connection of its own. `FilesOutput`
     /// messages follow.
     #[n(40)]

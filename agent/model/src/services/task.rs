@@ -387,6 +387,10 @@ pub struct NodeOrders {
     /// stored.
     #[n(15)]
     pub memory_needs: Option<crate::cluster::node_memory::MemoryNeeds>,
+    /// The fingerprints of all projects. They are left out together with the tables, and never
+    /// stored.
+    #[n(16)]
+    pub projects: Option<Vec<u64>>,
 }
 
 /// The edition of `links` and `ingress` in a leader's orders. These tables grow with the cluster,

@@ -126,6 +126,9 @@ pub struct Repository {
     /// The snapshots that thinning has taken off the list, until a pruning has deleted them.
     #[n(33)]
     pub thinned: Option<Vec<String>>,
+    /// When backups were last deleted early, to free disk space.
+    #[n(34)]
+    pub deleted_for_space_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -230,6 +233,7 @@ impl Repository {
             due_round_ms: None,
             newest_round_ms: None,
             thinned: None,
+            deleted_for_space_ms: None,
         }
     }
 

@@ -2,6 +2,7 @@
 //! with.
 
 use super::volumes::folders::names_of;
+use crate::storage::build_cache;
 use disco_model::{
     projects::{builds::CACHE, key_socket},
     services::{
@@ -147,9 +148,10 @@ pub(super) fn mounts(
         .chain(mounts)
         .collect::<Result<Vec<_>, String>>()?;
     if order.spec.builds_on.is_some() {
-        // It lies among the volumes, under a name that no project can have. The cluster has no
-        // record of it.
-        let source = MountOrigin::Volume { project: "~builds".into(), name: "cache".into() };
+        let source = MountOrigin::Volume {
+            project: build_cache::PROJECT.into(),
+            name: build_cache::VOLUME.into(),
+        };
         all.push(PlannedMount::new(source, CACHE.into(), false));
     }
     if order.spec.key_access().is_some() || order.spec.mounts_docker_socket() {

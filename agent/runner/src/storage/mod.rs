@@ -9,6 +9,7 @@
 //! `disk.rs`).
 
 pub(crate) mod attributes;
+pub mod build_cache;
 pub mod device;
 pub mod disk;
 pub(super) mod disk_report;

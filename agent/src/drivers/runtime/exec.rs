@@ -6,6 +6,7 @@ use super::{RunnerLocation, connect::connect, renew};
 use disco_model::{
     base::{digest::Digest, limits::EXECS_MAX},
     cluster::{condition::DiskState, memory::MemoryReport},
+    projects::builds::{CacheCleanup, CacheCleanupResult},
     services::runner::{
         DiskUse, ExecInput, ExecOrder, ExecOutput, NodeInfo, NodeUsage, Request, VolumeAnswer,
         VolumeWork,
@@ -15,6 +16,7 @@ use disco_model::{
     volumes::neighbours::{NeighbourQuery, NeighbourReport},
 };
 use disco_os::{frame, resident};
+use disco_runner::storage::build_cache;
 use futures_lite::AsyncWriteExt;
 use smol::{
     Async,
@@ -199,6 +201,20 @@ impl RunnerHandle {
 
     pub(crate) async fn disk_use(&self) -> io::Result<Vec<DiskUse>> {
         ask(&connect(&self.place, self.node.node).await?, &Request::DiskUse).await
+    }
+
+    /// Always true if the service manager started the runner, because the daemon cannot read that
+    /// runner's folder.
+    pub(crate) fn may_have_build_cache(&self) -> bool {
+        self.is_service || build_cache::folder(&self.place.tasks, self.node.cluster).exists()
+    }
+
+    pub(crate) async fn clean_build_cache(
+        &self,
+        order: CacheCleanup,
+    ) -> io::Result<CacheCleanupResult> {
+        let request = Request::CleanBuildCache { cluster: self.node.cluster, order };
+        ask(&self.wake().await?, &request).await
     }
 
     /// The runner does not rest while this connection is open.

@@ -262,6 +262,7 @@ impl Replica {
         };
         let orders = Box::new(NodeOrders {
             lease,
+            projects: (!are_left_out).then(|| self.project_fingerprints()),
             memory_needs: self.memory_needs_for(reporter),
             tables: Some(TableEditions { edition, are_left_out }),
             ..orders

@@ -166,6 +166,9 @@ impl Replica {
             (Request::ImageSources(digest), Principal::Admin) => {
                 self.handle_image_sources(ticket, digest)
             }
+            (Request::ProjectFingerprints, Principal::Admin) => {
+                self.handle_project_fingerprints(ticket)
+            }
             (Request::MovedStacks, Principal::Admin) => self.handle_moved_stacks(ticket),
             (Request::Join { token, node }, _) => self.handle_join(ticket, &token, node),
             (Request::Invited { token, node }, _) => self.handle_invited(ticket, &token, node),

@@ -80,9 +80,17 @@ fn for_room_the_oldest_copies_go_step_by_step_but_never_the_newest_or_the_newest
         change(&mut cluster, Copied { repository: 2, copy: unread });
     }
     let newest = *listed(&cluster, "data").last().expect("there are copies");
+    let is_noted = |cluster: &Cluster| cluster.notes().concat().contains("to free disk space");
+    assert!(!is_noted(&cluster));
+
     let counts = beg_for_room(&mut cluster);
     assert!(counts[0] >= 20 && counts.len() > 10, "{counts:?}");
     assert_eq!(listed(&cluster, "data"), [verified, newest]);
+
+    cluster.change_leader(0);
+    assert!(is_noted(&cluster), "{:?}", cluster.notes());
+    cluster.advance(8 * DAY_MS);
+    assert!(!is_noted(&cluster));
 }
 
 #[test]

@@ -193,6 +193,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         .chain(paused)
         .take(NOTES_MAX)
         .collect();
+    notes.extend(prune::space_notes(input).take(NOTES_MAX));
     notes.extend(on_loss::notes(input).chain(standbys::notes(input).take(NOTES_MAX)));
     let mut name = |names: Vec<&str>, before: &str, after: &str| {
         notes.extend((!names.is_empty()).then(|| {

@@ -4,12 +4,15 @@
 
 use crate::logic::plan::{Decision, PlanInput, PlannedCall, observations::CallKey};
 use disco_model::{
+    base::{duration::DAY_MS, units::utc},
     command::Command,
     volumes::{copies::Repository, volume::VolumeChange},
 };
 
 /// A bucket has no lock, so a new leader gives the one before it this long to notice.
 const BUCKETS_AFTER_MS: u64 = 120_000;
+/// The status mentions for this long that backups were deleted for space.
+const DELETION_SHOWN_MS: u64 = 7 * DAY_MS;
 
 /// `is_used`: whether a backup or a restore works with a repository. Returns the repository that is
 /// being pruned. There is only one, because the leader does the work.
@@ -64,6 +67,21 @@ pub(super) fn may_linger(input: &PlanInput, repository: u64) -> bool {
     let is_unsure = |backups: &Repository| backups.node().is_none() && backups.pruning.is_some();
     input.now.mono < input.observed.since + BUCKETS_AFTER_MS
         && input.state.repository(repository).is_some_and(is_unsure)
+}
+
+/// Returns a note for each volume that has recently lost backups because a disk was full.
+pub(in crate::logic::plan) fn space_notes(input: &PlanInput) -> impl Iterator<Item = String> {
+    input.state.repositories().filter_map(|(_, repository)| {
+        let at_ms = repository.deleted_for_space_ms?;
+        (input.stamp_ms() < at_ms + DELETION_SHOWN_MS).then(|| {
+            format!(
+                "the oldest backups of volume {} were deleted to free disk space, last at {}: \
+                 `disco node df` shows what fills the disk",
+                repository.volume_name(),
+                utc(at_ms)
+            )
+        })
+    })
 }
 
 pub(in crate::logic::plan) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {

@@ -87,6 +87,8 @@ pub(in crate::logic::replica) struct LeaderContact {
     pub(in crate::logic::replica) memory: ReportedList<NodeMemory>,
     /// What the last leader has known.
     pub(in crate::logic::replica) memory_needs: MemoryNeeds,
+    /// The newest `NodeOrders::projects`.
+    pub(in crate::logic::replica) projects: Option<Vec<u64>>,
     pub(in crate::logic::replica) docker: Option<Box<DockerObservation>>,
 }
 
@@ -340,6 +342,9 @@ impl Replica {
                 self.contact.memory.handle_answer();
                 if let Some(needs) = orders.memory_needs.take() {
                     self.contact.memory_needs = needs;
+                }
+                if orders.tables.is_none_or(|tables| !tables.are_left_out) {
+                    self.contact.projects = orders.projects.take();
                 }
                 self.contact.answered_at = self.now.mono;
                 self.contact.answered_by = self.contact.leader.as_ref().map(|(node, _)| *node);

@@ -2,6 +2,7 @@
 
 pub(super) mod deploy_certificates;
 mod evaluations;
+mod fingerprints;
 pub(super) mod generated_secrets;
 pub(super) mod scripting;
 pub(super) mod secret_encryption;

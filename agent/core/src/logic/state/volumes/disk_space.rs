@@ -1,6 +1,9 @@
 //! The steps that make room on a node's disk, each with an event.
 
-use crate::logic::state::{State, apply::CommandOutcome, projects::returns::last_working};
+use crate::logic::{
+    kinds,
+    state::{State, apply::CommandOutcome, projects::returns::last_working},
+};
 use disco_model::{
     base::{digest::Digest, ids::NodeId, units::size},
     cluster::condition::DiskCleanupStep,
@@ -23,6 +26,9 @@ impl State {
             return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
         let what = match step {
+            DiskCleanupStep::Freed(bytes) if self.allows(kinds::DISK_CLEANER) => {
+                format!("{} of unused images and layers, or of build caches", size(bytes))
+            }
             DiskCleanupStep::Freed(bytes) => format!("{} of unused images and layers", size(bytes)),
             DiskCleanupStep::Copies => {
                 return self.delete_backups_for_room(&RepositoryLocation::Node(id));

@@ -210,7 +210,14 @@ impl State {
         };
         let newest = utc(spare[spare.len() - 1].at_ms);
         let text = format!("those up to {newest}, because the disk of {place} is short of room");
+
         self.unlist(number, &spare);
+        let now_ms = self.stamp_ms;
+        if self.allows(kinds::DISK_CLEANER)
+            && let Some(repository) = self.change_repository(number)
+        {
+            repository.deleted_for_space_ms = Some(now_ms);
+        }
         self.event("volume.copies_deleted", &name, &text);
         CommandOutcome::Done
     }

@@ -1,0 +1,155 @@
+//! Deletes from the node's build cache, on the daemon's request. `disco-build` fills the cache, and
+//! keeps one folder in it for each project.
+
+use super::paths;
+use crate::record::TaskFile;
+use disco_model::{
+    base::ids::ClusterId,
+    projects::{
+        builds::{CacheCleanup, CacheCleanupResult},
+        project::ProjectName,
+    },
+    services::runner::VOLUMES,
+};
+use disco_os::user_namespace::with_all_files;
+use std::{
+    fs::{self, DirEntry},
+    io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    sync::Mutex,
+    time::SystemTime,
+};
+
+/// The cache lies among the volumes, under a name that no project can have. The cluster has no
+/// record of it.
+pub(crate) const PROJECT: &str = "~builds";
+pub(crate) const VOLUME: &str = "cache";
+
+/// Returns the folder of the cache. `runner` is the runner's folder.
+pub fn folder(runner: &Path, cluster: ClusterId) -> PathBuf {
+    runner.join(VOLUMES).join(cluster.to_string()).join(PROJECT).join(VOLUME)
+}
+
+/// Carries out a request, and leaves the files of the builds among the `running` tasks alone.
+pub(crate) fn serve(
+    cache: &Path,
+    order: &CacheCleanup,
+    running: &[TaskFile],
+) -> CacheCleanupResult {
+    // The daemon asks again if a deletion takes long.
+    static DELETING: Mutex<()> = Mutex::new(());
+    let Ok(_deleting) = DELETING.try_lock() else { return CacheCleanupResult::Progress };
+
+    let builds = running.iter().filter(|task| task.order.spec.builds_on.is_some());
+    let building: Vec<_> = builds.map(|task| ProjectName::of(&task.order.service)).collect();
+    clean(cache, order, &building).unwrap_or_else(|error| {
+        log::warn!("cannot clean the build cache in {}: {error}", cache.display());
+        CacheCleanupResult::Done
+    })
+}
+
+/// The folder of one project, or the working folder of a build.
+struct Part {
+    path: PathBuf,
+    /// `None` for the working folder, which an interrupted build leaves behind.
+    project: Option<ProjectName>,
+    used_at: SystemTime,
+}
+
+impl Part {
+    fn of(entry: DirEntry) -> Option<Part> {
+        let project = match entry.file_name().to_str()? {
+            "work" => None,
+            name => Some(ProjectName::parse(name.strip_prefix("project-")?)?),
+        };
+        let about = entry.metadata().ok().filter(fs::Metadata::is_dir)?;
+        Some(Part { path: entry.path(), project, used_at: about.modified().ok()? })
+    }
+}
+
+/// Deletes one part: an obsolete one, or else the least recently used one if the disk is short.
+fn clean(
+    cache: &Path,
+    order: &CacheCleanup,
+    building: &[ProjectName],
+) -> io::Result<CacheCleanupResult> {
+    if !cache.exists() {
+        return Ok(CacheCleanupResult::Done);
+    }
+
+    // A crash may have interrupted the last deletion.
+    let aside = cache.with_file_name(".deleted");
+    paths::remove(&aside)?;
+
+    let is_short = order.short_devices.contains(&fs::metadata(cache)?.dev());
+    let is_obsolete = |part: &Part| part.project.as_ref().is_none_or(|it| order.is_removed(it));
+    let is_in_use = |part: &Part| match &part.project {
+        Some(project) => building.contains(project),
+        None => !building.is_empty(),
+    };
+    let mut parts: Vec<Part> =
+        with_all_files(|| Ok(fs::read_dir(cache)?.flatten().filter_map(Part::of).collect()))?;
+    parts.retain(|part| is_short || is_obsolete(part));
+    if parts.is_empty() {
+        return Ok(CacheCleanupResult::Done);
+    }
+
+    let unused = parts.iter().filter(|part| !is_in_use(part));
+    let Some(part) = unused.min_by_key(|part| (!is_obsolete(part), part.used_at)) else {
+        return Ok(CacheCleanupResult::InUse);
+    };
+
+    // The next build must not find a half-deleted folder. But a full disk may refuse the rename.
+    let is_moved = with_all_files(|| fs::rename(&part.path, &aside)).is_ok();
+    paths::remove(if is_moved { &aside } else { &part.path })?;
+    Ok(CacheCleanupResult::Progress)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use CacheCleanupResult::{Done, InUse, Progress};
+    use std::time::Duration;
+
+    #[test]
+    fn removed_projects_lose_their_cache_and_others_only_for_space() -> io::Result<()> {
+        let around = tempfile::tempdir()?;
+        let cache = around.path().join(VOLUME);
+        let names = ["project-shop", "project-", "project-blog", "project-gone", "work"];
+        for (second, name) in (1..).zip(names) {
+            fs::create_dir_all(cache.join(name).join("store"))?;
+            let used_at = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
+            fs::File::open(cache.join(name))?.set_modified(used_at)?;
+        }
+
+        let projects = ["shop/web", "web", "blog/web"].map(ProjectName::of);
+        let unknown = CacheCleanup { projects: None, short_devices: Vec::new() };
+        let fingerprints = projects.iter().map(ProjectName::fingerprint).collect();
+        let known = CacheCleanup { projects: Some(fingerprints), ..unknown.clone() };
+        let device = fs::metadata(&cache)?.dev();
+        let other_disk = CacheCleanup { short_devices: vec![device + 1], ..known.clone() };
+        let short = CacheCleanup { short_devices: vec![device], ..known.clone() };
+        let (shop_builds, idle) = (&projects[..1], &projects[..0]);
+
+        let mut left = names.to_vec();
+        for (order, building, result, deleted) in [
+            (&unknown, shop_builds, InUse, ""),
+            (&unknown, idle, Progress, "work"),
+            (&unknown, idle, Done, ""),
+            (&known, idle, Progress, "project-gone"),
+            (&other_disk, idle, Done, ""),
+            (&short, shop_builds, Progress, "project-"),
+            (&short, shop_builds, Progress, "project-blog"),
+            (&short, shop_builds, InUse, ""),
+            (&short, idle, Progress, "project-shop"),
+            (&short, idle, Done, ""),
+        ] {
+            assert_eq!(clean(&cache, order, building)?, result, "with {left:?}");
+            left.retain(|name| *name != deleted);
+            assert!(names.iter().all(|name| cache.join(name).exists() == left.contains(name)));
+        }
+        assert_eq!(fs::read_dir(around.path())?.count(), 1);
+        Ok(())
+    }
+}

@@ -1,0 +1,150 @@
+//! Frees disk space on this node, and begins with what can be made again: unused images, and then
+//! build caches. Only after that does it ask the leader to delete old versions and backups.
+//!
+//! The build caches of removed projects are deleted on any disk, because they may hold secrets.
+
+use crate::drivers::{
+    images::Images,
+    inbox::ReplicaHandle,
+    runtime::{Fetches, exec::RunnerHandle},
+};
+use disco_model::{
+    base::limits::{DISK_AMPLE_BYTES, DISK_SHORT_PERCENT},
+    cluster::condition::DiskState,
+    projects::builds::{CacheCleanup, CacheCleanupResult},
+    query::{Answer, Principal, Request},
+};
+use disco_os::{disk, free_space, helpers};
+use proto::with_timeout;
+use std::{fs::File, path::PathBuf, sync::Arc, time::Duration};
+
+const ANSWERS_WITHIN: Duration = Duration::from_secs(4);
+
+/// What is left to do after a round of cleaning.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NextStep {
+    Nothing,
+    /// A build cache was deleted, or is being deleted.
+    MeasureAgain,
+    /// The leader must delete a version or backups.
+    AskLeader {
+        /// A push, a pull or a backup is waiting for the space.
+        is_awaited: bool,
+    },
+}
+
+pub(super) struct DiskCleaner {
+    pub data_dir: PathBuf,
+    pub runner: Arc<RunnerHandle>,
+    pub fetches: Arc<Fetches>,
+    pub images: Arc<Images>,
+    pub replica: ReplicaHandle,
+    /// The cluster's projects when the build cache last had nothing of any other project.
+    pub cleaned_for: Option<Vec<u64>>,
+}
+
+impl DiskCleaner {
+    /// Deletes unused images if the node needs space, and returns whether it did need space.
+    pub(super) async fn clean_images(&self, own: &[DiskState], of_tasks: &[DiskState]) -> bool {
+        let is_needed = self.missing().is_some()
+            || own.iter().chain(of_tasks).any(|disk| disk.disk.is_system && is_short(disk));
+        if is_needed {
+            self.fetches.make_room().await;
+        }
+        is_needed
+    }
+
+    /// Takes the step that follows `clean_images`. `own` is the disk of the data dir, as measured
+    /// after that call.
+    pub(super) async fn clean_further(
+        &mut self,
+        own: &DiskState,
+        of_tasks: &[DiskState],
+    ) -> NextStep {
+        // The build cache may be on a separate disk for volumes.
+        let others = of_tasks.iter().filter(|disk| disk.device != own.device && is_short(disk));
+        let mut short_devices: Vec<u64> = others.map(|disk| disk.device).collect();
+        if is_short(own) || self.missing().is_some() {
+            short_devices.push(own.device);
+        }
+
+        match self.clean_build_cache(short_devices).await {
+            CacheCleanupResult::Progress => NextStep::MeasureAgain,
+            // A short disk can wait for the end of the build. A push cannot, because it may be
+            // that build's own image.
+            CacheCleanupResult::InUse => self.leaders_step(false).await,
+            CacheCleanupResult::Done => self.leaders_step(is_short(own)).await,
+        }
+    }
+
+    async fn clean_build_cache(&mut self, short_devices: Vec<u64>) -> CacheCleanupResult {
+        if !self.runner.may_have_build_cache() {
+            return CacheCleanupResult::Done;
+        }
+
+        let answer = self.replica.ask(Principal::Admin, Request::ProjectFingerprints);
+        let projects = match with_timeout(ANSWERS_WITHIN, answer).await {
+            Some(Answer::ProjectFingerprints(projects)) => projects,
+            _ => None,
+        };
+        if short_devices.is_empty() && projects == self.cleaned_for {
+            return CacheCleanupResult::Done;
+        }
+
+        let order = CacheCleanup { projects: projects.clone(), short_devices };
+        let answer = Box::pin(self.runner.clean_build_cache(order));
+        let result = match with_timeout(ANSWERS_WITHIN, answer).await {
+            Some(Ok(result)) => result,
+            // An older runner does not know the request.
+            Some(Err(_)) => CacheCleanupResult::Done,
+            None => CacheCleanupResult::Progress,
+        };
+        if result == CacheCleanupResult::Done {
+            self.cleaned_for = projects;
+        }
+        result
+    }
+
+    /// Decides whether to ask the leader for space. No version and no backup is deleted if all of
+    /// them together would not be enough.
+    async fn leaders_step(&self, is_short: bool) -> NextStep {
+        let awaited = self.missing();
+        let excess = if is_short { self.excess() } else { None };
+        if awaited.is_none() && excess.is_none() {
+            return NextStep::Nothing;
+        }
+
+        let folder = self.data_dir.clone();
+        let most = helpers::unblock(move || {
+            disk::bytes_in(&folder.join("images")) + disk::bytes_in(&folder.join("copies"))
+        })
+        .await;
+
+        let is_possible = |bytes: Option<u64>| bytes.is_some_and(|bytes| bytes <= most);
+        if is_possible(awaited) || is_possible(excess) {
+            NextStep::AskLeader { is_awaited: is_possible(awaited) }
+        } else {
+            NextStep::Nothing
+        }
+    }
+
+    /// Returns how many bytes must go until the disk is no longer short.
+    fn excess(&self) -> Option<u64> {
+        let (all, free) = free_space::size(&self.data_dir).ok()?;
+        let wanted = all / 100 * u64::from(100 - DISK_SHORT_PERCENT);
+        if free < DISK_AMPLE_BYTES { wanted.checked_sub(free) } else { None }
+    }
+
+    /// Returns how many bytes a push, a pull or a backup lacks.
+    pub(super) fn missing(&self) -> Option<u64> {
+        self.images.room.missing(File::open(&self.data_dir).and_then(free_space::left).ok()?)
+    }
+
+    pub(super) fn free(&self) -> u64 {
+        free_space::size(&self.data_dir).map_or(0, |(_, free)| free)
+    }
+}
+
+fn is_short(disk: &DiskState) -> bool {
+    disk.used_percent >= DISK_SHORT_PERCENT && (disk.lacks_inodes || disk.free < DISK_AMPLE_BYTES)
+}
