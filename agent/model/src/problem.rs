@@ -74,6 +74,7 @@ coded! {
         InstancesFail = "instances_fail" { instances: Vec<String>, why: String },
         MachinesKeepData = "machines_keep_data" { wanted: u32, reasons: Vec<String> },
         MachinesKeepZones = "machines_keep_zones" { wanted: u32 },
+        MachineNotJoined = "machine_not_joined" { instance: String },
         NodesAtMax = "nodes_at_max" { service: String, max: u32 },
         ReplicasAtMax = "replicas_at_max" { service: String, max: u32 },
         LoadUnknown = "load_unknown" { service: String, node: String },
@@ -245,6 +246,7 @@ impl Problem {
             | MachinesKeepZones { .. }
             | LaunchHeldBack { .. }
             | LaunchRefused { .. } => "machines".into(),
+            MachineNotJoined { .. } => "new machines".into(),
             NodesAtMax { .. } => "nodes at max".into(),
             ReplicasAtMax { service, .. } => format!("service {service} at max"),
             LoadUnknown { service, .. } => format!("service {service} load"),
@@ -703,6 +705,12 @@ impl fmt::Display for Problem {
                 f,
                 "more than {wanted} machines stay, because each zone with a disk needs one; \
                  `disco volume restore NAME --to NODE` makes a disk in another zone"
+            ),
+            MachineNotJoined { instance } => write!(
+                f,
+                "machine {instance} did not join within {} minutes of its launch: read its boot \
+                 log at the provider, and check that new machines can reach the managers",
+                crate::base::limits::SETUP_MS_MAX / 60_000
             ),
             LaunchHeldBack { missing, wanted, why } => {
                 write!(

@@ -6,6 +6,7 @@ use super::status_watch::STILL_MAX;
 use super::status_watch::StatusWatch;
 use crate::render::status::is_ready;
 use crate::terminal::{compact, message::Failure};
+use disco_model::base::limits::SETUP_MS_MAX;
 use proto::v1::{self, write_request};
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,8 @@ use std::time::{Duration, Instant};
 /// because the cluster may never reach this number: some nodes are not allowed to become managers,
 /// and only managers vote.
 const VOTES_MAX: Duration = Duration::from_secs(15);
+/// How long to wait for the next node while a machine boots. By default, the leader waits as long.
+const BOOT_MAX: Duration = Duration::from_millis(SETUP_MS_MAX).saturating_add(STILL_MAX);
 
 pub async fn set(client: &mut Client, nodes: u32) -> Result<v1::WriteReply, CallError> {
     client.write(write_request::Op::Scale(v1::ScaleRequest { nodes })).await
@@ -22,7 +25,7 @@ pub async fn set(client: &mut Client, nodes: u32) -> Result<v1::WriteReply, Call
 pub enum NotReady {
     /// No node answers, or the cluster refuses a request.
     Call(CallError),
-    /// There was no progress for [`STILL_MAX`].
+    /// There was no progress for [`STILL_MAX`], or no booting machine has joined in time.
     Still(Failure),
     /// In the meantime, the cluster was scaled to this number of nodes.
     Changed(u32),
@@ -51,8 +54,8 @@ impl NotReady {
 /// old number of nodes, which would look like a change by another client.
 ///
 /// # Errors
-/// There was no progress for two minutes, no node answers, or the cluster was scaled to another
-/// number.
+/// There was no progress for two minutes (twelve while a machine boots), no node answers, or the
+/// cluster was scaled to another number.
 pub async fn until_ready(
     client: &mut Client,
     nodes: u32,
@@ -60,6 +63,8 @@ pub async fn until_ready(
 ) -> Result<v1::Status, NotReady> {
     let mut last_line = String::new();
     let mut moved = Instant::now();
+    let mut most_ready = 0;
+    let mut joined = Instant::now();
     let mut ready_since: Option<Instant> = None;
     let mut problems: Vec<String> = Vec::new();
     let mut watch = StatusWatch::impatient();
@@ -69,8 +74,16 @@ pub async fn until_ready(
         if status.desired_nodes != nodes {
             return Err(NotReady::Changed(status.desired_nodes));
         }
+
         let progress = Progress::of(status);
-        let line = progress.line(nodes);
+        if progress.ready > most_ready {
+            (most_ready, joined) = (progress.ready, Instant::now());
+        }
+        let awaits_boot = !progress.all_ready(nodes) && status.instances.iter().any(is_booting);
+        let mut line = progress.line(nodes);
+        if awaits_boot && joined.elapsed() > STILL_MAX {
+            line.push_str(", waiting for a new machine to boot and join");
+        }
         if line != last_line {
             compact::step(&line, &mut tell);
             last_line = line;
@@ -84,6 +97,7 @@ pub async fn until_ready(
             tell(problem);
         }
         problems.clone_from(&status.problems);
+
         if progress.all_ready(nodes) {
             let since = *ready_since.get_or_insert_with(Instant::now);
             if progress.votes_as_wanted(status.managers) || since.elapsed() > VOTES_MAX {
@@ -95,15 +109,26 @@ pub async fn until_ready(
         } else {
             ready_since = None;
         }
-        if moved.elapsed() > STILL_MAX {
+
+        // Replacing a machine that never joins is no progress.
+        let (since, limit) = if awaits_boot { (joined, BOOT_MAX) } else { (moved, STILL_MAX) };
+        if since.elapsed() > limit {
             let failure = Failure::negative(format!("the cluster has not reached {nodes} nodes"))
-                .because(format!("{last_line}; no progress for {} s", STILL_MAX.as_secs()));
+                .because(format!("{last_line}; no progress for {} s", limit.as_secs()));
             let failure = problems.into_iter().fold(failure, Failure::because);
             return Err(NotReady::Still(
                 failure.hint("the cluster keeps trying; `disco status` shows the progress"),
             ));
         }
     }
+}
+
+/// Whether the machine is starting or running, and its node has yet to join.
+fn is_booting(instance: &v1::Instance) -> bool {
+    instance.node.is_empty()
+        && instance.problem.is_empty()
+        && instance.desired == "running"
+        && matches!(instance.state.as_str(), "pending" | "running")
 }
 
 /// Whether an administrator has stopped the instance of this node on purpose.

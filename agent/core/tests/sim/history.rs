@@ -4,7 +4,10 @@
 //! reached the desired state and nothing changes any more.
 
 use crate::{
-    cluster::{forks, time::LED_MS},
+    cluster::{
+        forks,
+        time::{LED_MS, is_booting},
+    },
     counts::{Count, Counts},
     epilogue,
     network::authority::RENEWED_SOON_MS,
@@ -13,6 +16,7 @@ use crate::{
 };
 use disco_core::logic::{raft::RaftNode, replica::Replica};
 use disco_model::{
+    base::limits::SETUP_MS_MAX,
     cluster::node::{NodeState, Role},
     machines::instance::InstanceState,
 };
@@ -141,6 +145,7 @@ pub fn settle(world: &mut World) {
     let healed = world.now;
     let mut leaderless_since = Some(world.now);
     let mut calm = 0;
+    let mut boot_ms = 0;
     loop {
         world.run_until(world.now + LOOK_EVERY_MS);
         match world.leader() {
@@ -166,10 +171,16 @@ pub fn settle(world: &mut World) {
         if calm == 2 {
             return;
         }
+
+        // The time in which the leader waits for a machine to join does not count.
+        let leader = world.leader().and_then(|host| world.replica(host));
+        if leader.is_some_and(|leader| leader.state().machines().any(is_booting)) {
+            boot_ms = (boot_ms + LOOK_EVERY_MS).min(2 * SETUP_MS_MAX);
+        }
         let launch_ms =
             if world.times.launch_abandoned_at > healed { ABANDONED_LAUNCH_MS } else { 0 };
         // A certificate may become due just when everything else has come to rest.
-        let extra_ms = launch_ms + if world.options.public { RENEWED_SOON_MS } else { 0 };
+        let extra_ms = boot_ms + launch_ms + if world.options.public { RENEWED_SOON_MS } else { 0 };
         if let Some(missing) = missing
             && world.now > healed + SETTLE_MAX_MS + extra_ms
         {

@@ -99,7 +99,7 @@ pub const LAUNCH_PARAMETER_BYTES_MAX: usize = 1024;
 /// The script of the option `setup`. It shares EC2's 16 KiB of user data with the installation of
 /// the node.
 pub const SETUP_BYTES_MAX: usize = 4096;
-/// How long that script may take.
+/// How long that script may take. Each launched machine has this long to boot and join.
 pub const SETUP_MS_MAX: u64 = 600_000;
 /// Maximum wait between two launches while the provider refuses them.
 pub const LAUNCH_WAIT_MS_MAX: u64 = 300_000;

@@ -112,7 +112,7 @@ pub enum EndReason {
     /// Its node was lost for longer than `replace_after`.
     #[n(1)]
     Lost,
-    /// The machine did not join the cluster within `replace_after`.
+    /// The machine did not join the cluster within `SETUP_MS_MAX` plus `replace_after`.
     #[n(2)]
     NeverJoined,
 }

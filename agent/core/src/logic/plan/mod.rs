@@ -339,6 +339,7 @@ pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> 
     }
     if input.has_provider {
         problems.extend(machines::node_count::problem(input));
+        problems.extend(machines::node_count::join_problem(input));
     }
     problems
 }

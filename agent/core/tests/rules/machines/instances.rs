@@ -21,20 +21,51 @@ fn a_stopped_instance_is_started_again_unless_a_person_stopped_it() {
 }
 
 #[test]
-fn a_machine_is_not_replaced_while_its_setup_may_still_run() {
-    for (parameter, age_ms, ends) in
-        [("image", 300_000, true), ("setup", 300_000, false), ("setup", 900_000, true)]
-    {
+fn a_new_machine_may_boot_slowly_and_is_a_problem_before_it_is_replaced() {
+    for (age_ms, is_problem, ends) in [
+        (130_000, false, false),
+        (590_000, false, false),
+        (610_000, true, false),
+        (730_000, true, true),
+    ] {
         let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2))], &[1], &[2]);
         play.state.nodes.remove(&NodeId(2));
         let instance = play.instance(2);
         (instance.node, instance.launched_ms) = (None, NOW.wall - age_ms);
-        instance.parameters.insert(parameter.into(), "true".into());
         let end = Decision::Propose(Command::InstanceEnd {
             operation: instance.operation,
             why: EndReason::NeverJoined,
         });
-        assert_eq!(play.decide().contains(&end), ends, "{parameter} after {age_ms} ms");
+        assert_eq!(play.decide().contains(&end), ends, "after {age_ms} ms");
+        assert_eq!(reports_late_machine(&play), is_problem, "after {age_ms} ms");
+    }
+}
+
+fn reports_late_machine(play: &Play) -> bool {
+    play.problems().iter().any(|problem| problem.starts_with("machine i-2 did not join"))
+}
+
+#[test]
+fn a_machine_that_never_joined_is_a_problem_until_its_replacement_joins() {
+    for (name, lived_ms, ended_ago_ms, has_successor_joined, expected) in [
+        ("the replacement boots", 730_000, 60_000, false, true),
+        ("the replacement has joined", 730_000, 60_000, true, false),
+        ("it was scaled away while it booted", 30_000, 60_000, false, false),
+        ("another launch, an hour later", 730_000, 3_600_000, false, false),
+    ] {
+        let mut play = play(&[(1, READY, Some(1)), (2, READY, None), (3, READY, None)], &[1], &[]);
+        play.state.nodes.remove(&NodeId(2));
+        let failed = play.instance(2);
+        (failed.node, failed.state) = (None, InstanceState::Terminated);
+        failed.since_ms = NOW.wall - ended_ago_ms;
+        failed.launched_ms = failed.since_ms - lived_ms;
+
+        play.instance(3).launched_ms = NOW.wall - 60_000;
+        if !has_successor_joined {
+            play.instance(3).node = None;
+            play.state.nodes.remove(&NodeId(3));
+        }
+        assert_eq!(reports_late_machine(&play), expected, "{name}");
     }
 }
 

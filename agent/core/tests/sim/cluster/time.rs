@@ -14,10 +14,13 @@ use crate::{
     },
 };
 use disco_model::{
-    base::ids::{MemberId, NodeId, OperationId},
+    base::{
+        ids::{MemberId, NodeId, OperationId},
+        limits::SETUP_MS_MAX,
+    },
     cluster::node::{NodeState, Role},
     command::{Command, Proposal},
-    machines::instance::{EndReason, InstanceDesired, InstanceState},
+    machines::instance::{EndReason, InstanceDesired, InstanceRecord, InstanceState},
     query::{Principal, Request, WriteOp},
 };
 use std::{collections::BTreeMap, rc::Rc};
@@ -249,11 +252,12 @@ impl World {
             None => self.times.launched.get(&instance.operation.index),
         };
         let Some(waited_ms) = since.map(|since| self.now - since) else { return };
-        let enough = waited_ms + LATE_MS >= after_ms * ENOUGH / 100;
+        let allowed_ms = after_ms + if is_booting(instance) { SETUP_MS_MAX } else { 0 };
+        let enough = waited_ms + LATE_MS >= allowed_ms * ENOUGH / 100;
         assert!(
             enough,
             "violation: {operation} was replaced after {waited_ms} ms, but replace_after is \
-             {after_ms} ms"
+             {after_ms} ms, which allows it {allowed_ms} ms"
         );
     }
 
@@ -297,4 +301,9 @@ impl World {
         let body = Rc::new(Body::Ask(Request::Join { token: shown(&secret), node }));
         self.call(Caller::TooLate, to, Principal::Joiner, body, 3_000);
     }
+}
+
+/// Whether the provider has launched the machine, and its node has yet to join.
+pub fn is_booting(instance: &InstanceRecord) -> bool {
+    instance.id.is_some() && instance.node.is_none()
 }

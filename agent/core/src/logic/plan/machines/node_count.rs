@@ -3,10 +3,11 @@
 //!
 //! This file ends a machine for only two reasons. The first is that a user or a script asked for
 //! fewer nodes than there are machines. The second is that the machine's node has been lost for
-//! longer than `replace_after`, or has not joined within that time. A node that a user started by
-//! hand counts as one of the wanted nodes, so fewer machines are launched. But such a node never
-//! causes an existing machine to be ended. Machines become surplus only when the wanted number of
-//! nodes is lowered.
+//! longer than `replace_after`, or has not joined within that time plus `SETUP_MS_MAX`.
+//!
+//! A node that a user started by hand counts as one of the wanted nodes, so fewer machines are
+//! launched. But such a node never causes an existing machine to be ended. Machines become surplus
+//! only when the wanted number of nodes is lowered.
 //!
 //! The plan never ends a machine with volumes, because only a user may decide to discard data. Such
 //! a machine is repaired, or stays as it is. Volumes with a disk do not count, because they outlive
@@ -72,6 +73,27 @@ pub(in crate::logic::plan) fn problem(input: &PlanInput) -> Option<Problem> {
         Some(why) => Problem::LaunchHeldBack { missing, wanted, why },
         None => Problem::LaunchRefused { missing, wanted, why: input.observed.refusal()?.into() },
     })
+}
+
+/// Reports a machine whose node has not joined within `SETUP_MS_MAX`. The problem lasts until the
+/// machine that replaces it has joined.
+pub(in crate::logic::plan) fn join_problem(input: &PlanInput) -> Option<Problem> {
+    let is_awaited =
+        |i: &&InstanceRecord| i.node.is_none() && i.desired == InstanceDesired::Running;
+    let awaited_since_ms =
+        input.state.machines().filter(is_awaited).map(|i| i.launched_ms).min()?;
+
+    let is_late = |i: &&InstanceRecord| {
+        if i.ended() {
+            let is_recent = awaited_since_ms < i.since_ms + SETUP_MS_MAX;
+            is_recent && i.since_ms > i.launched_ms + SETUP_MS_MAX
+        } else {
+            i.desired != InstanceDesired::Stopped && input.waited_ms(i.launched_ms) > SETUP_MS_MAX
+        }
+    };
+    let unjoined = input.state.instances.values().filter(|i| i.node.is_none() && i.id.is_some());
+    let instance = unjoined.filter(is_late).max_by_key(|i| i.ordinal)?.id.clone()?;
+    Some(Problem::MachineNotJoined { instance })
 }
 
 /// How many machines must end. A lost machine with volumes must not be ended and runs no tasks, so
@@ -371,11 +393,9 @@ fn is_overdue(input: &PlanInput, instance: &InstanceRecord, after_ms: u64) -> bo
             matches!(node.state, NodeState::Lost | NodeState::Joining)
                 && input.in_state_ms(node) > after_ms
         }
-        // The machine was launched, but its node never joined.
+        // The machine was launched, but its node never joined. A first boot can take minutes.
         None if instance.id.is_some() => {
-            let setup_ms =
-                if instance.parameters.contains_key(parameter::SETUP) { SETUP_MS_MAX } else { 0 };
-            input.waited_ms(instance.launched_ms) > after_ms.saturating_add(setup_ms)
+            input.waited_ms(instance.launched_ms) > after_ms.saturating_add(SETUP_MS_MAX)
         }
         // The provider never answered the launch, and the launch is too old to be repeated. A jump
         // of the clock can make a launch look old, so also check `waited_ms`.
