@@ -28,17 +28,24 @@ pub(super) fn of_own_binary() -> io::Result<&'static [Range<usize>]> {
 
 fn read_ranges() -> io::Result<Vec<Range<usize>>> {
     let binary = fs::read_link("/proc/self/exe")?;
+    unmodified_ranges(BufReader::new(File::open("/proc/self/smaps")?), &binary.to_string_lossy())
+}
+
+/// Returns the read-only mappings of `binary` that have no modified page, in memory or in swap.
+fn unmodified_ranges(smaps: impl BufRead, binary: &str) -> io::Result<Vec<Range<usize>>> {
     let mut ranges = Vec::new();
     let mut mapping = None;
     // proc_pid_smaps(5): one line with start-end, permissions, offset, device, inode and path, then
-    // lines with details.
-    for line in BufReader::new(File::open("/proc/self/smaps")?).lines() {
+    // lines with details, among which `Anonymous` comes before `Swap`.
+    for line in smaps.lines() {
         let line = line?;
         let (first, rest) = line.split_once(' ').unwrap_or((&line, ""));
         if let Some((start, end)) = first.split_once('-') {
-            let is_code = rest.starts_with("r-") && rest.ends_with(&*binary.to_string_lossy());
+            let is_code = rest.starts_with("r-") && rest.ends_with(binary);
             mapping = if is_code { address(start).zip(address(end)) } else { None };
-        } else if let (Some((start, end)), "Anonymous:", "0 kB") = (mapping, first, rest.trim()) {
+        } else if matches!(first, "Anonymous:" | "Swap:") && rest.trim() != "0 kB" {
+            mapping = None;
+        } else if let (Some((start, end)), "Swap:") = (mapping, first) {
             ranges.push(start..end);
         }
     }
@@ -70,6 +77,17 @@ fn address(text: &str) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_range_with_modified_pages_is_left_out_also_if_they_are_in_swap() {
+        for (anonymous, swap, count) in [(0, 0, 1), (8, 0, 0), (0, 8, 0)] {
+            let smaps = format!(
+                "1000-3000 r--p 0 08:01 7 /bin/discod\nAnonymous:  {anonymous} kB\nSwap:  {swap} kB\n"
+            );
+            let ranges = unmodified_ranges(smaps.as_bytes(), "/bin/discod").expect("it is text");
+            assert_eq!(ranges.len(), count, "{smaps}");
+        }
+    }
 
     #[test]
     fn the_ranges_contain_this_function() {

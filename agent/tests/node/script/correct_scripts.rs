@@ -185,6 +185,8 @@ fn a_cluster_object_survives_the_idle_exit_of_its_executor() {
     });
 }
 
+// A debug build unmaps nothing.
+#[cfg(not(debug_assertions))]
 #[test]
 fn a_waiting_executor_releases_its_code_pages() {
     let session = Session::default();

@@ -99,10 +99,16 @@ pub const CODE_KEPT: Duration = Duration::from_secs(1);
 /// holds them as one folio. But it never maps pages beyond the mapping in which it occurs. So the
 /// first call gives every other block a madvise(2) hint, which makes each block a mapping.
 ///
+/// In a debug build this does nothing, because it would erase a debugger's breakpoints.
+///
 /// # Errors
 /// `/proc/self/smaps` cannot be read, or madvise(2) failed.
 pub fn release_code_pages() -> io::Result<()> {
     static CUT: Once = Once::new();
+    if cfg!(all(debug_assertions, not(test))) {
+        return Ok(());
+    }
+
     let ranges = mappings::of_own_binary()?;
     CUT.call_once(|| ranges.iter().for_each(cut));
     ranges.iter().try_for_each(|range| advise_code(range.start, range.len(), libc::MADV_DONTNEED))
