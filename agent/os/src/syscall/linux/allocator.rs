@@ -137,12 +137,52 @@ pub(super) fn free_kept_blocks() {
     }
 }
 
-#[cfg(all(test, not(target_env = "musl")))]
+#[cfg(test)]
 mod tests {
     use super::*;
+    use std::{slice, sync::Mutex, thread};
+
+    /// The tests share `KEPT` and `USERS`.
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
     #[test]
+    fn threads_never_get_the_same_block() {
+        let _alone = ONE_AT_A_TIME.lock();
+        thread::scope(|scope| {
+            for mark in 1..=8 {
+                scope.spawn(move || fill_and_check_blocks(mark));
+            }
+        });
+    }
+
+    /// Fills blocks of many sizes with `mark`, and checks that no other thread writes to them.
+    fn fill_and_check_blocks(mark: u8) {
+        let expected = vec![mark; 80_000];
+        for round in 0..2_000 {
+            // Users come and go, so the kept blocks are also freed while other threads take them.
+            let _reuse = (round % 4 == 0).then(BlockReuse::begin);
+            let bytes = 15_000 + (round * 7_919 * usize::from(mark)) % 65_000;
+            let layout = Layout::array::<u8>(bytes).expect("it is small");
+
+            // SAFETY: the block has `bytes` bytes, is written before it is read, and is freed once.
+            unsafe {
+                let block = ALLOCATOR.alloc(layout);
+                assert!(libc::malloc_usable_size(block.cast()) >= bytes);
+                block.write_bytes(mark, bytes);
+                if round % 8 == 0 {
+                    thread::yield_now();
+                }
+                assert!(slice::from_raw_parts(block, bytes) == &expected[..bytes]);
+                ALLOCATOR.dealloc(block, layout);
+            }
+        }
+    }
+
+    // On musl, the allocations of other tests would pass through `KEPT` too.
+    #[cfg(not(target_env = "musl"))]
+    #[test]
     fn a_block_is_used_again_if_it_fits_and_none_outlasts_the_last_user() {
+        let _alone = ONE_AT_A_TIME.lock();
         let kept = || KEPT.iter().filter(|place| !place.load(SeqCst).is_null()).count();
         // SAFETY: each block is from `take`, and is given back once.
         let give = |block| unsafe { ALLOCATOR.give(block) };
