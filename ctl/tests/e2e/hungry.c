@@ -2,19 +2,25 @@
 //
 //     hungry CODE            runs some of the file CODE, and ends
 //     hungry CODE MB [KB]    takes MB of memory, and then leaks KB ten times a second
+//
+// Without KB it rests until SIGUSR1, and then keeps using all of its memory.
 #include <fcntl.h>
+#include <signal.h>
 #include <stdlib.h>
 #include <sys/mman.h>
 #include <unistd.h>
 
-static void take(long bytes) {
+static volatile char *take(long bytes) {
     volatile char *heap = mmap(0, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     for (long at = 0; at < bytes; at += 4096) heap[at] = 1;
+    return heap;
 }
 
 static void run(volatile char *code, long size) {
     for (int place = 0; place < 32; place++) (void)code[random() % size];
 }
+
+static void wake(int number) { (void)number; }
 
 int main(int count, char **words) {
     int file = open(words[1], O_RDONLY);
@@ -23,8 +29,13 @@ int main(int count, char **words) {
     srandom(getpid());
     run(code, size);
     if (count == 2) return 0;
-    take(atol(words[2]) << 20);
-    if (count == 3) return pause();
+    long held = atol(words[2]) << 20;
+    volatile char *heap = take(held);
+    if (count == 3) {
+        signal(SIGUSR1, wake);
+        pause();
+        for (;;) run(heap, held);
+    }
     for (;;) {
         take(atol(words[3]) << 10);
         run(code, size);
