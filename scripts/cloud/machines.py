@@ -126,6 +126,8 @@ class Machines:
         if key := self.keys.get(request.form.get("KeyName")):
             (folder / "key.pub").write_text(key)
             arguments += ["--authorized-key", str(folder / "key.pub")]
+        if user_data.startswith(b"#!") and (seconds := self.proxy.settings["boot_seconds"]):
+            user_data = user_data.replace(b"\n", f"\nsleep {seconds}\n".encode(), 1)
         if user_data:
             (folder / "user-data").write_bytes(user_data)
             arguments += ["--user-data", str(folder / "user-data")]

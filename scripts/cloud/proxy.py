@@ -10,6 +10,7 @@ It forwards most requests unchanged, so that moto can check their signatures. It
   - Each new resource is unknown to the first requests of each action (young.py). The administrator knows it at once.
   - The account is new: it has small quotas, no role for spot instances, and a tool that attaches policies to roles (account.py).
   - A new test machine closes its first `logins_closed` logins, like Ubuntu while it boots. By default, the seed chooses 1 or 2.
+  - A test machine waits `boot_seconds` before it runs a script in its user data.
   - Error codes and fingerprints are converted to EC2's format where moto's differs.
   - A role can launch, tag and give an address to only what its policies allow (policies.py).
   - EBS volumes have client tokens, zones and slow attachments (disks.py).
@@ -52,6 +53,7 @@ STATES = {"pending": 0, "running": 16, "shutting-down": 32, "terminated": 48, "s
 # The defaults. CLOUD_SETTINGS (JSON) in the environment changes them.
 SETTINGS = {
     "seed": 1, "lag": 0.0, "page": 0, "unknown_for": None, "unknown_seconds": 10.0, "logins_closed": None, "clock_ahead": 0.0,
+    "boot_seconds": 0,
     "attach_seconds": 0.0, "detach_seconds": 0.0, "vcpus": 8, "addresses": 5, "spot_role": False, "default_vpc": True, "zones": 3,
     "attach_policy": True,
 }

@@ -265,6 +265,8 @@ FULL = [
     scenes("scenes:restoring", "restoring", after=["tools:clouds"]),
     # Full and broken disks, hung processes, reboots and losses on small servers, while a witness calls the site and reads the status.
     scenes("trouble", needs=["e2fsprogs", "restic", "xfsprogs"]),
+    # Harmless events that resemble the trigger of an automatic action, with PostgreSQL and Redis.
+    scenes("controls", after=["tools:images"], needs=["e2fsprogs"]),
     # Who reaches which port of such servers, beside their firewalls and programs, and what tasks learn of their visitors.
     scenes("edge", needs=["e2fsprogs", "nftables"]),
     # Slow starts, failed versions and wrong secrets on such servers, while visitors keep calling.
@@ -295,7 +297,7 @@ FULL = [
     ),
     # Under the name `tools:debian13`, every run of the manual would make this tool.
     replace(fetch("debian13", "scripts/tools pc debian13", "root", "e2fsprogs"), name="small:debian-image"),
-    # An emulated server of 512 MB runs out of memory in five ways, beside PostgreSQL and a second site.
+    # An emulated server of 512 MB runs out of memory in many ways, beside PostgreSQL and a second site.
     replace(
         scenes("small:server", "small-server", needs=["openssh-client"]),
         after=["static", "small:debian-image", "tools:images", "tools:builder"],

@@ -4,7 +4,7 @@
 
 use crate::on_aws::cloud::{Cloud, Project};
 use memprof::{Budgets, Measured, Sampler};
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::Instant};
 
 #[test]
 fn a_leader_that_launches_three_machines_stays_within_its_budget() {
@@ -59,6 +59,22 @@ fn daemon(cloud: &Cloud) -> u32 {
         .collect();
     assert_eq!(found.len(), 1, "a machine must run one daemon: {found:?}");
     found[0]
+}
+
+#[test]
+fn a_machine_that_boots_slowly_is_bought_only_once() {
+    let cloud = Cloud::start();
+    let project = Project::new(&cloud);
+    project.write("client.js", &project.read("client.js").replace("scale(3)", "scale(1)"));
+    project.ok(&["bootstrap", "--yes"]);
+
+    // Longer than `replace_after`, and than the command's usual wait without progress.
+    cloud.order("POST", "/settings", r#"{"boot_seconds": 140}"#);
+    let began = Instant::now();
+    let said = project.ok(&["scale", "2"]);
+    assert!(began.elapsed().as_secs() >= 140 && said.contains("to boot and join"), "{said}");
+    assert_eq!((project.ready(), cloud.seen("TerminateInstances").len()), (2, 0));
+    project.ok(&["destroy", "--yes"]);
 }
 
 #[test]
