@@ -373,6 +373,15 @@ pub enum Command {
         #[n(1)]
         name: String,
     },
+    /// A node's daemon is about to stop on purpose, or runs again (kind 12).
+    #[n(270)]
+    NodeShutdown {
+        #[n(0)]
+        node: NodeId,
+        /// `NodeReport::boot` of the daemon that stops. `None`: the node runs again.
+        #[n(1)]
+        boot: Option<u64>,
+    },
     /// What a node has at the paths that services mount (kind 11).
     #[n(193)]
     NodePaths {
@@ -599,6 +608,7 @@ impl Command {
             BuildStart(_) | PathAbandon { .. } => CommandTopic::Cluster,
             NodeArchitecture { .. }
             | NodeHostname { .. }
+            | NodeShutdown { .. }
             | NodePaths { .. }
             | FolderSizes { .. }
             | NodeOffer { .. }
@@ -668,6 +678,7 @@ impl Command {
             BuildStart(_)
             | NodeArchitecture { .. }
             | NodeHostname { .. }
+            | NodeShutdown { .. }
             | NodePaths { .. }
             | FolderSizes { .. }
             | NodeOffer { .. }
@@ -742,6 +753,7 @@ impl Command {
         use self::Command::*;
         match self {
             Configure(change) => change.kind(),
+            NodeShutdown { .. } => 12,
             NodeHostname { .. } | NodePaths { .. } | FolderSizes { .. } | PathAbandon { .. } => 11,
             NodeOffer { offer, .. } if offer.mirrors.is_some() => 9,
             BuildStart(order) => order.options.as_ref().map_or(8, |options| options.kind()),

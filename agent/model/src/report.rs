@@ -59,6 +59,8 @@ pub struct NodeReport {
     pub leads: bool,
     /// The node is about to stop, and asks to be relieved of its vote.
     pub departs: bool,
+    /// The daemon was asked to stop, as it is before a reboot.
+    pub is_shutting_down: bool,
     /// Another node has just refused this report with the code `DOUBLED`. The driver sets this.
     pub doubled: bool,
     /// The kernel's memory controller is off, so the node cannot limit the memory of tasks.

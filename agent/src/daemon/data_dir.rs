@@ -243,6 +243,7 @@ impl DataDir {
             upcoming_images: None,
             memory_needs: None,
             projects: None,
+            shutdown: None,
         }))
     }
 
@@ -267,6 +268,7 @@ impl DataDir {
             upcoming_images: _,
             memory_needs: _,
             projects: _,
+            shutdown: _,
         } = orders;
         let ingress =
             (!ingress.routes.is_empty()).then(|| sealer.seal(INGRESS, &codec::encode(&ingress)));

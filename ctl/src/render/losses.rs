@@ -209,8 +209,9 @@ fn remedies_for(staying: &VolumeLoss, node: &str) -> Vec<String> {
         remedies.push(format!("only a volume can fail over: move the files of {name} into one"));
     } else if staying.why.is_none() {
         remedies.push(
-            "for a failover, put `x-disco: { volumes: { on_loss: { restore: 5m } } }` at the top \
-             of the Compose file, or give that option to `cluster.volume(\"*\", …)`"
+            "for a failover, put `x-disco: { volumes: { on_loss: { restore: 5m }, backup: { every: \
+             5m } } }` at the top of the Compose file, or give these options to \
+             `cluster.volume(\"*\", …)`"
                 .into(),
         );
     }

@@ -258,6 +258,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<NodeReport, St
         wall_ms: request.wall_ms,
         task_users: TaskUsers::parse(&request.task_users),
         departs: request.departs,
+        is_shutting_down: request.is_shutting_down,
         lacks_memory_controller: request.lacks_memory_controller,
         tables: request.tables,
         offer: records("offer", &request.offer)?,

@@ -186,3 +186,6 @@ pub const KEPT_SECRETS: u32 = 12;
 pub const DAILY_BACKUPS: u32 = 12;
 /// Nodes delete build caches for space, and a repository remembers that it has lost backups for space.
 pub(crate) const DISK_CLEANER: u32 = 12;
+
+/// The state records which nodes have announced their shutdown.
+pub const PLANNED_REBOOTS: u32 = 12;

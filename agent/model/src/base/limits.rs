@@ -397,6 +397,8 @@ pub const THINNABLE_COPIES_PER_REPOSITORY_MAX: usize = 2048;
 pub const THINNABLE_COPIES_MAX: usize = 32_768;
 /// The shortest `on_loss.restore`. The lease of a task must outlast the election of a leader.
 pub const RESTORE_AFTER_MS_MIN: u64 = 20_000;
+/// `on_loss` waits at least this long for a node that is drained or has announced its shutdown.
+pub const PLANNED_ABSENCE_MS: u64 = 30 * 60_000;
 /// For how many nodes `disco status` forecasts a loss. Those with volumes come first.
 pub const FORECAST_NODES_MAX: usize = 9;
 /// The number of those nodes, times the tasks of the cluster. The leader does nothing else meanwhile.

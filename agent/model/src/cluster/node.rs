@@ -91,6 +91,28 @@ pub struct NodeRecord {
     /// Kind 11.
     #[n(27)]
     pub host: Option<Box<crate::volumes::host_paths::HostRecord>>,
+    /// Set from a planned stop of the node's daemon until the daemon runs again (kind 12).
+    #[n(30)]
+    pub shutdown: Option<PlannedShutdown>,
+}
+
+/// How the cluster knows that a node was stopped on purpose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum PlannedShutdown {
+    /// The daemon with this `NodeReport::boot` has announced it.
+    #[n(0)]
+    Announced(#[n(0)] u64),
+    /// Most managers were shut down, so the node had no leader to announce it to.
+    #[n(1)]
+    Presumed,
+}
+
+/// Tells a node that it must announce its shutdown before it stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ShutdownOrder {
+    /// What the cluster has recorded so far.
+    #[n(0)]
+    pub recorded: Option<PlannedShutdown>,
 }
 
 impl NodeRecord {

@@ -391,6 +391,9 @@ pub struct NodeOrders {
     /// stored.
     #[n(16)]
     pub projects: Option<Vec<u64>>,
+    /// `None`: the node may stop without an announcement. Never stored.
+    #[n(18)]
+    pub shutdown: Option<crate::cluster::node::ShutdownOrder>,
 }
 
 /// The edition of `links` and `ingress` in a leader's orders. These tables grow with the cluster,

@@ -370,6 +370,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         wall_ms: 0,
         task_users: Default::default(),
         departs: false,
+        is_shutting_down: false,
         lacks_memory_controller: false,
         memory_use: None,
         offer: Default::default(),

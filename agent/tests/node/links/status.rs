@@ -36,6 +36,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         certificate_status: Default::default(),
         label_limits: None,
         last_memory_kill: None,
+        shutdown: None,
         host: None,
         offer: None,
         docker: None,

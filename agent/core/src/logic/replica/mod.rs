@@ -403,7 +403,7 @@ impl Replica {
             self.tasks.deadline(),
             self.script.deadline(&self.state, self.now.mono),
             self.pending.writes.deadline(),
-            self.stopping.as_ref().map(PendingShutdown::deadline),
+            self.stopping.as_ref().map(|stopping| stopping.deadline(self.now.mono)),
         ] {
             due = due.min(candidate.unwrap_or(u64::MAX));
         }

@@ -64,6 +64,7 @@ impl ReportRateLimits {
             | Command::NodePortInUse { node, .. }
             | Command::NodeDocker { node, .. }
             | Command::NodeHostname { node, .. }
+            | Command::NodeShutdown { node, .. }
             | Command::NodeArchitecture { node, .. } => (*node, false),
             Command::Volume(VolumeChange::Zone { node, .. })
             | Command::NodeDiffered { node, .. }
@@ -336,6 +337,11 @@ impl Replica {
             self.propose_soon(command);
         }
         if let Some(command) = self.state.offer_change(report.node, &report.offer) {
+            self.propose_soon(command);
+        }
+        if let Some(command) =
+            self.state.shutdown_change(report.node, report.boot, report.is_shutting_down)
+        {
             self.propose_soon(command);
         }
         if outdated {

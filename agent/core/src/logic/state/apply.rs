@@ -259,6 +259,7 @@ impl State {
             }
             Command::NodeOffer { node, offer } => self.node_offer(node, offer),
             Command::NodeHostname { node, name } => self.change_host(node, |host| host.name = name),
+            Command::NodeShutdown { node, boot } => self.record_shutdown(node, boot),
             Command::NodePaths { node, paths } => self.paths_seen(node, paths),
             Command::FolderSizes { path, sizes } => self.folder_measured(&path, &sizes),
             Command::PathAbandon { node, path } => {

@@ -106,6 +106,7 @@ fn report_of(
         wall_ms,
         task_users: Default::default(),
         departs: false,
+        is_shutting_down: false,
         lacks_memory_controller: false,
         memory_use: None,
         offer: Default::default(),

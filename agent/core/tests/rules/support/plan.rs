@@ -62,6 +62,7 @@ pub fn node(id: u64, state: NodeState, member: Option<u64>) -> NodeRecord {
         certificate_status: Default::default(),
         label_limits: None,
         last_memory_kill: None,
+        shutdown: None,
         host: None,
         offer: None,
         docker: None,

@@ -10,7 +10,10 @@ use crate::{
 };
 use disco_core::logic::{plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
-    base::ids::NodeId,
+    base::{
+        ids::{MemberId, NodeId},
+        limits::PLANNED_ABSENCE_MS,
+    },
     command::Command,
     projects::{project::ProjectName, script::Declaration},
     volumes::{
@@ -285,4 +288,41 @@ fn only_a_node_with_the_read_only_folder_stands_by_and_takes_over() {
     cluster.files.push((2, "/geoip"));
     arriving_after(&mut cluster, AFTER_MS);
     assert_eq!(arriving_after(&mut cluster, 0).len(), 2);
+}
+
+fn shutdown(node: u64, boot: Option<u64>) -> Command {
+    Command::NodeShutdown { node: NodeId(node), boot }
+}
+
+#[test]
+fn a_drained_or_shut_down_node_gets_a_long_wait_also_from_the_next_leader() {
+    for command in [shutdown(1, Some(7)), Command::NodeDrain { node: NodeId(1), drain: true }] {
+        let mut cluster = copied([Some(AFTER_MS); 2]);
+        cluster.apply(command);
+        cluster.mark_lost(1);
+        cluster.change_leader(3_600_000);
+
+        assert!(arriving_after(&mut cluster, PLANNED_ABSENCE_MS - 1_000).is_empty());
+        let notes = cluster.notes().concat();
+        assert!(notes.contains("begins in 1 s; `disco node restore n1`"), "{notes}");
+        assert_eq!(arriving_after(&mut cluster, 1_000).len(), 2);
+    }
+}
+
+#[test]
+fn a_crash_gets_the_usual_wait_unless_the_node_had_no_leader_to_announce_a_shutdown_to() {
+    for (rebooted, restores) in [(&[1][..], 2), (&[2], 2), (&[2, 3], 0)] {
+        let mut cluster = copied([Some(AFTER_MS); 2]);
+        for node in cluster.state.nodes.values_mut() {
+            node.member = Some(MemberId(node.id.0));
+        }
+        for boot in [Some(7), None] {
+            for node in rebooted {
+                cluster.apply(shutdown(*node, boot));
+            }
+        }
+
+        cluster.mark_lost(1);
+        assert_eq!(arriving_after(&mut cluster, AFTER_MS).len(), restores, "{rebooted:?}");
+    }
 }

@@ -14,7 +14,10 @@ use crate::logic::{
     state::{CommandOutcome, State},
 };
 use disco_model::{
-    base::ids::{NodeId, Now},
+    base::{
+        ids::{NodeId, Now},
+        limits::PLANNED_ABSENCE_MS,
+    },
     cluster::node::NodeState,
     command::{Command, Proposal},
     machines::instance::InstanceState,
@@ -77,7 +80,8 @@ impl<'a> Rehearsal<'a> {
         let of_volumes =
             state.volumes_on(self.node).filter_map(|name| state.backup_of(name).lease_ms());
         let first = self.real.lost_after_ms + TASKS_MOVE_AFTER_MS;
-        of_tasks.map(|lease| lease.0).chain(of_volumes).chain([first]).collect()
+        let planned = self.state.is_absence_planned(self.node).then_some(PLANNED_ABSENCE_MS);
+        of_tasks.map(|lease| lease.0).chain(of_volumes).chain(planned).chain([first]).collect()
     }
 
     /// Does all that is due this long after the loss.

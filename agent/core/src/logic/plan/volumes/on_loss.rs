@@ -6,7 +6,7 @@ use crate::logic::{
     state::{LossRecovery, rough},
 };
 use disco_model::{
-    base::ids::NodeId,
+    base::{ids::NodeId, limits::PLANNED_ABSENCE_MS},
     cluster::node::NodeRecord,
     command::Command,
     volumes::volume::{VolumeChange, VolumeRecord},
@@ -109,10 +109,24 @@ pub(in crate::logic::plan) fn restore(
 ) -> Result<VolumeChange, String> {
     let state = input.state;
     let loss = state.loss(name)?;
+
     // The restore must wait until the lost node's lease (its permission to run the tasks) has
     // expired. A new leader measures the silence from the start of its term, because the previous
     // leader might have granted a lease just before that.
     let silent_ms = input.now.mono.saturating_sub(input.observed.heard_at(from));
+
+    // A node that reboots still has every write, so waiting is better than restoring a backup.
+    let planned_left_ms = loss.after_ms.max(PLANNED_ABSENCE_MS).saturating_sub(silent_ms);
+    if state.is_absence_planned(from) && planned_left_ms > 0 {
+        let NodeRecord { name: node, drained, .. } = &state.nodes[&from];
+        let why = if *drained { "is drained" } else { "was shut down" };
+        return Err(format!(
+            "{node} {why} and is expected back, so the restore begins in {}; `disco node restore \
+             {node}` restores the backups now",
+            rough(planned_left_ms)
+        ));
+    }
+
     // A long silence can also mean that the leader itself was paused. So also require that the node
     // has been marked as lost for half of the waiting time. That gives the node a chance to report.
     let lost_ms = state.nodes.get(&from).map_or(0, |node| input.in_state_ms(node));
@@ -121,6 +135,7 @@ pub(in crate::logic::plan) fn restore(
     if left_ms > 0 {
         return Err(format!("its node may still return; the restore begins in {}", rough(left_ms)));
     }
+
     let repositories = || loss.parts.iter().filter_map(|(_, number)| state.repository(*number));
     // Look for a failed restore. Ignore errors from before the node was lost, because those come
     // from failed attempts to make a backup.
@@ -132,6 +147,7 @@ pub(in crate::logic::plan) fn restore(
     {
         return Err(format!("the last attempt has failed: {}", failed.problem));
     }
+
     let nodes = successors(input, &loss, from)?;
     // An attempt may have failed because the disk of the chosen node is full. So the next attempt
     // picks an arbitrary node, using the time of the failure as a random number.

@@ -422,6 +422,7 @@ impl Replica {
                         .is_some_and(|(leader, _)| self.contact.answered_by != Some(leader));
                 let has_news = has_no_state
                     || must_warn
+                    || self.own_shutdown_change().is_some()
                     || self.config.lacks_memory_controller
                         && !self.contact.old_processes.is_told(consensus.term())
                     || self.contact.old_processes.is_news(consensus.term())
@@ -491,6 +492,7 @@ impl Replica {
             applied: self.tasks.newest_index(self.applied.index()),
             leads: self.leading.is_some(),
             departs: self.departs(),
+            is_shutting_down: self.is_shutting_down(),
             doubled: false,
             state: self.state_facts().map(Box::new),
             network_limits: self.contact.network_limits.send(term),

@@ -3,16 +3,26 @@
 //!
 //! With `OnStop::Leave` the node also waits until it no longer votes, so that the others do not
 //! need it for a majority, and until another manager has its pushed images.
+//!
+//! In a cluster with `on_loss`, the node first announces its shutdown, and waits until the cluster
+//! has recorded it. See `state/cluster/shutdowns.rs`.
 
 use super::own_seat::OwnSeat;
 use crate::logic::{plan, raft::RaftNode, replica::Replica};
-use disco_model::{base::ids::NodeId, cluster::node::OnStop, io::LogLevel};
+use disco_model::{
+    base::ids::NodeId,
+    cluster::node::{OnStop, PlannedShutdown},
+    command::Command,
+    io::LogLevel,
+};
 
 /// Without a leader for this long, nobody can take a departing node's vote.
 const LEADERLESS_MS: u64 = 2_500;
 /// A departing leader that misses this many heartbeats has found nobody who stays. Further
 /// elections would only delay the stop.
 const LAST_HEARTBEATS: u64 = 4;
+/// How long a node tries to announce its shutdown. This leaves time for an election.
+const ANNOUNCE_WITHIN_MS: u64 = 10_000;
 
 /// A request to stop that has not been carried out yet.
 pub(in crate::logic::replica) struct PendingShutdown {
@@ -23,11 +33,14 @@ pub(in crate::logic::replica) struct PendingShutdown {
     departs: bool,
     /// When this node has last heard its leader, if that departs too.
     leader_departs_at: Option<u64>,
+    /// Until when the node tries to announce its shutdown. `None`: it restarts for an upgrade.
+    announces_until: Option<u64>,
 }
 
 impl PendingShutdown {
-    pub(in crate::logic::replica) fn deadline(&self) -> u64 {
-        self.by
+    pub(in crate::logic::replica) fn deadline(&self, now: u64) -> u64 {
+        let times = [self.by, self.announces_until.unwrap_or(self.by)];
+        times.into_iter().filter(|at| *at > now).min().unwrap_or(self.by)
     }
 
     /// Whether the node may stop now. Until the deadline, it waits for its successor to take over
@@ -41,6 +54,38 @@ impl PendingShutdown {
 
 impl Replica {
     pub(in crate::logic::replica) fn handle_shutdown(&mut self) {
+        self.begin_shutdown();
+
+        if let Some(stopping) = &mut self.stopping {
+            stopping.announces_until = Some(self.now.mono + ANNOUNCE_WITHIN_MS);
+        }
+        if self.must_announce_shutdown() {
+            self.contact.report_at_once();
+            self.plan_soon();
+        }
+    }
+
+    pub(super) fn is_shutting_down(&self) -> bool {
+        self.stopping.as_ref().is_some_and(|stopping| stopping.announces_until.is_some())
+    }
+
+    /// `State::shutdown_change` for this node.
+    pub(in crate::logic::replica) fn own_shutdown_change(&self) -> Option<Command> {
+        self.state.shutdown_change(self.config.node, self.config.boot, self.is_shutting_down())
+    }
+
+    /// Whether the cluster needs to know of this shutdown, and has not recorded it yet.
+    fn must_announce_shutdown(&self) -> bool {
+        let order = if self.seat.is_member() && self.state.nodes.contains_key(&self.config.node) {
+            self.state.shutdown_order(self.config.node)
+        } else {
+            self.tasks.shutdown_order()
+        };
+        let own = PlannedShutdown::Announced(self.config.boot);
+        self.is_shutting_down() && order.is_some_and(|order| order.recorded != Some(own))
+    }
+
+    fn begin_shutdown(&mut self) {
         let ending_ms = if self.config.on_stop == OnStop::Keep { 0 } else { self.tasks.end_all() };
         if self.config.on_stop != OnStop::Leave {
             return self.stop_within(ending_ms);
@@ -50,6 +95,7 @@ impl Replica {
             transfers_leadership: false,
             departs: true,
             leader_departs_at: None,
+            announces_until: None,
         });
         self.plan_soon();
     }
@@ -80,6 +126,12 @@ impl Replica {
         let Some(stopping) = self.stopping.as_ref() else {
             return;
         };
+
+        let is_unannounced = self.must_announce_shutdown();
+        if is_unannounced && Some(self.now.mono) < stopping.announces_until {
+            return;
+        }
+
         let group = self.seat.group();
         let votes = self
             .seat
@@ -104,6 +156,14 @@ impl Replica {
             self.now.mono,
         ) {
             return;
+        }
+
+        if is_unannounced {
+            self.outbox.log(
+                LogLevel::Warn,
+                "no leader has confirmed this shutdown, so `on_loss` may treat it as a crash"
+                    .into(),
+            );
         }
         if sends_images {
             self.outbox.log(
@@ -138,6 +198,7 @@ impl Replica {
             transfers_leadership: successor.is_some(),
             departs: false,
             leader_departs_at: None,
+            announces_until: None,
         });
     }
 

@@ -40,6 +40,7 @@ impl Replica {
             secrets,
             next_images,
             upcoming_images: self.upcoming_images(node),
+            shutdown: self.state.shutdown_order(node),
             ..NodeOrders::default()
         }
     }

@@ -20,6 +20,7 @@ use crate::logic::{
 };
 use disco_model::{
     base::{codec, ids::Now},
+    cluster::node::ShutdownOrder,
     command::Command,
     io::{Effect, LogLevel},
     network::{
@@ -167,6 +168,11 @@ impl NodeTasks {
             self.answered = Some(orders);
             self.orders_are_old = true;
         }
+    }
+
+    /// See `NodeOrders::shutdown`.
+    pub(in crate::logic::replica) fn shutdown_order(&self) -> Option<ShutdownOrder> {
+        self.answered.as_ref()?.shutdown
     }
 
     /// See `Report::tables`.

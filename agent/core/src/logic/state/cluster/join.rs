@@ -53,6 +53,7 @@ pub(in crate::logic::state) fn record(
         leaving: false,
         label_limits: None,
         last_memory_kill: None,
+        shutdown: None,
         host: None,
         offer: None,
         docker: None,

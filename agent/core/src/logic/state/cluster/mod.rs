@@ -17,5 +17,6 @@ pub(super) mod relocation;
 pub(super) mod restore;
 pub(super) mod restoring;
 pub(super) mod shares;
+mod shutdowns;
 pub(super) mod stranded_nodes;
 pub(super) mod time;

@@ -4,7 +4,7 @@
 //! leader's clock, so `plan/services/conditions.rs` adds that. Events depend on `is_ready`, so a
 //! change of it needs a new kind.
 
-use crate::logic::state::State;
+use crate::logic::{kinds, state::State};
 use disco_model::{
     cluster::node::NodeState,
     projects::project::ProjectName,
@@ -245,8 +245,10 @@ impl<'a> Assessor<'a> {
         }
         for (name, volume) in spec.data().filter_map(|name| Some((name, state.volume(name)?))) {
             if state.nodes.get(&volume.node).is_some_and(|node| node.state == NodeState::Lost) {
+                let waits_for_reboot =
+                    state.allows(kinds::PLANNED_REBOOTS) && state.is_absence_planned(volume.node);
                 let moves = state.mirror(volume.number).is_some()
-                    || state.standby_of(volume.number).is_some()
+                    || (state.standby_of(volume.number).is_some() && !waits_for_reboot)
                     || state.disk(volume.number).is_some();
                 let why = format!("its volume {name} is on {}", state.why_not_there(volume.node));
                 return Some((if moves { Reason::VolumeBusy } else { Reason::NodeLost }, why));

@@ -196,7 +196,7 @@ impl State {
 
     /// A report of a newer kind would not enter the log before the end of an upgrade, or while a
     /// member has missed one.
-    fn takes_reports_of(&self, kind: u32) -> bool {
+    pub(crate) fn takes_reports_of(&self, kind: u32) -> bool {
         self.allows(kind)
             && self.nodes.values().all(|node| node.member.is_none() || node.commands_known >= kind)
     }

@@ -1,0 +1,91 @@
+//! Records which nodes were stopped on purpose, so that `on_loss` can tell a reboot from a crash.
+//!
+//! The record is replicated because the node that reboots is often the leader.
+
+use crate::logic::{
+    kinds,
+    state::{State, apply::CommandOutcome},
+};
+use disco_model::{
+    base::ids::NodeId,
+    cluster::node::{NodeRecord, NodeState, PlannedShutdown, ShutdownOrder},
+    command::Command,
+};
+
+impl State {
+    /// Whether the node is expected to return from an absence: it is drained or was shut down,
+    /// and its cloud has not reported the machine as terminated.
+    pub(crate) fn is_absence_planned(&self, id: NodeId) -> bool {
+        self.nodes.get(&id).is_some_and(|node| node.drained || node.shutdown.is_some())
+            && !self.instance_of(id).is_some_and(|machine| machine.ended())
+    }
+
+    /// Returns `None` if an announcement of this node's shutdown would protect no volume, or could
+    /// not be committed. Managers without volumes announce theirs too, see `record_shutdown`.
+    pub(crate) fn shutdown_order(&self, id: NodeId) -> Option<ShutdownOrder> {
+        let node = self.nodes.get(&id)?;
+        if self.nodes.len() == 1 || self.destroying {
+            return None;
+        }
+
+        let protects_volume = self.volumes().any(|(name, volume)| {
+            (volume.node == id || node.member.is_some())
+                && self.backup_of(name).restore_after_ms.is_some()
+        });
+        let is_needed = protects_volume
+            && self.takes_reports_of(kinds::PLANNED_REBOOTS)
+            && !self.is_majority_shut_down();
+        is_needed.then_some(ShutdownOrder { recorded: node.shutdown })
+    }
+
+    /// Returns the command that brings a node's record up to date with what its daemon reports.
+    pub(crate) fn shutdown_change(
+        &self,
+        node: NodeId,
+        boot: u64,
+        is_shutting_down: bool,
+    ) -> Option<Command> {
+        let recorded = self.nodes.get(&node)?.shutdown;
+
+        // Only the next daemon ends the shutdown. A delayed report of the same daemon must not.
+        if recorded == Some(PlannedShutdown::Announced(boot)) {
+            None
+        } else if is_shutting_down {
+            self.shutdown_order(node).map(|_| Command::NodeShutdown { node, boot: Some(boot) })
+        } else {
+            recorded.map(|_| Command::NodeShutdown { node, boot: None })
+        }
+    }
+
+    pub(in crate::logic::state) fn record_shutdown(
+        &mut self,
+        id: NodeId,
+        boot: Option<u64>,
+    ) -> CommandOutcome {
+        let Some(node) = self.nodes.get(&id) else {
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
+        };
+
+        // If all servers reboot at once, the last ones find no leader. So when the first one is
+        // back, each other node counts as shut down until it reports.
+        if boot.is_none() && has_announced(node) && self.is_majority_shut_down() {
+            for other in self.nodes.values_mut().filter(|other| other.state != NodeState::Lost) {
+                other.shutdown.get_or_insert(PlannedShutdown::Presumed);
+            }
+        }
+
+        let shutdown = boot.map(PlannedShutdown::Announced);
+        self.nodes.entry(id).and_modify(|node| node.shutdown = shutdown);
+        CommandOutcome::Done
+    }
+
+    /// Whether so many managers have announced their shutdown that the rest cannot elect a leader.
+    fn is_majority_shut_down(&self) -> bool {
+        let managers = || self.nodes.values().filter(|node| node.member.is_some());
+        2 * managers().filter(|node| has_announced(node)).count() >= managers().count()
+    }
+}
+
+fn has_announced(node: &NodeRecord) -> bool {
+    matches!(node.shutdown, Some(PlannedShutdown::Announced(_)))
+}
