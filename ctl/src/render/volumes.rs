@@ -235,7 +235,8 @@ pub fn pause(volume: &v1::Volume) -> Option<String> {
 
 /// `n3 is ready`
 fn standby(volume: &v1::Volume, status: &v1::Status) -> Option<String> {
-    let state = if volume.standby_ready { "is ready" } else { "lacks the newest backup" };
+    let state =
+        if volume.standby_ready { "is ready" } else { "lacks the newest backup or an image" };
     (!volume.standby.is_empty())
         .then(|| format!("{} {state}", name_of(&volume.standby, &status.nodes)))
 }

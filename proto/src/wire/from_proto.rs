@@ -136,11 +136,15 @@ pub fn write(
             volume(VolumeChange::Copy { name, node, is_planned: false })
         }
         Wire::VolumeFromCopy(request) => {
-            let v1::VolumeFromCopy { name, node, repository, import, at_ms, snapshot } = request;
+            let v1::VolumeFromCopy { name, node, repository, import, at_ms, snapshot, is_failover } =
+                request;
+            let is_failover = is_failover.then_some(true);
             let node = node_id(&node)?;
             let is_id = |id: &str| id.len() == 64 && id.bytes().all(|it| it.is_ascii_hexdigit());
             volume(match (snapshot, at_ms) {
-                (None, _) => VolumeChange::FromCopy { name, node, repository, import, at_ms },
+                (None, _) => {
+                    VolumeChange::FromCopy { name, node, repository, import, at_ms, is_failover }
+                }
                 (Some(snapshot), Some(at_ms)) if is_id(&snapshot) => {
                     VolumeChange::FromSnapshot { name, node, repository, import, at_ms, snapshot }
                 }

@@ -379,8 +379,8 @@ pub struct NodeOrders {
     /// Never stored. `None`: not from a leader, or from one of an earlier release.
     #[n(13)]
     pub tables: Option<TableEditions>,
-    /// The images of services that wait for their turn, each with the login for its registry. Never
-    /// stored.
+    /// The images of services that wait for their turn or that would fail over to this node, each
+    /// with the login for its registry. Never stored.
     #[n(14)]
     pub upcoming_images: Option<Vec<(Image, Option<SecretValue>)>>,
     /// Only for managers: the next leader must place the tasks of this one if it is lost. Never

@@ -358,6 +358,24 @@ pub struct StandbyCopy {
     pub problem: String,
     #[n(6)]
     pub changed_ms: u64,
+    /// The images that the node had when it last unpacked a backup (kind 12).
+    #[n(7)]
+    pub images: Option<Vec<crate::base::digest::Digest>>,
+    /// The standby on another node that this one replaces. It is kept until this one has unpacked
+    /// a backup (kind 12).
+    #[n(8)]
+    pub previous: Option<Box<StandbyCopy>>,
+    /// Set if it has come here because it failed on another node. It then does not follow the
+    /// standbys of other volumes, which could lead it back there (kind 12).
+    #[n(9)]
+    pub is_pinned: Option<bool>,
+}
+
+impl StandbyCopy {
+    /// The standby that would take over now: this one, or the one that it is still replacing.
+    pub fn active(&self) -> &StandbyCopy {
+        self.previous.as_deref().unwrap_or(self)
+    }
 }
 
 /// Volumes on their way to another node. They move together because services use them together.
@@ -466,6 +484,9 @@ pub struct CopySource {
     /// restore began (kind 8).
     #[n(9)]
     pub began_with: Option<u64>,
+    /// Set if `on_loss` or `disco node restore` began the restore (kind 12).
+    #[n(10)]
+    pub is_failover: Option<bool>,
 }
 
 /// An order to copy data between a volume and a repository. The two may be on different nodes.
@@ -515,8 +536,8 @@ pub struct CopyOrder {
     pub rate: Option<u64>,
     /// If the work belongs to a move: [`MovePart::new`], and the step.
     pub step: Option<(u64, MoveStep)>,
-    /// The node of the keeper gets these before the services stop for a move, each with the login
-    /// for its registry.
+    /// The images that the services' next node fetches first, each with the login for its registry.
+    /// With `fill_from`, that node is the holder. In a move, it is the node of the keeper.
     pub images: Vec<(Image, Option<SecretValue>)>,
 }
 

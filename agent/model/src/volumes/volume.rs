@@ -175,7 +175,7 @@ pub struct VolumeView {
     pub is_left_out: bool,
     /// How long its backups would outlive it. 0: they go with its data, as before kind 8.
     pub kept_ms: u64,
-    /// The node that would take over, and whether it has unpacked the newest backup.
+    /// The node that would take over, and whether it has the newest backup and the images.
     pub standby: Option<(NodeId, bool)>,
     pub mirror: Option<MirrorView>,
 }
@@ -281,6 +281,9 @@ pub enum VolumeChange {
         /// Selects the backup by its time. `None` selects the newest backup.
         #[n(8)]
         at_ms: Option<u64>,
+        /// Set by `disco node restore` (kind 12).
+        #[n(9)]
+        is_failover: Option<bool>,
     },
     /// The new volume with this number has received all data from the backup.
     #[n(8)]
@@ -430,6 +433,9 @@ pub enum VolumeChange {
         /// A message for the user, or empty.
         #[n(2)]
         problem: String,
+        /// The images that the standby has fetched (kind 12).
+        #[n(3)]
+        images: Option<Vec<crate::base::digest::Digest>>,
     },
     /// This round of pruning is done. See [`Repository::pruning`].
     #[n(26)]
@@ -514,6 +520,7 @@ impl VolumeChange {
     pub(crate) fn kind(&self) -> u32 {
         use self::VolumeChange::*;
         match self {
+            FromCopy { is_failover: Some(_), .. } | Unpacked { images: Some(_), .. } => 12,
             Copied { copy: backup, .. } if backup.facts.is_some_and(|it| it.is_file.is_some()) => {
                 11
             }

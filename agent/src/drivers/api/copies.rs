@@ -56,7 +56,7 @@ pub(super) type RequestStream = Receiver<v1::VolumeInput>;
 
 /// Values of `VolumeAsk.work`: `COPY` for the node with the volume, and `KEEP` for the node that
 /// keeps the backups. `PRUNE` is like `KEEP`, but lets files be deleted. `FETCH` is for the node
-/// to which a volume moves.
+/// to which a volume moves or fails over.
 pub(super) const COPY: &str = "copy";
 pub(super) const KEEP: &str = "keep";
 pub(super) const PRUNE: &str = "prune";
@@ -151,11 +151,14 @@ async fn fetch_here(api: Arc<Api>, images: Vec<u8>) -> Result<v1::VolumeOutput, 
     Ok(output(vec![1]))
 }
 
-/// Returns when the node of the keeper has the order's images.
+/// Returns when the next node of the volume's services has the order's images.
 async fn fetch(api: &Arc<Api>, order: &CopyOrder) -> Result<(), Status> {
-    if let RepositoryAccess::Node(node, _) = &order.keeper
-        && !order.images.is_empty()
-    {
+    let node = match &order.keeper {
+        RepositoryAccess::Node(keeper, _) if order.fill_from.is_none() => keeper,
+        _ => &order.holder,
+    };
+
+    if !order.images.is_empty() {
         let images = codec::encode(&order.images);
         let ask = v1::VolumeAsk { work: FETCH.into(), images, ..Default::default() };
         CopyEndpoint::open(api, node, ask).await?.answer().await?;

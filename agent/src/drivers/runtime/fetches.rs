@@ -54,6 +54,8 @@ pub(crate) struct Fetches {
     prefetching: smol::lock::Mutex<()>,
     /// The images whose prefetch has not ended. Each name of an image needs its own proof.
     queued: Mutex<BTreeMap<(Digest, String), Purpose>>,
+    /// Protects the upcoming images from clean-ups, because a standby may wait for months.
+    upcoming_pin: Mutex<Option<Arc<[Digest]>>>,
 }
 
 impl Fetches {
@@ -77,6 +79,7 @@ impl Fetches {
             begun: Default::default(),
             prefetching: Default::default(),
             queued: Default::default(),
+            upcoming_pin: Default::default(),
         })
     }
 
@@ -136,18 +139,22 @@ impl Fetches {
         self.begun().insert((number, version.is_some()), fetch);
     }
 
-    /// Fetches images for the standby of a service. Each call keeps them for one more clean-up.
+    /// Fetches images for the mirror of a volume. Each call keeps them for one more clean-up.
     pub(crate) fn prefetch(self: &Arc<Fetches>, images: Vec<(Image, Option<SecretValue>)>) {
-        self.enqueue(images, Purpose::Standby);
+        self.enqueue(images, Purpose::Mirror);
     }
 
-    /// Replaces the list of images of waiting services. A download that has begun goes on: mostly its
+    /// Replaces `NodeOrders::upcoming_images`. A download that has begun goes on: mostly its
     /// image has left the list because a task needs it now.
     pub(crate) fn set_upcoming(self: &Arc<Fetches>, images: Vec<(Image, Option<SecretValue>)>) {
-        for purpose in self.queued().values_mut().filter(|it| **it == Purpose::WaitingService) {
+        let digests: Vec<Digest> = images.iter().filter_map(|(image, _)| image.digest).collect();
+        let pin = self.images.pin(&digests);
+        *self.upcoming_pin.lock().unwrap_or_else(PoisonError::into_inner) = Some(pin);
+
+        for purpose in self.queued().values_mut().filter(|it| **it == Purpose::Upcoming) {
             *purpose = Purpose::Gone;
         }
-        self.enqueue(images, Purpose::WaitingService);
+        self.enqueue(images, Purpose::Upcoming);
     }
 
     fn enqueue(self: &Arc<Fetches>, images: Vec<(Image, Option<SecretValue>)>, purpose: Purpose) {
@@ -316,8 +323,8 @@ type Begun = BTreeMap<(TaskNumber, bool), smol::Task<()>>;
 /// Why an image is fetched before a task needs it.
 #[derive(Clone, Copy, PartialEq)]
 enum Purpose {
-    Standby,
-    WaitingService,
+    Mirror,
+    Upcoming,
     Gone,
 }
 

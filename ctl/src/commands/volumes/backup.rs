@@ -381,7 +381,7 @@ pub async fn restore(
         }
     }
     let (reply, words) =
-        fill(&mut session, status, volume, (backup, is_chosen), &name, node).await?;
+        fill(&mut session, status, volume, (backup, is_chosen), &name, node, false).await?;
     super::users::until_used(&mut session, &name, &words).await?;
     session.changed(&reply, words)
 }
@@ -395,6 +395,7 @@ pub(super) async fn fill(
     (backup, is_chosen): (ListedBackup<'_>, bool),
     name: &str,
     node: &v1::Node,
+    is_failover: bool,
 ) -> Result<(v1::WriteReply, String), Failure> {
     let what = format!("cannot restore volume `{}` from a backup", volume.name);
     let backups = backup.place;
@@ -408,6 +409,7 @@ pub(super) async fn fill(
         import,
         at_ms,
         snapshot: unlisted::id_of(&backup, status),
+        is_failover,
     };
     let reply = session
         .client

@@ -20,8 +20,9 @@ use proto::{
 use std::collections::BTreeSet;
 
 const WAYS_OUT: &str = "bring the node back, or mend the cause and repeat this command. `disco \
-                        volume rm NAME` lets a volume begin empty, and `disco status` has the steps \
-                        for a mirror";
+                        volume restore NAME` restores a volume even if an image is missing, `disco \
+                        volume rm NAME` lets it begin empty, and `disco status` has the steps for \
+                        a mirror";
 
 /// Restores what is still on the node, so an interrupted command can be repeated.
 pub(in crate::commands) async fn restore(
@@ -93,7 +94,8 @@ pub(in crate::commands) async fn restore(
         } else if volume.used_by.iter().any(|user| failed.contains(user)) {
             Err("another volume of its services is not restored".into())
         } else {
-            let filled = backup::fill(&mut session, status, volume, choice, &volume.name, target);
+            let filled =
+                backup::fill(&mut session, status, volume, choice, &volume.name, target, true);
             filled.await.map_err(|failure| failure.in_one_line())
         };
         match filled {

@@ -13,6 +13,7 @@ use disco_model::{
     base::{codec, ids::RequestId, limits::COMMAND_BYTES_MAX},
     cluster::node::NodeRecord,
     command::{Command, ProjectChange, Proposal},
+    volumes::volume::VolumeChange,
 };
 
 /// Why a command did not become a log entry.
@@ -35,8 +36,15 @@ impl Replica {
         &mut self,
         request: Option<RequestId>,
         fence: Option<u64>,
-        command: Command,
+        mut command: Command,
     ) -> Result<(u64, u64), ProposeError> {
+        // `disco node restore` must also work during an upgrade, where it is a plain restore.
+        if let Command::Volume(VolumeChange::FromCopy { is_failover, .. }) = &mut command
+            && !self.state.takes_reports_of(kinds::STACK_FAILOVER)
+        {
+            *is_failover = None;
+        }
+
         let kind = command.kind();
         let raises = matches!(command, Command::KindsAllow(_));
         if kind > self.state.kinds_allowed() && !raises {

@@ -460,6 +460,7 @@ fn volumes(state: &State, input: Option<&plan::PlanInput>) -> Vec<VolumeView> {
         kept_ms: if state.allows(kinds::HISTORY) { state.kept_ms(name) } else { 0 },
         standby: state
             .standby_of(record.number)
+            .map(|standby| standby.active())
             .map(|one| (one.node, one.snapshot.is_some() && state.standby_lacks(one).is_none())),
         mirror: plan::mirrors::view(state, input, name, record),
     };

@@ -93,7 +93,8 @@ fn the_copies_of_the_old_cluster_are_only_read() {
             node: NEW,
             repository: 2,
             import: 7,
-            at_ms: None
+            at_ms: None,
+            is_failover: None
         })),
         CommandOutcome::Done
     );

@@ -76,8 +76,14 @@ fn fill(cluster: &mut Cluster, name: &str) {
         .repositories()
         .find(|(_, copies)| copies.volume_name() == name)
         .expect("it has a backup");
-    let from =
-        FromCopy { name: name.into(), node: NodeId(NEW), repository, import: 7, at_ms: None };
+    let from = FromCopy {
+        name: name.into(),
+        node: NodeId(NEW),
+        repository,
+        import: 7,
+        at_ms: None,
+        is_failover: None,
+    };
     assert_eq!(cluster.apply(Command::Volume(from)), CommandOutcome::Done);
     let number = cluster.state.trashed_volumes().last().expect("it arrives").record.number;
     cluster.apply(Command::Volume(Filled(number)));

@@ -160,6 +160,7 @@ impl Site {
             repository,
             import: 7,
             at_ms: Some(at_ms),
+            is_failover: None,
         };
         assert_eq!(self.cluster.apply(Command::Volume(from_copy)), CommandOutcome::Done);
         let new = self

@@ -60,6 +60,7 @@ fn a_restored_volume_is_filled_before_its_first_run() {
         repository: 2,
         import: 7,
         at_ms: None,
+        is_failover: None,
     }));
     cluster.apply(Command::Volume(Filled(3)));
     place_anew(&mut cluster);

@@ -53,6 +53,7 @@ pub fn complete(cluster: &mut Cluster) -> Vec<String> {
                 number: volume,
                 snapshot: lacking.snapshot.clone(),
                 problem: String::new(),
+                images: None,
             }));
             continue;
         }
@@ -348,6 +349,7 @@ fn an_earlier_copy_can_be_restored_and_the_list_of_them_is_bounded() {
             repository: 2,
             import: 7,
             at_ms: Some(at_ms),
+            is_failover: None,
         })
     };
     assert!(matches!(
@@ -412,6 +414,7 @@ fn a_copy_takes_the_place_of_a_lost_volume_whose_data_stays() {
         repository: 2,
         import: 7,
         at_ms: None,
+        is_failover: None,
     };
     assert!(
         matches!(change(&mut cluster, from(3)), CommandOutcome::Refused { .. }),
@@ -475,6 +478,7 @@ fn the_copies_follow_the_name_when_a_restore_is_undone() {
                 repository: 2,
                 import: 7,
                 at_ms: None,
+                is_failover: None,
             },
         );
         change(&mut cluster, Filled(3));
@@ -581,6 +585,7 @@ fn a_restore_that_finds_damage_causes_a_new_copy_and_costs_no_history() {
             repository: 2,
             import: 7,
             at_ms,
+            is_failover: None,
         }));
         damage(&mut cluster, 2, Some(3), is_filled);
         assert_eq!(cluster.state.volume("old").is_some(), is_filled);

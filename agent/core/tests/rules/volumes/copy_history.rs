@@ -139,7 +139,14 @@ fn a_restore_goes_back_to_a_sound_copy_and_only_another_name_takes_a_damaged_one
         let [first, second] = [5; 2].map(|bytes| copy_of(&mut cluster, bytes));
         change(
             &mut cluster,
-            FromCopy { name: name.into(), node: NodeId(3), repository: 2, import: 7, at_ms: None },
+            FromCopy {
+                name: name.into(),
+                node: NodeId(3),
+                repository: 2,
+                import: 7,
+                at_ms: None,
+                is_failover: None,
+            },
         );
         let mut tried = Vec::new();
         let arriving = |cluster: &Cluster| {

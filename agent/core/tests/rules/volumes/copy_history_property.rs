@@ -94,7 +94,14 @@ impl Play {
         let before = state.volume(&self.name).map(|volume| volume.number);
         change(
             &mut self.cluster,
-            FromCopy { name: self.name.clone(), node, repository, import: 7, at_ms: None },
+            FromCopy {
+                name: self.name.clone(),
+                node,
+                repository,
+                import: 7,
+                at_ms: None,
+                is_failover: None,
+            },
         );
         self.work();
         let new =

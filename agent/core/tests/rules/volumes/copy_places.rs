@@ -123,7 +123,14 @@ fn a_repository_stays_while_a_restore_reads_it() {
     let mut cluster = moving();
     change(
         &mut cluster,
-        FromCopy { name: "old".into(), node: NodeId(1), repository: 2, import: 7, at_ms: None },
+        FromCopy {
+            name: "old".into(),
+            node: NodeId(1),
+            repository: 2,
+            import: 7,
+            at_ms: None,
+            is_failover: None,
+        },
     );
     change(&mut cluster, CopiesMoved { to: 3, problem: None });
     assert_eq!(cluster.calls(), [PlannedCall::CopyVolume { repository: 2, volume: 4 }]);

@@ -252,6 +252,7 @@ fn a_standby_that_fails_is_named_and_moves_and_a_needless_one_is_deleted() {
             number,
             snapshot: String::new(),
             problem: "no room".into(),
+            images: None,
         }));
         assert!(
             cluster

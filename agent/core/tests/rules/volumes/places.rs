@@ -269,6 +269,7 @@ fn repositories_are_read_where_they_are_found_and_a_place_of_the_same_kind_gets_
             repository: 2,
             import: 7,
             at_ms: None,
+            is_failover: None,
         };
         assert_eq!(restored.apply(Command::Volume(fill)), CommandOutcome::Done);
     }

@@ -104,7 +104,14 @@ fn a_restore_interrupts_the_pruning() {
     cluster.observed.begin(CallKey::Prune(2), cluster.now.mono);
     change(
         &mut cluster,
-        FromCopy { name: "old".into(), node: NodeId(3), repository: 2, import: 7, at_ms: None },
+        FromCopy {
+            name: "old".into(),
+            node: NodeId(3),
+            repository: 2,
+            import: 7,
+            at_ms: None,
+            is_failover: None,
+        },
     );
     assert_eq!(cluster.calls(), [PlannedCall::StopPruning(2)]);
 }

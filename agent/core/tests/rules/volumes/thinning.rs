@@ -122,7 +122,14 @@ fn held_backups_and_those_of_a_running_restore_are_not_thinned() {
 
     change(
         cluster,
-        FromCopy { name: "old".into(), node: NodeId(3), repository: 2, import: 7, at_ms: None },
+        FromCopy {
+            name: "old".into(),
+            node: NodeId(3),
+            repository: 2,
+            import: 7,
+            at_ms: None,
+            is_failover: None,
+        },
     );
     assert!(run(cluster, 12, 5).is_empty());
 }

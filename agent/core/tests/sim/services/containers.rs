@@ -648,8 +648,14 @@ impl World {
         let name = state.volume_by_number(volume).map(|(name, _)| name.to_owned());
         let nodes: Vec<NodeId> = state.nodes.keys().copied().collect();
         if let (Some(name), Some(node)) = (name, self.rng.pick(&nodes).copied()) {
-            let change =
-                VolumeChange::FromCopy { name, node, repository, import: repository, at_ms: None };
+            let change = VolumeChange::FromCopy {
+                name,
+                node,
+                repository,
+                import: repository,
+                at_ms: None,
+                is_failover: None,
+            };
             self.workload.admin.todo.extend(vec![WriteOp::Command(Command::Volume(change)); 4]);
         }
     }
@@ -707,6 +713,7 @@ impl World {
                         repository,
                         import: repository,
                         at_ms: None,
+                        is_failover: None,
                     }]
                 }
                 (_, _, Some((name, _))) => {

@@ -56,6 +56,7 @@ pub(super) async fn fill(
             import: random(),
             at_ms: None,
             snapshot: None,
+            is_failover: false,
         };
         match client.write(Op::VolumeFromCopy(request)).await {
             Ok(_) => {}

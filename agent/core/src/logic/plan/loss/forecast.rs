@@ -5,7 +5,11 @@
 
 use super::{Specs, dependencies, irreplaceable, rehearsal::Rehearsal};
 use crate::logic::{
-    plan::{PlanInput, services::placement::FreeCapacity, volumes::on_loss},
+    plan::{
+        PlanInput,
+        services::placement::FreeCapacity,
+        volumes::{on_loss, successors::successors},
+    },
     state::{LossRecovery, State},
 };
 use disco_model::{
@@ -285,5 +289,5 @@ fn successor<'a>(
 ) -> Result<NodeId, String> {
     let repository = |name: &str| Some(input.state.backup_for_loss(input.state.volume(name)?)?.0);
     let parts = names.map(|name| (name.to_owned(), repository(name).unwrap_or(0))).collect();
-    Ok(on_loss::successors(input, &LossRecovery { after_ms: 0, parts }, lost)?[0])
+    Ok(successors(input, &LossRecovery { after_ms: 0, parts }, lost)?[0])
 }

@@ -15,4 +15,5 @@ pub(super) mod moves;
 pub(super) mod on_loss;
 pub(super) mod prune;
 pub(super) mod standbys;
+pub(super) mod successors;
 pub(super) mod trash;

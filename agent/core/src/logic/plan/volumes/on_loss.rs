@@ -1,9 +1,10 @@
 //! Implements the volume option `on_loss`, which restores the volumes of a lost node from their
 //! backups. Decides when the restore begins, and on which node. See `state/volumes/on_loss.rs`.
 
+use super::successors::successors;
 use crate::logic::{
-    plan::{Decision, PlanInput, services::placement::FreeCapacity},
-    state::{LossRecovery, rough},
+    plan::{Decision, PlanInput},
+    state::rough,
 };
 use disco_model::{
     base::{ids::NodeId, limits::PLANNED_ABSENCE_MS},
@@ -153,57 +154,4 @@ pub(in crate::logic::plan) fn restore(
     // picks an arbitrary node, using the time of the failure as a random number.
     let turn = failed.map_or(0, |failed| failed.changed_ms % nodes.len() as u64);
     Ok(VolumeChange::Lost { name: name.to_owned(), node: nodes[turn as usize], silent_ms })
-}
-
-/// The nodes that could take over from the node `from`, the best first.
-///
-/// # Errors
-/// Why there is none.
-pub(in crate::logic::plan) fn successors(
-    input: &PlanInput,
-    loss: &LossRecovery,
-    from: NodeId,
-) -> Result<Vec<NodeId>, String> {
-    let state = input.state;
-    let room = FreeCapacity::new(state).after_ends();
-    let mut why = "no other node is ready".to_owned();
-    let users = || {
-        state.services.values().filter(|service| {
-            service.spec().data().any(|used| loss.parts.iter().any(|part| part.0 == used))
-        })
-    };
-    let mut nodes: Vec<&NodeRecord> = state
-        .nodes
-        .values()
-        .filter(|node| node.id != from && state.takes_tasks(node) && input.can_take_part(node))
-        .collect();
-    nodes.retain(|node| {
-        let mut room = room.clone();
-        users().all(|service| {
-            let reserved = room.reserve(&service.name, service.version, service.spec(), node.id);
-            reserved
-                .map_err(|lack| {
-                    why = format!("service {} cannot run on {}: {lack}", service.name, node.name)
-                })
-                .is_ok()
-        })
-    });
-    // After the standby, prefer a node that does not hold the backup, so that the data is on two
-    // nodes as soon as it is restored.
-    nodes.sort_by_cached_key(|node| {
-        let standbys = || {
-            state.standbys().map(|(_, standby)| standby).filter(|standby| standby.node == node.id)
-        };
-        let stands_by =
-            standbys().any(|standby| loss.parts.iter().any(|(name, _)| *name == standby.name));
-        let has_backup = loss
-            .parts
-            .iter()
-            .filter_map(|(_, number)| state.repository(*number))
-            .any(|backups| backups.node() == Some(node.id));
-        let is_moved = |name: &str| loss.parts.iter().any(|part| part.0 == name);
-        let is_short = input.observed.memory.is_short_for_users(state, node, is_moved);
-        (!stands_by, is_short, has_backup, state.volumes_on(node.id).count() + standbys().count())
-    });
-    if nodes.is_empty() { Err(why) } else { Ok(nodes.iter().map(|node| node.id).collect()) }
 }

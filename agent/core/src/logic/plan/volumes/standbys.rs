@@ -2,7 +2,8 @@
 
 use super::{
     host_paths::sought,
-    on_loss::{declared, successors},
+    on_loss::declared,
+    successors::{node_with_more_companions, successors},
 };
 use crate::logic::{
     kinds,
@@ -13,11 +14,13 @@ use disco_model::{
     base::ids::NodeId,
     cluster::node::NodeState,
     command::Command,
+    projects::project::ProjectName,
     volumes::{
         copies::StandbyCopy,
         volume::{VolumeChange, VolumeRecord},
     },
 };
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A standby stays on a lost node for this long. Most nodes return, and another one needs all of
 /// the data.
@@ -44,7 +47,46 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     let chosen = lacking.filter_map(|(name, volume)| {
         Some(VolumeChange::Standby { name: name.into(), node: Some(choose(input, name, volume)?) })
     });
-    decisions.extend(needless.chain(chosen).next().map(Command::Volume).map(Decision::Propose));
+
+    let change = needless.chain(chosen).next().or_else(|| unite(input));
+    decisions.extend(change.map(Command::Volume).map(Decision::Propose));
+}
+
+/// Moves one standby to the node that stands by for its companions. See `successors.rs`.
+fn unite(input: &PlanInput) -> Option<VolumeChange> {
+    let state = input.state;
+    if !state.allows(kinds::STACK_FAILOVER) {
+        return None;
+    }
+
+    // Find the volumes whose companions have several standby nodes. Usually there are none.
+    let mut volumes = Vec::new();
+    let mut nodes: BTreeMap<_, BTreeSet<NodeId>> = BTreeMap::new();
+    for (_, standby) in state.standbys() {
+        let Some(volume) = state.volume(&standby.name) else { continue };
+        nodes
+            .entry((volume.node, ProjectName::of(&standby.name)))
+            .or_default()
+            .insert(standby.node);
+        volumes.push((volume, standby));
+    }
+    volumes.retain(|(volume, standby)| {
+        input.has_alive(volume.node)
+            && nodes[&(volume.node, ProjectName::of(&standby.name))].len() > 1
+    });
+
+    // The smallest volume is the cheapest to unpack again.
+    volumes.sort_by_cached_key(|(volume, _)| {
+        state.backup_for_loss(volume).map(|(_, backup)| backup.bytes)
+    });
+    volumes.into_iter().find_map(|(volume, standby)| {
+        let loss = state.loss(&standby.name).ok()?;
+        if state.standbys().any(|(_, part)| loss.has(&part.name) && part.is_pinned.is_some()) {
+            return None;
+        }
+        let node = node_with_more_companions(input, &loss, volume.node, standby.node)?;
+        Some(VolumeChange::Standby { name: standby.name.clone(), node: Some(node) })
+    })
 }
 
 /// Whether a service of the volume is known to be tied to other nodes.
@@ -101,9 +143,9 @@ pub(in crate::logic::plan) fn notes(input: &PlanInput) -> impl Iterator<Item = S
     let state = input.state;
     declared(input).filter(|(_, volume)| input.has_alive(volume.node)).filter_map(
         move |(name, volume)| {
-            let standby = state.standby_of(volume.number)?;
+            let standby = state.standby_of(volume.number)?.active();
             let why = match successors(input, &state.loss(name).ok()?, volume.node).ok()? {
-                nodes if nodes[0] != standby.node => {
+                nodes if !nodes.contains(&standby.node) => {
                     "it is away, or cannot run the volume's services"
                 }
                 _ if !standby.problem.is_empty() => &standby.problem,

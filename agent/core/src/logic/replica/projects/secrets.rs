@@ -47,7 +47,8 @@ impl Replica {
 
     fn upcoming_images(&self, node: NodeId) -> Option<Vec<(Image, Option<SecretValue>)>> {
         let mut images = Vec::new();
-        for service in self.state.upcoming_services(node) {
+        let for_failover = self.state.standby_services(self.state.nodes.get(&node)?);
+        for service in self.state.upcoming_services(node).chain(for_failover) {
             let Some(container) = &service.spec().container else { continue };
             if images.iter().all(|(image, _)| *image != container.image) {
                 let project = ProjectName::of(&service.name);

@@ -24,7 +24,7 @@ use disco_model::{
 pub(in crate::logic::replica) struct NodeImages {
     /// The list that was last sent to the driver.
     kept: Vec<Image>,
-    /// The images of waiting services that the driver was asked for.
+    /// The images that the driver was asked to fetch in advance.
     upcoming: Vec<Image>,
     /// See `Input::ImagesAwaited`.
     pub(in crate::logic::replica) are_awaited: bool,

@@ -11,6 +11,7 @@ use crate::logic::{
 };
 use disco_model::{
     base::{
+        digest::Digest,
         ids::{NodeId, RequestTicket},
         limits::{COPIES_READ_WITHIN_MS, COPY_RATE, EVENT_TEXT_BYTES_MAX},
     },
@@ -22,7 +23,10 @@ use disco_model::{
         secret::{self, SecretValue},
     },
     query::Answer,
-    services::{container::Image, task::TaskState},
+    services::{
+        container::{ContainerSpec, Image},
+        task::TaskState,
+    },
     volumes::{
         backup_options::{NIGHTLY, VolumeBackupOptions},
         copies::{
@@ -48,6 +52,8 @@ const TRIES_FOR_ROOM: u32 = 14;
 pub(in crate::logic::replica) struct PendingCopyOrder {
     /// The snapshot, if the order is for a standby.
     unpacks: Option<String>,
+    /// The digests of `CopyOrder::images`.
+    images: Vec<Digest>,
     /// See `Repository::read_until_ms`.
     reads_until_ms: Option<u64>,
     /// The volume's full name.
@@ -80,6 +86,7 @@ impl Replica {
             Ok(order) => {
                 let ordered = PendingCopyOrder {
                     unpacks: if order.is_standby { order.fill_from.clone() } else { None },
+                    images: order.images.iter().filter_map(|(image, _)| image.digest).collect(),
                     reads_until_ms: order
                         .share
                         .filter(|(_, count)| *count > 0)
@@ -237,10 +244,17 @@ impl Replica {
         let has_patience = leading.observed.tries_of(key) <= TRIES_FOR_ROOM;
         let is_standby = self.state.standby_by_number(volume).is_some();
         if is_standby || ordered.unpacks.is_some() {
+            let images =
+                self.state.takes_reports_of(kinds::STACK_FAILOVER).then_some(ordered.images);
             // If the standby has taken over or ended meanwhile, the outcome means nothing.
             if is_standby
-                && let Some(change) =
-                    unpacked(repository, volume, ordered.unpacks.unwrap_or_default(), outcome)
+                && let Some(change) = unpacked(
+                    repository,
+                    volume,
+                    ordered.unpacks.unwrap_or_default(),
+                    images,
+                    outcome,
+                )
             {
                 self.propose_soon(Command::Volume(change));
             }
@@ -344,6 +358,7 @@ fn unpacked(
     repository: u64,
     number: u64,
     snapshot: String,
+    images: Option<Vec<Digest>>,
     outcome: CopyOutcome,
 ) -> Option<VolumeChange> {
     let problem = match outcome {
@@ -364,7 +379,7 @@ fn unpacked(
             "its runner is of an earlier release; see docs/reference/upgrades.md".into()
         }
     };
-    Some(VolumeChange::Unpacked { number, snapshot, problem })
+    Some(VolumeChange::Unpacked { number, snapshot, problem, images })
 }
 
 /// The packs to read back for the time from `from_ms` to `to_ms`. Each moment of a round has its
@@ -436,6 +451,9 @@ fn copy_order(
             MoveStep::Fill => CopyOrder { step, fill_from: Some(part.snapshot.clone()), ..plain },
         });
     }
+
+    let failover_images =
+        || images_with_logins(node, state.failover_containers(name), state, config);
     if let Some(new) = new {
         // An incomplete backup never takes the place of its volume. It is restored only under
         // another name, and as the last resort.
@@ -446,6 +464,8 @@ fn copy_order(
         return Some(CopyOrder {
             fill_from: Some(source.snapshot.clone()),
             may_lack_files,
+            // A failover fails without them, and so drops no writes for a service that cannot start.
+            images: if source.is_failover.is_some() { failover_images() } else { Vec::new() },
             ..plain
         });
     }
@@ -455,6 +475,11 @@ fn copy_order(
         return Some(CopyOrder {
             fill_from: Some(backup.snapshot.clone()),
             is_standby: true,
+            images: if state.allows(kinds::STACK_FAILOVER) {
+                failover_images()
+            } else {
+                Vec::new()
+            },
             rate,
             ..plain
         });
@@ -519,18 +544,30 @@ pub(super) fn images_for(
     state: &State,
     config: &Config,
 ) -> Vec<(Image, Option<SecretValue>)> {
-    let mut images = Vec::new();
-    // The plan may be about to cancel a move to a node that must not get secrets.
-    let is_trusted = state.nodes.get(&node).is_some_and(|node| !is_volunteer(node));
     let users = state.services.values().filter(|service| {
         service.spec().data().any(&comes) && state.tasks_of(&service.name).any(|task| task.wanted)
     });
-    for service in users {
-        let Some(container) = &service.spec().container else { continue };
+    let containers = users
+        .filter_map(|service| Some((service.name.as_str(), service.spec().container.as_deref()?)));
+    images_with_logins(node, containers, state, config)
+}
+
+/// The images that this node needs for these containers, which come with their services' names.
+fn images_with_logins<'a>(
+    node: NodeId,
+    containers: impl Iterator<Item = (&'a str, &'a ContainerSpec)>,
+    state: &State,
+    config: &Config,
+) -> Vec<(Image, Option<SecretValue>)> {
+    // The plan may be about to cancel a move to a node that must not get secrets.
+    let is_trusted = state.nodes.get(&node).is_some_and(|node| !is_volunteer(node));
+
+    let mut images = Vec::new();
+    for (service, container) in containers {
         let secrets = if is_trusted { state.secrets.as_ref() } else { None };
         let login = secrets
             .and_then(|all| {
-                secret::login(all, &ProjectName::of(&service.name), container.image.registry())
+                secret::login(all, &ProjectName::of(service), container.image.registry())
             })
             .and_then(|(name, _)| open_named(name, state, config));
         images.push((container.image.clone(), login));

@@ -250,13 +250,16 @@ impl State {
                     .is_some_and(|spec| has_it(spec))
             })
         };
+        let stands_by = |node: &NodeRecord| {
+            self.standby_services(node).iter().any(|service| has_it(service.spec()))
+        };
         let is_there = |node: &NodeRecord| {
             node.id != me && matches!(node.state, NodeState::Ready | NodeState::Draining)
         };
-        let nodes = self
-            .nodes
-            .values()
-            .filter(|node| is_there(node) && (is_pushed && node.member.is_some() || runs_it(node)));
+        let nodes = self.nodes.values().filter(|node| {
+            is_there(node)
+                && (is_pushed && node.member.is_some() || runs_it(node) || stands_by(node))
+        });
         let mut nodes: Vec<&NodeRecord> = nodes.collect();
         let first = me.0 as usize % nodes.len().max(1);
         nodes.rotate_left(first);

@@ -80,7 +80,7 @@ impl State {
     }
 
     /// The services that this one waits for or links to, also through further services.
-    pub(super) fn needed_services<'a>(&'a self, name: &str) -> BTreeSet<&'a str> {
+    pub(crate) fn needed_services<'a>(&'a self, name: &str) -> BTreeSet<&'a str> {
         let mut open = Vec::from_iter(self.services.get(name));
         let mut found = BTreeSet::new();
         while let Some(service) = open.pop() {

@@ -23,9 +23,18 @@ impl State {
         repository: u64,
         import: u64,
         at_ms: Option<u64>,
+        is_failover: Option<bool>,
     ) -> CommandOutcome {
         let snapshot = self.repository(repository).and_then(|source| source.snapshot(at_ms));
-        self.volume_from_snapshot(name, node, repository, import, at_ms, snapshot)
+        let outcome = self.volume_from_snapshot(name, node, repository, import, at_ms, snapshot);
+
+        let newest = self.volumes.as_ref().map_or(0, |volumes| volumes.last);
+        if outcome == CommandOutcome::Done
+            && let Some(source) = self.change_source(newest)
+        {
+            source.is_failover = is_failover;
+        }
+        outcome
     }
 
     /// Like `volume_from_copy`, with the id of the backup. `None`: there is no such backup.
@@ -83,6 +92,7 @@ impl State {
                     together: Vec::new(),
                     is_filled: false,
                     began_with,
+                    is_failover: None,
                 });
                 new.record.restored_ms = restored_ms;
                 CommandOutcome::Done

@@ -15,6 +15,8 @@ use disco_model::{
     base::{ids::NodeId, limits::NAME_BYTES_MAX},
     cluster::node::NodeState,
     problem::Problem,
+    projects::project::ProjectName,
+    services::service_record::ServiceRecord,
     volumes::{
         copies::CopySource,
         lease::Lease,
@@ -28,6 +30,12 @@ pub struct LossRecovery {
     pub after_ms: u64,
     /// The volumes, each with the repository of its newest backup.
     pub parts: Vec<(String, u64)>,
+}
+
+impl LossRecovery {
+    pub(crate) fn has(&self, volume: &str) -> bool {
+        self.parts.iter().any(|(name, _)| name == volume)
+    }
 }
 
 impl State {
@@ -82,9 +90,7 @@ impl State {
                 .services
                 .get(&task.service)
                 .and_then(|service| service.specs.get(&task.version));
-            if spec.is_none_or(|spec| {
-                spec.data().any(|used| loss.parts.iter().any(|(name, _)| name == used))
-            }) {
+            if spec.is_none_or(|spec| spec.data().any(|used| loss.has(used))) {
                 let may_write = || {
                     format!(
                         "task {}.{} may write to it, and does not stop by itself",
@@ -106,6 +112,21 @@ impl State {
         Ok(loss)
     }
 
+    /// Whether the service mounts this volume, or may call a service that does. A common network
+    /// in the project counts, because many Compose files name their database only in a variable.
+    pub(crate) fn depends_on_volume(&self, service: &ServiceRecord, volume: &str) -> bool {
+        let project = ProjectName::of(&service.name);
+        let needed = self.needed_services(&service.name);
+        let is_own_network = |name: &str| service.spec().network_names().any(|own| own == name);
+
+        self.users_of_volume(volume).any(|user| {
+            user == service.name
+                || needed.contains(user)
+                || (project.owns(user)
+                    && self.services[user].spec().network_names().any(is_own_network))
+        })
+    }
+
     pub(crate) fn is_present(&self, node: NodeId) -> bool {
         self.nodes
             .get(&node)
@@ -113,13 +134,13 @@ impl State {
     }
 
     /// The new volumes that are being filled from backups.
-    pub(super) fn arriving(&self) -> impl Iterator<Item = (&TrashedVolume, &CopySource)> {
+    pub(crate) fn arriving(&self) -> impl Iterator<Item = (&TrashedVolume, &CopySource)> {
         self.trashed_volumes()
             .filter(|new| !new.is_over)
             .filter_map(|new| Some((new, new.copy.as_ref()?)))
     }
 
-    fn change_source(&mut self, number: u64) -> Option<&mut CopySource> {
+    pub(super) fn change_source(&mut self, number: u64) -> Option<&mut CopySource> {
         self.volumes.as_mut()?.trashed.get_mut(&number)?.copy.as_mut()
     }
 
@@ -135,10 +156,12 @@ impl State {
             }
             Err(why) => return CommandOutcome::refused("stale", why),
         };
+
+        let is_failover = self.allows(kinds::STACK_FAILOVER).then_some(true);
         let first = self.volumes.as_ref().map_or(0, |volumes| volumes.last) + 1;
         let together: Vec<u64> = (first..).take(parts.len()).collect();
         for ((name, repository), number) in parts.into_iter().zip(&together) {
-            let outcome = self.volume_from_copy(name, to, repository, *number, None);
+            let outcome = self.volume_from_copy(name, to, repository, *number, None, is_failover);
             match self.change_source(*number) {
                 Some(source) => source.together.clone_from(&together),
                 // This volume could not be created. `check_losses` then cancels the restores of the

@@ -3,14 +3,29 @@
 //!
 //! A standby has the number of a volume, but only an unfinished folder. When the volume's node is
 //! lost, the restore fills that number.
+//!
+//! The standby's node also keeps the images of the volume's services, because their registry may
+//! be unavailable at the time of the loss.
 
-use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
+use crate::logic::{
+    kinds,
+    state::{State, apply::CommandOutcome, events::bounded},
+};
 use disco_model::{
     base::{
+        digest::Digest,
         ids::NodeId,
         limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
     },
+    cluster::node::NodeRecord,
+    machines::node_image::is_volunteer,
+    projects::project::ProjectName,
     refusal::RefusalReason,
+    services::{
+        container::ContainerSpec,
+        service::single_of,
+        service_record::{Rollout, ServiceRecord},
+    },
     volumes::{
         copies::{CopyRecord, StandbyCopy},
         volume::{TrashedVolume, VolumeRecord},
@@ -44,10 +59,73 @@ impl State {
             .max_by_key(|(_, backup)| backup.at_ms)
     }
 
-    /// Like `backup_for_loss`, but only if the standby has not unpacked that backup yet.
+    /// Like `backup_for_loss`, but only if the standby has not unpacked that backup yet, or lacks
+    /// an image.
     pub fn standby_lacks(&self, standby: &StandbyCopy) -> Option<(u64, &CopyRecord)> {
-        self.backup_for_loss(self.volume(&standby.name)?)
-            .filter(|(_, backup)| standby.snapshot.as_ref() != Some(&backup.snapshot))
+        let (repository, backup) = self.backup_for_loss(self.volume(&standby.name)?)?;
+        let is_ready =
+            standby.snapshot.as_ref() == Some(&backup.snapshot) && !self.lacks_image(standby);
+        (!is_ready).then_some((repository, backup))
+    }
+
+    fn lacks_image(&self, standby: &StandbyCopy) -> bool {
+        let fetched = standby.images.as_deref().unwrap_or_default();
+        self.takes_reports_of(kinds::STACK_FAILOVER)
+            && self
+                .failover_containers(&standby.name)
+                .flat_map(|(_, container)| container.digests())
+                .any(|digest| !fetched.contains(&digest))
+    }
+
+    /// The containers that must start after a failover of this volume, each with the name of its
+    /// service. Stopped services and finished jobs are left out, so that they prevent no failover.
+    pub(crate) fn failover_containers<'a>(
+        &'a self,
+        volume: &'a str,
+    ) -> impl Iterator<Item = (&'a str, &'a ContainerSpec)> {
+        self.users_of_volume(volume).filter_map(|name| {
+            let service = &self.services[name];
+            let task = self.tasks_of(name).find(|task| task.wanted);
+            let is_idle = service.halt.is_some()
+                || self.desired(service) == 0
+                || task.is_some_and(|task| task.seen.state.ended());
+            if is_idle || service.spec().schedule.is_some() || single_of(name).is_some() {
+                return None;
+            }
+
+            // The image of a failed update may not exist at all.
+            let spec = match service.roll {
+                Rollout::Stopped(_) => self.spec_of(task.filter(|task| task.has_run())?)?,
+                Rollout::InProgress | Rollout::Done => service.spec(),
+            };
+            Some((name, spec.container.as_deref()?))
+        })
+    }
+
+    /// The services whose images this node keeps for a failover: those that mount a volume for
+    /// which it stands by, and the stateless services that depend on such a volume.
+    pub fn standby_services(&self, node: &NodeRecord) -> Vec<&ServiceRecord> {
+        let own = self
+            .standbys()
+            .filter(|(_, standby)| [standby.node, standby.active().node].contains(&node.id));
+        let volumes: Vec<&str> = own.map(|(_, standby)| standby.name.as_str()).collect();
+        if volumes.is_empty() || is_volunteer(node) {
+            return Vec::new();
+        }
+
+        let is_needed = |service: &&ServiceRecord| {
+            let spec = service.spec();
+            if spec.data().next().is_some() {
+                return spec.data().any(|name| volumes.contains(&name));
+            }
+            let project = ProjectName::of(&service.name);
+            self.suits(node, spec)
+                && volumes
+                    .iter()
+                    .any(|name| project.owns(name) && self.depends_on_volume(service, name))
+        };
+        let declared = self.services.values().filter(|service| single_of(&service.name).is_none());
+        declared.filter(is_needed).collect()
     }
 
     pub(super) fn set_standby(&mut self, name: &str, node: Option<NodeId>) -> CommandOutcome {
@@ -74,24 +152,52 @@ impl State {
             })
             .collect();
         for (name, volume) in parts {
-            let failures = self.standby_of(volume).map_or(0, |before| before.failures);
-            self.end_standby(volume);
-            let volumes = self.volumes.get_or_insert_default();
-            volumes.last += 1;
-            let number = volumes.last;
-            let changed_ms = self.stamp_ms;
-            let standby = StandbyCopy {
-                number,
-                node,
-                name,
-                snapshot: None,
-                failures,
-                problem: String::new(),
-                changed_ms,
-            };
-            volumes.standbys.get_or_insert_default().insert(volume, standby);
+            self.move_standby(name, volume, node);
         }
         CommandOutcome::Done
+    }
+
+    /// Gives the volume a standby on this node. A usable standby on another node is kept until the
+    /// new one is ready.
+    fn move_standby(&mut self, name: String, volume: u64, node: NodeId) {
+        let keeps_previous = self.allows(kinds::STACK_FAILOVER);
+        let before = self.standby_of(volume);
+        let failures = before.map_or(0, |before| before.failures);
+        let has_failed = before.is_some_and(|before| !before.problem.is_empty());
+        let is_pinned = (keeps_previous && has_failed).then_some(true);
+
+        let mut previous = None;
+        for old in self.take_standbys(volume) {
+            let is_usable = old.snapshot.is_some()
+                && old.problem.is_empty()
+                && self.nodes.get(&old.node).is_some_and(|node| self.takes_tasks(node));
+            if keeps_previous && is_usable {
+                previous = Some(old);
+            } else {
+                self.delete_standby(old);
+            }
+        }
+
+        let volumes = self.volumes.get_or_insert_default();
+        let standby = match previous {
+            Some(previous) if previous.node == node => StandbyCopy { is_pinned, ..previous },
+            previous => {
+                volumes.last += 1;
+                StandbyCopy {
+                    number: volumes.last,
+                    node,
+                    name,
+                    snapshot: None,
+                    failures,
+                    problem: String::new(),
+                    changed_ms: self.stamp_ms,
+                    images: None,
+                    previous: previous.map(Box::new),
+                    is_pinned,
+                }
+            }
+        };
+        volumes.standbys.get_or_insert_default().insert(volume, standby);
     }
 
     pub(super) fn standby_unpacked(
@@ -99,17 +205,26 @@ impl State {
         number: u64,
         snapshot: String,
         problem: &str,
+        images: Option<Vec<Digest>>,
     ) -> CommandOutcome {
         let mut all =
             self.volumes.iter_mut().flat_map(|volumes| volumes.standbys.iter_mut().flatten());
-        if let Some((_, standby)) = all.find(|(_, standby)| standby.number == number) {
-            (standby.problem, standby.changed_ms) =
-                (bounded(problem, EVENT_TEXT_BYTES_MAX), self.stamp_ms);
-            if problem.is_empty() {
-                (standby.snapshot, standby.failures) = (Some(snapshot), 0);
-            } else {
-                standby.failures = standby.failures.saturating_add(1);
-            }
+        let Some((_, standby)) = all.find(|(_, standby)| standby.number == number) else {
+            return CommandOutcome::Done;
+        };
+
+        standby.problem = bounded(problem, EVENT_TEXT_BYTES_MAX);
+        standby.changed_ms = self.stamp_ms;
+        if !problem.is_empty() {
+            standby.failures = standby.failures.saturating_add(1);
+            return CommandOutcome::Done;
+        }
+
+        standby.snapshot = Some(snapshot);
+        standby.images = images;
+        standby.failures = 0;
+        if let Some(previous) = standby.previous.take() {
+            self.delete_standby(*previous);
         }
         CommandOutcome::Done
     }
@@ -119,16 +234,23 @@ impl State {
     pub(super) fn use_standby(&mut self, number: u64) -> Option<u64> {
         let new = self.trashed_volume(number).ok()?;
         let lost = new.copy.as_ref()?.replaces;
+        let standby = self.standby_of(lost)?.active();
         // Without a snapshot, the node may have an old runner, which has finished the folder with
         // an older backup.
-        self.standby_of(lost)
-            .filter(|standby| standby.node == new.record.node && standby.snapshot.is_some())?;
-        let standby = self.take_standby(lost)?;
+        if standby.node != new.record.node || standby.snapshot.is_none() {
+            return None;
+        }
+
+        let used = standby.number;
+        for other in self.take_standbys(lost).into_iter().filter(|other| other.number != used) {
+            self.delete_standby(other);
+        }
+
         let trashed = &mut self.volumes.as_mut()?.trashed;
         let mut new = trashed.remove(&number)?;
-        new.record.number = standby.record.number;
-        trashed.insert(standby.record.number, new);
-        Some(standby.record.number)
+        new.record.number = used;
+        trashed.insert(used, new);
+        Some(used)
     }
 
     /// Ends the standbys whose volume was removed, replaced or renamed, and those of removed nodes.
@@ -145,8 +267,12 @@ impl State {
     /// After a recovery, a standby may have taken over by log entries that only the lost managers
     /// had. So its folder stays.
     pub(in crate::logic::state) fn recover_standbys(&mut self) {
-        for volume in self.standbys().map(|(volume, _)| volume).collect::<Vec<_>>() {
-            let Some(folder) = self.take_standby(volume) else { continue };
+        let volumes: Vec<u64> = self.standbys().map(|(volume, _)| volume).collect();
+        let standbys: Vec<_> =
+            volumes.into_iter().flat_map(|volume| self.take_standbys(volume)).collect();
+
+        for standby in standbys {
+            let folder = self.folder_of_standby(standby);
             let why = format!(
                 "the cluster was recovered; if {}.{} had taken over, it has newer data",
                 folder.name, folder.record.number
@@ -159,12 +285,17 @@ impl State {
         }
     }
 
-    /// The folder is deleted like that of an interrupted import.
     fn end_standby(&mut self, volume: u64) {
-        if let Some(folder) =
-            self.take_standby(volume).filter(|folder| self.nodes.contains_key(&folder.record.node))
-        {
-            let number = folder.record.number;
+        for standby in self.take_standbys(volume) {
+            self.delete_standby(standby);
+        }
+    }
+
+    /// Has the standby's folder deleted, like that of an interrupted import.
+    fn delete_standby(&mut self, standby: StandbyCopy) {
+        if self.nodes.contains_key(&standby.node) {
+            let number = standby.number;
+            let folder = self.folder_of_standby(standby);
             self.volumes
                 .get_or_insert_default()
                 .trashed
@@ -172,13 +303,21 @@ impl State {
         }
     }
 
-    fn take_standby(&mut self, volume: u64) -> Option<TrashedVolume> {
-        let StandbyCopy { number, node, name, .. } =
-            self.volumes.as_mut()?.standbys.as_mut()?.remove(&volume)?;
+    /// Removes the records of the volume's standby and of the standby that it replaces.
+    fn take_standbys(&mut self, volume: u64) -> Vec<StandbyCopy> {
+        let all = self.volumes.as_mut().and_then(|volumes| volumes.standbys.as_mut());
+        let Some(mut standby) = all.and_then(|all| all.remove(&volume)) else { return Vec::new() };
+        match standby.previous.take() {
+            Some(previous) if self.nodes.contains_key(&previous.node) => vec![standby, *previous],
+            _ => vec![standby],
+        }
+    }
+
+    fn folder_of_standby(&self, standby: StandbyCopy) -> TrashedVolume {
         let record = VolumeRecord {
             is_filled: Some(true),
-            ..VolumeRecord::new(node, self.stamp_ms, number)
+            ..VolumeRecord::new(standby.node, self.stamp_ms, standby.number)
         };
-        Some(TrashedVolume::new(name, record, self.stamp_ms))
+        TrashedVolume::new(standby.name, record, self.stamp_ms)
     }
 }

@@ -52,8 +52,8 @@ impl State {
             VolumeChange::Copied { repository, copy: backup } => {
                 self.volume_copied(repository, backup)
             }
-            VolumeChange::FromCopy { name, node, repository, import, at_ms } => {
-                self.volume_from_copy(name, node, repository, import, at_ms)
+            VolumeChange::FromCopy { name, node, repository, import, at_ms, is_failover } => {
+                self.volume_from_copy(name, node, repository, import, at_ms, is_failover)
             }
             VolumeChange::FromSnapshot { name, node, repository, import, at_ms, snapshot } => self
                 .volume_from_snapshot(name, node, repository, import, Some(at_ms), Some(snapshot)),
@@ -91,8 +91,8 @@ impl State {
                 .or_else(|| self.accept_copies(&name))
                 .unwrap_or_else(|| self.accept_loss(&name)),
             VolumeChange::Standby { name, node } => self.set_standby(&name, node),
-            VolumeChange::Unpacked { number, snapshot, problem } => {
-                self.standby_unpacked(number, snapshot, &problem)
+            VolumeChange::Unpacked { number, snapshot, problem, images } => {
+                self.standby_unpacked(number, snapshot, &problem, images)
             }
         };
         self.check_losses();

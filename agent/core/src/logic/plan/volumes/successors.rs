@@ -1,0 +1,171 @@
+//! Chooses the node that takes over the volumes of a lost node.
+//!
+//! The volumes that a project has on one node are *companions*. They go to the same node if their
+//! services fit there, because a stack with data on two nodes stops when either one is lost.
+
+use crate::logic::{
+    plan::{PlanInput, services::placement::FreeCapacity},
+    state::{LossRecovery, State},
+};
+use disco_model::{
+    base::ids::NodeId, cluster::node::NodeRecord, projects::project::ProjectName,
+    volumes::volume::VolumeRecord,
+};
+use std::cmp::Reverse;
+
+/// A companion with a pinned standby counts this many times, because it cannot follow the others.
+const PINNED_WEIGHT: usize = 1_000;
+
+/// The nodes that could take over from the node `from`, the best first.
+///
+/// # Errors
+/// Why there is none.
+pub(in crate::logic::plan) fn successors(
+    input: &PlanInput,
+    loss: &LossRecovery,
+    from: NodeId,
+) -> Result<Vec<NodeId>, String> {
+    let state = input.state;
+    let takeover = Takeover::new(input, loss, from);
+    let mut nodes = takeover.candidates()?;
+
+    // After the standby and the node of the companions, prefer a node that does not hold the
+    // backup, so that the data is on two nodes as soon as it is restored.
+    nodes.sort_by_cached_key(|node| {
+        let standbys = || {
+            let active = state.standbys().map(|(_, standby)| standby.active());
+            active.filter(|standby| standby.node == node.id)
+        };
+        let stands_by = standbys().any(|standby| loss.has(&standby.name));
+        let is_short = input.observed.memory.is_short_for_users(state, node, |name| loss.has(name));
+        let companions = takeover.fits_with_companions(node).then(|| takeover.weight_on(node.id));
+        let has_backup = loss
+            .parts
+            .iter()
+            .filter_map(|(_, number)| state.repository(*number))
+            .any(|backups| backups.node() == Some(node.id));
+        let volumes = state.volumes_on(node.id).count() + standbys().count();
+        (!stands_by, is_short, Reverse(companions), has_backup, volumes)
+    });
+    Ok(nodes.iter().map(|node| node.id).collect())
+}
+
+/// Returns a node on which these volumes would have more companions than on `standby`. Each move
+/// to such a node unites more volumes than it separates, so the moves come to an end.
+pub(super) fn node_with_more_companions(
+    input: &PlanInput,
+    loss: &LossRecovery,
+    from: NodeId,
+    standby: NodeId,
+) -> Option<NodeId> {
+    let takeover = Takeover::new(input, loss, from);
+    let better = takeover.candidates().ok()?.into_iter().filter(|node| {
+        takeover.weight_on(node.id) > takeover.weight_on(standby)
+            && takeover.fits_with_companions(node)
+    });
+    better.map(|node| node.id).max_by_key(|node| takeover.weight_on(*node))
+}
+
+/// The search for a node for the volumes in `loss`.
+struct Takeover<'a> {
+    input: &'a PlanInput<'a>,
+    loss: &'a LossRecovery,
+    from: NodeId,
+    room: FreeCapacity<'a>,
+    companions: Vec<Companion<'a>>,
+}
+
+struct Companion<'a> {
+    name: &'a str,
+    /// The node that has taken it over, or that would.
+    successor: NodeId,
+    is_restored: bool,
+    weight: usize,
+}
+
+impl<'a> Takeover<'a> {
+    fn new(input: &'a PlanInput<'a>, loss: &'a LossRecovery, from: NodeId) -> Takeover<'a> {
+        let state = input.state;
+        let projects: Vec<_> = loss.parts.iter().map(|(name, _)| ProjectName::of(name)).collect();
+        let companions = state
+            .volumes()
+            .filter(|(name, _)| !loss.has(name) && projects.iter().any(|own| own.owns(name)))
+            .filter_map(|(name, volume)| companion(state, name, volume, from))
+            .collect();
+        Takeover { input, loss, from, room: FreeCapacity::new(state).after_ends(), companions }
+    }
+
+    /// Returns the nodes that can run the volumes' services, or why there is none.
+    fn candidates(&self) -> Result<Vec<&'a NodeRecord>, String> {
+        let state = self.input.state;
+        let ready = state.nodes.values().filter(|node| {
+            node.id != self.from && state.takes_tasks(node) && self.input.can_take_part(node)
+        });
+
+        let mut nodes = Vec::new();
+        let mut why = "no other node is ready".to_owned();
+        for node in ready {
+            match self.check_room(node, |name| self.loss.has(name)) {
+                Ok(()) => nodes.push(node),
+                Err(lack) => why = lack,
+            }
+        }
+        if nodes.is_empty() { Err(why) } else { Ok(nodes) }
+    }
+
+    /// Checks that the node can run all services of the volumes that `is_moved` accepts.
+    fn check_room(&self, node: &NodeRecord, is_moved: impl Fn(&str) -> bool) -> Result<(), String> {
+        let mut room = self.room.clone();
+        let services = self.input.state.services.values();
+        for service in services.filter(|service| service.spec().data().any(&is_moved)) {
+            room.reserve(&service.name, service.version, service.spec(), node.id).map_err(
+                |lack| format!("service {} cannot run on {}: {lack}", service.name, node.name),
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Whether the node also has room for the companions that are still to come there.
+    fn fits_with_companions(&self, node: &NodeRecord) -> bool {
+        let is_moved = |name: &str| {
+            self.loss.has(name)
+                || self.companions_on(node.id).any(|other| other.name == name && !other.is_restored)
+        };
+        self.check_room(node, is_moved).is_ok()
+            && !self.input.observed.memory.is_short_for_users(self.input.state, node, is_moved)
+    }
+
+    fn weight_on(&self, node: NodeId) -> usize {
+        self.companions_on(node).map(|companion| companion.weight).sum()
+    }
+
+    fn companions_on(&self, node: NodeId) -> impl Iterator<Item = &Companion<'a>> {
+        self.companions.iter().filter(move |companion| companion.successor == node)
+    }
+}
+
+/// Returns `None` unless the volume fails over from the node `from`, or has just done so.
+fn companion<'a>(
+    state: &State,
+    name: &'a str,
+    volume: &VolumeRecord,
+    from: NodeId,
+) -> Option<Companion<'a>> {
+    let standby = state.standby_of(volume.number);
+    let is_restored = volume.node != from;
+
+    let successor = if is_restored {
+        let replaced = volume.dropped?.volume;
+        let old = state.trashed_volumes().find(|old| old.record.number == replaced)?;
+        (old.record.node == from).then_some(volume.node)?
+    } else {
+        match state.arriving().find(|(_, source)| source.replaces == volume.number) {
+            Some((new, _)) => new.record.node,
+            None => standby?.node,
+        }
+    };
+
+    let is_pinned = standby.is_some_and(|standby| standby.is_pinned.is_some());
+    let weight = if is_pinned { PINNED_WEIGHT } else { 1 };
+    Some(Companion { name, successor, is_restored, weight })
+}
