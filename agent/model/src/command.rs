@@ -382,6 +382,9 @@ pub enum Command {
         #[n(1)]
         boot: Option<u64>,
     },
+    /// Repeats the migration or the job of this service after a failover (kind 12).
+    #[n(271)]
+    ServiceRerun(#[n(0)] String),
     /// What a node has at the paths that services mount (kind 11).
     #[n(193)]
     NodePaths {
@@ -609,6 +612,7 @@ impl Command {
             NodeArchitecture { .. }
             | NodeHostname { .. }
             | NodeShutdown { .. }
+            | ServiceRerun(_)
             | NodePaths { .. }
             | FolderSizes { .. }
             | NodeOffer { .. }
@@ -679,6 +683,7 @@ impl Command {
             | NodeArchitecture { .. }
             | NodeHostname { .. }
             | NodeShutdown { .. }
+            | ServiceRerun(_)
             | NodePaths { .. }
             | FolderSizes { .. }
             | NodeOffer { .. }
@@ -753,7 +758,7 @@ impl Command {
         use self::Command::*;
         match self {
             Configure(change) => change.kind(),
-            NodeShutdown { .. } => 12,
+            NodeShutdown { .. } | ServiceRerun(_) => 12,
             NodeHostname { .. } | NodePaths { .. } | FolderSizes { .. } | PathAbandon { .. } => 11,
             NodeOffer { offer, .. } if offer.mirrors.is_some() => 9,
             BuildStart(order) => order.options.as_ref().map_or(8, |options| options.kind()),

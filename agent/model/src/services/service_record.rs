@@ -123,6 +123,25 @@ pub struct ServiceRecord {
     /// `None`: it is from before kind 11, so the ties that came with that kind are only a home.
     #[n(38)]
     pub has_firm_ties: Option<bool>,
+    /// When its `update.before` or its own task last finished (kind 12).
+    #[n(60)]
+    pub finished_ms: Option<u64>,
+    /// Set while that work must be repeated, because a failover has undone it (kind 12).
+    #[n(61)]
+    pub rerun: Option<Box<Rerun>>,
+}
+
+/// The progress of repeating a migration or a job after a failover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Rerun {
+    /// When the volume was restored, or when the last attempt began.
+    #[n(0)]
+    pub since_ms: u64,
+    #[n(1)]
+    pub attempts: u32,
+    /// The version of the service that the last attempt has created.
+    #[n(2)]
+    pub version: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -86,6 +86,8 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         stop_first_version: None,
         homes: None,
         has_firm_ties: None,
+        finished_ms: None,
+        rerun: None,
         host: None,
         held_files: None,
         update_copies: None,

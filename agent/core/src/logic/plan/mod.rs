@@ -271,6 +271,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
     volumes::trash::decide(input, &mut decisions);
     volumes::backup_schedule::decide(input, &mut decisions);
     volumes::on_loss::decide(input, &mut decisions);
+    services::reruns::decide(input, &mut decisions);
     volumes::standbys::decide(input, &mut decisions);
     volumes::moves::decide(input, &mut decisions);
     volumes::copies::decide(input, &mut decisions);

@@ -159,6 +159,8 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         stop_first_version: None,
         homes: None,
         has_firm_ties: None,
+        finished_ms: None,
+        rerun: None,
         host: None,
         held_files: None,
         update_copies: None,

@@ -137,6 +137,7 @@ samples! {
     NodePortInUse: [Command::NodePortInUse { node: NodeId(1), found: disco_model::network::link::PortInUse { port: disco_model::network::link::PublishedPort { public: 8080, target: "web".into(), port: 80, udp: false, at: Some("127.0.0.1".into()) }, only_ipv6: false, holder: "sshd".into() } }],
     NodeOffer: [Command::NodeOffer { node: NodeId(1), offer: offer(None).into() }, Command::NodeOffer { node: NodeId(1), offer: offer(Some(MirrorSupport::Ready)).into() }],
     NodeShutdown: [Command::NodeShutdown { node: NodeId(1), boot: Some(7) }],
+    ServiceRerun: [Command::ServiceRerun("web".into())],
     NodeHostname: [Command::NodeHostname { node: NodeId(1), name: "db1".into() }],
     NodePaths: [Command::NodePaths { node: NodeId(1), paths: [("/mnt".into(), disco_model::volumes::host_paths::PathContent { has_files: true, is_shared: true })].into() }],
     FolderSizes: [Command::FolderSizes { path: "/mnt".into(), sizes: [(NodeId(1), disco_model::volumes::host_paths::FolderCopy { size: Some(disco_model::volumes::host_paths::FolderSize { bytes: 1, digest: 2 }), needed: Some(disco_model::volumes::host_paths::FolderSize { bytes: 3, digest: 4 }), was_used: true })].into() }],

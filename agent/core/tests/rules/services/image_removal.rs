@@ -65,6 +65,8 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         stop_first_version: None,
         homes: None,
         has_firm_ties: None,
+        finished_ms: None,
+        rerun: None,
         host: None,
         held_files: None,
         update_copies: None,

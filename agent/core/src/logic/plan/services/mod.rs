@@ -13,6 +13,7 @@ pub(super) mod problems;
 pub(super) mod progress_clocks;
 pub(super) mod rebalance;
 pub(super) mod replica_range;
+pub(super) mod reruns;
 pub(super) mod rollout;
 pub(super) mod schedules;
 pub(super) mod task_status;

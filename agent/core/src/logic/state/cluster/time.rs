@@ -88,6 +88,10 @@ impl State {
             .values_mut()
             .filter_map(|service| service.runs.as_mut())
             .for_each(|runs| by.correct_runs(runs));
+        for service in services.values_mut() {
+            service.finished_ms.iter_mut().for_each(|at| by.correct(at));
+            service.rerun.iter_mut().for_each(|rerun| by.correct(&mut rerun.since_ms));
+        }
         let deploys = services.values_mut().flat_map(|service| &mut service.deploy);
         let branches = deploys.flat_map(|record| &mut record.branches).flatten();
         branches.for_each(|(_, branch)| by.correct(&mut branch.changed_ms));

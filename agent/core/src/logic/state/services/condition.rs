@@ -156,7 +156,7 @@ impl<'a> Assessor<'a> {
     pub(in crate::logic::state) fn is_ready(&self, service: &ServiceRecord) -> bool {
         // The task of `disco run`, of a build or of a migration is never rolled out.
         let is_rolled_out = service.roll == Rollout::Done || single_of(&service.name).is_some();
-        if service.halt.is_some() || !is_rolled_out {
+        if service.halt.is_some() || !is_rolled_out || service.rerun.is_some() {
             return false;
         }
         if service.spec().schedule.is_some() {
@@ -297,6 +297,8 @@ impl<'a> Assessor<'a> {
             (Reason::Fetching, download)
         } else if service.migration.is_some() {
             (Reason::Migrating, "`update.before` runs first".into())
+        } else if service.rerun.is_some() && service.roll == Rollout::Done {
+            (Reason::Migrating, "its migration must run again after a failover".into())
         } else if let Some(task) = unready.max_by_key(|task| task.trouble().is_some()) {
             (Reason::Starting, note(task))
         } else if let Some(task) = alive().find(awaits_image) {

@@ -200,6 +200,8 @@ impl State {
                     stop_first_version: None,
                     homes: self.first_homes(),
                     has_firm_ties: self.allows(kinds::TIES).then_some(true),
+                    finished_ms: None,
+                    rerun: None,
                 };
                 self.services.insert(name.clone(), record);
                 self.number_users();

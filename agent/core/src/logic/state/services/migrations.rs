@@ -1,7 +1,10 @@
 //! `update.before` (`disco_model::services::migration`): which versions need a migration, and when
 //! it may begin.
 
-use crate::logic::state::{State, apply::CommandOutcome};
+use crate::logic::{
+    kinds,
+    state::{State, apply::CommandOutcome},
+};
 use disco_model::{
     base::{codec::fingerprint_of, limits::VERSIONS_KEPT},
     cluster::node::NodeState,
@@ -111,11 +114,15 @@ impl State {
     pub(super) fn note_migration(&mut self, job: &str, seen: &TaskReport) {
         let has_succeeded =
             seen.state == TaskState::Exited && seen.exit == Some(ProcessExit::Code(0));
+        let finished_ms = self.allows(kinds::STACK_FAILOVER).then_some(self.stamp_ms);
+
         if let Some(service) = migrated_by(job).and_then(|name| self.services.get_mut(name))
             && service.migration == Some(Migration::Running)
             && has_succeeded
         {
             (service.migration, service.unmigrated) = (None, None);
+            service.finished_ms = finished_ms;
+            service.rerun = None;
         }
     }
 

@@ -402,6 +402,9 @@ impl State {
             if wanted {
                 self.note_held_files(&service, version, &now);
                 self.note_migration(&service, &now);
+                if now.state == TaskState::Exited && before.state != TaskState::Exited {
+                    self.note_finished_task(&service);
+                }
                 self.note_served_ports(now.number, &before);
             }
             self.run_ended(&service, &now);

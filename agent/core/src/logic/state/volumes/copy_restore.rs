@@ -145,6 +145,10 @@ impl State {
                 .filter(|repository| repository.volume == present)
                 .for_each(|repository| repository.volume = number);
         }
+
+        if source.is_failover.is_some() {
+            self.request_reruns(&name);
+        }
         CommandOutcome::Done
     }
 

@@ -17,6 +17,7 @@ pub(super) mod on_loss;
 pub(super) mod places;
 pub(super) mod records;
 pub(super) mod renames;
+mod reruns;
 pub(super) mod retention;
 pub(super) mod shared_folders;
 pub(super) mod sizes;

@@ -1,0 +1,113 @@
+//! Repeats the migrations that a failover has undone.
+//!
+//! A failover takes the data back to its backup, but not the code. So each `update.before` and each
+//! awaited job that finished after the backup runs again. `plan/services/reruns.rs` decides when.
+
+use crate::logic::{
+    kinds,
+    state::{Assessor, State, apply::CommandOutcome, services::declarations::VersionCause},
+};
+use disco_model::services::{
+    migration::Migration,
+    service::single_of,
+    service_record::{Rerun, Rollout, ServiceRecord},
+    task::TaskState,
+};
+
+/// A rerun gets several attempts, because a restored database may refuse connections while it
+/// recovers, and nobody is there to try again.
+const ATTEMPTS_MAX: u32 = 5;
+
+impl State {
+    /// Records that a task of this service has finished its work.
+    pub(in crate::logic::state) fn note_finished_task(&mut self, name: &str) {
+        if self.allows(kinds::STACK_FAILOVER)
+            && let Some(service) = self.services.get_mut(name)
+        {
+            service.finished_ms = Some(self.stamp_ms);
+            if service.spec().before.is_none() {
+                service.rerun = None;
+            }
+        }
+    }
+
+    /// Dates the migrations and jobs of an earlier release to the end of the upgrade, which is the
+    /// latest time at which they can have finished.
+    pub(in crate::logic::state) fn date_older_jobs(&mut self, next_kinds: u32) {
+        if self.allows(kinds::STACK_FAILOVER) || next_kinds < kinds::STACK_FAILOVER {
+            return;
+        }
+
+        for service in self.services.values_mut() {
+            let has_exited =
+                self.tasks.of(&service.name).any(|task| task.seen.state == TaskState::Exited);
+            if has_exited || service.spec().before.is_some() {
+                service.finished_ms = Some(self.stamp_ms);
+            }
+        }
+    }
+
+    /// Marks the services whose work is missing from this volume, which a failover has restored.
+    pub(super) fn request_reruns(&mut self, volume: &str) {
+        let backup_ms = self.volume(volume).and_then(|volume| volume.restored_ms).unwrap_or(0);
+        let undone = self.services.values().filter(|service| {
+            service.finished_ms >= Some(backup_ms)
+                && self.has_repeatable_work(service)
+                && self.depends_on_volume(service, volume)
+        });
+        let names: Vec<String> = undone.map(|service| service.name.clone()).collect();
+
+        let rerun = Rerun { since_ms: self.stamp_ms, attempts: 0, version: None };
+        for name in names {
+            self.services.entry(name).and_modify(|service| service.rerun = Some(Box::new(rerun)));
+        }
+    }
+
+    /// Whether the service has `update.before`, or is a job that another service waits for.
+    fn has_repeatable_work(&self, service: &ServiceRecord) -> bool {
+        let spec = service.spec();
+        let is_job = || self.desired(service) > 0 && Assessor::new(self).is_job(service);
+        single_of(&service.name).is_none()
+            && spec.schedule.is_none()
+            && (spec.before.is_some() || is_job())
+    }
+
+    /// Returns the service's rerun if it needs an attempt. It needs none while an update is about
+    /// to do the same work, and it never repeats the failed migration of a user's update.
+    pub(crate) fn open_rerun(service: &ServiceRecord) -> Option<Rerun> {
+        let rerun = *service.rerun.as_deref()?;
+        let is_open = match service.roll {
+            Rollout::Done => true,
+            Rollout::InProgress => service.spec().before.is_some() && service.migration.is_none(),
+            Rollout::Stopped(_) if rerun.attempts == 0 => service.has_worked(),
+            Rollout::Stopped(_) => {
+                rerun.version == Some(service.version) && rerun.attempts < ATTEMPTS_MAX
+            }
+        };
+        (is_open && service.halt.is_none()).then_some(rerun)
+    }
+
+    /// Begins an attempt: restarts the service, after its `update.before` if it has one.
+    pub(in crate::logic::state) fn begin_rerun(&mut self, name: &str) -> CommandOutcome {
+        let Some(service) = self.services.get(name) else { return CommandOutcome::Done };
+        let Some(rerun) = State::open_rerun(service) else { return CommandOutcome::Done };
+
+        // The declaration may have changed since the failover.
+        if !self.has_repeatable_work(service) {
+            self.services.entry(name.to_owned()).and_modify(|service| service.rerun = None);
+            return CommandOutcome::Done;
+        }
+
+        let why = "its migration runs again, because a failover has restored older data";
+        self.replace_tasks(name, why, VersionCause::Restart);
+        if let Some(service) = self.services.get_mut(name) {
+            service.migration = service.spec().before.is_some().then_some(Migration::Due);
+            service.rerun = Some(Box::new(Rerun {
+                since_ms: self.stamp_ms,
+                attempts: rerun.attempts + 1,
+                version: Some(service.version),
+            }));
+        }
+        CommandOutcome::Done
+    }
+}
