@@ -29,7 +29,7 @@ const DELETED_UNASKED_MAX: usize = 10;
 /// A new file has this name until it is complete.
 const UNFINISHED: &str = ".disco-new";
 /// The extended attribute of a folder that has a [`mark`] for each entry that was delivered into
-/// it. ext4 has room for about 450.
+/// it. ext4 has room for about 450. A file that is delivered alone carries its own mark.
 const MARKS: &str = "user.disco.marks";
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -138,9 +138,9 @@ impl UploadDelivery<'_> {
     /// changed one, or the service has not.
     pub(crate) fn recognize(&self, last: &mut FileListing) -> io::Result<()> {
         for (name, entry) in &self.new.0 {
-            let Some(folder) = path_of(name).parent() else { continue };
+            let Some(holder) = mark_holder(name, entry) else { continue };
             let mut marks = [0; 4096];
-            let length = lgetxattr(join(self.to, folder), MARKS, &mut marks[..]).unwrap_or(0);
+            let length = lgetxattr(join(self.to, holder), MARKS, &mut marks[..]).unwrap_or(0);
             let is_marked = |content: &Content| {
                 marks[..length].chunks(8).any(|known| known == mark(name, content))
             };
@@ -299,16 +299,16 @@ impl UploadDelivery<'_> {
         }
         let mut marks: BTreeMap<&Path, Vec<u8>> = BTreeMap::new();
         for (name, entry) in &self.new.0 {
-            if let Some(folder) = path_of(name).parent() {
-                marks.entry(folder).or_default().extend(mark(name, &entry.content));
+            if let Some(holder) = mark_holder(name, entry) {
+                marks.entry(holder).or_default().extend(mark(name, &entry.content));
             }
         }
-        for (folder, marks) in marks {
+        for (holder, marks) in marks {
             // Without marks, the user is asked more often after a restore. Old ones could hide an
             // edit.
-            let folder = join(self.to, folder);
-            let _ = lsetxattr(&folder, MARKS, &marks, XattrFlags::empty())
-                .or_else(|_| lremovexattr(&folder, MARKS));
+            let holder = join(self.to, holder);
+            let _ = lsetxattr(&holder, MARKS, &marks, XattrFlags::empty())
+                .or_else(|_| lremovexattr(&holder, MARKS));
         }
         folders.iter().try_for_each(|folder| File::open(folder)?.sync_all())
     }
@@ -395,6 +395,12 @@ fn content_of(path: &Path, about: &fs::Metadata) -> io::Result<Content> {
     }
 }
 
+/// Returns the path whose [`MARKS`] describe this entry. The top folder needs no mark.
+fn mark_holder<'a>(name: &'a ByteVec, entry: &Entry) -> Option<&'a Path> {
+    let path = path_of(name);
+    path.parent().or((entry.content != Content::Folder).then_some(path))
+}
+
 /// A short digest of an entry's own name and its content.
 fn mark(name: &ByteVec, content: &Content) -> [u8; 8] {
     codec::fingerprint(
@@ -434,6 +440,33 @@ mod tests {
                 fs::write(top.join(name), text)
             }
             .unwrap();
+        }
+    }
+
+    #[test]
+    fn a_restored_single_file_takes_an_edit_unless_the_service_has_written_to_it() {
+        for (restored, losses) in [("first", 0), ("own", 1)] {
+            let top = tempfile::tempdir().unwrap();
+            let [from, to] = ["from", "to"].map(|name| top.path().join(name));
+            let listing = |text| {
+                fs::write(&from, text).unwrap();
+                FileListing::of(&from).unwrap()
+            };
+            let nothing = FileListing::default();
+            let first =
+                UploadDelivery { from: &from, to: &to, last: &nothing, new: &listing("first") };
+            first.carry_out().unwrap();
+            fs::write(&to, restored).unwrap();
+
+            // A backup has the file with its attributes, but not the listing of the last delivery.
+            let second = UploadDelivery { new: &listing("second"), ..first };
+            let mut last = FileListing::default();
+            second.recognize(&mut last).unwrap();
+
+            // Without extended attributes, as on an older tmpfs, the user is always asked.
+            let has_marks = lsetxattr(top.path(), MARKS, b"", XattrFlags::empty()).is_ok();
+            let lost = UploadDelivery { last: &last, ..second }.losses().unwrap();
+            assert_eq!(lost.len(), if has_marks { losses } else { 1 });
         }
     }
 
