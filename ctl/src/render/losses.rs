@@ -130,7 +130,11 @@ impl Loss {
                     format!("needs {other}, which starts on another node after {}", rough(ms))
                 }
             };
-            lines.push(format!("service {} {cost}", one.service));
+            let caveat = match &one.why {
+                Some(why) if one.back_after_ms.is_some() => format!(", but {why}"),
+                _ => String::new(),
+            };
+            lines.push(format!("service {} {cost}{caveat}", one.service));
         }
         for one in &forecast.volumes {
             let backup = oldest_backup(&[one]);

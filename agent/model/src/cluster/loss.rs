@@ -35,7 +35,7 @@ pub struct ServiceOutage {
     /// The service that causes the outage, if it is another one.
     #[n(3)]
     pub needs: Option<String>,
-    /// Why that service, or else this one, stays down.
+    /// Why that service, or else this one, stays down. If it returns: what it lacks then.
     #[n(4)]
     pub why: Option<String>,
 }

@@ -143,9 +143,12 @@ fn a_folder_that_only_one_node_has_is_named_until_it_is_copied() {
     cluster.files.push((2, "/geoip"));
     cluster.advance(3_600_000);
     cluster.plan();
-    assert_eq!(without(&cluster, 1).services[2].back_after_ms, None, "it is not measured yet");
+    let unmeasured = without(&cluster, 1).services.remove(2);
+    assert!(unmeasured.why.is_some_and(|why| why.contains("the copy of /geoip on n2")));
+
     cluster.plan();
-    assert_eq!(without(&cluster, 1).services[2].back_after_ms, Some(10_000));
+    let measured = without(&cluster, 1).services.remove(2);
+    assert_eq!((measured.back_after_ms, measured.why), (Some(10_000), None));
 }
 
 #[test]

@@ -73,6 +73,14 @@ fn forecast(input: &PlanInput, node: NodeId) -> LossForecast {
         let name = service.name.as_str();
         let mut ties = irreplaceable(state, name, service.spec());
         ties.retain(|tie| tie.nodes.contains(&node) && !tie.kind.moves_with_volumes());
+
+        // An outdated copy of a folder does not keep the service down.
+        let is_back = matches!(outages.get(name), Some(Some(_)));
+        if is_back && let Some(warning) = outdated_files(after.state, service) {
+            ties.retain(|tie| tie.kind != TieKind::Folder);
+            reasons.insert(name, warning);
+        }
+
         if let Some(tie) = ties.first()
             && (outages.contains_key(name) || tie.kind == TieKind::WrittenFolder)
         {
@@ -184,6 +192,15 @@ fn outage<'a>(
     }
     outage.why = reasons.get(cause).cloned();
     Some(outage)
+}
+
+/// Returns a warning if a task of the service has started on an outdated copy of a folder.
+fn outdated_files(after: &State, service: &ServiceRecord) -> Option<String> {
+    after.tasks_of(&service.name).filter(|task| task.wanted).find_map(|task| {
+        let path = after.outdated_folder(service.spec(), task.node)?;
+        let node = &after.nodes.get(&task.node)?.name;
+        Some(format!("the copy of {path} on {node} is unfinished or outdated"))
+    })
 }
 
 fn why_down(after: &PlanInput, name: &str) -> String {

@@ -366,7 +366,11 @@ impl<'a> ServicePlan<'a> {
                     .node_of_guests(&service.name, target, look.spec())
                     .is_some_and(|node| node != task.node);
             let must_move = bound.is_none()
-                && (emptied || is_astray || !over && look.belongs_elsewhere(task, room));
+                && (emptied
+                    || is_astray
+                    || !over
+                        && (look.belongs_elsewhere(task, room)
+                            || look.returns_to_original(task, room)));
             if emptied {
                 look.unplaced.extend(bound);
             }
@@ -431,6 +435,35 @@ impl<'a> ServicePlan<'a> {
             && observed.steadiness.is_steady(home, now.mono)
             && observed.steadiness.may_try(name)
             && room.clone().place(name, self.target, spec, None) == Ok(home)
+    }
+
+    /// Whether the task has failed over to an outdated copy of a folder, and moves now because a
+    /// node with the right files is back.
+    fn returns_to_original(&self, task: &TaskRecord, room: &FreeCapacity<'a>) -> bool {
+        let PlanInput { state, observed, now, .. } = *self.input;
+        let name = &self.service.name;
+        let spec = self.spec();
+        if state.outdated_folder(spec, task.node).is_none()
+            || spec.replicas == Replicas::EveryNode
+            || self.assessor.is_job(self.service)
+            || !rebalance::may_move(state, self.service)
+        {
+            return false;
+        }
+
+        let is_back = |node: NodeId| {
+            state.nodes.get(&node).is_some_and(|node| node.since_ms > task.placed_ms)
+                && observed.steadiness.is_steady(node, now.mono)
+                && state.outdated_folder(spec, node).is_none()
+        };
+
+        // A surplus task is the successor of a move that has begun.
+        let mut wanted = state.tasks_of(name).filter(|other| other.wanted);
+        if let Some(successor) = wanted.nth(self.desired) {
+            return is_back(successor.node) && (successor.is_up() || self.is_coming(successor));
+        }
+        observed.steadiness.may_try(name)
+            && room.clone().place(name, self.target, spec, None).is_ok_and(is_back)
     }
 
     /// Whether a task that is not up yet may still get there.

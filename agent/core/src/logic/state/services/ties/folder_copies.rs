@@ -58,6 +58,18 @@ impl State {
         nodes.iter().copied().filter(is_whole).collect()
     }
 
+    /// Returns a folder of this spec of which the node has an unfinished or outdated copy.
+    pub(crate) fn outdated_folder<'a>(
+        &self,
+        spec: &'a ServiceSpec,
+        node: NodeId,
+    ) -> Option<&'a str> {
+        spec.tying_paths(PathKind::Data).map(|(path, _)| path).find(|path| {
+            self.copies_of_folder(path).contains_key(&node)
+                && self.whole_copies(path, &[node]).is_empty()
+        })
+    }
+
     /// The services with a task on this node that mounts the folder.
     pub(crate) fn readers_on(&self, node: NodeId, path: &str) -> BTreeMap<&str, &ServiceSpec> {
         let mut readers = BTreeMap::new();
