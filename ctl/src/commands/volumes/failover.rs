@@ -12,7 +12,7 @@ use crate::{
         text::age,
     },
 };
-use disco_model::{base::units::rough, problem::Problem};
+use disco_model::{base::units::rough, problem::Problem, services::condition::Reason};
 use proto::{
     states::NodeState,
     v1::{self, write_request::Op},
@@ -116,10 +116,17 @@ pub(in crate::commands) async fn restore(
             .hint(WAYS_OUT));
     }
     let done = format!("no volume waits for node {name}");
+
     // The tasks of a lost node stay listed, so a repeated command waits for the same services.
+    // Services on other nodes count if they repeat a migration.
+    let now = session.client.status(false).await.map_err(|e| e.failure(done.as_str()))?;
     let is_awaited = |service: &&v1::Service| {
         let had_task = service.tasks.iter().any(|task| task.node == node.id);
-        !service.stopped && (had_task || begun.contains(&service.name))
+        let migrates = now.services.iter().filter(|new| new.name == service.name).any(|new| {
+            new.version != service.version
+                || new.condition().cause().is_some_and(|cause| cause.reason == Reason::Migrating)
+        });
+        !service.stopped && (had_task || migrates || begun.contains(&service.name))
     };
     let services = status.services.iter().filter(is_awaited).map(|it| it.name.clone()).collect();
     let running = until_untied_run(&mut session, status, services, name).await;

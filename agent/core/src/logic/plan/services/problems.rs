@@ -14,7 +14,7 @@ use disco_model::{
         condition::{Condition, Reason},
         migration::{Migration, migration_name},
         service::single_of,
-        service_record::Rollout,
+        service_record::{Rollout, ServiceRecord},
         task::{TaskRecord, TaskState},
         task_note::TaskNote,
     },
@@ -118,7 +118,7 @@ pub(in crate::logic::plan) fn problems(
         {
             problems.push(Problem::UpdateWaits { service: name.clone(), version, why });
         } else if !matches!(service.roll, Rollout::Stopped(_)) {
-            problems.extend(not_ready(name, &conditions[name]));
+            problems.extend(not_ready(service, &conditions[name]));
         }
         let is_lost = |task: &&TaskRecord| {
             input.state.nodes.get(&task.node).is_some_and(|node| node.state == NodeState::Lost)
@@ -153,17 +153,17 @@ pub(in crate::logic::plan) fn problems(
 }
 
 /// The problem of a service that has enough tasks. Work in progress is none, unless clients find a
-/// port closed meanwhile.
-fn not_ready(service: &str, condition: &Condition) -> Option<Problem> {
+/// port closed meanwhile, or the service runs without its migration.
+fn not_ready(service: &ServiceRecord, condition: &Condition) -> Option<Problem> {
     let cause = condition.cause()?;
     let is_problem = match cause.reason {
         Reason::NotListening => true,
         // These have problems of their own.
         Reason::UpdateStopped | Reason::TooFewNodes | Reason::IngressClosed => false,
-        _ => condition.trouble().is_some(),
+        _ => condition.trouble().is_some() || service.rerun.is_some(),
     };
     is_problem.then(|| Problem::ServiceNotReady {
-        service: service.into(),
+        service: service.name.clone(),
         reason: cause.reason.as_str().into(),
         why: cause.message.clone(),
     })
