@@ -431,7 +431,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 38] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 35] {
+fn volume_changes() -> [(&'static str, VolumeChange); 37] {
     use VolumeChange::*;
     let facts = CopyFacts {
         files: 3,
@@ -545,6 +545,20 @@ fn volume_changes() -> [(&'static str, VolumeChange); 35] {
                 is_proved: true,
                 facts: Some(CopyFacts { is_file: Some(true), ..facts }),
             },
+        },
+        FromCopy {
+            name: "data".into(),
+            node: NodeId(1),
+            repository: 2,
+            import: 7,
+            at_ms: None,
+            is_failover: Some(true),
+        },
+        Unpacked {
+            number: 3,
+            snapshot: "ab".into(),
+            problem: String::new(),
+            images: Some(vec![Digest::new([7; 32])]),
         },
     ];
     changes.map(|change| {

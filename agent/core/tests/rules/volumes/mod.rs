@@ -6,6 +6,7 @@ pub mod copy_history;
 pub mod copy_history_property;
 pub mod copy_places;
 mod disks;
+mod failover;
 pub mod folders;
 mod mirrors;
 pub mod moves;

@@ -15,6 +15,7 @@ use disco_model::{
         limits::PLANNED_ABSENCE_MS,
     },
     command::Command,
+    machines::instance::InstanceState,
     projects::{project::ProjectName, script::Declaration},
     volumes::{
         backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions},
@@ -65,7 +66,7 @@ fn copied(times: [Option<u64>; 2]) -> Cluster {
 
 /// Lets `ms` pass. Returns the numbers of the new volumes that are being filled from copies at that
 /// point.
-fn arriving_after(cluster: &mut Cluster, ms: u64) -> Vec<u64> {
+pub fn arriving_after(cluster: &mut Cluster, ms: u64) -> Vec<u64> {
     cluster.advance(ms);
     cluster.plan();
     cluster
@@ -76,7 +77,7 @@ fn arriving_after(cluster: &mut Cluster, ms: u64) -> Vec<u64> {
         .collect()
 }
 
-fn nodes(cluster: &Cluster) -> Vec<u64> {
+pub fn nodes(cluster: &Cluster) -> Vec<u64> {
     cluster.state.volumes().map(|(_, volume)| volume.node.0).collect()
 }
 
@@ -208,7 +209,7 @@ fn the_status_says_why_a_volume_would_not_be_restored() {
     );
 }
 
-fn standbys(cluster: &Cluster) -> Vec<(u64, bool)> {
+pub fn standbys(cluster: &Cluster) -> Vec<(u64, bool)> {
     cluster
         .state
         .standbys()
@@ -216,7 +217,7 @@ fn standbys(cluster: &Cluster) -> Vec<(u64, bool)> {
         .collect()
 }
 
-fn work(cluster: &mut Cluster) {
+pub fn work(cluster: &mut Cluster) {
     cluster.settle();
     while cluster.calls().iter().any(|call| matches!(call, PlannedCall::CopyVolume { .. })) {
         complete(cluster);
@@ -325,5 +326,22 @@ fn a_crash_gets_the_usual_wait_unless_the_node_had_no_leader_to_announce_a_shutd
 
         cluster.mark_lost(1);
         assert_eq!(arriving_after(&mut cluster, AFTER_MS).len(), restores, "{rebooted:?}");
+    }
+}
+
+#[test]
+fn a_terminated_machine_gets_no_extra_wait() {
+    for (state, restores) in [(InstanceState::Stopped, 0), (InstanceState::Terminated, 2)] {
+        let mut cluster = copied([Some(AFTER_MS); 2]);
+        let ordinal = cluster.state.next_ordinal;
+        cluster.apply(Command::Scale(4));
+        cluster.apply(Command::Launch { ordinal, parameters: Default::default() });
+        let machine = cluster.state.instances.values_mut().next().expect("it was launched");
+        machine.node = Some(NodeId(1));
+        machine.state = state;
+
+        cluster.apply(shutdown(1, Some(7)));
+        cluster.mark_lost(1);
+        assert_eq!(arriving_after(&mut cluster, AFTER_MS).len(), restores);
     }
 }

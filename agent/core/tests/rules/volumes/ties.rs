@@ -6,7 +6,7 @@ use crate::{
 };
 use disco_core::logic::{kinds, plan, plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
-    base::ids::NodeId,
+    base::ids::{MemberId, NodeId},
     command::{Command, ProjectChange},
     projects::{project::ProjectName, script::Declaration},
     services::{
@@ -564,6 +564,29 @@ fn a_failover_to_a_half_copied_folder_is_a_problem_until_that_is_whole_or_accept
         assert!(is_told(&cluster), "the size of the original outlasts its node");
         way(&mut cluster);
         wait(&mut cluster, 11);
+        assert!(!is_told(&cluster));
+    }
+}
+
+#[test]
+fn tasks_start_on_an_outdated_copy_as_forecast_and_return_to_the_original() {
+    for replicas in [1, 2] {
+        let mut cluster = half_copied(replicas);
+        wait(&mut cluster, 61);
+        cluster.state.nodes.entry(NodeId(2)).and_modify(|node| node.member = Some(MemberId(1)));
+        cluster.state.nodes.entry(NodeId(1)).and_modify(|node| node.member = None);
+        let forecasts = cluster.with_plan_input(|input| plan::forecasts(input, Some(NodeId(1))));
+        let outage = &forecasts[0].services[0];
+        assert!(outage.back_after_ms.is_some(), "{outage:?}");
+        assert!(outage.why.as_ref().is_some_and(|why| why.contains("/photos on n2")), "{outage:?}");
+
+        cluster.lose(NodeId(1));
+        wait(&mut cluster, 5);
+        assert_eq!(cluster.spread("web"), [0, replicas as usize]);
+
+        bring_back(&mut cluster, 1);
+        wait(&mut cluster, 30);
+        assert_eq!(cluster.spread("web"), [replicas as usize, 0]);
         assert!(!is_told(&cluster));
     }
 }
