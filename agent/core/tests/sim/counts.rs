@@ -148,6 +148,7 @@ counts! {
     VolumesDeleted "volumes whose data was deleted",
     VolumesCopied "volumes copied",
     VolumesFromCopies "volumes filled from copies",
+    SlowReboots "planned reboots that outlasted `on_loss`",
     RestoredByItself "services that `on_loss` restored from a copy",
     TasksKilledWithoutLease "tasks that the runner killed because their lease was over",
     VolumesMoved "volumes unpacked by moves",

@@ -145,6 +145,8 @@ mutants! {
     // The runner does not kill tasks whose lease has expired. Only the daemon stops them, so they
     // keep running if the daemon hangs or has restarted.
     LeaseNotEnforced "lease-not-enforced" |o| { group(o); calm(o); containers(o); (o.on_loss, o.safety_ms) = (true, 2_000) },
+    // The daemon stops for a reboot without telling the cluster.
+    ShutdownNotAnnounced "shutdown-not-announced" |o| { group(o); calm(o); containers(o); (o.on_loss, o.safety_ms) = (true, 2_000) },
     // When a volume is moved, the new volume is filled from the early copy, which was made while
     // the services were still writing.
     MoveLosesWrites "move-loses-writes" |o| { group(o); containers(o); (o.whim_every_ms, o.safety_ms) = (500, 25_000) },

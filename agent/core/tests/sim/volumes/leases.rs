@@ -1,22 +1,27 @@
 //! Simulates volumes with the option `on_loss`, whose tasks are allowed to run only while their
 //! node has a lease from the leader. This module also provides a final test phase (an *ending*, see
-//! `epilogue.rs`) in which the node with such volumes is cut off or hangs.
+//! `epilogue.rs`) in which the node with such volumes reboots slowly, is cut off or hangs.
 //!
 //! If the cluster automatically restores a volume on another node, the old volume and the new
 //! volume must never be in use at the same time.
 
 use crate::{
-    cluster::promotion::membership,
+    cluster::{
+        forks::{until, write},
+        promotion::membership,
+    },
     counts::Count,
     history::{LOOK_EVERY_MS, settle},
     mutants::Mutant,
     services::{containers::VOLUMES, tasks::TaskStep},
+    volumes::mirrors::{switch_off, switch_on},
     world::{Event, World},
 };
-use disco_core::logic::state::State;
+use disco_core::logic::{kinds, state::State};
 use disco_model::{
     base::limits::RESTORE_AFTER_MS_MIN,
     command::Command,
+    io::Input,
     projects::{project::ProjectName, script::Declaration},
     query::WriteOp,
     services::task::{ProcessExit, TaskNumber, TaskOrder},
@@ -187,6 +192,13 @@ pub fn play_in(world: &mut World) {
     world.workload.folders.insert(ProjectName::FIRST, files);
     settle(world);
     copy(world);
+
+    // The fault below then also shows that the long wait ends with the reboot.
+    if world.rng.chance(400) {
+        reboot_slowly(world);
+        copy(world);
+    }
+
     let (Some(old), Some(leader)) = (world.kept_volume(), world.leader()) else { return };
     let writers = world.writers_of(old);
     let [(holder, _)] = writers[..] else {
@@ -234,6 +246,50 @@ pub fn play_in(world: &mut World) {
     assert!(
         high > 3_000 || world.writers_of(old) == writers,
         "violation: a short fault has ended a task with a lease"
+    );
+}
+
+/// Reboots the volumes' node on purpose, for twice as long as `on_loss` waits after a crash.
+fn reboot_slowly(world: &mut World) {
+    let Some(state) = world.leader_state() else { return };
+    let Some(volume) = state.volume(OWN[0]).cloned() else { return };
+    let can_announce = state.kinds_allowed() >= kinds::PLANNED_REBOOTS;
+    let holder = world.host_of(volume.node).expect("each node has a machine");
+
+    // Either a drain or an announcement must be enough.
+    let is_drained = !can_announce || world.rng.chance(300);
+    if is_drained {
+        write(world, Command::NodeDrain { node: volume.node, drain: true });
+    } else {
+        let is_silent = world.mutant == Some(Mutant::ShutdownNotAnnounced);
+        world.machines[holder].is_switched_off = true;
+        world.input(holder, if is_silent { Input::Restart } else { Input::Shutdown });
+        until(world, "the daemon does not stop", |world| !world.is_up(holder));
+    }
+    switch_off(world, holder);
+    world.counts.add(Count::SlowReboots);
+
+    // The next leader must wait too.
+    if world.rng.chance(500)
+        && let Some(leader) = world.leader()
+    {
+        world.stop_process(leader);
+        world.boot_later(leader);
+    }
+    world.run_until(world.now + 2 * RESTORE_AFTER_MS_MIN);
+
+    switch_on(world, holder);
+    until(world, "the node does not return", |world| {
+        world.leader_state().is_some_and(|state| !state.is_lost(volume.node))
+    });
+    if is_drained {
+        write(world, Command::NodeDrain { node: volume.node, drain: false });
+    }
+    settle(world);
+    assert!(
+        world.kept_volume() == Some(volume.number),
+        "violation: a planned reboot has lost the writes to volume {}",
+        volume.number
     );
 }
 

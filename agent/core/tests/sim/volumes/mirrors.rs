@@ -161,7 +161,7 @@ pub fn switch_off(world: &mut World, host: usize) {
     world.machines[host].is_switched_off = true;
 }
 
-fn switch_on(world: &mut World, host: usize) {
+pub fn switch_on(world: &mut World, host: usize) {
     world.machines[host].is_switched_off = false;
     world.boot_later(host);
 }
