@@ -54,7 +54,7 @@ SUBJECTS = {
         "restic containers:copied:: containers:stored:: docker:kept scenes:files scenes:restoring trouble total-loss memprof:copies",
     ),
     "memory": Subject("memory cgroups hungry", "small machine memprof:containers"),
-    "losses": Subject("loss failover", "three-servers sim:losses"),
+    "losses": Subject("loss failover", "three-servers reboots sim:losses"),
     "mirrors": Subject("mirror lease", "mirrors sim:mirrors"),
     "network": Subject(
         "net ingress link dns acme certificate traefik",

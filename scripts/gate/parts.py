@@ -269,6 +269,8 @@ FULL = [
     scenes("controls", after=["tools:images"], needs=["e2fsprogs"]),
     # Who reaches which port of such servers, beside their firewalls and programs, and what tasks learn of their visitors.
     scenes("edge", needs=["e2fsprogs", "nftables"]),
+    # Each of three such servers reboots for three minutes while a client writes to a stack with `on_loss`.
+    scenes("reboots", after=["tools:images"], needs=["e2fsprogs"]),
     # Slow starts, failed versions and wrong secrets on such servers, while visitors keep calling.
     scenes("three-servers", after=["tools:images"], needs=["e2fsprogs"]),
     scenes("updates", needs=["e2fsprogs"]),

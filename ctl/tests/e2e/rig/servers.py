@@ -211,8 +211,8 @@ class Lan(Driver):
         return "".join(f"\n== {server.name}\n{(server.home / 'log').read_text()}" for server in self.servers)
 
 
-def play_on_servers(scenes: Sequence[Callable[[Lan], None]]) -> bool:
-    """Plays the scenes that the command line names, each on a network of its own."""
+def play_on_servers(scenes: Sequence[Callable[[Lan], None]], names: Sequence[str] = ()) -> bool:
+    """Plays the scenes that `names` or else the command line chooses, each on a network of its own."""
     with ExitStack() as world:
         work = enter_world(world)
 
@@ -225,4 +225,4 @@ def play_on_servers(scenes: Sequence[Callable[[Lan], None]]) -> bool:
                     raise Failed(f"{failure}\n{outcome(lambda: lan.disco('status'))}{lan.logs()[-6000:]}") from None
                 same("a panic", "panicked" in lan.logs() and lan.logs(), False)
 
-        return play_all(play, sys.argv[1:] or [""], scenes, [])
+        return play_all(play, names or sys.argv[1:] or [""], scenes, [])
