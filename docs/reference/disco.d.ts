@@ -307,7 +307,7 @@ declare class Cluster {
    * With a deploy certificate, `disco apply` refuses a new or larger `disk`.
    * `on_loss`: what happens if the volume's node is lost; default "wait". With `restore` (at least "20s"), the newest backup replaces the
    * volume when the node has been silent for this long. To prevent two writers, the volume's services then stop if their node cannot reach
-   * a leader for two thirds of this time.
+   * a leader for two thirds of this time. A node that is drained or was shut down gets at least 30 minutes. Set `backup.every` too.
    * `mirrors`: keeps the volume on a second node, which takes over with every acknowledged write (docs/guides/mirrors.md). It needs `size`,
    * and excludes `on_loss`.
    */
