@@ -63,7 +63,7 @@ pub enum Principal {
     Node(NodeId),
     /// No certificate: may only join.
     Joiner,
-    /// A client whose certificate allows it only to apply this project, with these permissions.
+    /// A client whose certificate allows it only to deploy this project, with these permissions.
     Deploy(ProjectName, Option<Permissions>),
     /// A client whose certificate allows it only to watch the cluster.
     Reader,
@@ -142,6 +142,9 @@ pub enum Request {
         content: SecretValue,
         nodes: u32,
     },
+    /// Whether a deploy certificate may run programs in this task and connect to it, according to
+    /// this manager's copy of the state. The answer is `Allowed` or a refusal. Never forwarded.
+    TaskAccess(TaskNumber),
     /// The secrets used by one of this node's tasks. Only the daemon itself may ask; no network
     /// request is translated into this variant.
     TaskSecrets(TaskNumber),
@@ -350,6 +353,8 @@ pub enum Answer {
     /// The data from which this node would continue after the loss of the majority.
     Recover(Box<RecoverView>),
     Backup(Box<PlainBackup>),
+    /// See `Request::TaskAccess`.
+    Allowed,
     TaskSecrets(TaskSecrets),
     RegistryLogin(Option<SecretValue>),
     /// `None`: it is not set.

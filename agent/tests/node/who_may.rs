@@ -30,8 +30,8 @@ Disco/IssueAdmin | unauthenticated | tls     | removed | denied | denied  | yes 
 Disco/KeepProgram | unauthenticated | tls    | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
 Disco/Usage      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | yes    | yes
 Disco/Machine    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | yes    | yes
-Disco/Exec       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
-Disco/NewestImage | unauthenticated | tls    | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Exec       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
+Disco/NewestImage | unauthenticated | tls    | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
 Disco/PushImage  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
 Disco/Volume     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
 Disco/Tunnel     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes

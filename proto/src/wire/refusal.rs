@@ -116,6 +116,7 @@ pub fn into_status(answer: Answer) -> Status {
         | Answer::Hooks(_)
         | Answer::Recover(_)
         | Answer::Backup(_)
+        | Answer::Allowed
         | Answer::TaskSecrets(_)
         | Answer::RegistryLogin(_)
         | Answer::ScriptSecret(_)

@@ -15,15 +15,19 @@ use core::{
 use minicbor::{Decode, Encode};
 
 /// The refusal of a request that a certificate for monitoring does not allow.
-pub const ONLY_READS: &str =
-    "this certificate may read the cluster's status, events and metrics, and nothing else";
+pub const ONLY_READS: &str = "this certificate may read the cluster's status, events and metrics, and nothing else; this \
+     needs an administrator's login (`disco ca issue NAME`), or for deploys and logs a deploy \
+     certificate (`disco ca issue --deploy PROJECT`)";
 
 /// What [`Permission::Cluster`] is needed for in a hook.
 pub const SCALES: &str = "cluster.scale() changes the number of nodes";
 
 /// The refusal of a request that a deploy certificate does not allow.
 pub fn only_deploys(project: &ProjectName) -> String {
-    format!("this certificate may apply project `{project}` and nothing else")
+    format!(
+        "this certificate may deploy project `{project}` and nothing else; this needs an \
+         administrator's login: `disco ca issue NAME`"
+    )
 }
 
 /// Many Compose files mount these for the time zone. They hold no secret.

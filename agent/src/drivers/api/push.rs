@@ -84,7 +84,7 @@ pub(super) async fn push(
     {
         return Err(denied(format!(
             "this certificate may apply project `{project}`, and push only the images that its \
-             cluster.js makes"
+             cluster.js makes; other images need an administrator's login: `disco ca issue NAME`"
         )));
     }
     if owner.is_none() {

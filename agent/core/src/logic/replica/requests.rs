@@ -24,7 +24,7 @@ use disco_model::{
     command::{Command, ProjectChange, Proposal},
     projects::{
         key_socket::KeyAccess,
-        permissions::{ONLY_READS, Permission, Permissions, SCALES, only_deploys},
+        permissions::{ONLY_READS, Permission, Permissions, SCALES},
         project::ProjectName,
         secret::SecretName,
         version::ProjectVersion,
@@ -100,7 +100,10 @@ impl Replica {
             (Request::Write { op, .. }, _)
                 if *principal != Principal::Admin && writes_taken_over(&op) =>
             {
-                let why = format!("only an administrator may write keys below {TAKEN_OVER_KEYS}");
+                let why = format!(
+                    "only an administrator may write keys below {TAKEN_OVER_KEYS}; `disco ca \
+                     issue NAME` makes such a login"
+                );
                 self.outbox.refuse(ticket, "denied", why)
             }
             (request, Principal::Task(node, task)) => {
@@ -197,57 +200,6 @@ impl Replica {
         }
     }
 
-    /// Handles requests with a deploy certificate. Such a client may plan and apply one project,
-    /// and read that project's status.
-    fn handle_deploy(
-        &mut self,
-        ticket: RequestTicket,
-        own: &ProjectName,
-        permissions: Option<Permissions>,
-        request: Request,
-    ) {
-        match request {
-            Request::Write {
-                op:
-                    WriteOp::Command(Command::Project {
-                        change: ProjectChange::DeployReport(_) | ProjectChange::DeployWish(_),
-                        ..
-                    }),
-                ..
-            } if !self.state.may_report_deploy(own, permissions) => {
-                self.outbox.refuse(ticket, "denied", only_deploys(own))
-            }
-            Request::Write { id, op }
-                if op.topic() == CommandTopic::Modules(own.clone())
-                    || is_deploy_request(&op, own) =>
-            {
-                self.handle_write(ticket, id, op, None, permissions)
-            }
-            Request::Read { stale, query: Query::Status } => {
-                self.handle_read(ticket, stale, Query::ProjectStatus(own.clone()))
-            }
-            Request::Read { stale, query: Query::History(project) } if project == *own => {
-                self.handle_read(ticket, stale, Query::History(project))
-            }
-            Request::Read { stale, query: Query::Variables(project) } if project == *own => {
-                self.handle_read(ticket, stale, Query::Variables(project))
-            }
-            Request::Read { stale, query: Query::Deploy(project) } if project == *own => {
-                self.handle_read(ticket, stale, Query::Deploy(project))
-            }
-            Request::Read { stale, query: Query::ServiceSpec(name) } if own.owns(&name) => {
-                self.handle_read(ticket, stale, Query::ServiceSpec(name))
-            }
-            Request::Read { stale, query } if lists_taken_over(&query, own) => {
-                self.handle_read(ticket, stale, query)
-            }
-            Request::Plan { project, of } if project == *own => {
-                self.handle_plan(ticket, project, of, false, permissions)
-            }
-            _ => self.outbox.refuse(ticket, "denied", only_deploys(own)),
-        }
-    }
-
     /// Any worker can ask in this way, so the leader's own state says where the task runs and what
     /// it may do.
     fn handle_task_request(
@@ -310,7 +262,7 @@ impl Replica {
 
     /// Turns an already authorized request into a log command. `permissions`: those of the client's
     /// deploy certificate.
-    fn handle_write(
+    pub(super) fn handle_write(
         &mut self,
         ticket: RequestTicket,
         id: RequestId,
@@ -758,12 +710,6 @@ fn lost_leadership() -> Answer {
     }
 }
 
-/// Whether this is `disco deploy` for the project. No script may send it.
-fn is_deploy_request(op: &WriteOp, own: &ProjectName) -> bool {
-    let WriteOp::Command(Command::Project { project, change }) = op else { return false };
-    project == own && matches!(change, ProjectChange::DeployWish(_))
-}
-
 /// The same command, but with these rights for the modules that it stores or returns to. `None`: it
 /// cannot have rights.
 fn limited(command: Command, permissions: Permissions) -> Option<Command> {
@@ -777,7 +723,9 @@ fn limited(command: Command, permissions: Permissions) -> Option<Command> {
         ProjectChange::Apply(Box::new(ProjectVersion { permissions: Some(permissions), ..version }))
     };
     let change = match change {
-        same @ (ProjectChange::DeployReport(_) | ProjectChange::DeployWish(_)) => same,
+        same @ (ProjectChange::DeployReport(_)
+        | ProjectChange::DeployWish(_)
+        | ProjectChange::PortsRetry) => same,
         ProjectChange::Apply(version) => apply(*version),
         ProjectChange::ModulesPut(files) => {
             apply(ProjectVersion { files, ..ProjectVersion::default() })
@@ -863,14 +811,6 @@ fn may_write(
         | CommandTopic::Leader => {
             denied("a script may change only keys, services and the number of nodes")
         }
-    }
-}
-
-fn lists_taken_over(query: &Query, own: &ProjectName) -> bool {
-    match query {
-        Query::KvList { prefix, .. } => own.is_first() && prefix == TAKEN_OVER_KEYS,
-        Query::ProjectKeys { project, prefix, .. } => project == own && prefix == TAKEN_OVER_KEYS,
-        _ => false,
     }
 }
 

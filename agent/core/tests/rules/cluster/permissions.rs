@@ -11,7 +11,7 @@ use disco_model::{
         authority::{NextCaKeys, TrustedCas},
         node::Role,
     },
-    command::Command,
+    command::{Command, ProjectChange},
     io::Input,
     projects::{project::ProjectName, secret::SecretValue},
     query::{Answer, ManagerContact, Principal, WriteOp},
@@ -97,6 +97,12 @@ const SCRIPTS_MAY: &[&str] = &[
     "Project ServiceReject",
 ];
 const DEPLOYS_MAY: &[&str] = &[
+    "ServiceRestart",
+    "ServiceRun",
+    "Project ServicesStart",
+    "Project ServicesRecreate",
+    "Project StopTimeout",
+    "Project ImagesPulled",
     "ModulesPut",
     "ModulesRollback",
     "Project ModulesPut",
@@ -127,7 +133,15 @@ fn commands() -> Vec<Command> {
     let all = all.chain(samples::values().into_iter().map(|(_, command)| command));
     let all = all.chain(samples::proposals().into_iter().map(|(_, proposal)| proposal.command));
     let in_first = |command| match command {
-        Command::Project { change, .. } => Command::Project { project: ProjectName::FIRST, change },
+        Command::Project { mut change, .. } => {
+            if let ProjectChange::ServicesStart(services)
+            | ProjectChange::ServicesRecreate(services)
+            | ProjectChange::StopTimeout { services, .. } = &mut change
+            {
+                *services = vec!["web".into()];
+            }
+            Command::Project { project: ProjectName::FIRST, change }
+        }
         other => other,
     };
     all.map(in_first).collect()

@@ -529,7 +529,8 @@ fn a_batch_gives_nobody_a_further_permission_and_a_refused_one_changes_nothing()
         (Principal::Admin, WriteOp::Command(Command::KindsAllow(99)), "invalid"),
         (Principal::Admin, WriteOp::Batch(Vec::new()), "invalid"),
         (script, restart("shop-web"), "denied"),
-        (deployer, restart("shop-web"), "denied"),
+        (deployer.clone(), restart("blog/web"), "denied"),
+        (deployer, WriteOp::Command(Command::ServiceRemove("shop-web".into())), "denied"),
     ] {
         let answer = world.ask(sender, WriteOp::Batch(vec![restart("shop-web"), last]));
         assert!(matches!(answer, Answer::Refused { code, .. } if code == expected), "{answer:?}");

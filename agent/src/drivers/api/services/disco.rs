@@ -1,6 +1,6 @@
 //! The gRPC service `Disco`, which the `disco` command calls. Most methods accept only
-//! administrators and managers. Some also accept deploy certificates, whose holders may run
-//! `disco apply` for a single project, and some accept certificates for monitoring.
+//! administrators and managers. Some also accept deploy certificates, whose holders may deploy and
+//! operate a single project, and some accept certificates for monitoring.
 
 use crate::drivers::api::{
     Api,
@@ -99,7 +99,11 @@ impl Disco for DiscoService {
         &self,
         request: Request<v1::EvalRequest>,
     ) -> Result<Response<v1::EvalReply>, Status> {
-        let principal = self.0.authorizer.admin_or_manager(&request, "evaluate expressions")?;
+        let principal = if request.get_ref().lists_hooks {
+            self.0.authorizer.admin_manager_or_deployer(&request, "list hooks")?
+        } else {
+            self.0.authorizer.admin_or_manager(&request, "evaluate expressions")?
+        };
         self.0.activity.note(ActivityKind::Asked);
         match self.0.settle(principal, Wire::Eval(request.into_inner())).await? {
             Reply::Eval(reply) => Ok(Response::new(reply)),
@@ -208,7 +212,8 @@ impl Disco for DiscoService {
         &self,
         request: Request<v1::ServiceName>,
     ) -> Result<Response<v1::NewestImageReply>, Status> {
-        let principal = self.0.authorizer.admin_or_manager(&request, "look for newer images")?;
+        let principal =
+            self.0.authorizer.admin_manager_or_deployer(&request, "look for newer images")?;
         self.0.activity.note(ActivityKind::Asked);
         image_lookup::newest_image(&self.0, principal, &request.into_inner().name)
             .await
@@ -257,12 +262,14 @@ impl Disco for DiscoService {
         &self,
         request: Request<tonic::Streaming<v1::ExecInput>>,
     ) -> Result<Response<Self::ExecStream>, Status> {
-        let principal = self.0.authorizer.admin_or_manager(&request, "run programs in tasks")?;
+        let principal =
+            self.0.authorizer.admin_manager_or_deployer(&request, "run programs in tasks")?;
         self.0.activity.note(ActivityKind::Asked);
         let api = self.0.clone();
         let (caller, input) = split_caller(request);
-        let allowed =
-            move || api.authorizer.admin_or_manager(&caller, "run programs in tasks").map(drop);
+        let allowed = move || {
+            api.authorizer.admin_manager_or_deployer(&caller, "run programs in tasks").map(drop)
+        };
         Ok(Response::new(logs::while_allowed(
             exec::anywhere(&self.0, principal, input).await?,
             allowed,

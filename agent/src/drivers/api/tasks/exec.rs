@@ -1,11 +1,12 @@
 //! `disco exec`: runs a program in the environment of a task, on the node of that task.
 
 use super::logs::Replies;
-use crate::drivers::api::Api;
+use crate::drivers::api::{Api, authorizer::denied};
 use disco_model::{
     base::ids::NodeId,
     cluster::node::UNREACHABLE,
-    query::Principal,
+    projects::permissions::only_deploys,
+    query::{Answer, Principal, Request},
     services::{
         runner::{ExecInput, ExecOrder, ExecOutput, TerminalSize},
         service::single_of,
@@ -176,12 +177,21 @@ async fn start_of(
 
 /// Finds a running task and its node. `wanted` names a task or a service. For a service, this
 /// function chooses the first running task that is not unhealthy, or else the first running task.
+///
+/// # Errors
+/// No such task runs, or the caller has a deploy certificate that may not operate it.
 pub(crate) async fn find(
     api: &Api,
     principal: Principal,
     wanted: &str,
 ) -> Result<FoundTask, Status> {
-    let status = api.leaders_status(principal).await?;
+    if let Principal::Deploy(project, _) = &principal
+        && !project.owns(wanted)
+    {
+        return Err(denied(only_deploys(project)));
+    }
+
+    let status = api.leaders_status(principal.clone()).await?;
     let tasks = status
         .services
         .iter()
@@ -192,6 +202,14 @@ pub(crate) async fn find(
     let (_, task) = running
         .min_by_key(|(_, task)| (task.healthy == Some(false), task.pid == 0))
         .ok_or_else(|| refuse("not_found", format!("no task of `{wanted}` runs")))?;
+
+    if let Principal::Deploy(..) = principal {
+        match api.replica.ask(principal, Request::TaskAccess(number_of(&task.id)?)).await {
+            Answer::Allowed => {}
+            refused => return Err(refusal::into_status(refused)),
+        }
+    }
+
     let node = status
         .nodes
         .iter()
@@ -204,6 +222,12 @@ pub(crate) async fn find(
         address: node.address.clone(),
         unreachable,
     })
+}
+
+/// The number in a task's name, like `web.3`.
+pub(super) fn number_of(task: &str) -> Result<TaskNumber, Status> {
+    let number = task.rsplit('.').next().and_then(|number| number.parse().ok());
+    number.map(TaskNumber).ok_or_else(|| invalid("task", task))
 }
 
 /// Wakes the task if it sleeps. It stays awake until the result is dropped.
@@ -220,9 +244,7 @@ async fn run(
     user: Option<String>,
     mut input: impl Stream<Item = Result<v1::ExecInput, Status>> + Send + Unpin + 'static,
 ) -> Result<ExecReplies, Status> {
-    let number =
-        start.task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
-    let task = number.ok_or_else(|| invalid("task", &start.task))?;
+    let task = number_of(&start.task)?;
     let awake = keep_awake(api, task).await?;
     let order = ExecOrder {
         task,

@@ -1,11 +1,11 @@
 //! `disco forward`: carries a connection from the user's machine to a port of a task.
 
 use super::{
-    exec::{FoundTask, explain, find, keep_awake},
+    exec::{FoundTask, explain, find, keep_awake, number_of},
     logs::Replies,
 };
 use crate::drivers::{api::Api, peers::keeping};
-use disco_model::{query::Principal, services::task::TaskNumber};
+use disco_model::query::Principal;
 use futures_lite::{AsyncReadExt, AsyncWriteExt, Stream, StreamExt, stream};
 use proto::{
     v1,
@@ -99,9 +99,7 @@ async fn connect(
     start: &v1::TunnelPiece,
     mut input: impl Stream<Item = Result<v1::TunnelPiece, Status>> + Send + Unpin + 'static,
 ) -> Result<TunnelStream, Status> {
-    let number =
-        start.task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
-    let number = number.ok_or_else(|| invalid("task", &start.task))?;
+    let number = number_of(&start.task)?;
     let port = u16::try_from(start.port).map_err(|_| invalid("port", &start.port.to_string()))?;
     let place = place(api)?;
     let awake = keep_awake(api, number).await?;

@@ -61,6 +61,9 @@ pub async fn run(
     }
     let (found, exit) = look_up_all(&mut session, &declared, &services).await?;
 
+    // This comes first, because it is refused to a deploy certificate.
+    taken_over::release_images(&mut session.client, &project, &found).await?;
+
     let is_pushed = |name: &str| status.images.iter().any(|image| image.name == full_name(name));
     let pulled =
         found.iter().filter(|(service, image)| project.owns(service) && !is_pushed(&image.name));
@@ -71,7 +74,6 @@ pub async fn run(
         let written = session.client.change(&project, Change::ImagesPulled(pulled)).await;
         written.map_err(|e| e.failure("cannot keep the images for the next `disco up`"))?;
     }
-    taken_over::release_images(&mut session.client, &project, &found).await?;
     let mut document = Vec::new();
     for (name, newest) in found {
         let words = match newest.is_new {

@@ -1,6 +1,7 @@
 //! Projects: what a folder applies, with its versions, scripts, keys, secrets, builds and deploys.
 
 pub(super) mod deploy_certificates;
+mod deploy_requests;
 mod evaluations;
 mod fingerprints;
 pub(super) mod generated_secrets;

@@ -5,7 +5,7 @@ use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
     network::public::PublicName,
     projects::{
-        permissions::{Permission, Permissions},
+        permissions::{Permission, Permissions, only_deploys},
         project::ProjectName,
         script::Declaration,
     },
@@ -194,6 +194,37 @@ impl State {
                 .missing(&format!("this changes service `{short}`, which at present {right}")));
         }
         Ok(())
+    }
+
+    /// Checks that a deploy certificate could have declared the service as it runs now. Only then
+    /// may the certificate restart the service, or run programs in it.
+    pub(crate) fn check_may_operate(
+        &self,
+        project: &ProjectName,
+        name: &str,
+        permissions: Option<Permissions>,
+    ) -> Result<(), String> {
+        // A service that shares the network of another one reaches all that its owner reaches.
+        let owners = self.running_specs(name).filter_map(ServiceSpec::network_owner);
+        for name in [name].into_iter().chain(owners) {
+            if !project.owns(name) || self.running_specs(name).any(|spec| spec.builds_on.is_some())
+            {
+                return Err(only_deploys(project));
+            }
+            if let Some(permissions) = permissions {
+                for spec in self.running_specs(name) {
+                    permissions.check_service(name, spec, spec.external.as_deref())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The current spec of a service, and the specs of those of its tasks that may still run.
+    fn running_specs<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a ServiceSpec> {
+        let current = self.services.get(name).map(|service| service.spec());
+        let running = self.tasks_of(name).filter(|task| task.wanted || !task.seen.state.ended());
+        current.into_iter().chain(running.filter_map(|task| self.spec_of(task)))
     }
 
     /// Otherwise a service could gain rights by going back to an earlier version, for example after

@@ -14,6 +14,7 @@
 mod declarations;
 mod hooks;
 mod json;
+mod planned_runs;
 mod questions;
 mod timetable;
 
@@ -52,6 +53,8 @@ pub(in crate::logic::replica) struct HookScheduler {
     last: usize,
     questions: VecDeque<ScriptQuery>,
     answering: Vec<RunningHook<ScriptQuery>>,
+    /// Fingerprints of specs, newest first; see `planned_runs.rs`.
+    planned_runs: VecDeque<u64>,
 }
 
 /// A call that waits for its result.

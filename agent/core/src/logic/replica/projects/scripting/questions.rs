@@ -285,6 +285,12 @@ impl Replica {
             }
             (None, Err(error)) => Answer::Evaluated { value: String::new(), error, output },
         };
+
+        if !question.is_admin
+            && let Answer::Planned(plan) = &answer
+        {
+            self.remember_planned(plan);
+        }
         self.outbox.reply(question.ticket, answer);
     }
 

@@ -1,0 +1,66 @@
+//! Ties a `disco run` with a deploy certificate to its plan.
+//!
+//! The client sends the whole spec of a run. A spec that comes from no script has skipped the
+//! checks of the script's options and of the plan. So the leader remembers the specs that it has
+//! planned for deploy certificates, and accepts only those, apart from what flags may change.
+
+use crate::logic::{replica::Replica, seal::SecretCipher};
+use disco_model::{
+    base::codec,
+    query::ApplyPlan,
+    services::{container::TextOrSecret, service::ServiceSpec},
+};
+
+/// How many specs the leader remembers. A run follows its last plan at once.
+const REMEMBERED_MAX: usize = 256;
+
+impl Replica {
+    /// Remembers the services that a successful plan has chosen.
+    pub(super) fn remember_planned(&mut self, plan: &ApplyPlan) {
+        if !plan.error.is_empty() {
+            return;
+        }
+
+        for (name, spec) in plan.chosen.iter().flatten() {
+            let Some(fingerprint) = self.run_fingerprint(name, spec) else { return };
+            self.script.planned_runs.truncate(REMEMBERED_MAX - 1);
+            self.script.planned_runs.push_front(fingerprint);
+        }
+    }
+
+    pub(in crate::logic::replica) fn was_planned(&self, name: &str, spec: &ServiceSpec) -> bool {
+        self.run_fingerprint(name, spec).is_some_and(|own| self.script.planned_runs.contains(&own))
+    }
+
+    /// The fingerprint depends on the cluster's key, so a client cannot construct a collision.
+    fn run_fingerprint(&self, name: &str, spec: &ServiceSpec) -> Option<u64> {
+        let cipher = SecretCipher::new(&self.config.keyring.as_ref()?.secrets_key);
+        let sealed = cipher.seal(name.as_bytes(), &codec::encode(&without_flags(spec)));
+        Some(codec::fingerprint(&sealed))
+    }
+}
+
+/// Clears the fields that `disco run` changes after its plan. `privileged` and the names of the
+/// secrets are checked with the request.
+fn without_flags(spec: &ServiceSpec) -> ServiceSpec {
+    let mut spec = ServiceSpec {
+        command: Vec::new(),
+        command_secrets: None,
+        env: Default::default(),
+        env_secrets: None,
+        user: None,
+        cwd: None,
+        ..spec.clone()
+    };
+
+    if let Some(container) = &mut spec.container {
+        container.entrypoint = None;
+        container.privileged = false;
+        for content in container.files.values_mut() {
+            if let TextOrSecret::Secret(name) = content {
+                name.clear();
+            }
+        }
+    }
+    spec
+}
