@@ -425,7 +425,8 @@ pub struct ApplyPlan {
     pub local_files: Vec<WantedFiles>,
     /// Those of the services that the version concerns.
     pub written_folders: Vec<crate::volumes::neighbours::WrittenFolder>,
-    /// The ports that the services of all projects need open after the change.
+    /// The ports that the services of all projects need open after the change. A deploy
+    /// certificate gets only the ports of its own project, as in its status.
     pub open_ports: BTreeSet<OpenPort>,
     /// `nodes.max` after the change.
     pub nodes_max: Option<u32>,

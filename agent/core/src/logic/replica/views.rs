@@ -5,7 +5,7 @@ use super::{
     applied_log::AppliedLog,
     cluster::{own_seat::OwnSeat, stranded_nodes::stranded_notes},
     network::certificates::certificates_view,
-    projects::secret_encryption::open_version,
+    projects::{secret_encryption::open_version, status::project_status},
 };
 use crate::logic::{
     kinds, plan,
@@ -17,7 +17,6 @@ use disco_model::{
         ids::MemberId,
         limits::{EVENTS_KEPT, OLDER_EVENTS_KEPT},
     },
-    machines::instance::parameter,
     problem::Problem,
     projects::project::ProjectName,
     query::{
@@ -25,8 +24,7 @@ use disco_model::{
         StatusView,
     },
     services::{
-        condition::Condition,
-        image::{ImageView, PushedImage, owner},
+        image::{ImageView, PushedImage},
         service_record::ServiceRecord,
     },
     volumes::volume::{OrphanedCopies, VolumeRecord, VolumeView},
@@ -44,7 +42,7 @@ impl Replica {
             Query::Status => QueryResult::Status(Box::new(self.status())),
             Query::Facts => QueryResult::Status(Box::new(self.facts())),
             Query::ProjectStatus(project) => {
-                QueryResult::Status(Box::new(self.status_for(project)))
+                QueryResult::Status(Box::new(project_status(self.status(), project, &self.state)))
             }
             Query::KvGet(key) => key_view(&ProjectName::FIRST, key, &self.state),
             Query::KvList { prefix, after, limit } => {
@@ -294,44 +292,6 @@ impl Replica {
                 .as_ref()
                 .map(|r| RotationView { stage: r.stage, waits_for: self.state.ca_waits_for() }),
         }
-    }
-
-    /// The status for a client whose access is limited to this project.
-    fn status_for(&self, project: &ProjectName) -> StatusView {
-        let mut status = self.facts();
-        self.explain(
-            &mut status.services,
-            self.with_plan_input(plan::unplaced).unwrap_or_default(),
-        );
-        status.services.retain(|service| project.owns(&service.record.name));
-        for ServiceView { condition, .. } in &mut status.services {
-            // What the tasks of another project say is not for this client.
-            if let Condition::Progressing(cause) | Condition::Blocked(cause) = condition
-                && !project.owns(&cause.service)
-            {
-                cause.message = format!("it waits for {}", cause.service);
-            }
-        }
-        status.ending_tasks.retain(|service| project.owns(service));
-        status.volumes.retain(|volume| project.owns(&volume.name));
-        status.trashed_volumes.retain(|volume| project.owns(&volume.name));
-        status.copying.retain(|(volume, _)| project.owns(volume));
-        status.left_copies.retain(|left| project.owns(&left.name));
-        status.events.retain(|event| event.project().is_none_or(|of| of == *project));
-        // Keep a blank entry for the first project, so that the client can see that other projects
-        // may exist.
-        status.projects.retain(|known| known.project == *project || known.project.is_first());
-        status
-            .projects
-            .iter_mut()
-            .filter(|known| known.project != *project)
-            .for_each(|other| *other = ProjectView::default());
-        status.images.retain(|image| owner(&image.name).as_ref() == Some(project));
-        let own = self.state.services.values().filter(|service| project.owns(&service.name));
-        let hosts: Vec<&str> = own.flat_map(|service| self.state.hosts_of(service)).collect();
-        status.certificates.retain(|certificate| hosts.contains(&certificate.name.as_str()));
-        status.provider.launch.retain(|name, _| name == parameter::ADDRESS);
-        StatusView { instances: Vec::new(), finishing_opens: Vec::new(), ..status }
     }
 
     /// Adds what only the leader knows about the services.

@@ -8,4 +8,5 @@ pub(super) mod generated_secrets;
 pub(super) mod scripting;
 pub(super) mod secret_encryption;
 pub(super) mod secrets;
+pub(super) mod status;
 mod variables;

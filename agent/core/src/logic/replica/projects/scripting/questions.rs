@@ -339,7 +339,7 @@ impl Replica {
         let others = state
             .services
             .iter()
-            .filter(|(name, _)| !project.owns(name))
+            .filter(|(name, _)| question.is_admin && !project.owns(name))
             .map(|(_, service)| service.spec());
         let before = state.largest_disk();
         let largest_gib = declared
