@@ -192,3 +192,6 @@ pub const PLANNED_REBOOTS: u32 = 12;
 /// A standby records its images, and stays until its replacement is ready. A failover runs
 /// migrations again.
 pub(crate) const STACK_FAILOVER: u32 = 12;
+
+/// A version of a deploy certificate is refused if it would leave a shared network or volume.
+pub(crate) const KEPT_SHARING: u32 = 12;

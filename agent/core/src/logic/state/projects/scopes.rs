@@ -13,7 +13,7 @@ use disco_model::{
         site::move_site,
         version::StackSecret,
     },
-    services::{container::MountSource, service::ServiceSpec},
+    services::{container::MountSource, service::ServiceSpec, service_record::ServiceRecord},
     volumes::local_files::volume_name,
 };
 use std::collections::BTreeMap;
@@ -128,6 +128,56 @@ impl State {
                 }
             }
         }
+    }
+
+    /// Refuses a version that would take the project off a network or volume which it shares now,
+    /// only because the version lacks the permission `projects`.
+    pub(super) fn check_keeps_sharing(
+        &self,
+        project: &ProjectName,
+        set: &ModuleSet,
+        declaration: &Declaration,
+    ) -> Result<(), String> {
+        let is_plan = set.version == 0;
+        let is_undo = self.script_of(project).is_some_and(|script| script.failed.is_some());
+        let is_checked = is_plan || self.allows(kinds::KEPT_SHARING) && !is_undo;
+        let may_share = set.permissions.is_none_or(|granted| granted.has(Permission::Projects));
+        let scope = set.scope();
+        if !is_checked || may_share || scope.networks.is_empty() && scope.volumes.is_empty() {
+            return Ok(());
+        }
+
+        // Find out what the same files would get from an administrator.
+        let mut shared = declaration.clone();
+        let separation = self.separation(project, set, &declaration.services);
+        self.share_with_projects(project, &scope, &separation, None, &mut shared);
+
+        let (own, others): (Vec<_>, Vec<_>) =
+            self.services.values().partition(|service| project.owns(&service.name));
+        let has_member = |services: &[&ServiceRecord], network: &str| {
+            services.iter().any(|service| service.spec().network_names().any(|it| it == network))
+        };
+        for (name, spec) in &shared.services {
+            let lost = |what: &str, shared: &str| {
+                Permission::Projects.missing(&format!(
+                    "service `{}` would lose the {what} `{shared}`, which it shares with another \
+                     project",
+                    project.short_name(name)
+                ))
+            };
+            for network in spec.network_names().filter(|network| !project.owns(network)) {
+                if has_member(&own, network) && has_member(&others, network) {
+                    return Err(lost("network", network));
+                }
+            }
+            let volumes = spec.container.iter().flat_map(|container| container.volumes());
+            for volume in volumes.filter(|volume| !project.owns(volume)) {
+                if self.users_of_volume(volume).any(|service| project.owns(service)) {
+                    return Err(lost("volume", volume));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// The volumes of other projects for which `volume` may stand. One that environments share on

@@ -261,6 +261,9 @@ impl State {
         set.permissions.into_iter().try_for_each(|permissions| {
             self.check_permissions(project, declaration, permissions, is_admins_return)
         })?;
+        if !is_admins_return {
+            self.check_keeps_sharing(project, set, declaration)?;
+        }
         // A service that stays as it is may wait for one that `disco down` has removed.
         let is_exempt = |name: &str| self.allows(kinds::NAMED_CHANGES) && declaration.leaves(name);
         self.check_after(project, &declaration.services, &is_exempt)?;
