@@ -125,7 +125,10 @@ impl Hooks {
                     Hook::new(name, registration, record, now)
                 }
             };
-            if hook.due.is_none() {
+            // A preview would repeat production's scheduled chores, once for each branch.
+            let is_off = matches!(hook.registration.kind, RegistrationKind::Schedule(_))
+                && state.is_of_preview(&project.full_name(""));
+            if hook.due.is_none() && !is_off {
                 hook.start_timer(is_first && was_in_force, now);
             }
             all.push(hook);
