@@ -1,14 +1,16 @@
 //! What a service gets of its node beyond an ordinary container.
 //!
 //! `disco plan` shows this list, and a deploy certificate needs an administrator's permission for
-//! each kind in it.
+//! each kind in it. The patterns here have no `..` on purpose: whoever adds an option must decide
+//! whether it needs a permission.
 
 use super::{
     container::{ContainerSpec, MountSource},
-    container_options::Tmpfs,
+    container_options::{ContainerOptions, Tmpfs},
     docker::{DockerTarget, is_socket},
     service::ServiceSpec,
 };
+use crate::network::network_options::NetworkOptions;
 use alloc::{string::String, vec::Vec};
 use core::fmt;
 
@@ -105,17 +107,59 @@ impl fmt::Display for NodePrivilege {
 impl ServiceSpec {
     /// What the service gets of its node, sorted. Empty for an ordinary container.
     pub fn node_privileges(&self) -> Vec<NodePrivilege> {
+        let ServiceSpec {
+            container,
+            user,
+            external,
+            logs,
+            docker,
+            // `Permissions::check_service` checks these.
+            links: _,
+            networks: _,
+            public: _,
+            deploy: _,
+            // No script can declare this.
+            builds_on: _,
+            // These need no permission.
+            command: _,
+            cwd: _,
+            log_bytes_max: _,
+            stop_signal: _,
+            declares_sigterm: _,
+            stop_timeout_ms: _,
+            env: _,
+            replicas: _,
+            ports: _,
+            memory: _,
+            cpus_milli: _,
+            labels: _,
+            avoid: _,
+            restart: _,
+            grace_ms: _,
+            update: _,
+            before: _,
+            env_secrets: _,
+            health: _,
+            after: _,
+            schedule: _,
+            command_secrets: _,
+            reserve: _,
+            restart_with: _,
+            spread_zones: _,
+            sleep_ms: _,
+            on_volunteers: _,
+            placement: _,
+        } = self;
+
         let mut privileges = Vec::new();
-        match (&self.container, self.is_external()) {
+        match (container, self.is_external()) {
             (Some(container), _) => of_container(container, &mut privileges),
-            (None, false) => {
-                privileges.push(NodePrivilege::NoContainer { user: self.user.clone() })
-            }
+            (None, false) => privileges.push(NodePrivilege::NoContainer { user: user.clone() }),
             (None, true) => {}
         }
-        privileges.extend(self.external.clone().map(NodePrivilege::Address));
-        privileges.extend(self.logs.as_ref().map(|_| NodePrivilege::SendsLogs));
-        privileges.extend(self.docker.as_deref().cloned().map(NodePrivilege::DockerContainer));
+        privileges.extend(external.clone().map(NodePrivilege::Address));
+        privileges.extend(logs.as_ref().map(|_| NodePrivilege::SendsLogs));
+        privileges.extend(docker.as_deref().cloned().map(NodePrivilege::DockerContainer));
         privileges.sort();
         privileges.dedup();
         privileges
@@ -123,8 +167,6 @@ impl ServiceSpec {
 }
 
 fn of_container(container: &ContainerSpec, privileges: &mut Vec<NodePrivilege>) {
-    // The pattern has no `..` on purpose: whoever adds an option must decide here whether it gives
-    // something of the node.
     let ContainerSpec {
         mounts,
         host_network,
@@ -169,15 +211,56 @@ fn of_container(container: &ContainerSpec, privileges: &mut Vec<NodePrivilege>) 
             });
         }
     }
-    let Some(surroundings) = surroundings else { return };
-    privileges.extend(surroundings.unconfined.then_some(NodePrivilege::NoSyscallFilter));
-    let with_devices = surroundings
-        .tmpfs
-        .iter()
-        .filter(|(_, options)| Tmpfs::parse(options).is_ok_and(|tmpfs| tmpfs.dev));
+    if let Some(options) = surroundings {
+        of_options(options, privileges);
+    }
+}
+
+fn of_options(options: &ContainerOptions, privileges: &mut Vec<NodePrivilege>) {
+    let ContainerOptions {
+        unconfined,
+        tmpfs,
+        limits,
+        network:
+            None
+            | Some(NetworkOptions {
+                // `Permissions::check_service` and the state check these two.
+                dns: _,
+                mode: _,
+                // These need no permission.
+                dns_search: _,
+                dns_options: _,
+                domain: _,
+                mtu: _,
+                internal: _,
+            }),
+        // See `Permissions::ignores_oom_score`.
+        oom_score_adj: _,
+        // These only adjust mounts and devices, which need a permission themselves.
+        binds: _,
+        device_paths: _,
+        docker_api: _,
+        other_writers: _,
+        // These need no permission.
+        compose: _,
+        sysctls: _,
+        tty: _,
+        stdin_open: _,
+        groups: _,
+        no_new_privileges: _,
+        files: _,
+        keys: _,
+        post_start: _,
+        hairpin: _,
+        unset_env: _,
+        swap: _,
+    } = options;
+
+    privileges.extend(unconfined.then_some(NodePrivilege::NoSyscallFilter));
+    let with_devices =
+        tmpfs.iter().filter(|(_, options)| Tmpfs::parse(options).is_ok_and(|tmpfs| tmpfs.dev));
     privileges.extend(with_devices.map(|(path, _)| NodePrivilege::DeviceFiles(path.clone())));
-    let raised = surroundings
-        .limits
+    let raised = limits
         .iter()
         .filter(|(name, limit)| PRIORITY_LIMITS.contains(&name.as_str()) && limit.hard != Some(0));
     privileges.extend(raised.map(|(name, _)| NodePrivilege::Priority(name.clone())));
