@@ -137,6 +137,8 @@ pub(crate) enum ToHost {
         args: Value,
     },
     Response(Response),
+    /// The child has refused a call, because the script lacks a permission.
+    Refused(String),
     Loaded {
         hooks: Vec<String>,
         /// The exports that are no functions.

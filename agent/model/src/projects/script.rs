@@ -547,6 +547,8 @@ pub struct ScriptReport {
     pub has_drifted: bool,
     /// Why the hooks could not be loaded. `declared` is a stored one, and holds nevertheless.
     pub hooks_error: Option<String>,
+    /// The first call that was refused for lack of a permission, if the script caught the error.
+    pub refusal: Option<String>,
     /// The option `build` as JSON, by the name of its image as in `Declaration::local_images`. Only
     /// `disco` needs it, so it is not stored.
     pub builds: BTreeMap<String, String>,

@@ -29,6 +29,7 @@ use serde_json::Value;
 
 use super::{
     channel::{Event, HostChannel},
+    confinement::{Confinement, PrivatePorts},
     console,
     console::Console,
     exception::{PRELUDE_NAME, describe},
@@ -100,6 +101,8 @@ enum Step {
     Fetch(fetch::Request),
     /// The proxy that leads to a service; null if the host name is not that of one.
     Connect(fetch::Prepared),
+    /// The [`PrivatePorts`] that it must not reach.
+    Confine(fetch::Prepared),
     /// The values of its secrets.
     Sign(web::Signing),
 }
@@ -173,7 +176,8 @@ impl BindingState {
 
     /// Goes on with the host's answer. Returns the result, if there is one now.
     fn take_step(&self, id: u64, step: Step, answer: Value) -> Result<Option<Value>, String> {
-        let request = match step {
+        let mut private = None;
+        let mut request = match step {
             Step::Sign(signing) => return signing.sign(&answer).map(Some),
             Step::Fetch(request) => {
                 let request = request.prepare(answer)?;
@@ -189,11 +193,24 @@ impl BindingState {
                 request.proxy = answer.as_str().map(str::to_owned);
                 request
             }
+            Step::Confine(request) => {
+                let ports = serde_json::from_value::<PrivatePorts>(answer);
+                private = Some(ports.map_err(|error| format!("fetch(): {error}"))?);
+                request
+            }
         };
+
         let events = self.events.clone();
-        let confined = self.confined;
+        if self.confined {
+            if private.is_none() && self.home.is_some() {
+                return self.ask(id, "fetch.private_ports", Value::Null, Step::Confine(request));
+            }
+            let private = private.unwrap_or_default();
+            request.confinement = Some(Confinement { private, events: events.clone() });
+        }
+
         let done = move |result| drop(events.send(Event::Fetched { id, result }));
-        self.fetches.start(id, Box::new(move || request.start(confined, done)));
+        self.fetches.start(id, Box::new(move || request.start(done)));
         Ok(None)
     }
 
@@ -410,7 +427,9 @@ fn run_program(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult
     let request = json(args, 0, context)?;
     outside("run()", args, context, |bridge, id| {
         if bridge.confined {
-            return Err(Permission::Run.missing("run() starts a program on the leader"));
+            let why = Permission::Run.missing("run() starts a program on the leader");
+            bridge.line.send(&ToHost::Refused(why.clone()));
+            return Err(why);
         }
         let events = bridge.events.clone();
         bridge.commands.start(

@@ -15,6 +15,7 @@ use disco_os::process::end_session;
 pub(super) enum Event {
     Frame(ToChild),
     Fetched { id: u64, result: Result<Value, String> },
+    Refused(String),
     Ran { id: u64, result: Result<Value, String> },
 }
 

@@ -3,7 +3,6 @@
 
 use std::{
     io::{self, Read},
-    net::IpAddr,
     thread,
     time::{Duration, Instant},
 };
@@ -12,26 +11,16 @@ use base64::Engine as _;
 use flate2::read::{MultiGzDecoder, ZlibDecoder};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use ureq::{
-    Body,
-    config::Config,
-    http::{Response, Uri},
-    unversioned::{
-        resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver},
-        transport::{DefaultConnector, NextTimeout},
-    },
-};
+use ureq::{Body, http::Response, unversioned::transport::DefaultConnector};
 use url::{Host, Url, form_urlencoded};
 
 use super::{
     channel::THREAD_STACK_BYTES,
+    confinement::Confinement,
     secrets::{HIDDEN_BYTES_MIN, Parts, remember, without_values},
     web::BASE64,
 };
-use disco_model::{
-    base::limits::{FETCH_BODY_BYTES_MAX, FETCH_TIMEOUT_MS},
-    projects::permissions::{Permission, is_of_node},
-};
+use disco_model::base::limits::{FETCH_BODY_BYTES_MAX, FETCH_TIMEOUT_MS};
 
 /// As in the Fetch standard, like the rest of `Prepared::redirect_to`.
 const REDIRECTS_MAX: usize = 20;
@@ -72,6 +61,8 @@ pub(super) struct Prepared {
     has_secrets: bool,
     /// The URL of the proxy that leads to the service which the host name stands for.
     pub proxy: Option<String>,
+    /// Set for a script without the permission `run`.
+    pub confinement: Option<Confinement>,
 }
 
 impl Request {
@@ -112,6 +103,7 @@ impl Request {
             shown,
             has_secrets,
             proxy: None,
+            confinement: None,
         })
     }
 }
@@ -147,13 +139,12 @@ impl Prepared {
     /// request failed.
     pub(super) fn start(
         mut self,
-        confined: bool,
         done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static,
     ) {
         let spare = done.clone();
         let spawned =
             thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || {
-                let result = self.fetch(confined);
+                let result = self.fetch();
                 done(result.map_err(|why| {
                     format!("cannot fetch {}: {}", self.shown, without_values(why, 1))
                 }));
@@ -163,11 +154,11 @@ impl Prepared {
         }
     }
 
-    fn fetch(&mut self, confined: bool) -> Result<Value, String> {
+    fn fetch(&mut self) -> Result<Value, String> {
         let deadline = Instant::now() + self.timeout;
         for redirects in 0..=REDIRECTS_MAX {
             self.url.set_fragment(None);
-            let answer = self.send(confined, deadline).map_err(|e| self.reason(&e))?;
+            let answer = self.send(deadline).map_err(|e| self.reason(&e))?;
             let status = answer.status().as_u16();
             let is_redirect = matches!(status, 301..=303 | 307 | 308);
             match answer.headers().get("location") {
@@ -183,19 +174,19 @@ impl Prepared {
         Err(format!("there are more than {REDIRECTS_MAX} redirects"))
     }
 
-    fn send(&self, confined: bool, deadline: Instant) -> Result<Response<Body>, ureq::Error> {
+    fn send(&self, deadline: Instant) -> Result<Response<Body>, ureq::Error> {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let config =
             disco_http::config().timeout_global(Some(timeout)).allow_non_standard_methods(true);
-        let agent = match &self.proxy {
-            Some(proxy) => config.proxy(Some(ureq::Proxy::new(proxy)?)).build().new_agent(),
+        let agent = match (&self.proxy, &self.confinement) {
+            (Some(proxy), _) => config.proxy(Some(ureq::Proxy::new(proxy)?)).build().new_agent(),
             // A proxy would resolve the name itself.
-            None if confined => ureq::Agent::with_parts(
+            (None, Some(confinement)) => ureq::Agent::with_parts(
                 config.proxy(None).build(),
                 DefaultConnector::default(),
-                Confined(DefaultResolver::default()),
+                confinement.clone(),
             ),
-            None => config.build().new_agent(),
+            (None, None) => config.build().new_agent(),
         };
         let mut request =
             ureq::http::Request::builder().method(self.method.as_str()).uri(self.url.as_str());
@@ -288,51 +279,4 @@ fn read_all(from: impl Read) -> Result<Vec<u8>, String> {
         return Err(format!("the answer is larger than {} KiB", FETCH_BODY_BYTES_MAX / 1024));
     }
     Ok(bytes)
-}
-
-/// Refuses the addresses that only this machine reaches. The check is in the resolver, because it
-/// then sees the very addresses that are connected to: behind any name, in any notation, and after
-/// each redirect.
-#[derive(Debug)]
-struct Confined<R>(R);
-
-impl<R: Resolver> Resolver for Confined<R> {
-    fn resolve(
-        &self,
-        uri: &Uri,
-        config: &Config,
-        timeout: NextTimeout,
-    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
-        let addresses = self.0.resolve(uri, config, timeout)?;
-        check(addresses.iter().map(|address| address.ip()))
-            .map_err(|why| ureq::Error::Io(io::Error::other(why)))?;
-        Ok(addresses)
-    }
-}
-
-fn check(mut addresses: impl Iterator<Item = IpAddr>) -> Result<(), String> {
-    match addresses.find(|address| is_of_node(*address)) {
-        Some(address) => {
-            Err(Permission::Run.missing(&format!("only the leader itself reaches {address}")))
-        }
-        None => Ok(()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_address_of_the_node_among_those_of_a_name_is_enough_to_refuse_it() {
-        let checked = |addresses: &[&str]| {
-            check(addresses.iter().map(|address| address.parse().expect("it is an address")))
-        };
-        assert_eq!(checked(&["203.0.113.7", "10.0.0.9"]), Ok(()));
-        assert!(
-            checked(&["203.0.113.7", "::1"])
-                .expect_err("one is the node's")
-                .starts_with("only the leader itself reaches ::1")
-        );
-    }
 }

@@ -8,6 +8,7 @@
 
 mod bindings;
 mod channel;
+mod confinement;
 mod console;
 mod engine;
 mod exception;
@@ -242,6 +243,10 @@ impl Executor {
             Event::Fetched { id, result } => {
                 self.bridge.fetches.finish(id);
                 self.engine.settle(id, result)
+            }
+            Event::Refused(why) => {
+                self.bridge.line.send(&ToHost::Refused(secrets::redacted(why)));
+                Ok(())
             }
             Event::Ran { id, result } => {
                 self.bridge.commands.finish(id);

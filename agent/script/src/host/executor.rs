@@ -200,6 +200,7 @@ impl Executor {
                     ToHost::Waiting => clock.handle_waiting(look),
                     ToHost::Response(response) => self.responses.push(&response),
                     ToHost::Console { level, text } => ops.console(&level, &text),
+                    ToHost::Refused(why) => ops.refused(&why),
                     ToHost::Operation { id, .. } if operations.len() == SCRIPT_REQUESTS_MAX => {
                         self.answer(id, Err("too many calls at once".to_owned())).await?;
                     }

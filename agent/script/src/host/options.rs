@@ -22,6 +22,9 @@ pub trait HostOps {
     ) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>>;
     /// Prints a line of the script's console; `level`: log, info, warn, error, debug.
     fn console(&self, level: &str, text: &str);
+    /// Reports a call that was refused for lack of a permission. The script gets an exception too,
+    /// but may catch it.
+    fn refused(&self, _why: &str) {}
 }
 
 /// What to run, and within which limits.

@@ -495,6 +495,7 @@ impl Runner {
         }
         report.has_drifted = host.has_drifted();
         report.stopped = ops.take_stopped_timers();
+        report.refusal = ops.take_refusal();
         Ok(Ok(report))
     }
 

@@ -13,7 +13,7 @@ use crate::{
     drivers::{
         api::{
             Api,
-            tasks::{script_proxy::ServiceProxy, script_queries},
+            tasks::{exec, script_proxy::ServiceProxy, script_queries},
         },
         images::Images,
         inbox::ReplicaHandle,
@@ -26,17 +26,18 @@ use disco_model::{
     },
     cluster::node::NodeState,
     command::{Command, ProjectChange},
+    network::open_port::{OpenPort, open_ports},
     projects::{
         permissions::{Permission, Permissions, SCALES},
         project::ProjectName,
         script::{KnownImages, ScriptCall, ScriptHook},
         secret::SecretName,
     },
-    query::{Answer, Principal, Query, QueryResult, Request, StatusView, WriteOp},
+    query::{Answer, Principal, ProjectView, Query, QueryResult, Request, StatusView, WriteOp},
     volumes::local_files::FileList,
 };
 use disco_script::{HostOps, read_service};
-use proto::wire::{json, to_proto};
+use proto::wire::{json, refusal::code_of, to_proto};
 use serde_json::Value;
 use std::{
     cell::{Cell, RefCell},
@@ -59,6 +60,8 @@ pub(super) struct ScriptFunctions {
     node: NodeId,
     term: u64,
     project: ProjectName,
+    /// The version of the modules; 0 in a plan.
+    version: u64,
     has_provider: bool,
     /// Whether the script's `configure()` is running. `configure()` may read the cluster's state,
     /// but must not change it.
@@ -70,6 +73,8 @@ pub(super) struct ScriptFunctions {
     /// A plan leaves no trace, and pipelines make plans for changes that nobody has read yet.
     hides_secrets: bool,
     has_hidden_secrets: Cell<bool>,
+    /// See `ScriptReport::refusal`.
+    refusal: RefCell<Option<String>>,
     images: Arc<Images>,
     known_images: KnownImages,
     files: FileList,
@@ -102,12 +107,14 @@ impl ScriptFunctions {
             api: node_facts.api.clone(),
             term: call.term,
             project: call.project.clone(),
+            version: call.modules.version,
             has_provider: node_facts.has_provider,
             in_configure: call.hook == ScriptHook::Configure,
             is_by_hand,
             permissions: call.modules.permissions,
             hides_secrets: is_plan(call) && is_confined(call),
             has_hidden_secrets: Cell::new(false),
+            refusal: RefCell::default(),
             images: node_facts.images.clone(),
             known_images: KnownImages { stay: true, ..call.images.clone() },
             files: FileList::of(&call.modules.files),
@@ -129,6 +136,10 @@ impl ScriptFunctions {
 
     pub(super) fn take_output(&self) -> String {
         self.output.as_ref().map(RefCell::take).unwrap_or_default()
+    }
+
+    pub(super) fn take_refusal(&self) -> Option<String> {
+        self.refusal.take()
     }
 
     pub(crate) fn last_sequence(&self) -> u64 {
@@ -208,6 +219,7 @@ impl ScriptFunctions {
                 Err(Permission::Run.missing("fetch() sends a secret while the plan is made"))
             }
             "fetch.secrets" => self.secrets(&args["names"]).await,
+            "fetch.private_ports" => self.private_ports().await,
             "fetch.service" => {
                 self.proxy_for(&text_argument("host"), number_argument("port")).await
             }
@@ -217,12 +229,8 @@ impl ScriptFunctions {
             _ if self.in_configure => {
                 Err(format!("{function} changes the cluster, so it does not work in configure()"))
             }
-            "cluster.scale"
-                if self
-                    .permissions
-                    .is_some_and(|permissions| !permissions.has(Permission::Cluster)) =>
-            {
-                Err(Permission::Cluster.missing(SCALES))
+            "cluster.scale" if !self.has(Permission::Cluster) => {
+                Err(self.refuse(Permission::Cluster.missing(SCALES)))
             }
             // Only a node with a provider can create machines. Without a provider, the call would
             // wait until the hook times out.
@@ -260,9 +268,11 @@ impl ScriptFunctions {
                 )
                 .await?;
                 self.project.use_full_names(&mut spec);
-                self.permissions.into_iter().try_for_each(|permissions| {
-                    permissions.check_service(&service(), &spec, spec.external.as_deref())
-                })?;
+                if let Some(permissions) = self.permissions {
+                    permissions
+                        .check_service(&service(), &spec, spec.external.as_deref())
+                        .map_err(|error| self.refuse(error.into()))?;
+                }
                 self.change(ProjectChange::ServiceSet { name: service(), spec }).await
             }
             "service.scale" => {
@@ -276,8 +286,9 @@ impl ScriptFunctions {
                 Err(format!("service `{}` belongs to another project", service()))
             }
             "service.exec" => {
-                self.may_enter_tasks("exec() runs a program in a task")?;
-                script_queries::exec(&self.api, self.principal(), &service(), args).await
+                let what = "exec() runs a program in a task";
+                let principal = self.principal_for_tasks(&service(), what).await?;
+                script_queries::exec(&self.api, principal, &service(), args).await
             }
             "service.restart" => self.write(Command::ServiceRestart(service())).await,
             "service.rollback" if self.is_by_hand => {
@@ -289,24 +300,74 @@ impl ScriptFunctions {
         }
     }
 
-    /// A deploy certificate allows neither `disco exec` nor `disco forward`. With `run`, a script
-    /// could call both on the leader.
-    fn may_enter_tasks(&self, what: &str) -> Result<(), String> {
-        match self.permissions {
-            Some(permissions) => Ok(permissions.need(Permission::Run, || what.into())?),
-            None => Ok(()),
+    /// Checks that the script may enter the tasks of this service, and returns the principal for
+    /// that. `what` is a sentence about the call, for a refusal.
+    ///
+    /// The hooks of the deployed version may do what their deploy certificate may. A plan may not,
+    /// because pipelines make plans for changes that nobody has read yet.
+    async fn principal_for_tasks(&self, service: &str, what: &str) -> Result<Principal, String> {
+        if self.has(Permission::Run) {
+            return Ok(self.principal());
         }
+
+        let is_deployed =
+            |view: &ProjectView| view.project == self.project && view.applied == self.version;
+        if self.in_configure || !self.facts().await?.projects.iter().any(is_deployed) {
+            let what = format!("{what} outside of a hook of the deployed version");
+            return Err(self.refuse(Permission::Run.missing(&what)));
+        }
+
+        // The call itself checks again, and reports all other errors.
+        let principal = Principal::Deploy(self.project.clone(), self.permissions);
+        match exec::find(&self.api, principal.clone(), service).await {
+            Err(status) if code_of(&status) == "denied" => {
+                Err(self.refuse(format!("{what}, but {}", status.message())))
+            }
+            _ => Ok(principal),
+        }
+    }
+
+    fn has(&self, permission: Permission) -> bool {
+        self.permissions.is_none_or(|permissions| permissions.has(permission))
+    }
+
+    /// Records that a call lacks a permission, and returns the error for the script.
+    fn refuse(&self, why: String) -> String {
+        self.refused(&why);
+        why
+    }
+
+    /// The private ports of other projects' tasks, and the hosts of the nodes.
+    async fn private_ports(&self) -> Result<Value, String> {
+        let status = self.facts().await?;
+        let public = open_ports(status.services.iter().map(|service| service.record.spec()));
+
+        let is_closed = |name: &str| !self.project.owns(name) && !self.has(Permission::Projects);
+        let closed = status.services.iter().filter(|service| is_closed(&service.record.name));
+        let ports: Vec<u16> = closed
+            .flat_map(|service| &service.tasks)
+            .flat_map(|task| task.seen.ports.values().copied())
+            .filter(|port| !public.contains(&OpenPort::tcp(*port)))
+            .collect();
+
+        let hosts: Vec<&str> = (status.nodes.iter())
+            .filter_map(|node| Some(node.address.rsplit_once(':')?.0.trim_matches(['[', ']'])))
+            .chain(status.provider.node_addresses.values().map(String::as_str))
+            .collect();
+        Ok(serde_json::json!({ "ports": ports, "hosts": hosts }))
     }
 
     /// The URL of a proxy to the project's service with this host name; null if there is none.
     async fn proxy_for(&self, host: &str, port: u32) -> Result<Value, String> {
         let Some(service) = self.service_at(host).await? else { return Ok(Value::Null) };
-        self.may_enter_tasks("fetch() connects to a service by its name")?;
+        let what = "fetch() connects to a service by its name";
+        let principal = self.principal_for_tasks(&service, what).await?;
+
         let mut proxies = self.proxies.borrow_mut();
         let proxy = match proxies.entry((service.clone(), port)) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(free) => {
-                let proxy = ServiceProxy::open(&self.api, self.principal(), service, port);
+                let proxy = ServiceProxy::open(&self.api, principal, service, port);
                 free.insert(proxy.map_err(|e| format!("cannot fetch from {host}: {e}"))?)
             }
         };
@@ -380,7 +441,15 @@ impl ScriptFunctions {
     }
 
     async fn status(&self) -> Result<StatusView, String> {
-        match self.read(Query::Status).await? {
+        self.read_status(Query::Status).await
+    }
+
+    async fn facts(&self) -> Result<StatusView, String> {
+        self.read_status(Query::Facts).await
+    }
+
+    async fn read_status(&self, query: Query) -> Result<StatusView, String> {
+        match self.read(query).await? {
             QueryResult::Status(status) => Ok(*status),
             _ => Err("internal error: the node sent an answer of the wrong type".into()),
         }
@@ -410,6 +479,9 @@ impl ScriptFunctions {
         let id = RequestId { client: self.request_client, sequence: self.sequence.get() };
         match self.ask(Request::Write { id, op: WriteOp::Command(command) }).await {
             Answer::Written { .. } => Ok(Value::Null),
+            Answer::Refused { code: "denied", why, .. } if self.permissions.is_some() => {
+                Err(self.refuse(why))
+            }
             other => Err(refusal(other)),
         }
     }
@@ -436,6 +508,15 @@ impl HostOps for ScriptFunctions {
         args: Value,
     ) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
         Box::pin(async move { self.answer(function, &args).await })
+    }
+
+    fn refused(&self, why: &str) {
+        // One line is enough for a script that retries in a loop.
+        if self.refusal.borrow().is_none() {
+            let text = format!("a call was refused: {why}");
+            self.log(&text);
+            self.refusal.replace(Some(text));
+        }
     }
 
     fn console(&self, level: &str, text: &str) {

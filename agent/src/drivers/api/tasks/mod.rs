@@ -1,7 +1,7 @@
 //! Requests about running tasks: logs, `disco exec`, `disco forward` and resource usage.
 
 mod docker;
-pub(super) mod exec;
+pub(crate) mod exec;
 mod key_requests;
 pub(super) mod key_sockets;
 pub(crate) mod load;

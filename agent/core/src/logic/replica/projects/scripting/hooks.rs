@@ -327,6 +327,14 @@ impl Hooks {
         Some(call.hook)
     }
 
+    /// Resets the back-off of the hook whose call is running.
+    pub(super) fn forget_failures(&mut self) {
+        let Some(call) = &self.begun else { return };
+        if let Some(hook) = self.all.iter_mut().flatten().find(|hook| hook.name == call.hook) {
+            hook.failures = 0;
+        }
+    }
+
     /// These timers stay off until the script is loaded again.
     pub(super) fn stop_timers(&mut self, numbers: &[u32]) {
         for hook in self.all.iter_mut().flatten() {

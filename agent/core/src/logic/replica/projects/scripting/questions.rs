@@ -381,6 +381,7 @@ impl Replica {
             error: if is_early { TOO_EARLY.into() } else { checked.err().unwrap_or_default() },
             warnings: [
                 report.warnings,
+                Vec::from_iter(report.refusal),
                 plan::ignored_oom_scores(project, set, &declared),
                 plan::dead_links(state, project, &declared),
                 plan::on_volunteers(state, project, &declared),

@@ -257,12 +257,18 @@ impl Replica {
             Ok(report) => {
                 timetable.hooks.stop_timers(&report.stopped);
                 self.note_drift(timetable, report.has_drifted);
-                HookResult::Succeeded
+                report.refusal.clone().map_or(HookResult::Succeeded, HookResult::Failed)
             }
             Err(error) => HookResult::Failed(error.clone()),
         };
+
+        // A hook that has caught a refusal is reported, but keeps its pace.
+        if outcome.is_ok() {
+            timetable.hooks.forget_failures();
+        }
+
         if let Some(hook) = timetable.hooks.handle_end(result, output, self.now, &mut self.outbox) {
-            self.show_result(timetable, &hook, outcome.err());
+            self.show_result(timetable, &hook, outcome.map_or_else(Some, |report| report.refusal));
         }
     }
 

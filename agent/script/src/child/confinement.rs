@@ -1,0 +1,102 @@
+//! Keeps the `fetch` of a script without the permission `run` away from what only nodes reach.
+//!
+//! The check is in the resolver, because it then sees the very addresses that are connected to:
+//! behind any name, in any notation, and after each redirect.
+
+use super::channel::Event;
+use disco_model::projects::permissions::{Permission, is_of_node};
+use disco_os::own_address::is_own;
+use serde::Deserialize;
+use std::{
+    io,
+    net::{IpAddr, SocketAddr, ToSocketAddrs},
+    sync::mpsc::Sender,
+};
+use ureq::{
+    config::Config,
+    http::Uri,
+    unversioned::{
+        resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver},
+        transport::NextTimeout,
+    },
+};
+
+#[derive(Clone, Debug)]
+pub(super) struct Confinement {
+    pub private: PrivatePorts,
+    /// Gets each refusal.
+    pub events: Sender<Event>,
+}
+
+/// The ports of the nodes that lead to tasks of other projects, and are not public.
+#[derive(Clone, Debug, Default, Deserialize)]
+pub(super) struct PrivatePorts {
+    ports: Vec<u16>,
+    /// The nodes' host names and IP addresses.
+    hosts: Vec<String>,
+}
+
+impl Resolver for Confinement {
+    fn resolve(
+        &self,
+        uri: &Uri,
+        config: &Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
+        let addresses = DefaultResolver::default().resolve(uri, config, timeout)?;
+
+        if let Err(why) = self.private.check(addresses.iter().copied()) {
+            let _ = self.events.send(Event::Refused(why.clone()));
+            return Err(ureq::Error::Io(io::Error::other(why)));
+        }
+        Ok(addresses)
+    }
+}
+
+impl PrivatePorts {
+    fn check(&self, addresses: impl Iterator<Item = SocketAddr>) -> Result<(), String> {
+        for address in addresses {
+            let ip = address.ip();
+            if is_of_node(ip) {
+                return Err(
+                    Permission::Run.missing(&format!("only the leader itself reaches {ip}"))
+                );
+            }
+            if self.ports.contains(&address.port()) && self.is_node(ip.to_canonical()) {
+                let what = format!("{address} is a private port of another project");
+                return Err(Permission::Projects.missing(&what));
+            }
+        }
+        Ok(())
+    }
+
+    fn is_node(&self, ip: IpAddr) -> bool {
+        let resolved = self.hosts.iter().flat_map(|host| (host.as_str(), 0).to_socket_addrs());
+        is_own(ip) || resolved.flatten().any(|node| node.ip() == ip)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_closed_address_among_those_of_a_name_is_enough_to_refuse_it() {
+        let private = PrivatePorts { ports: vec![4000], hosts: vec!["203.0.113.11".into()] };
+        let check = |second: &str| {
+            let addresses = ["10.0.0.9:80", second].map(|text| text.parse().expect("an address"));
+            private.check(addresses.into_iter())
+        };
+
+        for open in ["203.0.113.11:443", "203.0.113.7:4000"] {
+            assert_eq!(check(open), Ok(()));
+        }
+        for (closed, reason) in [
+            ("[::1]:80", "only the leader itself reaches ::1"),
+            ("203.0.113.11:4000", "--allow projects"),
+            ("[::ffff:203.0.113.11]:4000", "--allow projects"),
+        ] {
+            assert!(check(closed).is_err_and(|why| why.contains(reason)), "{closed}");
+        }
+    }
+}
