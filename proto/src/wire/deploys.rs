@@ -21,9 +21,10 @@ pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> 
         Step::GitError(why) => report(DeployReport::GitError(why)),
         Step::Begin(commit) => report(DeployReport::Begin(commit)),
         Step::End(v1::DeployEnd { attempt, fault }) => {
-            let fault = fault.map(|v1::DeployFault { why, log, is_cut_short }| DeployFailure {
+            // The task of an earlier release sends the end of its log, which may contain secrets.
+            let fault = fault.map(|v1::DeployFault { why, log: _, is_cut_short }| DeployFailure {
                 why,
-                log,
+                log: String::new(),
                 is_cut_short,
             });
             report(DeployReport::End { attempt, fault })

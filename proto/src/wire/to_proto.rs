@@ -16,7 +16,7 @@ use disco_model::{
     event::Event,
     machines::instance::InstanceRecord,
     network::{certificate::CertificateView, open_port, open_port::OpenPort, public::PublicName},
-    projects::plan_line::PlannedChange,
+    projects::{plan_line::PlannedChange, secret::without_arguments},
     query::{
         ApplyPlan, ManagerContact, NodeReport, Principal, QueryResult, RecoverView, ServiceView,
         StatusView, WriteResult, WrongClock,
@@ -24,7 +24,7 @@ use disco_model::{
     services::{
         container::Image,
         image::ImageView,
-        migration::migration_name,
+        migration::{migrated_by, migration_name},
         runner::{OldProcess, OldProcessCause},
         schedule::{Schedule, ScheduledRun},
         service::{ServiceSpec, single_of},
@@ -565,7 +565,11 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
             .spec()
             .replica_range()
             .map(|range| v1::Bounds { min: range.min, max: range.max }),
-        command: record.spec().command.clone(),
+        // The arguments of a migration may have the values of variables.
+        command: match migrated_by(&record.name) {
+            Some(_) if record.spec().is_of_compose() => without_arguments(&record.spec().command),
+            _ => record.spec().command.clone(),
+        },
         image: image.map(Image::to_string).unwrap_or_default(),
         image_name: image.map(|image| image.name.clone()).unwrap_or_default(),
         image_digest: image

@@ -248,7 +248,12 @@ impl TaskSupervisor {
                 };
                 entry.handle_end(Some(exit), DetailedNote::new(note, &why), true, now);
             }
-            TaskEvent::NotStarted { why } => {
+            TaskEvent::NotStarted { mut why } => {
+                if let Some(order) = self.orders.get(&number)
+                    && let Ok(secrets) = secret::of_task(&order.service, &order.spec, &self.secrets)
+                {
+                    why = secret::with_declared_program(why, &order.spec, &secrets);
+                }
                 entry.handle_end(None, DetailedNote::new(TaskNote::NotStarted, &why), true, now)
             }
             TaskEvent::HeldFiles(files) => {

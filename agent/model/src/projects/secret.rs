@@ -198,6 +198,36 @@ pub fn command_of(spec: &ServiceSpec, secrets: &TaskSecrets) -> Vec<String> {
     command
 }
 
+/// The name of a program for an error message, which ends up in the cluster's state. A whole
+/// command line in place of the name is a common mistake, and may contain a password. So the name
+/// is cut at the first character that is unusual in a path.
+pub fn shown_program(name: &str) -> String {
+    match name.find(|c: char| !c.is_alphanumeric() && !"/._+-".contains(c)) {
+        Some(end) => format!("{} …", &name[..end]),
+        None => name.into(),
+    }
+}
+
+/// A command without its arguments, which may contain the values of variables.
+pub fn without_arguments(command: &[String]) -> Vec<String> {
+    if command.is_empty() { Vec::new() } else { [shown_program(&command.join(" "))].into() }
+}
+
+/// If a task's program comes from a secret, names it as declared in the error of a failed start.
+pub fn with_declared_program(error: String, spec: &ServiceSpec, secrets: &TaskSecrets) -> String {
+    let Some(reference) = spec.command_secrets.as_ref().and_then(|all| all.get(&0)) else {
+        return error;
+    };
+    let value = secrets.get(reference).and_then(SecretValue::as_text).unwrap_or_default();
+    if value.is_empty() {
+        return error;
+    }
+
+    // The runner of an earlier release reports the whole name.
+    let reported = if error.contains(value) { value.into() } else { shown_program(value) };
+    error.replace(&reported, &secret_text::shown(reference))
+}
+
 /// The login that a project uses for a registry: its own, or else that of the first project. `host`
 /// has the form that `Image::registry` returns.
 pub fn login<'a, T>(

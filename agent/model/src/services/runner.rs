@@ -84,7 +84,17 @@ pub struct ExecOrder {
     /// The task's process gets this signal, and no program runs.
     #[n(5)]
     pub signal: Option<u8>,
+    /// If the program fails, the end of its error output goes to the task's log, with this name.
+    #[n(6)]
+    pub logged_as: Option<String>,
 }
+
+/// Begins the line in a task's log that has the output of a failed health check, `post_start` or
+/// `backup.before`.
+pub const FAILURE_PREFIX: &str = "disco: failed ";
+/// Stands in an error in place of that output. Errors reach the cluster's state, notifications and
+/// read-only logins, and output may contain secrets.
+pub const SEE_LOG: &str = "(`disco logs` has its output)";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TerminalSize {

@@ -3,7 +3,10 @@
 
 use super::{plan::ProcessPlan, security::seccomp, users::ProcessUser};
 use crate::error::{RunnerError, cannot};
-use disco_model::services::container_options::{LIMITS, OPEN_FILES_MAX, Ulimit};
+use disco_model::{
+    projects::secret::shown_program,
+    services::container_options::{LIMITS, OPEN_FILES_MAX, Ulimit},
+};
 use disco_os::{
     syscall,
     syscall::{Fork, Resource, become_init, become_program, filter_calls, set_defaults},
@@ -161,9 +164,10 @@ fn run(process: &ProcessPlan, who: &ProcessUser) -> RunnerError {
     let mut failed = None;
     for place in &places {
         let error = become_program(place, &arguments, &environment);
-        let shown = place.to_string_lossy();
+        let file = place.to_string_lossy();
+        let shown = shown_program(&file);
         match error.kind() {
-            ErrorKind::NotFound if !Path::new(&*shown).exists() => {}
+            ErrorKind::NotFound if !Path::new(&*file).exists() => {}
             ErrorKind::NotFound => {
                 return format!(
                     "cannot run {shown}: the interpreter named in its first line, or its loader, \
@@ -186,8 +190,10 @@ fn run(process: &ProcessPlan, who: &ProcessUser) -> RunnerError {
             _ => return cannot(format!("run {shown}"))(error),
         }
     }
+
+    let shown = shown_program(name);
     RunnerError::Other(failed.unwrap_or_else(|| match name.contains('/') {
-        true => format!("cannot run {name}: there is no such file in the image"),
-        false => format!("`{name}` is in none of the folders of the image's PATH ({path})"),
+        true => format!("cannot run {shown}: there is no such file in the image"),
+        false => format!("`{shown}` is in none of the folders of the image's PATH ({path})"),
     }))
 }

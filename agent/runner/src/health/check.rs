@@ -20,7 +20,7 @@ use disco_model::{
     services::{
         container_options::LifecycleHook,
         health::{HealthCheck, HealthLimits, HealthPlan},
-        runner::ExecOrder,
+        runner::{ExecOrder, SEE_LOG},
         task::{AwaitedPorts, ProcessExit, TaskEvent, TaskNumber},
     },
 };
@@ -37,8 +37,10 @@ const STARTING_PAUSE_MAX: Duration = Duration::from_millis(900);
 /// While a task starts, the pause after a check is at least this many times the check's duration,
 /// so that expensive checks do not take too much processor time from the starting task.
 const REST: u32 = 2;
-/// How many bytes are kept from the end of a program's output.
-const OUTPUT_BYTES: usize = 200;
+/// The least time between two lines that failed checks add to a task's log.
+const LOG_PAUSE: Duration = Duration::from_secs(2);
+/// The same, if their output is the same.
+const LOG_REPEAT_PAUSE: Duration = Duration::from_secs(30);
 
 /// How long a command of `post_start` may take.
 const HOOK_MAX: Duration = Duration::from_secs(600);
@@ -188,10 +190,12 @@ async fn keep_checking(
     };
     let mut pause = first_pause;
     let mut fails = !passed;
+    let mut log = FailureLog::default();
     while !(ends && passed) {
         async_io::Timer::after(pause.min(every)).await;
         let began = Instant::now();
-        let checked = check((&plan, &mut hooks), (task, pid), &secrets, &messages, &spawner).await;
+        let checked =
+            check((&plan, &mut hooks), (task, pid), &secrets, &mut log, &messages, &spawner).await;
         if let Some(result) = checked {
             let works = result.is_ok();
             // Report the task's ports before reporting that it is healthy. Services that wait for
@@ -223,6 +227,7 @@ async fn check(
     (plan, hooks): (&Plan, &mut Vec<LifecycleHook>),
     (task, pid): (TaskNumber, Option<u32>),
     secrets: &TaskSecrets,
+    log: &mut FailureLog,
     messages: &Sender<Message>,
     spawner: &Executor<'static>,
 ) -> Option<Result<(), String>> {
@@ -237,12 +242,14 @@ async fn check(
         terminal_kind: String::new(),
         secrets: secrets.clone(),
         signal: None,
+        logged_as: None,
     };
     while let Some(LifecycleHook { command, user }) = hooks.first() {
-        if let Err(why) =
+        if let Err(failure) =
             run(beside.clone().with_user(user.clone()).ok()?, order(command), HOOK_MAX, || true)
                 .await?
         {
+            let why = log.record(&beside, "post_start", failure).await;
             return Some(Err(format!("`post_start` has failed: {why}")));
         }
         hooks.remove(0);
@@ -252,10 +259,11 @@ async fn check(
         Plan::Ports(awaited) => return accept(awaited, pid, beside).await,
     };
     let patience = Duration::from_millis(plan.timeout_ms);
-    match &plan.check {
+    let result = match &plan.check {
         HealthCheck::Off => None,
         HealthCheck::Command(command) if beside.task.image.is_some() => {
             let order = order(command);
+            let beside = beside.clone();
             let (answer, result) = async_channel::bounded(1);
             let to_its_end = async move {
                 let ran = run(beside, order, patience, || !answer.is_closed()).await;
@@ -265,9 +273,47 @@ async fn check(
             spawner.spawn(to_its_end).detach();
             result.recv().await.ok()?
         }
-        HealthCheck::Command(command) => run(beside, order(command), patience, || true).await,
-        HealthCheck::Tcp(port) => probe::tcp(beside, *port, patience).await,
-        HealthCheck::Http(request) => probe::http(beside, request, headers, patience).await,
+        HealthCheck::Command(command) => {
+            run(beside.clone(), order(command), patience, || true).await
+        }
+        HealthCheck::Tcp(port) => return probe::tcp(beside, *port, patience).await,
+        HealthCheck::Http(request) => return probe::http(beside, request, headers, patience).await,
+    };
+
+    match result? {
+        Ok(()) => Some(Ok(())),
+        Err(failure) => Some(Err(log.record(&beside, "health check", failure).await)),
+    }
+}
+
+struct FailedProgram {
+    /// How it ended, or why it did not start.
+    why: String,
+    /// The end of its output.
+    output: Vec<u8>,
+}
+
+/// Writes the output of failed checks to the task's log, without flooding it.
+#[derive(Default)]
+struct FailureLog {
+    last_output: Vec<u8>,
+    last_written: Option<Instant>,
+}
+
+impl FailureLog {
+    /// Logs the program's output, and returns the reason for the daemon, which has none of it.
+    async fn record(&mut self, beside: &ExecTarget, name: &str, failed: FailedProgram) -> String {
+        let FailedProgram { why, output } = failed;
+        if output.trim_ascii().is_empty() {
+            return why;
+        }
+
+        let pause = if output == self.last_output { LOG_REPEAT_PAUSE } else { LOG_PAUSE };
+        if self.last_written.is_none_or(|written| written.elapsed() >= pause) {
+            beside.log_failure(name, &output).await;
+            *self = FailureLog { last_output: output, last_written: Some(Instant::now()) };
+        }
+        format!("{why} {SEE_LOG}")
     }
 }
 
@@ -315,11 +361,11 @@ async fn run(
     order: ExecOrder,
     patience: Duration,
     is_awaited: impl FnOnce() -> bool,
-) -> Option<Result<(), String>> {
+) -> Option<Result<(), FailedProgram>> {
     let over = beside.over.clone();
     let program = match helpers::unblock(move || exec::start(&beside, &order)).await {
         Ok(program) => program,
-        Err(error) => return Some(Err(error.into())),
+        Err(error) => return Some(Err(FailedProgram { why: error.into(), output: Vec::new() })),
     };
     let limit = async move {
         async_io::Timer::after(patience).await;
@@ -327,14 +373,13 @@ async fn run(
             async_io::Timer::after(Duration::from_millis(COPY_PAUSE_MS_MAX)).await;
         }
     };
-    let (exit, output) = program.until_ended(limit, OUTPUT_BYTES, &over).await?;
-    let what = match exit {
+    let (exit, output) = program.until_ended(limit, exec::LOGGED_BYTES, &over).await?;
+    let why = match exit {
         Some(ProcessExit::Code(0)) => return Some(Ok(())),
         Some(ProcessExit::Code(code)) => format!("exit code {code}"),
         Some(ProcessExit::Signal(signal)) => format!("ended by signal {signal}"),
         Some(ProcessExit::Unknown) => "ended".into(),
         None => format!("no result within {} ms", patience.as_millis()),
     };
-    let said = probe::readable(&output);
-    Some(Err(if said.is_empty() { what } else { format!("{what}: {said}") }))
+    Some(Err(FailedProgram { why, output }))
 }

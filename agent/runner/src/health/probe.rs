@@ -145,20 +145,30 @@ async fn get(
         } else {
             ""
         };
+
+        // The query may have a token.
+        let path = path.split('?').next().unwrap_or_default();
         Ok((status, format!("{address}{path} answers: {line}{hint}")))
     };
     within(patience, beside, request.port, get).await
 }
 
-/// The status of a response, and its first line for the user.
+/// The status of a response, and words for the user. They repeat none of the task's text, because
+/// they reach the cluster's state.
 fn status_of(answer: &[u8]) -> (Option<u16>, String) {
     let line = answer.split(|byte| *byte == b'\n').next().unwrap_or_default();
     // RFC 9112, section 4: HTTP-version SP status-code SP [ reason-phrase ].
-    let status = line
+    let status: Option<u16> = line
         .strip_prefix(b"HTTP/1.")
         .and_then(|rest| rest.get(2..5))
         .and_then(|code| std::str::from_utf8(code).ok()?.parse().ok());
-    (status, if line.is_empty() { "nothing".into() } else { readable(line) })
+
+    let words = match status {
+        Some(status) => format!("status {status}"),
+        None if line.is_empty() => "nothing".into(),
+        None => "something other than HTTP".into(),
+    };
+    (status, words)
 }
 
 async fn within<T>(
@@ -233,15 +243,6 @@ async fn connected(socket: OwnedFd, address: SocketAddr) -> io::Result<Async<Tcp
     }
 }
 
-/// Converts a task's output to one line of text without control characters, so that a terminal can
-/// show it.
-pub(crate) fn readable(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(bytes);
-    let words = text
-        .split(|c: char| c.is_whitespace() || c.is_control() || c == char::REPLACEMENT_CHARACTER);
-    words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -257,10 +258,10 @@ mod tests {
             assert!(is_good(status_of(good.as_bytes()).0), "{good}");
         }
         let bad = [
-            ("HTTP/1.1 503 Service\x1b Unavailable\r\nDate: x", "HTTP/1.1 503 Service Unavailable"),
-            ("HTTP/1.1 101 Switching", "HTTP/1.1 101 Switching"),
-            ("SSH-2.0-OpenSSH_9\r\n", "SSH-2.0-OpenSSH_9"),
-            ("HTTP/1.1 2", "HTTP/1.1 2"),
+            ("HTTP/1.1 503 Service\x1b Unavailable\r\nDate: x", "status 503"),
+            ("HTTP/1.1 101 Switching", "status 101"),
+            ("SSH-2.0-OpenSSH_9\r\n", "something other than HTTP"),
+            ("HTTP/1.1 2", "something other than HTTP"),
             ("", "nothing"),
         ];
         for (answer, line) in bad {

@@ -17,7 +17,7 @@ use rustix::{
 };
 use std::{
     fs::{self, File, OpenOptions, Permissions},
-    io::{self, ErrorKind},
+    io::{self, ErrorKind, Write as _},
     os::{
         fd::{AsFd, BorrowedFd, OwnedFd},
         unix::fs::{OpenOptionsExt, PermissionsExt},
@@ -66,6 +66,16 @@ pub(crate) fn make(path: &Path, owner: Option<&Identity>) -> io::Result<(OwnedFd
 /// As open(2).
 pub(crate) fn open(path: &Path) -> io::Result<OwnedFd> {
     Ok(OpenOptions::new().read(true).custom_flags(disco_os::syscall::O_NONBLOCK).open(path)?.into())
+}
+
+/// Adds a short line to a task's output, without waiting for room in the pipe.
+///
+/// # Errors
+/// The task has ended, or the pipe is full.
+pub(crate) fn write_line(path: &Path, line: &str) -> io::Result<()> {
+    let mut options = OpenOptions::new();
+    let mut pipe = options.write(true).custom_flags(disco_os::syscall::O_NONBLOCK).open(path)?;
+    pipe.write_all(format!("{line}\n").as_bytes())
 }
 
 /// What [`take`] found.
@@ -130,7 +140,7 @@ pub(crate) fn wait_readable(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::{Read, Write};
+    use std::io::Read;
 
     #[test]
     fn a_pipe_has_an_end_only_when_its_last_writer_is_gone() {

@@ -17,13 +17,14 @@ use crate::{
         context,
         context::{BESIDE, RunnerContext},
     },
+    task_logs::pipe,
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
     projects::{builds, secret},
     services::{
         migration::awaits_program,
-        runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, TerminalSize},
+        runner::{ExecInput, ExecOrder, ExecOutput, FAILURE_PREFIX, NodeInfo, TerminalSize},
         task::ProcessExit,
     },
 };
@@ -61,6 +62,8 @@ const PIECE: usize = 64 * 1024;
 /// After the program's end, at most this much more than a pipe holds is forwarded, because its
 /// descendants may write for ever. A terminal holds less than this.
 const LATE_BYTES_MAX: usize = 1024 * 1024;
+/// How many bytes from the end of a failed program's output go to the task's log.
+pub(crate) const LOGGED_BYTES: usize = 256;
 /// How many output messages may be queued.
 const AHEAD: usize = 1;
 /// How long to wait in total for the output of a program's descendants after the program has ended.
@@ -99,6 +102,15 @@ impl ExecTarget {
         }
         self.task.order.spec.user = user.or(self.task.order.spec.user);
         Ok(self)
+    }
+
+    /// Adds the output of a failed program to the task's log. `name` says what the program is for.
+    pub(crate) async fn log_failure(&self, name: &str, output: &[u8]) {
+        let path = self.context.tasks.folder(self.task.number()).join(pipe::NAME);
+        let line = format!("{FAILURE_PREFIX}{name}: {}", readable(output));
+
+        // If the line is lost, the failure is still reported with its exit code.
+        let _ = helpers::unblock(move || pipe::write_line(&path, &line)).await;
     }
 
     /// Gives a build without a limit the memory that is free now.
@@ -141,6 +153,7 @@ pub(crate) async fn serve(
         frame::send(&mut &*stream, &ExecOutput::Started).await?;
         return frame::send(&mut &*stream, &ExecOutput::Ended(ProcessExit::Code(0))).await;
     }
+    let logged_as = order.logged_as.clone();
     let started =
         match beside.and_then(|beside| beside.with_user(user)).map(ExecTarget::with_free_memory) {
             Ok(beside) => helpers::unblock(move || {
@@ -159,7 +172,7 @@ pub(crate) async fn serve(
     let workload =
         Box::new(Workload::beside(&beside.task, running.pid, running.group.clone(), stop));
     running.guard.insert(beside.context.guard.clone()).started(workload, false);
-    running.relay(stream, Arc::new(beside.task), &beside.over, &stop_requests).await
+    running.relay(stream, &beside, logged_as.as_deref(), &stop_requests).await
 }
 
 /// A running program. Dropping this value kills the program and all processes that it has started.
@@ -301,7 +314,8 @@ fn start_on_node(
     let child = context::fork(&program, theirs.each_ref(), group, false)?;
     let pid = child.pid;
     context::set_oom_score(pid, task.order.spec.oom_score_adj());
-    child.release().map_err(|failure| cannot(format!("run {}", path.display()))(failure.source))?;
+    let shown = secret::shown_program(&path.to_string_lossy());
+    child.release().map_err(|failure| cannot(format!("run {shown}"))(failure.source))?;
     Ok((pid, ours))
 }
 
@@ -389,8 +403,8 @@ impl Running {
     async fn relay(
         mut self,
         stream: &Async<UnixStream>,
-        task: Arc<TaskFile>,
-        over: &Receiver<()>,
+        beside: &ExecTarget,
+        logged_as: Option<&str>,
         stop_requests: &Receiver<StopRequest>,
     ) -> io::Result<()> {
         let (outputs, written) = async_channel::bounded(AHEAD);
@@ -409,7 +423,8 @@ impl Running {
             // its processes is not reaped.
             let reaped = async {
                 let failure = self.until_exit(stop_requests).await;
-                (self.finish(failure.is_none().then_some(task)).await, failure)
+                let heir = failure.is_none().then(|| Arc::new(beside.task.clone()));
+                (self.finish(heir).await, failure)
             };
             let (_, (mut exit, failure)) = zip(copied, reaped).await;
             if let Some(why) = failure {
@@ -423,7 +438,20 @@ impl Running {
         };
         let write = async {
             let mut buffer = frame::Buffer::default();
+            let mut errors = Vec::new();
             while let Ok(output) = written.recv().await {
+                match (&output, logged_as) {
+                    (ExecOutput::Err(piece), Some(_)) => {
+                        errors.extend_from_slice(piece);
+                        errors.drain(..errors.len().saturating_sub(LOGGED_BYTES));
+                    }
+                    (ExecOutput::Ended(exit), Some(name))
+                        if *exit != ProcessExit::Code(0) && !errors.is_empty() =>
+                    {
+                        beside.log_failure(name, &errors).await;
+                    }
+                    _ => {}
+                }
                 buffer.send(&mut &*stream, &output).await?;
             }
             Ok(())
@@ -443,7 +471,7 @@ impl Running {
             Ok(())
         };
         let told_to_end = async {
-            let _ = over.recv().await;
+            let _ = beside.over.recv().await;
             Ok(())
         };
         let relayed = async { try_zip(program, write).await.map(drop) }
@@ -580,4 +608,13 @@ async fn copy(
             return;
         }
     }
+}
+
+/// Converts a task's output to one line of text without control characters, so that a terminal can
+/// show it.
+fn readable(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(bytes);
+    let words = text
+        .split(|c: char| c.is_whitespace() || c.is_control() || c == char::REPLACEMENT_CHARACTER);
+    words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ")
 }

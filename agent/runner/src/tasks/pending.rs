@@ -14,7 +14,9 @@ use crate::{
     },
 };
 use async_channel::Receiver;
-use disco_model::{base::error_chain::with_causes, services::service::ServiceSpec};
+use disco_model::{
+    base::error_chain::with_causes, projects::secret::shown_program, services::service::ServiceSpec,
+};
 use disco_os::{
     helpers,
     syscall::{ExecFailure, ExecStep, HeldChild},
@@ -75,7 +77,7 @@ pub(crate) fn words(failure: ExecFailure, spec: &ServiceSpec, path: &Path) -> Ru
         ExecStep::Limits => "set its limits".into(),
         ExecStep::Identity => format!("become user `{}`", spec.user.as_deref().unwrap_or_default()),
         ExecStep::Cwd => format!("enter {}", spec.cwd.as_deref().unwrap_or("/")),
-        ExecStep::Exec => format!("run {}", path.display()),
+        ExecStep::Exec => format!("run {}", shown_program(&path.to_string_lossy())),
     };
     RunnerError::Io { what, source: failure.source }
 }

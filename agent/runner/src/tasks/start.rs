@@ -159,7 +159,8 @@ pub(crate) fn resolve(
     };
     path.split(':').map(|folder| cwd.join(folder).join(name)).find(runs).ok_or_else(|| {
         format!(
-            "`{name}` is in none of the {} folders of this node's PATH",
+            "`{}` is in none of the {} folders of this node's PATH",
+            secret::shown_program(name),
             path.split(':').count()
         )
     })

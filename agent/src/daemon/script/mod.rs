@@ -372,7 +372,7 @@ impl Runner {
             outcome = self.once(&mut loaded.host, call, ops).await;
         }
         self.loaded = Some(loaded);
-        outcome.map_err(|error| error.in_words())?
+        outcome.map_err(|error| ops.storable_error(&error))?
     }
 
     async fn once(

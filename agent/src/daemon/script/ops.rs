@@ -36,7 +36,7 @@ use disco_model::{
     query::{Answer, Principal, ProjectView, Query, QueryResult, Request, StatusView, WriteOp},
     volumes::local_files::FileList,
 };
-use disco_script::{HostOps, read_service};
+use disco_script::{HostOps, ScriptError, read_service};
 use proto::wire::{json, refusal::code_of, to_proto};
 use serde_json::Value;
 use std::{
@@ -75,6 +75,8 @@ pub(super) struct ScriptFunctions {
     has_hidden_secrets: Cell<bool>,
     /// See `ScriptReport::refusal`.
     refusal: RefCell<Option<String>>,
+    /// Says how the script last got output of a task, like "it read the log of `web`".
+    output_source: RefCell<Option<String>>,
     images: Arc<Images>,
     known_images: KnownImages,
     files: FileList,
@@ -115,6 +117,7 @@ impl ScriptFunctions {
             hides_secrets: is_plan(call) && is_confined(call),
             has_hidden_secrets: Cell::new(false),
             refusal: RefCell::default(),
+            output_source: RefCell::default(),
             images: node_facts.images.clone(),
             known_images: KnownImages { stay: true, ..call.images.clone() },
             files: FileList::of(&call.modules.files),
@@ -136,6 +139,33 @@ impl ScriptFunctions {
 
     pub(super) fn take_output(&self) -> String {
         self.output.as_ref().map(RefCell::take).unwrap_or_default()
+    }
+
+    /// The error of a failed call as the cluster may store it. After a hook has got output of a
+    /// task, its exception may repeat that output with secrets in it. Such an exception goes only
+    /// to the script's log, and to a person who waits for the call.
+    pub(super) fn storable_error(&self, error: &ScriptError) -> String {
+        let words = error.in_words();
+        match (error, self.output_source.take()) {
+            (ScriptError::Failed { place, .. }, Some(source)) if !self.is_by_hand => {
+                self.log(&words);
+                self.print(&words);
+                format!("{place} failed after {source}; `disco logs cluster.js` has the error")
+            }
+            _ => words,
+        }
+    }
+
+    /// Adds to the output for a person who waits for the call.
+    fn print(&self, text: &str) {
+        if let Some(mut output) = self.output.as_ref().map(RefCell::borrow_mut)
+            && output.len() <= SCRIPT_PRINTED_BYTES_MAX
+        {
+            *output += &format!("{text}\n");
+            if output.len() > SCRIPT_PRINTED_BYTES_MAX {
+                *output += "… the rest of the output is left out\n";
+            }
+        }
     }
 
     pub(super) fn take_refusal(&self) -> Option<String> {
@@ -183,6 +213,8 @@ impl ScriptFunctions {
             )),
             "cluster.usage" => script_queries::usage(&self.api, &self.project).await,
             "service.logs" => {
+                let source = format!("it read the log of `{}`", text_argument("name"));
+                self.output_source.replace(Some(source));
                 script_queries::logs(&self.api, self.principal(), &self.project, args).await
             }
             "service.status" => {
@@ -285,11 +317,7 @@ impl ScriptFunctions {
             "service.exec" if !self.project.owns(&service()) => {
                 Err(format!("service `{}` belongs to another project", service()))
             }
-            "service.exec" => {
-                let what = "exec() runs a program in a task";
-                let principal = self.principal_for_tasks(&service(), what).await?;
-                script_queries::exec(&self.api, principal, &service(), args).await
-            }
+            "service.exec" => self.exec(&service(), args).await,
             "service.restart" => self.write(Command::ServiceRestart(service())).await,
             "service.rollback" if self.is_by_hand => {
                 self.write(Command::ServiceRollback(service())).await
@@ -298,6 +326,22 @@ impl ScriptFunctions {
             "service.remove" => self.write(Command::ServiceRemove(service())).await,
             other => Err(format!("{other} does not work in cluster.js")),
         }
+    }
+
+    async fn exec(&self, service: &str, args: &Value) -> Result<Value, String> {
+        let what = "exec() runs a program in a task";
+        let principal = self.principal_for_tasks(service, what).await?;
+        let result = script_queries::exec(&self.api, principal, service, args).await?;
+
+        if result["stdout"] != "" || result["stderr"] != "" {
+            let end = match result["status"].as_i64() {
+                Some(code) => format!("exit code {code}"),
+                None => format!("signal {}", result["signal"]),
+            };
+            let name = self.project.short_name(service);
+            self.output_source.replace(Some(format!("exec() in `{name}` ended with {end}")));
+        }
+        Ok(result)
     }
 
     /// Checks that the script may enter the tasks of this service, and returns the principal for
@@ -521,14 +565,8 @@ impl HostOps for ScriptFunctions {
 
     fn console(&self, level: &str, text: &str) {
         self.log(text);
-        if let Some(mut output) = self.output.as_ref().map(RefCell::borrow_mut)
-            && output.len() <= SCRIPT_PRINTED_BYTES_MAX
-        {
-            *output += &format!("{text}\n");
-            if output.len() > SCRIPT_PRINTED_BYTES_MAX {
-                *output += "… the rest of the output is left out\n";
-            }
-        }
+        self.print(text);
+
         let level = match level {
             "error" => log::Level::Error,
             "warn" => log::Level::Warn,

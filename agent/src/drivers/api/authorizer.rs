@@ -151,21 +151,6 @@ impl Authorizer {
         }
     }
 
-    /// Accepts those who may read the logs of this service: `disco apply` shows the last lines of a
-    /// task that has crashed.
-    pub(crate) fn reader_of_logs<T>(
-        &self,
-        request: &Request<T>,
-        service: &str,
-    ) -> Result<Principal, Status> {
-        match self.admin_manager_or_deployer(request, "read logs")? {
-            Principal::Deploy(project, _) if service.is_empty() || !project.owns(service) => {
-                Err(denied(only_deploys(&project)))
-            }
-            principal => Ok(principal),
-        }
-    }
-
     /// Accepts an administrator or a manager, and returns the caller as an `CertificateRequester`.
     /// The list of administrators records the issuer of each certificate. `here` is the id of this
     /// node.

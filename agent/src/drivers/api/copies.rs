@@ -441,7 +441,9 @@ async fn prepare(api: &Arc<Api>, order: &CopyOrder) -> Result<(), Status> {
         async_io::Timer::after(BEFORE_MAX).await;
         Err(refuse("unavailable", "it has not ended within an hour"))
     };
-    let done = exec::to_its_end(api, &order.holder, task, &order.how.before).or(late).await;
+    let done = exec::to_its_end(api, &order.holder, task, "backup.before", &order.how.before)
+        .or(late)
+        .await;
     done.map_err(|why| {
         refuse("unavailable", format!("`backup.before` has failed in {task}: {}", why.message()))
     })

@@ -23,6 +23,7 @@ async fn exec(
     let command = ["/bin/sh", "-c", script].map(str::to_owned).into();
     let order = ExecOrder {
         signal: None,
+        logged_as: None,
         task: TaskNumber(1),
         command,
         terminal: None,

@@ -67,8 +67,9 @@ fn a_program_checks_the_task_with_its_environment_and_repeated_passes_are_not_re
         order.spec.env =
             BTreeMap::from([("FILE".into(), text(&file)), ("RUNS".into(), text(&runs))]);
         rig.start(order).await;
-        let missing = Some("exit code 3: web.1: no file".to_owned());
+        let missing = Some("exit code 3 (`disco logs` has its output)".to_owned());
         assert_eq!(result(&rig).await, missing);
+        rig.line(1, |line| line == "disco: failed health check: web.1: no file");
         fs::write(&file, []).expect("the disk works");
         assert_eq!(change(&rig, &missing).await, None);
         // Wait for a few more checks, which pass and are not reported.
@@ -95,7 +96,7 @@ fn a_check_that_hangs_is_killed_with_everything_it_has_started() {
         let unstarted = Some("no result within 300 ms".to_owned());
         assert_eq!(
             change(&rig, &unstarted).await.as_deref(),
-            Some("no result within 300 ms: waits")
+            Some("no result within 300 ms (`disco logs` has its output)")
         );
         let text = fs::read_to_string(&pids).expect("the check has written it");
         let first: Vec<u32> = text
@@ -151,7 +152,7 @@ fn a_check_connects_to_the_port_that_the_node_chose() {
             (
                 HealthCheck::Http(HttpCheck { port: 80, path: "/up".into() }),
                 "HTTP/1.1 503 Busy\r\n\r\n",
-                Some("/up answers: HTTP/1.1 503 Busy"),
+                Some("/up answers: status 503"),
             ),
             (HealthCheck::Tcp(80), "", None),
         ];

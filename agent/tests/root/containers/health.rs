@@ -51,7 +51,8 @@ fn the_check_of_an_image_runs_in_its_container_unless_the_service_turns_it_off()
     image.health = often(HealthCheck::Command(["sh", "-c", check].map(str::to_owned).into()));
     let mut rig = ground.connect();
     rig.start(&shell(1, "exec sleep 1000"), &image);
-    assert_eq!(result(&mut rig).as_deref(), Some("exit code 1: hello from web-1"));
+    assert_eq!(result(&mut rig).as_deref(), Some("exit code 1 (`disco logs` has its output)"));
+    rig.line(1, |line| line == "disco: failed health check: hello from web-1");
     ground.exec(1, &["touch", "/works"], None).expect("the process runs");
     until_passed(&mut rig);
     end(&mut rig, 1);
@@ -112,7 +113,7 @@ fn ports_that_only_the_container_can_reach_are_checked() {
             other => break other,
         }
     };
-    assert_eq!(answer.as_deref(), Some("127.0.0.1:81/missing answers: HTTP/1.1 404 Not Found"));
+    assert_eq!(answer.as_deref(), Some("127.0.0.1:81/missing answers: status 404"));
     end(&mut rig, 3);
     ground.assert_clean();
 }

@@ -314,6 +314,7 @@ impl Ground {
         stream.set_read_timeout(Some(BOUND)).expect("the time limit is not zero");
         let order = ExecOrder {
             signal: None,
+            logged_as: None,
             task: TaskNumber(task),
             command: words(command),
             terminal,

@@ -27,6 +27,7 @@ use disco_model::{
     services::{
         condition::{Condition, Reason},
         migration::migrated_by,
+        runner::FAILURE_PREFIX,
         service::single_of,
     },
 };
@@ -35,14 +36,19 @@ use proto::{
     v1::{self, write_request::Op},
     with_timeout,
 };
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 /// How long the leader may take to load new modules. The limit is long because the leader may be
 /// busy with other hooks of cluster.js. If the leader changes, the new leader loads the modules
 /// from the beginning.
 const LOADED_MAX: Duration = Duration::from_secs(90);
 /// How many lines of a crashed task are shown, and how long the nodes may take to send them.
-const LAST_LINES: u32 = 10;
+const LAST_LINES: usize = 10;
+/// How far back a task's log is searched for the output of its failed health check.
+const SEARCHED_LINES: u32 = 500;
 const LAST_LINES_WITHIN: Duration = Duration::from_secs(15);
 const KEEPS_TRYING: &str = "the cluster keeps trying; `disco status` shows the progress";
 
@@ -288,8 +294,7 @@ async fn follow(
     }
 }
 
-/// The end of a task's log, or of the service's if `task` is empty. `None`: it cannot be read, for
-/// example with a deploy certificate.
+/// The end of a task's log, or of the service's if `task` is empty. `None`: it cannot be read.
 async fn last_lines(client: &mut Client, service: &str, task: &str) -> Option<Vec<String>> {
     // The job of a migration is removed when it has failed, and so is a service that a failed
     // version has added.
@@ -300,18 +305,35 @@ async fn last_lines(client: &mut Client, service: &str, task: &str) -> Option<Ve
         service,
         removed,
         task: task.into(),
-        tail: LAST_LINES,
+        tail: SEARCHED_LINES,
         ..Default::default()
     };
     let mut stream = client.logs(&request).await.ok()?;
-    let mut lines = Vec::new();
+    let mut log = Vec::new();
     while let Ok(Some(line)) = stream.message().await {
+        log.push(line);
+    }
+
+    // Keep the last lines of each task, and the last failed check even if it is further back.
+    let mut counts = BTreeMap::new();
+    let mut has_check = false;
+    let mut lines = Vec::new();
+    for line in log.iter().rev() {
+        let count = counts.entry(&line.task).or_insert(0);
+        *count += 1;
+        let is_last_check = !has_check && line.text.starts_with(FAILURE_PREFIX.as_bytes());
+        has_check |= is_last_check;
+        if *count > LAST_LINES && !is_last_check {
+            continue;
+        }
         lines.push(plain(&format!(
             "{} | {:.300}",
             shown(&line.task),
             log_text(String::from_utf8_lossy(&line.text).trim_end(), Paint::off())
         )));
     }
+    lines.reverse();
+
     // A task that starts again and again often says the same each time.
     lines.dedup();
     Some(lines)

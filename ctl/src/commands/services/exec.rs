@@ -94,8 +94,13 @@ pub async fn attach(
 ) -> Result<Exit, Failure> {
     let terminal = if terminal { raw::size().map(size) } else { None };
     let kind = std::env::var("TERM").unwrap_or_else(|_| "xterm".into());
-    let start =
-        v1::ExecStart { task: task.clone(), command, terminal, terminal_kind: kind, signal: None };
+    let start = v1::ExecStart {
+        task: task.clone(),
+        command,
+        terminal,
+        terminal_kind: kind,
+        ..Default::default()
+    };
     let (input, inputs) = async_channel::bounded(AHEAD);
     let has_user = user.is_some();
     let start = match user {

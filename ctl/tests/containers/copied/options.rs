@@ -13,7 +13,7 @@ fn copies_follow_their_options_a_move_takes_all_files_and_a_folder_replaces_them
         r#"cluster.backups({ rate: "1MiB" });
            cluster.volume("data", { backup: { before: ["/busybox", "cp", "/data/rows", "/data/dump"], skip: ["rows"], pause: "1m" } });"#,
     );
-    fails(&project, &["volume", "backup", "data"], "exit code 1: cp: can't stat '/data/rows'");
+    fails(&project, &["volume", "backup", "data"], "exit code 1 (`disco logs` has its output)");
     assert!(
         project
             .ok(&["status"])

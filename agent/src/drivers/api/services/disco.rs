@@ -5,11 +5,15 @@
 use crate::drivers::api::{
     Api,
     activity::ActivityKind,
+    authorizer::denied,
     backup, image_lookup, machine, push, split_caller,
     tasks::{exec, logs, tunnel, usage},
     volumes, watch,
 };
-use disco_model::query::{Answer, Principal, Query, QueryResult, Request as Ask};
+use disco_model::{
+    projects::{deploy::service_of, permissions::only_deploys},
+    query::{Answer, Principal, Query, QueryResult, Request as Ask},
+};
 use futures_lite::Stream;
 use proto::{
     v1::{self, disco_server::Disco, forward_reply::Reply, forward_request::Request as Wire},
@@ -157,12 +161,13 @@ impl Disco for DiscoService {
         &self,
         request: Request<v1::LogsRequest>,
     ) -> Result<Response<Self::LogsStream>, Status> {
-        let principal = self.0.authorizer.reader_of_logs(&request, &request.get_ref().service)?;
+        let principal = self.0.authorizer.admin_manager_or_deployer(&request, "read logs")?;
         self.0.activity.note(ActivityKind::Asked);
         let api = self.0.clone();
         let (caller, wanted) = split_caller(request);
-        let service = wanted.service.clone();
-        let allowed = move || api.authorizer.reader_of_logs(&caller, &service).map(drop);
+        let principal = log_reader(&api, principal, &wanted.service).await?;
+        let allowed =
+            move || api.authorizer.admin_manager_or_deployer(&caller, "read logs").map(drop);
         Ok(Response::new(logs::while_allowed(
             logs::merged(self.0.clone(), principal, wanted).await?,
             allowed,
@@ -320,4 +325,23 @@ impl Disco for DiscoService {
         }
         Ok(Response::new(reply))
     }
+}
+
+/// Checks that the caller may read the logs of this service, and returns the principal that finds
+/// its tasks. A deploy certificate reads the logs of its project, and of the service that deploys
+/// the project from git.
+async fn log_reader(api: &Api, caller: Principal, service: &str) -> Result<Principal, Status> {
+    let Principal::Deploy(project, _) = &caller else { return Ok(caller) };
+    if !service.is_empty() && project.owns(service) {
+        return Ok(caller);
+    }
+
+    if service == service_of(project) {
+        let deploy = Ask::Read { stale: true, query: Query::Deploy(project.clone()) };
+        let answer = api.replica.ask(Principal::Admin, deploy).await;
+        if let Answer::Read { view: QueryResult::Deploy(Some(_)), .. } = answer {
+            return Ok(Principal::Admin);
+        }
+    }
+    Err(denied(only_deploys(project)))
 }

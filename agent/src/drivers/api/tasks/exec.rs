@@ -8,7 +8,7 @@ use disco_model::{
     projects::permissions::only_deploys,
     query::{Answer, Principal, Request},
     services::{
-        runner::{ExecInput, ExecOrder, ExecOutput, TerminalSize},
+        runner::{ExecInput, ExecOrder, ExecOutput, SEE_LOG, TerminalSize},
         service::single_of,
         sleep::ASLEEP,
         task::{ProcessExit, TaskNumber},
@@ -52,42 +52,37 @@ pub(crate) async fn anywhere(
 /// can be on any node. Dropping the future ends the program.
 ///
 /// # Errors
-/// The program cannot run, or has failed. If it has failed, the message includes the end of its
-/// standard error output.
+/// The program cannot run, or has failed. If it has failed, the task's log gets the end of its
+/// standard error output, with `name`.
 pub(crate) async fn to_its_end(
     api: &Arc<Api>,
     (node, address): &(NodeId, String),
     task: &str,
+    name: &str,
     command: &[String],
 ) -> Result<(), Status> {
-    const TOLD_BYTES_MAX: usize = 120;
-    let start =
-        v1::ExecStart { task: task.to_owned(), command: command.to_vec(), ..Default::default() };
+    let start = v1::ExecStart {
+        task: task.to_owned(),
+        command: command.to_vec(),
+        logged_as: Some(name.into()),
+        ..Default::default()
+    };
     let (_open, rest) = async_channel::bounded(1);
     let input =
         stream::once(v1::ExecInput { input: Some(In::End(Default::default())) }).chain(rest);
     let mut outputs = on_node(api, *node, address, start, input).await?;
-    let mut told = Vec::new();
+    let mut has_output = false;
     let end = loop {
         match outputs.next().await.transpose()?.and_then(|next| next.output) {
             Some(Out::ExitCode(0)) => return Ok(()),
             Some(Out::ExitCode(code)) => break format!("exit code {code}"),
             Some(Out::ExitSignal(signal)) => break format!("signal {signal}"),
-            Some(Out::Err(data)) => {
-                told.extend(data);
-                told.drain(..told.len().saturating_sub(TOLD_BYTES_MAX));
-            }
+            Some(Out::Err(_)) => has_output = true,
             Some(_) => {}
             None => break "its task has ended".into(),
         }
     };
-    let last = String::from_utf8_lossy(&told)
-        .trim()
-        .lines()
-        .last()
-        .map(|line| format!(": {line}"))
-        .unwrap_or_default();
-    Err(refuse("unavailable", end + &last))
+    Err(refuse("unavailable", if has_output { format!("{end} {SEE_LOG}") } else { end }))
 }
 
 /// Runs a program for this node itself. The program is ended when `input` ends, or when the result
@@ -255,6 +250,7 @@ async fn run(
             .signal
             .map(|signal| signal.try_into().map_err(|_| invalid("signal", &signal.to_string())))
             .transpose()?,
+        logged_as: start.logged_as,
         secrets: api.replica.task_secrets(task).await.map_err(refusal::into_status)?,
     };
     // After `start_as`, the code `invalid` means that a node is too old for it.

@@ -23,6 +23,7 @@ pub(crate) fn ask_for(api: &Arc<Api>, tasks: Vec<TaskNumber>) -> smol::Task<()> 
                     terminal_kind: String::new(),
                     secrets: Default::default(),
                     signal: Some(POLL_SIGNAL),
+                    logged_as: None,
                 };
                 if let Ok(Some(mut connection)) = own.runner.start(order, None).await {
                     let _ = connection.read().await;

@@ -53,16 +53,12 @@ pub async fn run(
     access: &Access,
     out: Out,
 ) -> Option<DeployFault> {
-    let mut log = Tail::default();
-    let mut tell = |line: &str| {
-        out.say(line);
-        log.push(line);
-    };
+    let tell = |line: &str| out.say(line);
     let steps = async {
-        let about = fetch(source, commit, &mut tell).await?;
+        let about = fetch(source, commit, tell).await?;
         let folder =
             prepare(source, access).map_err(|failure| fault(failure.in_one_line(), false))?;
-        apply(source, (commit, &about), &folder, &mut tell).await
+        apply(source, (commit, &about), &folder, tell).await
     };
     let fault = steps.await.err();
     if fault.is_some() && source.preview.is_some() {
@@ -71,7 +67,7 @@ pub async fn run(
         );
     }
     clean();
-    fault.map(|fault| DeployFault { log: log.0, ..fault })
+    fault
 }
 
 fn fault(why: String, is_cut_short: bool) -> DeployFault {

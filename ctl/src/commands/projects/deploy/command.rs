@@ -1,7 +1,10 @@
 //! `disco deploy`: shows which commit a project runs, tries one again, pins one, or follows the
 //! branch again.
 
-use super::requests::{read, send};
+use super::{
+    failure_log,
+    requests::{read, send},
+};
 use crate::{
     cluster::client::Client,
     commands::{projects::history, session::ClusterSession},
@@ -64,6 +67,8 @@ pub async fn run(
         session.out.say(words);
         deploy = until_settled(&mut session.client, &project, own.as_ref()).await?;
     }
+
+    failure_log::fetch(&mut session.client, &project, &mut deploy).await;
     if session.out.json {
         session.out.document(&to_json(&project, &deploy))?;
     } else {
@@ -129,8 +134,9 @@ pub async fn logs_of_failed(client: &mut Client, status: &v1::Status) -> String 
     for coded in &status.problem_codes {
         if let Some(Problem::DeployFailed { project, .. }) = Problem::read(&coded.into())
             && let Some(project) = ProjectName::parse(&project)
-            && let Ok(deploy) = read(client, &project, true).await
+            && let Ok(mut deploy) = read(client, &project, true).await
         {
+            failure_log::fetch(client, &project, &mut deploy).await;
             text += &last_lines(&project, &deploy, LINES_IN_STATUS);
         }
     }

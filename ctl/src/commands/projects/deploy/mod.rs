@@ -2,6 +2,7 @@
 
 mod attempt;
 pub mod command;
+mod failure_log;
 mod programs;
 mod refs;
 pub mod requests;

@@ -17,7 +17,7 @@ use disco_model::{
         plan_line::PlannedChange,
         project::ProjectName,
         script::{Declaration, ModuleSet},
-        secret::SecretName,
+        secret::{SecretName, without_arguments},
     },
     services::{
         service::{Replicas, ServiceSpec},
@@ -194,13 +194,17 @@ pub fn changes(
                 .flat_map(ServiceSpec::data)
                 .any(|path| path.trim_end_matches('/') == name)
         };
+        let mut new = after.of(name).clone();
+        if declaration.services.values().any(ServiceSpec::is_of_compose) {
+            new.before = without_arguments(&new.before);
+        }
         let options =
             match name.starts_with('/') && after.of(name).every_ms.is_some() && !is_written() {
                 true => "NO backups, because no service with one task writes to this folder".into(),
                 false if before.of(name).mirrors > after.of(name).mirrors => {
-                    format!("{}, NO mirror any more", after.of(name))
+                    format!("{new}, NO mirror any more")
                 }
-                false => after.of(name).to_string(),
+                false => new.to_string(),
             };
         changes.push(PlannedChange::VolumeCopiesChanged {
             volume: project.short_volume_name(name).into_owned(),
@@ -440,11 +444,27 @@ fn differences(known: &ServiceRecord, new: &ServiceSpec) -> Differences {
         known.changed_data.is_some() && old.image_fingerprint() == new.image_fingerprint();
     found.extend(keeps_image.then(|| ("image".into(), "keeps its new image".into())));
     compare(&old.options(), &new.options(), &mut found);
+    if old.is_of_compose() || new.is_of_compose() {
+        hide_arguments(new, &mut found);
+    }
     // Sizes are rounded, so two different specs may have the same text.
     if found.is_empty() && old.without_image_volumes() != new.without_image_volumes() {
         found.push(("spec".into(), "spec changes".into()));
     }
     found
+}
+
+/// Shows only the programs of `update.before` and `post_start`. In these options, the variables of
+/// a Compose file become plain text instead of secrets, and plans end up in the logs of CI.
+fn hide_arguments(new: &ServiceSpec, found: &mut Differences) {
+    for (name, command) in new.options() {
+        let is_hook = name.strip_prefix("post_start.").is_some_and(|rest| !rest.contains('.'));
+        if (is_hook || name == "update.before")
+            && let Some((_, text)) = found.iter_mut().find(|(option, _)| *option == name)
+        {
+            *text = format!("{name} changes to {}", parts(&without_arguments(&command)));
+        }
+    }
 }
 
 /// Compares options by their names. Some options, such as the map entry `env.PATH`, can be missing

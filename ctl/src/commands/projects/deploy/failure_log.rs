@@ -1,0 +1,43 @@
+//! Reads the end of a failed commit's log from the task that has tried to deploy it. The cluster's
+//! state has only the reason, because the output of builds and services may contain secrets.
+
+use super::{
+    programs::Tail,
+    task::{BEGINS, ENDS},
+};
+use crate::cluster::client::Client;
+use disco_model::projects::{deploy::service_of, project::ProjectName};
+use proto::{v1, with_timeout};
+use std::time::Duration;
+
+/// How far back the log is searched. A later commit may be building already.
+const SEARCHED_LINES: u32 = 5_000;
+const READ_WITHIN: Duration = Duration::from_secs(10);
+
+/// Fills in the log of the deploy's fault. It stays as it is if no node has the lines.
+pub async fn fetch(client: &mut Client, project: &ProjectName, deploy: &mut v1::Deploy) {
+    let (Some(commit), Some(fault)) = (&deploy.failed, &mut deploy.fault) else { return };
+    let end = format!("{ENDS}{commit} ");
+    let request = v1::LogsRequest {
+        service: service_of(project),
+        tail: SEARCHED_LINES,
+        earlier: true,
+        ..Default::default()
+    };
+
+    let read = async {
+        let Ok(mut lines) = client.logs(&request).await else { return };
+        let mut attempt = Tail::default();
+        while let Ok(Some(line)) = lines.message().await {
+            let text = String::from_utf8_lossy(&line.text);
+            if text.starts_with(BEGINS) {
+                attempt = Tail::default();
+            } else if text.starts_with(&end) {
+                fault.log.clone_from(&attempt.0);
+            } else {
+                attempt.push(text.trim_end());
+            }
+        }
+    };
+    with_timeout(READ_WITHIN, read).await;
+}
