@@ -247,6 +247,7 @@ FULL = [
     # Follows the guides of the manual, and checks the links of all pages.
     scenes("two-commands", after=["tools:images", "tools:builder", "tools:machines"], needs=[*SHIP, "curl", "pebble"]),
     scenes("guides", "examples docs/guides/", after=["tools:images", "tools:builder", "tools:machines", "tools:clouds"], needs=SHIP),
+    scenes("guides-as-ci", "examples --as-ci", after=["tools:images", "tools:builder", "tools:machines", "tools:clouds"], needs=SHIP),
     # Nodes under Docker and beside it, load, lent machines, log shipping, sockets, and the commands of Compose.
     scenes("scenes:node-image", "node-image", needs=DOCKER),
     scenes("scenes:beside", "beside", needs=[*DOCKER, "protobuf-compiler", "python3-grpcio", "python3-protobuf"]),

@@ -58,6 +58,7 @@ class Stage(Driver):
 
     def __init__(self, stack: ExitStack, work: Path, page: str) -> None:
         self.stack, self.work, self.page, self.known = stack, work, page, set()
+        self.program = programs() / "disco"
         self.provider = 'LocalProvider.init({ name: "local" })'
         for name in [name for name in os.environ if name.startswith(("AWS_", "HCLOUD_", "COMPOSE_", "DOCKER_", "SSH_", "DISCO_DIR"))]:
             del os.environ[name]
@@ -82,6 +83,9 @@ class Stage(Driver):
 
     def project_folder(self) -> Path:
         return self.home
+
+    def launcher(self) -> list[str | Path]:
+        return [self.program]
 
     def provide(self, text: str) -> None:
         """Makes the images and secrets that the text names."""

@@ -48,7 +48,7 @@ pub fn ordinary() -> ServiceSpec {
     container(|_| ())
 }
 
-fn privileged() -> ServiceSpec {
+pub fn privileged() -> ServiceSpec {
     container(|container| container.privileged = true)
 }
 
@@ -94,7 +94,7 @@ fn plan(
     whole_plan(world, principal, project, of, declaration).error
 }
 
-fn whole_plan(
+pub fn whole_plan(
     world: &mut World,
     principal: &Principal,
     project: &ProjectName,

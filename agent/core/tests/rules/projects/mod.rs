@@ -1,6 +1,7 @@
 //! Projects: what a folder applies, with its versions, scripts, keys, secrets, builds and deploys.
 
 pub mod builds;
+pub mod deploy_operations;
 pub mod deploy_permissions;
 pub mod deploys;
 pub mod environments;

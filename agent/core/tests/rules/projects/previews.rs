@@ -6,6 +6,7 @@ use crate::{
             apply, blog, container, deployer, draft, ordinary, public, run_scripts, web,
         },
         deploys::{declare, id, report, written},
+        scripts::registering,
     },
     support::single_node::World,
 };
@@ -16,13 +17,14 @@ use disco_model::{
     projects::{
         deploy::{DeployFailure, DeployReport, DeploySource, PreviewOptions},
         project::ProjectName,
-        script::Declaration,
+        script::{Declaration, RegistrationKind, ScriptHook, ScriptReport},
         secret::SecretValue,
         version::{PlanSubject, VersionDraft},
     },
     query::{Answer, Principal, Query, Request, WriteOp},
     services::{
         container::{Mount, MountSource},
+        schedule::Schedule,
         service::{PortSpec, Replicas, ServiceSpec},
     },
 };
@@ -359,4 +361,36 @@ fn no_more_previews_are_parked_than_may_run() {
     push(world, &all);
     assert_eq!(states(world), ["b deploying", "c parked"]);
     assert_eq!(volumes(world), ["blog-b/data", "blog-c/data", "blog-a/data"]);
+}
+
+#[test]
+fn a_preview_runs_hooks_with_an_interval_but_none_with_a_schedule() {
+    let mut world = world();
+    push(&mut world, &[("a", "a")]);
+    for name in ["blog", "blog-a"] {
+        assert_eq!(deploy(&mut world, name, &Declaration::default()), "");
+    }
+    let each_minute = Schedule { cron: "* * * * *".into(), zone: None, overlap: false };
+    let kinds = [
+        RegistrationKind::Schedule(each_minute.into()),
+        RegistrationKind::Every { interval_ms: 30_000 },
+    ];
+
+    // After a restart, each script registers its hooks again.
+    let mut world = world.restart();
+    let mut called = std::collections::BTreeSet::new();
+    for _ in 0..80 {
+        world.advance(1_000);
+        while let Some(hook) = world.hook() {
+            if let ScriptHook::Registered { .. } = hook {
+                let (_, call) = world.calls.iter().next().expect("a hook is due");
+                called.insert((call.project.to_string(), call.name.contains('*')));
+            }
+            world.answer(Ok(registering(ScriptReport::default(), &kinds)));
+        }
+    }
+
+    let has_run = |name: &str, is_scheduled| called.contains(&(name.to_owned(), is_scheduled));
+    assert!(has_run("blog", true) && has_run("blog-a", false), "{called:?}");
+    assert!(!has_run("blog-a", true), "{called:?}");
 }
