@@ -97,9 +97,9 @@ impl UpdateCopies<'_> {
             .collect()
     }
 
-    /// What has become of each backup, for the person who watches the update.
+    /// Lists the backups that have failed, for the person who watches the update. The plan has
+    /// announced the others, and [`Self::way_back`] names them if the update fails.
     pub fn notes(&self) -> Vec<String> {
-        let over = self.0.iter().filter(|backup| !backup.is_awaited());
-        over.flat_map(UpdateCopy::sentences).chain(self.awaited()).collect()
+        self.0.iter().filter_map(UpdateCopy::failure).collect()
     }
 }

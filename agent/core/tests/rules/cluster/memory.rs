@@ -116,6 +116,14 @@ fn a_written_start_first_is_kept_with_a_warning() {
 }
 
 #[test]
+fn an_update_that_is_meant_to_stop_first_gets_no_warning() {
+    let mut cluster = running(1, &[("web", "100", 1)]);
+    let mut next = spec("101", 1);
+    next.update.start_first = false;
+    assert_eq!(update(&mut cluster, &[("web", next)]).0, "");
+}
+
+#[test]
 fn two_updates_do_not_count_on_the_same_memory() {
     let mut cluster = running(1, &[("a", "100", 1), ("b", "100", 1)]);
     let (warning, most) = update(&mut cluster, &[("a", spec("101", 1)), ("b", spec("101", 1))]);

@@ -17,8 +17,10 @@ use disco_model::{
     },
 };
 
-/// Warns of updates that leave a service without a task, that let two tasks write to one volume, or
-/// that start an earlier image on data that a later one has had.
+/// Warns of updates that should start the new task first but cannot, that let two tasks write to one
+/// volume, or that start an earlier image on data that a newer one has used.
+///
+/// A service that stops first by default or by choice gets no warning.
 pub fn interruptions(
     state: &State,
     memory: &MemoryObservations,
@@ -41,8 +43,8 @@ pub fn interruptions(
                 .collect::<Vec<_>>()
                 .join(", ");
             warnings.push(format!(
-                "service `{short}` gets an earlier image, but a later one may have changed the \
-                 data in {volumes}"
+                "service `{short}` goes back to an earlier image, but a newer image may have changed \
+                 the data in {volumes}; if it cannot read that data, use `disco volume restore`"
             ));
         }
         let is_other = |secret: &str| {
@@ -80,7 +82,13 @@ pub fn interruptions(
             "service `{short}` is interrupted, because its task stops before the new one starts"
         );
         let Some(node) = beside else {
-            warnings.extend(all_at_once.then(|| interrupted + &held(spec)));
+            if all_at_once && (starts_first || spec.update.insists_on_start_first()) {
+                warnings.push(format!(
+                    "{interrupted}: the two cannot run at the same time{}; to accept that, set the \
+                     update's `order` to `stop-first`",
+                    held(spec)
+                ));
+            }
             continue;
         };
         if room.measured.need(name, spec).is_some() && room.measured.is_short(name, spec, node) {
