@@ -233,7 +233,7 @@ fn read_with(
         )));
     }
     let (started, inactive) =
-        overrides::split_by_profiles(services, &name, &reading.adjustments, &variables, &notes)?;
+        overrides::split_by_profiles(services, &name, &reading.adjustments, &variables)?;
     stored::check_fields(ledger, |service| full_name(&name, service), &top, &started)?;
     let document =
         config::document(&top, &name, |service| started.iter().any(|entry| entry.name == service));

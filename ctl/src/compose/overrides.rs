@@ -27,7 +27,6 @@ pub fn split_by_profiles<'a>(
     stack: &str,
     CommandOverrides { profiles, named, .. }: &CommandOverrides,
     variables: &Variables,
-    notes: &Warnings,
 ) -> Result<(Vec<&'a Entry>, Vec<&'a Entry>), String> {
     let mut active = profiles.clone();
     if active.is_empty() {
@@ -54,15 +53,6 @@ pub fn split_by_profiles<'a>(
         if own.is_empty() || active.iter().any(|profile| profile == "*" || own.contains(profile)) {
             started.push(service);
             continue;
-        }
-        if named.is_empty() {
-            notes.warn(
-                &service.place,
-                format!(
-                    "`{}` is left out: start it with COMPOSE_PROFILES={} in .env",
-                    service.name, own[0]
-                ),
-            );
         }
         others.push(service);
     }

@@ -51,6 +51,8 @@ fn read_size(service: &mut Service, node: &Node, mut file_bytes: Option<u64>, mu
                 _ => lost("it is not a number like `3`"),
             },
             "mode" if value == "non-blocking" => {}
+            // These only change the format of Docker's own log files.
+            "compress" | "tag" | "labels" | "env" => {}
             _ => lost("Disco reads max-size and max-file"),
         }
     }

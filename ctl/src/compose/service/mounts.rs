@@ -105,12 +105,6 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         };
         let source = match &*mount.source {
             path if is_socket(path) && path.starts_with('/') => {
-                let why = "where it can only read about Disco's tasks; a node with Docker gives \
-                           Docker's own, unless `x-disco` has `docker_api: true`";
-                service
-                    .shared
-                    .notes
-                    .warn(&item.place, format!("`{}` mounts {path}, {why}", service.name));
                 // A socket works alike if it is read-only, and then does not count as data that
                 // binds the service to its node.
                 volumes.push(json!(format!("{path}:{}:ro", mount.target)));

@@ -209,6 +209,8 @@ fn network(service: &Service, name: &str, place: &FilePosition) -> Result<Networ
                     .place
                     .error(format!("{why}; `network_mode: host` uses the node's address")));
             }
+            // A service with a fixed address gets its own warning.
+            "ipam" => {}
             "internal" => is_internal = value.boolean()?,
             "driver_opts" => {
                 for option in entries(value) {

@@ -39,7 +39,10 @@ pub use projects::{
 };
 pub(crate) use projects::{
     changes::shared_with_orphans,
-    exposure::{dead_links, ignored_oom_scores, not_restored, on_volunteers, unprotected_ports},
+    exposure::{
+        dead_links, ignored_oom_scores, missing_docker, not_restored, on_volunteers,
+        unprotected_ports,
+    },
 };
 pub(crate) use services::rebalance::notes as spreading_notes;
 pub use services::{

@@ -12,7 +12,7 @@ use disco_model::{
         project::ProjectName,
         script::{Declaration, ModuleSet},
     },
-    services::{container::contains, service::ServiceSpec},
+    services::{container::contains, privileges::NodePrivilege, service::ServiceSpec},
     volumes::ties::TieKind,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,6 +104,38 @@ fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<
         )
     });
     deploys.chain(spec.node_privileges().iter().map(ToString::to_string)).chain(lists).collect()
+}
+
+fn docker_socket(spec: &ServiceSpec) -> Option<String> {
+    spec.node_privileges().into_iter().find_map(|privilege| match privilege {
+        NodePrivilege::DockerSocket(path) => Some(path),
+        _ => None,
+    })
+}
+
+/// Warns of services that newly mount Docker's socket although no node is known to run Docker.
+pub(crate) fn missing_docker(
+    state: &State,
+    project: &ProjectName,
+    declaration: &Declaration,
+) -> Vec<String> {
+    if state.nodes.values().any(|node| node.docker.is_some()) {
+        return Vec::new();
+    }
+
+    let mut warnings = Vec::new();
+    for (name, spec) in &declaration.services {
+        let Some(path) = docker_socket(spec) else { continue };
+        let is_new = state.services.get(name).is_none_or(|old| docker_socket(old.spec()).is_none());
+        if is_new && !spec.chooses_docker_api() {
+            warnings.push(format!(
+                "service `{}` mounts {path}, but no node reports a Docker; without one, it gets \
+                 read-only access to Disco's containers (`docker_api: true` accepts that)",
+                project.short_name(name)
+            ));
+        }
+    }
+    warnings
 }
 
 /// Warns of each negative `oom_score_adj` that this version may not set.

@@ -383,6 +383,7 @@ impl Replica {
                 report.warnings,
                 Vec::from_iter(report.refusal),
                 plan::ignored_oom_scores(project, set, &declared),
+                plan::missing_docker(state, project, &declared),
                 plan::dead_links(state, project, &declared),
                 plan::on_volunteers(state, project, &declared),
                 plan::ignored_nodes(state, project, &declared),
