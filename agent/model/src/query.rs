@@ -20,7 +20,7 @@ use super::{
         evaluation::SealedEvaluation,
         hook::HookView,
         permissions::Permissions,
-        plan_line::PlannedChange,
+        plan_line::{PlanSummary, PlannedChange},
         project::ProjectName,
         secret::{SecretValue, TaskSecrets},
         variables::{Composition, StoredVariables},
@@ -398,6 +398,7 @@ impl From<RefusalReason> for Answer {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ApplyPlan {
     pub changes: Vec<PlannedChange>,
+    pub summary: PlanSummary,
     pub users: Vec<UserChange>,
     /// A fingerprint of the project as the plan has found it. A write that names it is refused if
     /// the project has changed.

@@ -48,6 +48,9 @@ fn write_as_in_files(line: &mut v1::PlannedChange) {
                     "ports" => Vec::from_iter(change.split(' ').map(published_first)).join(" "),
                     "restart.with" | "place.avoid" => names::shown(change),
                     other => match other.strip_prefix("after.") {
+                        Some(name) if change.starts_with('-') => {
+                            format!("no longer waits for {}", names::shown(name))
+                        }
                         Some(name) => {
                             change.replacen(other, &format!("after.{}", names::shown(name)), 1)
                         }

@@ -49,6 +49,9 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
     if let Some(failure) = plan.changes().find_map(|change| side_effect(change, intent.limit?)) {
         add(Guard::SideEffect, Message::Failure(failure));
     }
+    if let Some(backups) = &plan.backups {
+        add(Guard::Notice, Message::Remark(backups.clone()));
+    }
     for warning in &plan.reply.warnings {
         add(Guard::Notice, Message::Warning(warning.clone()));
     }

@@ -1,7 +1,7 @@
 //! What the guards decide on: what the command wants, and what that would change.
 
 use super::concern::{Caller, Command, Guard};
-use crate::terminal::message::Failure;
+use crate::{render::plan::service, terminal::message::Failure};
 use disco_model::projects::plan_line::PlannedChange;
 use proto::v1;
 
@@ -48,6 +48,8 @@ pub struct Plan {
     pub lines: Vec<Line>,
     /// What changes by itself afterwards, such as a service's Unix user.
     pub later: Vec<v1::PlannedChange>,
+    /// One remark for all backups before the update, if the lines do not mention them.
+    pub backups: Option<v1::PlannedChange>,
     pub price: Option<PlannedChange>,
     pub shared_folders: Vec<v1::PlannedChange>,
     /// See `taken_over::kept_paths`.
@@ -69,6 +71,25 @@ impl Plan {
         let later = reply.changes.extract_if(.., |change| change.sign == "!").collect();
         let lines = reply.changes.iter().map(Line::read).collect();
         Plan { reply, lines, later, ..Plan::default() }
+    }
+
+    /// Gives the lines their short form for a terminal, if the leader has sent one.
+    pub fn shorten(&mut self) {
+        let Some(mut summary) = self.reply.summary.take() else { return };
+        for Line { shown, .. } in &mut self.lines {
+            if let Some(short) = service(shown).and_then(|name| summary.services.remove(&name)) {
+                shown.detail = short;
+            }
+        }
+
+        if !summary.backups.is_empty() {
+            let condition = if summary.backups_may_fail { " (best effort)" } else { "" };
+            self.backups = Some(v1::PlannedChange {
+                subject: format!("backup before the update{condition}"),
+                detail: summary.backups.join(", "),
+                ..Default::default()
+            });
+        }
     }
 
     pub fn changes(&self) -> impl Iterator<Item = &PlannedChange> {

@@ -657,6 +657,7 @@ fn task(
 pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     let ApplyPlan {
         changes,
+        summary,
         users: _,
         base,
         evaluation,
@@ -688,6 +689,11 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     v1::PlanReply {
         base,
         evaluation: evaluation.as_ref().map(codec::encode).unwrap_or_default(),
+        summary: Some(v1::PlanSummary {
+            services: summary.services.into_iter().collect(),
+            backups: summary.backups.into_iter().collect(),
+            backups_may_fail: summary.backups_may_fail,
+        }),
         knows_compose: true,
         same_as_version,
         moved_tags: moved_tags.into_iter().collect(),

@@ -8,6 +8,7 @@ use crate::{
     network::open_port::OpenPort,
 };
 use alloc::{
+    collections::{BTreeMap, BTreeSet},
     format,
     string::{String, ToString},
     vec::Vec,
@@ -74,6 +75,17 @@ coded! {
         /// Something at the provider was changed without the cluster.
         Drift = "drift" { what: String },
     }
+}
+
+/// The short form of a plan, for a terminal.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PlanSummary {
+    /// Replaces [`PlannedChange::detail`] for each service that is added or changed.
+    pub services: BTreeMap<String, String>,
+    /// The volumes that are backed up before the update. `services` does not mention them.
+    pub backups: BTreeSet<String>,
+    /// For at least one of these volumes, the update continues if the backup fails.
+    pub backups_may_fail: bool,
 }
 
 use PlannedChange::*;

@@ -388,6 +388,7 @@ fn a_plan_names_what_crosses_a_border() {
                  5000-5002/udp; it links to another project's other/mail; it reads the secret \
                  `shop-KEY`; it waits";
     assert!(lines(&planned)[0].contains(notes), "{:?}", lines(&planned));
+    assert!(planned.summary.services["web"].contains("; publishes port 80, ports 5000-5002/udp; "));
     assert_eq!(planned.warnings[0], "service `web` links to `dbb`, but there is no such service");
 }
 

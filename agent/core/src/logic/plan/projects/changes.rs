@@ -2,10 +2,11 @@
 //! (`disco plan`).
 
 use super::{
-    data_notes::{KeptData, is_moved_volume, moved_folders},
+    data_notes::{KeptData, is_attempted, is_moved_volume, moved_folders},
     exposure,
+    summary::{Note, short_change},
 };
-use crate::logic::state::State;
+use crate::logic::state::{State, UpdateCopyPlan};
 use disco_model::{
     base::{limits::COPY_RATE, units::duration},
     cluster::{
@@ -14,7 +15,7 @@ use disco_model::{
     },
     projects::{
         builds::BUILD_RISK,
-        plan_line::PlannedChange,
+        plan_line::{PlanSummary, PlannedChange},
         project::ProjectName,
         script::{Declaration, ModuleSet},
         secret::{SecretName, without_arguments},
@@ -47,6 +48,18 @@ pub fn changes(
     set: &ModuleSet,
     is_return: bool,
 ) -> Vec<PlannedChange> {
+    changes_with_summary(state, project, declaration, set, is_return).0
+}
+
+/// Like [`changes`], but also returns the short form for a terminal.
+pub(crate) fn changes_with_summary(
+    state: &State,
+    project: &ProjectName,
+    declaration: &Declaration,
+    set: &ModuleSet,
+    is_return: bool,
+) -> (Vec<PlannedChange>, PlanSummary) {
+    let mut summary = PlanSummary::default();
     let secrets = &state.secret_changes(project, set, is_return);
     let mut changes = Vec::new();
     let short = |name: &str| project.short_name(name).into_owned();
@@ -79,8 +92,10 @@ pub fn changes(
     for (name, spec) in declaration.services.iter().filter(|(name, _)| !declaration.leaves(name)) {
         let new = new_data(state, name, spec, &merges);
         left.extend(kept.left_volumes(name, &new, &moved));
-        let empty =
-            earlier_data(state, project, &new).into_iter().chain(kept.empty_volumes(name, &new));
+        let empty = earlier_data(state, project, &new)
+            .map(Note::from)
+            .into_iter()
+            .chain(kept.empty_volumes(name, &new));
         let missing = spec.secrets().find(|secret| {
             !secrets.set.contains_key(*secret)
                 && !declaration.generates(secret)
@@ -96,23 +111,35 @@ pub fn changes(
         let migrates = (!is_return && state.needs_migration(name, spec))
             .then(|| "`update.before` runs first".to_owned());
         let service = short(name);
-        let notes = || {
-            gained()
+        let notes = || -> (Vec<String>, Vec<String>) {
+            let (full, short): (_, Vec<_>) = gained()
                 .into_iter()
-                .chain(waits)
+                .chain(waits.map(Note::from))
                 .chain(empty)
                 .chain(kept.notes(name).0)
-                .chain(relinked)
-                .chain(migrates)
-                .collect()
+                .chain(relinked.into_iter().chain(migrates).map(Note::from))
+                .map(|note| (note.full, note.short))
+                .unzip();
+            (full, short.into_iter().flatten().collect())
         };
+
+        for (volume, prospect) in kept.backups(name) {
+            if is_attempted(prospect) {
+                summary.backups.insert(project.short_volume_name(volume).into_owned());
+                summary.backups_may_fail |= prospect != UpdateCopyPlan::Promised;
+            }
+        }
+
         let Some(known) = state.services.get(name) else {
-            changes.push(PlannedChange::ServiceAdded {
-                service,
+            let (notes, short_notes) = notes();
+            let added = |notes| PlannedChange::ServiceAdded {
+                service: service.clone(),
                 replicas: replicas(spec.replicas, None),
                 program: program(spec),
-                notes: notes(),
-            });
+                notes,
+            };
+            summary.services.insert(service.clone(), added(short_notes).detail());
+            changes.push(added(notes));
             continue;
         };
         // An earlier release has not stored whether `rollback` was written.
@@ -125,7 +152,8 @@ pub fn changes(
         if in_force.is_some_and(|set| set.kind < Some(crate::logic::kinds::MEASURED_MEMORY)) {
             comparable.update.written_start_first = known.spec().update.written_start_first;
         }
-        let (options, texts): (Vec<_>, _) = differences(known, &comparable).into_iter().unzip();
+        let (options, texts): (Vec<_>, Vec<_>) =
+            differences(known, &comparable).into_iter().unzip();
         if options.is_empty() {
             let held = known.held_files.iter().flatten();
             changes.extend(held.map(|held| PlannedChange::FilesHeld {
@@ -133,11 +161,18 @@ pub fn changes(
                 files: held.list(),
             }));
         } else {
+            let (notes, mut short_parts) = notes();
+            let short_texts = options.iter().zip(&texts).map(|(option, text)| {
+                short_change(option, known.spec(), spec).unwrap_or_else(|| text.clone())
+            });
+            short_parts.insert(0, Vec::from_iter(short_texts).join(", "));
+            summary.services.insert(service.clone(), short_parts.join("; "));
+
             changes.push(PlannedChange::ServiceChanged {
                 service,
                 options,
                 changes: texts,
-                notes: notes(),
+                notes,
                 lost: kept.notes(name).1,
             });
         }
@@ -225,7 +260,7 @@ pub fn changes(
     {
         changes.push(PlannedChange::DiskDeclared { volume: short(name), gib: *gib });
     }
-    changes
+    (changes, summary)
 }
 
 /// Says where backups go from now on, also those of the projects that follow the first one.

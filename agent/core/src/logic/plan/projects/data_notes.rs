@@ -1,6 +1,7 @@
 //! What `disco plan` says about a service's data: where it is kept without a declared volume, what
 //! is lost, and what is copied first.
 
+use super::summary::Note;
 use crate::logic::{
     kinds,
     state::{State, UpdateCopyPlan},
@@ -53,13 +54,14 @@ impl<'a> KeptData<'a> {
 
     /// The notes for one new or changed service of the declaration, and the folders whose files it
     /// loses.
-    pub(in crate::logic::plan) fn notes(&self, name: &str) -> (Vec<String>, Option<String>) {
+    pub(in crate::logic::plan) fn notes(&self, name: &str) -> (Vec<Note>, Option<String>) {
         let mut loss = None;
         let spec = &self.declaration.services[name];
         let Some(container) = &spec.container else { return (Vec::new(), None) };
         let before =
             self.state.services.get(name).and_then(|service| service.spec().container.as_deref());
-        let mut notes = self.new_volumes(container, before);
+        let mut volume_notes = self.new_volumes(container, before);
+        let mut notes = Vec::new();
         let donor = self.state.donor(name, spec).map(|(task, mut mounts)| {
             // An earlier service of the declaration may get the volume on its own node.
             mounts.retain(|mount| {
@@ -89,8 +91,10 @@ impl<'a> KeptData<'a> {
                 paths.join(" and ")
             ));
             notes.push(format!("the service now stays on its node {}", node.name));
-        } else if !notes.is_empty() {
-            notes.push("so the service stays on its node".into());
+        } else if !volume_notes.is_empty() {
+            let full = "so the service stays on its node".to_owned();
+            let has_other_nodes = self.state.nodes.len() > 1;
+            volume_notes.push(if has_other_nodes { full.into() } else { Note::only_in_full(full) });
         }
         let unkept = container.own_data();
         if !unkept.is_empty() {
@@ -141,15 +145,27 @@ impl<'a> KeptData<'a> {
                  different nodes"
             ));
         }
-        let prospects = self.state.prospects(name, spec, self.declaration.backups.as_deref());
-        notes.extend(
-            prospects.into_iter().map(|(volume, prospect)| self.backup_first(volume, prospect)),
-        );
-        (notes, loss)
+
+        let backups = self.backups(name).into_iter().map(|(volume, prospect)| {
+            let full = self.backup_first(volume, prospect);
+            if is_attempted(prospect) || prospect == UpdateCopyPlan::Off {
+                Note::only_in_full(full)
+            } else {
+                full.into()
+            }
+        });
+        let notes = volume_notes.into_iter().chain(notes.into_iter().map(Note::from));
+        (notes.chain(backups).collect(), loss)
+    }
+
+    /// Returns what happens to each of the service's volumes before a new image starts on it.
+    pub(super) fn backups(&self, name: &str) -> Vec<(&'a str, UpdateCopyPlan)> {
+        let spec = &self.declaration.services[name];
+        self.state.prospects(name, spec, self.declaration.backups.as_deref())
     }
 
     /// Names those of `new` that get no data from anywhere.
-    pub(in crate::logic::plan) fn empty_volumes(&self, name: &str, new: &[&str]) -> Option<String> {
+    pub(in crate::logic::plan) fn empty_volumes(&self, name: &str, new: &[&str]) -> Option<Note> {
         let mut names = BTreeSet::new();
         for mount in mounts(&self.declaration.services[name]) {
             if let MountSource::Volume(volume) = &mount.source
@@ -160,11 +176,22 @@ impl<'a> KeptData<'a> {
                 names.insert(format!("`{}`", self.project.short_name(volume)));
             }
         }
-        match &Vec::from_iter(names)[..] {
-            [] => None,
-            [only] => Some(format!("volume {only} begins empty")),
-            all => Some(format!("volumes {} begin empty", all.join(", "))),
-        }
+        let names = Vec::from_iter(names);
+        let full = match &names[..] {
+            [] => return None,
+            [only] => format!("volume {only} begins empty"),
+            all => format!("volumes {} begin empty", all.join(", ")),
+        };
+
+        // A new stack's own volumes are expected to be empty. An external volume is not, and its
+        // name lacks the stack's prefix.
+        let is_new_project =
+            self.state.script_of(self.project).is_none_or(|script| script.in_force().is_none());
+        let service = self.project.short_name(name);
+        let are_own = service.split_once('-').is_some_and(|(stack, _)| {
+            names.iter().all(|quoted| quoted.starts_with(&format!("`{stack}-")))
+        });
+        Some(if is_new_project && are_own { Note::only_in_full(full) } else { full.into() })
     }
 
     /// A line for each place with data that a declared service exchanges for another one. `new`:
@@ -391,21 +418,20 @@ impl<'a> KeptData<'a> {
     }
 
     /// The volumes that the container gets without asking for them.
-    fn new_volumes(
-        &self,
-        container: &ContainerSpec,
-        before: Option<&ContainerSpec>,
-    ) -> Vec<String> {
+    fn new_volumes(&self, container: &ContainerSpec, before: Option<&ContainerSpec>) -> Vec<Note> {
         let note = |mount: &Mount| {
             let volume = mount.source.volume().filter(|volume| {
                 before.is_none_or(|before| !before.volumes().any(|old| old == *volume))
             })?;
             let volume = self.project.short_name(volume);
             match (&mount.source, mount.part()) {
-                _ if mount.filling == Some(MountContent::OfImage) => Some(format!(
-                    "the image's VOLUME {} is the volume `{volume}` (`image_volumes: false` does \
-                     without)",
-                    mount.path
+                _ if mount.filling == Some(MountContent::OfImage) => Some(Note::new(
+                    format!(
+                        "the image's VOLUME {} is the volume `{volume}` (`image_volumes: false` \
+                         does without)",
+                        mount.path
+                    ),
+                    format!("{} is kept in the volume `{volume}`", mount.path),
                 )),
                 (MountSource::Local(files), Some(part))
                     if part.root != files.written_path() || mount.read_only =>
@@ -414,12 +440,15 @@ impl<'a> KeptData<'a> {
                         "{} is in the volume `{volume}`, because it overlaps with files that are \
                          written",
                         files.written_path()
+                    ).into())
+                }
+                (MountSource::Local(files), Some(_)) => {
+                    let path = files.written_path();
+                    Some(Note::new(
+                        format!("{path} is the volume `{volume}` (`:ro` does without)"),
+                        format!("{path} is kept on the server, and changes there do not come back"),
                     ))
                 }
-                (MountSource::Local(files), Some(_)) => Some(format!(
-                    "{} is the volume `{volume}` (`:ro` does without)",
-                    files.written_path()
-                )),
                 _ => None,
             }
         };
@@ -449,6 +478,12 @@ impl<'a> KeptData<'a> {
              the volume `{short}`"
         ))
     }
+}
+
+/// Whether a backup is at least attempted before the update.
+pub(super) fn is_attempted(prospect: UpdateCopyPlan) -> bool {
+    use UpdateCopyPlan::*;
+    matches!(prospect, Promised | Tried | First | OwnDisk)
 }
 
 /// Whether this new volume takes the place of another one, as when an image's `VOLUME` moves. It

@@ -1,6 +1,7 @@
 //! The parts of a plan about what crosses a border: what a service gets of its node, what is open
 //! to the world, and secrets.
 
+use super::summary::Note;
 use crate::logic::state::{SecretChanges, SecretOrigin, State};
 use disco_model::{
     machines::node_image::is_volunteer,
@@ -24,16 +25,14 @@ pub(super) fn gained(
     old: Option<&ServiceSpec>,
     new: &ServiceSpec,
     set: &ModuleSet,
-) -> Vec<String> {
+) -> Vec<Note> {
     let had = old.map(|old| crossings(project, old, set)).unwrap_or_default();
-    crossings(project, new, set)
-        .into_iter()
-        .filter(|words| !had.contains(words))
-        .map(|words| format!("it {words}"))
-        .collect()
+    let mut notes = crossings(project, new, set);
+    notes.retain(|note| had.iter().all(|old| old.full != note.full));
+    notes
 }
 
-fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<String> {
+fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<Note> {
     let ports = spec
         .ports
         .iter()
@@ -65,14 +64,32 @@ fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<
     // On the machine's node, all networks are the cluster's, and a project's own begin with its
     // name.
     let networks = networks.filter(|network| !network.starts_with(&format!("{}_", project.name())));
+
+    let private = private.map(|port| OpenPort { port: port.port, udp: port.udp });
+    let [public, local, private] =
+        [ranges(ports), ranges(local), ranges(private)].map(|ranges| ranges.join(", "));
+    let mut port_notes = Vec::new();
+    if !public.is_empty() {
+        port_notes.push(Note::new(format!("it opens {public}"), format!("publishes {public}")));
+    }
+    if !local.is_empty() {
+        port_notes.push(Note::new(
+            format!("it opens, for its nodes only, {local}"),
+            format!(
+                "listens on {}",
+                loopback_address(spec).unwrap_or(format!("localhost, {local}"))
+            ),
+        ));
+    }
+    if !private.is_empty() {
+        port_notes.push(Note::new(
+            format!("it opens, for nodes and private addresses only, {private}"),
+            format!("publishes {private} to private networks"),
+        ));
+    }
+
     let lists = [
-        ("opens", ranges(ports)),
-        ("opens, for its nodes only,", ranges(local)),
-        (
-            "opens, for nodes and private addresses only,",
-            ranges(private.map(|port| OpenPort { port: port.port, udp: port.udp })),
-        ),
-        ("is public at", names.collect()),
+        ("is public at", Vec::from_iter(names)),
         (
             "links to another project's",
             foreign.map(|(_, target)| project.short_name(target).into_owned()).collect(),
@@ -93,17 +110,40 @@ fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<
     let lists = lists
         .into_iter()
         .filter(|(_, items)| !items.is_empty())
-        .map(|(words, items)| format!("{words} {}", items.join(", ")));
+        .map(|(words, items)| Note::from(format!("it {words} {}", items.join(", "))));
     let deploys = spec.deploy.as_deref().into_iter().map(|source| {
         let DeploySource { project, git, allow, previews, .. } = source;
         let also = previews.as_ref().map(|one| format!(", with previews of {},", one.branches));
         let also = also.unwrap_or_default();
         format!(
-            "deploys project `{project}` from {git}{also} and grants it {allow}: whoever can push \
+            "it deploys project `{project}` from {git}{also} and grants it {allow}: whoever can push \
                  there runs code on the node that builds, possibly as its root"
         )
     });
-    deploys.chain(spec.node_privileges().iter().map(ToString::to_string)).chain(lists).collect()
+    let privileges = spec.node_privileges().into_iter().map(|privilege| {
+        let full = format!("it {privilege}");
+        let short = match privilege {
+            NodePrivilege::DockerSocket(path) if spec.chooses_docker_api() => {
+                format!("has read-only access to all containers through {path}")
+            }
+            NodePrivilege::DockerSocket(path) => {
+                format!("{path} gives it root access on a node that runs Docker")
+            }
+            _ => full.clone(),
+        };
+        Note::new(full, short)
+    });
+
+    deploys.map(Note::from).chain(privileges).chain(port_notes).chain(lists).collect()
+}
+
+/// Returns an address like `127.0.0.1:8080`, if the service has exactly one port on loopback.
+fn loopback_address(spec: &ServiceSpec) -> Option<String> {
+    let [port] = Vec::from_iter(spec.ports.iter().filter(|port| port.is_local()))[..] else {
+        return None;
+    };
+    let address = core::net::SocketAddr::new(port.address()?, port.public?);
+    Some(format!("{address}{}", if port.udp { "/udp" } else { "" }))
 }
 
 fn docker_socket(spec: &ServiceSpec) -> Option<String> {

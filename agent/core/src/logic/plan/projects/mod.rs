@@ -5,4 +5,5 @@ pub(super) mod data_notes;
 pub(super) mod exposure;
 pub(super) mod first_project;
 pub(super) mod interruptions;
+mod summary;
 pub(super) mod users;

@@ -16,6 +16,7 @@ use crate::{
     render::plan::opened_ports,
     review::{Command, Consent, Guard, Intent, Line, Plan, guards},
     terminal::{
+        compact,
         message::{ErrorCode, Failure},
         text::plain,
     },
@@ -243,7 +244,10 @@ impl Planner {
                 .coded(ErrorCode::own("too_old"))
                 .hint("name none, or run `disco upgrade` and `disco upgrade --finish`"));
         }
-        let plan = Plan::new(reply);
+        let mut plan = Plan::new(reply);
+        if compact::is_on() {
+            plan.shorten();
+        }
         self.consent.check(guards::failed_script(&plan, &self.draft, &self.intent).as_slice())?;
         let is_known =
             |name: &str| plan.reply.chosen.keys().any(|full| self.project.short_name(full) == name);

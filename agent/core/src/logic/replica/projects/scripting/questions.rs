@@ -360,8 +360,9 @@ impl Replica {
             shared = plan::shared_with_orphans(state, project, &declared, &report.left_out);
         }
         let concerned = declared.services.iter().filter(|(name, _)| !declared.leaves(name));
-        let changes =
-            [plan::changes(state, project, &declared, set, question.is_return), shared].concat();
+        let (mut changes, summary) =
+            plan::changes_with_summary(state, project, &declared, set, question.is_return);
+        changes.extend(shared);
         let same_as_version = if changes.is_empty() && !question.is_return {
             state.same_as_version(project, set, &declared, evaluation.as_deref())
         } else {
@@ -372,6 +373,7 @@ impl Replica {
                 .flat_map(|(name, spec)| WrittenFolder::all_of(name, spec))
                 .collect(),
             changes,
+            summary,
             same_as_version,
             base: question.base,
             evaluation,
