@@ -429,6 +429,8 @@ pub struct ApplyPlan {
     /// The ports that the services of all projects need open after the change. A deploy
     /// certificate gets only the ports of its own project, as in its status.
     pub open_ports: BTreeSet<OpenPort>,
+    /// The part of `open_ports` that this project needs.
+    pub project_ports: BTreeSet<OpenPort>,
     /// `nodes.max` after the change.
     pub nodes_max: Option<u32>,
     pub disks: WantedDisks,

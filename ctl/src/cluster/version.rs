@@ -6,6 +6,7 @@ use crate::{
     folder::{
         context::Context,
         modules::{Draft, Modules},
+        origin::Origin,
     },
     terminal::{
         out::{Out, now_ms},
@@ -42,6 +43,9 @@ pub async fn send(
         let [commit, commit_author, commit_subject] =
             [COMMIT_VARIABLE, AUTHOR_VARIABLE, SUBJECT_VARIABLE]
                 .map(|name| std::env::var(name).ok());
+        let mut variables = serde_json::json!(draft.manifest());
+        variables[Origin::KEY] = serde_json::json!(draft.origin);
+
         let apply = v1::Apply {
             files,
             secrets,
@@ -51,7 +55,7 @@ pub async fn send(
             commit_author,
             commit_subject,
             sender: Vec::new(),
-            variables: Some(serde_json::json!(draft.manifest()).to_string()),
+            variables: Some(variables.to_string()),
             base: planned.base,
             evaluation: planned.evaluation.clone(),
         };
@@ -152,10 +156,11 @@ pub async fn unseen(
     {
         return None;
     }
-    let by = author.map(|name| format!(" by {}", plain(&name))).unwrap_or_default();
+
+    let author = author.map_or("somebody".to_owned(), |name| format!("`{}`", plain(&name)));
     Some(format!(
-        "this replaces version {number}, which this folder has not seen: it was applied{by} {} \
-         ago; `disco project fetch {project} {number} --to FOLDER` gets its files",
+        "this replaces version {number}, which {author} deployed {} ago and this folder has not \
+         seen (`disco project fetch {project} {number} --to FOLDER` gets its files)",
         age(now_ms(), applied_ms)
     ))
 }

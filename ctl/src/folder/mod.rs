@@ -2,6 +2,7 @@
 //! for the machines. Nothing here uses the network.
 
 pub mod call;
+pub mod checkout;
 pub mod cluster_js;
 pub mod context;
 pub mod files;
@@ -10,6 +11,7 @@ pub mod journal;
 pub mod local_run;
 pub mod machine;
 pub mod modules;
+pub mod origin;
 pub mod other_nodes;
 pub mod private_files;
 pub mod programs;

@@ -102,20 +102,6 @@ pub fn service(change: &v1::PlannedChange) -> Option<String> {
     }
 }
 
-/// The ports that the plan opens to the internet, for people. Those of a cluster's first site
-/// surprise nobody.
-pub fn opened_ports(before: &v1::Status, planned: &v1::PlanReply) -> Vec<String> {
-    let is_expected = |port: &v1::OpenPort| {
-        before.open_ports.as_ref().is_some_and(|open| open.ports.contains(port))
-            || before.services.is_empty() && [80, 443].contains(&port.port)
-    };
-    let ports = planned.open_ports.iter().flat_map(|open| &open.ports);
-    ports
-        .filter(|port| !is_expected(port))
-        .map(|port| format!("port {}{}", port.port, if port.udp { "/udp" } else { "" }))
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

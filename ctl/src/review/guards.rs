@@ -3,6 +3,7 @@
 use super::{
     concern::{Caller, Command, Concern, Guard, Message},
     plan::{Intent, Limit, Plan},
+    secrets,
 };
 use crate::{
     folder::modules::{DO_WITHOUT, Draft},
@@ -43,8 +44,15 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
         return concerns;
     }
 
+    let is_up = matches!(intent.command, Command::Up | Command::FirstUp);
     for line in &plan.lines {
-        add(line.guard(intent, plan.is_remote), Message::Line(line.shown.clone()));
+        let guard = match line.guard(intent, plan.is_remote) {
+            Guard::SecretChanged if is_up && secrets::risks(plan, draft).is_empty() => {
+                Guard::Update
+            }
+            guard => guard,
+        };
+        add(guard, Message::Line(line.shown.clone()));
     }
     if let Some(failure) = plan.changes().find_map(|change| side_effect(change, intent.limit?)) {
         add(Guard::SideEffect, Message::Failure(failure));

@@ -6,6 +6,7 @@ mod concern;
 mod consent;
 pub mod guards;
 mod plan;
+pub mod secrets;
 #[cfg(test)]
 mod tests;
 

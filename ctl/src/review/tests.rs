@@ -29,7 +29,10 @@ const GUARDS: &[(Guard, &str)] = &[
         "a warning, a price, drift, a value from outside of the folder, or a local run's files",
     ),
     (Guard::Update, "a service is added or updated, or `--remove-orphans` removes it"),
-    (Guard::SecretChanged, "on a server, a secret of a Compose file changes or goes"),
+    (
+        Guard::SecretChanged,
+        "on a server, a secret changes or goes; in up, only a database's or somebody else's",
+    ),
     (Guard::MajorChange, "any other change, like a removed service or a resized volume"),
     (
         Guard::DataAtRisk,
@@ -37,8 +40,8 @@ const GUARDS: &[(Guard, &str)] = &[
     ),
     (Guard::VariableCleared, "an empty `KEY=` clears a stored value"),
     (Guard::SecretsNotCompared, "the plan is empty, but the cluster is too old to compare secrets"),
-    (Guard::PublicPort, "a port of a server opens to everybody"),
-    (Guard::UnseenVersion, "the version in force is one that this folder has not seen"),
+    (Guard::PublicPort, "a server opens a port to everybody that the deployed version lacks"),
+    (Guard::UnseenVersion, "this folder has neither seen the deployed version nor has it in git"),
     (Guard::TagMoved, "a service with data gets a newer image; after a no, the rest is applied"),
     (Guard::NodeBuild, "a node builds an image, without `cluster.builds()`"),
     (Guard::Rollback, "always"),

@@ -673,6 +673,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
         node_builds,
         local_files,
         open_ports: open,
+        project_ports,
         disks,
         images,
         nodes_max,
@@ -684,6 +685,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
         has_volume: files.has_volume,
     };
     let local_files = local_files.into_iter().map(wanted).collect();
+    let project_ports = Some(open_ports(project_ports));
     let open_ports = Some(open_ports(open));
     let disks = Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows });
     v1::PlanReply {
@@ -719,6 +721,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
         local_images,
         local_files,
         open_ports,
+        project_ports,
         disks,
         node_builds: node_builds.map(|planned| codec::encode(&planned)).unwrap_or_default(),
         builds: builds.into_iter().collect(),

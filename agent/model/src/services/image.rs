@@ -75,3 +75,10 @@ pub enum ImageFetchEvent {
     #[n(2)]
     Failed(#[n(0)] String),
 }
+
+/// Whether the last part of an image's name, without the tag, is that of a well-known database.
+pub fn is_database(name: &str) -> bool {
+    const WORDS: [&str; 6] = ["postgres", "postgis", "pgvecto", "mysql", "mariadb", "mongo"];
+    let last = name.rsplit('/').next().and_then(|last| last.split(':').next()).unwrap_or_default();
+    WORDS.iter().any(|word| last.contains(word))
+}

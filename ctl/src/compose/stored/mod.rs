@@ -121,7 +121,7 @@ impl Entry {
         (&self.stack, &self.file, &self.name)
     }
 
-    fn secret(&self) -> Option<&String> {
+    pub fn secret(&self) -> Option<&String> {
         match &self.place {
             Place::Secret(name) | Place::PartOf(name) => Some(name),
             Place::Nowhere | Place::Empty => None,

@@ -19,7 +19,7 @@ pub struct ServiceDependencies {
     /// Those of `after` without `required: false`.
     pub required: Vec<String>,
     pub(super) mounts_of: BTreeSet<String>,
-    pub(super) secrets: BTreeSet<String>,
+    pub secrets: BTreeSet<String>,
     pub builds: bool,
 }
 

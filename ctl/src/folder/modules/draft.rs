@@ -7,6 +7,7 @@ use crate::compose::{
     script::OPTIONS_OF_KIND_10,
     stored::{Findings, Manifest},
 };
+use crate::folder::origin::Origin;
 use disco_model::{
     projects::{
         plan_line::PlannedChange,
@@ -33,6 +34,8 @@ pub struct Draft {
     pub asked_build: Option<BuildFlags>,
     /// The services that get new nameless volumes.
     pub renewed: BTreeSet<String>,
+    /// Filled in just before the version is sent.
+    pub origin: Origin,
 }
 
 /// They belong to one call. As options, they would give the image another name.

@@ -3,6 +3,7 @@
 
 pub mod bootstrap;
 mod gather;
+mod origin;
 mod overwritten_files;
 mod settle;
 mod wait;

@@ -1,6 +1,9 @@
 //! Settles the concerns of a plan, and sends that very plan unless the project has changed since.
 
-use super::gather::{CANNOT_RETURN, Planner, nameless_volumes};
+use super::{
+    gather::{CANNOT_RETURN, Planner, nameless_volumes},
+    origin,
+};
 use crate::{
     cluster::{
         client::{CallError, Client},
@@ -227,6 +230,9 @@ impl Settled {
         }
         planner.check_current(session).await?;
         files.note_in_folder(&session.context)?;
+        planner.draft.origin =
+            origin::next(&session.context, &planner.draft, &plan, &planner.before);
+
         let Planner { project, draft, intent, before, .. } = &planner;
         let ClusterSession { client, context, out } = session;
         let follows_attempt =

@@ -17,6 +17,7 @@ use disco_model::{
     command::Command,
     projects::project::ProjectName,
     services::{
+        image::is_database,
         schedule::{ZoneRules, compat},
         service::ServiceSpec,
     },
@@ -27,10 +28,6 @@ use disco_model::{
     },
 };
 use std::collections::BTreeSet;
-
-/// An image whose name contains one of these words counts as a database. Links cannot identify the
-/// database, because all services of a Compose file can call each other.
-const DATABASES: [&str; 6] = ["postgres", "postgis", "pgvecto", "mysql", "mariadb", "mongo"];
 
 impl State {
     /// The backup options of the volume's project.
@@ -109,8 +106,6 @@ impl State {
         let image = spec(service)
             .and_then(|spec| spec.container.as_ref())
             .map_or("", |container| container.image.name.as_str());
-        let image =
-            image.rsplit('/').next().and_then(|last| last.split(':').next()).unwrap_or_default();
         let called = reachable([Hop::Service(service)], |one| match one {
             Hop::Service(one) => spec(one).into_iter().flat_map(hops).collect(),
             Hop::Network(_) => {
@@ -126,7 +121,8 @@ impl State {
                 .map(|(name, _)| name.as_str())
                 .collect()
         });
-        (!DATABASES.iter().any(|database| image.contains(database)), called.len(), awaited.len())
+        // Links cannot identify the database, because all services of a stack can call each other.
+        (!is_database(image), called.len(), awaited.len())
     }
 
     fn zone_rule(&self, node: NodeId) -> Option<&str> {

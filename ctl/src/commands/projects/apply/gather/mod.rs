@@ -3,17 +3,17 @@
 
 pub(super) mod nameless_volumes;
 
+use super::origin;
 use crate::{
     cluster::{
         docker_logins,
         local_files::{self, LocalFiles},
         local_images::{self, BuildPolicy, Outcome},
-        neighbours, taken_over, version,
+        neighbours, rollout, taken_over, version,
     },
     commands::{projects::selection, session::ClusterSession},
     folder::{context::Context, modules::Draft},
     provider,
-    render::plan::opened_ports,
     review::{Command, Consent, Guard, Intent, Line, Plan, guards},
     terminal::{
         compact,
@@ -171,9 +171,16 @@ impl Planner {
         }
         let reply = &plan.reply;
         plan.is_remote = context.remote_cluster().is_some();
-        plan.opened_ports = opened_ports(before, reply);
+        plan.opened_ports = origin::opened_ports(draft, reply, before);
         plan.unseen =
             version::unseen(client, context, project, &draft.modules, !plan.lines.is_empty()).await;
+        if plan.unseen.is_some() && origin::is_in_folder(context, draft) {
+            // The origin says nothing about a newer version that is still being loaded.
+            let script = rollout::script_of(before, project);
+            if script.applied == script.version {
+                plan.unseen = None;
+            }
+        }
         plan.price = reply.nodes_max.map(|nodes| provider::highest_price(context, nodes));
         // A bootstrap has its own rules for the provider.
         if !matches!(intent.command, Command::Bootstrap | Command::FirstBootstrap) {

@@ -416,6 +416,7 @@ impl Replica {
             moved_tags: report.moved_tags,
             local_files,
             open_ports: open_ports(others.chain(declared.services.values())),
+            project_ports: open_ports(declared.services.values()),
             nodes_max: declared
                 .settings
                 .nodes

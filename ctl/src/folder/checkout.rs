@@ -1,0 +1,158 @@
+//! Asks git whether this folder has all the changes that another folder has deployed.
+//!
+//! If git is missing or fails, the answer is no.
+
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+/// A folder with more uncommitted files is not described, to keep the stored version small.
+const EDITS_MAX: usize = 100;
+
+/// The state of a git checkout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Checkout {
+    commit: String,
+    committed_s: u64,
+    /// The clone lacks older history, as is usual in CI.
+    is_shallow: bool,
+    /// A digest of the path and content of each file that differs from the commit.
+    edits: BTreeSet<String>,
+}
+
+pub struct Repository {
+    folder: PathBuf,
+    /// Keeps the digest of an edited file from revealing a secret in it.
+    salt: [u8; 32],
+}
+
+impl Repository {
+    /// Returns `None` outside of a repository. That does not run git, which on macOS would offer to
+    /// install the developer tools.
+    pub fn find(folder: &Path, salt: [u8; 32]) -> Option<Repository> {
+        let folder = folder.canonicalize().ok()?;
+        let is_inside = folder.ancestors().any(|parent| parent.join(".git").exists());
+        is_inside.then_some(Repository { folder, salt })
+    }
+
+    /// Describes the folder as it is now. Untracked files count only if they are among
+    /// `definitions`, the project's scripts and Compose files.
+    pub fn checkout(&self, definitions: &[&str]) -> Option<Checkout> {
+        let head = self.git(&["log", "-1", "--no-show-signature", "--format=%H %ct"])?;
+        let (commit, committed_s) = head.trim().split_once(' ')?;
+        let facts = self.git(&["rev-parse", "--is-shallow-repository", "--show-toplevel"])?;
+        let (is_shallow, top) = facts.trim_end_matches('\n').split_once('\n')?;
+
+        let edited = self.git(&["-C", top, "diff", "-z", "--name-only", "--no-renames", "HEAD"])?;
+        let list_untracked = ["ls-files", "-z", "--others", "--full-name", "--"];
+        let listed = edited + &self.git(&[&list_untracked[..], definitions].concat())?;
+        let paths = Vec::from_iter(listed.split_terminator('\0'));
+        if paths.len() > EDITS_MAX {
+            return None;
+        }
+
+        // This fails if a file is deleted but not committed.
+        let blobs = self.git(&[&["-C", top, "hash-object", "--"][..], &paths[..]].concat())?;
+        let edits = paths.iter().zip(blobs.lines()).map(|(path, blob)| self.digest(path, blob));
+        Some(Checkout {
+            commit: commit.to_owned(),
+            committed_s: committed_s.parse().ok()?,
+            is_shallow: is_shallow == "true",
+            edits: edits.collect(),
+        })
+    }
+
+    /// Whether `own`, this folder's checkout, has the commit of `deployed` and all its edits.
+    pub fn includes(&self, own: &Checkout, deployed: &Checkout) -> bool {
+        // The commit comes from the cluster, and must not be able to act as a flag.
+        let commit = deployed.commit.as_str();
+        if commit.is_empty() || !commit.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return false;
+        }
+
+        let missing = &deployed.edits - &own.edits;
+        if self.git(&["merge-base", "--is-ancestor", commit, "HEAD"]).is_some() {
+            return missing.is_empty() || missing.is_subset(&self.edits_committed_since(commit));
+        }
+        if !own.is_shallow || !missing.is_empty() {
+            return false;
+        }
+
+        // A shallow clone still knows its parents. Two of them can otherwise only compare times.
+        let head = self.git(&["cat-file", "commit", "HEAD"]).unwrap_or_default();
+        head.lines().any(|line| line.strip_prefix("parent ") == Some(commit))
+            || deployed.is_shallow && deployed.committed_s < own.committed_s
+    }
+
+    fn edits_committed_since(&self, commit: &str) -> BTreeSet<String> {
+        let range = format!("{commit}..HEAD");
+        let log = self.git(&["log", "--format=", "--raw", "--no-abbrev", "--no-renames", &range]);
+        // Each line is `:MODE MODE OLD_BLOB NEW_BLOB STATUS<tab>PATH`.
+        let edit = |line: &str| {
+            let (facts, path) = line.split_once('\t')?;
+            Some(self.digest(path, facts.split(' ').nth(3)?))
+        };
+        log.unwrap_or_default().lines().filter_map(edit).collect()
+    }
+
+    fn digest(&self, path: &str, blob: &str) -> String {
+        let salted = [&self.salt[..], blob.as_bytes(), path.as_bytes()].concat();
+        hex::encode(&disco_pki::sha256(&salted)[..6])
+    }
+
+    /// Returns the output of a git command that succeeds.
+    fn git(&self, arguments: &[&str]) -> Option<String> {
+        let output = Command::new("git")
+            .args(["--no-optional-locks", "-c", "core.fsmonitor=false"])
+            .args(["-c", "core.quotePath=false"])
+            .args(arguments)
+            .current_dir(&self.folder)
+            .stdin(Stdio::null())
+            .output()
+            .ok()?;
+        if output.status.success() { String::from_utf8(output.stdout).ok() } else { None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_includes_a_deploy_only_with_its_commit_and_its_edits() {
+        let work = tempfile::tempdir().unwrap();
+        let sh = |script: &str| {
+            let mut shell = Command::new("sh");
+            shell.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+            let commit =
+                "commit() { git add -A; git -c user.name=a -c user.email=a@b commit -qm x; }";
+            shell.args(["-ec", &format!("{commit}; {script}")]).current_dir(work.path());
+            assert!(shell.status().unwrap().success(), "{script}");
+        };
+        let repository = |name: &str| Repository::find(&work.path().join(name), [0; 32]).unwrap();
+        let state = |name: &str| repository(name).checkout(&["override.yaml"]).unwrap();
+        let includes =
+            |name: &str, deployed: &Checkout| repository(name).includes(&state(name), deployed);
+
+        sh("git init -qb main ann; cd ann; echo 1 >app; commit; git clone -q . ../bob; touch dump");
+        assert!(includes("bob", &state("ann")));
+
+        for edit in ["echo 2 >app; commit", "echo 3 >app", "touch override.yaml"] {
+            sh(&format!("cd ann; {edit}"));
+            let deployed = state("ann");
+            assert!(!includes("bob", &deployed), "{edit}");
+            sh("cd ann; echo >>other; commit; git -C ../bob pull -q");
+            assert!(includes("bob", &deployed), "{edit}");
+        }
+
+        let parent = state("ann");
+        sh("cd ann; echo 4 >app; commit; git clone -q --depth 1 file://$PWD ../ci");
+        assert!(includes("ci", &parent));
+        sh("cd ann; echo 5 >app; commit; git clone -q --depth 1 file://$PWD ../later");
+        assert!(!includes("ci", &state("later")));
+    }
+}

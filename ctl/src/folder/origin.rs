@@ -1,0 +1,37 @@
+//! What a version records about the folder that has applied it.
+//!
+//! With this record, the next apply can tell a routine deploy from one that undoes somebody's work
+//! or opens a new port. A version without it, as from an earlier release, only causes more questions.
+
+use super::checkout::Checkout;
+use disco_model::projects::variables::StoredVariables;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Origin {
+    /// `None`: git cannot describe what was deployed.
+    pub checkout: Option<Checkout>,
+    /// See `Sources::flags`.
+    pub flags: Vec<String>,
+    /// The ports that the version opens to everybody, each with whether it is for UDP. The record
+    /// outlasts `disco down`.
+    pub ports: BTreeSet<(u32, bool)>,
+    /// For each secret that is not made from variables, the folder that has changed it last. See
+    /// `Known::folder`.
+    pub secret_givers: BTreeMap<String, String>,
+}
+
+impl Origin {
+    /// The record is stored under this key in the JSON of `Apply.variables`, which the cluster does
+    /// not read. Earlier releases of `disco` skip it.
+    pub const KEY: &str = "origin";
+
+    /// Returns the record of the deployed version.
+    pub fn of(stored: &StoredVariables) -> Origin {
+        let text = stored.manifest.as_deref().unwrap_or_default();
+        let document: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
+        Origin::deserialize(&document[Origin::KEY]).unwrap_or_default()
+    }
+}
