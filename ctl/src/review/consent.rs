@@ -3,6 +3,7 @@
 use super::{
     concern::{Answer, Caller, Concern, Guard, Level, Message},
     plan::Line,
+    question::with_reasons,
 };
 use crate::{
     render::plan::lines,
@@ -66,7 +67,19 @@ impl Consent {
         lines(&Vec::from_iter(changes), Paint::stderr())
             .lines()
             .for_each(|line| self.out.say(line));
-        self.warn(concerns.iter().filter(|concern| concern.level > Level::Note));
+
+        // A warning that needs an answer becomes part of the question.
+        let mut reasons = Vec::new();
+        for concern in concerns.iter().filter(|it| it.level > Level::Note && !self.covers(it)) {
+            match &concern.message {
+                Message::Warning(text) if concern.answer(self.caller) == Answer::Ask => {
+                    reasons.push(text.clone())
+                }
+                _ => self.warn([concern]),
+            }
+        }
+        let question = &with_reasons(&reasons, question);
+
         for concern in concerns.iter().filter(|it| matches!(it.message, Message::Question(_))) {
             if !self.accepts(concern).await? {
                 return Ok(false);

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     folder::modules::{DO_WITHOUT, Draft},
-    render::plan::{service, summary},
+    render::plan::service,
     terminal::message::Failure,
 };
 use disco_model::projects::plan_line::PlannedChange;
@@ -91,23 +91,6 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
     }
     add(Guard::Rollback, Message::Implied("an earlier version comes into force"));
     concerns
-}
-
-/// The one question for the concerns of [`review`].
-pub fn question(plan: &Plan, intent: &Intent) -> String {
-    let what = match (plan.lines.is_empty(), plan.awaits_build) {
-        (true, true) => "the new image".to_owned(),
-        (true, false) => "this folder".to_owned(),
-        (false, _) => summary(&plan.shown()),
-    };
-    match (intent.command, intent.returns_to) {
-        (Command::Rollback, Some(number)) => format!("Return to version {number}?"),
-        (Command::Rollback, None) => "Return to the previous modules?".to_owned(),
-        (Command::Bootstrap, _) => format!("Also apply cluster.js: {what}?"),
-        (Command::Run | Command::Build, _) => "Build on a node?".to_owned(),
-        _ if plan.awaits_build => format!("Build on a node, and apply {what}?"),
-        _ => format!("Apply {what}?"),
-    }
 }
 
 pub fn failed_script(plan: &Plan, draft: &Draft, intent: &Intent) -> Option<Concern> {
@@ -207,7 +190,8 @@ pub fn login(registry: &str, user: &str, intent: &Intent) -> Option<Concern> {
     Guard::RegistryLogin.concern(intent.command, Message::Question(text))
 }
 
-/// A commit only warns, because its failure would take it back.
+/// Asks before replacing files that a service has written. A deploy from git only warns, because a
+/// failure would roll it back.
 pub fn overwritten_files(intent: &Intent) -> Option<Concern> {
     if intent.caller == Caller::Commit {
         return None;

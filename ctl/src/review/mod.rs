@@ -6,6 +6,7 @@ mod concern;
 mod consent;
 pub mod guards;
 mod plan;
+mod question;
 pub mod secrets;
 #[cfg(test)]
 mod tests;
@@ -14,3 +15,4 @@ pub use concern::{Caller, Command, Concern, Guard, Level, Message};
 pub use consent::Consent;
 pub use guards::review;
 pub use plan::{Intent, Limit, Line, Plan};
+pub use question::question;

@@ -202,3 +202,12 @@ fn a_yes_settles_neither_a_refusal_nor_what_needs_its_own_flag() {
         }
     }
 }
+
+#[test]
+fn the_question_names_the_risk_and_the_changes() {
+    let plan = Plan { lines: vec![changed(Some("/data")), added()], ..Plan::default() };
+    assert_eq!(
+        question(&plan, &Draft::default(), &Intent::default()),
+        "Service `web` loses its files in /data. Add new and update web?"
+    );
+}

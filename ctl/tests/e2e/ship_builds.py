@@ -66,7 +66,7 @@ def a_machine_without_a_builder_has_a_node_build(s: Ship) -> None:
     s.host("ln -s .disco/admin.key link; chmod 751 index.html")
     says(ends_with(2, lambda: s.disco("plan", **bare)), "can take control of the node")
     refused = refusal_of(lambda: s.disco("apply", **bare))
-    says(refused, "+ service web", "Build on a node, and apply 1 to add, 0 to change, 0 to remove? no")
+    says(refused, "+ service web", "Build on a node, and add web? no")
     same("an image without consent", f"{s.project}/" in s.disco("image", "ls", "--json"), False)
 
     def apply_at_a_terminal() -> str:

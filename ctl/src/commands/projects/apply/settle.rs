@@ -15,7 +15,7 @@ use crate::{
         session::ClusterSession,
     },
     provider,
-    review::{Caller, Command, Plan, guards, review},
+    review::{Caller, Command, Plan, guards, question, review},
     terminal::{
         message::{ErrorCode, Failure},
         out::Out,
@@ -106,7 +106,7 @@ impl Planner {
                     _ => session.out.say("nothing to change; loading the script again"),
                 }
             }
-            if !self.consent.settle(concerns, &guards::question(&plan, &self.intent)).await? {
+            if !self.consent.settle(concerns, &question(&plan, &self.draft, &self.intent)).await? {
                 return Ok(None);
             }
             if !plan.awaits_build {

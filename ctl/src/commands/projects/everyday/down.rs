@@ -80,15 +80,18 @@ pub async fn run(
             volumes::fate_of_backups(volume)
         )
     }));
-    if must_ask && !names.is_empty() {
-        doubts.insert(0, format!("this stops and removes {}", shown(&names.join(", "))));
-    }
     if !going.is_empty() {
         crate::commands::projects::from_docker::warn_of_older_data(&mut session).await;
     }
     doubts.iter().for_each(|doubt| out.say(doubt));
-    if !doubts.is_empty()
-        && !ask(out, yes, &format!("Remove from cluster `{}`?", status.cluster)).await?
+    let question = if must_ask && !names.is_empty() {
+        let names = shown(&names.join(", "));
+        Some(format!("This takes {names} offline on the cluster `{}`. Continue?", status.cluster))
+    } else {
+        (!doubts.is_empty()).then(|| format!("Remove from cluster `{}`?", status.cluster))
+    };
+    if let Some(question) = question
+        && !ask(out, yes, &question).await?
     {
         return Err(Failure::negative("nothing was removed"));
     }

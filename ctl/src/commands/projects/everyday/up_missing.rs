@@ -11,7 +11,7 @@ use crate::{
         session::ClusterSession,
     },
     folder::modules::Draft,
-    review::{Intent, Limit, Plan, guards, review},
+    review::{Intent, Limit, Plan, question, review},
     terminal::message::Failure,
 };
 use disco_model::projects::plan_line::PlannedChange;
@@ -51,7 +51,7 @@ pub async fn run(
     lines.retain(|it| removes && matches!(it.change, Some(PlannedChange::ServiceRemoved { .. })));
     let rest = Plan { lines, reply, shared_folders, second_writer, ..Plan::default() };
     let concerns = review(&rest, &Draft::default(), &intent);
-    if !planner.consent.settle(concerns, &guards::question(&rest, &intent)).await? {
+    if !planner.consent.settle(concerns, &question(&rest, &draft, &intent)).await? {
         return Err(Failure::negative("nothing was applied"));
     }
     planner.check_current(&mut session).await?;
