@@ -697,10 +697,9 @@ impl fmt::Display for Problem {
                 f,
                 "the load of service {service} needs more tasks, but `replicas.max` is {max}"
             ),
-            LoadUnknown { service, node } => write!(
-                f,
-                "service {service} cannot follow its load: node {node} does not report it"
-            ),
+            LoadUnknown { service, node } => {
+                write!(f, "cannot autoscale {service}: node {node} reports no load metrics")
+            }
             MachinesKeepZones { wanted } => write!(
                 f,
                 "more than {wanted} machines stay, because each zone with a disk needs one; \

@@ -58,7 +58,7 @@ impl Loss {
         if costs.is_empty() {
             return None;
         }
-        Some(format!("without {node}, {} (`disco node inspect {node}`)", costs.join("; ")))
+        Some(format!("if {node} failed, {} (`disco node inspect {node}`)", costs.join("; ")))
     }
 
     fn outage(&self, status: &v1::Status) -> Option<String> {
@@ -72,7 +72,7 @@ impl Loss {
         let staying: Vec<_> = self.volumes_that(VolumeOutcome::Stays).filter(is_used).collect();
         if !staying.is_empty() {
             let names = with_verb(staying.iter().map(|one| one.volume.as_str()).collect());
-            causes.push(format!("{names} only there, and {}", oldest_backup(&staying)));
+            causes.push(format!("{names} stored only there, and {}", oldest_backup(&staying)));
         }
         let has_other_cause = |outage: &&ServiceOutage| {
             let mut used = status.volumes.iter().filter(|it| it.used_by.contains(&outage.service));
@@ -85,7 +85,10 @@ impl Loss {
             causes.push(format!("for {}, {}", first.service, why_down(first)));
         }
         if !forecast.keeps_majority {
-            causes.push("no majority of the managers is left, so nothing moves or changes".into());
+            causes.push(
+                "the managers would lose their majority, so nothing could be deployed or moved"
+                    .into(),
+            );
         }
         if !subjects.is_empty() {
             causes.push(format!("DNS leads {} only there", listed(subjects.iter().copied())));
@@ -97,7 +100,11 @@ impl Loss {
         match (causes.is_empty(), subjects.is_empty()) {
             (true, _) => None,
             (false, true) => Some(causes.join("; ")),
-            (false, false) => Some(format!("{} down: {}", with_verb(subjects), causes.join("; "))),
+            (false, false) => Some(format!(
+                "{} would be down: {}",
+                listed(subjects.into_iter()),
+                causes.join("; ")
+            )),
         }
     }
 
@@ -106,11 +113,11 @@ impl Loss {
         if restored.is_empty() {
             return None;
         }
-        let names = with_verb(restored.iter().map(|one| one.volume.as_str()).collect());
+        let names = listed(restored.iter().map(|one| one.volume.as_str()));
         let wait_ms = self.forecast.services.iter().filter_map(|one| one.back_after_ms).max();
         let wait = wait_ms.map(|ms| format!(" after {} without service", rough(ms)));
         let backup = oldest_backup(&restored);
-        Some(format!("{names} restored{}, and {backup}", wait.unwrap_or_default()))
+        Some(format!("{names} would be restored{}, and {backup}", wait.unwrap_or_default()))
     }
 
     /// The lines for `disco node inspect`: each cost, and then the remedies.

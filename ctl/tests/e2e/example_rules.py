@@ -151,7 +151,7 @@ RULES: dict[str, dict[str, Rule]] = {
     },
     "docs/guides/rollback.md": {"services:": Rule(needs=guides.empty_shop, swap={"/up": "/cgi-bin/name"})},
     "docs/guides/servers.md": {
-        **dict.fromkeys(["x-disco", "without n1", "node restore", "--failover"], Rule("elsewhere", "three-servers")),
+        **dict.fromkeys(["x-disco", "if n1 failed", "node restore", "--failover"], Rule("elsewhere", "three-servers")),
         "the old server": Rule(needs=guides.on_only_server),
         "--to n2": Rule(then="curl -fsS 10.0.0.11/cgi-bin/name; curl -fsS 10.0.0.20/cgi-bin/name"),
         "/10.0.0.11/d": Rule(then="disco up -d; disco exec web grep order /data/orders.txt; curl -fsS 10.0.0.20/cgi-bin/name"),

@@ -254,12 +254,12 @@ service has failed or the script fails; a failed script changes nothing. If you 
         parse: |w| {
             let has_variables = !w.values("send-var").is_empty() || !w.values("remove-var").is_empty();
             if has_variables && w.switch("rollback") {
-                return Err(Failure::error("a rollback takes the variables of its version")
-                    .hint("leave out --send-var and --remove-var"));
+                return Err(Failure::error("--send-var and --remove-var cannot be used with --rollback")
+                    .hint("leave them out: a rollback uses the variables of its version"));
             }
             if !w.values("send-files").is_empty() && w.switch("rollback") {
-                return Err(Failure::error("a rollback takes the files of its version")
-                    .hint("leave out --send-files"));
+                return Err(Failure::error("--send-files cannot be used with --rollback")
+                    .hint("leave it out: a rollback uses the files of its version"));
             }
             let version = match w.operand(0) {
                 Some(text) if !w.switch("rollback") => {

@@ -98,7 +98,7 @@ impl Diagnosis {
             with_timeout(REHEARSAL_MAX, rehearse(context, None)).await
         else {
             let failure = Failure::negative(
-                "the provider is not checked, because client.js does not get through a rehearsal",
+                "the provider is not checked: the dry run of client.js failed or timed out",
             )
             .hint(
                 "before the first bootstrap, `disco plan` shows the script's error; a rehearsal \

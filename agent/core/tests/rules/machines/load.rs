@@ -91,10 +91,7 @@ fn the_number_outlasts_a_version_a_leader_and_silent_nodes() {
         loaded.0.observed.gauges.measured(&loaded.0.state, BTreeMap::new(), loaded.0.now.mono);
         assert_eq!(loaded.0.plan(), []);
     }
-    assert_eq!(
-        loaded.0.problems(),
-        ["service web cannot follow its load: node n1 does not report it"]
-    );
+    assert_eq!(loaded.0.problems(), ["cannot autoscale web: node n1 reports no load metrics"]);
     loaded.0.run("web", web("b", 2));
     assert_eq!(loaded.0.tasks("web").len(), 2);
     loaded.0.apply(Command::ServiceScale { name: "web".into(), replicas: 1 });

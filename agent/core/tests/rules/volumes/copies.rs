@@ -183,7 +183,7 @@ fn a_volume_without_backup_or_without_a_second_disk_is_no_problem() {
     alone.advance(3 * DAY_MS);
     assert_eq!((alone.plan(), alone.problems()), (vec![], vec![]));
     assert!(
-        alone.notes()[0].starts_with("there is no second disk for backups of volumes (data)"),
+        alone.notes()[0].starts_with("some volumes have no backup outside their server (data)"),
         "{:?}",
         alone.notes()
     );

@@ -145,7 +145,7 @@ fn without_another_place_the_copy_is_on_the_own_disk_and_never_stops_the_update(
     fail(&mut cluster, 2, true);
     go_on(&mut cluster);
     assert_eq!((cluster.tasks("db"), cluster.problems()), (vec!["1:c".into()], vec![]));
-    assert!(cluster.notes()[0].contains("do not survive their own disk"), "{:?}", cluster.notes());
+    assert!(cluster.notes()[0].contains("no backup outside their server"), "{:?}", cluster.notes());
 }
 
 #[test]

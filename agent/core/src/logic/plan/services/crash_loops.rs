@@ -109,7 +109,7 @@ impl CrashLoops {
             state.tasks_of(name).filter(|task| state.is_alive(task)).find(keeps_ending)
         {
             let why = task.trouble().map(|why| format!(": {why}")).unwrap_or_default();
-            Condition::Failed(cause(format!("task {name}.{} keeps ending{why}", task.number.0)))
+            Condition::Failed(cause(format!("task {name}.{} keeps crashing{why}", task.number.0)))
         } else if own == Condition::Ready && self.suspects.contains_key(name) {
             Condition::Progressing(cause(
                 "it has crashed repeatedly, and must first stay up".into(),

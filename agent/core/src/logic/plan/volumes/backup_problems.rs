@@ -213,9 +213,8 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     );
     name(
         alone,
-        "there is no second disk for backups of volumes",
-        "those before updates and by `disco volume backup` do not survive their own disk; add a \
-         node, or name a folder or a bucket with `cluster.backups()` in their project",
+        "some volumes have no backup outside their server",
+        "add a node, or name a bucket or a second disk with `cluster.backups()` in their project",
     );
     let in_folder = copied
         .iter()
