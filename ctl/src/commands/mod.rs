@@ -31,7 +31,8 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
     let out = Out::new(global.json);
     let out = if global.no_color { Out { paint: Paint::off(), ..out } } else { out };
     projects::everyday::search::find_project(&mut global, &mut command, out)?;
-    if !global.json && !global.verbose && is_everyday(&command) {
+    let is_status = matches!(command, Command::Status { watch: false, .. });
+    if !global.json && !global.verbose && (is_everyday(&command) || is_status) {
         compact::turn_on();
     }
     projects::everyday::complete_flags(&mut global, &command);

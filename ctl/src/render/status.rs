@@ -5,9 +5,11 @@ use crate::terminal::{
     live::ShrinkableBlock::{self, First, Last},
     out::with_flags,
     table::Table,
-    text::{Paint, age, plain, short, size},
+    text::{Paint, age, counted, plain, short, size},
 };
-use disco_model::cluster::node::TaskUsers;
+use disco_model::{
+    cluster::node::TaskUsers, projects::project::ProjectName, services::condition::Reason,
+};
 use proto::{states::NodeState, v1, wire::traffic::Traffic};
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -67,6 +69,57 @@ pub fn blocks(
         block(!status.events.is_empty(), &events),
         block(!certified.is_empty(), &|| certificates(&certified, now_ms, paint)),
     ]
+}
+
+/// The screen for a terminal. It begins with a verdict, and shows events and instances only if they
+/// may explain a problem. `project` is the one in which the user types commands.
+pub fn overview(
+    status: &v1::Status,
+    is_healthy: bool,
+    project: &ProjectName,
+    public: &PublicSection,
+    now_ms: u64,
+    paint: Paint,
+) -> String {
+    let verdict = match status.problems.len() {
+        _ if is_healthy => paint.green("healthy"),
+        0 if status.leader.is_some() => paint.yellow("machines are starting or stopping"),
+        0 => paint.red("unhealthy"),
+        count => paint.red(&format!("unhealthy: {}", counted(count, "problem"))),
+    };
+    let crashes: String = status.services.iter().filter_map(|one| crash(one, project)).collect();
+
+    let mut status = status.clone();
+    if is_healthy {
+        status.events.clear();
+    }
+    status.instances.retain(|instance| {
+        let has_ready_node = status.nodes.iter().any(|it| it.id == instance.node && is_ready(it));
+        !has_ready_node || instance.state != instance.desired || !instance.problem.is_empty()
+    });
+
+    format!("{verdict}\n{crashes}{}", blocks(&status, public, None, now_ms, paint).concat())
+}
+
+/// Returns a line with the exit code of a crashed service, and the command that shows its output.
+fn crash(service: &v1::Service, project: &ProjectName) -> Option<String> {
+    let condition = service.condition();
+    let cause = condition.cause().filter(|cause| cause.service == service.name)?;
+    let what = match cause.reason {
+        Reason::Crashing if condition.trouble().is_some() => "keeps crashing",
+        Reason::Crashing | Reason::Exited | Reason::UpdateStopped => "has crashed",
+        _ => return None,
+    };
+
+    let mut current = service.tasks.iter().rev().filter(|task| task.version == service.version);
+    let exit = current.find_map(|task| match task.exit_code {
+        Some(0) if cause.reason != Reason::Crashing => None,
+        Some(code) => Some(format!("exit code {code}")),
+        None => task.exit_signal.filter(|_| task.wanted).map(|signal| format!("signal {signal}")),
+    })?;
+
+    let name = plain(&project.short_name(&service.name));
+    Some(with_flags(&format!("{name} {what} ({exit}): see `disco logs {name}`\n")))
 }
 
 /// A node behind a router is `unreachable`, and does all that a worker does.

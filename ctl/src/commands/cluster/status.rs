@@ -9,6 +9,7 @@ use crate::{
     commands::session::ClusterSession,
     render::{json, public::PublicSection, status as screen},
     terminal::{
+        compact,
         live::frame,
         message::{Exit, Failure},
         out::{Out, now_ms},
@@ -62,7 +63,15 @@ pub async fn run(
             &status,
         )
         .await;
-        session.out.data(to_text(&status, &public, session.out.paint) + &logs)?;
+
+        let paint = session.out.paint;
+        let text = if compact::is_on() {
+            let project = session.project().unwrap_or_default();
+            screen::overview(&status, healthy(&status), &project, &public, now_ms(), paint)
+        } else {
+            to_text(&status, &public, paint)
+        };
+        session.out.data(text + &logs)?;
     }
     Ok(if healthy(&status) { Exit::Done } else { Exit::No })
 }
