@@ -5,8 +5,10 @@
 //! version, and a version stays in force if its update stops.
 
 use crate::{
-    cluster::rollout::script_of, commands::projects::history, folder::context::Context,
-    render::projects::services_of,
+    cluster::rollout::script_of,
+    commands::projects::history,
+    folder::context::Context,
+    render::{projects::services_of, services::address_of},
 };
 use disco_model::{
     base::shell::quoted,
@@ -21,6 +23,9 @@ use proto::v1;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, path::Path};
+
+/// The page shows at most this many published ports of a service. A range may have hundreds.
+const ADDRESSES_MAX: usize = 8;
 
 /// What the status does not say about a project. Earlier releases and some certificates give none
 /// of it.
@@ -257,15 +262,36 @@ fn service(service: &v1::Service, project: &ProjectName, disco: &str) -> Value {
     let restarts = stays && service.desired > 0 && !service.stopped;
     json!({
         "name": service.name, "short": project.short_name(&service.name),
+        "published": published_addresses(service),
         "restart": restarts.then(|| format!("{disco} service restart {typed}")),
         "shell": (stays && service.running > 0).then(|| format!("{disco} exec {typed}")),
     })
+}
+
+/// Returns where the published ports of a running service are open, like `10.0.0.5:53/udp`.
+fn published_addresses(service: &v1::Service) -> Vec<String> {
+    let Some(task) = service.tasks.iter().find(|task| task.wanted && task.pid != 0) else {
+        return Vec::new();
+    };
+    let address = |port: &v1::ContainerPort| {
+        let suffix = if port.protocol == "udp" { "/udp" } else { "" };
+        Some(address_of(task, (&port.port, &port.published?)) + suffix)
+    };
+    service.ports.iter().filter_map(address).take(ADDRESSES_MAX).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::render::samples;
+
+    #[test]
+    fn a_published_port_is_an_address() {
+        let mut web = samples::service("web", 1, "done", &[("running", 2, true)]);
+        let port = |published| v1::ContainerPort { port: 80, published, protocol: "tcp".into() };
+        web.ports = vec![port(None), port(Some(8080))];
+        assert_eq!(published_addresses(&web), ["127.80.3.1:8080"]);
+    }
 
     fn blog(roll: &str) -> v1::Status {
         let running = [("running", 2, true)];
