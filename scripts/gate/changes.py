@@ -46,7 +46,7 @@ SUBJECTS = {
     "compose": Subject(
         "compose everyday docker neighbours taken transfer",
         "containers:compose:: containers:stacks:: docker scenes:habits scenes:folders scenes:images scenes:docker-api scenes:beside "
-        "scenes:screens "
+        "scenes:screens ordinary-user "
         "scenes:from-docker guides",
     ),
     "volumes": Subject(
@@ -86,6 +86,7 @@ OTHER_FILES = {
     r"scripts/vm$": "machine",
     r"scripts/|[^/]*$": "",
     r"ctl/tests/e2e/cases/": "docker",
+    r"ctl/tests/e2e/histories/": "ordinary-user",
     r"ctl/tests/e2e/webapp/": "visitors",
     r"ctl/tests/e2e/rig/server-init": "trouble edge updates",
     r"ctl/tests/containers/renewed": "upgrade older",

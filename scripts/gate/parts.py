@@ -258,6 +258,15 @@ FULL = [
     scenes("scenes:sockets", "sockets", after=["tools:visitors"]),
     scenes("scenes:habits", "habits"),
     scenes("scenes:screens", "screens"),
+    *(
+        scenes(
+            f"ordinary-user:{name}",
+            f"ordinary-user ctl/tests/e2e/histories/{name}.txt",
+            after=["tools:machines"],
+            needs=["bsdutils", "git", "openssh-client"],
+        )
+        for name in ("short", "sixty-steps")
+    ),
     scenes("scenes:files", "files"),
     scenes("scenes:folders", "folders", after=["tools:traefik"], needs=["docker.io", "uidmap"]),
     scenes("scenes:images", "images", after=["tools:docker"], needs=DOCKER),

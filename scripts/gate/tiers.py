@@ -35,6 +35,7 @@ GATE = [
     # Containers, and the everyday commands.
     "docker:one-node",
     "scenes:habits",
+    "ordinary-user:short",
     "rootless",
     # HTTPS.
     "containers:https::",
