@@ -405,8 +405,8 @@ impl Progress {
             if many == 0 { String::new() } else { format!(", {many} {what}") }
         };
         let old = some(self.old, "of the previous version");
-        let ending = some(self.ending, "ending");
-        let ended = some(self.ended, "ended well");
+        let ending = some(self.ending, "stopping");
+        let ended = some(self.ended, "completed");
         format!(
             "{} {}/{} running{ended}{old}{ending}",
             service.name,
@@ -461,12 +461,12 @@ mod tests {
             (
                 "going",
                 [("running", 1, true), ("stopping", 1, false), ("running", 2, true)],
-                "web 1/2 running, 1 of the previous version, 1 ending",
+                "web 1/2 running, 1 of the previous version, 1 stopping",
             ),
             (
                 "done",
                 [("running", 2, true), ("stopping", 1, false), ("running", 2, true)],
-                "web 2/2 running, 1 ending",
+                "web 2/2 running, 1 stopping",
             ),
         ];
         for (roll, tasks, line) in steps {
@@ -482,7 +482,7 @@ mod tests {
         let seen = reported.look(&status, Instant::now());
         assert_eq!(
             (seen.lines, seen.settled),
-            (vec!["web 1/2 running, 1 ended well".to_owned()], true)
+            (vec!["web 1/2 running, 1 completed".to_owned()], true)
         );
         let mut service = samples::service(
             "web",

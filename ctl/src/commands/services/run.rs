@@ -186,7 +186,9 @@ async fn declared(
     let plan = settled.send(session).await?.plan;
     if session.context.remote_cluster().is_some() && !edits_file {
         for (service, difference) in run_dependencies::differences(&plan) {
-            out.say(format!("only this run follows the file; {service} differs: {difference}"));
+            out.say(format!(
+                "this run uses changes that are not deployed to {service}: {difference}"
+            ));
         }
     }
     let spec = plan.reply.chosen.get(service).and_then(|bytes| codec::decode(bytes).ok());

@@ -111,7 +111,7 @@ pub async fn run(
     .await?;
     if !names.is_empty() {
         out.say(format!(
-            "removed {}, with the files that they had outside of volumes",
+            "removed {}, including any files outside of volumes",
             shown(&names.join(", "))
         ));
     }
