@@ -6,6 +6,7 @@ use crate::terminal::{message::Failure, text::plain};
 use disco_model::{
     base::units::{rough, size},
     cluster::node::ENABLE_MEMORY,
+    services::service::USER_INGRESS,
 };
 use disco_os::machine;
 use std::ops::RangeInclusive;
@@ -31,6 +32,7 @@ echo "seconds=$(date +%s)"
 df -Pk $data 2>/dev/null | { read -r _; read -r _ _ _ free _; echo "disk_kib=$free"; }
 sed -n 's/^MemAvailable: *\([0-9]*\).*/memory_kib=\1/p' /proc/meminfo
 sed -n 's/^MemTotal: *\([0-9]*\).*/total_kib=\1/p; s/^SwapTotal: *\([0-9]*\).*/swap_kib=\1/p' /proc/meminfo
+[ ! -f /proc/self/uid_map ] || cat /proc/self/uid_map | while read -r _ _ count; do echo "user_ids=$count"; done
 [ -d /run/systemd/system ] || echo missing=systemd
 for tool in useradd setpriv sha256sum; do command -v $tool >/dev/null || echo "missing=$tool"; done
 "#;
@@ -46,6 +48,8 @@ pub struct MachineFacts {
     pub memory_free: Option<u64>,
     pub memory: Option<u64>,
     pub swap: Option<u64>,
+    /// How many user ids it has. An unprivileged system container usually has 65,536.
+    pub user_ids: Option<u64>,
     /// It has the problem `node_out_of_memory`.
     pub has_run_out: bool,
     /// How far its clock is ahead of this machine's clock.
@@ -81,6 +85,10 @@ impl MachineFacts {
                 "memory_kib" => facts.memory_free = times(1024),
                 "total_kib" => facts.memory = times(1024),
                 "swap_kib" => facts.swap = times(1024),
+                "user_ids" => {
+                    facts.user_ids =
+                        times(1).map(|count| count.saturating_add(facts.user_ids.unwrap_or(0)))
+                }
                 "missing" => facts.missing.push(value.into()),
                 _ => {}
             }
@@ -166,6 +174,13 @@ impl MachineFacts {
                 remedy,
             );
         }
+        if let Some(count) = self.user_ids.filter(|count| *count <= u64::from(USER_INGRESS)) {
+            warn(
+                "few_user_ids",
+                format!("{name} has only {count} user ids, so the ingress runs as its root"),
+                "give this system container at least 100000 user and group ids (`lxc.idmap`)",
+            );
+        }
         if let Some(free) = self.disk_free.filter(|free| *free < DISK_FREE_MIN) {
             let remedy = "delete files or enlarge the disk: images, volumes and logs need room";
             warn(
@@ -225,7 +240,7 @@ mod tests {
             fit,
             "",
             &format!("{fit}kernel=odd\nseconds=x\ndisk_kib=\n"),
-            &format!("{fit}kernel=5.12\nseconds=1029\n"),
+            &format!("{fit}kernel=5.12\nseconds=1029\nuser_ids=4294967295\n"),
         ] {
             assert!(judge(harmless).is_empty(), "{harmless}");
         }
@@ -238,6 +253,7 @@ mod tests {
             ),
             (format!("{fit}controllers=cpuset memory"), "cpu_controller", "`cpus` is not enforced"),
             (fit.replace("controllers", "other"), "cgroup_v1", "unified_cgroup_hierarchy"),
+            (format!("{fit}user_ids=1000\nuser_ids=64536"), "few_user_ids", "only 65536"),
             (format!("{fit}disk_kib=0"), "disk_low", "enlarge"),
             (format!("{fit}memory_kib=20000"), "memory_low", "add memory"),
             (format!("{fit}seconds=400"), "clock_differs", "behind this machine"),

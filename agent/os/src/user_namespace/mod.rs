@@ -44,6 +44,13 @@ pub fn is_rootless() -> bool {
     syscall::effective_uid() != 0
 }
 
+/// Whether this process is in a user namespace: one that it has entered, or that of an unprivileged
+/// system container such as LXC. Only the machine's own namespace has all user ids.
+pub fn is_inside() -> bool {
+    std::fs::read_to_string("/proc/self/uid_map")
+        .is_ok_and(|map| !map.split_whitespace().eq(["0", "0", "4294967295"]))
+}
+
 /// If a kernel setting forbids user namespaces, returns an error message that names the setting and
 /// a command to change it.
 pub fn forbidden() -> Option<String> {

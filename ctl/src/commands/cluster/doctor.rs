@@ -314,6 +314,7 @@ fn machines(
             memory_free: (used.memory > 0).then(|| used.memory.saturating_sub(used.memory_used)),
             memory: (used.memory > 0).then_some(used.memory),
             swap: host.swap,
+            user_ids: None,
 has_run_out: problems.any(|one| matches!(one, Problem::NodeOutOfMemory { node: full, .. } if full == node.name)),
             ahead_ms: if is_leader { ahead_ms(host.wall_ms, asked_ms) } else { 0 },
             missing: Vec::new(),

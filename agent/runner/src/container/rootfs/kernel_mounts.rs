@@ -1,19 +1,19 @@
-//! `/sys` and `/proc` of a container without root.
+//! `/sys` and `/proc` of a container.
 
 use crate::error::{RunnerError, cannot};
 use disco_os::syscall;
 use rustix::{
     fs::CWD,
     mount::{
-        FsMountFlags, FsOpenFlags, MountAttrFlags, OpenTreeFlags, fsconfig_create, fsmount, fsopen,
-        open_tree,
+        FsMountFlags, FsOpenFlags, MountAttrFlags, OpenTreeFlags, fsconfig_create,
+        fsconfig_set_string, fsmount, fsopen, open_tree,
     },
 };
 use std::os::fd::OwnedFd;
 
 /// Creates the mounts for a container's `/sys` and `/proc`, but does not attach them to a path yet.
-/// An ordinary user may do this only while the file systems of the node are visible, so call it
-/// before `pivot_root`.
+/// In a user namespace, the kernel allows this only while the file systems of the node are visible,
+/// so call it before `pivot_root`.
 pub(super) fn open(privileged: bool) -> Result<[OwnedFd; 2], RunnerError> {
     let plain = MountAttrFlags::MOUNT_ATTR_NOSUID
         | MountAttrFlags::MOUNT_ATTR_NODEV
@@ -33,6 +33,7 @@ pub(super) fn open(privileged: bool) -> Result<[OwnedFd; 2], RunnerError> {
 
 fn new(kind: &str, attributes: MountAttrFlags) -> rustix::io::Result<OwnedFd> {
     let context = fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_set_string(&context, "source", kind)?;
     fsconfig_create(&context)?;
     fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)
 }

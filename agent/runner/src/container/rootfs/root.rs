@@ -22,7 +22,7 @@ use crate::{
     record::FILES_LOCK,
 };
 use disco_model::services::container_options::{BindOption, Tmpfs};
-use disco_os::folder;
+use disco_os::{folder, user_namespace};
 use rustix::{
     fs::{CWD, Mode, OFlags},
     io::Errno,
@@ -94,15 +94,11 @@ pub(in crate::container) fn build(
     let mut attached = mounts::open(root, before.as_ref().map(|(_, files)| files))?;
     let console =
         root.surroundings.tty.then(console).transpose().map_err(cannot("open its terminal"))?;
-    let [sys, proc] = if root.is_rootless {
-        kernel_mounts::open(root.privileged)?.map(Some)
-    } else {
-        [None, None]
-    };
+    let [sys, proc] = kernel_mounts::open(root.privileged)?;
     pivot(root)?;
 
     let system = if root.privileged { PLAIN } else { PLAIN | MountFlags::RDONLY };
-    sys.map_or_else(|| of_kernel("/sys", "sysfs", system, ""), |sys| attach_kernel("/sys", &sys))?;
+    attach_kernel("/sys", &sys)?;
     // Ignore an error, because the kernel may not support cgroup v2.
     let _ = new("/sys/fs/cgroup", "cgroup2", system, "");
     of_kernel("/dev", "tmpfs", MountFlags::NOSUID | nodev, "mode=755,size=64m")?;
@@ -155,10 +151,7 @@ pub(in crate::container) fn build(
         keep_id::make_for_user(Path::new(cwd), || fs::create_dir_all(cwd))
             .map_err(cannot(format!("make its working folder {cwd}")))?;
     }
-    proc.map_or_else(
-        || of_kernel("/proc", "proc", PLAIN, ""),
-        |proc| attach_kernel("/proc", &proc),
-    )?;
+    attach_kernel("/proc", &proc)?;
     if root.read_only {
         mount_remount("/", MountFlags::BIND | MountFlags::RDONLY | nodev, c"")
             .map_err(cannot("make its files read-only"))?;
@@ -342,7 +335,8 @@ fn stack(
     };
     // In a user namespace, the option `userxattr` makes overlayfs keep its metadata in extended
     // attributes that an ordinary user may set.
-    let options = format!("{folders}{}", if root.is_rootless { ",userxattr" } else { "" });
+    let options =
+        format!("{folders}{}", if user_namespace::is_inside() { ",userxattr" } else { "" });
     let mounted =
         mount("overlay", &*at, "overlay", flags, Some(&*text(options)?)).map_err(io::Error::from);
     mounted.map_err(|error| match error.kind() {
