@@ -46,7 +46,7 @@ pub mod parameter {
     pub const ARCHITECTURE: &str = "architecture";
     pub const INSTANCE_TYPE: &str = "instance_type";
     /// `standard` or `unlimited`; if missing, the account decides.
-    pub(crate) const CPU_CREDITS: &str = "cpu_credits";
+    pub const CPU_CREDITS: &str = "cpu_credits";
     /// The device name of the image's root disk, for example `/dev/sda1`.
     pub(crate) const ROOT_DEVICE: &str = "root_device";
     /// Size of the root disk in GiB; if missing, the disk is as large as the image.

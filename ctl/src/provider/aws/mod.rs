@@ -720,10 +720,21 @@ async fn launch(
             continue;
         }
         if !is_too_early(&error) || started.elapsed() > UNKNOWN_MAX {
+            if notes.first.is_none() && refusal.is_some_and(|(source, _)| launched_nothing(source))
+            {
+                AwsRecord::change(&project.context, AwsRecord::forget_machine_choice)?;
+            }
             return Err(failed("cannot launch the first instance")(error));
         }
         pause(started).await;
     }
+}
+
+/// Whether EC2 has definitely refused a launch, and knows no earlier one with its token.
+fn launched_nothing(error: &sigv4_ec2::Error) -> bool {
+    matches!(error, sigv4_ec2::Error::Api { action: "RunInstances", .. })
+        && !error.is_ambiguous()
+        && error.code() != Some(&ErrorCode::IdempotentParameterMismatch)
 }
 
 /// Gives the cluster the launch parameters and the number of nodes, and waits until that many nodes

@@ -155,6 +155,15 @@ impl AwsRecord {
         Ok(notes)
     }
 
+    /// Makes the next bootstrap choose the instance type and the image from client.js again. That
+    /// choice overwrites the parameters that are left here.
+    pub fn forget_machine_choice(&mut self) {
+        for name in [parameter::IMAGE, parameter::CPU_CREDITS, shared::ZONES] {
+            self.parameters.remove(name);
+        }
+        self.first_on_demand = false;
+    }
+
     /// The parameters of the first launch.
     pub fn of_first(&self) -> BTreeMap<String, String> {
         let mut parameters = self.parameters.clone();

@@ -49,6 +49,21 @@ fn deny(cloud: &Cloud, action: &str, code: &str) {
 }
 
 #[test]
+fn a_corrected_instance_type_is_used_after_a_refused_launch() {
+    let cloud = Cloud::without_machines();
+    let project = without_login(&cloud);
+    deny(&cloud, "RunInstances", "InvalidParameterCombination");
+    let said = project.refused(&["bootstrap", "--yes"]);
+    assert!(said.contains("cannot launch the first instance"), "{said}");
+
+    cloud.order("DELETE", "/faults", "");
+    project.write("client.js", &project.read("client.js").replace("t4g.micro", "t4g.small"));
+    let said = project.ok(&["bootstrap", "--yes"]);
+    let types = Vec::from_iter(cloud.instances().into_iter().map(|it| it.instance_type));
+    assert_eq!(types, ["t4g.small"], "{said}");
+}
+
+#[test]
 fn nothing_is_bought_in_an_account_that_cannot_have_the_cluster() {
     let cloud = Cloud::without_machines();
     let project = without_login(&cloud);
