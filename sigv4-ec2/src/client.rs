@@ -122,7 +122,7 @@ impl Builder {
         self
     }
 
-    /// Trusts these root certificates (PEM) for https, instead of Mozilla's list.
+    /// Trusts these root certificates (PEM) for https, instead of Mozilla's and the machine's.
     pub fn trusted_roots(mut self, pem: impl Into<Vec<u8>>) -> Builder {
         self.roots = Some(pem.into());
         self

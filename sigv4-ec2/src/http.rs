@@ -4,14 +4,15 @@
 //! only. Buffers are small, because a caller may have only a few megabytes of memory.
 
 use crate::{
-    Error, endpoint::Endpoint, form::Form, sign::FORM, sign::Signed, time::parse_http_date,
-    unreachable::is_unreachable,
+    Error, connect::HttpConnector, endpoint::Endpoint, form::Form, sign::FORM, sign::Signed,
+    time::parse_http_date, unreachable::is_unreachable,
 };
 use std::time::{Duration, SystemTime};
 use ureq::{
     Agent, Timeout,
     http::Request,
     tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem},
+    unversioned::resolver::DefaultResolver,
 };
 
 /// The longest answer that is read. A page of a listing is well below one MiB.
@@ -57,8 +58,8 @@ pub(crate) struct Answer {
 }
 
 /// Makes the HTTP agent. `roots` are the trusted CA certificates in PEM; `None` means Mozilla's
-/// list. `time_limit` is the time limit for a call with all its attempts, so it also limits each
-/// attempt.
+/// list and the machine's own. `time_limit` is the time limit for a call with all its attempts, so
+/// it also limits each attempt.
 ///
 /// The time limits are set on the agent and not on each request. If a request had its own settings,
 /// ureq would not reuse the agent's TLS state, and would read all CA certificates again.
@@ -98,7 +99,7 @@ pub(crate) fn agent_with(tls: TlsConfig, attempt_max: Duration) -> Agent {
         .max_idle_connections_per_host(1)
         .user_agent(concat!("sigv4-ec2/", env!("CARGO_PKG_VERSION")))
         .build();
-    config.into()
+    Agent::with_parts(config, HttpConnector::new(None), DefaultResolver::default())
 }
 
 /// Sends a signed request.

@@ -71,6 +71,10 @@
 #![warn(missing_docs)]
 
 mod client;
+// Disco's other HTTP clients share this module. It follows ureq's unversioned API, so it is not
+// part of this crate's stable interface.
+#[doc(hidden)]
+pub mod connect;
 mod credentials;
 mod endpoint;
 mod error;

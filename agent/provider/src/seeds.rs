@@ -107,14 +107,12 @@ fn fetch(url: &str, authorities: Option<&Path>) -> io::Result<Option<String>> {
         plain_file::open(Path::new(path))
             .and_then(|file| file.take(most).read_to_string(&mut text))?;
     } else {
-        let client = disco_http::Client::new(authorities, |config| {
-            config
-                .https_only(true)
-                .max_redirects(disco_http::REDIRECTS_MAX)
-                .timeout_global(Some(FETCH_TIMEOUT))
-        });
-        let mut answer =
-            client.call(url, |agent| agent.get(url).call()).map_err(io::Error::other)?;
+        let config = disco_http::config()
+            .https_only(true)
+            .max_redirects(disco_http::REDIRECTS_MAX)
+            .timeout_global(Some(FETCH_TIMEOUT));
+        let agent = disco_http::agent_with_authorities(config, authorities);
+        let mut answer = agent.get(url).call().map_err(io::Error::other)?;
         match answer.status().as_u16() {
             200..300 => {}
             404 => return Ok(None),

@@ -5,7 +5,7 @@
 //! fields that it does not know, and gets only `text`.
 //! `docs/reference/json.md` describes all of them.
 
-use disco_http::{Client, certificate_error, untrusted};
+use disco_http::{certificate_error, untrusted};
 use disco_model::cluster::notice::{Notice, NoticeLine, shown};
 use disco_os::helpers;
 use serde_json::{Value, json};
@@ -33,11 +33,11 @@ pub(crate) async fn heartbeat(url: String) -> Result<(), String> {
 }
 
 fn send(url: &str, body: Option<&Value>) -> Result<(), String> {
-    let client = Client::new(None, |config| config.timeout_global(Some(ANSWER_WITHIN)));
-    let answer = client.call(url, |agent| match body {
+    let agent = disco_http::agent(disco_http::config().timeout_global(Some(ANSWER_WITHIN)));
+    let answer = match body {
         Some(body) => agent.post(url).content_type("application/json").send(body.to_string()),
         None => agent.get(url).call(),
-    });
+    };
     let answer = answer.map_err(|error| match certificate_error(&error) {
         Some(rejected) => untrusted("it", rejected),
         None => error.to_string().replace(url, &shown(url)),

@@ -2,7 +2,7 @@
 //! and size.
 
 use std::{
-    io::{self, Read},
+    io::Read,
     thread,
     time::{Duration, Instant},
 };
@@ -11,7 +11,7 @@ use base64::Engine as _;
 use flate2::read::{MultiGzDecoder, ZlibDecoder};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use ureq::{Body, http::Response, unversioned::transport::DefaultConnector};
+use ureq::{Body, http::Response};
 use url::{Host, Url, form_urlencoded};
 
 use super::{
@@ -179,14 +179,14 @@ impl Prepared {
         let config =
             disco_http::config().timeout_global(Some(timeout)).allow_non_standard_methods(true);
         let agent = match (&self.proxy, &self.confinement) {
-            (Some(proxy), _) => config.proxy(Some(ureq::Proxy::new(proxy)?)).build().new_agent(),
+            (Some(proxy), _) => disco_http::agent(config.proxy(Some(ureq::Proxy::new(proxy)?))),
             // A proxy would resolve the name itself.
             (None, Some(confinement)) => ureq::Agent::with_parts(
                 config.proxy(None).build(),
-                DefaultConnector::default(),
+                disco_http::HttpConnector::new(None),
                 confinement.clone(),
             ),
-            (None, None) => config.build().new_agent(),
+            (None, None) => disco_http::agent(config),
         };
         let mut request =
             ureq::http::Request::builder().method(self.method.as_str()).uri(self.url.as_str());

@@ -30,7 +30,7 @@ pub(super) struct Http {
 
 impl Http {
     /// `root`: the root certificate (PEM) that is used to verify the server. `None`: trust the root
-    /// certificates that browsers trust.
+    /// certificates that browsers or this machine trust.
     ///
     /// # Errors
     /// The certificate cannot be read.
@@ -42,7 +42,7 @@ impl Http {
             roots.push(root);
         }
         let config = disco_http::config_trusting(roots).https_only(true);
-        let agent = config.timeout_global(Some(REQUEST_MAX)).build().new_agent();
+        let agent = disco_http::agent(config.timeout_global(Some(REQUEST_MAX)));
         Ok(Http { agent, retry_after: Arc::default() })
     }
 

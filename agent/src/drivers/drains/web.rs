@@ -38,7 +38,7 @@ impl HttpDrain {
         for (name, parts) in &order.drain.headers {
             headers.insert(name.clone(), parts.iter().map(|part| order.text(part)).collect());
         }
-        HttpDrain { agent: config.build().new_agent(), url, headers }
+        HttpDrain { agent: disco_http::agent(config), url, headers }
     }
 
     pub(super) fn post(&self, node: &str, service: &str, lines: &[LogLine]) -> io::Result<Posted> {

@@ -5,7 +5,7 @@
 //! only the header that is meant for it.
 
 use super::name::is_loopback;
-use disco_http::{Client, ConfigBuilder, certificate_error, host_of, tls_error, untrusted};
+use disco_http::{ConfigBuilder, certificate_error, host_of, tls_error, untrusted};
 use std::{collections::BTreeMap, io, path::Path, time::Duration};
 use ureq::{
     Body, Proxy,
@@ -49,7 +49,7 @@ pub(super) struct HttpRequest<'a> {
 }
 
 pub(super) struct Http {
-    client: Client,
+    agent: ureq::Agent,
     /// Whether the registry is on this machine. Only then are unencrypted requests allowed.
     is_local: bool,
 }
@@ -59,10 +59,7 @@ impl Http {
     /// the certificates installed on this machine are used.
     pub(super) fn new(host: &str, authorities: Option<&Path>) -> Http {
         let is_local = is_loopback(host);
-        Http {
-            client: Client::new(authorities, move |config| configure(config, is_local)),
-            is_local,
-        }
+        Http { agent: disco_http::agent_with_authorities(config(is_local), authorities), is_local }
     }
 
     /// Whether `host`, a server on this machine, speaks HTTPS.
@@ -129,12 +126,12 @@ impl Http {
             }
             request.body(())?
         };
-        self.client.call(url, |agent| agent.run(request.clone()))
+        self.agent.run(request)
     }
 }
 
-fn configure(config: ConfigBuilder, is_local: bool) -> ConfigBuilder {
-    let config = config.https_only(!is_local);
+fn config(is_local: bool) -> ConfigBuilder {
+    let config = disco_http::config().https_only(!is_local);
     let config = config.proxy(if is_local { None } else { Proxy::try_from_env() });
     let config = config
         .timeout_connect(Some(CONNECT_MAX))

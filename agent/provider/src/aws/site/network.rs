@@ -161,11 +161,10 @@ impl AwsProvider {
         if is_local {
             return Ok("127.0.0.1/32".into());
         }
-        let client = disco_http::Client::new(None, |config| {
-            config.https_only(true).http_status_as_error(true).timeout_global(Some(ASK_MAX))
-        });
-        let answer = client
-            .call(CALLER, |agent| agent.get(CALLER).call())
+        let config = disco_http::config().https_only(true).http_status_as_error(true);
+        let answer = disco_http::agent(config.timeout_global(Some(ASK_MAX)))
+            .get(CALLER)
+            .call()
             .and_then(|mut answer| answer.body_mut().with_config().limit(64).read_to_string());
         let answer = answer.map_err(|error| ProviderError::Answer {
             what: format!("cannot get this machine's public address from {CALLER}: {error}"),

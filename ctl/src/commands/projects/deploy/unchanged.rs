@@ -56,13 +56,12 @@ fn packets(answer: &str) -> Option<Vec<&str>> {
 }
 
 fn over_http(source: &DeploySource, request: &str) -> Option<String> {
-    let agent = disco_http::config_trusting(disco_http::certificates(source.ca.as_bytes()))
+    let config = disco_http::config_trusting(disco_http::certificates(source.ca.as_bytes()))
         .timeout_global(Some(ANSWER_MAX))
         .input_buffer_size(ANSWER_BYTES_MAX as usize)
         .output_buffer_size(16 * 1024)
-        .user_agent("git/disco")
-        .build()
-        .new_agent();
+        .user_agent("git/disco");
+    let agent = disco_http::agent(config);
     let ask = |repository: &str| {
         let mut call = agent
             .post(format!("{repository}/git-upload-pack"))

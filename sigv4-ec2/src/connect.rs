@@ -1,0 +1,225 @@
+//! Opens the connections of an HTTP agent. It differs from ureq's own connector in two ways:
+//!
+//! - If IPv6 or IPv4 leads nowhere, it soon tries the other family.
+//! - Besides Mozilla's certificate authorities, it trusts those that are installed on the machine.
+//!   System updates renew these, whereas Mozilla's list is as old as the program.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError},
+};
+use ureq::{
+    Agent, Error,
+    config::Config,
+    tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem},
+    unversioned::transport::{
+        ConnectProxyConnector, ConnectionDetails, Connector, RustlsConnector, TcpConnector,
+        Transport, time::Duration,
+    },
+};
+
+/// Where Debian, Red Hat and Alpine keep the authorities that are installed on the machine.
+const INSTALLED_ROOTS: [&str; 3] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
+/// The time for a first attempt with the preferred address family, and then with the other one.
+const FIRST_ATTEMPTS: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(1)];
+
+type Connected = Result<Option<Box<dyn Transport>>, Error>;
+
+/// The connector for [`Agent::with_parts`]. An agent that names its own roots trusts only those.
+#[derive(Debug)]
+pub struct HttpConnector {
+    tls: RustlsConnector,
+    authorities: Option<PathBuf>,
+    /// The hosts that need the installed authorities. These take memory, so they are read only
+    /// after a certificate was rejected. All hosts share one copy.
+    private_hosts: Mutex<BTreeMap<String, Arc<InstalledTrust>>>,
+}
+
+impl HttpConnector {
+    /// `authorities`: as for [`authority_files`].
+    pub fn new(authorities: Option<&Path>) -> HttpConnector {
+        HttpConnector {
+            tls: RustlsConnector::default(),
+            authorities: authorities.map(Path::to_owned),
+            private_hosts: Mutex::default(),
+        }
+    }
+}
+
+impl Connector for HttpConnector {
+    type Out = Box<dyn Transport>;
+
+    fn connect(&self, details: &ConnectionDetails<'_>, _: Option<()>) -> Connected {
+        let private_hosts = || self.private_hosts.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_rejected =
+            |result: &Connected| result.as_ref().is_err_and(|e| certificate_error(e).is_some());
+
+        // Begin with the authorities that have worked for this host before.
+        let host = details.uri.authority().map(ToString::to_string).unwrap_or_default();
+        let known = private_hosts().get(&host).cloned();
+        if let Some(installed) = known {
+            let connected = open(details, &installed.tls, &installed.config);
+            if !is_rejected(&connected) {
+                return connected;
+            }
+            private_hosts().remove(&host);
+        }
+
+        let connected = open(details, &self.tls, details.config);
+        let has_own_roots = !matches!(details.config.tls_config().root_certs(), RootCerts::WebPki);
+        if has_own_roots || !is_rejected(&connected) {
+            return connected;
+        }
+
+        // Read the file each time, because the user may just have installed the missing authority.
+        let roots = installed_roots(self.authorities.as_deref());
+        if roots.is_empty() {
+            return connected;
+        }
+        let installed = Arc::new(InstalledTrust::new(roots, details.config));
+        let transport = open(details, &installed.tls, &installed.config)?;
+
+        let mut hosts = private_hosts();
+        hosts.values_mut().for_each(|older| *older = Arc::clone(&installed));
+        hosts.insert(host, installed);
+        Ok(transport)
+    }
+}
+
+/// TLS settings with the authorities that are installed on the machine.
+#[derive(Debug)]
+struct InstalledTrust {
+    tls: RustlsConnector,
+    config: Config,
+}
+
+impl InstalledTrust {
+    fn new(roots: Vec<Certificate<'static>>, of_agent: &Config) -> InstalledTrust {
+        let config = Agent::config_builder()
+            .tls_config(TlsConfig::builder().root_certs(roots.into()).build())
+            .input_buffer_size(of_agent.input_buffer_size())
+            .output_buffer_size(of_agent.output_buffer_size());
+        InstalledTrust { tls: RustlsConnector::default(), config: config.build() }
+    }
+}
+
+/// Connects, through the proxy if there is one. For HTTPS, also makes the TLS handshake.
+fn open(details: &ConnectionDetails<'_>, tls: &RustlsConnector, tls_config: &Config) -> Connected {
+    let plain = match ConnectProxyConnector::default().connect(details, None::<()>)? {
+        Some(through_proxy) => Some(through_proxy.boxed()),
+        None => open_tcp(details)?,
+    };
+    let details = ConnectionDetails { config: tls_config, ..copy_of(details) };
+    Ok(tls.connect(&details, plain)?.map(Transport::boxed))
+}
+
+/// Tries one address of each family briefly, and then all addresses. ureq halves the time for each
+/// further address, so it would have none left for IPv4 after eight silent IPv6 addresses.
+fn open_tcp(details: &ConnectionDetails<'_>) -> Connected {
+    let connect = |details: &ConnectionDetails<'_>| -> Connected {
+        Ok(TcpConnector::default().connect(details, None::<()>)?.map(Transport::boxed))
+    };
+    let mut all = copy_of(details);
+    alternate_families(&mut all.addrs);
+
+    if matches!(all.addrs[..], [first, second, ..] if first.is_ipv6() != second.is_ipv6()) {
+        for (address, limit) in all.addrs.iter().zip(FIRST_ATTEMPTS) {
+            let mut one = copy_of(details);
+            one.addrs.truncate(0);
+            one.addrs.push(*address);
+            one.timeout.after = limit.min(details.timeout.after);
+            if let Ok(transport) = connect(&one) {
+                return Ok(transport);
+            }
+        }
+    }
+    connect(&all)
+}
+
+/// Lets IPv6 and IPv4 take turns, and keeps the order within each family (RFC 8305, section 4).
+fn alternate_families(addresses: &mut [SocketAddr]) {
+    for next in 1..addresses.len() {
+        let was_ipv6 = addresses[next - 1].is_ipv6();
+        if let Some(other) = addresses[next..].iter().position(|it| it.is_ipv6() != was_ipv6) {
+            addresses[next..=next + other].rotate_right(1);
+        }
+    }
+}
+
+fn copy_of<'a>(details: &ConnectionDetails<'a>) -> ConnectionDetails<'a> {
+    let mut addrs = details.resolver.empty();
+    details.addrs.iter().for_each(|address| addrs.push(*address));
+    ConnectionDetails {
+        addrs,
+        current_time: Arc::clone(&details.current_time),
+        run_connector: Arc::clone(&details.run_connector),
+        register_shutdown: Arc::clone(&details.register_shutdown),
+        ..*details
+    }
+}
+
+/// The certificates in a PEM text, without those that cannot be read.
+pub fn certificates(pem: &[u8]) -> Vec<Certificate<'static>> {
+    let found = parse_pem(pem).filter_map(|item| match item {
+        Ok(PemItem::Certificate(certificate)) => Some(certificate),
+        _ => None,
+    });
+    found.collect()
+}
+
+/// Where to look for the machine's authorities. `given`: a file that replaces the usual ones.
+pub fn authority_files(given: Option<&Path>) -> Vec<PathBuf> {
+    match given {
+        Some(path) => vec![path.to_owned()],
+        None => INSTALLED_ROOTS.iter().map(PathBuf::from).collect(),
+    }
+}
+
+/// The certificates in the first of the [`authority_files`] that has any.
+pub fn installed_roots(given: Option<&Path>) -> Vec<Certificate<'static>> {
+    let texts = authority_files(given).into_iter().filter_map(|path| fs::read(path).ok());
+    texts.map(|pem| certificates(&pem)).find(|roots| !roots.is_empty()).unwrap_or_default()
+}
+
+/// The TLS error that has caused `error`, if any.
+pub fn tls_error(error: &Error) -> Option<&rustls::Error> {
+    match error {
+        Error::Rustls(error) => Some(error),
+        Error::Io(error) => error.get_ref()?.downcast_ref(),
+        _ => None,
+    }
+}
+
+/// Why the server's certificate was rejected, if that has caused `error`.
+pub fn certificate_error(error: &Error) -> Option<&rustls::CertificateError> {
+    match tls_error(error)? {
+        rustls::Error::InvalidCertificate(error) => Some(error),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_other_family_comes_second_however_many_addresses_the_first_has() {
+        let address = |port: u16| -> SocketAddr {
+            let ip = if port < 60 { "192.0.2.1" } else { "[2001:db8::1]" };
+            format!("{ip}:{port}").parse().unwrap()
+        };
+        for (given, wanted) in [
+            ([61, 62, 63, 41, 42], [61, 41, 62, 42, 63]),
+            ([41, 42, 43, 44, 61], [41, 61, 42, 43, 44]),
+            ([41, 42, 43, 44, 45], [41, 42, 43, 44, 45]),
+        ] {
+            let mut addresses = given.map(address);
+            alternate_families(&mut addresses);
+            assert_eq!(addresses, wanted.map(address));
+        }
+    }
+}
