@@ -32,7 +32,7 @@ use crate::{
     callback::{CallbackId, Callbacks},
     dial::dial,
     explain::{ConnectionFailure, TransportError, explain},
-    io::{HyperIo, SmolTimer, Spawner, with_timeout},
+    io::{HyperIo, RejectionWatch, SmolTimer, Spawner, with_timeout},
     is_streaming, is_transfer,
     tls::{SERVER_NAME, Session, session_of},
     transfer,
@@ -463,6 +463,14 @@ impl ChannelState {
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
+        let (end_signal, end_receiver) = smol::channel::bounded(1);
+        let ended = Arc::new(ConnectionEnd { cause: OnceLock::new(), end_receiver });
+        let rejected = Arc::clone(&ended);
+        let io = RejectionWatch {
+            stream: io,
+            report: move |cause: ConnectionFailure| drop(rejected.cause.set(cause)),
+        };
+
         let (sender, connection) = hyper::client::conn::http2::Builder::new(self.spawner.clone())
             .timer(SmolTimer)
             .initial_stream_window_size(WINDOW_BYTES)
@@ -473,9 +481,8 @@ impl ChannelState {
             .keep_alive_while_idle(false)
             .handshake(HyperIo(io))
             .await
-            .map_err(|error| explain(&error))?;
-        let (end_signal, end_receiver) = smol::channel::bounded(1);
-        let ended = Arc::new(ConnectionEnd { cause: OnceLock::new(), end_receiver });
+            .map_err(|error| ended.cause.get().cloned().unwrap_or_else(|| explain(&error)))?;
+
         let connection_end = Arc::clone(&ended);
         self.spawner
             .0

@@ -20,7 +20,7 @@ use std::{
 
 use futures_lite::{AsyncRead, AsyncWrite};
 
-use crate::explain::explain;
+use crate::explain::{ConnectionFailure, explain};
 
 /// By default, the payload of an HTTP/2 frame has at most this many bytes (RFC 9113, 4.2).
 const SCRATCH_BYTES: usize = 16 * 1024;
@@ -105,6 +105,55 @@ fn readable_error(error: io::Error) -> io::Error {
     match error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>()) {
         true => io::Error::new(error.kind(), explain(&error).to_string()),
         false => error,
+    }
+}
+
+/// A stream that reports when the peer rejects our certificate. In TLS 1.3, that alert arrives after
+/// the client's handshake, and h2 would pass on only its text.
+pub(crate) struct RejectionWatch<S, F> {
+    pub(crate) stream: S,
+    pub(crate) report: F,
+}
+
+impl<S: AsyncRead + Unpin, F: Fn(ConnectionFailure) + Unpin> AsyncRead for RejectionWatch<S, F> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        let read = ready!(Pin::new(&mut self.stream).poll_read(cx, buf));
+        if let Err(error) = &read {
+            let cause = explain(error);
+            if cause.rejected.is_some() {
+                (self.report)(cause);
+            }
+        }
+        Poll::Ready(read)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(ConnectionFailure) + Unpin> AsyncWrite
+    for RejectionWatch<S, F>
+{
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, buf));
+        if written.is_err() {
+            // The peer has closed the connection, and its alert may still be unread.
+            let _ = self.poll_read(cx, &mut [0]);
+        }
+        Poll::Ready(written)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_close(cx)
     }
 }
 

@@ -18,7 +18,7 @@ pub mod steps;
 pub mod take_over;
 
 use crate::{
-    cluster::client::{Client, ManagerList, OVERLOADED_HINT, TimeLimits, distinct},
+    cluster::client::{Client, ManagerList, TimeLimits, distinct},
     folder::{
         context::{ClusterFile, Context, DRILL, JOURNAL, Lock},
         journal::{Journal, JournalEntryKind},
@@ -728,10 +728,10 @@ impl Project {
         }
     }
 
-    /// The hint for a cluster that has just sent no status. `if_lost` is not for a slow server.
+    /// The hint for a cluster that has just sent no status. `if_lost` is not for a server that runs.
     pub fn silence_hint(&mut self, if_lost: String) -> String {
         match self.client() {
-            Ok(Some(client)) if client.is_overloaded() => OVERLOADED_HINT.into(),
+            Ok(Some(client)) => client.hint_if_running().map_or(if_lost, str::to_owned),
             _ => if_lost,
         }
     }

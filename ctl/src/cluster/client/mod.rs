@@ -12,6 +12,7 @@
 
 mod batch;
 mod compat;
+mod expiry;
 pub mod listed_hosts;
 pub mod projects;
 mod requests;
@@ -113,6 +114,8 @@ pub enum ConnectionHint {
     Certificate,
     /// A manager can be reached, but this folder does not know it.
     Managers,
+    /// A node can be reached, but our certificate has expired.
+    Expired,
     /// The client uses the `control.sock` of one node, so it cannot ask another one.
     OtherSocket,
     /// A node accepts connections, but does not answer in time.
@@ -162,6 +165,11 @@ impl ConnectionHint {
                  after 6 to 12 months without use: `disco bootstrap` gets one in the folder that made \
                  the cluster. For another folder, run `disco ca issue DIR` in one that has access. A \
                  wrong clock has the same effect: `disco doctor` compares them"
+            }
+            ConnectionHint::Expired => {
+                "this folder's login has expired: in the folder that made the cluster, `disco \
+                 bootstrap` renews it. For another folder or for CI, an administrator makes a new \
+                 one with `disco ca issue`"
             }
             ConnectionHint::Managers => {
                 "if all managers were replaced since this folder was last used, `disco ca issue \
@@ -215,7 +223,10 @@ impl CallError {
         matches!(
             self,
             CallError::Refused { code: Code::Unauthenticated, .. }
-                | CallError::Unanswered { remedy: ConnectionHint::Certificate, .. }
+                | CallError::Unanswered {
+                    remedy: ConnectionHint::Certificate | ConnectionHint::Expired,
+                    ..
+                }
         )
     }
 
@@ -334,7 +345,8 @@ pub struct Client {
     folder: Option<Box<Context>>,
     /// What to advise if no node can be reached.
     hint: ConnectionHint,
-    is_overloaded: bool,
+    /// Why the last request got no answer, if it got none.
+    last_remedy: Option<ConnectionHint>,
 }
 
 impl Client {
@@ -399,6 +411,9 @@ impl Client {
             folder: Some(Box::new(context.clone())),
             ..Client::with_certificate(&identity, &addresses, spawner)?
         };
+        if !client.renews_itself() {
+            client.warn_of_expiry();
+        }
         Ok(if cluster.is_elsewhere() { client.called_from_outside() } else { client })
     }
 
@@ -443,7 +458,7 @@ impl Client {
             seeds: Vec::new(),
             folder: None,
             hint: ConnectionHint::Start,
-            is_overloaded: false,
+            last_remedy: None,
         }
     }
 
@@ -473,6 +488,12 @@ impl Client {
         let least =
             if matches!(self.key, Key::Socket) { ConnectionHint::OtherSocket } else { self.hint };
         CallError::Unanswered { tried, remedy: remedy.max(least) }
+    }
+
+    /// The hint for the last request, if it has failed although a node runs. Callers show it instead
+    /// of advising a recovery or a restore, which would harm a healthy cluster.
+    pub fn hint_if_running(&self) -> Option<&'static str> {
+        self.last_remedy.filter(|remedy| *remedy >= ConnectionHint::Busy).map(ConnectionHint::hint)
     }
 
     /// Updates the known managers and their addresses from a manager's status.
@@ -588,7 +609,7 @@ impl Client {
         let mut has_asked_seeds = false;
         let mut timed_out = BTreeSet::new();
         let mut is_any_prompt = false;
-        self.is_overloaded = false;
+        self.last_remedy = None;
         loop {
             let count = self.endpoints.len();
             let mut tried = Vec::with_capacity(count);
@@ -632,10 +653,17 @@ impl Client {
                         // another one may belong to a manager.
                         let is_worker =
                             matches!(self.key, Key::Socket) && code_of(&status) == "not_a_manager";
-                        reached |= unsent.is_none() && !is_worker;
+                        let hint = match ConnectionHint::of(&status) {
+                            ConnectionHint::Certificate if self.has_expired() => {
+                                ConnectionHint::Expired
+                            }
+                            hint => hint,
+                        };
+                        reached |=
+                            unsent.is_none() && !is_worker && hint != ConnectionHint::Expired;
                         is_any_prompt |= TransportError::of(&status).is_none()
                             && began.elapsed() < slow_nodes::TIMED_OUT_AFTER;
-                        remedy = remedy.max(ConnectionHint::of(&status));
+                        remedy = remedy.max(hint);
                         let why =
                             unsent.map_or_else(|| status.message().to_owned(), ToString::to_string);
                         tried.push((
@@ -681,9 +709,9 @@ impl Client {
                     continue;
                 }
                 if !slow.is_empty() {
-                    self.is_overloaded = true;
                     remedy = ConnectionHint::Overloaded;
                 }
+                self.last_remedy = Some(remedy);
                 return Err(self.unanswered(tried, remedy));
             }
             async_io::Timer::after(pause).await;

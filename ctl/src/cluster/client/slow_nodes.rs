@@ -3,7 +3,7 @@
 //! The first attempts are short, so that a manager that hangs does not keep a request from the
 //! others. Only if none has answered does the client wait for those that accept connections.
 
-use super::{Client, Endpoint, TimeLimits};
+use super::{Client, ConnectionHint, Endpoint, TimeLimits};
 use crate::terminal::out::Out;
 use proto::{
     ChannelLimits,
@@ -36,7 +36,7 @@ pub(super) fn socket_limits() -> ChannelLimits {
 impl Client {
     /// Whether the last request has failed because the nodes were slow.
     pub fn is_overloaded(&self) -> bool {
-        self.is_overloaded
+        self.last_remedy == Some(ConnectionHint::Overloaded)
     }
 
     /// Which of these endpoints run, and merely need more time.

@@ -273,6 +273,14 @@ pub fn with_node<T>(
 /// Starts `node` with the TLS identity `server`, and sends it a write from a client with the
 /// identity `folder`. Returns the result of the write.
 fn write_to(server: &Arc<TlsTrust>, node: &FalseNode, folder: &Identity) -> Result<u64, String> {
+    try_write(server, node, folder).map_err(|error| error.failure("cannot write").in_one_line())
+}
+
+fn try_write(
+    server: &Arc<TlsTrust>,
+    node: &FalseNode,
+    folder: &Identity,
+) -> Result<u64, CallError> {
     let executor = Arc::new(smol::Executor::new());
     let spawner = Spawner(executor.clone());
     node.answers.lock().unwrap().push_back(Ok(7));
@@ -291,10 +299,7 @@ fn write_to(server: &Arc<TlsTrust>, node: &FalseNode, folder: &Identity) -> Resu
             answered: Duration::from_secs(10),
             unreached: Duration::ZERO,
         });
-        let written = client.write(scale()).await;
-        written
-            .map(|reply| reply.index)
-            .map_err(|error| error.failure("cannot write").in_one_line())
+        client.write(scale()).await.map(|reply| reply.index)
     }))
 }
 
@@ -363,6 +368,14 @@ fn a_write_goes_only_to_a_manager_that_the_folder_knows() {
                 "{error}"
             );
         } else if who == Is::Manager && refused.is_none() {
+            let long_ago = now_ms() - 2 * limits::ADMIN_CERTIFICATE_TTL_MS;
+            let old = authority.sign_admin(&public_key(&key).unwrap(), long_ago).unwrap();
+            let expired =
+                Identity { certificate_pem: pem::certificate_to_pem(&old), ..folder(managers) };
+            let error = try_write(&server, &FalseNode::default(), &expired).unwrap_err();
+            assert!(error.is_certificate_refused(), "{error:?}");
+            assert!(matches!(error, CallError::Unanswered { remedy: ConnectionHint::Expired, .. }));
+
             assert_eq!(
                 write_to(&server, &node, &Identity { is_upgraded: true, ..folder(managers) }),
                 Ok(7)

@@ -35,6 +35,8 @@ pub async fn run(
     let access = Access::read(&read(file)?)?;
     access.write(&context)?;
     let mut session = ClusterSession::open(global, out, spawner)?;
+    // An administrator's folder renews its own copy, but not the line that CI keeps as a secret.
+    session.client.warn_of_expiry();
     let what = format!(
         "this folder has a certificate of cluster `{}` now, but cannot reach it",
         access.cluster()

@@ -10,7 +10,7 @@
 
 use crate::{
     cluster::{
-        client::{Client, OVERLOADED_HINT, RESTORE_HINT, TimeLimits},
+        client::{Client, RESTORE_HINT, TimeLimits},
         status_watch::StatusWatch,
     },
     commands::session::ClusterSession,
@@ -56,14 +56,14 @@ pub async fn run(
     let _lock = if session.context.socket.is_none() { Some(session.context.lock()?) } else { None };
     let (mut clients, asked) = clients(&session, spawner)?;
     let mut found = Vec::new();
-    let mut is_any_slow = false;
+    let mut hint_if_running = None;
     let mut silent = Vec::new();
     for (place, client) in clients.iter_mut().enumerate() {
         match client.recover(Vec::new()).await {
             Ok(reply) => found.push((place, reply)),
             Err(error) if error.has_leader() => return Err(error.failure(WHAT)),
             Err(error) => {
-                is_any_slow |= client.is_overloaded();
+                hint_if_running = hint_if_running.or(client.hint_if_running());
                 silent.push(format!("{}: {}", asked[place], error.failure(WHAT).in_one_line()))
             }
         }
@@ -72,8 +72,8 @@ pub async fn run(
         found.iter().map(|(_, reply)| survivor_of(reply)).collect();
     let Some((chosen, lost)) = find_survivor(&survivors) else {
         let failure = silent.into_iter().fold(Failure::negative(WHAT), Failure::because);
-        if is_any_slow {
-            return Err(failure.hint(OVERLOADED_HINT));
+        if let Some(hint) = hint_if_running {
+            return Err(failure.hint(hint));
         }
         return Err(failure.hint(format!(
             "run `disco --socket DATA_DIR/control.sock recover` on the machine of a manager that \
