@@ -16,7 +16,7 @@ use disco_model::base::shell::quoted;
 use disco_os::digest::Digest;
 use disco_provider::unit;
 use std::{
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
@@ -407,18 +407,18 @@ impl Machine {
         self.as_root_by_stdin("uninstall", unit::REMOVAL.to_owned(), SETUP_MAX).await.map(drop)
     }
 
-    /// Forwards a local socket in the folder `home` to the node's control socket.
+    /// Forwards a local socket to the node's control socket.
     ///
     /// # Errors
     /// The socket cannot be created.
-    pub async fn forward_socket(&self, home: &Path) -> Result<SocketForward, Failure> {
+    pub async fn forward_socket(&self) -> Result<SocketForward, Failure> {
         let command = self.wrapped(&format!(
             "exec {} {} __door {}/control.sock",
             unit::AS_NODE,
             unit::PROGRAM,
             unit::DATA_DIR
         ));
-        SocketForward::open(self.session.clone(), command, self.root.input().to_vec(), home).await
+        SocketForward::open(self.session.clone(), command, self.root.input().to_vec()).await
     }
 
     /// Runs a short script as the login user. Returns the script's standard output.

@@ -16,6 +16,7 @@ mod proxy;
 mod root;
 pub mod session;
 mod shell;
+mod socket_folder;
 pub mod socket_forward;
 pub mod ssh_config;
 pub mod target;

@@ -5,23 +5,16 @@
 //! but sshd opens the remote socket as the login user, and the control socket refuses that user. So
 //! `disco` runs `discod __door` on the node's machine as the daemon's user, through sudo or doas.
 
-use super::{session::Session, shell, thread::on_tokio};
+use super::{session::Session, shell, socket_folder, thread::on_tokio};
 use crate::terminal::message::Failure;
-use disco_pki::random_bytes;
 use std::{
-    fs::{self, DirBuilder},
-    os::unix::fs::DirBuilderExt as _,
+    fs,
     path::{Path, PathBuf},
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional},
     net::{UnixListener, UnixStream},
 };
-
-/// The longest path of a socket, including its final NUL (unix(7), `sun_path`).
-const SOCKET_PATH_MAX: usize = if cfg!(target_os = "macos") { 104 } else { 108 };
-/// The name prefix of the folders that hold forwarded sockets.
-const NAME: &str = "door-";
 
 /// The socket exists as long as this value does.
 pub struct SocketForward {
@@ -31,23 +24,19 @@ pub struct SocketForward {
 }
 
 impl SocketForward {
-    /// `command` connects its stdin and stdout to the node's socket, after it has read `input`. The
-    /// new local socket is created below the folder `home`. If that path would be too long for a
-    /// socket, a temporary folder is used.
+    /// `command` connects its stdin and stdout to the node's socket, after it has read `input`.
     pub(super) async fn open(
         session: Session,
         command: String,
         input: Vec<u8>,
-        home: &Path,
     ) -> Result<SocketForward, Failure> {
-        let name = format!("{NAME}{:016x}", u64::from_be_bytes(random_bytes()));
-        let fits = home.as_os_str().len() + name.len() + "//control.sock".len() < SOCKET_PATH_MAX;
-        let folder = if fits { home.to_owned() } else { elsewhere() }.join(name);
+        let folder = socket_folder::create()
+            .map_err(|e| Failure::error("cannot make a folder in /tmp").caused_by(&e))?;
         let socket = folder.join("control.sock");
         let broken = |e: &dyn std::error::Error| {
             Failure::error(format!("cannot make the socket {}", socket.display())).caused_by(e)
         };
-        DirBuilder::new().mode(0o700).create(&folder).map_err(|e| broken(&e))?;
+
         let (close, closed) = smol::channel::bounded::<()>(1);
         let forward = SocketForward { folder, socket: socket.clone(), close };
         let path = socket.clone();
@@ -72,24 +61,6 @@ impl SocketForward {
 
     pub fn socket(&self) -> &Path {
         &self.socket
-    }
-}
-
-/// Returns the user's runtime folder if there is one, and otherwise the temporary folder. The
-/// runtime folder is preferred because the system deletes it at the end of the user's session, even
-/// if `disco` was killed.
-fn elsewhere() -> PathBuf {
-    let own =
-        std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|folder| folder.is_dir());
-    own.unwrap_or_else(std::env::temp_dir)
-}
-
-/// Removes the sockets that an interrupted `disco` has left in `home`. The caller must hold the
-/// folder's lock. Errors are ignored.
-pub fn sweep(home: &Path) {
-    let left = fs::read_dir(home).into_iter().flatten().flatten();
-    for entry in left.filter(|entry| entry.file_name().to_string_lossy().starts_with(NAME)) {
-        let _ = fs::remove_dir_all(entry.path());
     }
 }
 

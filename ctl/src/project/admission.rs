@@ -32,7 +32,7 @@ pub async fn through(
     reached: Option<&str>,
     fallback: &str,
 ) -> Result<(), Failure> {
-    let forward = machine.forward_socket(&project.context.disco()).await?;
+    let forward = machine.forward_socket().await?;
     let (identity, mut addresses) = match connect_through(project, &forward).await {
         Ok(issued) => issued,
         Err(failure) => {

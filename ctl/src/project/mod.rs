@@ -25,7 +25,7 @@ use crate::{
         programs::Program,
         setup,
     },
-    install::{socket_forward, target::SshTarget},
+    install::target::SshTarget,
     project::{
         intent::{Finding, PlannedSteps, PreflightReport},
         options::Options,
@@ -405,7 +405,6 @@ impl Project {
         sites: Sites,
     ) -> Result<Project, Failure> {
         let lock = context.lock()?;
-        socket_forward::sweep(&context.disco());
         let mut project = Project {
             context,
             out,

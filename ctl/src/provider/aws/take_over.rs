@@ -216,7 +216,7 @@ async fn ask_running(project: &mut Project, aws: &AwsProvider) -> Result<(), Fai
         }
     }
     for (instance, machine, _) in nodes.iter().filter(|(.., keys)| keys.is_manager) {
-        let forward = machine.forward_socket(&project.context.disco()).await?;
+        let forward = machine.forward_socket().await?;
         match admission::connect_through(project, &forward).await {
             Ok((identity, _)) => match nodes
                 .iter()
