@@ -3,7 +3,7 @@
 use super::error::SshError;
 use super::host_key::HostKey;
 use super::machine::Machine;
-use super::target::{Keys, SshTarget};
+use super::target::{Keys, SshClient, SshTarget};
 use super::thread::on_tokio;
 use super::trust::HostKeySource;
 use russh::keys::PrivateKey;
@@ -76,7 +76,7 @@ fn connect(logins: &'static [Login], time_limit: Duration) -> SshError {
         user: "ubuntu".into(),
         trust,
         keys,
-        through: None,
+        client: SshClient::BuiltIn,
     };
     smol::block_on(Machine::connect(target, time_limit)).err().expect("the server lets nobody in")
 }

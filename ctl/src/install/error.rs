@@ -25,6 +25,10 @@ pub enum SshError {
     File { path: PathBuf, source: std::io::Error },
     #[error("{machine} refused the login with {tried}{}", skipped(unusable))]
     Refused { machine: String, tried: String, unusable: Vec<String> },
+    #[error("{machine} refused the login with `ssh`: {why}")]
+    Denied { machine: String, why: String },
+    #[error("cannot run `ssh`")]
+    Start(#[source] std::io::Error),
     #[error("{machine} closed the connection during the login with {tried}")]
     Closed { machine: String, tried: String },
     #[error("there is no key for the login to {machine}{}", skipped(unusable))]
@@ -103,6 +107,10 @@ impl SshError {
             SshError::Refused { .. } | SshError::NoKey { .. } => failure.hint(
                 "name the key with `cluster.set_key_pair({ private: \"~/.ssh/id_ed25519\" })`, or \
                  `ssh-add` it; `ssh` itself must be able to log in",
+            ),
+            SshError::Denied { .. } => failure.hint(
+                "check that `ssh` itself logs in as this user. Without a terminal, it cannot ask \
+                 for a password or passphrase: `ssh-add` your key, or set SSH_ASKPASS",
             ),
             SshError::Closed { .. } => failure.hint(
                 "the machine may still be booting; if it limits the number of attempts, name one \

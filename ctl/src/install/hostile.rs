@@ -3,7 +3,7 @@
 
 use super::error::SshError;
 use super::session::connect;
-use super::target::{Keys, SshTarget};
+use super::target::{Keys, SshClient, SshTarget};
 use super::thread::on_tokio;
 use super::trust::HostKeySource;
 use std::io::{Read as _, Write as _};
@@ -28,7 +28,7 @@ fn refused_by(server: impl FnOnce(TcpStream) + Send + 'static) -> SshError {
         user: "admin".into(),
         trust: HostKeySource::Given(vec![KEY.into()]),
         keys: Keys { file: Some("/nonexistent".into()), ..Keys::default() },
-        through: None,
+        client: SshClient::BuiltIn,
     };
     let started = Instant::now();
     let refused = smol::block_on(on_tokio(connect(target, REFUSED_WITHIN / 10)))

@@ -38,10 +38,7 @@ pub async fn log_in(
     machine: &str,
 ) -> Result<(), SshError> {
     let keys = &target.keys;
-    let files: Vec<&PathBuf> = match &keys.file {
-        Some(file) => vec![file],
-        None => keys.usual.iter().filter(|path| path.exists()).collect(),
-    };
+    let files = keys.files();
     let (credentials, unusable) = credentials(keys, &files).await;
     let beside = files.iter().map(|path| with_suffix(path, "-cert.pub"));
     let paths = keys.certificates.iter().cloned().chain(beside);
@@ -229,7 +226,7 @@ pub fn load(path: &Path) -> Result<PrivateKey, String> {
     }
 }
 
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     name.into()

@@ -4,8 +4,11 @@
 //! `disco` uses a connection only if the machine presents the right host key: the one that the
 //! caller specifies, or the one in known_hosts. `trust` finds out which key that is, `session`
 //! connects and runs commands, and `machine` installs the node in steps that can be repeated.
-//! `socket_forward` forwards the control socket. The SSH library (russh) needs tokio, which is used
-//! only in this folder and runs on a single thread (see `thread`).
+//! `socket_forward` forwards the control socket.
+//!
+//! The user's own servers are reached with `system_ssh`. The built-in client serves clouds, and
+//! computers without a recent `ssh`. Its library (russh) needs tokio, which is used only in this
+//! folder and runs on a single thread (see `thread`).
 
 pub mod error;
 pub mod host_key;
@@ -19,6 +22,7 @@ mod shell;
 mod socket_folder;
 pub mod socket_forward;
 pub mod ssh_config;
+pub mod system_ssh;
 pub mod target;
 mod thread;
 pub mod trust;

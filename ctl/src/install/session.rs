@@ -1,10 +1,12 @@
 //! An SSH connection: it checks the machine's host key, logs in, and then runs commands.
+//! The built-in client's connection is here, and that of the system's `ssh` in `system_ssh`.
 
 use super::error::SshError;
 use super::login::log_in;
 use super::proxy::Proxy;
 use super::shell;
-use super::target::SshTarget;
+use super::system_ssh::SharedConnection;
+use super::target::{SshClient, SshTarget};
 use super::thread::on_tokio;
 use super::trust::{ExpectedHostKeys, fingerprint};
 use crate::terminal::out::now_ms;
@@ -14,7 +16,8 @@ use russh::keys::{PublicKey, PublicKeyOrCertificate};
 use russh::{ChannelMsg, Preferred};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
 /// The kernel accepts a connection at once, even on an overloaded machine.
@@ -27,11 +30,22 @@ const OUTPUT_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Clone)]
 pub struct Session {
-    handle: Arc<Handle<HostKeyCheck>>,
+    connection: Connection,
     /// The name of the machine in error messages.
     pub machine: String,
     pub(super) output_bytes_max: usize,
 }
+
+#[derive(Clone)]
+enum Connection {
+    BuiltIn(Arc<Handle<HostKeyCheck>>),
+    System(Arc<SharedConnection>),
+}
+
+/// The standard input and output of a running command.
+pub(super) trait CommandStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> CommandStream for S {}
 
 /// The result of a command.
 #[derive(Debug)]
@@ -76,7 +90,11 @@ impl Session {
     /// # Errors
     /// The machine cannot be reached, presents a wrong host key, or refuses the login.
     pub async fn connect(target: SshTarget) -> Result<Session, SshError> {
-        on_tokio(connect(target, ANSWER_MAX)).await
+        let SshClient::System(ssh) = &target.client else {
+            return on_tokio(connect(target, ANSWER_MAX)).await;
+        };
+        let connection = Connection::System(Box::pin(SharedConnection::to(&target, ssh)).await?);
+        Ok(Session { connection, machine: target.shown(), output_bytes_max: OUTPUT_BYTES_MAX })
     }
 
     /// Runs a command, sends `stdin` to it, and waits until it has ended. `what`: the purpose of
@@ -111,24 +129,49 @@ impl Session {
         let session = self.clone();
         let what = what.to_owned();
         on_tokio(async move {
-            let ran = timeout(limit, session.run_here(command, variable, stdin)).await;
+            let running = async {
+                match &session.connection {
+                    Connection::System(shared) => session.run_shared(shared, &command, stdin).await,
+                    Connection::BuiltIn(handle) => {
+                        let ran = session.run_built_in(handle, command, variable, stdin).await;
+                        ran.map_err(|source| session.broke(source))
+                    }
+                }
+            };
+            let ran = timeout(limit, Box::pin(running)).await;
             ran.map_err(|_| SshError::Slow {
                 machine: session.machine.clone(),
                 what,
                 seconds: limit.as_secs(),
             })?
-            .map_err(|source| session.broke(source))
         })
         .await
     }
 
-    async fn run_here(
+    async fn run_shared(
         &self,
+        shared: &SharedConnection,
+        command: &str,
+        stdin: Vec<u8>,
+    ) -> Result<Output, SshError> {
+        let output =
+            shared.run(command, stdin, self.output_bytes_max).await.map_err(SshError::Start)?;
+        let output = output.ok_or_else(|| SshError::Lost { machine: self.machine.clone() })?;
+        Ok(Output {
+            code: output.status.code().map(i32::cast_unsigned),
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        })
+    }
+
+    async fn run_built_in(
+        &self,
+        handle: &Handle<HostKeyCheck>,
         command: String,
         variable: Option<(&str, &str)>,
         stdin: Vec<u8>,
     ) -> Result<Output, russh::Error> {
-        let channel = self.handle.channel_open_session().await?;
+        let channel = handle.channel_open_session().await?;
         if let Some((name, value)) = variable {
             channel.set_env(false, name, value).await?;
         }
@@ -169,8 +212,18 @@ impl Session {
         Ok(Output { code, stdout: text(stdout), stderr: text(stderr) })
     }
 
-    pub(super) fn handle(&self) -> &Handle<impl client::Handler + use<>> {
-        &self.handle
+    /// Starts a command, and returns its input and output. Call this on the thread with tokio.
+    pub(super) async fn attach(&self, command: String) -> Option<Box<dyn CommandStream>> {
+        match &self.connection {
+            Connection::System(shared) => {
+                Some(Box::new(shared.attach(&command).and_then(UnixStream::from_std).ok()?))
+            }
+            Connection::BuiltIn(handle) => {
+                let channel = handle.channel_open_session().await.ok()?;
+                channel.exec(false, command).await.ok()?;
+                Some(Box::new(channel.into_stream()))
+            }
+        }
     }
 
     fn broke(&self, source: russh::Error) -> SshError {
@@ -183,9 +236,10 @@ impl Session {
     }
 }
 
+/// Connects with the built-in client.
 pub(super) async fn connect(target: SshTarget, patience: Duration) -> Result<Session, SshError> {
     let machine = target.shown();
-    let expected = target.trust.expected(&machine, &target.host, target.port)?;
+    let expected = target.expected_keys()?;
     let config = client::Config {
         keepalive_interval: Some(KEEPALIVE_EVERY),
         keepalive_max: (ANSWER_MAX.as_secs() / KEEPALIVE_EVERY.as_secs()) as usize,
@@ -207,13 +261,13 @@ pub(super) async fn connect(target: SshTarget, patience: Duration) -> Result<Ses
     let config = Arc::new(config);
     let mut proxy = None;
     let handshake = async {
-        let connected = match &target.through {
-            Some(command) => {
+        let connected = match &target.client {
+            SshClient::BuiltInThrough(command) => {
                 let (started, stream) = Proxy::start(command, &machine)?;
                 proxy = Some(started);
                 client::connect_stream(config, stream, check).await
             }
-            None => {
+            _ => {
                 let stream =
                     timeout(CONNECT_MAX, TcpStream::connect((target.host.as_str(), target.port)))
                         .await
@@ -253,5 +307,9 @@ pub(super) async fn connect(target: SshTarget, patience: Duration) -> Result<Ses
         seconds: patience.as_secs(),
     };
     timeout(patience, login).await.map_err(slow)??;
-    Ok(Session { handle: Arc::new(handle), machine, output_bytes_max: OUTPUT_BYTES_MAX })
+    Ok(Session {
+        connection: Connection::BuiltIn(Arc::new(handle)),
+        machine,
+        output_bytes_max: OUTPUT_BYTES_MAX,
+    })
 }

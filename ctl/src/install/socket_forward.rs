@@ -78,9 +78,7 @@ async fn copy(
     input: Vec<u8>,
     mut stream: UnixStream,
 ) -> Option<()> {
-    let channel = session.handle().channel_open_session().await.ok()?;
-    channel.exec(false, shell::command_line(&command)).await.ok()?;
-    let mut remote = channel.into_stream();
+    let mut remote = session.attach(shell::command_line(&command)).await?;
     let mut greeting = Vec::new();
     remote.write_all(&input).await.ok()?;
     while !greeting.ends_with(shell::MARK.as_bytes()) {

@@ -2,12 +2,22 @@
 //!
 //! `disco` lets `ssh -G` parse the configuration, so `disco` interprets each line exactly as `ssh`
 //! does. If `ssh` is not installed, `disco` uses the default settings.
+//!
+//! An `ssh` before OpenSSH 8.5 cannot check a pinned fingerprint. The built-in client then connects
+//! with the settings that are read here.
 
-use super::target::{Keys, SshTarget};
+use super::target::{Keys, SshClient, SshTarget, SystemSsh};
 use super::trust::HostKeySource;
 use crate::terminal::message::Failure;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
+
+/// Whether the system's `ssh` knows `KnownHostsCommand`, the newest option that `disco` needs.
+static IS_SSH_RECENT: LazyLock<bool> = LazyLock::new(|| {
+    let arguments = ["-G", "-F", "/dev/null", "-oKnownHostsCommand=none", "server"];
+    Command::new("ssh").args(arguments).output().is_ok_and(|output| output.status.success())
+});
 
 /// How to reach a machine, as `ssh` would do it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,9 +33,7 @@ pub struct HostConfig {
     only_identity_files: bool,
     agent: Option<PathBuf>,
     known_hosts: Vec<PathBuf>,
-    /// The command whose standard input and output carry the connection: `ProxyCommand`, or `ssh`
-    /// for `ProxyJump`.
-    through: Option<Vec<String>>,
+    client: SshClient,
 }
 
 impl HostConfig {
@@ -33,21 +41,23 @@ impl HostConfig {
     ///
     /// # Errors
     /// `ssh` finds a mistake in the configuration, or the `ProxyCommand` contains a token that
-    /// `disco` does not support.
+    /// the built-in client does not support.
     pub fn of(address: &str, user: Option<&str>, port: Option<u16>) -> Result<HostConfig, Failure> {
         let own_files = own_files();
-        let mut ssh = Command::new("ssh");
-        ssh.arg("-G").args(&own_files);
+        let mut arguments = own_files.clone();
         if let Some(user) = user {
-            ssh.args(["-l", user]);
+            arguments.extend(["-l".into(), user.into()]);
         }
         if let Some(port) = port {
-            ssh.args(["-p", &port.to_string()]);
+            arguments.extend(["-p".into(), port.to_string()]);
         }
+        arguments.extend(["--".into(), address.into()]);
+
         let what = || format!("cannot read the SSH configuration for host {address}");
-        match ssh.args(["--", address]).stdin(Stdio::null()).output() {
+        match Command::new("ssh").arg("-G").args(&arguments).stdin(Stdio::null()).output() {
             Ok(output) if output.status.success() => {
-                parse(&String::from_utf8_lossy(&output.stdout), address, &own_files)
+                let for_system_ssh = IS_SSH_RECENT.then_some(arguments);
+                parse(&String::from_utf8_lossy(&output.stdout), address, &own_files, for_system_ssh)
                     .map_err(|why| Failure::error(what()).because(why))
             }
             Ok(output) => Err(Failure::error(what())
@@ -92,7 +102,7 @@ impl HostConfig {
             user: self.user,
             trust,
             keys,
-            through: self.through,
+            client: self.client,
         }
     }
 }
@@ -119,11 +129,18 @@ fn own_files() -> Vec<String> {
 }
 
 /// Reads the output of `ssh -G`: lines with a keyword in lowercase letters and its value.
-fn parse(text: &str, address: &str, own_files: &[String]) -> Result<HostConfig, String> {
+/// `for_system_ssh`: the arguments that name the machine. `None`: the built-in client connects.
+fn parse(
+    text: &str,
+    address: &str,
+    own_files: &[String],
+    mut for_system_ssh: Option<Vec<String>>,
+) -> Result<HostConfig, String> {
     let mut config =
         HostConfig { port: 22, agent: Keys::agent_of_environment(), ..HostConfig::default() };
     let mut jump = None;
     let mut command = None;
+    let mut has_known_hosts_command = false;
     for (keyword, value) in text.lines().filter_map(|line| line.split_once(' ')) {
         match keyword {
             "hostname" => config.host = value.to_owned(),
@@ -140,9 +157,17 @@ fn parse(text: &str, address: &str, own_files: &[String]) -> Result<HostConfig, 
             }
             "proxyjump" if value != "none" => jump = Some(value),
             "proxycommand" if value != "none" => command = Some(value),
+            "knownhostscommand" => has_known_hosts_command = value != "none",
+            // This key exchange checks no host key. Only some builds of `ssh` know the option.
+            "gssapikeyexchange" if value == "yes" => {
+                if let Some(arguments) = &mut for_system_ssh {
+                    arguments.insert(0, "-oGSSAPIKeyExchange=no".into());
+                }
+            }
             _ => {}
         }
     }
+
     // `ssh -G` leaves these tokens as they are.
     let tokens = [
         ("%r", config.user.clone()),
@@ -156,14 +181,23 @@ fn parse(text: &str, address: &str, own_files: &[String]) -> Result<HostConfig, 
             .fold(file.display().to_string(), |path, (token, value)| path.replace(token, value))
             .into();
     }
-    config.through = match (jump, command) {
-        (Some(jumps), _) => Some(jump_command(jumps, &config, own_files)),
-        (None, Some(command)) => Some(vec![
+
+    config.client = match (for_system_ssh, jump, command) {
+        (Some(arguments), ..) => SshClient::System(SystemSsh {
+            arguments,
+            has_other_home: !own_files.is_empty(),
+            has_proxy: jump.or(command).is_some(),
+            has_known_hosts_command,
+        }),
+        (None, Some(jumps), _) => {
+            SshClient::BuiltInThrough(jump_command(jumps, &config, own_files))
+        }
+        (None, None, Some(command)) => SshClient::BuiltInThrough(vec![
             "sh".into(),
             "-c".into(),
             format!("exec {}", filled(command, address, &config)?),
         ]),
-        (None, None) => None,
+        (None, None, None) => SshClient::BuiltIn,
     };
     Ok(config)
 }
@@ -240,15 +274,20 @@ mod tests {
                         none\nuserknownhostsfile /a /b\nciphers x,y\n";
 
     fn through(line: &str) -> Result<Vec<String>, String> {
-        parse(&format!("{TEXT}{line}\n"), "pi", &[])
-            .map(|config| config.through.unwrap_or_default())
+        parse(&format!("{TEXT}{line}\n"), "pi", &[], None).map(|config| match config.client {
+            SshClient::BuiltInThrough(command) => command,
+            _ => Vec::new(),
+        })
     }
 
     #[test]
     fn the_answer_of_ssh_is_read() {
-        let config = parse(TEXT, "pi", &[]).expect("the text is complete");
+        let config = parse(TEXT, "pi", &[], None).expect("the text is complete");
         let target = config.target(None, None);
-        assert_eq!((target.shown().as_str(), target.through), ("anna@10.0.0.5 port 2222", None));
+        assert_eq!(
+            (target.shown().as_str(), target.client),
+            ("anna@10.0.0.5 port 2222", SshClient::BuiltIn)
+        );
         assert_eq!(
             (target.keys.usual, target.keys.only_files),
             (vec!["/keys/one".into(), "/keys/two".into()], true)

@@ -1,7 +1,10 @@
 //! Which machine to connect to over SSH, and with which keys.
 
-use super::trust::HostKeySource;
-use std::path::PathBuf;
+use super::{
+    error::SshError,
+    trust::{ExpectedHostKeys, HostKeySource},
+};
+use std::{path::PathBuf, time::Duration};
 
 /// A machine, and how to log in to it.
 #[derive(Clone, Debug)]
@@ -12,9 +15,29 @@ pub struct SshTarget {
     pub user: String,
     pub trust: HostKeySource,
     pub keys: Keys,
-    /// A command whose standard input and output carry the connection to the machine. `None`:
-    /// connect directly.
-    pub through: Option<Vec<String>>,
+    pub client: SshClient,
+}
+
+/// The program that makes the connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum SshClient {
+    #[default]
+    BuiltIn,
+    /// The built-in client, over the standard input and output of this command.
+    BuiltInThrough(Vec<String>),
+    System(SystemSsh),
+}
+
+/// How to call the system's `ssh` for a machine, and what its configuration says about it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SystemSsh {
+    /// The last arguments, which end with the machine's name as the user has written it.
+    pub arguments: Vec<String>,
+    /// `ssh` would look for its files in another folder than $HOME.
+    pub has_other_home: bool,
+    /// `ProxyJump` or `ProxyCommand` is set.
+    pub has_proxy: bool,
+    pub has_known_hosts_command: bool,
 }
 
 /// The keys with which to log in.
@@ -44,6 +67,14 @@ impl Keys {
         }
     }
 
+    /// The files with the private keys to try.
+    pub(super) fn files(&self) -> Vec<&PathBuf> {
+        match &self.file {
+            Some(file) => vec![file],
+            None => self.usual.iter().filter(|path| path.exists()).collect(),
+        }
+    }
+
     pub fn agent_of_environment() -> Option<PathBuf> {
         std::env::var_os("SSH_AUTH_SOCK").filter(|v| !v.is_empty()).map(PathBuf::from)
     }
@@ -57,6 +88,18 @@ impl Keys {
 }
 
 impl SshTarget {
+    pub(super) fn expected_keys(&self) -> Result<ExpectedHostKeys, SshError> {
+        self.trust.expected(&self.shown(), &self.host, self.port)
+    }
+
+    /// Whether the SSH port accepts a direct connection in time.
+    pub async fn accepts_within(&self, limit: Duration) -> bool {
+        let SshTarget { host, port, .. } = self;
+        let address =
+            if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        matches!(proto::with_timeout(limit, proto::dial(&address)).await, Some(Ok(_)))
+    }
+
     /// `admin@10.0.0.1`, with the port if it is not 22.
     pub fn shown(&self) -> String {
         match self.port {

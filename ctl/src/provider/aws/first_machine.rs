@@ -6,7 +6,7 @@ use crate::{
     install::{
         error::SshError,
         machine::Machine,
-        target::{Keys, SshTarget},
+        target::{Keys, SshClient, SshTarget},
         trust::HostKeySource,
     },
     project::{Project, admission},
@@ -216,7 +216,7 @@ fn target(notes: &AwsRecord, address: String) -> SshTarget {
         user,
         trust: HostKeySource::Given(notes.pinned.clone()),
         keys,
-        through: None,
+        client: SshClient::BuiltIn,
     }
 }
 

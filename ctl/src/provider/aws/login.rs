@@ -14,7 +14,7 @@ use crate::{
         error::SshError,
         host_key::HostKey,
         machine::Machine,
-        target::{Keys, SshTarget},
+        target::{Keys, SshClient, SshTarget},
         trust::HostKeySource,
     },
     project::reached_at,
@@ -57,7 +57,7 @@ pub async fn through_account(
         user: user.into(),
         trust: HostKeySource::Given(Vec::new()),
         keys: Keys::default(),
-        through: None,
+        client: SshClient::BuiltIn,
     };
     let host_key = match Machine::connect(target.clone(), ANSWER_MAX).await {
         Err(SshError::UnknownKey { shown, .. }) => shown,

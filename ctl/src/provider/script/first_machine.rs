@@ -12,7 +12,7 @@ use crate::{
         error::SshError,
         host_key::HostKey,
         machine::Machine,
-        target::{Keys, SshTarget},
+        target::{Keys, SshClient, SshTarget},
         trust::HostKeySource,
     },
     project::{Project, admission, reached_at},
@@ -327,7 +327,7 @@ async fn log_in(project: &Project, notes: CloudRecord, host: &str) -> Result<Mac
         user: notes.user,
         trust: HostKeySource::Given(notes.pinned),
         keys,
-        through: None,
+        client: SshClient::BuiltIn,
     };
     let cannot = format!("cannot log in to {}", target.shown());
     if notes.host_key.is_none() {

@@ -4,6 +4,7 @@ use crate::hosts::lab::{Lab, SOON};
 use disco_provider::unit;
 use std::{
     fs,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -122,10 +123,10 @@ fn disco_logs_in_with_the_keys_and_settings_of_ssh() {
     lab.is_clean(2);
 
     // Now hosts.js has only a name. The SSH configuration has the address, the user, an RSA key and
-    // a jump host. `disco` can use an RSA key only through an agent.
+    // a jump host. The key has a passphrase, which a script cannot be asked for.
     let rsa = ssh.join("work");
     let made = Command::new("ssh-keygen")
-        .args(["-q", "-t", "rsa", "-b", "2048", "-N", "", "-f"])
+        .args(["-q", "-t", "rsa", "-b", "2048", "-N", "sesame", "-f"])
         .arg(&rsa)
         .status();
     assert!(made.expect("ssh-keygen runs").success());
@@ -156,11 +157,11 @@ fn disco_logs_in_with_the_keys_and_settings_of_ssh() {
     );
     fs::write(ssh.join("config"), config).expect("this test made the folder");
     lab.project.write("hosts.js", "export const hosts = [{ address: 'pi' }];");
-    let as_configured = |arguments: &[&str], agent: Option<&Agent>| {
+    let as_configured = |arguments: &[&str], askpass: Option<&Path>| {
         let mut command = lab.command(arguments);
-        command.env_remove("SSH_KEY");
-        if let Some(agent) = agent {
-            command.env("SSH_AUTH_SOCK", &agent.socket);
+        command.env_remove("SSH_KEY").env_remove("SSH_ASKPASS");
+        if let Some(program) = askpass {
+            command.env("SSH_ASKPASS", program);
         }
         command.output().expect("the program starts")
     };
@@ -174,26 +175,31 @@ fn disco_logs_in_with_the_keys_and_settings_of_ssh() {
     ]);
     let refused = text(&as_configured(&["bootstrap", "--yes"], None).stderr);
     assert!(
-        refused.contains("refused the login with")
-            && refused.contains("work (an RSA key)")
-            && refused.contains("SHA256:"),
+        refused.contains("refused the login with") && refused.contains("SSH_ASKPASS"),
         "{refused}"
     );
-    agent.add(&rsa);
-    let output = as_configured(&["bootstrap", "--yes"], Some(&agent));
+    let askpass = ssh.join("askpass");
+    fs::write(&askpass, "#!/bin/sh\necho asked >>$0.log; echo sesame\n").expect("the disk works");
+    fs::set_permissions(&askpass, fs::Permissions::from_mode(0o755)).expect("the file exists");
+    let output = as_configured(&["bootstrap", "--yes"], Some(&askpass));
     assert!(output.status.success(), "{}\n{}", text(&output.stderr), lab.tell());
+    let asked = fs::read_to_string(ssh.join("askpass.log")).expect("ssh has asked");
+    assert_eq!(asked, "asked\n", "a command must log in only once");
     assert_eq!(
         lab.nodes("ready"),
         [format!("{}:5080", lab.address(2))],
         "the node must use its real address, not the alias `pi`"
     );
-    let output = as_configured(&["destroy", "--yes"], Some(&agent));
+    let output = as_configured(&["destroy", "--yes"], Some(&askpass));
     assert!(output.status.success(), "{}", text(&output.stderr));
     lab.is_clean(2);
-    fs::write(ssh.join("config"), "Host pi\n ProxyCommand nc %C\n")
-        .expect("this test made the folder");
+    fs::write(
+        ssh.join("config"),
+        "Host pi\n ProxyCommand sh -c 'echo no route to %n >&2; exit 1'\n",
+    )
+    .expect("this test made the folder");
     let refused = text(&as_configured(&["bootstrap", "--yes"], None).stderr);
-    assert!(refused.contains("`disco` does not know `%C`"), "{refused}");
+    assert!(refused.contains("no route to pi"), "{refused}");
     fs::remove_file(ssh.join("config")).expect("the file exists");
 
     // `disco` must report three more problems: the user cannot become root, the machine has no

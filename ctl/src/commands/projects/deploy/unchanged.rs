@@ -11,7 +11,7 @@ use super::{
 use crate::install::{
     login,
     session::Session,
-    target::{Keys, SshTarget},
+    target::{Keys, SshClient, SshTarget},
     trust::HostKeySource,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -92,7 +92,7 @@ async fn over_ssh(source: &DeploySource, request: String) -> Option<String> {
             Some(Vec::from_iter(keys.map(String::from))).filter(|keys| !keys.is_empty())?,
         ),
         keys: Keys { file: Some(SSH_KEY.into()), ..Keys::default() },
-        through: None,
+        client: SshClient::BuiltIn,
     };
     let command = format!("git-upload-pack '{path}'");
     let session = Session::connect(target).await.ok()?;

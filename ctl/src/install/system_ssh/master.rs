@@ -1,0 +1,130 @@
+//! Starts the `ssh` that logs in and then holds the connection (OpenSSH's control master).
+
+use super::{SOCKET, options};
+use crate::{
+    install::{
+        error::SshError,
+        target::{SshTarget, SystemSsh},
+        trust::HostKeySource,
+    },
+    terminal::{meter, text::plain},
+};
+use futures_lite::future;
+use proto::with_timeout;
+use smol::{
+    Timer,
+    lock::Mutex,
+    process::{Command, Stdio},
+};
+use std::{
+    env, fs,
+    io::{self, IsTerminal as _},
+    path::Path,
+    time::Duration,
+};
+
+/// The time for a login without a terminal, and with one.
+const SCRIPT_LOGIN_MAX: Duration = Duration::from_secs(120);
+const PERSON_LOGIN_MAX: Duration = Duration::from_secs(600);
+/// If a server has not presented its key after this time, it gets `PROBE_MAX` to accept a connection.
+const PROBE_AFTER: Duration = Duration::from_secs(2);
+const PROBE_MAX: Duration = Duration::from_secs(3);
+const LOG_LINES_SHOWN: usize = 3;
+
+/// Keeps the prompts of several servers apart.
+static TERMINAL: Mutex<()> = Mutex::new(());
+
+/// Returns when the control socket in `folder` is ready.
+pub(super) async fn log_in(
+    target: &SshTarget,
+    ssh: &SystemSsh,
+    folder: &Path,
+) -> Result<(), SshError> {
+    let machine = target.shown();
+    let host_keys = match &target.trust {
+        HostKeySource::Given(_) => options::pinned_keys(&target.expected_keys()?, folder),
+        HostKeySource::KnownHosts(files) => options::known_keys(files, ssh, folder),
+    };
+
+    // Banners and the messages of jump hosts go to our standard error, and the log to a file.
+    let log = folder.join("log");
+    let mut command = Command::new("ssh");
+    command.args(["-f", "-N", "-T", "-E"]).arg(&log).arg("-S").arg(folder.join(SOCKET));
+    command.args(options::ALWAYS).args(host_keys.map_err(SshError::Start)?);
+    command.args(options::identities(&target.keys, ssh, folder).map_err(SshError::Start)?);
+    command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
+
+    let may_prompt = io::stdin().is_terminal() && io::stderr().is_terminal();
+    let _turn = if may_prompt { Some(TERMINAL.lock().await) } else { None };
+    if !may_prompt {
+        forbid_prompts(&mut command);
+    }
+    meter::erase();
+
+    // Because of `-f`, the process exits after the login, and a copy of it keeps running.
+    let presented = folder.join(options::PRESENTED);
+    let mut process = command.args(&ssh.arguments).spawn().map_err(SshError::Start)?;
+    let exited = async { process.status().await.map_err(SshError::Start) };
+    let is_off = async { Err(when_unreachable(target, ssh, &presented).await) };
+    let limit = if may_prompt { PERSON_LOGIN_MAX } else { SCRIPT_LOGIN_MAX };
+    let status = with_timeout(limit, future::or(exited, is_off)).await;
+    let _ = fs::remove_dir_all(folder.join(options::KEY_COPIES));
+
+    let slow = SshError::Slow { machine, what: "log in".into(), seconds: limit.as_secs() };
+    if status.ok_or(slow)??.success() {
+        return Ok(());
+    }
+    let presented = fs::read_to_string(presented).ok().map(|text| text.trim().to_owned());
+    Err(explain(target, presented, &String::from_utf8_lossy(&fs::read(log).unwrap_or_default())))
+}
+
+/// Leaves `SSH_ASKPASS` as the only source of answers. The `ssh` for a jump host inherits these
+/// variables, but no options.
+fn forbid_prompts(command: &mut Command) {
+    let has_askpass = env::var_os("SSH_ASKPASS").is_some_and(|program| !program.is_empty())
+        && env::var_os("SSH_ASKPASS_REQUIRE").is_none_or(|when| when != "never");
+    command.env("SSH_ASKPASS_REQUIRE", "force");
+    if !has_askpass {
+        command.env("SSH_ASKPASS", "false").arg("-oBatchMode=yes");
+    }
+}
+
+/// Returns only if the server accepts no connection. `ssh` has a single time limit for a server that
+/// is off and for one that is overloaded, and only the latter is worth a minute.
+async fn when_unreachable(target: &SshTarget, ssh: &SystemSsh, presented: &Path) -> SshError {
+    Timer::after(PROBE_AFTER).await;
+    if ssh.has_proxy
+        || presented.exists()
+        || target.accepts_within(PROBE_MAX).await
+        || presented.exists()
+    {
+        return future::pending().await;
+    }
+    SshError::Connect { machine: target.shown(), source: io::ErrorKind::TimedOut.into() }
+}
+
+/// Chooses the error for a failed login. `ssh` has one exit code for all failures, so only its log
+/// tells them apart. `presented`: the fingerprint of the server's host key, if it got that far.
+fn explain(target: &SshTarget, presented: Option<String>, log: &str) -> SshError {
+    let machine = target.shown();
+    let lines = Vec::from_iter(log.lines().map(str::trim).filter(|line| !line.is_empty()));
+    let why = plain(&lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("; ")).to_string();
+    let Some(shown) = presented else {
+        return SshError::Connect { machine, source: io::Error::other(why) };
+    };
+    if !log.contains("Host key verification failed") {
+        return SshError::Denied { machine, why };
+    }
+
+    let mut expected = target.expected_keys().unwrap_or_default().shown();
+    expected.dedup();
+    if log.contains("REVOKED HOST KEY") || log.contains("revoked by file") {
+        SshError::RevokedKey { machine, shown }
+    } else if !expected.is_empty() {
+        SshError::WrongKey { machine, shown, expected }
+    } else if log.contains("host key is known for") {
+        SshError::UnknownKey { machine, shown }
+    } else {
+        SshError::WrongKey { machine, shown, expected: vec!["the one in known_hosts".into()] }
+    }
+}

@@ -1,0 +1,154 @@
+//! Reaches the user's own servers with the system's `ssh`, so that every login of `ssh` works.
+//!
+//! A command of `disco` logs in once for each server (`master`). That `ssh` stays in the background,
+//! and further `ssh` processes run commands and tunnels through its control socket. They read no
+//! configuration, and cannot connect by themselves.
+
+mod master;
+mod options;
+
+use super::{
+    error::SshError,
+    socket_folder,
+    target::{SshTarget, SystemSsh},
+};
+use futures_lite::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, future};
+use smol::process::{Child, Command, Stdio};
+use std::{
+    collections::BTreeMap,
+    io,
+    os::{
+        fd::OwnedFd,
+        unix::{net::UnixStream, process::CommandExt as _},
+    },
+    path::PathBuf,
+    process::Output,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+/// The name of the control socket in a connection's folder.
+const SOCKET: &str = "ssh";
+/// The exit code with which `ssh` reports its own errors.
+const SSH_FAILED: i32 = 255;
+/// Waits for the end of its input, closes the connection, and deletes its folder. The input also
+/// ends if `disco` is killed.
+const CLEAN_UP: &str = r#"read -r line; ssh -F /dev/null -S "$1/$2" -O exit server; rm -rf "$1""#;
+
+/// The connections of this process, by all settings of their login.
+static OPEN: Mutex<BTreeMap<String, Arc<SharedConnection>>> = Mutex::new(BTreeMap::new());
+
+/// An SSH connection that lasts until this value is dropped or `disco` exits.
+pub struct SharedConnection {
+    folder: PathBuf,
+    /// The process that runs [`CLEAN_UP`].
+    _cleaner: Child,
+}
+
+impl SharedConnection {
+    /// Returns the open connection to the target, or logs in.
+    ///
+    /// # Errors
+    /// The machine cannot be reached, presents a wrong host key, or refuses the login.
+    pub async fn to(
+        target: &SshTarget,
+        ssh: &SystemSsh,
+    ) -> Result<Arc<SharedConnection>, SshError> {
+        let open = || OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+        let login = format!("{target:?}");
+        let known = open().get(&login).cloned();
+        if let Some(connection) = known
+            && connection.is_open().await
+        {
+            return Ok(connection);
+        }
+
+        let connection = Arc::new(SharedConnection::prepare().map_err(SshError::Start)?);
+        master::log_in(target, ssh, &connection.folder).await?;
+        open().insert(login, Arc::clone(&connection));
+        Ok(connection)
+    }
+
+    fn prepare() -> io::Result<SharedConnection> {
+        let folder = socket_folder::create()?;
+        let mut cleaner = in_background("/bin/sh");
+        cleaner.args(["-c", CLEAN_UP, "sh"]).arg(&folder).arg(SOCKET).stdin(Stdio::piped());
+        Ok(SharedConnection { folder, _cleaner: cleaner.spawn()? })
+    }
+
+    pub async fn is_open(&self) -> bool {
+        self.ssh(&["-O", "check"]).status().await.is_ok_and(|status| status.success())
+    }
+
+    /// Runs a command on the server, and keeps up to `bytes_max` of each output. Returns `None` if
+    /// the connection is lost.
+    pub(super) async fn run(
+        &self,
+        command: &str,
+        input: Vec<u8>,
+        bytes_max: usize,
+    ) -> io::Result<Option<Output>> {
+        let mut ssh = self.ssh(&[]);
+        ssh.arg(command).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = ssh.kill_on_drop(true).spawn()?;
+        let mut stdin = child.stdin.take().expect("it is a pipe");
+        let stdout = child.stdout.take().expect("it is a pipe");
+        let stderr = child.stderr.take().expect("it is a pipe");
+
+        let writing = async move {
+            // A command may end before it has read all of its input. Its exit code then says why.
+            let _ = stdin.write_all(&input).await;
+            drop(stdin);
+            future::pending().await
+        };
+        let reading = future::try_zip(read_up_to(stdout, bytes_max), read_up_to(stderr, bytes_max));
+        let (stdout, stderr) = future::or(reading, writing).await?;
+
+        let status = child.status().await?;
+        let is_lost = status.code() == Some(SSH_FAILED) && !self.is_open().await;
+        Ok((!is_lost).then_some(Output { status, stdout, stderr }))
+    }
+
+    /// Starts a command on the server. The socket is its standard input and output.
+    pub(super) fn attach(&self, command: &str) -> io::Result<UnixStream> {
+        spawn_with_socket(self.ssh(&[]).arg(command))
+    }
+
+    /// Lets the server connect to `address`. The socket is closed if it cannot.
+    pub fn tunnel(&self, address: &str) -> io::Result<UnixStream> {
+        spawn_with_socket(&mut self.ssh(&["-W", address]))
+    }
+
+    /// An `ssh` that uses the control socket. If that is gone, `ssh` would make a connection of its
+    /// own, which the failing `ProxyCommand` prevents.
+    fn ssh(&self, flags: &[&str]) -> Command {
+        let mut ssh = in_background("ssh");
+        ssh.args(["-F", "/dev/null", "-T", "-oProxyCommand=false", "-S"]);
+        ssh.arg(self.folder.join(SOCKET)).args(flags).args(["--", "server"]);
+        ssh
+    }
+}
+
+/// A process that Ctrl-C does not reach, because `disco` may need the server to clean up.
+fn in_background(program: &str) -> Command {
+    let mut command = std::process::Command::new(program);
+    command.process_group(0);
+    let mut command = Command::from(command);
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command
+}
+
+/// Returns a non-blocking socket. The process exits when the socket is closed.
+fn spawn_with_socket(ssh: &mut Command) -> io::Result<UnixStream> {
+    let (ours, theirs) = UnixStream::pair()?;
+    ours.set_nonblocking(true)?;
+    ssh.stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs)).spawn()?;
+    Ok(ours)
+}
+
+/// Reads to the end, and keeps the first `bytes_max` bytes.
+async fn read_up_to(mut pipe: impl AsyncRead + Unpin, bytes_max: usize) -> io::Result<Vec<u8>> {
+    let mut kept = Vec::new();
+    (&mut pipe).take(bytes_max as u64).read_to_end(&mut kept).await?;
+    smol::io::copy(pipe, smol::io::sink()).await?;
+    Ok(kept)
+}
