@@ -8,8 +8,9 @@
 
 use std::{
     future::Future,
+    io,
     net::TcpStream,
-    os::unix::net::UnixStream,
+    os::{fd::OwnedFd, unix::net::UnixStream},
     path::PathBuf,
     pin::Pin,
     sync::{
@@ -96,9 +97,13 @@ struct ChannelState {
     state: Mutex<State>,
 }
 
+/// Opens a stream socket that leads to this address in another way than a direct connection.
+/// `None`: the address has no tunnel.
+type Tunnel = fn(&str) -> Option<io::Result<OwnedFd>>;
+
 #[derive(Clone)]
 enum Target {
-    Tcp(Arc<ClientConfig>),
+    Tcp(Arc<ClientConfig>, Tunnel),
     /// Sending an id through the `Sender` asks the other node to call back, that is, to open the
     /// connection.
     Callback(Arc<ClientConfig>, Callbacks, Sender<CallbackId>),
@@ -135,7 +140,18 @@ impl Channel {
         tls: Arc<ClientConfig>,
         limits: ChannelLimits,
     ) -> Channel {
-        Channel::new(spawner, address.into(), Target::Tcp(tls), limits)
+        Channel::tcp_or_tunnel(spawner, address, tls, limits, |_| None)
+    }
+
+    /// Like [`Channel::tcp`], but asks `tunnel` before each connection. TLS is the same either way.
+    pub fn tcp_or_tunnel(
+        spawner: Spawner,
+        address: String,
+        tls: Arc<ClientConfig>,
+        limits: ChannelLimits,
+        tunnel: Tunnel,
+    ) -> Channel {
+        Channel::new(spawner, address.into(), Target::Tcp(tls, tunnel), limits)
     }
 
     /// A channel to a node that cannot accept connections at `address`. Each callback id sent to
@@ -226,7 +242,7 @@ impl Channel {
     /// Whether something listens at the address. The kernel answers that even if the server is slow.
     pub async fn is_accepted(&self) -> bool {
         match &self.shared.target {
-            Target::Tcp(_) => dial(self.address()).await.is_ok(),
+            Target::Tcp(..) => self.shared.open_socket().await.is_ok(),
             Target::Unix(_) => self.shared.connect().await.is_ok(),
             Target::Callback(..) => false,
         }
@@ -351,7 +367,9 @@ impl ChannelState {
     async fn connect_for_transfer(
         &self,
     ) -> Result<Option<Box<TlsStream<Async<TcpStream>>>>, Status> {
-        let (Target::Tcp(tls) | Target::Callback(tls, ..)) = &self.target else { return Ok(None) };
+        let (Target::Tcp(tls, _) | Target::Callback(tls, ..)) = &self.target else {
+            return Ok(None);
+        };
         let mut tls = ClientConfig::clone(tls);
         tls.alpn_protocols.insert(0, transfer::PROTOCOL.to_vec());
         let connected =
@@ -422,7 +440,7 @@ impl ChannelState {
 
     async fn connect(&self) -> Result<Connection, ConnectionFailure> {
         match &self.target {
-            Target::Tcp(tls) | Target::Callback(tls, ..) => {
+            Target::Tcp(tls, _) | Target::Callback(tls, ..) => {
                 let stream = self.connect_tls(Arc::clone(tls)).await?;
                 let session = session_of(stream.get_ref().1);
                 self.start_http2(stream, Some(session)).await
@@ -449,10 +467,21 @@ impl ChannelState {
                 .map_err(|_| "cannot get random numbers from the kernel".to_owned())?;
             callbacks.request(requests, id).await?
         } else {
-            dial(&self.address).await?
+            self.open_socket().await?
         };
         let name = ServerName::try_from(SERVER_NAME).expect("node.disco is a DNS name");
         TlsConnector::from(tls).connect(name, socket).await.map_err(|error| explain(&error))
+    }
+
+    async fn open_socket(&self) -> Result<Async<TcpStream>, ConnectionFailure> {
+        if let Target::Tcp(_, tunnel) = &self.target
+            && let Some(socket) = tunnel(&self.address)
+        {
+            // TLS only reads and writes, which works alike for all stream sockets. A second type
+            // would compile TLS and HTTP/2 into the daemon once more.
+            return socket.map(TcpStream::from).and_then(Async::new).map_err(|e| explain(&e));
+        }
+        dial(&self.address).await
     }
 
     async fn start_http2<IO>(

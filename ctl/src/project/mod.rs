@@ -682,6 +682,7 @@ impl Project {
                 known.extend(seen.into_iter().map(reached_at));
             }
             let client = Client::with_certificate(&identity, &distinct(known), &self.spawner)?
+                .with_ssh_of(&self.context)
                 .with_time_limits(TIME_LIMITS);
             let elsewhere = self.settled.as_ref().is_some_and(|site| site.cluster.is_elsewhere());
             self.client = Some(if elsewhere { client.called_from_outside() } else { client });

@@ -13,8 +13,6 @@ use disco_provider::{Host, unit};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-const FILE: &str = "hosts.json";
-
 /// The options of `HostsProvider.init({…})`.
 #[derive(Deserialize)]
 pub struct HostsOptions {
@@ -71,11 +69,11 @@ impl Inventory {
     /// # Errors
     /// The file is damaged.
     pub fn read(context: &Context) -> Result<Inventory, Failure> {
-        Ok(context.json(FILE)?.unwrap_or_default())
+        Ok(context.json(listed_hosts::INVENTORY)?.unwrap_or_default())
     }
 
     pub fn write(&self, context: &Context) -> Result<(), Failure> {
-        context.write_json(FILE, self)
+        context.write_json(listed_hosts::INVENTORY, self)
     }
 
     /// Updates the inventory to match the hosts in client.js, including their order. If client.js

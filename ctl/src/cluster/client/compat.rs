@@ -11,7 +11,7 @@
 //! knows its role. So a folder stops doing it for good once it has seen that its cluster has
 //! finished the upgrade.
 
-use super::{Client, Key};
+use super::{Client, Key, tunnels};
 use disco_pki::{ExpectedServer, KnownManagers, Subject, TlsTrust};
 use proto::{
     Channel, ChannelLimits, Spawner,
@@ -61,7 +61,7 @@ async fn proven(
         return None;
     }
     let tls = trust.client_tls(ExpectedServer::Unproven(managers.clone(), Arc::default()));
-    let channel = Channel::tcp(spawner.clone(), address.to_owned(), tls, ChannelLimits::default());
+    let channel = tunnels::channel(spawner, address.to_owned(), tls, ChannelLimits::default());
     let key = disco_pki::new_key();
     let csr = disco_pki::new_csr(&key).ok()?;
     let reply = channel

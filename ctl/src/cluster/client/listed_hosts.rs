@@ -1,11 +1,22 @@
-//! The servers that the folder's hosts.js lists now, which may be newer than all in `.disco/`.
+//! The servers that the folder's hosts.js lists now, which may be newer than all in `.disco/`,
+//! and their SSH logins.
 
-use crate::{folder::context::Context, install::ssh_config::HostConfig};
+use crate::{
+    folder::context::Context,
+    install::{ssh_config::HostConfig, target::SshTarget},
+};
 use disco_model::cluster::node::PORT;
 use disco_script::{HostOps, Modules, ScriptHost, ScriptOptions};
 use serde_json::Value;
-use std::{fs, path::Path, pin::Pin, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    pin::Pin,
+    time::Duration,
+};
 
+/// The file in `.disco/` with the servers that this folder has installed.
+pub const INVENTORY: &str = "hosts.json";
 const ENTRY: &str = "client.js";
 const READER: &str = "import { hosts } from './hosts.js'; export function list() { return hosts; }";
 const SCRIPT_MAX: Duration = Duration::from_secs(5);
@@ -16,13 +27,41 @@ pub async fn addresses(context: &Context) -> Vec<String> {
     if context.remote_cluster().is_none_or(|cluster| cluster.is_elsewhere()) {
         return Vec::new();
     }
+    listed(context).await.as_array().into_iter().flatten().filter_map(address_of).collect()
+}
+
+/// A server to which the folder can log in.
+pub(super) struct ListedServer {
+    pub(super) node_address: String,
+    pub(super) login: SshTarget,
+}
+
+/// The servers that the folder has installed. For any other folder, those that it lists.
+pub(super) async fn servers(context: &Context) -> Vec<ListedServer> {
+    let (hosts, key) = match context.json::<Value>(INVENTORY) {
+        Ok(Some(stored)) => (stored["hosts"].clone(), stored["key"].as_str().map(PathBuf::from)),
+        _ => {
+            // client.js reads the same variable.
+            let key = std::env::var("SSH_KEY").ok().filter(|path| !path.is_empty());
+            (listed(context).await, key.and_then(|path| context.private_key(&path).ok()))
+        }
+    };
+
+    let server = |host: &Value| {
+        let port = host["port"].as_u64().and_then(|port| u16::try_from(port).ok());
+        let config = HostConfig::of(host["address"].as_str()?, host["user"].as_str(), port).ok()?;
+        Some(ListedServer {
+            node_address: node_address(host["host_name"].as_str().unwrap_or(&config.host)),
+            login: config.target(key.clone(), host["host_key"].as_str().map(str::to_owned)),
+        })
+    };
+    hosts.as_array().into_iter().flatten().filter_map(server).collect()
+}
+
+async fn listed(context: &Context) -> Value {
     let folder = context.folder.clone();
     // A script's future is not `Send`, and those of the client must be.
-    smol::unblock(move || {
-        let hosts = smol::block_on(hosts(&folder)).unwrap_or_default();
-        Vec::from_iter(hosts.as_array().into_iter().flatten().filter_map(address_of))
-    })
-    .await
+    smol::unblock(move || smol::block_on(hosts(&folder)).unwrap_or_default()).await
 }
 
 pub fn node_address(host: &str) -> String {

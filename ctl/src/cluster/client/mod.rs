@@ -18,8 +18,9 @@ pub mod projects;
 mod requests;
 mod seeds;
 mod slow_nodes;
+mod tunnels;
 
-pub use slow_nodes::OVERLOADED_HINT;
+use slow_nodes::OVERLOADED_HINT;
 
 use crate::{
     folder::context::{Context, Identity, RESTORING},
@@ -109,6 +110,8 @@ pub enum ConnectionHint {
     Seeds,
     /// A node answers, but has reached one of its limits.
     Busy,
+    /// The nodes' port is closed, and a server refuses the login for the tunnel.
+    SshLogin,
     /// A node can be reached, but the node rejects our certificate, or we reject the node's
     /// certificate.
     Certificate,
@@ -156,6 +159,10 @@ impl ConnectionHint {
             }
             ConnectionHint::Overloaded => OVERLOADED_HINT,
             ConnectionHint::Busy => "try again when other commands have ended",
+            ConnectionHint::SshLogin => {
+                "this folder reaches the cluster through SSH, so `ssh` must be able to log in. \
+                 Without a terminal, `ssh-add` your key first, or set SSH_ASKPASS"
+            }
             ConnectionHint::Seeds => {
                 "start a node; if the name in .disco/seeds does not lead to it from here, write \
                  HOST:PORT into .disco/addresses"
@@ -343,6 +350,8 @@ pub struct Client {
     seeds: Vec<String>,
     /// Its hosts.js has further seeds.
     folder: Option<Box<Context>>,
+    /// For tunnels to nodes whose port is closed.
+    ssh: Option<Box<tunnels::SshAccess>>,
     /// What to advise if no node can be reached.
     hint: ConnectionHint,
     /// Why the last request got no answer, if it got none.
@@ -409,7 +418,7 @@ impl Client {
             hint,
             seeds,
             folder: Some(Box::new(context.clone())),
-            ..Client::with_certificate(&identity, &addresses, spawner)?
+            ..Client::with_certificate(&identity, &addresses, spawner)?.with_ssh_of(context)
         };
         if !client.renews_itself() {
             client.warn_of_expiry();
@@ -457,6 +466,7 @@ impl Client {
             outside: false,
             seeds: Vec::new(),
             folder: None,
+            ssh: None,
             hint: ConnectionHint::Start,
             last_remedy: None,
         }
@@ -466,6 +476,12 @@ impl Client {
     /// that the provider reports.
     pub fn called_from_outside(mut self) -> Client {
         self.outside = true;
+        self
+    }
+
+    /// Lets the client use the folder's SSH logins if the nodes' port is closed.
+    pub fn with_ssh_of(mut self, context: &Context) -> Client {
+        self.ssh = tunnels::SshAccess::of(context).map(Box::new);
         self
     }
 
@@ -531,8 +547,8 @@ impl Client {
                 old.iter().position(|known| known.address == *address).map(|i| old.swap_remove(i));
             let made = || {
                 let tls = trust.client_tls(ExpectedServer::Listed(managers.clone()));
-                let channel = Channel::tcp(
-                    self.spawner.clone(),
+                let channel = tunnels::channel(
+                    &self.spawner,
                     address.clone(),
                     tls,
                     slow_nodes::port_limits(),
@@ -604,6 +620,10 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        if self.ssh.as_ref().is_some_and(|ssh| ssh.expects_tunnel) {
+            self.turn_to_ssh(Instant::now()).await;
+        }
+
         let mut started = Instant::now();
         let mut pause = PAUSE_FIRST;
         let mut has_asked_seeds = false;
@@ -611,6 +631,7 @@ impl Client {
         let mut is_any_prompt = false;
         self.last_remedy = None;
         loop {
+            let round_began = Instant::now();
             let count = self.endpoints.len();
             let mut tried = Vec::with_capacity(count);
             let mut reached = false;
@@ -633,6 +654,9 @@ impl Client {
                     timed_out.insert(index);
                 }
                 let endpoint = &self.endpoints[index];
+                if matches!(answer, Some(Ok(_))) {
+                    tunnels::note_answer(&endpoint.address);
+                }
                 match answer {
                     Some(Ok(response)) => {
                         self.good = index;
@@ -689,6 +713,14 @@ impl Client {
                     }
                 }
             }
+
+            // A node that answers, for example during an election, needs only time.
+            if !is_any_prompt && self.turn_to_ssh(round_began).await {
+                started = Instant::now();
+                timed_out.clear();
+                continue;
+            }
+
             let time_limits =
                 if reached { self.time_limits.answered } else { self.time_limits.unreached };
             if count == 0 || started.elapsed() + pause > time_limits {
@@ -711,12 +743,27 @@ impl Client {
                 if !slow.is_empty() {
                     remedy = ConnectionHint::Overloaded;
                 }
+                for (address, why) in &mut tried {
+                    why.extend(tunnels::failure(address).map(|it| format!("; through SSH: {it}")));
+                }
+                if self.ssh.as_ref().is_some_and(|ssh| ssh.is_locked_out()) {
+                    remedy = remedy.max(ConnectionHint::SshLogin);
+                }
                 self.last_remedy = Some(remedy);
                 return Err(self.unanswered(tried, remedy));
             }
             async_io::Timer::after(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
         }
+    }
+
+    /// Looks for another route to a node. If there is one, the next attempt takes it.
+    async fn turn_to_ssh(&mut self, failed_since: Instant) -> bool {
+        let Some(ssh) = &mut self.ssh else { return false };
+        let channels = Vec::from_iter(self.endpoints.iter().map(|it| it.channel.clone()));
+        let found = Box::pin(ssh.find_route(&channels, failed_since)).await;
+        self.good = found.unwrap_or(self.good);
+        found.is_some()
     }
 
     /// The time for one attempt at this endpoint, in a request that began at `started`.

@@ -4,9 +4,8 @@
 //! A server there need not be in the folder's list, but must prove that it has the key of the
 //! folder's CA (decision 0008).
 
-use super::{Client, ConnectionHint, Endpoint, Key, listed_hosts};
+use super::{Client, ConnectionHint, Endpoint, Key, listed_hosts, tunnels};
 use disco_pki::ExpectedServer;
-use proto::Channel;
 
 impl Client {
     /// Puts the addresses of the seeds before all others. Returns whether there are any.
@@ -30,8 +29,8 @@ impl Client {
         self.endpoints.retain(|known| !addresses.contains(&known.address));
         let endpoint = |address: String| {
             let tls = trust.client_tls(ExpectedServer::Manager(None));
-            Endpoint::new(Channel::tcp(
-                self.spawner.clone(),
+            Endpoint::new(tunnels::channel(
+                &self.spawner,
                 address,
                 tls,
                 super::slow_nodes::port_limits(),

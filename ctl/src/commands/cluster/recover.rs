@@ -216,7 +216,9 @@ fn clients(
     };
     let clients = addresses
         .iter()
-        .map(|address| Ok(one(address)?.with_time_limits(TIME_LIMITS)))
+        .map(|address| {
+            Ok(one(address)?.with_ssh_of(&session.context).with_time_limits(TIME_LIMITS))
+        })
         .collect::<Result<_, Failure>>()?;
     Ok((clients, addresses))
 }

@@ -23,7 +23,7 @@ use std::{
     },
     path::PathBuf,
     process::Output,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 /// The name of the control socket in a connection's folder.
@@ -36,6 +36,10 @@ const CLEAN_UP: &str = r#"read -r line; ssh -F /dev/null -S "$1/$2" -O exit serv
 
 /// The connections of this process, by all settings of their login.
 static OPEN: Mutex<BTreeMap<String, Arc<SharedConnection>>> = Mutex::new(BTreeMap::new());
+
+fn open() -> MutexGuard<'static, BTreeMap<String, Arc<SharedConnection>>> {
+    OPEN.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// An SSH connection that lasts until this value is dropped or `disco` exits.
 pub struct SharedConnection {
@@ -53,7 +57,6 @@ impl SharedConnection {
         target: &SshTarget,
         ssh: &SystemSsh,
     ) -> Result<Arc<SharedConnection>, SshError> {
-        let open = || OPEN.lock().unwrap_or_else(PoisonError::into_inner);
         let login = format!("{target:?}");
         let known = open().get(&login).cloned();
         if let Some(connection) = known
@@ -66,6 +69,11 @@ impl SharedConnection {
         master::log_in(target, ssh, &connection.folder).await?;
         open().insert(login, Arc::clone(&connection));
         Ok(connection)
+    }
+
+    /// Whether this process has logged in to the target before.
+    pub fn was_made(target: &SshTarget) -> bool {
+        open().contains_key(&format!("{target:?}"))
     }
 
     fn prepare() -> io::Result<SharedConnection> {

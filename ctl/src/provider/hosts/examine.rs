@@ -7,7 +7,7 @@ use crate::{
     install::{
         error::SshError,
         machine::{ExistingInstall, Machine},
-        target::SshTarget,
+        target::{SshClient, SshTarget},
     },
     project::{
         Project,
@@ -77,6 +77,7 @@ async fn one(
     cluster: Option<ClusterId>,
 ) -> Vec<Finding> {
     let what = format!("cannot log in to host {}", entry.address);
+    let can_tunnel = matches!(target.client, SshClient::System(_));
     let visit = async {
         let machine =
             Machine::connect(target, Duration::ZERO).await.map_err(|error| match error {
@@ -124,6 +125,7 @@ async fn one(
     found.extend(port(
         &entry.address,
         installed.configured,
+        can_tunnel,
         smol::unblock(move || connect(&address)).await,
     ));
     found
@@ -179,7 +181,12 @@ fn connect(address: &str) -> io::Result<()> {
 
 /// Judges an attempt to connect to the node's port. A machine without a node refuses the
 /// connection; a firewall usually drops it.
-fn port(host: &str, has_node: bool, connected: io::Result<()>) -> Option<Finding> {
+fn port(
+    host: &str,
+    has_node: bool,
+    can_tunnel: bool,
+    connected: io::Result<()>,
+) -> Option<Finding> {
     let (code, what, remedy) = match connected {
         Ok(()) if has_node => return None,
         Ok(()) => (
@@ -187,6 +194,11 @@ fn port(host: &str, has_node: bool, connected: io::Result<()>) -> Option<Finding
             format!("another program uses port {PORT} of host {host}"),
             "`ss -ltnp` there shows the program; stop it",
         ),
+        Err(error) if error.kind() != ErrorKind::ConnectionRefused && can_tunnel => {
+            let what = format!("cannot reach port {PORT} of host {host}, so `disco` uses SSH");
+            let remedy = "open this TCP port for further hosts, and for CI without an SSH key";
+            return Some(Finding::warning("port_blocked", Failure::negative(what).hint(remedy)));
+        }
         Err(error) if error.kind() != ErrorKind::ConnectionRefused => (
             "port_blocked",
             format!("cannot reach port {PORT} of host {host}: {error}"),
@@ -217,7 +229,7 @@ mod tests {
             (true, Some(ErrorKind::HostUnreachable), Some("port_blocked")),
         ] {
             assert_eq!(
-                port("pi", has_node, error.map_or(Ok(()), |kind| Err(kind.into())))
+                port("pi", has_node, false, error.map_or(Ok(()), |kind| Err(kind.into())))
                     .map(|finding| finding.code),
                 code
             );

@@ -1,0 +1,209 @@
+//! Reaches a node through SSH if its port is closed to this machine. The tunnel carries the same
+//! mutual TLS as a direct connection.
+//!
+//! The client turns to SSH only after no node has answered, and only for servers that the folder
+//! lists. The folder then remembers that, so that the next command need not wait for a timeout.
+
+use super::listed_hosts::{self, ListedServer};
+use crate::{
+    folder::context::Context,
+    install::{error::SshError, system_ssh::SharedConnection, target::SshClient},
+};
+use disco_model::cluster::node::PORT;
+use proto::{Channel, ChannelLimits, Spawner, TransportError, with_timeout};
+use rustls::ClientConfig;
+use std::{
+    collections::BTreeMap,
+    io,
+    net::SocketAddr,
+    os::fd::OwnedFd,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+/// This file in `.disco/` exists if the last command has needed a tunnel.
+const MARK: &str = "tunnel";
+/// The time for a port to accept a connection, and that for a port that was closed last time.
+const PROBE_MAX: Duration = Duration::from_secs(1);
+const RECHECK_MAX: Duration = Duration::from_millis(300);
+const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
+/// The pause before another attempt, if the node or its server may be starting.
+const NODE_AGAIN: Duration = Duration::from_secs(1);
+const SERVER_AGAIN: Duration = Duration::from_secs(10);
+
+/// How this process reaches each node address. A command may have several clients.
+static ROUTES: Mutex<BTreeMap<String, Route>> = Mutex::new(BTreeMap::new());
+/// Held while a client looks for a route, so that the user is asked for a password only once.
+static SEARCH: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
+
+#[derive(Clone)]
+enum Route {
+    /// The port is open. If the node fails later, SSH would not help.
+    Direct,
+    Tunnel {
+        connection: Arc<SharedConnection>,
+        since: Instant,
+    },
+    /// A refused login is not tried again, because the server might block this machine.
+    Denied {
+        why: String,
+    },
+    Failed {
+        why: String,
+        again_at: Option<Instant>,
+    },
+}
+
+impl Route {
+    fn failed(why: impl Into<String>, pause: Option<Duration>) -> Route {
+        Route::Failed { why: why.into(), again_at: pause.map(|pause| Instant::now() + pause) }
+    }
+}
+
+fn routes() -> MutexGuard<'static, BTreeMap<String, Route>> {
+    ROUTES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A channel to a node's port, which uses the tunnel to that address whenever there is one.
+pub(super) fn channel(
+    spawner: &Spawner,
+    address: String,
+    tls: Arc<ClientConfig>,
+    limits: ChannelLimits,
+) -> Channel {
+    Channel::tcp_or_tunnel(spawner.clone(), address, tls, limits, open_socket)
+}
+
+fn open_socket(address: &str) -> Option<io::Result<OwnedFd>> {
+    let Route::Tunnel { connection, .. } = routes().get(address)?.clone() else { return None };
+    // A node listens on all addresses of its machine, unless it has a loopback address.
+    let loopback = address.parse().ok().filter(|it: &SocketAddr| it.ip().is_loopback());
+    let on_server = loopback.unwrap_or(([127, 0, 0, 1], PORT).into());
+    Some(connection.tunnel(&on_server.to_string()).map(OwnedFd::from))
+}
+
+/// Records that the node at this address has answered.
+pub(super) fn note_answer(address: &str) {
+    let mut routes = routes();
+    if matches!(routes.get(address), None | Some(Route::Denied { .. } | Route::Failed { .. })) {
+        routes.insert(address.to_owned(), Route::Direct);
+    }
+}
+
+/// Why SSH has not reached this address either, if it was tried.
+pub(super) fn failure(address: &str) -> Option<String> {
+    match routes().get(address)? {
+        Route::Denied { why } | Route::Failed { why, .. } => Some(why.clone()),
+        _ => None,
+    }
+}
+
+/// The SSH logins of a folder.
+pub(super) struct SshAccess {
+    context: Context,
+    /// Read when they are first needed, because that may run client.js.
+    servers: Option<Vec<ListedServer>>,
+    /// The last command has needed a tunnel, and this client has not looked for one yet.
+    pub(super) expects_tunnel: bool,
+}
+
+impl SshAccess {
+    /// `None`: the cluster is on this machine or in a cloud.
+    pub(super) fn of(context: &Context) -> Option<SshAccess> {
+        context.remote_cluster().filter(|cluster| !cluster.is_elsewhere())?;
+        let expects_tunnel = context.file(MARK).exists();
+        Some(SshAccess { context: context.clone(), servers: None, expects_tunnel })
+    }
+
+    /// Whether the folder depends on a tunnel, and a server has refused the login for it.
+    pub(super) fn is_locked_out(&self) -> bool {
+        self.context.file(MARK).exists()
+            && routes().values().any(|it| matches!(it, Route::Denied { .. }))
+    }
+
+    /// Finds the first of the channels that has got a working route after `failed_since`, and opens
+    /// a tunnel if necessary.
+    pub(super) async fn find_route(
+        &mut self,
+        channels: &[Channel],
+        failed_since: Instant,
+    ) -> Option<usize> {
+        let _turn = SEARCH.lock().await;
+        let is_expected = std::mem::take(&mut self.expects_tunnel);
+
+        for (index, channel) in channels.iter().enumerate() {
+            let known = routes().get(channel.address()).cloned();
+            match known {
+                Some(Route::Direct | Route::Tunnel { .. }) if is_expected => return Some(index),
+                Some(Route::Tunnel { since, .. }) if since > failed_since => return Some(index),
+                Some(Route::Tunnel { connection, .. }) if connection.is_open().await => continue,
+                Some(Route::Failed { again_at, .. })
+                    if again_at.is_none_or(|at| Instant::now() < at) =>
+                {
+                    continue;
+                }
+                Some(Route::Direct | Route::Denied { .. }) => continue,
+                _ => {}
+            }
+
+            let Some(route) = self.explore(channel, is_expected).await else { continue };
+            let is_tunnel = matches!(route, Route::Tunnel { .. });
+            let is_open_again = is_expected && matches!(route, Route::Direct);
+            routes().insert(channel.address().to_owned(), route);
+            if is_tunnel || is_open_again {
+                // Without the mark, the next command is only slower.
+                let _ = self.context.set_mark(MARK, is_tunnel);
+                return Some(index);
+            }
+        }
+        None
+    }
+
+    /// Tries the node's port, and then SSH. `None`: the folder has no login for this address.
+    async fn explore(&mut self, channel: &Channel, is_expected: bool) -> Option<Route> {
+        if self.servers.is_none() {
+            self.servers = Some(listed_hosts::servers(&self.context).await);
+        }
+        let address = channel.address();
+        let target = &self.servers.as_ref()?.iter().find(|it| it.node_address == address)?.login;
+
+        let limit = if is_expected { RECHECK_MAX } else { PROBE_MAX };
+        if let Some(Ok(_)) = with_timeout(limit, proto::dial(address)).await {
+            return Some(Route::Direct);
+        }
+
+        let SshClient::System(ssh) = &target.client else {
+            return Some(Route::failed("a tunnel needs `ssh` of OpenSSH 8.5 or later", None));
+        };
+        // Notice a server that is off sooner than a login would.
+        let is_unproven = !is_expected && !SharedConnection::was_made(target);
+        if is_unproven && !ssh.has_proxy && !target.accepts_within(PROBE_MAX).await {
+            return Some(Route::failed("no connection", Some(SERVER_AGAIN)));
+        }
+        let connection = match SharedConnection::to(target, ssh).await {
+            Ok(connection) => connection,
+            Err(error @ SshError::Denied { .. }) => {
+                return Some(Route::Denied { why: error.to_string() });
+            }
+            Err(error) => {
+                return Some(Route::failed(
+                    error.to_string(),
+                    error.may_pass().then_some(SERVER_AGAIN),
+                ));
+            }
+        };
+
+        // Only a TLS handshake shows that the tunnel leads to a node. If it takes long, something
+        // has accepted the connection, and the client treats it like any slow node.
+        let tunnel = Route::Tunnel { connection, since: Instant::now() };
+        routes().insert(address.to_owned(), tunnel.clone());
+        let patient = channel.with_patience(2 * HANDSHAKE_MAX);
+        Some(match with_timeout(HANDSHAKE_MAX, patient.session()).await {
+            Some(Err(status)) if TransportError::rejected(&status).is_none() => Route::failed(
+                "the node does not answer there, or sshd does not allow TCP forwarding",
+                Some(NODE_AGAIN),
+            ),
+            _ => tunnel,
+        })
+    }
+}
