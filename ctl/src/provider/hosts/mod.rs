@@ -9,6 +9,7 @@ mod examine;
 mod existing_nodes;
 mod host;
 mod labels;
+mod reach;
 mod scale;
 
 use crate::{

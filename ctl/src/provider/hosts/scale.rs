@@ -61,6 +61,13 @@ pub async fn scale(
     {
         return Err(refusal);
     }
+
+    if Inventory::read(&project.context)?.hosts.len() > 1 {
+        let present = project.cluster_client()?.status(false).await;
+        let present = present.map_err(|e| first_call_failure(e, &refused))?;
+        super::reach::check(project, &present.nodes, wanted).await?;
+    }
+
     let client = project.cluster_client()?;
     if let Some(options) = options {
         let configured = client.write(write_request::Op::Configure(options.configure())).await;
