@@ -31,7 +31,7 @@ SUBJECTS = {
     "machines": Subject(
         "machine provider install sigv4 cloud aws hetzner hosts node_image",
         "node:providers:: cluster:grows:: cloud machines machine scenes:load scenes:node-image two-commands "
-        "memprof:launches memprof:provider",
+        "own-servers memprof:launches memprof:provider",
     ),
     "projects": Subject(
         "project script deploy build secret folder guestbook",

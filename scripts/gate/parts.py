@@ -244,6 +244,8 @@ FULL = [
         )
         for way, place in [*product(("up", "folder", "git"), ("s3", "disk")), ("up-without-root", "disk")]
     ),
+    # SSH logins, the tunnel to a closed port, and a system container.
+    scenes("own-servers", after=["tools:machines"], needs=["nftables", "openssh-client"]),
     # Follows the guides of the manual, and checks the links of all pages.
     scenes("two-commands", after=["tools:images", "tools:builder", "tools:machines"], needs=[*SHIP, "curl", "pebble"]),
     scenes("guides", "examples docs/guides/", after=["tools:images", "tools:builder", "tools:machines", "tools:clouds"], needs=SHIP),

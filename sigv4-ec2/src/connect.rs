@@ -205,6 +205,58 @@ pub fn certificate_error(error: &Error) -> Option<&rustls::CertificateError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::{
+        io::Write as _,
+        net::{TcpListener, TcpStream},
+        time,
+    };
+    use ureq::{
+        http::Uri,
+        unversioned::{
+            resolver::{ResolvedSocketAddrs, Resolver},
+            transport::NextTimeout,
+        },
+    };
+
+    #[derive(Debug)]
+    struct FixedAddresses(Vec<SocketAddr>);
+
+    impl Resolver for FixedAddresses {
+        fn resolve(
+            &self,
+            _: &Uri,
+            _: &Config,
+            _: NextTimeout,
+        ) -> Result<ResolvedSocketAddrs, Error> {
+            let mut all = self.empty();
+            self.0.iter().for_each(|address| all.push(*address));
+            Ok(all)
+        }
+    }
+
+    #[test]
+    fn ipv4_is_reached_soon_after_eight_silent_ipv6_addresses() {
+        // A listener with a full queue drops further packets, as a dead route does.
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = silent.local_addr().unwrap();
+        while TcpStream::connect_timeout(&address, time::Duration::from_millis(200)).is_ok() {}
+        let as_ipv6 = format!("[::ffff:127.0.0.1]:{}", address.port()).parse().unwrap();
+
+        let working = TcpListener::bind("127.0.0.1:0").unwrap();
+        let addresses = [vec![as_ipv6; 8], vec![working.local_addr().unwrap()]].concat();
+        let _server = std::thread::spawn(move || {
+            let (mut stream, _) = working.accept().unwrap();
+            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
+            stream
+        });
+
+        let limit = time::Duration::from_secs(60);
+        let config = Agent::config_builder().proxy(None).timeout_connect(Some(limit)).build();
+        let agent = Agent::with_parts(config, HttpConnector::new(None), FixedAddresses(addresses));
+        let began = time::Instant::now();
+        assert_eq!(agent.get("http://registry.test/").call().unwrap().status(), 204);
+        assert!(began.elapsed() < limit / 3, "{:?}", began.elapsed());
+    }
 
     #[test]
     fn the_other_family_comes_second_however_many_addresses_the_first_has() {
