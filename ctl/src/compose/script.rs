@@ -2,13 +2,11 @@
 //! and declarations that people can read and edit in cluster.js.
 
 use super::Stack;
+use disco_model::services::container::{ADDED_OPTIONS, AddedOption};
 use serde_json::{Map, Value, json};
 use std::fmt::Write as _;
 
 const WIDTH: usize = 120;
-/// A module has these options apart, where releases skip them and run the stack as before.
-pub const OPTIONS_OF_KIND_10: [&str; 2] = ["unset_env", "shared_tmpfs"];
-const OPTIONS_OF_KIND_11: [&str; 2] = ["swap", "oom_score_adj"];
 
 /// The order in which the options of a service are printed, chosen for readability. Options that
 /// are not listed here come last.
@@ -47,11 +45,12 @@ pub fn module(stack: &Stack) -> String {
                 (name.clone(), json!({ "public": public }))
             }));
         }
-        for (kind, names) in [("kind_10", OPTIONS_OF_KIND_10), ("kind_11", OPTIONS_OF_KIND_11)] {
-            for option in names {
-                if let Some(value) = options.remove(option) {
-                    newer.entry(kind).or_insert(json!({}))[&name][option] = value;
-                }
+
+        // Newer options go into sections like `kind_11`. An earlier release skips those sections,
+        // and runs the stack as before.
+        for AddedOption { name: option, kind, .. } in ADDED_OPTIONS {
+            if let Some(value) = options.remove(*option) {
+                newer.entry(format!("kind_{kind}")).or_insert(json!({}))[&name][*option] = value;
             }
         }
         if let Some(Value::Object(place)) = options.get_mut("place")

@@ -172,7 +172,7 @@ pub(crate) const REJECTIONS: u32 = 11;
 pub(crate) const HOOK_RECORDS: u32 = 11;
 /// A script cannot turn a secret into `[object Object]`, or declare other than plain data.
 pub(crate) const PLAIN_VALUES: u32 = 11;
-/// A build gets the memory that is free, and Compose files set `swap` and `oom_score_adj`.
+/// A build gets the memory that is free.
 pub(crate) const MEMORY_OPTIONS: u32 = 11;
 /// A volume remembers the sizes to which a person has let it shrink.
 pub(crate) const ACCEPTED_SIZES: u32 = 12;

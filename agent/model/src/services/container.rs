@@ -129,6 +129,42 @@ impl fmt::Display for TextOrSecret {
     }
 }
 
+/// An option whose Compose field earlier releases accepted and ignored.
+pub struct AddedOption {
+    /// The option's name in cluster.js.
+    pub name: &'static str,
+    /// The kind of command that introduced the option.
+    pub kind: u32,
+    is_set: fn(&ContainerSpec) -> bool,
+    clear: fn(&mut ContainerSpec),
+}
+
+/// A row of [`ADDED_OPTIONS`] for the field of `ContainerOptions` that has the option's name.
+macro_rules! added_field {
+    ($field:ident, $kind:literal) => {
+        AddedOption {
+            name: stringify!($field),
+            kind: $kind,
+            is_set: |container| container.surroundings.iter().any(|it| it.$field.is_some()),
+            clear: |container| container.surroundings.iter_mut().for_each(|it| it.$field = None),
+        }
+    };
+}
+
+/// Says which release introduced each such option. The kind of a spec, the module of a Compose file
+/// and the evaluation of older versions all follow from this table.
+pub const ADDED_OPTIONS: &[AddedOption] = &[
+    added_field!(unset_env, 10),
+    AddedOption {
+        name: "shared_tmpfs",
+        kind: 10,
+        is_set: |container| container.mounts.iter().any(|mount| mount.tmpfs.is_some()),
+        clear: |container| container.mounts.retain(|mount| mount.tmpfs.is_none()),
+    },
+    added_field!(swap, 11),
+    added_field!(oom_score_adj, 11),
+];
+
 impl ContainerSpec {
     pub fn new(image: Image) -> ContainerSpec {
         ContainerSpec {
@@ -166,21 +202,23 @@ impl ContainerSpec {
             || self.mounts.iter().any(|mount| mount.filling.is_some() || mount.part().is_some())
     }
 
-    pub(super) fn is_of_kind_10(&self) -> bool {
-        self.surroundings.as_ref().is_some_and(|options| options.unset_env.is_some())
-            || self.has_mounts_of_kind_10()
-    }
-
     /// An earlier runner would mount the volume's whole folder instead.
     pub fn has_mounts_of_kind_10(&self) -> bool {
         self.mounts.iter().any(|mount| mount.subpath.is_some() || mount.tmpfs.is_some())
     }
 
-    /// Makes of a Compose file what kind 9 has made of it.
-    pub fn drop_compose_rules_of_kind_10(&mut self) {
-        if let Some(options) = self.surroundings.as_mut().filter(|options| options.compose) {
-            options.unset_env = None;
-            self.mounts.retain(|mount| mount.tmpfs.is_none());
+    /// The newest kind among the [`ADDED_OPTIONS`] that are set, or 0.
+    pub(super) fn kind_of_added_options(&self) -> u32 {
+        let set = ADDED_OPTIONS.iter().filter(|option| (option.is_set)(self));
+        set.map(|option| option.kind).max().unwrap_or(0)
+    }
+
+    /// Clears the options of a Compose service that a release of this kind ignored.
+    pub fn clear_options_added_after(&mut self, kind: u32) {
+        if self.is_of_compose() {
+            for option in ADDED_OPTIONS.iter().filter(|option| option.kind > kind) {
+                (option.clear)(self);
+            }
         }
     }
 

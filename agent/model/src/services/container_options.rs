@@ -216,10 +216,6 @@ impl ContainerOptions {
             || self.docker_api.or(self.hairpin).is_some()
     }
 
-    pub(super) fn is_of_kind_11(&self) -> bool {
-        self.swap.is_some() || self.oom_score_adj.is_some()
-    }
-
     /// See `ServiceSpec::options`.
     pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
         // The pattern has no `..` on purpose. The container shows `tmpfs` together with its

@@ -264,14 +264,19 @@ impl ServiceSpec {
     /// The kind of a log command that contains this spec: the newest kind that introduced a field
     /// that is set here.
     pub fn kind(&self) -> u32 {
+        let added = self.container.as_deref().map_or(0, ContainerSpec::kind_of_added_options);
+        added.max(self.kind_of_other_fields())
+    }
+
+    /// Like `kind`, for the fields that are not in `ADDED_OPTIONS`.
+    fn kind_of_other_fields(&self) -> u32 {
         if self.update.written_start_first.is_some()
             || self.placement.is_some()
             || self.secret_references().any(secret_text::is_text)
-            || self.surroundings().is_some_and(ContainerOptions::is_of_kind_11)
         {
             return 11;
         }
-        if self.container.as_ref().is_some_and(|container| container.is_of_kind_10())
+        if self.container.as_ref().is_some_and(|container| container.has_mounts_of_kind_10())
             || self.declares_sigterm.is_some()
             || self.deploy.as_ref().is_some_and(|source| source.is_of_kind_10())
             || self.surroundings().is_some_and(|options| options.other_writers.is_some())

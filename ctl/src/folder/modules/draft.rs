@@ -4,16 +4,17 @@
 use super::Modules;
 use crate::compose::{
     ServiceImage, mounts_of,
-    script::OPTIONS_OF_KIND_10,
     stored::{Findings, Manifest},
 };
 use crate::folder::origin::Origin;
+use disco_core::logic::kinds;
 use disco_model::{
     projects::{
         plan_line::PlannedChange,
         project::ProjectName,
         scope::{self, VersionScope},
     },
+    services::container::ADDED_OPTIONS,
     volumes::local_files::{FileList, LIST},
 };
 use proto::v1;
@@ -123,13 +124,21 @@ impl Draft {
         secrets
     }
 
-    /// Whether an earlier release would skip a part of the Compose files.
-    pub fn needs_kind_10(&self) -> bool {
-        let mut services = self.modules.stacks.iter().flat_map(|stack| &stack.services);
-        self.concerned_images().any(|image| image.policy.is_some())
-            || !self.scope.published.is_empty()
-            || services
-                .any(|(_, options)| OPTIONS_OF_KIND_10.iter().any(|it| options.contains_key(*it)))
+    /// The options of the Compose files that a cluster ignores if it allows only these kinds.
+    pub fn ignored_options(&self, kinds_allowed: u32) -> Vec<&'static str> {
+        let services = || self.modules.stacks.iter().flat_map(|stack| &stack.services);
+        let newer = ADDED_OPTIONS.iter().filter(|option| option.kind > kinds_allowed);
+        let mut ignored: Vec<&str> = newer
+            .map(|option| option.name)
+            .filter(|name| services().any(|(_, options)| options.contains_key(*name)))
+            .collect();
+
+        let has_pull_policy = self.concerned_images().any(|image| image.policy.is_some())
+            || !self.scope.published.is_empty();
+        if has_pull_policy && kinds_allowed < kinds::COMPOSE_RULES {
+            ignored.push("pull_policy");
+        }
+        ignored
     }
 
     /// Those of the chosen services.

@@ -49,10 +49,8 @@ impl State {
         if kind < Some(kinds::DECLARED_SIGTERM) {
             spec.declares_sigterm = None;
         }
-        if kind < Some(kinds::COMPOSE_RULES)
-            && let Some(container) = &mut spec.container
-        {
-            container.drop_compose_rules_of_kind_10();
+        if let Some(container) = &mut spec.container {
+            container.clear_options_added_after(kind.unwrap_or(0));
         }
         if kind < Some(kinds::MEASURED_MEMORY) || spec.data().next().is_some() {
             spec.update.written_start_first = None;
@@ -60,11 +58,6 @@ impl State {
         // Earlier releases have ignored Compose's `node.hostname`.
         if kind < Some(kinds::TIES) && spec.is_of_compose() {
             spec.placement.take_if(|it| !it.at_most_one && it.on_each_node.is_empty());
-        }
-        if kind < Some(kinds::MEMORY_OPTIONS)
-            && let Some(options) = spec.surroundings_mut().filter(|options| options.compose)
-        {
-            (options.swap, options.oom_score_adj) = (None, None);
         }
         if spec.data().next().is_none() {
             spec.update.shares_data = None;

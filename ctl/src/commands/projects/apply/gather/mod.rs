@@ -163,11 +163,13 @@ impl Planner {
         if plan.stores_nothing(intent) || !plan.reply.error.is_empty() {
             return;
         }
-        let skipped = "`pull_policy`, a shared tmpfs, or unsetting a variable";
-        if draft.needs_kind_10()
-            && let Err(failure) = selection::must_know(before, skipped)
-        {
-            plan.reply.warnings.push(format!("{}; `disco upgrade` mends that", failure.what()));
+        let ignored = draft.ignored_options(before.kinds_allowed);
+        if !ignored.is_empty() {
+            plan.reply.warnings.push(format!(
+                "this cluster is too old for `{}`: run `disco upgrade` and `disco upgrade \
+                 --finish`, and apply again",
+                ignored.join("`, `")
+            ));
         }
         let reply = &plan.reply;
         plan.is_remote = context.remote_cluster().is_some();
