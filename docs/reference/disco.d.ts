@@ -680,6 +680,8 @@ interface ServiceSpec {
    * these names. "shop/back" is a network of the project `shop`. Needs `network: "own"`, as `internal` and `mtu` do.
    */
   networks?: string[] | Record<string, string[]>;
+  /** { back: "172.20.0.2" }: the services in the network `back` also reach this service at that address */
+  ipv4_addresses?: Record<string, string>;
   /** the container reaches other services, and nothing outside of the cluster */
   internal?: boolean;
   /** the largest packet, 576 to 65535 bytes */

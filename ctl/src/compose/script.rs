@@ -29,6 +29,11 @@ const ORDER: [&str; 13] = [
 /// The module that cluster.js gets when it imports the Compose file. cluster.js passes the module's
 /// default export to `cluster.stack()`.
 pub fn module(stack: &Stack) -> String {
+    let fixed_addresses: Vec<&Value> = (stack.services.iter())
+        .filter_map(|(_, options)| options.get("ipv4_addresses")?.as_object())
+        .flat_map(Map::values)
+        .collect();
+
     let mut services = Map::new();
     let mut later = Map::new();
     let mut newer = Map::new();
@@ -59,6 +64,13 @@ pub fn module(stack: &Stack) -> String {
             newer.entry("kind_11").or_insert(json!({}))[&name]["place"] = place.clone().into();
             place.remove("node");
         }
+        if let Some(Value::Array(servers)) = options.get_mut("dns")
+            && servers.iter().any(|server| fixed_addresses.contains(&server))
+        {
+            newer.entry("kind_12").or_insert(json!({}))[&name]["dns"] = servers.clone().into();
+            servers.retain(|server| !fixed_addresses.contains(&server));
+        }
+
         services.insert(name, options.into());
     }
     let mut value = json!({ "stack": stack.name, "file": stack.file, "services": services });

@@ -195,3 +195,5 @@ pub(crate) const STACK_FAILOVER: u32 = 12;
 
 /// A version of a deploy certificate is refused if it would leave a shared network or volume.
 pub(crate) const KEPT_SHARING: u32 = 12;
+/// Services can have fixed addresses, and `dns` can name them.
+pub(crate) const FIXED_ADDRESSES: u32 = 12;

@@ -2,6 +2,7 @@
 
 pub mod certificate;
 pub mod dns;
+mod fixed_addresses;
 pub mod ingress;
 pub mod link;
 pub mod network_options;

@@ -3,6 +3,7 @@
 use super::{
     link::{is_link_name, link_variable},
     network_options::{NetworkMode, NetworkOptions},
+    table::Ipv4Address,
 };
 use crate::{
     base::limits::{LINKS_PER_SERVICE_MAX, NAME_BYTES_MAX},
@@ -70,6 +71,22 @@ impl ServiceSpec {
 
     pub fn network_names(&self) -> impl Iterator<Item = &str> {
         self.networks.iter().flatten().map(|(network, _)| network.as_str())
+    }
+
+    /// Each network in which the service has a fixed address, with that address.
+    pub fn fixed_addresses(&self) -> impl Iterator<Item = (&String, &Ipv4Address)> {
+        self.surroundings().into_iter().flat_map(|options| options.ipv4_addresses.iter().flatten())
+    }
+
+    /// Renames the service's networks, in all options that name them.
+    pub fn rename_networks(&mut self, new_name: impl Fn(&str) -> String) {
+        if let Some(networks) = &mut self.networks {
+            *networks =
+                networks.iter().map(|(old, names)| (new_name(old), names.clone())).collect();
+        }
+        if let Some(fixed) = self.surroundings_mut().and_then(|it| it.ipv4_addresses.as_mut()) {
+            *fixed = fixed.iter().map(|(old, address)| (new_name(old), *address)).collect();
+        }
     }
 
     /// The services that must start before it.

@@ -53,6 +53,14 @@ impl Ipv4Address {
         range.filter(|range| range.is_range()).ok_or_else(|| NetworkRangeError(text.into()))
     }
 
+    /// Parses the fixed address of a service. Returns `None` for text that is not an IPv4 address,
+    /// and for addresses with a special meaning, such as loopback and multicast addresses.
+    pub fn parse_fixed(text: &str) -> Option<Ipv4Address> {
+        let ip: Ipv4Addr = text.parse().ok()?;
+        let is_special = matches!(ip.octets(), [0 | 127 | 224.., ..]) || ip.is_link_local();
+        (!is_special).then(|| ip.into())
+    }
+
     /// Whether a range may begin here. It must hide no host of the internet (RFC 1918, RFC 6598,
     /// RFC 2544).
     pub fn is_range(self) -> bool {
@@ -222,6 +230,10 @@ pub struct NetworkService {
     /// bind to them.
     #[n(10)]
     pub has_one_task: bool,
+    /// See `ContainerOptions::ipv4_addresses`.
+    #[n(11)]
+    #[cbor(default)]
+    pub fixed_addresses: BTreeMap<String, Ipv4Address>,
 }
 
 impl NetworkService {

@@ -111,14 +111,7 @@ impl ProjectName {
                 *owner = self.full_name(owner);
             }
         }
-        if let Some(networks) = spec.networks.take() {
-            spec.networks = Some(
-                networks
-                    .into_iter()
-                    .map(|(network, names)| (self.full_name(&network), names))
-                    .collect(),
-            );
-        }
+        spec.rename_networks(|network| self.full_name(network));
         for name in spec.avoid.iter_mut().chain(spec.restart_with.iter_mut().flatten()) {
             *name = self.full_name(name);
         }

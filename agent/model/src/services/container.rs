@@ -163,6 +163,7 @@ pub const ADDED_OPTIONS: &[AddedOption] = &[
     },
     added_field!(swap, 11),
     added_field!(oom_score_adj, 11),
+    added_field!(ipv4_addresses, 12),
 ];
 
 impl ContainerSpec {

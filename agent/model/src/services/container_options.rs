@@ -6,7 +6,7 @@
 
 use crate::{
     base::units::{option, size},
-    network::network_options::NetworkOptions,
+    network::{network_options::NetworkOptions, table::Ipv4Address},
     projects::key_socket::KeyAccess,
 };
 use alloc::{
@@ -108,6 +108,10 @@ pub struct ContainerOptions {
     /// From -1000 to 1000, as in proc_pid_oom_score_adj(5) (kind 11).
     #[n(42)]
     pub oom_score_adj: Option<i16>,
+    /// The fixed address at which the members of a network reach this service, by the network's
+    /// name in `ServiceSpec::networks` (kind 12).
+    #[n(43)]
+    pub ipv4_addresses: Option<BTreeMap<String, Ipv4Address>>,
 }
 
 /// How much swap a task may use besides its memory.
@@ -242,6 +246,7 @@ impl ContainerOptions {
             other_writers,
             swap,
             oom_score_adj,
+            ipv4_addresses,
         } = self;
         let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
         let mut options = vec![
@@ -281,6 +286,9 @@ impl ContainerOptions {
                 option(&format!("post_start.{at}"), command.clone()),
                 option(&format!("post_start.{at}.user"), user.clone()),
             ]);
+        }
+        for (network, address) in ipv4_addresses.iter().flatten() {
+            options.push(option(&format!("ipv4_addresses.{network}"), [address.to_string()]));
         }
         options.extend(network.clone().unwrap_or_default().options());
         options.extend(

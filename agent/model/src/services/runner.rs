@@ -519,6 +519,15 @@ pub enum LinkRequest {
         #[n(1)]
         udp: bool,
     },
+    /// Make an unconnected, non-blocking IPv4 socket in the network of a task in the switch. It
+    /// follows [`LinkAnswer::Socket`].
+    #[n(14)]
+    SocketOfTask {
+        #[n(0)]
+        task: TaskNumber,
+        #[n(1)]
+        udp: bool,
+    },
 }
 
 /// A process of a node that keeps running while the daemon restarts.

@@ -497,6 +497,7 @@ impl ServiceSpec {
             && let Some(around) = &mut container.surroundings
         {
             around.post_start = None;
+            around.ipv4_addresses = None;
         }
         ServiceSpec {
             container,

@@ -33,7 +33,16 @@ const SOCKET_BYTES: usize = 1 << 20;
 
 enum Decision {
     Answer(Vec<u8>),
-    Ask(Vec<SocketAddr>),
+    Ask(Vec<UpstreamServer>),
+}
+
+/// A server that answers questions for outside names.
+#[derive(Clone, Copy)]
+struct UpstreamServer {
+    address: SocketAddr,
+    /// The asking task, if the address is a fixed address of a service. Such an address has a
+    /// meaning only in the task's own network, so the question is sent from there.
+    from_task: Option<TaskNumber>,
 }
 
 /// Counts what each asker has under way.
@@ -157,19 +166,45 @@ fn decide(shared: &LinksState, from: IpAddr, question: &[u8], is_udp: bool) -> D
         shared.answers.borrow_mut().answer(asker, question, is_udp, Instant::now())
     }) {
         Some(answer) => Decision::Answer(answer),
-        None => Decision::Ask(
-            shared.resolver.servers(asker.map_or(&[], |asker| &asker.member.name_servers)),
-        ),
+        None => Decision::Ask(upstream_servers(shared, asker.as_ref())),
     }
 }
 
+/// The servers that may get the asker's questions for outside names, in their order.
+fn upstream_servers(shared: &LinksState, asker: Option<&DnsClient>) -> Vec<UpstreamServer> {
+    let fixed = asker.map(DnsClient::fixed_name_servers).unwrap_or_default();
+    let mut servers = Vec::new();
+    for address in shared.resolver.servers(asker.map_or(&[], |asker| &asker.member.name_servers)) {
+        if fixed.contains(&address.ip()) {
+            servers.push(UpstreamServer { address, from_task: asker.map(|it| it.seat.task) });
+        } else if asker.is_none_or(|asker| !asker.member.is_internal) {
+            servers.push(UpstreamServer { address, from_task: None });
+        }
+    }
+    servers
+}
+
 async fn ask_outside(
-    shared: &LinksState,
-    servers: &[SocketAddr],
+    shared: &Rc<LinksState>,
+    servers: &[UpstreamServer],
     question: &[u8],
     is_udp: bool,
 ) -> Vec<u8> {
-    resolver::ask(&shared.executor, servers, question, is_udp)
+    let ask = |server, question| ask_one(shared.clone(), server, question, is_udp);
+    resolver::ask(&shared.executor, servers, question, ask)
         .await
         .unwrap_or_else(|| failure(question, RCODE::ServerFailure))
+}
+
+async fn ask_one(
+    shared: Rc<LinksState>,
+    server: UpstreamServer,
+    question: Vec<u8>,
+    is_udp: bool,
+) -> io::Result<Vec<u8>> {
+    let Some(task) = server.from_task else {
+        return resolver::ask_from_node(server.address, &question, is_udp).await;
+    };
+    let socket = Box::pin(shared.switch.socket_of_task(&shared.runner, task, is_udp)).await?;
+    resolver::ask_through(socket, server.address, &question, is_udp).await
 }

@@ -16,6 +16,7 @@ use disco_model::{
     base::{address_range::AddressRange, ids::NodeId},
     network::switch::ConnectionCounts,
     services::runner::{LinkAnswer, LinkRequest},
+    services::task::TaskNumber,
 };
 use disco_os::descriptor;
 use smol::{Async, lock::Mutex};
@@ -121,6 +122,22 @@ impl Switch {
                 Vec::new()
             }
         }
+    }
+
+    /// A socket in the network of a task. See `LinkRequest::SocketOfTask`.
+    ///
+    /// # Errors
+    /// The task has exited, or the runner does not answer.
+    pub(super) async fn socket_of_task(
+        &self,
+        runner: &Path,
+        task: TaskNumber,
+        udp: bool,
+    ) -> io::Result<OwnedFd> {
+        // One request at a time, so that a burst does not occupy all threads of the runner.
+        let _turn = self.asks_for_sockets.lock().await;
+        let (_, socket) = runner::ask(runner, LinkRequest::SocketOfTask { task, udp }).await?;
+        socket.ok_or_else(|| ErrorKind::InvalidData.into())
     }
 
     /// A TCP socket in the switch. See `LinkRequest::Sockets`.

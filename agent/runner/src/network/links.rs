@@ -98,6 +98,10 @@ pub(crate) async fn serve(
                 (LinkAnswer::Count(listeners.len()), None)
             })
         }
+        LinkRequest::SocketOfTask { task, udp } => switch
+            .with(move |switch| switch.socket_of_task(task, udp))
+            .await
+            .map(|socket| (LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket))),
         LinkRequest::Traffic => switch
             .with(|switch| switch.traffic())
             .await

@@ -59,6 +59,7 @@ pub const SERVICE_OPTIONS: &[ServiceOption] = &[
     container("init", Typed, "true"),
     container("network", Typed, r#""host""#),
     container("networks", Typed, r#"["back"]"#),
+    container("ipv4_addresses", Typed, r#"{ "back": "172.20.0.2" }"#),
     container("dns", Typed, r#"["192.0.2.53"]"#),
     container("dns_search", Typed, r#"["example.org"]"#),
     container("dns_options", Typed, r#"["ndots:2"]"#),

@@ -2,7 +2,7 @@
 
 use super::{Service, entries, fitting, full_name, is_empty};
 use crate::compose::yaml::{Entry, FilePosition, Node, Value};
-use disco_model::network::link::is_link_name;
+use disco_model::network::{link::is_link_name, table::Ipv4Address};
 
 /// The network for services that do not list any networks.
 const DEFAULT: &str = "default";
@@ -115,6 +115,9 @@ fn join(service: &mut Service) -> Result<(), String> {
     for (name, place, options) in listed {
         let network = network(service, name, place)?;
         service.set_in("networks", &network.name, names(service, place, options)?);
+        if let Some(address) = fixed_address(service, name, options)? {
+            service.set_in("ipv4_addresses", &network.name, address);
+        }
         service.shared_networks.extend(
             (network.is_external || service.shared.is_on_machine).then(|| network.name.clone()),
         );
@@ -134,6 +137,37 @@ fn join(service: &mut Service) -> Result<(), String> {
     Ok(())
 }
 
+/// Reads `ipv4_address` from the options with which the service joins this network of the file.
+fn fixed_address(
+    service: &Service,
+    network: &str,
+    options: &[Entry],
+) -> Result<Option<String>, String> {
+    let entry = options.iter().find(|it| it.name == "ipv4_address" && !is_empty(&it.value));
+    let Some(Entry { place, value, .. }) = entry else { return Ok(None) };
+    let address = value.string()?;
+
+    service.spend(service.all().len())?;
+    let has_address = |other: &&Entry| {
+        let node =
+            other.value.field("networks").and_then(|it| it.field(network)?.field("ipv4_address"));
+        service.shared.active.contains(&other.name)
+            && node.is_some_and(|node| node.string().as_ref() == Ok(&address))
+    };
+    let mut earlier = service.all().iter().take_while(|other| other.name != service.name);
+
+    let why = if Ipv4Address::parse_fixed(&address).is_none() {
+        "write an address like 172.20.0.2".to_owned()
+    } else if let Some(owner) = earlier.find(has_address) {
+        format!("`{}` has it already", owner.name)
+    } else {
+        return Ok(Some(address));
+    };
+    let warning = format!("the address {address} of `{}` has no effect: {why}", service.name);
+    service.shared.notes.warn(place, warning);
+    Ok(None)
+}
+
 /// The names of the service in a network that it joins with these options.
 fn names(
     service: &Service,
@@ -148,7 +182,8 @@ fn names(
     for Entry { name, place, value } in options {
         match name.as_str() {
             "aliases" => names.extend(value.strings()?),
-            "ipv4_address" | "ipv6_address" => {
+            "ipv4_address" => {}
+            "ipv6_address" => {
                 notes.warn(
                     place,
                     format!(
@@ -209,7 +244,7 @@ fn network(service: &Service, name: &str, place: &FilePosition) -> Result<Networ
                     .place
                     .error(format!("{why}; `network_mode: host` uses the node's address")));
             }
-            // A service with a fixed address gets its own warning.
+            // `ipv4_address` works without an address pool.
             "ipam" => {}
             "internal" => is_internal = value.boolean()?,
             "driver_opts" => {

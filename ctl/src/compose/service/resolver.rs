@@ -1,6 +1,6 @@
 //! What a service finds in /etc/resolv.conf and /etc/hosts.
 
-use super::{Service, entries};
+use super::{Service, entries, is_empty};
 use crate::compose::{
     fields::Pair,
     yaml::{Entry, Node, Value},
@@ -34,8 +34,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     service.get("extra_hosts").map_or(Ok(()), |node| hosts(service, node))
 }
 
-/// The node sends DNS queries on behalf of the container, so it would wait in vain for a server
-/// that only the container reaches.
+/// Whether this entry of `dns` is kept. The node sends DNS queries on behalf of the container, and
+/// would wait in vain for a server that it cannot reach.
 fn can_ask(service: &Service, server: &str) -> Result<bool, String> {
     let networks =
         service.all().iter().filter_map(|other| other.value.field("networks")).flat_map(entries);
@@ -53,8 +53,9 @@ fn can_ask(service: &Service, server: &str) -> Result<bool, String> {
         Ok(address) if address.is_loopback() && !service.is_on_host() => {
             "the node asks for the container"
         }
+        _ if is_neighbour(service, server) => return Ok(true),
         _ if fixed.any(|address| address.string().is_ok_and(|address| address == server)) => {
-            "services have no fixed addresses"
+            "only the `ipv4_address` of an active service in the same network answers"
         }
         _ => return Ok(true),
     };
@@ -65,6 +66,24 @@ fn can_ask(service: &Service, server: &str) -> Result<bool, String> {
     );
     service.shared.notes.warn(service.place_of("dns"), why);
     Ok(false)
+}
+
+/// Whether this is the `ipv4_address` of an active service in one of the service's networks.
+fn is_neighbour(service: &Service, address: &str) -> bool {
+    let joined: Vec<String> = match service.get("networks").filter(|node| !is_empty(node)) {
+        _ if service.is_on_host() => Vec::new(),
+        None => vec!["default".into()],
+        Some(Node { value: Value::Map(map), .. }) => {
+            map.0.iter().map(|network| network.name.clone()).collect()
+        }
+        Some(list) => list.strings().unwrap_or_default(),
+    };
+
+    let active = service.all().iter().filter(|other| service.shared.active.contains(&other.name));
+    active.filter_map(|other| other.value.field("networks")).flat_map(entries).any(|network| {
+        let fixed = network.value.field("ipv4_address").and_then(|node| node.string().ok());
+        fixed.as_deref() == Some(address) && joined.contains(&network.name)
+    })
 }
 
 fn hosts(service: &mut Service, node: &Node) -> Result<(), String> {

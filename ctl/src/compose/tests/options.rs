@@ -10,7 +10,8 @@ use std::{collections::BTreeSet, fs, path::Path};
 const NOT_IN_COMPOSE: &[&str] =
     &["external", "schedule", "keys", "docker_api", "compose", "other_writers"];
 /// The options whose effect the tests get from a Compose file, without naming them.
-const TRIED_THROUGH_COMPOSE: &[&str] = &["docker_api", "hairpin", "shared_tmpfs", "unset_env"];
+const TRIED_THROUGH_COMPOSE: &[&str] =
+    &["docker_api", "hairpin", "ipv4_addresses", "shared_tmpfs", "unset_env"];
 
 /// The text of all files below a folder of the repository that `is_wanted` accepts.
 fn read_all(folder: &Path, is_wanted: &dyn Fn(&str) -> bool) -> String {
@@ -58,6 +59,9 @@ fn check_example(option: &ServiceOption) -> Result<(), String> {
     let mut fields = json!({ "image": "box", "ports": [8080] });
     if option.name == "sleep" {
         fields["public"] = true.into();
+    }
+    if option.name == "ipv4_addresses" {
+        fields["networks"] = json!(["back"]);
     }
     let plain = read_service("web", &fields).expect("the service is valid without the option");
     if ["build", "external", "schedule"].contains(&option.name) {

@@ -57,6 +57,7 @@ pub fn full_spec() -> ServiceSpec {
         other_writers: None,
         swap: None,
         oom_score_adj: None,
+        ipv4_addresses: None,
         files: [("/a".into(), FilePermissions { uid: 1, gid: 2, mode: 0o400, adapt: true })].into(),
     };
     let mut container = ContainerSpec {
@@ -185,6 +186,14 @@ pub fn spec_of_kind_11() -> ServiceSpec {
     let options = spec.surroundings_mut().expect("it has options");
     options.swap = Some(SwapLimit::Unlimited);
     options.oom_score_adj = Some(-500);
+    spec
+}
+
+pub fn spec_of_kind_12() -> ServiceSpec {
+    let mut spec = spec_of_kind_11();
+    let address = std::net::Ipv4Addr::new(172, 20, 0, 2).into();
+    let options = spec.surroundings_mut().expect("it has options");
+    options.ipv4_addresses = Some([("back".into(), address)].into());
     spec
 }
 

@@ -8,7 +8,7 @@ use disco_model::{
     network::{
         open_port::{OpenPort, open_ports},
         public::{PublicName, PublicSpec},
-        table::{NetworkAttachment, NetworkService, NetworkTable},
+        table::{Ipv4Address, NetworkAttachment, NetworkService, NetworkTable},
     },
     projects::{
         change::{LinkTarget, ProjectChange},
@@ -360,4 +360,25 @@ fn networks_are_checked_and_belong_to_their_project() {
         (spec.network_names().next(), spec.network_owner()),
         (Some("blog/back"), Some("blog/vpn"))
     );
+}
+
+#[test]
+fn a_fixed_address_leads_to_the_service_that_has_it_in_the_network_of_the_caller() {
+    let fixed = Ipv4Address::parse_fixed("172.20.0.2").expect("it is an ordinary address");
+    let mut cluster = Cluster::new(2);
+    for network in ["one", "two"] {
+        let mut server = within(network, container("a", 1));
+        let options = &mut server.container.as_mut().expect("it has an image").surroundings;
+        options.get_or_insert_default().ipv4_addresses = Some([(network.into(), fixed)].into());
+        cluster.run(&format!("server-{network}"), server);
+        cluster.run(network, within(network, container("a", 1)));
+    }
+    cluster.run("linked", calling("server-one", container("a", 1)));
+
+    for caller in ["one", "two"] {
+        let table = table_at(&cluster, caller);
+        let server = table.members[&format!("server-{caller}")].address().expect("it has a block");
+        assert_eq!(table.fixed_addresses_for(caller), [(fixed, server)].into());
+    }
+    assert!(table_at(&cluster, "linked").fixed_addresses_for("linked").is_empty());
 }

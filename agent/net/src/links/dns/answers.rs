@@ -12,7 +12,7 @@ use simple_dns::{
 };
 use std::{
     collections::VecDeque,
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     time::{Duration, Instant},
 };
 
@@ -39,7 +39,7 @@ pub(in crate::links) struct DnsClient<'a> {
     table: &'a NetworkTable,
     service: &'a str,
     pub member: &'a NetworkService,
-    seat: &'a TaskAddress,
+    pub seat: &'a TaskAddress,
     way: NetworkAccess,
 }
 
@@ -61,7 +61,8 @@ impl DnsResponder {
         now: Instant,
     ) -> Option<Vec<u8>> {
         let inside = self.of_cluster(asker, question, is_udp, now);
-        inside.or_else(|| asker.member.is_internal.then(|| failure(question, RCODE::NameError)))
+        let has_no_server = || asker.member.is_internal && asker.fixed_name_servers().is_empty();
+        inside.or_else(|| has_no_server().then(|| failure(question, RCODE::NameError)))
     }
 
     fn of_cluster(
@@ -151,6 +152,15 @@ impl<'a> DnsClient<'a> {
         table.members.iter().find_map(|(service, member)| {
             Some(DnsClient { table, service, member, seat: seat(member)?, way })
         })
+    }
+
+    /// The servers in the task's `dns` that are fixed addresses of services.
+    pub(in crate::links) fn fixed_name_servers(&self) -> Vec<IpAddr> {
+        let chosen = self.member.name_servers.iter().filter_map(|it| Ipv4Address::parse_fixed(it));
+        chosen
+            .filter(|server| self.table.fixed_addresses_for(self.service).contains_key(server))
+            .map(|server| server.ip().into())
+            .collect()
     }
 
     /// `None`: it is not a name of the cluster.

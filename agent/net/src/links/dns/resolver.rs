@@ -1,11 +1,13 @@
-//! Passes the questions of containers for outside names to other name servers, from the node's
-//! network.
+//! Passes the questions of containers for outside names to other name servers.
 
 use super::answers::code_of;
 use crate::links::transport::carrier::within;
 use async_io::Timer;
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
-use rustix::net::{RecvFlags, recv};
+use rustix::{
+    io::Errno,
+    net::{RecvFlags, connect, recv},
+};
 use simple_dns::RCODE;
 use smol::{Async, LocalExecutor};
 use std::{
@@ -13,7 +15,7 @@ use std::{
     fs,
     io::{self, ErrorKind},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpStream, UdpSocket},
-    os::unix::fs::MetadataExt,
+    os::{fd::OwnedFd, unix::fs::MetadataExt},
     time::Duration,
 };
 
@@ -89,12 +91,12 @@ fn address(server: &str) -> Option<SocketAddr> {
 }
 
 /// Asks one server after the other, and returns the first useful answer. A slow server may still
-/// answer while later ones are asked.
-pub(in crate::links) async fn ask(
+/// answer while later ones are asked. `ask_one` sends the question to one server.
+pub(in crate::links) async fn ask<S: Copy, F: Future<Output = io::Result<Vec<u8>>> + 'static>(
     executor: &LocalExecutor<'static>,
-    servers: &[SocketAddr],
+    servers: &[S],
     question: &[u8],
-    is_udp: bool,
+    ask_one: impl Fn(S, Vec<u8>) -> F,
 ) -> Option<Vec<u8>> {
     let (answered, answers) = async_channel::bounded(1);
     let mut asking = Vec::new();
@@ -104,10 +106,8 @@ pub(in crate::links) async fn ask(
         while failed < servers.len() {
             if let Some(&server) = servers.get(asking.len()) {
                 let answered = answered.clone();
-                let question = question.to_vec();
-                asking.push(executor.spawn(async move {
-                    answered.send(ask_one(server, &question, is_udp).await).await
-                }));
+                let answer = ask_one(server, question.to_vec());
+                asking.push(executor.spawn(async move { answered.send(answer.await).await }));
             }
             let late = async {
                 Timer::after(HEAD_START.min(PATIENCE / servers.len() as u32)).await;
@@ -133,7 +133,12 @@ pub(in crate::links) async fn ask(
     within(PATIENCE, useful).await.ok().or(refusal)
 }
 
-async fn ask_one(server: SocketAddr, question: &[u8], is_udp: bool) -> io::Result<Vec<u8>> {
+/// Asks a server from the network of the node.
+pub(in crate::links) async fn ask_from_node(
+    server: SocketAddr,
+    question: &[u8],
+    is_udp: bool,
+) -> io::Result<Vec<u8>> {
     if !is_udp {
         let stream = Async::<TcpStream>::connect(server).await?;
         send(&stream, question).await?;
@@ -143,6 +148,35 @@ async fn ask_one(server: SocketAddr, question: &[u8], is_udp: bool) -> io::Resul
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = Async::<UdpSocket>::bind((any, 0))?;
+    ask_over_udp(socket, server, question).await
+}
+
+/// Asks a server through this unconnected, non-blocking socket.
+pub(in crate::links) async fn ask_through(
+    socket: OwnedFd,
+    server: SocketAddr,
+    question: &[u8],
+    is_udp: bool,
+) -> io::Result<Vec<u8>> {
+    if is_udp {
+        return ask_over_udp(Async::new(socket.into())?, server, question).await;
+    }
+
+    // The first write waits for the connection, and reports its failure.
+    match connect(&socket, &server) {
+        Ok(()) | Err(Errno::INPROGRESS) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let stream = Async::new(TcpStream::from(socket))?;
+    send(&stream, question).await?;
+    receive(&stream, u16::MAX).await
+}
+
+async fn ask_over_udp(
+    socket: Async<UdpSocket>,
+    server: SocketAddr,
+    question: &[u8],
+) -> io::Result<Vec<u8>> {
     socket.get_ref().connect(server)?;
     socket.send(question).await?;
     loop {
@@ -218,11 +252,14 @@ mod tests {
         };
         let servers = [None, Some(2), Some(3)].map(server);
         let question = [0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-        let code = |servers| {
+        let code = |servers: &[SocketAddr]| {
             code_of(
-                &futures_lite::future::block_on(
-                    executor.run(ask(&executor, servers, &question, true)),
-                )?,
+                &futures_lite::future::block_on(executor.run(ask(
+                    &executor,
+                    servers,
+                    &question,
+                    |server, question| async move { ask_from_node(server, &question, true).await },
+                )))?,
                 &question,
             )
         };

@@ -66,6 +66,7 @@ pub(in crate::links) fn serve_member(
         let (service, _) = network.members.iter().find(|(_, member)| {
             member.seats.iter().any(|seat| seat.node == setting.node && is_caller(seat))
         })?;
+        let to = network.fixed_addresses_for(service).get(&to).copied().unwrap_or(to);
         let (target, member) =
             network.members.iter().find(|(_, member)| member.blocks.contains(&to.block()))?;
         let wanted = member.seats.iter().find(|seat| seat.address == to).map(|seat| seat.task);

@@ -40,7 +40,7 @@
 
   /** The services of a stack by their names in the cluster, with the second argument of cluster.stack(). */
   function services_of(stack, options) {
-    const services = new Map(Object.entries(stack.services).map(([name, spec]) => [name, { ...spec, ...stack.later?.[name], ...stack.kind_10?.[name], ...stack.kind_11?.[name] }]));
+    const services = new Map(Object.entries(stack.services).map(([name, spec]) => [name, { ...spec, ...stack.later?.[name], ...stack.kind_10?.[name], ...stack.kind_11?.[name], ...stack.kind_12?.[name] }]));
     return options === undefined ? services : need("stack_options").changed(services, stack, options);
   }
 

@@ -128,6 +128,7 @@ pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Re
         devices.into_iter().filter(|(device, path)| device != path).collect();
     let around = ContainerOptions {
         network: (network != NetworkOptions::default()).then_some(network),
+        ipv4_addresses: network::fixed_addresses(fields, spec)?,
         binds: (!binds.is_empty()).then_some(binds),
         device_paths: (!device_paths.is_empty()).then_some(device_paths),
         ..ContainerOptions::default()

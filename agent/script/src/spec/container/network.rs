@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use serde_json::Value;
 
 use crate::spec::{
-    fields::{Fields, address, boolean, cut, integer, shown, text, texts},
+    fields::{Fields, address, boolean, cut, integer, map, shown, text, texts},
     network::links::is_in_project,
 };
 use disco_model::{
@@ -14,6 +14,7 @@ use disco_model::{
     network::{
         link::is_link_name,
         network_options::{NetworkMode, NetworkOptions},
+        table::Ipv4Address,
     },
     services::{
         container::ContainerSpec,
@@ -59,6 +60,29 @@ pub(in crate::spec) fn read(
         .filter(|networks| !networks.is_empty());
     check(spec, &options, container.host_network)?;
     Ok(options)
+}
+
+/// Reads `ipv4_addresses`. Call this after `networks` has been read.
+pub(super) fn fixed_addresses(
+    fields: &Fields,
+    spec: &ServiceSpec,
+) -> Result<Option<BTreeMap<String, Ipv4Address>>, String> {
+    // A script may take a Compose service out of the networks that its file lists.
+    let is_compose = fields.read("compose", boolean)? == Some(true);
+
+    let mut addresses = BTreeMap::new();
+    for (network, text) in fields.read("ipv4_addresses", map)?.unwrap_or_default() {
+        let at = format!("ipv4_addresses.{}", cut(&network));
+        let address = Ipv4Address::parse_fixed(&text).ok_or_else(|| {
+            format!("`{at}` must be an address like \"172.20.0.2\", not \"{}\"", cut(&text))
+        })?;
+        if spec.network_names().any(|joined| joined == network) {
+            addresses.insert(network, address);
+        } else if !is_compose {
+            return Err(format!("`{at}` needs that network in `networks`"));
+        }
+    }
+    Ok((!addresses.is_empty()).then_some(addresses))
 }
 
 /// Checks that each service whose network another one shares has one to share.
@@ -300,6 +324,8 @@ mod tests {
             (json!({ "dns_search": ["a\nnameserver b"] }), "`dns_search[0]` must be a domain"),
             (json!({ "dns_options": ["a b"] }), "`dns_options[0]` must be one option"),
             (json!({ "domainname": "a..b" }), "`domainname` must be a domain"),
+            (json!({ "ipv4_addresses": { "a": "10.0.0.2" } }), "needs that network in `networks`"),
+            (json!({ "ipv4_addresses": { "a": "127.0.0.11" } }), "must be an address like"),
             (json!({ "mtu": 100 }), "from 576 to 65535"),
             (
                 json!({ "ports": [{ "port": 80, "at": "127.0.0.1" }] }),

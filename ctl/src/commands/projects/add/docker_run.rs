@@ -68,6 +68,7 @@ const FLAGS: &[(&str, &str, Form)] = &[
     ("--hostname -h", "hostname", Text),
     ("--init", "init", Switch),
     ("--interactive -i", "stdin_open", Switch),
+    ("--ip", "ipv4_address", Text),
     ("--ipc", "ipc", Text),
     ("--label -l", "labels", Pair),
     ("--log-driver", "logging.driver", Text),
@@ -193,12 +194,18 @@ fn as_compose(words: &[String], folder: &Path, here: &Path) -> Result<(String, V
     if !command.is_empty() {
         service["command"] = command.into();
     }
-    if let Some(aliases) = service.as_object_mut().and_then(|fields| fields.remove("aliases")) {
-        let Some(networks) = service.get_mut("networks").and_then(Value::as_object_mut) else {
-            return Err(Failure::error("--network-alias needs a --network of your own"));
+
+    // In a Compose file, these fields belong to a network of the service.
+    for (flag, field) in [("--network-alias", "aliases"), ("--ip", "ipv4_address")] {
+        let Some(value) = service.as_object_mut().and_then(|fields| fields.remove(field)) else {
+            continue;
         };
-        networks.values_mut().for_each(|network| network["aliases"] = aliases.clone());
+        let Some(networks) = service.get_mut("networks").and_then(Value::as_object_mut) else {
+            return Err(Failure::error(format!("{flag} needs a --network of your own")));
+        };
+        networks.values_mut().for_each(|network| network[field] = value.clone());
     }
+
     let name = stack_name(service["container_name"].as_str().unwrap_or(program_of(image)));
     top["services"][&name] = service;
     Ok((name, top))
@@ -367,7 +374,7 @@ fn find(flag: &str) -> Result<(&'static str, Form), Failure> {
         Failure::error(plain(&format!(
             "nothing was written: `{flag}` has no field in Disco's table"
         )))
-        .hint("leave it out, and then add what you need to the Compose file")
+        .hint("leave the flag out if the container works without it")
     })
 }
 
@@ -410,6 +417,10 @@ mod tests {
             ("-v /home/ann/app/d:/d -v /a:/a:ro", json!({ "volumes": ["./d:/d", "/a:/a:ro"] })),
             ("--net=host --cpus 0.5", json!({ "network_mode": "host", "cpus": 0.5 })),
             ("--net-alias b --network a", json!({ "networks": { "a": { "aliases": ["b"] } } })),
+            (
+                "--ip 10.0.0.2 --net a",
+                json!({ "networks": { "a": { "ipv4_address": "10.0.0.2" } } }),
+            ),
             ("--ulimit core=-1", json!({ "ulimits": { "core": { "soft": -1, "hard": -1 } } })),
             (
                 "--mount type=bind,src=.,dst=/d,ro",
@@ -426,6 +437,7 @@ mod tests {
         }
         for (line, named) in [
             ("docker run --link db a", "`--link`"),
+            ("docker run --ip 10.0.0.2 a", "--ip needs a --network"),
             ("docker run -dP a", "`-P`"),
             ("docker run --network container:vpn a", "`--network`"),
             ("docker run --cpus many a", "`many`"),

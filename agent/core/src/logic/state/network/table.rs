@@ -142,6 +142,8 @@ impl State {
             ..NetworkService::default()
         };
         for spec in &specs {
+            let fixed = spec.fixed_addresses();
+            member.fixed_addresses.extend(fixed.map(|(network, at)| (network.clone(), *at)));
             member.links.extend(
                 spec.links
                     .iter()

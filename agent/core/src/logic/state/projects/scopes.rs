@@ -43,6 +43,9 @@ impl State {
         {
             move_site(&mut declaration.services, &name);
         }
+        if set.kind < Some(kinds::FIXED_ADDRESSES) {
+            remove_fixed_name_servers(declaration);
+        }
         declaration.services.values_mut().for_each(|spec| self.keep_update_rules(Some(set), spec));
         declaration.untouched = (!scope.only.is_empty() || !untouched.is_empty())
             .then(|| untouched.keys().cloned().collect());
@@ -109,16 +112,10 @@ impl State {
             return;
         }
         for spec in declaration.services.values_mut() {
-            if let Some(networks) = &mut spec.networks {
-                let own: Vec<_> = scope
-                    .networks
-                    .iter()
-                    .filter_map(|network| {
-                        Some((network, networks.remove(&project.full_name(network))?))
-                    })
-                    .collect();
-                networks.extend(own.into_iter().map(|(network, names)| (network.clone(), names)));
-            }
+            spec.rename_networks(|network| {
+                let shared = scope.networks.iter().find(|it| project.full_name(it) == network);
+                shared.map_or(network, String::as_str).to_owned()
+            });
             for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
                 if let MountSource::Volume(volume) = &mut mount.source
                     && scope.volumes.contains(&*project.short_name(volume))
@@ -276,5 +273,21 @@ impl State {
             .filter_map(apart)
             .chain(scope.volumes.iter().filter_map(unclear))
             .collect()
+    }
+}
+
+/// Removes the fixed addresses of services from the `dns` of Compose services. Earlier releases did
+/// the same, because such a name server would not answer.
+fn remove_fixed_name_servers(declaration: &mut Declaration) {
+    let fixed = declaration.services.values().flat_map(|spec| spec.fixed_addresses());
+    let fixed: Vec<String> = fixed.map(|(_, address)| address.to_string()).collect();
+
+    for options in declaration.services.values_mut().filter_map(|spec| spec.surroundings_mut()) {
+        if options.compose
+            && let Some(network) = &mut options.network
+        {
+            network.dns.retain(|server| !fixed.contains(server));
+            options.network.take_if(|network| *network == Default::default());
+        }
     }
 }

@@ -42,6 +42,7 @@ use disco_model::{
     services::task::TaskNumber,
 };
 use disco_os::{syscall::ProcessHandle, user_namespace::is_rootless};
+use rustix::net::SocketType;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, ErrorKind},
@@ -257,6 +258,13 @@ impl Switch {
     /// See `LinkRequest::Sockets`.
     pub(crate) fn sockets(&self, count: u8, for_visitors: bool) -> io::Result<Vec<OwnedFd>> {
         self.inside(|| (0..count).map(|_| sockets::to_tasks(for_visitors)).collect())
+    }
+
+    /// See `LinkRequest::SocketOfTask`.
+    pub(crate) fn socket_of_task(&self, task: TaskNumber, udp: bool) -> io::Result<OwnedFd> {
+        let plug = self.plugs.get(&task).ok_or(ErrorKind::NotFound)?;
+        let kind = if udp { SocketType::DGRAM } else { SocketType::STREAM };
+        inside(&network_of(plug.pid)?, || sockets::socket(kind))
     }
 
     pub(crate) fn traffic(&self) -> io::Result<Vec<ConnectionCounts>> {

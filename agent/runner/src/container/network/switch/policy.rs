@@ -22,6 +22,9 @@ pub(super) struct Policy {
     pub networks: BTreeSet<BTreeSet<Ipv4Address>>,
     pub public: BTreeSet<(Ipv4Address, ServicePort)>,
     pub proxied: BTreeSet<(Ipv4Address, u16)>,
+    /// Maps the block of a caller on this node and a fixed address to the address of the service
+    /// that the caller reaches there.
+    pub fixed: BTreeMap<(Ipv4Address, Ipv4Address), Ipv4Address>,
 }
 
 /// A connection that the kernel tracks.
@@ -51,6 +54,13 @@ impl Policy {
                 if seat.node == order.node { &mut policy.here } else { &mut policy.elsewhere }
                     .insert(seat.address);
                 policy.direct.extend(seat.is_direct.then_some(seat.address));
+            }
+            if member.seats.iter().any(|seat| seat.node == order.node) {
+                for (fixed, target) in order.table.fixed_addresses_for(name) {
+                    policy
+                        .fixed
+                        .extend(member.blocks.iter().map(|block| ((*block, fixed), target)));
+                }
             }
             if !member.takers.is_empty() {
                 policy.balanced.push((member.blocks.clone(), member.takers.clone()));
@@ -107,6 +117,13 @@ impl Policy {
         if is_gone(caller) || is_gone(target) {
             return true;
         }
+
+        let asked = match self.fixed.get(&(caller.block(), asked)) {
+            // The connection began before the address belonged to a service.
+            Some(_) if asked == target => return true,
+            Some(service) => *service,
+            None => asked,
+        };
         if !self.is_in_blocks(caller) || !self.is_in_blocks(asked) {
             return false;
         }
@@ -158,10 +175,12 @@ mod tests {
         };
         let web = NetworkService {
             links: [("db".into(), "db".into())].into(),
+            networks: [("lan".into(), Vec::new())].into(),
             ..member(0x400, vec![seat(0x402, 1, true)])
         };
         let db = NetworkService {
             takers: vec![at(0x413)],
+            fixed_addresses: [("lan".into(), at(0x2_0000))].into(),
             ..member(0x410, vec![seat(0x412, 2, false), seat(0x413, 2, true)])
         };
         let members = [
@@ -189,6 +208,9 @@ mod tests {
             ("balanced to a leaving task", 0x402, 0x411, 0x412, [false, true]),
             ("straight to a leaving task", 0x402, 0x412, 0x412, [false, true]),
             ("to an ended task", 0x402, 0x411, 0x414, [true, true]),
+            ("to a fixed address", 0x402, 0x2_0000, 0x413, [false, false]),
+            ("through a fixed address to a leaving task", 0x402, 0x2_0000, 0x412, [false, true]),
+            ("outward, to what is now a fixed address", 0x402, 0x2_0000, 0x2_0000, [true, true]),
             ("without a link", 0x402, 0x422, 0x422, [true, true]),
             ("against the link", 0x413, 0x402, 0x402, [true, true]),
             ("of the ingress", 0x001, 0x412, 0x412, [false, false]),

@@ -20,10 +20,10 @@ use crate::container::netlink::{
     socket::Message,
 };
 use disco_model::network::{
-    switch::INGRESS_HOPS,
+    switch::{EVERY_PORT, INGRESS_HOPS},
     table::{BLOCK_MASK, Ipv4Address, NAME_SERVER, NODES_MASK},
 };
-use std::io;
+use std::{collections::BTreeSet, io};
 
 const TABLE: &str = "links";
 const LINKS: Set<2> =
@@ -35,6 +35,8 @@ const SLEEPERS: Set<1> = Set { table: TABLE, name: "sleepers", key: [Destination
 const DIRECT: Set<1> = Set { table: TABLE, name: "direct", key: [Destination(WHOLE)] };
 const ELSEWHERE: Set<1> = Set { table: TABLE, name: "elsewhere", key: [Destination(WHOLE)] };
 const SERVICES: Set<1> = Set { table: TABLE, name: "services", key: [Destination(BLOCK_MASK)] };
+const FIXED: Set<2> =
+    Set { table: TABLE, name: "fixed", key: [Source(BLOCK_MASK), Destination(WHOLE)] };
 const ITSELF: Set<2> =
     Set { table: TABLE, name: "itself", key: [Source(WHOLE), Destination(WHOLE)] };
 
@@ -66,15 +68,9 @@ pub(super) fn follow(policy: &Policy) -> io::Result<()> {
     changes.extend(
         PROXIED.make(policy.proxied.iter().map(|(block, port)| [block.0, sets::port(*port)])),
     );
-    changes.extend(
-        SLEEPERS.make(
-            policy
-                .proxied
-                .iter()
-                .filter(|(_, port)| *port == disco_model::network::switch::EVERY_PORT)
-                .map(|(block, _)| [block.0]),
-        ),
-    );
+    changes.extend(SLEEPERS.make(
+        policy.proxied.iter().filter(|(_, port)| *port == EVERY_PORT).map(|(block, _)| [block.0]),
+    ));
     changes.extend(DIRECT.make(policy.direct.iter().map(|address| [address.0])));
     changes.extend(ELSEWHERE.make(policy.elsewhere.iter().map(|address| [address.0])));
     changes.extend(ITSELF.make(policy.here.iter().map(|address| [address.0; 2])));
@@ -140,7 +136,37 @@ fn first_packets(policy: &Policy) -> Vec<Message> {
                 .go_to("linked"),
         );
     }
+    if !policy.fixed.is_empty() {
+        changes.extend(fixed_addresses(policy));
+        first.push(from(TASKS).go_by(FIXED));
+    }
     changes.extend(chain("first", "nat", nft::PREROUTING, -100, first));
+    changes
+}
+
+/// Makes the map `FIXED`, and a chain for each service in it. Such a chain does what the chain
+/// `linked` does for the service's own address.
+fn fixed_addresses(policy: &Policy) -> Vec<Message> {
+    let chain_of = |service: &Ipv4Address| format!("fixed-{service}");
+    let mut changes = Vec::new();
+
+    for service in BTreeSet::from_iter(policy.fixed.values()) {
+        let block = service.block();
+        let mut rules = vec![rule().mark_connection(LINKED)];
+        for (_, port) in policy.proxied.range((block, 0)..=(block, u16::MAX)) {
+            let tcp = rule().transport_is(6);
+            let proxied =
+                if *port == EVERY_PORT { tcp } else { tcp.port().is(&port.to_be_bytes()) };
+            rules.push(proxied.redirect(NAME_SERVER.into(), PROXY_PORT));
+        }
+        if let Some(number) = policy.balanced.iter().position(|(all, _)| all.contains(&block)) {
+            rules.push(rule().go_to(&format!("service-{number}")));
+        }
+        changes.extend(branch(&chain_of(service), rules));
+    }
+
+    let entries = policy.fixed.iter();
+    changes.extend(FIXED.make_map(entries.map(|((from, to), it)| ([from.0, to.0], chain_of(it)))));
     changes
 }
 
@@ -150,6 +176,8 @@ fn forwarding(own: Ipv4Address) -> Vec<Message> {
     const PORT_UNREACHABLE: [u8; 2] = [3, 3];
     let outward = vec![
         from(INTERNAL).go_to("refuse"),
+        // The fixed address of a service without tasks must not lead to a host outside.
+        rule().connection_is_marked(LINKED).go_to("refuse"),
         // The machine drops this too, but not while its firewall reloads.
         rule()
             .destination()

@@ -56,7 +56,7 @@ pub(super) fn to_tasks(for_visitors: bool) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-fn socket(kind: SocketType) -> io::Result<OwnedFd> {
+pub(super) fn socket(kind: SocketType) -> io::Result<OwnedFd> {
     Ok(net::socket_with(
         AddressFamily::INET,
         kind,
