@@ -694,7 +694,8 @@ interface ServiceSpec {
   capabilities?: { add?: string[]; drop?: string[] };
   /**
    * `privileged`: gives the task all capabilities and devices. `devices`: devices of the node, like "/dev/ttyUSB0", or
-   * "/dev/ttyACM0:/dev/ttyUSB0" for another name in the container. `pid`: with "host", the task sees the node's processes.
+   * "/dev/ttyACM0:/dev/ttyUSB0" for another name in the container, or a CDI name like "nvidia.com/gpu=all".
+   * `pid`: with "host", the task sees the node's processes.
    */
   privileged?: boolean; devices?: string[]; pid?: "own" | "host";
   /** extra host names for the container; each maps to an address, or to "node" for the node itself */

@@ -59,7 +59,10 @@ use disco_model::{
         digest::Digest,
         ids::{ClusterId, NodeId},
     },
-    services::runner::{NodeInfo, RenewResult, Reply, Request},
+    services::{
+        container::is_cdi_device,
+        runner::{NodeInfo, RenewResult, Reply, Request},
+    },
     volumes::{
         files::{FilesPlace, FilesWork},
         neighbours::{NeighbourQuery, NeighbourReport},
@@ -421,6 +424,9 @@ async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
                 with_all_files(|| disco_os::folder::sums::of(path.as_ref())).ok()
             })
             .await
+        }
+        Ok(Some(Request::IsFilled(name))) if is_cdi_device(&name) => {
+            answer(&stream, name, |name| container::cdi::has_device(&name)).await
         }
         Ok(Some(Request::IsFilled(path))) => {
             answer(&stream, path, |path| {

@@ -129,6 +129,33 @@ impl fmt::Display for TextOrSecret {
     }
 }
 
+/// Where a node has its CDI files. A device in the second folder overrides one in the first.
+pub const CDI_FOLDERS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
+
+/// Whether this entry of `devices` is a name of the Container Device Interface (CDI), like
+/// `nvidia.com/gpu=all`, and not a path.
+pub fn is_cdi_device(text: &str) -> bool {
+    let is_name = |name: &str, signs: &str| {
+        name.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
+    };
+    let Some((kind, device)) = text.split_once('=') else { return false };
+    let Some((vendor, class)) = kind.split_once('/') else { return false };
+    is_name(vendor, "-_.") && is_name(class, "-_.") && is_name(device, "-_.:")
+}
+
+/// Tells the user how to make the CDI file that describes this device.
+pub fn cdi_hint(device: &str) -> &'static str {
+    match device.split('/').next() {
+        Some("nvidia.com") => {
+            "install the NVIDIA Container Toolkit, and run `sudo nvidia-ctk cdi generate \
+             --output=/etc/cdi/nvidia.yaml`"
+        }
+        Some("amd.com") => "install the AMD Container Toolkit, and run `sudo amd-ctk cdi generate`",
+        _ => "put the vendor's CDI file into /etc/cdi",
+    }
+}
+
 /// An option whose Compose field earlier releases accepted and ignored.
 pub struct AddedOption {
     /// The option's name in cluster.js.

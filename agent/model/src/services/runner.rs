@@ -270,7 +270,7 @@ pub enum Request {
     #[n(14)]
     DiskUse,
     /// The first and only request on a connection of its own. The answer says whether this path
-    /// exists and is no empty folder.
+    /// exists and is no empty folder, or whether the node has the CDI device of this name.
     #[n(15)]
     IsFilled(#[n(0)] String),
     /// The first and only request on a connection of its own. The answer is `None`, or what keeps

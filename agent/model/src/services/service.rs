@@ -1,7 +1,7 @@
 //! Services as they are declared, and how newer copies replace older ones.
 
 use super::{
-    container::{ContainerSpec, MountSource, TextOrSecret},
+    container::{ContainerSpec, MountSource, TextOrSecret, is_cdi_device},
     container_options::{ContainerOptions, SwapLimit},
     docker::{DockerTarget, is_socket},
     health::{HealthCheck, HealthSpec, WaitCondition},
@@ -270,6 +270,9 @@ impl ServiceSpec {
 
     /// Like `kind`, for the fields that are not in `ADDED_OPTIONS`.
     fn kind_of_other_fields(&self) -> u32 {
+        if self.cdi_devices().next().is_some() {
+            return 12;
+        }
         if self.update.written_start_first.is_some()
             || self.placement.is_some()
             || self.secret_references().any(secret_text::is_text)
@@ -362,6 +365,12 @@ impl ServiceSpec {
         } else {
             self.surroundings()?.swap
         }
+    }
+
+    /// The entries of `devices` that are CDI names, such as GPUs.
+    pub fn cdi_devices(&self) -> impl Iterator<Item = &str> {
+        let devices = self.container.iter().flat_map(|container| &container.devices);
+        devices.map(String::as_str).filter(|device| is_cdi_device(device))
     }
 
     pub fn oom_score_adj(&self) -> Option<i16> {

@@ -4,7 +4,7 @@ use super::{host_paths::PathKind, lease::Lease};
 use crate::{
     base::ids::NodeId,
     services::{
-        container::contains,
+        container::{cdi_hint, contains},
         service::{Replicas, ServiceSpec},
     },
     worded,
@@ -44,6 +44,8 @@ worded! {
         Socket = "socket",
         Network = "network",
         HostGateway = "host_gateway",
+        /// A CDI device, such as a GPU, that these nodes have.
+        Device = "device",
         NamedNode = "named_node",
         /// An update rather stops first than leave this node.
         Home = "home",
@@ -71,6 +73,7 @@ impl TieKind {
             TieKind::Socket => format!("it mounts {name} of {nodes}"),
             TieKind::Network => format!("it uses the network of {nodes}"),
             TieKind::HostGateway => format!("its `host-gateway` is {nodes}"),
+            TieKind::Device => format!("it uses the device {name} of {nodes}"),
             TieKind::NamedNode => format!("it is pinned to {nodes}"),
             TieKind::Home => format!("its home is {nodes}"),
         }
@@ -89,6 +92,7 @@ impl TieKind {
             TieKind::Socket | TieKind::Network | TieKind::HostGateway => {
                 format!("`place: {{ node: NAME }}` chooses another node, and {each} allows any")
             }
+            TieKind::Device => format!("on another node with such a device, {}", cdi_hint(name)),
             TieKind::NamedNode | TieKind::Home => {
                 "name the other node in `place.node` or `node.hostname`".into()
             }

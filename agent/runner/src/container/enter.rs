@@ -1,6 +1,7 @@
 //! Runs an additional program in a container, for `disco exec`.
 
 use super::{
+    cdi,
     channel::{self, ChildCommand},
     helper,
     plan::{ContainerPlan, single_command},
@@ -61,7 +62,7 @@ pub(crate) fn start_beside(
     let (Some(container), Some(image)) = (&task.order.spec.container, &task.image) else {
         return Err("it is not a container".into());
     };
-    let process = ContainerPlan::new(
+    let mut process = ContainerPlan::new(
         image,
         &task.order,
         &order.secrets,
@@ -70,6 +71,10 @@ pub(crate) fn start_beside(
         &rustix::system::uname().nodename().to_string_lossy(),
     )?
     .process;
+    // A running container keeps its devices, even if their CDI file has become outdated.
+    if let Ok(edits) = cdi::resolve(&Vec::from_iter(task.order.spec.cdi_devices())) {
+        process.add_cdi_edits(&edits);
+    }
     let command = match awaits_program(&task.order.service) {
         true => single_command(image, &task.order.spec, &order.secrets, container, &order.command)?,
         false => order.command.clone(),

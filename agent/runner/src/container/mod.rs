@@ -12,6 +12,7 @@
 //! The kernel removes mounts, namespaces and interfaces together with the container's last process.
 //! `network::cleanup` removes the rest.
 
+pub(crate) mod cdi;
 mod channel;
 mod child;
 mod confinement;

@@ -5,6 +5,7 @@
 //! the same rules.
 
 use super::{
+    cdi::ContainerEdits,
     planned_mounts::{PlannedMount, PreviousContainer, inside, mounts},
     security::capabilities,
 };
@@ -22,7 +23,7 @@ use disco_model::{
         secret::{SecretValue, TaskSecrets},
     },
     services::{
-        container::{ContainerSpec, ImageConfig, TextOrSecret},
+        container::{ContainerSpec, ImageConfig, TextOrSecret, is_cdi_device},
         container_options::{ContainerOptions, FilePermissions, Ulimit, check_sysctl},
         migration::awaits_program,
         runner::NodeInfo,
@@ -100,6 +101,9 @@ pub(super) struct RootPlan {
     #[n(20)]
     #[cbor(default)]
     pub mark: String,
+    #[n(30)]
+    #[cbor(default)]
+    pub cdi: ContainerEdits,
 }
 
 /// A file whose content comes from the declaration.
@@ -250,6 +254,7 @@ impl RootPlan {
             before: None,
             keep_id: None,
             mark: String::new(),
+            cdi: ContainerEdits::default(),
         })
     }
 }
@@ -325,7 +330,12 @@ impl ContainerPlan {
         let root = RootPlan {
             tmpfs: container.tmpfs.iter().map(|path| inside(path)).collect::<Result<_, _>>()?,
             shm_bytes: container.shm_bytes.unwrap_or(SHM_BYTES),
-            devices: container.devices.iter().map(|path| device(path)).collect::<Result<_, _>>()?,
+            devices: container
+                .devices
+                .iter()
+                .filter(|it| !is_cdi_device(it))
+                .map(|path| device(path))
+                .collect::<Result<_, _>>()?,
             privileged: container.privileged,
             host_name,
             hosts: hosts(order, container),
@@ -357,6 +367,16 @@ impl ContainerPlan {
 }
 
 impl ProcessPlan {
+    /// Adds the variables and groups of CDI devices. As in Docker, these variables replace others
+    /// of the same name.
+    pub(super) fn add_cdi_edits(&mut self, edits: &ContainerEdits) {
+        for variable in &edits.environment {
+            self.environment.retain(|other| other.split('=').next() != variable.split('=').next());
+            self.environment.push(variable.clone());
+        }
+        self.groups.extend_from_slice(&edits.groups);
+    }
+
     /// Describes an additional program in the same container. `terminal` is the value for the
     /// program's variable TERM.
     pub(super) fn beside(

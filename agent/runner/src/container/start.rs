@@ -1,7 +1,7 @@
 //! Starts a container, from the runner's side.
 
 use super::{
-    channel,
+    cdi, channel,
     channel::ChildCommand,
     helper,
     netlink::namespace::{inside, network_of},
@@ -298,6 +298,8 @@ pub(crate) fn start(
         node,
         &machine.nodename().to_string_lossy(),
     )?;
+    plan.root.cdi = cdi::resolve(&Vec::from_iter(order.spec.cdi_devices()))?;
+    plan.process.add_cdi_edits(&plan.root.cdi);
     plan.root.is_rootless = is_rootless();
     plan.root.mark = storage::neighbours::mark(node.cluster, &order.service, &container.image.name);
     let mut switch_address = order.address;

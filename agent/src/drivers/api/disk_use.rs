@@ -4,7 +4,10 @@ use super::Api;
 use disco_model::{
     base::ids::NodeId,
     io::Input,
-    services::runner::DiskUse,
+    services::{
+        container::{CDI_FOLDERS, is_cdi_device},
+        runner::DiskUse,
+    },
     volumes::host_paths::{FolderSize, PathContent},
 };
 use disco_os::{disk, folder::sums, helpers};
@@ -57,6 +60,13 @@ pub(super) async fn filled_and_shared(api: &Api, paths: &[String]) -> (Vec<Strin
     let mut filled = Vec::new();
     let mut shared = Vec::new();
     for path in paths {
+        if is_cdi_device(path) {
+            if has_cdi_device(api, path).await {
+                filled.push(path.clone());
+            }
+            continue;
+        }
+
         let turn = TURN.lock().await;
         let owned = PathBuf::from(path);
         let (seen, is_shared) = helpers::unblock(move || {
@@ -77,6 +87,13 @@ pub(super) async fn filled_and_shared(api: &Api, paths: &[String]) -> (Vec<Strin
         }
     }
     (filled, shared)
+}
+
+/// Whether a CDI file of this node describes the device.
+async fn has_cdi_device(api: &Api, device: &str) -> bool {
+    // Most nodes have no CDI files, and need not start a runner for the answer.
+    CDI_FOLDERS.iter().any(|folder| Path::new(folder).exists())
+        && api.runner.is_filled(device).await.unwrap_or(false)
 }
 
 /// `None`: the files cannot be listed.

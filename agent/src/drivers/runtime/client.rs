@@ -245,7 +245,8 @@ impl Client {
         let needs_kind_8 = order.has_renamed_volume || order.spec.needs_newer_runner();
         let needs_kind_10 = is_detached(&order.service)
             || order.spec.container.as_ref().is_some_and(|one| one.has_mounts_of_kind_10());
-        let needs_kind_12 = order.spec.fixed_addresses().next().is_some();
+        let needs_kind_12 = order.spec.fixed_addresses().next().is_some()
+            || order.spec.cdi_devices().next().is_some();
         (needs_kind_8 && self.fetches.has_old_runner.load(Ordering::Relaxed))
             || (needs_kind_10 && self.runner_kinds < 10)
             || (needs_kind_12 && self.runner_kinds < 12)

@@ -1,8 +1,8 @@
 //! The options of a service's container.
 
 use super::process::duration;
-use super::{Service, is_empty};
-use crate::compose::yaml::{Node, Value};
+use super::{Service, devices, is_empty};
+use crate::compose::yaml::Node;
 use disco_model::base::units::parse_size;
 use serde_json::{Map as Options, Value as Json, json};
 
@@ -23,20 +23,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     if !capabilities.is_empty() {
         service.set("capabilities", capabilities);
     }
-    if let Some(node) = service.get("devices") {
-        let mut devices = Vec::new();
-        for item in node.items()? {
-            let (path, permissions) = device(item)?;
-            if permissions.is_some_and(|permissions| !permissions.contains('w')) {
-                service.unprotected.push(item.place.error(format!(
-                    "`{}` can write to {path}: a device cannot be read-only",
-                    service.name
-                )));
-            }
-            devices.push(path);
-        }
-        service.set("devices", devices);
-    }
+    devices::read(service)?;
     if let Some(node) = service.get("shm_size")
         && node.size()? > 0
     {
@@ -132,70 +119,6 @@ pub fn restart(policy: &str, max: Option<u64>, backoff_ms: Option<u64>) -> Json 
     restart.extend(max.map(|max| ("max".to_owned(), json!(max))));
     restart.extend(backoff_ms.map(|ms| ("backoff".to_owned(), duration(ms))));
     restart.into()
-}
-
-/// People write `device_cgroup_rules` to make a mounted folder of devices usable, which `devices`
-/// does. Call this after `volumes`.
-pub fn device_rules(service: &mut Service) -> Result<(), String> {
-    let Some(node) = service.get("device_cgroup_rules").filter(|node| !is_empty(node)) else {
-        return Ok(());
-    };
-    let as_device = |mount: &Json| match mount.as_str()?.split(':').collect::<Vec<_>>()[..] {
-        [source, path, ..] if source.starts_with("/dev/") && path.starts_with("/dev/") => {
-            Some(if source == path { source.to_owned() } else { format!("{source}:{path}") })
-        }
-        _ => None,
-    };
-    let [mut mounts, mut devices] = ["volumes", "devices"].map(|option| {
-        service.options.get(option).and_then(Json::as_array).cloned().unwrap_or_default()
-    });
-    let name = service.name;
-    let more = mounts.iter().filter_map(as_device).collect::<Vec<_>>();
-    if more.is_empty() {
-        return Err(node.place.error(format!(
-            "`device_cgroup_rules` of `{name}` is not supported: name the devices with `devices`"
-        )));
-    }
-    service.shared.notes.warn(
-        &node.place,
-        format!("instead of these rules, `{name}` may use all devices of {}", more.join(" and ")),
-    );
-    mounts.retain(|mount| as_device(mount).is_none());
-    devices.extend(more.into_iter().map(Json::from));
-    service.set("volumes", mounts);
-    service.set("devices", devices);
-    Ok(())
-}
-
-/// `/dev/ttyUSB0`, `/dev/ttyUSB0:/dev/ttyUSB0:rwm`, or the long form. Returns its path and its
-/// permissions.
-fn device(node: &Node) -> Result<(String, Option<String>), String> {
-    let (source, target, permissions) = match &node.value {
-        Value::Map(map) => {
-            let text = |name: &str| map.get(name).map(Node::string).transpose();
-            let source =
-                text("source")?.ok_or_else(|| node.place.error("a device needs a `source`"))?;
-            (source.clone(), text("target")?.unwrap_or(source), text("permissions")?)
-        }
-        _ => {
-            let text = node.string()?;
-            let mut parts = text.split(':');
-            let source = parts.next().unwrap_or_default().to_owned();
-            let (targets, permissions): (Vec<&str>, Vec<&str>) =
-                parts.partition(|part| part.starts_with('/'));
-            (
-                source.clone(),
-                targets.first().map_or(source, |target| (*target).to_owned()),
-                permissions.first().map(|permissions| (*permissions).to_owned()),
-            )
-        }
-    };
-    if !source.starts_with("/dev/") && source != "/dev" {
-        return Err(node
-            .place
-            .error(format!("`{source}` is not supported: a device is a path like /dev/ttyUSB0")));
-    }
-    Ok((if source == target { source } else { format!("{source}:{target}") }, permissions))
 }
 
 fn limits(service: &mut Service) -> Result<(), String> {

@@ -1,8 +1,8 @@
 //! Converts the Compose fields that set the number of copies of a service, the nodes on which the
 //! copies run, and how they are restarted and updated.
 
-use super::Service;
 use super::container::{restart, size};
+use super::{Service, devices};
 use crate::compose::yaml::{Node, Value};
 use serde_json::{Map as Options, Value as Json, json};
 
@@ -137,12 +137,7 @@ fn resources(service: &mut Service, node: &Node) -> Result<(), String> {
                 ("reservations", "cpus") => {
                     service.set_in("reserve", "cpus", value.number::<f64>()?)
                 }
-                (_, "devices") => {
-                    return Err(value.place.error(format!(
-                        "`{}` needs a graphics processor, which containers cannot use",
-                        service.name
-                    )));
-                }
+                ("reservations", "devices") => devices::requests(service, value)?,
                 _ => {
                     let why = format!("`{kind}.{field}` of `{}` has no effect", service.name);
                     service.shared.notes.warn(&value.place, why);

@@ -11,6 +11,7 @@ mod container;
 mod container_options;
 mod deploy;
 mod develop;
+mod devices;
 mod files;
 mod health;
 pub mod image;
@@ -100,7 +101,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("expose", NoEffect),
     ("external_links", Refused("let both stacks join a network that is `external`")),
     ("extra_hosts", Read),
-    ("gpus", Refused("containers cannot use graphics processors")),
+    ("gpus", Read),
     ("group_add", Read),
     ("healthcheck", Read),
     ("hostname", Read),
@@ -135,7 +136,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("pull_refresh_after", Lost("`disco apply` looks for the newest image")),
     ("read_only", Read),
     ("restart", Read),
-    ("runtime", Refused("there is one runtime for all containers")),
+    ("runtime", Read),
     ("scale", Read),
     ("secrets", Read),
     ("security_opt", Read),
@@ -258,12 +259,13 @@ pub fn declare<'a>(shared: &'a StackContext<'a>, entry: &'a Entry) -> Result<Ser
     resolver::read(&mut service)?;
     ports::read(&mut service)?;
     mounts::read(&mut service)?;
-    container::device_rules(&mut service)?;
     files::read(&mut service)?;
     container_options::read(&mut service)?;
     health::read(&mut service)?;
     develop::read(&mut service);
     deploy::read(&mut service)?;
+    devices::runtime(&mut service)?;
+    devices::cgroup_rules(&mut service)?;
     container::swap(&mut service)?;
     public::read(&mut service)?;
     x_disco::read(&mut service)?;

@@ -220,7 +220,11 @@ impl Cluster {
 
     fn answer_about_paths(&mut self) {
         let mut specs = self.state.services.values().flat_map(|service| service.specs.values());
-        if specs.all(|spec| spec.host_paths().next().is_none() && spec.uses_of_host().is_empty()) {
+        if specs.all(|spec| {
+            spec.host_paths().next().is_none()
+                && spec.uses_of_host().is_empty()
+                && spec.cdi_devices().next().is_none()
+        }) {
             return;
         }
         for call in self.calls() {

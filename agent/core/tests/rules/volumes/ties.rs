@@ -654,3 +654,20 @@ fn at_most_one_task_fails_over_only_when_its_lease_is_over_also_for_a_new_leader
     wait(&mut cluster, 1);
     assert_eq!(cluster.spread("web"), [0, 1]);
 }
+
+#[test]
+fn a_service_with_a_gpu_waits_for_a_node_that_has_it_and_stays_there() {
+    const GPU: &str = "nvidia.com/gpu=all";
+    let mut spec = compose(1, &["models"]);
+    container(&mut spec).devices = vec![GPU.into()];
+    let mut cluster = Cluster::new(3);
+    cluster.run("web", spec);
+    wait(&mut cluster, 3);
+    let why = format!("{:?}", cluster.unplaced());
+    assert!(why.contains("nvidia-ctk cdi generate"), "{why}");
+
+    cluster.files.extend([(3, GPU)]);
+    wait(&mut cluster, 5);
+    assert_eq!(deploy(&mut cluster), [0, 0, 1]);
+    assert!(refusal(&mut cluster, move_to_n2("models")).contains(GPU));
+}

@@ -69,6 +69,7 @@ pub(in crate::container) fn open(root: &RootPlan) -> Result<Vec<Device>, RunnerE
             .filter(|device| *device != "/dev")
             .map(|device| (inside(device), device.clone())),
     );
+    paths.extend(root.cdi.devices.iter().map(|it| (it.in_container.clone(), it.on_node.clone())));
     paths
         .into_iter()
         .map(|one| open_one(one).map_err(|error| error.during("attach a device of the node")))

@@ -1,5 +1,6 @@
 //! A container's file system, built in its own namespaces: the root, devices and mounts.
 
+mod cdi;
 pub(super) mod cover;
 pub(super) mod declared_files;
 pub(super) mod devices;

@@ -6,6 +6,7 @@
 //! node's files that this process still has open.
 
 use super::{
+    cdi::{OpenMount, PreparedHooks},
     cover::{PLAIN, hide},
     declared_files, devices,
     etc_files::EtcFiles,
@@ -87,9 +88,11 @@ pub(in crate::container) fn build(
     // Two mounts must not write to the same files, so wait for `disco cp`.
     let _ = fs::File::open(format!("{}/{FILES_LOCK}", root.places.task)).map(|file| file.lock());
     keep_id::convert_own_files(root)?;
+    let hooks = PreparedHooks::new(root)?;
     overlay(root, "work", nodev)?;
     let texts = EtcFiles::new(root);
     let devices = devices::open(root)?;
+    let drivers = root.cdi.mounts.iter().map(OpenMount::open).collect::<Result<Vec<_>, _>>()?;
     let before = root.before.as_ref().map(|before| mount_earlier(root, before)).transpose()?;
     let mut attached = mounts::open(root, before.as_ref().map(|(_, files)| files))?;
     let console =
@@ -146,12 +149,16 @@ pub(in crate::container) fn build(
     for path in in_memory {
         tmpfs(root, path)?;
     }
+    drivers.into_iter().try_for_each(OpenMount::attach)?;
     declared_files::attach(&root.files, who.as_ref())?;
     if !Path::new(cwd).exists() {
         keep_id::make_for_user(Path::new(cwd), || fs::create_dir_all(cwd))
             .map_err(cannot(format!("make its working folder {cwd}")))?;
     }
     attach_kernel("/proc", &proc)?;
+    if let Some(hooks) = hooks {
+        hooks.run()?;
+    }
     if root.read_only {
         mount_remount("/", MountFlags::BIND | MountFlags::RDONLY | nodev, c"")
             .map_err(cannot("make its files read-only"))?;

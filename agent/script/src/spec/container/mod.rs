@@ -21,7 +21,7 @@ use disco_model::{
     services::{
         container::{
             ContainerSpec, Image, ImageVolumes, LocalFiles, Mount, MountContent, MountSource,
-            VolumesFrom,
+            VolumesFrom, is_cdi_device,
         },
         container_options::{BindOption, ContainerOptions},
         service::{Replicas, ServiceSpec, is_new_name},
@@ -344,7 +344,8 @@ fn capability_names(at: &str, value: &Value) -> Result<Vec<String>, String> {
     texts(at, value)?.into_iter().map(name).collect()
 }
 
-/// `DEVICE` or `DEVICE:PATH`. Returns the path on the node, and that in the container.
+/// `DEVICE` or `DEVICE:PATH`. Returns the path on the node, and that in the container. A CDI name
+/// stands for both.
 fn devices(at: &str, value: &Value) -> Result<Vec<(String, String)>, String> {
     let is_device = |path: &str| path.starts_with("/dev/") && !path.contains("..");
     let one = |text: String| match text
@@ -352,12 +353,14 @@ fn devices(at: &str, value: &Value) -> Result<Vec<(String, String)>, String> {
         .map_or((&*text, text.clone()), |(device, name)| (device, format!("/dev/{name}")))
     {
         (device, path)
-            if device == "/dev" && path == device || is_device(device) && is_device(&path) =>
+            if (device == "/dev" || is_cdi_device(device)) && path == device
+                || is_device(device) && is_device(&path) =>
         {
             Ok((device.to_owned(), path))
         }
         _ => Err(format!(
-            "`{at}`: `{}` is not a path of a device, like \"/dev/ttyUSB0\"",
+            "`{at}`: `{}` is not a path of a device, like \"/dev/ttyUSB0\", or a CDI name, like \
+             \"nvidia.com/gpu=all\"",
             cut(&text)
         )),
     };

@@ -58,6 +58,7 @@ const FLAGS: &[(&str, &str, Form)] = &[
     ("--env -e", "environment", Pair),
     ("--env-file", "env_file", Special),
     ("--expose", "expose", List),
+    ("--gpus", "gpus", Special),
     ("--group-add", "group_add", List),
     ("--health-cmd", "healthcheck.test", Special),
     ("--health-interval", "healthcheck.interval", Text),
@@ -93,6 +94,7 @@ const FLAGS: &[(&str, &str, Form)] = &[
     ("--read-only", "read_only", Switch),
     ("--restart", "restart", Text),
     ("--rm", "", Ignored),
+    ("--runtime", "runtime", Text),
     ("--security-opt", "security_opt", List),
     ("--shm-size", "shm_size", Text),
     ("--sig-proxy", "", Ignored),
@@ -294,6 +296,7 @@ impl Line<'_> {
                 let entry = json!({ "path": text(&self.path(value)), "format": "raw" });
                 push(self.field(field), entry);
             }
+            "gpus" => push(self.field(field), gpu_request(value)?),
             "healthcheck.test" => *self.field(field) = json!(["CMD-SHELL", text(value)]),
             "networks" if ["bridge", "default"].contains(&value) => {}
             "networks" if ["host", "none"].contains(&value) => {
@@ -368,6 +371,33 @@ impl Line<'_> {
     }
 }
 
+/// An entry of `gpus`, for a value of `--gpus` like `all`, `2` or `"device=0,2",driver=nvidia`.
+fn gpu_request(value: &str) -> Option<Value> {
+    let mut is_quoted = false;
+    let options = value.split(|letter| {
+        is_quoted ^= letter == '"';
+        letter == ',' && !is_quoted
+    });
+
+    let mut request = json!({});
+    for option in options.map(|option| option.trim_matches('"')) {
+        match option.split_once('=').unwrap_or(("count", option)) {
+            ("count", "all") => request["count"] = "all".into(),
+            ("count", count) => request["count"] = count.parse::<i32>().ok()?.into(),
+            ("driver", driver) => request["driver"] = text(driver),
+            ("device", ids) => request["device_ids"] = ids.split(',').map(text).collect(),
+            ("capabilities", all) => request["capabilities"] = all.split(',').map(text).collect(),
+            _ => return None,
+        }
+    }
+
+    // The default of `docker run` is one card, and that of Compose is all cards.
+    if request.get("count").or(request.get("device_ids")).is_none() {
+        request["count"] = 1.into();
+    }
+    Some(request)
+}
+
 fn find(flag: &str) -> Result<(&'static str, Form), Failure> {
     let found = FLAGS.iter().find(|(names, ..)| names.split(' ').any(|name| name == flag));
     found.map(|(_, field, form)| (*field, *form)).ok_or_else(|| {
@@ -421,6 +451,8 @@ mod tests {
                 "--ip 10.0.0.2 --net a",
                 json!({ "networks": { "a": { "ipv4_address": "10.0.0.2" } } }),
             ),
+            ("--gpus=all", json!({ "gpus": [{ "count": "all" }] })),
+            ("--gpus \"device=0,2\"", json!({ "gpus": [{ "device_ids": ["0", "2"] }] })),
             ("--ulimit core=-1", json!({ "ulimits": { "core": { "soft": -1, "hard": -1 } } })),
             (
                 "--mount type=bind,src=.,dst=/d,ro",

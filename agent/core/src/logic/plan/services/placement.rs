@@ -22,6 +22,7 @@ use disco_model::{
     cluster::{condition::NodeCondition, node::NodeRecord},
     projects::project::ProjectName,
     services::{
+        container::cdi_hint,
         service::{PortSpec, Reservation, ServiceSpec, single_of},
         service_record::{Rollout, ServiceRecord},
         task::{TaskNumber, TaskRecord, TaskState},
@@ -525,6 +526,9 @@ impl<'a> FreeCapacity<'a> {
         }
         let (mut firm, homes): (Vec<Tie>, Vec<Tie>) =
             self.ties(service, spec).into_iter().partition(|tie| tie.is_firm);
+        if let Some(device) = state.missing_device(service, spec, &firm) {
+            return Err(format!("no node has the device {device}: {}", cdi_hint(device)));
+        }
         firm.sort_by_key(|tie| tie.kind == TieKind::Folder);
         let mut narrowed_by = String::new();
         for tie in &firm {

@@ -136,7 +136,9 @@ pub(super) fn crowded(
     let (node, most) =
         on.iter().max_by_key(|(_, count)| **count).filter(|(_, most)| **most >= 2)?;
     let mut ties = state.ties(&service.name, spec);
-    ties.retain(|tie| tie.kind.is_to_host() || tie.kind == TieKind::NamedNode);
+    ties.retain(|tie| {
+        tie.kind.is_to_host() || matches!(tie.kind, TieKind::NamedNode | TieKind::Device)
+    });
     let mut open = state.nodes.values().filter(|node| {
         state.takes_tasks(node)
             && state.suits(node, spec)

@@ -146,12 +146,13 @@ fn present(state: &State) -> impl Iterator<Item = NodeId> {
     state.nodes.keys().copied().filter(|node| state.is_present(*node))
 }
 
-/// The paths that decide about the node.
+/// The paths that decide about the node. A node answers for the name of a CDI device as for a path.
 pub(super) fn sought<'a>(state: &'a State, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a str> {
     let mounts = spec.tying_paths(PathKind::Data).chain(spec.tying_paths(PathKind::Socket));
     mounts
         .map(|(path, _)| path)
         .filter(move |path| state.allows(kinds::HOST_PATHS) && !state.is_volume_of(spec, path))
+        .chain(spec.cdi_devices().filter(|_| spec.replicas != Replicas::EveryNode))
 }
 
 /// The paths that are recorded as volumes matter only before a move, so only on request.

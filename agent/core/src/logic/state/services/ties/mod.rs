@@ -52,6 +52,7 @@ impl State {
             return ties;
         }
         ties.extend(self.folder_ties(service, spec, content));
+        ties.extend(spec.cdi_devices().filter_map(|device| self.device_tie(device, content)));
         let named = self.named_nodes(spec);
         let has_data = |node: &NodeId| {
             ties.iter().all(|tie| match tie.kind {
@@ -69,6 +70,33 @@ impl State {
             ties.extend(self.host_ties(service, spec, &named, content));
         }
         ties
+    }
+
+    /// Returns a CDI device of the service that no node has, given the service's ties.
+    pub(crate) fn missing_device<'a>(
+        &self,
+        service: &str,
+        spec: &'a ServiceSpec,
+        ties: &[Tie],
+    ) -> Option<&'a str> {
+        // A service on every node has no ties.
+        let declared = self.owner_of_run(service).map_or(spec, ServiceRecord::spec);
+        if declared.replicas == Replicas::EveryNode {
+            return None;
+        }
+        spec.cdi_devices().find(|device| ties.iter().all(|tie| tie.name != *device))
+    }
+
+    /// The tie to the nodes that have this CDI device. `None`: no node is known to have it.
+    fn device_tie(&self, device: &str, content: PathLookup) -> Option<Tie> {
+        let has_device = |node: &NodeId| content(*node, device).is_some_and(|it| it.has_files);
+        let nodes: Vec<NodeId> = self.nodes.keys().copied().filter(has_device).collect();
+        (!nodes.is_empty()).then(|| Tie {
+            kind: TieKind::Device,
+            name: device.into(),
+            nodes,
+            is_firm: true,
+        })
     }
 
     /// `named`: the nodes of `place.node`, to which the service may follow its data later.

@@ -6,7 +6,10 @@ use disco_model::{
     base::ids::NodeId,
     cluster::node::NodeRecord,
     services::{container::contains, service::ServiceSpec},
-    volumes::{host_paths::PathKind, ties::Tie},
+    volumes::{
+        host_paths::PathKind,
+        ties::{Tie, TieKind},
+    },
 };
 
 /// Both fields are for people.
@@ -42,7 +45,11 @@ impl State {
             });
         }
         self.tasks.on(id).filter(|task| task.wanted && !task.seen.state.ended()).find_map(|task| {
-            let binds = |tie: &Tie| tie.is_firm && tie.kind.is_to_host() && tie.nodes == [id];
+            let binds = |tie: &Tie| {
+                tie.is_firm
+                    && (tie.kind.is_to_host() || tie.kind == TieKind::Device)
+                    && tie.nodes == [id]
+            };
             let tie = self.ties(&task.service, self.spec_of(task)?).into_iter().find(binds)?;
             Some(RemovalObstacle {
                 what: format!("the `{}` that {} uses", tie.name, task.service),
