@@ -8,6 +8,7 @@
 
 mod args;
 mod backups;
+mod buildah;
 mod cluster;
 mod commands;
 mod compat;
@@ -36,6 +37,7 @@ fn main() -> ExitCode {
         // These run on nodes, where the stack of `commands::run` would be too much memory.
         Some("__deploy") => return end_with(deploy::wait::run()),
         Some("__follow") => return end_with(deploy::task::run()),
+        Some("__dockerfile") => return buildah::main(),
         _ => {}
     }
     // For a command line that cannot be parsed.

@@ -1,7 +1,7 @@
 //! Builds images on this machine with Docker, Podman or Buildah.
 
 use crate::{
-    compose::{images_of_dockerfile, steps_of_dockerfile},
+    compose::{dockerfile_syntax::Dockerfile, images_of_dockerfile, steps_of_dockerfile},
     folder::{
         guard::outside,
         modules::{BuildFlags, Draft},
@@ -567,31 +567,25 @@ impl<'a> BuildRecipe<'a> {
 
     /// Whether the cache of Buildah and Podman could give a stale step. It knows a step by its
     /// unexpanded text, and overlooks some mounted files. On a node,
-    /// `scripts/builder/disco-dockerfile` puts these facts into its key instead.
+    /// the module `buildah` puts these facts into its key instead.
     fn misleads_buildah(&self) -> bool {
         let Some(text) = self.text() else {
             return true;
         };
-        let lines = text
-            .trim_start_matches('\u{feff}')
-            .lines()
-            .map(str::trim)
-            .filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let steps = lines.collect::<Vec<_>>().join("\n").replace("\\\n", " ");
-        let is_a = |step: &str, verb: &str| {
-            step.split_whitespace().next().is_some_and(|word| word.eq_ignore_ascii_case(verb))
-        };
+        let steps = Dockerfile::parse(&text).instructions;
+
         // Only the key of RUN has the values of arguments.
-        let mut after_argument = steps
-            .lines()
-            .skip_while(|step| !is_a(step, "FROM"))
-            .skip_while(|step| !is_a(step, "ARG"));
-        let expands = after_argument
-            .any(|step| step.contains('$') && !is_a(step, "RUN") && !is_a(step, "FROM"));
+        let in_stages = steps.iter().skip_while(|step| step.verb != "FROM");
+        let expands = in_stages.skip_while(|step| step.verb != "ARG").any(|step| {
+            step.to_string().contains('$') && !matches!(step.verb.as_str(), "RUN" | "FROM")
+        });
+
         // An argument that the Dockerfile does not name may be for an ONBUILD step of its base
         // image.
-        let has_triggers = steps.lines().any(|step| is_a(step, "ONBUILD"))
-            || self.build.args.keys().any(|name| !steps.contains(name));
+        let is_named = |name: &String| steps.iter().any(|step| step.operands.contains(name));
+        let has_triggers = steps.iter().any(|step| step.verb == "ONBUILD")
+            || !self.build.args.keys().all(is_named);
+
         let is_link = |source: &str| {
             self.context()
                 .is_none_or(|folder| folder.join(source.trim_matches(['/', '"'])).is_symlink())
@@ -607,7 +601,8 @@ impl<'a> BuildRecipe<'a> {
         expands
             || has_triggers
             || steps
-                .split_whitespace()
+                .iter()
+                .flat_map(|step| &step.flags)
                 .filter_map(|word| word.strip_prefix("--mount="))
                 .any(hides_changes)
     }

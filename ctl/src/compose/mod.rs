@@ -34,6 +34,7 @@ mod tests;
 
 pub use dockerfile::{
     DOCKERFILE_SERVICE, images_of_dockerfile, instructions, is_dockerfile, steps_of_dockerfile,
+    syntax as dockerfile_syntax,
 };
 pub use env_file::read_env_file;
 pub use files::ReadFile;

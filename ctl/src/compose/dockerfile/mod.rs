@@ -1,6 +1,9 @@
 //! Takes a Dockerfile as a stack with one service, so that all that reads a Compose file also runs
 //! a folder that has none.
 
+pub mod syntax;
+
+use self::syntax::{Dockerfile, Instruction, split_words, unquote};
 use super::{
     budget::{SizeBudget, VALUE_BYTES},
     files::Files,
@@ -214,7 +217,6 @@ pub fn steps_of_dockerfile(text: &str, given: &BTreeMap<String, String>) -> Vec<
     let mut steps = instructions(text);
     for step in &mut steps {
         let Some((verb, words)) = step.split_first_mut() else { continue };
-        verb.make_ascii_uppercase();
         for word in words.iter_mut() {
             let value_of = |name: &str| given.get(name).or(values.get(name)).cloned();
             if let Ok(filled) = expand(word, &value_of, &budget, &mut Vec::new()) {
@@ -241,62 +243,15 @@ fn tcp_port(word: &str) -> Option<u16> {
     ports.split('-').next()?.parse().ok().filter(|port| *port != 0)
 }
 
-/// The words of each instruction, without their quotes.
+/// The words of each instruction, without their quotes. The first word is in upper case.
 pub fn instructions(text: &str) -> Vec<Vec<String>> {
-    let text = text.trim_start_matches('\u{feff}');
-    let mut directives = text.lines().take_while(|line| line.starts_with('#'));
-    let is_backtick = |line: &str| line.replace(' ', "").eq_ignore_ascii_case("#escape=`");
-    let escape = if directives.any(is_backtick) { '`' } else { '\\' };
-    let (mut all, mut joined) = (Vec::new(), String::new());
-    let mut lines = text.lines().map(str::trim_end);
-    while let Some(line) = lines.next() {
-        if line.is_empty() || line.trim_start().starts_with('#') {
-            continue;
-        }
-        joined += line.strip_suffix(escape).unwrap_or(line);
-        if line.ends_with(escape) {
-            continue;
-        }
-        let whole = std::mem::take(&mut joined);
-        let words = words(&whole, escape);
-        // A script in a here-document may have lines like `from os import path`.
-        for word in &words {
-            // The words have lost their quotes, and `"<<EOF"` begins no document.
-            if let Some(end) = here_document(word)
-                && whole
-                    .split_whitespace()
-                    .filter_map(here_document)
-                    .any(|raw| raw.replace(['"', '\'', escape], "") == end)
-            {
-                let indent: &[char] = if word.contains("<<-") { &['\t'] } else { &[] };
-                lines.find(|line| line.trim_start_matches(indent) == end);
-            }
-        }
-        all.push(words);
-    }
-    all.push(words(&joined, escape));
-    all
-}
-
-/// The line that ends the here-document of a word like `<<EOF` or `<<-EOF`.
-fn here_document(word: &str) -> Option<&str> {
-    let end = word.trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix("<<")?;
-    Some(end.trim_start_matches('-')).filter(|end| !end.is_empty() && !end.contains(['<', ' ']))
-}
-
-fn words(line: &str, escape: char) -> Vec<String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), String::new(), None);
-    let mut chars = line.chars();
-    while let Some(c) = chars.next() {
-        match quote {
-            Some(open) if c == open => quote = None,
-            None | Some('"') if c == escape => word.extend(chars.next()),
-            None if c == '"' || c == '\'' => quote = Some(c),
-            None if c.is_whitespace() => words.push(std::mem::take(&mut word)),
-            _ => word.push(c),
-        }
-    }
-    words.into_iter().chain([word]).filter(|word| !word.is_empty()).collect()
+    let Dockerfile { instructions, escape, .. } = Dockerfile::parse(text);
+    let words_of = |step: &Instruction| {
+        let first = [&step.verb].into_iter().chain(&step.flags).map(String::as_str);
+        let words = first.chain(split_words(&step.operands, escape));
+        words.map(|word| unquote(word, escape)).filter(|word| !word.is_empty()).collect()
+    };
+    instructions.iter().map(words_of).collect()
 }
 
 #[cfg(test)]

@@ -1,0 +1,161 @@
+//! Rewrites `COPY` and `ADD`.
+
+use super::{
+    expansion::{evaluate, translate},
+    rewriter::Rewriter,
+};
+use crate::{
+    compose::dockerfile_syntax::{Instruction, unquote},
+    folder::sources::fits,
+};
+use std::{fs, path::Path};
+
+const WILDCARDS: [char; 3] = ['*', '?', '['];
+/// The characters that Buildah would interpret in a here-document, and arguments that stand for them.
+const LETTERS: &str = r#""'\$"#;
+const LETTER_ARGUMENTS: &str =
+    r#"DISCO_LETTER_1='"' DISCO_LETTER_2="'" DISCO_LETTER_3="\\" DISCO_LETTER_4='$'"#;
+
+pub fn rewrite(rewriter: &mut Rewriter, mut step: Instruction) {
+    let from = step.flag("--from").unwrap_or_default();
+    let folder = rewriter.build.folder(&from);
+    let words = || step.operands.split_whitespace().map(str::to_owned).collect();
+    let mut sources = step.exec_form().unwrap_or_else(words);
+    sources.pop();
+
+    // If all sources are patterns without a match, BuildKit copies nothing, and Buildah fails.
+    if let Some(folder) = folder
+        && !sources.is_empty()
+        && sources.iter().all(|source| is_pattern_without_match(folder, source))
+    {
+        return;
+    }
+    let may_lack_match = sources.iter().any(|source| source.contains(WILDCARDS))
+        && (folder.is_none() || step.operands.contains('$'));
+    let hint = if may_lack_match { "on a node, this pattern must match a file" } else { "" };
+
+    warn_of_differences(rewriter, &step, &sources, folder);
+    for document in step.documents.iter_mut().filter(|document| document.expands) {
+        document.content = translate(rewriter, &without_escapes(&document.content));
+    }
+    if step.documents.iter().any(|document| document.content.contains("${DISCO_LETTER_")) {
+        rewriter.insert("ARG", LETTER_ARGUMENTS.into());
+    }
+
+    let has_owner = step.flag("--chown").is_some();
+    for flag in std::mem::take(&mut step.flags) {
+        match flag.split_once('=').unwrap_or((&flag, "true")) {
+            ("--from", _) => {
+                let name = rewriter.declared_name(&from);
+                step.flags.push(name.map_or(flag, |name| format!("--from={name}")));
+            }
+            ("--exclude", pattern) => step.flags.extend(exclusions(rewriter, pattern, &sources)),
+            // Buildah's cache misses a linked step after a step without a layer. So `--link` is
+            // kept only with `--chown`, where it also decides who owns the folders.
+            ("--link", "true") if has_owner => {
+                if !rewriter.stage.ends_with_layer {
+                    rewriter.insert_empty_run(step.line);
+                }
+                step.flags.push(flag);
+            }
+            ("--link", "true") => rewriter.warn(
+                "on a node, `--link` without `--chown` does not give existing folders to root",
+            ),
+            _ => step.flags.push(translate(rewriter, &flag)),
+        }
+    }
+    rewriter.emit_with_hint(&step, hint);
+}
+
+/// Warns of the files, owners and modes that will differ from BuildKit's.
+fn warn_of_differences(
+    rewriter: &mut Rewriter,
+    step: &Instruction,
+    sources: &[String],
+    folder: Option<&Path>,
+) {
+    let sources = Vec::from_iter(sources.iter().map(|it| evaluate(it, rewriter.values())));
+
+    if let Some(mode) = step.flag("--chmod").map(|mode| evaluate(&mode, rewriter.values())) {
+        let is_folder =
+            |source: &String| folder.is_some_and(|it| it.join(relative(source)).is_dir());
+        if mode.contains(['+', '-', '=']) {
+            rewriter.warn("on a node, `--chmod` takes only a number");
+        } else if !mode.ends_with("755") && sources.iter().any(is_folder) {
+            rewriter
+                .warn("on a node, a new destination folder gets the mode 755 despite `--chmod`");
+        }
+    }
+
+    let is_repository = |source: &String| {
+        let address = source.split(['#', '?']).next().unwrap_or_default();
+        address.contains(':') && address.ends_with(".git")
+    };
+    if step.verb == "ADD" && sources.iter().any(is_repository) {
+        rewriter.warn("on a node, the image also gets the repository's .git folder");
+    }
+
+    let is_local_archive = |source: &String| {
+        let is_tar = |ending| matches!(ending, "tar" | "tgz" | "tbz" | "tbz2" | "txz");
+        !source.contains("://") && source.split('.').skip(1).any(is_tar)
+    };
+    if step.verb == "ADD" && step.flag("--chown").is_some() && sources.iter().any(is_local_archive)
+    {
+        rewriter
+            .warn("on a node, `--chown` does not apply to the files in an archive; add RUN chown");
+    }
+}
+
+/// Protects the text of a here-document. BuildKit drops each backslash there, and gives quotes no
+/// meaning. Buildah does the opposite, so these characters must come from arguments.
+fn without_escapes(content: &str) -> String {
+    let mut result = String::new();
+    let mut chars = content.chars();
+    while let Some(c) = chars.next() {
+        let literal = if c == '\\' { chars.next().unwrap_or(c) } else { c };
+        match LETTERS.find(literal) {
+            Some(index) if c != '$' => result += &format!("${{DISCO_LETTER_{}}}", index + 1),
+            _ => result.push(literal),
+        }
+    }
+    result
+}
+
+/// Returns one `--exclude` for each source. BuildKit's pattern begins at each source, and Buildah's
+/// at the top of the context or stage.
+fn exclusions(rewriter: &mut Rewriter, pattern: &str, sources: &[String]) -> Vec<String> {
+    let pattern = unquote(pattern, '\\');
+    let (negation, pattern) = pattern.split_at(usize::from(pattern.starts_with('!')));
+
+    let mut flags = Vec::new();
+    for source in sources {
+        // BuildKit also matches the names of the files that a wildcard finds.
+        if relative(source).rsplit('/').next().is_some_and(|name| name.contains(WILDCARDS)) {
+            rewriter.warn(&format!(
+                "on a node, `--exclude` holds only inside the folders that {source} names"
+            ));
+        }
+        let path = relative(&format!("{source}/{pattern}")).replace(' ', "\\ ");
+        flags.push(format!("--exclude={negation}{path}"));
+    }
+    flags
+}
+
+/// The path without a leading slash, and without empty components and `.`.
+fn relative(path: &str) -> String {
+    Vec::from_iter(path.split('/').filter(|name| !matches!(*name, "" | "."))).join("/")
+}
+
+/// Whether the source is a pattern that certainly matches nothing in the folder.
+fn is_pattern_without_match(folder: &Path, source: &str) -> bool {
+    let is_simple = ["\"", "'", "$", "\\", ":", "..", "**"].iter().all(|it| !source.contains(it));
+    source.contains(WILDCARDS) && is_simple && !has_match(folder, &relative(source))
+}
+
+fn has_match(folder: &Path, pattern: &str) -> bool {
+    let (first, rest) = pattern.split_once('/').unwrap_or((pattern, ""));
+    fs::read_dir(folder).into_iter().flatten().flatten().any(|entry| {
+        fits(first, &entry.file_name().to_string_lossy())
+            && (rest.is_empty() || has_match(&entry.path(), rest))
+    })
+}

@@ -1,0 +1,119 @@
+//! References to variables, like `$A` and `${A:-b}`.
+
+use super::rewriter::Rewriter;
+use std::collections::BTreeMap;
+
+/// BuildKit takes `$` with one of these for a variable, which is never set.
+const SPECIAL_PARAMETERS: [char; 7] = ['@', '*', '#', '?', '-', '$', '!'];
+/// How deeply the defaults in `${A:-${B:-c}}` are followed.
+const DEPTH_MAX: usize = 32;
+
+/// Rewrites the references that Buildah lacks or expands differently.
+pub fn translate(rewriter: &mut Rewriter, mut text: &str) -> String {
+    let mut result = String::new();
+    let mut quote = None;
+    while let Some(c) = take_char(&mut text) {
+        if c == '$' && quote != Some('\'') {
+            result += &translate_reference(rewriter, &mut text);
+            continue;
+        }
+        result.push(c);
+        match quote {
+            Some(open) if c == open => quote = None,
+            None | Some('"') if c == '\\' => result.extend(take_char(&mut text)),
+            None if c == '"' || c == '\'' => quote = Some(c),
+            _ => {}
+        }
+    }
+    result
+}
+
+/// Returns the replacement for a `$`, and for what this function takes from the text after it.
+fn translate_reference(rewriter: &mut Rewriter, text: &mut &str) -> String {
+    if let Some(rest) = text.strip_prefix(SPECIAL_PARAMETERS) {
+        *text = rest;
+        return "${DISCO_NONE}".into();
+    }
+    let Some(mut rest) = text.strip_prefix('{') else { return "$".into() };
+    let name = take_name(&mut rest);
+    let Some(operator) = ["-", "+", "?", ":?"].into_iter().find(|it| rest.starts_with(it)) else {
+        return "$".into();
+    };
+    *text = &rest[operator.len()..];
+
+    // `DISCO_NONE` is never set, so `:+` drops the rest of the reference, and `:-` keeps it.
+    let only_value = format!("${{{name}}}${{DISCO_NONE:+");
+    match (operator, rewriter.values().get(name)) {
+        ("-" | "?", Some(_)) => only_value,
+        (":?", Some(value)) if !value.is_empty() => only_value,
+        ("?" | ":?", _) => {
+            rewriter.warn(&format!("on a node, the build does not stop if {name} has no value"));
+            only_value
+        }
+        (_, Some(_)) => "${DISCO_NONE:-".into(),
+        // The form with a colon differs only for a variable that is set and empty.
+        (_, None) => {
+            let warning = format!("the base image's empty {name} counts as unset");
+            rewriter.warn_if_base_has(&format!("\"{name}=\""), &warning);
+            format!("${{{name}:{operator}")
+        }
+    }
+}
+
+/// Expands a word that [`translate`] has returned. The result guides the rewriter's decisions;
+/// Buildah computes the real value. Patterns, as in `${A#b}`, are not applied.
+pub fn evaluate(mut word: &str, values: &BTreeMap<String, String>) -> String {
+    evaluate_nested(&mut word, values, 0)
+}
+
+/// Expands up to the end of the text, or inside a reference up to its closing brace.
+fn evaluate_nested(text: &mut &str, values: &BTreeMap<String, String>, depth: usize) -> String {
+    let mut result = String::new();
+    let mut quote = None;
+    while let Some(c) = take_char(text) {
+        match (quote, c) {
+            (Some(open), _) if c == open => quote = None,
+            (Some('\''), _) => result.push(c),
+            (None, '"' | '\'') => quote = Some(c),
+            (None, '}') if depth > 0 => break,
+            (Some(_), '\\') if !text.starts_with(['"', '$', '\\']) => result.push(c),
+            (_, '\\') => result.extend(take_char(text)),
+            (_, '$') if depth < DEPTH_MAX => result += &evaluate_reference(text, values, depth),
+            _ => result.push(c),
+        }
+    }
+    result
+}
+
+/// Expands the reference whose `$` has just been taken from the text.
+fn evaluate_reference(text: &mut &str, values: &BTreeMap<String, String>, depth: usize) -> String {
+    let value_of = |name: &str| values.get(name).cloned().unwrap_or_default();
+    let Some(rest) = text.strip_prefix('{') else {
+        return match take_name(text) {
+            "" => "$".into(),
+            name => value_of(name),
+        };
+    };
+
+    *text = rest;
+    let value = value_of(take_name(text));
+    let modifier = evaluate_nested(text, values, depth + 1);
+    let operator = if value.is_empty() { ":-" } else { ":+" };
+    modifier.strip_prefix(operator).map_or(value, str::to_owned)
+}
+
+pub fn is_in_name(c: char) -> bool {
+    c.is_alphanumeric() || c == '_'
+}
+
+fn take_name<'a>(text: &mut &'a str) -> &'a str {
+    let (name, rest) = text.split_at(text.find(|c| !is_in_name(c)).unwrap_or(text.len()));
+    *text = rest;
+    name
+}
+
+fn take_char(text: &mut &str) -> Option<char> {
+    let first = text.chars().next()?;
+    *text = &text[first.len_utf8()..];
+    Some(first)
+}

@@ -1,0 +1,134 @@
+//! `disco __dockerfile`: rewrites a Dockerfile, so that Buildah builds the image that BuildKit
+//! would build. Forms that cannot be rewritten get a warning with their line.
+//!
+//! `scripts/builder/disco-build` runs this command in the builder image, with the Dockerfile's path
+//! and the options and environment of `buildah build`. The command prints the new Dockerfile, and
+//! writes `PATH.lines` and `PATH.bases` (see [`rewriter::Output`]).
+
+mod build;
+mod copy;
+mod expansion;
+mod mount;
+mod rewriter;
+mod run;
+mod settings;
+mod stages;
+#[cfg(test)]
+mod tests;
+mod variables;
+
+use crate::compose::dockerfile_syntax::{Dockerfile, Instruction};
+use build::Build;
+use rewriter::{Output, Rewriter};
+use std::{
+    env,
+    fs::{self, Permissions},
+    io::{self, Write},
+    os::unix::fs::PermissionsExt,
+    process::ExitCode,
+};
+
+/// The instructions in whose operands the builder expands variables.
+const EXPANDED: [&str; 11] = [
+    "ADD",
+    "ARG",
+    "COPY",
+    "ENV",
+    "EXPOSE",
+    "FROM",
+    "LABEL",
+    "STOPSIGNAL",
+    "USER",
+    "VOLUME",
+    "WORKDIR",
+];
+
+pub fn main() -> ExitCode {
+    match rewrite_file(&Vec::from_iter(env::args().skip(2))) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("{error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn rewrite_file(arguments: &[String]) -> io::Result<()> {
+    let [path, options @ .., context] = arguments else {
+        return Err(io::Error::other("usage: disco __dockerfile DOCKERFILE [OPTION…] CONTEXT"));
+    };
+    let text = String::from_utf8_lossy(&fs::read(path)?).into_owned();
+    let output = rewrite(&Build::new(text, options, context)).map_err(io::Error::other)?;
+
+    for warning in &output.warnings {
+        eprintln!("warning: {warning}");
+    }
+    for (script, content) in &output.scripts {
+        fs::write(script, content)?;
+        fs::set_permissions(script, Permissions::from_mode(0o755))?;
+    }
+    fs::write(format!("{path}.lines"), output.lines)?;
+    fs::write(format!("{path}.bases"), output.base_warnings)?;
+    io::stdout().write_all(output.dockerfile.as_bytes())
+}
+
+/// # Errors
+/// A line has no known instruction, or a context cannot be read.
+fn rewrite(build: &Build) -> Result<Output, String> {
+    let dockerfile = Dockerfile::parse(&build.dockerfile);
+    let mut rewriter = Rewriter::new(build, dockerfile.escape);
+    settings::check_directives(&mut rewriter, &dockerfile.directives);
+    variables::define_builtin(&mut rewriter, &dockerfile.instructions);
+
+    for instruction in dockerfile.instructions {
+        rewriter.line = instruction.line;
+        for step in variables::split_dependent_arguments(instruction, dockerfile.escape) {
+            rewrite_step(&mut rewriter, step).map_err(|why| rewriter.at_line(&why))?;
+        }
+    }
+
+    stages::finish(&mut rewriter);
+    Ok(rewriter.output)
+}
+
+fn rewrite_step(rewriter: &mut Rewriter, mut step: Instruction) -> Result<(), String> {
+    if step.to_string().contains(char::REPLACEMENT_CHARACTER) {
+        rewriter.warn("on a node, bytes that are not UTF-8 are replaced");
+    }
+    if matches!(step.verb.as_str(), "ADD" | "COPY" | "USER" | "WORKDIR") {
+        stages::create_workdir(rewriter);
+    }
+    if step.verb == "FROM" {
+        stages::finish(rewriter);
+    }
+    if EXPANDED.contains(&step.verb.as_str()) {
+        if rewriter.escape == '`' && step.operands.contains(['\\', '`']) {
+            rewriter.warn("on a node, `escape` applies only to the ends of lines");
+        }
+        step.operands = expansion::translate(rewriter, &step.operands);
+    }
+
+    match step.verb.as_str() {
+        "FROM" => stages::begin(rewriter, step),
+        "USER" => stages::user(rewriter, &step),
+        "WORKDIR" => stages::workdir(rewriter, &step),
+        "ARG" => variables::arg(rewriter, step),
+        "ENV" => variables::env(rewriter, &step),
+        "RUN" => run::rewrite(rewriter, step)?,
+        "ADD" | "COPY" => copy::rewrite(rewriter, step),
+        "CMD" | "ENTRYPOINT" => settings::command(rewriter, step),
+        "EXPOSE" => settings::expose(rewriter, step),
+        "SHELL" => {
+            rewriter.stage.shell = step.exec_form();
+            rewriter.emit(&step);
+        }
+        "ONBUILD" => {
+            rewriter
+                .warn("on a node, the step after ONBUILD may give another result than in Docker");
+            rewriter.emit(&step);
+        }
+        "HEALTHCHECK" | "LABEL" | "MAINTAINER" | "STOPSIGNAL" | "VOLUME" => rewriter.emit(&step),
+        other => return Err(format!("there is no instruction {other}")),
+    }
+    Ok(())
+}

@@ -1,0 +1,167 @@
+//! Rewrites `RUN`.
+
+use super::{
+    build::short_digest,
+    expansion::{evaluate, translate},
+    mount::Mount,
+    rewriter::{Rewriter, TOOLS, cache_key},
+};
+use crate::compose::dockerfile_syntax::{Instruction, split_words};
+use serde_json::{Value, json};
+use std::path::PathBuf;
+
+/// # Errors
+/// A context cannot be read.
+pub fn rewrite(rewriter: &mut Rewriter, mut step: Instruction) -> Result<(), String> {
+    rewriter.stage.pending_workdir = None;
+    let hint = hint_for_failure(rewriter, &step.to_string());
+    let shell = rewriter.stage.shell.as_ref();
+    let has_posix_shell = shell.is_none_or(|words| words.iter().any(|word| word.ends_with("sh")));
+
+    // The shell commands that must run before the step's own command.
+    let mut prelude = String::new();
+    let mut nested_targets = Vec::new();
+    for flag in std::mem::take(&mut step.flags) {
+        if flag == "--network=none" || flag.starts_with("--security=") {
+            rewriter.warn(&format!("do not rely on `{flag}` on a node"));
+        }
+        let Some(mut mount) = Mount::parse(&translate(rewriter, &flag)) else {
+            step.flags.push(flag);
+            continue;
+        };
+
+        check_source(rewriter, &mut mount)?;
+        if is_nested(mount.option("target")) {
+            nested_targets.push(mount.option("target").to_owned());
+        }
+        match mount.options.remove("env") {
+            Some(variable) => prelude += &export_secret(&mut step, mount, &variable),
+            None => step.flags.push(mount.to_string()),
+        }
+    }
+    if !prelude.is_empty() && !has_posix_shell {
+        rewriter.warn("on a node, a secret with `env` needs a POSIX shell");
+    }
+
+    // Buildah leaves the unchanged folders above a mount out of the layer, even if something in
+    // them has changed. Root would then own these folders.
+    if !nested_targets.is_empty() && has_posix_shell {
+        prelude += &format!("{TOOLS}/touch-above {}; ", nested_targets.join(" "));
+    } else if !nested_targets.is_empty() {
+        rewriter.warn(
+            "on a node, root may get the folders above a mount, because SHELL is no POSIX shell",
+        );
+    }
+
+    // Buildah would mount a script with a `#!` line below /dev, where a chroot takes no mounts.
+    if is_only_document(&step) && step.documents[0].content.starts_with("#!") {
+        let content = step.documents.remove(0).content;
+        let path = format!("{TOOLS}/{}", short_digest(&content));
+        step.operands = json!([path]).to_string();
+        rewriter.output.scripts.insert(path, content);
+    }
+
+    if !prelude.is_empty() {
+        prepend(&mut step, &prelude);
+    }
+    rewriter.emit_with_hint(&step, hint);
+    Ok(())
+}
+
+fn hint_for_failure(rewriter: &Rewriter, text: &str) -> &'static str {
+    let opens_output = text.contains("/dev/stdout") || text.contains("/dev/stderr");
+    if text.contains("mknod") {
+        "on a node, a step cannot make devices"
+    } else if opens_output && !rewriter.stage.is_root {
+        "on a node, only root can open /dev/stdout and /dev/stderr; write >&1 or >&2"
+    } else {
+        ""
+    }
+}
+
+/// Makes sure that the step sees the current content of the mount's source.
+fn check_source(rewriter: &mut Rewriter, mount: &mut Mount) -> Result<(), String> {
+    if let Some(name) = rewriter.declared_name(mount.option("from")) {
+        mount.set("from", &name);
+    }
+    let (from, source) = (mount.option("from"), mount.option("source"));
+    let relative = evaluate(source, rewriter.values()).trim_matches('/').to_owned();
+    let path: Option<PathBuf> =
+        rewriter.build.folder(from).map(|folder| folder.join(&relative).components().collect());
+
+    // Buildah's cache key covers the files of a mounted context. It lacks the files of a stage, and
+    // those behind a symbolic link.
+    let hides_changes = match &path {
+        Some(path) => mount.kind == "bind" && (source.contains('$') || path.is_symlink()),
+        None => !from.is_empty() && (from.contains('$') || !from.contains([':', '/'])),
+    };
+    if hides_changes {
+        rewriter
+            .warn("on a node, a step that mounts a stage or a link runs again after any change");
+        let digest =
+            rewriter.build.digest().map_err(|it| format!("cannot read a context: {it}"))?;
+        rewriter.insert("ARG", cache_key(digest));
+    }
+
+    // Buildah gives the step an empty file for a writable mount of a single file.
+    if mount.kind == "bind" && mount.is_writable == Some(true) && !relative.is_empty() {
+        match path {
+            Some(path) if path.is_file() => {
+                rewriter.warn(&format!(
+                    "on a node, the mounted file {source} is read-only; COPY it if the step must \
+                     change it"
+                ));
+                mount.is_writable = None;
+            }
+            Some(_) => {}
+            None => rewriter.warn(&format!(
+                "on a node, {source} is empty if it is a single file; mount a file without `rw`"
+            )),
+        }
+    }
+    Ok(())
+}
+
+/// Whether a mount's target may be below another folder than `/`, and can be a word for a shell.
+fn is_nested(target: &str) -> bool {
+    let name = target.strip_prefix('/').map(|path| path.trim_end_matches('/'));
+    let is_at_top = name.is_some_and(|name| !name.contains(['/', '$']));
+    !target.is_empty() && !is_at_top && !target.contains(|c| " \t\\;&|()<>'\"".contains(c))
+}
+
+/// Mounts a secret as a file, and returns the shell commands that export it as a variable. This
+/// keeps the value out of the cache key and the image's history.
+fn export_secret(step: &mut Instruction, mut mount: Mount, variable: &str) -> String {
+    if !mount.option("target").is_empty() {
+        step.flags.push(mount.to_string());
+    }
+    let file = format!("/.secret-{variable}");
+    mount.set("target", &file);
+    mount.set("mode", "0444");
+    step.flags.push(mount.to_string());
+
+    // The dot preserves newlines at the end of the value.
+    format!(
+        "{variable}=$({TOOLS}/busybox cat {file} 2>/dev/null; echo .); \
+         {variable}=${{{variable}%.}}; export {variable}; "
+    )
+}
+
+/// Whether the step is like `RUN <<EOF`, where the here-document is the script.
+fn is_only_document(step: &Instruction) -> bool {
+    let after_opener = step.operands.strip_prefix("<<").map(|rest| rest.trim_start_matches('-'));
+    step.documents.len() == 1 && after_opener.is_some_and(|it| split_words(it, '\\').len() == 1)
+}
+
+/// Makes the step run these shell commands before its own command.
+fn prepend(step: &mut Instruction, commands: &str) {
+    if is_only_document(step) {
+        step.documents[0].content.insert_str(0, &format!("{commands}\n"));
+    } else if let Some(words) = step.exec_form() {
+        let (busybox, script) = (format!("{TOOLS}/busybox"), format!("{commands}exec \"$@\""));
+        let shell = [busybox, "sh".into(), "-c".into(), script, "sh".into()];
+        step.operands = Value::from_iter(shell.into_iter().chain(words)).to_string();
+    } else {
+        step.operands.insert_str(0, commands);
+    }
+}

@@ -1,0 +1,64 @@
+//! Checks the parser directives, and rewrites `CMD`, `ENTRYPOINT` and `EXPOSE`.
+
+use super::{expansion::evaluate, rewriter::Rewriter};
+use crate::compose::dockerfile_syntax::{Directive, Instruction, split_words};
+use serde_json::Value;
+
+/// Buildah reads lines of at most 64 KiB.
+const PORTS_PER_STEP: usize = 4096;
+
+pub fn check_directives(rewriter: &mut Rewriter, directives: &[Directive]) {
+    for Directive { line, name, value } in directives {
+        rewriter.line = *line;
+        if name == "syntax" && !value.contains("docker/dockerfile") {
+            rewriter.warn("a node ignores this `syntax`");
+        }
+        if name == "check" && value.contains("error=true") {
+            rewriter.warn("a node does not run Docker's build checks");
+        }
+    }
+}
+
+/// Applies `SHELL` to the shell form of `CMD` or `ENTRYPOINT`. Buildah applies it only to `RUN`.
+pub fn command(rewriter: &mut Rewriter, mut step: Instruction) {
+    if !step.operands.is_empty() && step.exec_form().is_none() {
+        if let Some(mut words) = rewriter.stage.shell.clone() {
+            words.push(step.operands);
+            step.operands = Value::from(words).to_string();
+        } else {
+            let warning =
+                format!("{} does not use the base image's SHELL; repeat that here", step.verb);
+            rewriter.warn_if_base_has(r#""Shell":.?\[""#, &warning);
+        }
+    }
+    rewriter.emit(&step);
+}
+
+/// Lists the single ports for forms like `80-82`, `53/UDP` and `8080:80`, which Buildah would store
+/// as they are written.
+pub fn expose(rewriter: &mut Rewriter, step: Instruction) {
+    let mut ports = Vec::new();
+    for word in split_words(&step.operands, rewriter.escape) {
+        let value = evaluate(word, rewriter.values());
+        let is_plain = !value.contains(|c: char| c == '-' || c == ':' || c.is_uppercase());
+        match value.split_whitespace().map(single_ports).collect::<Option<Vec<_>>>() {
+            Some(listed) if !is_plain => ports.extend(listed.concat()),
+            _ => ports.push(word.to_owned()),
+        }
+    }
+
+    if ports.is_empty() {
+        rewriter.emit(&step);
+    }
+    for ports in ports.chunks(PORTS_PER_STEP) {
+        rewriter.insert("EXPOSE", ports.join(" "));
+    }
+}
+
+fn single_ports(word: &str) -> Option<Vec<String>> {
+    let (mapping, protocol) = word.split_once('/').unwrap_or((word, "tcp"));
+    let range = mapping.rsplit(':').next()?;
+    let (first, last) = range.split_once('-').unwrap_or((range, range));
+    let ports = first.parse::<u16>().ok()?..=last.parse().ok()?;
+    Some(ports.map(|port| format!("{port}/{}", protocol.to_lowercase())).collect())
+}

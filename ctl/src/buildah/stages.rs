@@ -1,0 +1,75 @@
+//! Rewrites `FROM`, and follows the user and the working directory of each stage.
+
+use super::{
+    expansion::evaluate,
+    rewriter::{Rewriter, Stage},
+    variables,
+};
+use crate::compose::dockerfile_syntax::{Instruction, split_words};
+
+/// Begins the stage of this `FROM`. Call [`finish`] first.
+pub fn begin(rewriter: &mut Rewriter, mut step: Instruction) {
+    let words = split_words(&step.operands, rewriter.escape);
+    let written = words.first().copied().unwrap_or_default();
+    let name = words.get(2).map(|name| name.to_string());
+    let base = evaluate(written, &rewriter.globals);
+    let parent = rewriter.stage_named(&base).cloned();
+
+    // Buildah finds a stage only under its exact name.
+    match parent.as_ref().and_then(|parent| parent.name.as_ref()) {
+        Some(declared) if written.contains('$') => check_case(rewriter, &base, declared),
+        Some(declared) => step.operands = step.operands.replacen(written, declared, 1),
+        None => {}
+    }
+    if let (Some(target), Some(name)) = (&rewriter.build.target, &name) {
+        check_case(rewriter, target, name);
+    }
+
+    let is_from_image = parent.is_none();
+    let of_image = Stage { is_root: base == "scratch", base_image: base, ..Stage::default() };
+    let number = rewriter.finished_stages.len() + 1;
+    rewriter.stage = Stage { number, name, steps: 0, ..parent.unwrap_or(of_image) };
+    rewriter.emit(&step);
+
+    if is_from_image {
+        let warning = "the ONBUILD steps of this image may give another result than in Docker";
+        rewriter.warn_if_base_has(r#""OnBuild":.?\[""#, warning);
+    } else {
+        variables::inherit_arguments(rewriter);
+    }
+}
+
+/// Emits the steps that the current stage still needs, and returns to the global scope.
+pub fn finish(rewriter: &mut Rewriter) {
+    if rewriter.stage.number > 0 {
+        create_workdir(rewriter);
+        variables::restore_overridden(rewriter);
+        rewriter.finished_stages.push(std::mem::take(&mut rewriter.stage));
+    }
+}
+
+pub fn user(rewriter: &mut Rewriter, step: &Instruction) {
+    rewriter.stage.is_root = step.operands.split(':').all(|id| matches!(id, "root" | "0"));
+    rewriter.emit(step);
+}
+
+pub fn workdir(rewriter: &mut Rewriter, step: &Instruction) {
+    if !rewriter.stage.is_root {
+        rewriter.stage.pending_workdir = Some(step.line);
+    }
+    rewriter.emit(step);
+}
+
+/// Creates the folder of the last `WORKDIR`, if that is still due. BuildKit creates the folder at
+/// once, for the current user. In Buildah, only a `RUN` step gives the folder to that user.
+pub fn create_workdir(rewriter: &mut Rewriter) {
+    if let Some(line) = rewriter.stage.pending_workdir.take() {
+        rewriter.insert_empty_run(line);
+    }
+}
+
+fn check_case(rewriter: &mut Rewriter, used: &str, declared: &str) {
+    if used != declared && used.eq_ignore_ascii_case(declared) {
+        rewriter.warn(&format!("on a node, `{used}` does not name the stage `{declared}`"));
+    }
+}

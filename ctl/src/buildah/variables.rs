@@ -1,0 +1,189 @@
+//! Rewrites `ARG`, and follows the variables that `ARG` and `ENV` set.
+
+use super::{
+    build::short_digest,
+    expansion::{evaluate, is_in_name},
+    rewriter::{Argument, Rewriter, cache_key},
+};
+use crate::compose::dockerfile_syntax::{Instruction, split_words};
+
+/// Defines the global arguments that BuildKit provides.
+pub fn define_builtin(rewriter: &mut Rewriter, steps: &[Instruction]) {
+    rewriter.globals.extend(platform_arguments());
+
+    // Buildah lacks only this one.
+    if rewriter.build.dockerfile.contains("TARGETSTAGE") {
+        let last_stage = steps.iter().rfind(|step| step.verb == "FROM");
+        let last_name = last_stage.and_then(|step| step.operands.split_whitespace().nth(2));
+        let name = rewriter.build.target.clone().or(last_name.map(str::to_lowercase));
+        let operands = format!("TARGETSTAGE={}", name.as_deref().unwrap_or("default"));
+        arg(rewriter, Instruction { verb: "ARG".into(), operands, ..Instruction::default() });
+    }
+}
+
+/// The names and values of `TARGETARCH` and its relatives. A node builds for its own processor.
+fn platform_arguments() -> impl Iterator<Item = (String, String)> {
+    let processor = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    ["BUILD", "TARGET"].into_iter().flat_map(move |side| {
+        [
+            (format!("{side}OS"), "linux".into()),
+            (format!("{side}ARCH"), processor.into()),
+            (format!("{side}PLATFORM"), format!("linux/{processor}")),
+        ]
+    })
+}
+
+/// Splits `ARG A=1 B=$A` into one instruction for each argument, because Buildah expands all
+/// defaults before it sets the first. Returns any other instruction unchanged.
+pub fn split_dependent_arguments(step: Instruction, escape: char) -> Vec<Instruction> {
+    let words = split_words(&step.operands, escape);
+    if step.verb != "ARG" || !words.iter().skip(1).any(|word| word.contains('$')) {
+        return vec![step];
+    }
+    words.into_iter().map(|word| Instruction { operands: word.into(), ..step.clone() }).collect()
+}
+
+pub fn arg(rewriter: &mut Rewriter, mut step: Instruction) {
+    let fingerprint = fingerprint(rewriter, &step.operands);
+    let mut overrides = Vec::new();
+
+    for word in split_words(&step.operands, rewriter.escape) {
+        let argument = match word.split_once('=') {
+            Some((name, default)) => Argument { name: name.into(), default: Some(default.into()) },
+            None => Argument { name: word.into(), default: None },
+        };
+        let name = argument.name.clone();
+        let Some(value) = value_of(rewriter, &argument) else { continue };
+
+        if !rewriter.build.arguments.contains_key(&name)
+            && platform_arguments().any(|(builtin, actual)| builtin == name && actual != value)
+        {
+            rewriter
+                .warn(&format!("on a node, {name} describes the node, whatever its default is"));
+        }
+
+        // A global argument affects the cache only where a stage declares it again.
+        if rewriter.stage.number == 0 {
+            rewriter.fingerprints.insert(name.clone(), fingerprint.clone());
+            rewriter.globals.insert(name, value);
+            continue;
+        }
+
+        if !rewriter.stage.env_names.contains(&name) {
+            let warning = format!("{name} keeps the value of the base image's ENV; rename it");
+            rewriter.warn_if_base_has(&format!("\"{name}="), &warning);
+        }
+        overrides.extend(override_env(rewriter, &argument, &value));
+        rewriter.stage.values.insert(name, value);
+        rewriter.stage.arguments.push(argument);
+    }
+
+    if rewriter.stage.number > 0 {
+        step.operands = format!("{} {}", cache_key(&fingerprint), step.operands);
+    }
+    rewriter.emit(&step);
+    if !overrides.is_empty() {
+        rewriter.insert("ENV", overrides.join(" "));
+    }
+}
+
+/// The value that this declaration gives to the argument, if it gives one.
+fn value_of(rewriter: &Rewriter, argument: &Argument) -> Option<String> {
+    match (rewriter.build.arguments.get(&argument.name), &argument.default) {
+        (Some(given), _) => Some(given.clone()),
+        (None, Some(default)) => Some(evaluate(default, rewriter.values())),
+        (None, None) => rewriter.globals.get(&argument.name).cloned(),
+    }
+}
+
+/// A digest of the operands of an `ARG`, and of each given or global argument that they mention.
+fn fingerprint(rewriter: &Rewriter, operands: &str) -> String {
+    // A declared name may contain a dash or a dot, but these end the name in `$NAME-1`.
+    let names = operands.split(|c| !is_in_name(c)).chain(operands.split([' ', '\t', '=']));
+    let mentioned = Vec::from_iter(names.map(|name| rewriter.fingerprints.get(name)));
+    short_digest(&format!("{operands} {mentioned:?}"))
+}
+
+/// If `ENV` has set a variable of the argument's name, saves that variable, and returns the operand
+/// of an `ENV` that gives it the argument's value.
+///
+/// In BuildKit, the argument overrides the variable for later steps, but not in the image. In
+/// Buildah, `ENV` always wins. [`restore_overridden`] brings the saved value back.
+fn override_env(rewriter: &mut Rewriter, argument: &Argument, value: &str) -> Option<String> {
+    let name = &argument.name;
+    if !rewriter.stage.env_names.contains(name) {
+        return None;
+    }
+    if value.contains('\n') {
+        rewriter.warn(&format!("on a node, {name} keeps the value of its ENV"));
+        return None;
+    }
+
+    if rewriter.stage.overridden.insert(name.clone()) {
+        rewriter.insert("ARG", format!("DISCO_ENV_{name}=\"${name}\""));
+    }
+    Some(match &argument.default {
+        Some(default) if !rewriter.build.arguments.contains_key(name) => {
+            format!("{name}={default}")
+        }
+        _ => {
+            let escaped = value.replace('\\', "\\\\").replace('"', "\\\"").replace('$', "\\$");
+            format!("{name}=\"{escaped}\"")
+        }
+    })
+}
+
+/// Gives the variables that arguments have overridden their own values again.
+pub fn restore_overridden(rewriter: &mut Rewriter) {
+    let names = std::mem::take(&mut rewriter.stage.overridden);
+    if !names.is_empty() {
+        let pairs = Vec::from_iter(names.iter().map(|it| format!("{it}=\"$DISCO_ENV_{it}\"")));
+        rewriter.insert("ENV", pairs.join(" "));
+    }
+}
+
+/// Repeats the declarations of a parent stage where Buildah needs that. It passes defaults on as
+/// they are written, with their quotes and variables.
+pub fn inherit_arguments(rewriter: &mut Rewriter) {
+    let arguments = rewriter.stage.arguments.clone();
+    let values_of_parent = rewriter.stage.values.clone();
+
+    for argument in &arguments {
+        let name = &argument.name;
+        let value = value_of(rewriter, argument).unwrap_or_default();
+        let is_redeclared = arguments.iter().filter(|other| other.name == *name).count() > 1;
+        if let Some(pair) = override_env(rewriter, argument, &value) {
+            rewriter.insert("ENV", pair);
+        } else if let Some(default) = &argument.default
+            && (is_redeclared || default.contains(['"', '\'', '$', '\\']))
+        {
+            rewriter.insert("ARG", format!("{name}={default}"));
+        }
+        rewriter.stage.values.insert(name.clone(), value);
+    }
+
+    // A default may use a variable that has changed since the declaration.
+    for (name, value) in &values_of_parent {
+        if rewriter.stage.values.get(name) != Some(value) {
+            rewriter.warn(&format!("on a node, the default of {name} is computed again here"));
+        }
+    }
+}
+
+pub fn env(rewriter: &mut Rewriter, step: &Instruction) {
+    let words = split_words(&step.operands, rewriter.escape);
+    let pairs: Vec<(&str, &str)> = match words.first() {
+        Some(name) if !name.contains('=') => vec![(name, step.operands[name.len()..].trim_start())],
+        _ => words.iter().filter_map(|word| word.split_once('=')).collect(),
+    };
+
+    let stage = &mut rewriter.stage;
+    let before = stage.values.clone();
+    for (name, value) in pairs {
+        stage.values.insert(name.into(), evaluate(value, &before));
+        stage.env_names.insert(name.into());
+        stage.overridden.remove(name);
+        stage.arguments.retain(|argument| argument.name != name);
+    }
+    rewriter.emit(step);
+}
