@@ -59,9 +59,13 @@ impl PlannedMount {
 /// What a volume gets.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) enum VolumeContent {
-    /// A new one gets what the image has at the mount's path.
+    /// A new or empty volume gets what the image has at the mount's path.
     #[n(0)]
     Image,
+    /// Only a new volume gets the image's files. Earlier releases declare a missing folder beside
+    /// cluster.js in this way.
+    #[n(4)]
+    ImageOnce,
     #[n(1)]
     Nothing,
     /// A new one gets the files of the layer with this name. Earlier releases declare a folder
@@ -225,7 +229,7 @@ fn attached(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> {
                     )
                 }
                 (Some(full), None, layer) => {
-                    (own(full)?, layer.map_or(VolumeContent::Image, VolumeContent::Once))
+                    (own(full)?, layer.map_or(VolumeContent::ImageOnce, VolumeContent::Once))
                 }
                 (None, _, Some(layer)) => (MountOrigin::Layer(layer), VolumeContent::Nothing),
                 (None, _, None) => return Err(format!("the content of {} is missing", files.path)),

@@ -259,6 +259,34 @@ fn a_container_that_mounts_the_nodes_etc_changes_no_file_there() {
 }
 
 #[test]
+fn a_new_container_fills_an_existing_volume_only_while_it_is_empty() {
+    let ground = Ground::new();
+    let mut image = busybox(&ground);
+    image.layers.push(layer(&ground, 2, |root| {
+        fs::create_dir(root.join("data")).expect("the disk works");
+        fs::write(root.join("data/seed"), "").expect("the disk works");
+        chown(root.join("data"), Some(1000), None).expect("this process is root");
+    }));
+    let mut rig = ground.connect();
+
+    // What an earlier container has done in the volume, and the owner and files afterwards.
+    let cases = [
+        ("true", "1000 seed"),
+        ("chown 7 .", "7 seed"),
+        ("touch row", "0 row"),
+        ("mkdir -p .disco-copying/partial", "1000 seed"),
+        ("mkdir -p moved .disco-copied/rest", "1000 moved rest"),
+    ];
+    for (number, (earlier, expected)) in (1..).step_by(2).zip(cases) {
+        let at = |path| vec![volume(&format!("v{number}"), path, false)];
+        rig.script(&with_mounts(number, &format!("cd /other; {earlier}"), at("/other")), &image);
+        let look = with_mounts(number + 1, "stat -c %u /data; ls -A /data", at("/data"));
+        assert_eq!(rig.script(&look, &image).join(" "), expected, "{earlier}");
+    }
+    ground.assert_clean();
+}
+
+#[test]
 fn the_runner_repeats_an_interrupted_copy_into_a_volume() {
     let ground = Ground::new();
     let mut image = busybox(&ground);

@@ -15,7 +15,9 @@ use crate::{
             copy::AttachedMount,
             folders,
             folders::{InitialContent, UnfilledVolume},
-            nfs, shared_tmpfs,
+            nfs,
+            refill::{self, Ownership},
+            shared_tmpfs,
         },
     },
     error::{RunnerError, cannot},
@@ -72,7 +74,12 @@ pub(in crate::container) struct Open<'a> {
     hidden: Vec<PathBuf>,
     part: Option<OpenPart<'a>>,
     /// A further mount of a folder that gets the image's files if it is empty.
-    to_fill: Option<OwnedFd>,
+    to_fill: Option<FillTarget>,
+}
+
+struct FillTarget {
+    tree: OwnedFd,
+    ownership: Ownership,
 }
 
 impl Open<'_> {
@@ -118,10 +125,11 @@ pub(crate) fn own_folders(folder: &Path, logs: &Path, socket: &Path) -> Vec<Path
 }
 
 /// Opens the sources of all mounts. Call it before `pivot_root`. `before`: the files of
-/// `RootPlan::before`.
+/// `RootPlan::before`. `is_new`: the container starts for the first time, so it fills empty volumes.
 pub(in crate::container) fn open<'a>(
     root: &'a RootPlan,
     before: Option<&OwnedFd>,
+    is_new: bool,
 ) -> Result<Opened<'a>, RunnerError> {
     let RootPlan { mounts, places, .. } = root;
     // Opening a new volume locks it. The map sorts the volumes, so that all containers take these
@@ -163,7 +171,11 @@ pub(in crate::container) fn open<'a>(
                 open.tree = Some(match &mount.tmpfs {
                     Some(path) => tree(&File::open(path).map_err(cannot("open a tmpfs"))?.into())?,
                     None => tree(&folders[&mount.source])?,
-                })
+                });
+                if is_new && mount.content == VolumeContent::Image {
+                    let tree = tree(&folders[&mount.source])?;
+                    open.to_fill = Some(FillTarget { tree, ownership: Ownership::IfUnclaimed });
+                }
             }
             MountOrigin::Task(task) => {
                 let file = file_of_task(places, *task, &mount.path);
@@ -186,7 +198,7 @@ pub(in crate::container) fn open<'a>(
                 open.to_fill = has(BindOption::Copy)
                     .then(|| of_node(Path::new(path), &places.own))
                     .transpose()?
-                    .map(|(tree, _)| tree);
+                    .map(|(tree, _)| FillTarget { tree, ownership: Ownership::Always });
             }
             MountOrigin::Layer(layer) => open.tree = Some(tree(&content_of(root, layer)?)?),
             MountOrigin::Nfs(share) => open.tree = Some(nfs::open(share, places.runner_pid)?),
@@ -247,7 +259,7 @@ fn open_volume(
     let first = || match &mount.content {
         VolumeContent::Nothing | VolumeContent::Part { .. } => Ok(InitialContent::Nothing),
         VolumeContent::Once(layer) => Ok(InitialContent::Packed(tree(&content_of(root, layer)?)?)),
-        VolumeContent::Image => {
+        VolumeContent::Image | VolumeContent::ImageOnce => {
             let Some(files) = before else { return Ok(InitialContent::Image) };
             if !root.before.iter().any(|before| before.paths.contains_key(&mount.path)) {
                 return Ok(InitialContent::Image);
@@ -380,7 +392,7 @@ fn open_subpath(open: &mut Open, volume: &Path) -> Result<(), RunnerError> {
     };
     open.tree = Some(tree(&source)?);
     if open.mount.content == VolumeContent::Image {
-        open.to_fill = Some(tree(&source)?);
+        open.to_fill = Some(FillTarget { tree: tree(&source)?, ownership: Ownership::Always });
     }
     Ok(())
 }
@@ -441,7 +453,7 @@ fn tree(source: &OwnedFd) -> Result<OwnedFd, RunnerError> {
         .map_err(cannot("copy a mount of this node"))
 }
 
-/// Fills new volumes, delivers files from beside cluster.js, and lets the container's user `who`
+/// Fills empty volumes, delivers files from beside cluster.js, and lets the container's user `who`
 /// use them. Call it after `pivot_root`, and before any mount is attached.
 pub(in crate::container) fn fill(
     opened: &mut Opened<'_>,
@@ -492,19 +504,18 @@ pub(in crate::container) fn fill(
             held.extend(files);
         }
     }
-    for (at, folder) in opened
-        .mounts
-        .iter_mut()
-        .filter_map(|open| Some((Path::new(&open.mount.path), open.to_fill.take()?)))
-    {
-        let seen = AttachedMount::new(&folder).map_err(cannot("open a bind mount"))?;
-        if fs::read_dir(&*seen).is_ok_and(|mut entries| entries.next().is_none())
+
+    for open in &mut opened.mounts {
+        let at = Path::new(&open.mount.path);
+        if let Some(target) = open.to_fill.take()
             && folders::in_image(at).is_some()
         {
-            copy::folder(at, &seen)
+            AttachedMount::new(&target.tree)
+                .and_then(|folder| refill::if_empty(at, &folder, target.ownership))
                 .map_err(cannot(format!("fill {} with the image's files", at.display())))?;
         }
     }
+
     if let Some(mut file) = opened.held.take() {
         file.write_all(&codec::encode::<Vec<HeldFiles>>(&held))
             .map_err(cannot("note which files are not delivered"))?;

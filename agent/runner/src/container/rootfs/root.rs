@@ -44,6 +44,10 @@ use std::{
     path::Path,
 };
 
+/// Scripts and libraries look for this file to know that they run in a container. It is created
+/// after the volumes are filled, so it also shows that a container has got that far before.
+const CONTAINER_MARK: &str = "/.dockerenv";
+
 /// Docker's lists of what a container may not change, and of what it may not read.
 const READ_ONLY: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
@@ -94,7 +98,9 @@ pub(in crate::container) fn build(
     let devices = devices::open(root)?;
     let drivers = root.cdi.mounts.iter().map(OpenMount::open).collect::<Result<Vec<_>, _>>()?;
     let before = root.before.as_ref().map(|before| mount_earlier(root, before)).transpose()?;
-    let mut attached = mounts::open(root, before.as_ref().map(|(_, files)| files))?;
+    let mark = format!("{}/{UPPER}{CONTAINER_MARK}", root.places.task);
+    let is_new = fs::symlink_metadata(mark).is_err();
+    let mut attached = mounts::open(root, before.as_ref().map(|(_, files)| files), is_new)?;
     let console =
         root.surroundings.tty.then(console).transpose().map_err(cannot("open its terminal"))?;
     let [sys, proc] = kernel_mounts::open(root.privileged)?;
@@ -130,8 +136,7 @@ pub(in crate::container) fn build(
     mounts::fill(&mut attached, who.as_ref())?;
     drop(before);
     texts.write()?;
-    // Scripts and libraries look for this file to know that they run in a container.
-    let _ = fs::File::create_new("/.dockerenv");
+    let _ = fs::File::create_new(CONTAINER_MARK);
     // Mount in the order of path depth, outer folders first, because a tmpfs may be inside a
     // volume, and a volume may be inside a tmpfs.
     let mut in_memory: Vec<&String> = root.tmpfs.iter().collect();
@@ -183,7 +188,7 @@ pub(in crate::container) fn build_for_files(
         let upper = format!("{}/{UPPER}", root.places.task);
         stack(root, &root.layers, &upper, None, "root", read_only)?;
     }
-    let mut attached = mounts::open(root, None)?;
+    let mut attached = mounts::open(root, None, false)?;
     pivot(root)?;
     // The next steps need a place for mounts, and a file to hide others with.
     of_kernel("/dev", "tmpfs", PLAIN, "mode=755,size=64k")?;

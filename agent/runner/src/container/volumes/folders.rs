@@ -6,7 +6,7 @@
 //! A new volume is filled from the image: it gets the owner, the mode and the content of the
 //! image's folder at the mount path. cluster.js can name other content instead. The volume has a
 //! temporary name until it is completely filled. Once a volume has its final name, it may be in
-//! use, so it is never filled again.
+//! use. If it is still empty then, `refill` fills it for a later container.
 
 use super::copy::{self, AttachedMount};
 use crate::{

@@ -4,5 +4,6 @@ pub(super) mod copy;
 pub mod folders;
 pub(super) mod host_folders;
 pub(super) mod nfs;
+pub(super) mod refill;
 pub(super) mod shared_tmpfs;
 pub(super) mod uploads;
