@@ -197,3 +197,6 @@ pub(crate) const STACK_FAILOVER: u32 = 12;
 pub(crate) const KEPT_SHARING: u32 = 12;
 /// Services can have fixed addresses, and `dns` can name them.
 pub(crate) const FIXED_ADDRESSES: u32 = 12;
+/// A service that returns after `disco down` with the same image waits for no backup, and scaling a
+/// Compose service keeps its running task.
+pub(crate) const FEWER_INTERRUPTIONS: u32 = 12;

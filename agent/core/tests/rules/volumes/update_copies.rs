@@ -186,3 +186,22 @@ fn a_return_to_the_image_before_also_names_the_copy_from_that_time() {
         last = copies.copy;
     }
 }
+
+#[test]
+fn a_removed_service_that_returns_waits_for_a_backup_only_with_another_image() {
+    for is_new_image in [false, true] {
+        let mut cluster = Cluster::new(1);
+        let mut spec = with("a", &["data"]);
+        cluster.run("db", spec.clone());
+        cluster.report_change(cluster.newest("db").number, |report| report.pid = 7);
+        cluster.apply(Command::ServiceRemove("db".into()));
+        cluster.settle();
+
+        if is_new_image {
+            let image = &mut spec.container.as_mut().expect("it has an image").image;
+            (image.name, image.digest) = ("newer".into(), None);
+        }
+        cluster.apply(Command::ServiceSet { name: "db".into(), spec: Box::new(spec) });
+        assert_eq!(cluster.state.awaited_volumes().contains("data"), is_new_image);
+    }
+}

@@ -130,6 +130,14 @@ impl State {
         })
     }
 
+    /// Whether the image of `spec` is the newest one that this service has run on the volume. The
+    /// volume remembers that after the service is removed.
+    pub(crate) fn is_newest_writer(&self, name: &str, spec: &ServiceSpec, volume: &str) -> bool {
+        let Some(volume) = self.volume(volume) else { return false };
+        let newest = volume.writers.iter().flatten().rfind(|writer| writer.service == name);
+        newest.is_some_and(|writer| Some(writer.image) == spec.image_fingerprint())
+    }
+
     /// The newest backup that no image has changed which is newer than that of `old`.
     pub(in crate::logic::state) fn backup_before_change(
         &self,

@@ -72,7 +72,10 @@ impl State {
             Some(_) => old.completed_spec(),
             None => Some(old.spec()),
         });
-        let is_known = |volume| {
+        let is_known = |volume: &str| {
+            if service.is_none() && self.allows(kinds::FEWER_INTERRUPTIONS) {
+                return self.is_newest_writer(name, spec, volume);
+            }
             ran.is_some_and(|old| {
                 has_image(old, &container.image) && old.written().contains(volume)
             })
@@ -84,11 +87,7 @@ impl State {
             UpdateCopyPlan::Promised if !may_stop => Some((volume, UpdateCopyPlan::Tried)),
             prospect => Some((volume, prospect)),
         };
-        spec.written()
-            .into_iter()
-            .filter(|volume| !is_known(*volume))
-            .filter_map(prospect)
-            .collect()
+        spec.written().into_iter().filter(|volume| !is_known(volume)).filter_map(prospect).collect()
     }
 
     fn prospect(&self, name: &str, options: Option<&BackupOptions>) -> Option<UpdateCopyPlan> {
