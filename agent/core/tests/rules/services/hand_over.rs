@@ -303,3 +303,25 @@ fn a_volume_of_the_image_that_moves_leaves_its_data_only_after_a_question() {
         assert!(!plan.contains("move into the volume"), "{plan}");
     }
 }
+
+#[test]
+fn scaling_a_compose_service_keeps_its_task_unless_a_chosen_host_name_changes() {
+    let scaled = |replicas, hostname: Option<&str>| {
+        let mut spec = ServiceSpec { replicas: Replicas::Count(replicas), ..with("a", &[]) };
+        let container = spec.container.as_mut().expect("it has an image");
+        container.surroundings.get_or_insert_default().compose = true;
+        container.hostname = hostname.map(str::to_owned);
+        spec
+    };
+
+    for (hostname, is_kept) in [("jobs", true), ("chosen", false)] {
+        let mut cluster = Cluster::new(1);
+        cluster.run("shop-jobs", scaled(1, Some(hostname)));
+        let first = cluster.newest("shop-jobs").number;
+        for (replicas, hostname) in [(2, None), (1, Some(hostname))] {
+            cluster.run("shop-jobs", scaled(replicas, hostname));
+            let tasks = wanted(&cluster, "shop-jobs");
+            assert_eq!((tasks.len(), tasks[0].number == first), (replicas as usize, is_kept));
+        }
+    }
+}

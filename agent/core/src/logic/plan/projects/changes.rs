@@ -143,7 +143,7 @@ pub(crate) fn changes_with_summary(
             continue;
         };
         // An earlier release has not stored whether `rollback` was written.
-        let mut comparable = spec.clone();
+        let mut comparable = state.ignoring_default_hostname(name, spec).into_owned();
         comparable
             .update
             .written_rollback

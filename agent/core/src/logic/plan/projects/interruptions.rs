@@ -57,8 +57,9 @@ pub fn interruptions(
         let running = || {
             state.tasks_of(name).filter(|task| task.wanted && task.seen.state == TaskState::Running)
         };
+        let comparable = state.ignoring_default_hostname(name, spec);
         let is_replaced = running().any(|task| {
-            state.spec_of(task).is_some_and(|runs| !task.outlasts(runs, spec))
+            state.spec_of(task).is_some_and(|runs| !task.outlasts(runs, &comparable))
                 || spec.secrets().any(is_other)
         });
         if !is_replaced || spec.schedule.is_some() {

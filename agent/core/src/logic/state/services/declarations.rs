@@ -30,7 +30,10 @@ use disco_model::{
     },
     volumes::update_copy::UpdateCopyStep,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 /// Why a service gets a new version.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -221,6 +224,35 @@ impl State {
         }
     }
 
+    /// Returns `next` with the service's current host name, if only scaling changes that name.
+    ///
+    /// A Compose service has its own name as the default host name while it has one replica, and
+    /// no default with several. That difference is no reason to replace a task.
+    pub(crate) fn ignoring_default_hostname<'a>(
+        &self,
+        name: &str,
+        next: &'a ServiceSpec,
+    ) -> Cow<'a, ServiceSpec> {
+        let hostname = |spec: &ServiceSpec| spec.container.as_ref()?.hostname.clone();
+        let has_default = |spec: &ServiceSpec| match hostname(spec) {
+            Some(host) => spec.has_one_task() && name.ends_with(&format!("-{host}")),
+            None => !spec.has_one_task(),
+        };
+
+        let mut comparable = Cow::Borrowed(next);
+        if let Some(current) = self.services.get(name).map(ServiceRecord::spec)
+            && self.allows(kinds::FEWER_INTERRUPTIONS)
+            && next.is_of_compose()
+            && current.has_one_task() != next.has_one_task()
+            && has_default(current)
+            && has_default(next)
+            && let Some(container) = &mut comparable.to_mut().container
+        {
+            container.hostname = hostname(current);
+        }
+        comparable
+    }
+
     /// Adds the next version, and returns its number. If the change does not affect a task's
     /// process, the task moves to the new version without a restart. For any other `cause`, all
     /// tasks are replaced.
@@ -236,6 +268,7 @@ impl State {
             .zip(self.services.get(name))
             .map(|(range, old)| self.desired(old).clamp(range.min, range.max));
         let has_early_lease = self.has_early_lease(&spec);
+        let comparable = self.ignoring_default_hostname(name, &spec);
         let Some(service) = self.services.get_mut(name) else { return 0 };
         service.replicas_for_load = count;
         service
@@ -278,6 +311,7 @@ impl State {
             {
                 let outlasts = service.specs.get(&task.version).is_some_and(|runs| {
                     task.outlasts(runs, &spec)
+                        || task.outlasts(runs, &comparable)
                         || has_early_lease && task.outlasts(runs, &spec.with_lease_of(runs))
                 });
                 // Its old failures would stop the new version at once, so it gets a successor.

@@ -31,7 +31,9 @@ impl State {
     /// Whether a change to this spec asks for a new migration, unless it is a rollback.
     pub(crate) fn needs_migration(&self, name: &str, spec: &ServiceSpec) -> bool {
         spec.before.is_some()
-            && self.services.get(name).is_none_or(|service| !service.spec().migrates_like(spec))
+            && self.services.get(name).is_none_or(|service| {
+                !service.spec().migrates_like(&self.ignoring_default_hostname(name, spec))
+            })
     }
 
     /// `ServiceRecord::migration` for the next version. A restart or another number of copies adds
