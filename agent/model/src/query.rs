@@ -394,6 +394,15 @@ impl From<RefusalReason> for Answer {
     }
 }
 
+/// An existing volume that a new service will mount, as after `disco down`. The names are full ones.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReusedVolume {
+    pub volume: String,
+    pub service: String,
+    /// The service will write to the volume with another image than last time.
+    pub has_new_image: bool,
+}
+
 /// What applying the version in `Request::Plan` would change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ApplyPlan {
@@ -416,6 +425,7 @@ pub struct ApplyPlan {
     pub registry_without_login: String,
     /// The services with data whose tags have moved without a `disco pull`, and those tags.
     pub moved_tags: BTreeMap<String, String>,
+    pub reused_volumes: Vec<ReusedVolume>,
     /// See `Declaration::local_images`.
     pub local_images: Vec<String>,
     /// See `ScriptReport::builds`.

@@ -668,6 +668,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
         output,
         registry_without_login,
         moved_tags,
+        reused_volumes,
         local_images,
         builds,
         node_builds,
@@ -699,6 +700,14 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
         knows_compose: true,
         same_as_version,
         moved_tags: moved_tags.into_iter().collect(),
+        reused_volumes: reused_volumes
+            .into_iter()
+            .map(|reused| v1::ReusedVolume {
+                volume: reused.volume,
+                service: reused.service,
+                has_new_image: reused.has_new_image,
+            })
+            .collect(),
         written_folders: written_folders.iter().map(codec::encode).collect(),
         knows_scopes: chosen.is_some(),
         chosen: chosen

@@ -38,7 +38,7 @@ pub use projects::{
     users::{note as users_note, user_changes},
 };
 pub(crate) use projects::{
-    changes::{changes_with_summary, shared_with_orphans},
+    changes::{changes_with_summary, reused_volumes, shared_with_orphans},
     exposure::{
         dead_links, ignored_oom_scores, missing_docker, not_restored, on_volunteers,
         unprotected_ports,

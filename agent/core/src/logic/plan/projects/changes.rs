@@ -20,6 +20,7 @@ use disco_model::{
         script::{Declaration, ModuleSet},
         secret::{SecretName, without_arguments},
     },
+    query::ReusedVolume,
     services::{
         service::{Replicas, ServiceSpec},
         service_record::ServiceRecord,
@@ -332,6 +333,24 @@ pub(crate) fn shared_with_orphans(
         }
     }
     lines
+}
+
+/// Lists the existing volumes of the services that the declaration adds.
+pub(crate) fn reused_volumes(state: &State, declaration: &Declaration) -> Vec<ReusedVolume> {
+    let added = declaration.services.iter().filter(|(name, _)| !state.services.contains_key(*name));
+    let mut reused = Vec::new();
+    for (name, spec) in added {
+        for volume in spec.data().filter(|volume| state.volume(volume).is_some()) {
+            let has_new_image =
+                spec.written().contains(volume) && !state.is_newest_writer(name, spec, volume);
+            reused.push(ReusedVolume {
+                volume: volume.into(),
+                service: name.clone(),
+                has_new_image,
+            });
+        }
+    }
+    reused
 }
 
 /// Says what happens to the tasks if only links or networks concern them.

@@ -35,17 +35,24 @@ pub fn add_to_plan(
     let mut renewed = Vec::new();
     for record in status.volumes.iter().filter(|it| project.owns(&it.name)) {
         let volume = project.short_name(&record.name).into_owned();
-        let users = record.used_by.iter().map(|user| project.short_name(user).into_owned());
+        // After `down`, no service uses the volume, and only the plan knows which one will.
+        let mut returning = plan.reply.reused_volumes.iter().filter(|it| it.volume == record.name);
+        let users = record.used_by.iter().chain(returning.clone().map(|it| &it.service));
+        let users = users.map(|user| project.short_name(user).into_owned());
         let Some((service, hidden)) = owner_of(draft, &volume, users) else { continue };
+
         let gets_image = |change: &PlannedChange| {
             matches!(change, PlannedChange::ServiceChanged { service: changed, options, .. }
                 if *changed == service && options.iter().any(|option| option == "image"))
         };
+        let has_new_image = plan.changes().any(gets_image)
+            || returning.any(|it| it.has_new_image && it.service == project.full_name(&service));
+
         if draft.renewed.contains(&service) {
             plan.lines.push(line(&service, &volume, is_own_machine));
             renewed.push(Found { service, volume });
         } else if let Some(hidden) = hidden
-            && plan.changes().any(gets_image)
+            && has_new_image
         {
             plan.reply.warnings.push(format!(
                 "{service} keeps its nameless volume {volume}, which hides {hidden} of the new \

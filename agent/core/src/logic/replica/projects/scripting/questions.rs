@@ -414,6 +414,7 @@ impl Replica {
             chosen,
             builds: report.builds,
             moved_tags: report.moved_tags,
+            reused_volumes: plan::reused_volumes(state, &declared),
             local_files,
             open_ports: open_ports(others.chain(declared.services.values())),
             project_ports: open_ports(declared.services.values()),
