@@ -22,16 +22,7 @@ pub async fn choose<'a>(
     recipe: &BuildRecipe<'_>,
     planned: Option<&'a PlannedBuilds>,
 ) -> Result<BuildSite<'a>, Failure> {
-    let on_node = match env::var("DISCO_BUILD_ON").unwrap_or_default().as_str() {
-        "" => recipe.build.on_node.or(recipe.build.has_cluster_secrets().then_some(true)),
-        "cluster" => Some(true),
-        "here" => Some(false),
-        other => {
-            return Err(Failure::error(format!(
-                "DISCO_BUILD_ON must be `here` or `cluster`, not `{other}`"
-            )));
-        }
-    };
+    let on_node = is_wanted_on_node(recipe)?;
     let nodes = nodes(recipe, planned).map(BuildSite::Nodes);
     let nodes =
         nodes.map_err(|failure| failure.inside(format!("{} on a node", recipe.cannot().what())));
@@ -56,6 +47,21 @@ pub async fn choose<'a>(
             ))
         }
         Err(here) => nodes.map_err(|failure| failure.because(here.in_one_line())),
+    }
+}
+
+/// Whether the user wants a node to build this image. `None`: the user has not chosen.
+///
+/// # Errors
+/// `DISCO_BUILD_ON` has an unknown value.
+pub fn is_wanted_on_node(recipe: &BuildRecipe) -> Result<Option<bool>, Failure> {
+    match env::var("DISCO_BUILD_ON").unwrap_or_default().as_str() {
+        "" => Ok(recipe.build.on_node.or(recipe.build.has_cluster_secrets().then_some(true))),
+        "cluster" => Ok(Some(true)),
+        "here" => Ok(Some(false)),
+        other => Err(Failure::error(format!(
+            "DISCO_BUILD_ON must be `here` or `cluster`, not `{other}`"
+        ))),
     }
 }
 

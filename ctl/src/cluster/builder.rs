@@ -336,6 +336,17 @@ impl<'a> BuildRecipe<'a> {
         }
     }
 
+    /// Whether the build, or that of a base, pulls images, reads a remote context or ignores the
+    /// cache. Unchanged local files then say nothing about the result.
+    pub fn has_remote_inputs(&self) -> bool {
+        self.bases.iter().chain([self]).any(|BuildRecipe { build, flags, .. }| {
+            build.pull
+                || flags.pull
+                || flags.no_cache
+                || build.contexts.values().any(|place| BuildSpec::is_address(place))
+        })
+    }
+
     /// A digest of all that goes into the image from this machine. `None`: only a build can tell
     /// whether the image changes.
     ///
@@ -369,6 +380,8 @@ impl<'a> BuildRecipe<'a> {
         for value in self.build.args.values() {
             if let BuildValue::Variable(name) = value {
                 hasher.update(format!("{:?}", self.variable(name)).as_bytes());
+            } else if let BuildValue::File(path) = value {
+                hasher.update(Digest::of_file(&self.folder.join(path))?.as_str().as_bytes());
             }
         }
         Ok(Some(hasher.finish().as_str().to_owned()))

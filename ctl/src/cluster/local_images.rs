@@ -25,6 +25,7 @@ use disco_model::{
         builds::{BUILD_RISK, PlannedBuilds},
         plan_line::PlannedChange,
         project::ProjectName,
+        scope::{ALL_IMAGES, PullPolicy},
     },
 };
 use disco_os::digest::Digest;
@@ -78,6 +79,26 @@ impl Sent {
     fn has_sources_of(&self, recipe: &BuildRecipe) -> Option<bool> {
         let recipe = if self.is_narrow { recipe.narrowed() } else { recipe.clone() };
         Some(*self.fingerprint.as_ref()? == recipe.fingerprint().ok()??)
+    }
+
+    fn is_from_node(&self) -> bool {
+        self.source.is_empty()
+    }
+
+    /// Whether the recipe would only repeat the build that made this image.
+    fn is_repeated_by(&self, recipe: &BuildRecipe) -> bool {
+        !recipe.has_remote_inputs() && self.has_sources_of(recipe) == Some(true)
+    }
+
+    /// Whether this image is used again, so that no builder is needed.
+    fn is_reused_for(&self, recipe: &BuildRecipe) -> bool {
+        let has_same_site = build_site::is_wanted_on_node(recipe)
+            .is_ok_and(|wanted| wanted.is_none_or(|on_node| on_node == self.is_from_node()));
+        // A node's builder would only answer `up --pull always` from its cache.
+        let pulls = recipe.draft.scope.pull_policies.get(ALL_IMAGES) == Some(&PullPolicy::Always);
+        let is_forced = recipe.draft.forces_build(recipe.name) || pulls && !self.is_from_node();
+
+        has_same_site && !is_forced && self.is_repeated_by(recipe)
     }
 }
 
@@ -153,6 +174,9 @@ pub async fn send_changed(
                 let failure = Failure::negative(format!("the image {name} has not been built"));
                 return Err(failure.hint("run `disco build`, or leave out --no-build"));
             }
+            LocalImageSource::Built(recipe) if last.is_some_and(|it| it.is_reused_for(&recipe)) => {
+                continue;
+            }
             LocalImageSource::Built(recipe) => match build_site::choose(&recipe, on_nodes.as_ref())
                 .await?
             {
@@ -176,18 +200,13 @@ pub async fn send_changed(
                     Sent { digest, source: ids, is_from_layout, ..before }
                 }
                 BuildSite::Nodes(planned) => {
-                    let is_due = draft.asked_build.is_some()
-                        || recipe.build.pull
-                        || recipe.bases.iter().any(|base| base.build.pull)
-                        || recipe.build.contexts.values().any(|place| BuildSpec::is_address(place));
-                    if !is_due && known("").and_then(|it| it.has_sources_of(&recipe)) == Some(true)
-                    {
-                        continue;
-                    }
+                    // The user has already allowed a node to run these very steps.
+                    let is_allowed = planned.options.is_some()
+                        || last.is_some_and(|it| it.is_from_node() && it.is_repeated_by(&recipe));
                     let mut tried = recipe.narrowed();
                     let mut before = Sent::before_build(&tried, last, out);
                     out.say(built_on_node(&recipe));
-                    if policy == BuildPolicy::AskForNodes && planned.options.is_none() {
+                    if policy == BuildPolicy::AskForNodes && !is_allowed {
                         return Ok(Outcome { is_any_new, awaits_build: true, changes: Vec::new() });
                     }
                     if !std::mem::replace(&mut has_builder, true) && has_usual_builder(planned) {
@@ -208,7 +227,7 @@ pub async fn send_changed(
         if pushed.get(&full) != Some(&record.digest) {
             out.say(format!(
                 "{} image {}",
-                if record.source.is_empty() { "built" } else { "sent" },
+                if record.is_from_node() { "built" } else { "sent" },
                 plain(name)
             ));
             is_any_new = true;
@@ -323,6 +342,9 @@ pub async fn changed(
                 plain(&path.display().to_string())
             ));
         }
+
+        let full = project.image_name(name);
+        let last = sent.get(&full).filter(|last| pushed.get(&full) == Some(&last.digest));
         if let LocalImageSource::Built(recipe) = &source {
             match build_site::choose(recipe, node_builds(plan).as_ref()).await {
                 Ok(BuildSite::Here(_)) => {}
@@ -330,17 +352,19 @@ pub async fn changed(
                     out.say(built_on_node(recipe));
                     on_nodes.extend(planned.options.is_none().then_some(name));
                 }
+                Err(_) if last.is_some_and(|last| last.is_reused_for(recipe)) => {}
                 Err(failure) => out.say(format!("warning: {}", failure.in_one_line())),
             }
         }
-        let full = project.image_name(name);
+
         // The plan has a line for each service that gets an image which the cluster lacks.
-        let Some(digest) = pushed.get(&full) else { continue };
-        let is_same =
-            sent.get(&full).filter(|sent| sent.digest == *digest).and_then(|sent| match &source {
-                LocalImageSource::Archive(path) => Some(archive_id(path).ok()? == sent.source),
-                LocalImageSource::Built(recipe) => sent.has_sources_of(recipe),
-            });
+        if !pushed.contains_key(&full) {
+            continue;
+        }
+        let is_same = last.and_then(|sent| match &source {
+            LocalImageSource::Archive(path) => Some(archive_id(path).ok()? == sent.source),
+            LocalImageSource::Built(recipe) => sent.has_sources_of(recipe),
+        });
         match is_same {
             Some(true) => on_nodes.retain(|other| *other != name),
             Some(false) => changes

@@ -259,6 +259,19 @@ fn images_are_built_from_folders_beside_the_script_and_sent_when_they_change() {
             format!("--target={target} --build-arg=V {}/web V=private", project.path().display());
         assert!(calls.contains(&call) && calls.contains("--platform=linux/"), "{calls}");
     }
+
+    // Unchanged sources reach the builder only if the user asks for that.
+    let builds = |arguments: &[&str]| {
+        let log = folder.path().join("podman.calls");
+        fs::write(&log, "").expect("this test made the folder");
+        run(arguments);
+        fs::read_to_string(log).expect("it was just written").matches("--target=").count()
+    };
+    assert_eq!([builds(&["up", "-d"]), builds(&["up", "-d", "--build"])], [0, 2]);
+    let forced = service("a").replace("stop_signal", "pull_policy: build, stop_signal");
+    project.write("compose.yaml", &format!("name: s\nservices:\n{forced}{}", service("b")));
+    assert_eq!(builds(&["up", "-d"]), 1);
+
     project.write(".env", "V=other");
     assert_eq!(text(&project.disco(&["plan"]).stdout).matches("its source has changed").count(), 2);
     project.ok(&["destroy", "--yes"]);

@@ -17,6 +17,8 @@ pub struct ServiceImage {
     pub policy: Option<PullPolicy>,
     /// Whether `pull_policy` prefers a registry's image to the build.
     pub is_published: bool,
+    /// Whether `pull_policy` is `build`.
+    pub is_always_built: bool,
 }
 
 impl ServiceImage {
@@ -42,6 +44,9 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         service: full_name(service.shared.stack, service.name),
         build: service.get("build").and(service.options.get("build").cloned()),
         is_published: is_published && name.is_some(),
+        is_always_built: service
+            .get("pull_policy")
+            .is_some_and(|node| node.string().is_ok_and(|word| word == "build")),
         name,
         policy,
     };

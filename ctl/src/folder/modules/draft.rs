@@ -94,6 +94,13 @@ impl Draft {
             && !self.scope.published.contains_key(service)
     }
 
+    /// Whether a flag or `pull_policy: build` runs the builder even for unchanged sources.
+    pub fn forces_build(&self, image: &str) -> bool {
+        let mut forced = self.concerned_images().filter(|one| one.is_always_built);
+        self.asked_build.is_some()
+            || forced.any(|one| self.modules.name_of_build(one).is_some_and(|name| name == image))
+    }
+
     /// The paths of the project folder that each service with this built image mounts.
     pub fn mounted_beside(&self, image: &str) -> BTreeSet<&str> {
         let users = self
