@@ -54,8 +54,8 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Manual => out.data(help::manual()).map(|()| Exit::Done),
         Command::Up(args) => projects::everyday::up::run(&global, out, spawner, args).await,
         Command::Build(args) => projects::everyday::build::run(&global, out, spawner, args).await,
-        Command::Pull(services) => {
-            projects::everyday::pull::run(&global, out, spawner, &services).await
+        Command::Pull { services, is_quiet } => {
+            projects::everyday::pull::run(&global, out, spawner, &services, is_quiet).await
         }
         Command::Ls => projects::everyday::ls::run(out, spawner).await,
         Command::Config(args) => projects::everyday::config::run(&global, out, args),
@@ -194,6 +194,6 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
 /// about several projects.
 fn is_everyday(command: &Command) -> bool {
     use Command::*;
-    matches!(command, Up(_) | Plan | Apply { .. } | Build(_) | Pull(_) | Run(_) | Everyday(_))
+    matches!(command, Up(_) | Plan | Apply { .. } | Build(_) | Pull { .. } | Run(_) | Everyday(_))
         || matches!(command, Logs(_) | LogsOfMany(..) | Exec(_) | Copy { .. } | Forward { .. })
 }

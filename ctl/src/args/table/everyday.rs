@@ -656,10 +656,10 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
     Spec {
         words: &["pull"],
         operands: &[SERVICES],
-        flags: &[QUIET],
+        flags: &[Flag { short: Some('q'), ..switch("quiet", "print only failures") }],
         summary: "look for newer images, which `disco up` then runs",
         about: "No service changes. A node fetches an image when it needs it.",
-        parse: |w| Ok(Command::Pull(w.rest(0))),
+        parse: |w| Ok(Command::Pull { services: w.rest(0), is_quiet: w.switch("quiet") }),
     },
     Spec {
         words: &["port"],

@@ -45,7 +45,10 @@ pub enum Command {
     Manual,
     Up(UpArgs),
     Build(BuildArgs),
-    Pull(Vec<String>),
+    Pull {
+        services: Vec<String>,
+        is_quiet: bool,
+    },
     Ls,
     Config(ConfigOutput),
     Autostart(Autostart),

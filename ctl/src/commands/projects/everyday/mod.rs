@@ -58,7 +58,7 @@ pub fn complete_flags(global: &mut GlobalFlags, command: &Command) {
         global.compose.name = Some(stack_name(&name));
     }
     global.compose.spares_orphans = !global.compose.files.is_empty()
-        && matches!(command, Command::Everyday(_) | Command::Pull(_))
+        && matches!(command, Command::Everyday(_) | Command::Pull { .. })
         && !matches!(command, Command::Everyday(Ps(_) | Down { orphans: true, .. }));
 }
 

@@ -30,6 +30,7 @@ pub async fn run(
     out: Out,
     spawner: &Spawner,
     typed: &[String],
+    is_quiet: bool,
 ) -> Result<Exit, Failure> {
     let mut global = global.clone();
     global.compose.adjustments.named.extend_from_slice(typed);
@@ -47,7 +48,9 @@ pub async fn run(
     };
     declared.scope.only =
         typed.iter().map(|name| declared.modules.service(name)).collect::<Result<_, _>>()?;
-    images::warn_of_builds(&declared, out);
+    if !is_quiet {
+        images::warn_of_builds(&declared, out);
+    }
 
     let status = selection::status(&mut session, &[], false).await?;
     let mut services = status.services.clone();
@@ -83,12 +86,14 @@ pub async fn run(
             }
             true => "is found; `disco up` fetches and runs it",
         };
-        out.say(format!("{}: {} {words}", shown(&name), plain(&newest.name)));
+        if !is_quiet {
+            out.say(format!("{}: {} {words}", shown(&name), plain(&newest.name)));
+        }
         document.push(json!({ "service": name, "image": newest.name, "digest": newest.digest, "newer": newest.is_new }));
     }
     if out.json {
         out.document(&document.into())?;
-    } else if document.is_empty() && exit == Exit::Done {
+    } else if document.is_empty() && exit == Exit::Done && !is_quiet {
         out.say("no service has an image to pull");
     }
     Ok(exit)

@@ -95,7 +95,7 @@ fn reads_files(command: &Command) -> bool {
         Command::Up(_)
             | Command::Build(_)
             | Command::Run(_)
-            | Command::Pull(_)
+            | Command::Pull { .. }
             | Command::Config(_)
     )
 }

@@ -79,7 +79,8 @@ pub async fn run(
     }
     // The tags of a stack from Docker move only with a pull.
     if args.pull == Some(Pull::Always) && !from_docker::records(&mut session).await?.is_empty() {
-        super::pull::run(&global, Out { json: false, ..out }, spawner, &args.services).await?;
+        super::pull::run(&global, Out { json: false, ..out }, spawner, &args.services, false)
+            .await?;
     }
     if args.rebuilds {
         build::forget_arguments(&session.context)?;
