@@ -201,13 +201,19 @@ async fn prefer(mut session: ClusterSession, wanted: &str, role: Role) -> Result
 async fn remove(
     mut session: ClusterSession,
     wanted: &str,
-    abandoned: Vec<String>,
+    mut abandoned: Vec<String>,
     yes: bool,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot remove node `{wanted}`");
     let status =
         ties::fresh_status(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
     let node = find(&status.nodes, wanted)?;
+    for name in abandoned.iter_mut().filter(|name| !name.contains('/')) {
+        if status.volumes.iter().all(|volume| volume.name != *name) {
+            *name = session.project()?.volume_name(&session.volume_name(name).await?);
+        }
+    }
+
     let is_there = crate::commands::volumes::backup::is_alive;
     let is_away = !is_there(node);
     // The mirror on a lost node is needless once the volume's own node has gone on without it.

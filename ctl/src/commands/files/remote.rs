@@ -58,7 +58,7 @@ impl Remote {
                 remote.files.task = session.service_name(task).await?;
                 return Ok(remote);
             }
-            Holder::Volume(name) | Holder::Backup(name) => name,
+            Holder::Volume(name) | Holder::Backup(name) => &session.volume_name(name).await?,
         };
         let status = session.client.status(false).await.map_err(|error| error.failure(what))?;
         let project = session.project()?;

@@ -5,9 +5,8 @@
 
 use super::unlisted;
 use crate::{
-    cluster::{status_watch::StatusWatch, taken_over},
+    cluster::status_watch::StatusWatch,
     commands::{cluster::backup_file, session::ClusterSession},
-    compose::plain_path,
     render::volumes::{self, ListedBackup, keeper_of},
     terminal::{
         message::{Exit, Failure},
@@ -18,10 +17,7 @@ use crate::{
         text::{age, size},
     },
 };
-use disco_model::{
-    refusal::RefusalReason,
-    volumes::{copies::LATEST, local_files::volume_name},
-};
+use disco_model::{refusal::RefusalReason, volumes::copies::LATEST};
 use proto::v1::{self, write_request::Op};
 
 /// How long a finished backup waits for the cluster backup, which may have large images.
@@ -44,34 +40,6 @@ pub async fn run(
         None => session.out.say("warning: the cluster backup that lists it is still on its way"),
     }
     session.changed(&reply, words)
-}
-
-/// Replaces a path like `./data` with the name of its bind mount or volume.
-pub async fn resolve_path(session: &mut ClusterSession, name: &mut String) -> Result<(), Failure> {
-    if name.starts_with("./") {
-        let project = session.project()?;
-        let records = taken_over::read_all(&mut session.client, &project).await;
-        let mut records = records.map_err(|e| e.failure("cannot look at the project"))?;
-        let declared = session.declared();
-        records.retain(|record| declared.stack_services.values().any(|it| *it == record.stack));
-        if let Some(there) = records.iter().find_map(|record| record.folder_for(name)) {
-            *name = there.display().to_string();
-            return Ok(());
-        }
-        let status = session
-            .client
-            .status(false)
-            .await
-            .map_err(|e| e.failure("cannot look at the volumes"))?;
-        let live = plain_path(&session.context.folder.join(&*name)).display().to_string();
-        let uploaded = volume_name(name.trim_end_matches('/'));
-        let exists = |full: &str| {
-            status.volumes.iter().chain(&status.left_copies).any(|volume| volume.name == full)
-        };
-        let is_uploaded = !exists(&live) && exists(&project.full_name(&uploaded));
-        *name = if is_uploaded { uploaded } else { live };
-    }
-    Ok(())
 }
 
 /// Does the work of `run`, and returns what it prints.

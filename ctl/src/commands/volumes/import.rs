@@ -7,7 +7,6 @@
 use crate::{
     cluster::taken_over::mounts,
     commands::session::ClusterSession,
-    compose::full_name,
     render::volumes,
     terminal::{
         message::{Exit, Failure, ProgramError},
@@ -44,36 +43,6 @@ const DOCKER: &str = "docker:";
 /// An archive without files (POSIX.1-2017, "ustar Interchange Format": it ends with two blocks of
 /// zeros).
 const NO_FILES: [u8; 1024] = [0; 1024];
-
-/// `rows` and Docker's `shop_rows` mean the volume `shop-rows` of a Compose file, unless there
-/// is a volume of that very name.
-pub async fn volume_meant(session: &mut ClusterSession, typed: String) -> Result<String, Failure> {
-    let declared = session.declared();
-    let mut meant = Vec::new();
-    for stack in &declared.stacks {
-        for (key, fields) in stack.document["volumes"].as_object().into_iter().flatten() {
-            let is_external = fields["external"] == true || fields["external"].is_object();
-            let given = fields["external"]["name"].as_str().or(fields["name"].as_str());
-            let given = given.or(is_external.then_some(key));
-            if typed == *key || typed == given.map_or(format!("{}_{key}", stack.name), Into::into) {
-                meant.push(given.map_or(full_name(&stack.name, key), |it| it.replace('.', "-")));
-            }
-        }
-    }
-    meant.dedup();
-    let full = session.project()?.full_name(&typed);
-    let status = session.client.status(false).await;
-    let status = status.map_err(|e| e.failure("cannot look at the volumes"))?;
-    let exists = status.volumes.iter().any(|it| it.name == full);
-    match &meant[..] {
-        [only] if !exists => Ok(only.clone()),
-        [_, _, ..] if !exists => {
-            Err(Failure::negative(format!("several stacks have a volume `{typed}`"))
-                .hint(format!("name one: {}", meant.join(", "))))
-        }
-        _ => Ok(typed),
-    }
-}
 
 /// If `replace` is true, the new volume replaces an existing volume with the same name.
 pub async fn run(

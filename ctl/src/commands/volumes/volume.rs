@@ -25,25 +25,16 @@ use proto::v1::{self, volume_output::Output, write_request};
 use std::{path::Path, time::Instant};
 
 pub async fn run(mut session: ClusterSession, mut command: VolumeCommand) -> Result<Exit, Failure> {
-    if let VolumeCommand::Backup { name, .. }
-    | VolumeCommand::Copies { name }
-    | VolumeCommand::Password { name, .. }
-    | VolumeCommand::Restore { name, .. }
-    | VolumeCommand::Accept { name }
-    | VolumeCommand::Forget { name, .. } = &mut command
-    {
-        backup::resolve_path(&mut session, name).await?;
-    }
+    resolve_names(&mut session, &mut command).await?;
+
     match command {
         VolumeCommand::Ls { stale } => list(session, stale).await,
         VolumeCommand::Inspect { name } => inspect(session, &name).await,
         VolumeCommand::Import { name, from, node } => {
-            let name = import::volume_meant(&mut session, name).await?;
             import::run(session, &name, &from, node.as_deref(), false).await
         }
         VolumeCommand::Move { name, node, yes } => relocate(session, &name, &node, yes).await,
         VolumeCommand::Refill { name, from, to, yes } => {
-            let name = import::volume_meant(&mut session, name).await?;
             refill(session, &name, &from, to.as_deref(), yes).await
         }
         VolumeCommand::Promote { name, node, yes } => {
@@ -79,6 +70,39 @@ pub async fn run(mut session: ClusterSession, mut command: VolumeCommand) -> Res
             .await
         }
     }
+}
+
+/// Replaces the volume names that the user has typed with those that the cluster knows.
+async fn resolve_names(
+    session: &mut ClusterSession,
+    command: &mut VolumeCommand,
+) -> Result<(), Failure> {
+    use VolumeCommand::*;
+    match command {
+        Ls { .. } | AcceptFailover => {}
+        Import { name, .. } | Refill { name, .. } => {
+            *name = session.target_volume_name(name).await?
+        }
+        Rename { name, to, .. } => {
+            // After an exact name, the new name is taken literally too.
+            let meant = session.volume_name(name).await?;
+            if meant != *name {
+                *name = meant;
+                *to = session.target_volume_name(to).await?;
+            }
+        }
+        Accept { name }
+        | Backup { name, .. }
+        | Copies { name }
+        | Forget { name, .. }
+        | Inspect { name }
+        | Move { name, .. }
+        | Password { name, .. }
+        | Promote { name, .. }
+        | Restore { name, .. }
+        | Rm { name, .. } => *name = session.volume_name(name).await?,
+    }
+    Ok(())
 }
 
 async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {

@@ -1,0 +1,110 @@
+//! Finds the volume that a user means by a name from a Compose file, or by a path like `./data`.
+
+use super::volume::{find, find_trashed};
+use crate::{
+    cluster::taken_over,
+    commands::session::ClusterSession,
+    compose::{Stack, full_name, plain_path},
+    terminal::message::Failure,
+};
+use disco_model::volumes::local_files;
+use proto::v1;
+use std::collections::BTreeSet;
+
+impl ClusterSession {
+    /// Returns the name of an existing volume in the project.
+    ///
+    /// `rows` and Docker's `shop_rows` mean the volume `shop-rows` of this folder's Compose file,
+    /// and `rows.7` means `shop-rows.7` in the trash. A volume with exactly the typed name wins,
+    /// even if it is in the trash or only its backups are left.
+    ///
+    /// # Errors
+    /// Several stacks have such a volume, or no node answers.
+    pub async fn volume_name(&mut self, typed: &str) -> Result<String, Failure> {
+        if typed.starts_with("./") {
+            return self.volume_at(typed).await;
+        }
+
+        let stacks = self.declared().stacks;
+        let mut meant = declared_names(&stacks, typed);
+        if meant.is_empty()
+            && let Some((name, number)) = typed.rsplit_once('.')
+            && number.parse::<u64>().is_ok()
+        {
+            meant.extend(declared_names(&stacks, name).iter().map(|it| format!("{it}.{number}")));
+        }
+        if meant.is_empty() {
+            return Ok(typed.into());
+        }
+
+        let project = self.project()?;
+        let status = self.volume_status().await?;
+        let exact = find(&status.volumes, &project, typed)
+            .or(find(&status.left_copies, &project, typed))
+            .or(find_trashed(&status.given_up_volumes, &project, typed));
+        if exact.is_some() { Ok(typed.into()) } else { only_one(meant, typed) }
+    }
+
+    /// Like [`Self::volume_name`], for a volume that gets new data and need not exist yet. Removed
+    /// volumes do not count here.
+    pub(super) async fn target_volume_name(&mut self, typed: &str) -> Result<String, Failure> {
+        let status = self.volume_status().await?;
+        if find(&status.volumes, &self.project()?, typed).is_some() {
+            return Ok(typed.into());
+        }
+        only_one(declared_names(&self.declared().stacks, typed), typed)
+    }
+
+    /// Returns the name of the bind mount or volume behind a path like `./data`.
+    async fn volume_at(&mut self, path: &str) -> Result<String, Failure> {
+        let project = self.project()?;
+
+        // A stack that was moved from Docker keeps its folders on the server.
+        let records = taken_over::read_all(&mut self.client, &project).await;
+        let mut records = records.map_err(|e| e.failure("cannot look at the project"))?;
+        let declared = self.declared();
+        records.retain(|record| declared.stack_services.values().any(|it| *it == record.stack));
+        if let Some(there) = records.iter().find_map(|record| record.folder_for(path)) {
+            return Ok(there.display().to_string());
+        }
+
+        let status = self.volume_status().await?;
+        let live = plain_path(&self.context.folder.join(path)).display().to_string();
+        let uploaded = local_files::volume_name(path.trim_end_matches('/'));
+        let exists = |full: &str| {
+            status.volumes.iter().chain(&status.left_copies).any(|volume| volume.name == full)
+        };
+        let is_uploaded = !exists(&live) && exists(&project.full_name(&uploaded));
+        Ok(if is_uploaded { uploaded } else { live })
+    }
+
+    async fn volume_status(&mut self) -> Result<v1::Status, Failure> {
+        self.client.status(false).await.map_err(|e| e.failure("cannot look at the volumes"))
+    }
+}
+
+/// Returns Disco's names of the volumes that have this name in a Compose file or in Docker.
+fn declared_names(stacks: &[Stack], typed: &str) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for stack in stacks {
+        for (key, fields) in stack.document["volumes"].as_object().into_iter().flatten() {
+            let is_external = fields["external"] == true || fields["external"].is_object();
+            let given = fields["external"]["name"].as_str().or(fields["name"].as_str());
+            let given = given.or(is_external.then_some(key));
+            let in_docker = given.map_or(format!("{}_{key}", stack.name), Into::into);
+            if typed == key || typed == in_docker {
+                names.insert(given.map_or(full_name(&stack.name, key), |it| it.replace('.', "-")));
+            }
+        }
+    }
+    names
+}
+
+/// Returns the only candidate, or the typed name if there is none.
+fn only_one(mut candidates: BTreeSet<String>, typed: &str) -> Result<String, Failure> {
+    if candidates.len() > 1 {
+        return Err(Failure::negative(format!("several stacks have a volume `{typed}`"))
+            .hint(format!("name one: {}", Vec::from_iter(candidates).join(", "))));
+    }
+    Ok(candidates.pop_first().unwrap_or_else(|| typed.into()))
+}
