@@ -27,6 +27,10 @@ pub struct Deployed {
     pub status: v1::Status,
     /// By the sources of the mounts, like `./uploads`.
     pub uploads: BTreeMap<String, UploadVolume>,
+    /// When the stack was moved from Docker.
+    pub moved_ms: u64,
+    /// For each secret of the stack that `disco secret set` has changed: when that last happened.
+    pub set_by_hand_ms: BTreeMap<String, u64>,
 }
 
 /// The volume that stands for a written path of the project folder.
@@ -53,16 +57,33 @@ impl Deployed {
         record.lay_over(&mut draft, false);
         let stack = draft.modules.stacks.iter().find(|stack| stack.name == record.stack);
         let mut stack = stack.expect("the record is about one of the stacks").clone();
-        // This folder has only placeholders for the values that the cluster keeps.
-        for (secret, uses) in &stack.uses {
-            if uses.iter().any(|used| used.kept.is_some()) {
-                stack.secrets.remove(secret);
+
+        let by_hand = &modules.known.cluster.by_hand;
+        let mut set_by_hand_ms = BTreeMap::new();
+        for secret in Vec::from_iter(stack.secrets.keys().cloned()) {
+            let uses = stack.uses.get(&secret).into_iter().flatten();
+            let kept = Vec::from_iter(uses.filter(|it| it.kept.is_some()).map(|it| &it.name));
+            // This folder has only placeholders for the values that the cluster keeps.
+            if !kept.is_empty() {
+                stack.secrets.remove(&secret);
+            }
+            let times = kept.into_iter().chain([&secret]).filter_map(|name| by_hand.get(name));
+            if let Some(set_ms) = times.max() {
+                set_by_hand_ms.insert(secret, *set_ms);
             }
         }
+
         let mut services = BTreeMap::from_iter(std::mem::take(&mut stack.services));
         let names = status.services.iter().map(|it| project.short_name(&it.name).into_owned());
         let names: Vec<String> = names.collect();
-        let mut deployed = Deployed { stack, project, status, uploads: BTreeMap::new() };
+        let mut deployed = Deployed {
+            stack,
+            project,
+            status,
+            uploads: BTreeMap::new(),
+            moved_ms: record.at_ms,
+            set_by_hand_ms,
+        };
         for (_, options) in services.iter_mut().filter(|(name, _)| !names.contains(name)) {
             deployed.resolve_paths(options, record.is_local, folder);
         }

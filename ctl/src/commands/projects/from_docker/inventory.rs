@@ -71,6 +71,11 @@ impl Origin<'_> {
 }
 
 impl Container {
+    /// When Docker created the container, or 0 if Docker does not say.
+    pub fn created_ms(&self) -> u64 {
+        crate::args::units::moment_ms(text(&self.json["Created"])).unwrap_or(0)
+    }
+
     /// `stopped`: the containers that a move has stopped.
     pub fn new(json: Value, stopped: &[FormerContainer]) -> Container {
         let policy = &json["HostConfig"]["RestartPolicy"];

@@ -64,7 +64,13 @@ impl<'a> Survey<'a> {
             return image;
         }
         let in_docker = format!("{} ({})", text(&container.json["Config"]["Image"]), short_id(id));
-        self.lines.insert((format!("image of {name}"), format!("becomes Docker's {in_docker}")));
+        let fate = if container.created_ms() <= deployed.moved_ms {
+            format!("goes back to Docker's OLDER {in_docker}, from before the move")
+        } else {
+            format!("becomes Docker's {in_docker}, which may be older")
+        };
+        self.lines.insert((format!("image of {name}"), fate));
+
         let has_data = mounts(options).any(|(.., is_written)| is_written)
             || image["Config"]["Volumes"].as_object().is_some_and(|all| !all.is_empty());
         if has_data {

@@ -17,6 +17,8 @@ impl<'a> Survey<'a> {
         container: &Container,
         image: &Value,
     ) {
+        self.name_older_secrets(name, options, container);
+
         let present = variables(&container.json);
         let mut wanted = variables(image);
         for (variable, value) in options.get("env").and_then(Value::as_object).into_iter().flatten()
@@ -51,6 +53,33 @@ impl<'a> Survey<'a> {
                 }
             };
             self.differences.add("variables", what);
+        }
+    }
+
+    /// On the way back, adds lines for the secrets whose current values only the cluster has.
+    fn name_older_secrets(&mut self, name: &str, options: &Options, container: &Container) {
+        let Some(deployed) = self.deployed() else { return };
+        let since_ms = container.created_ms().max(deployed.moved_ms);
+
+        let mut values = Vec::new();
+        for option in ["env", "files"] {
+            let entries = options.get(option).and_then(Value::as_object).into_iter().flatten();
+            values.extend(entries.map(|(key, it)| (key.as_str(), it.get("content").unwrap_or(it))));
+        }
+        for option in ["entrypoint", "command"] {
+            values.extend(list(options.get(option)).iter().map(|word| (option, word)));
+        }
+
+        for (place, value) in values {
+            let Some(secret) = value["secret"].as_str() else { continue };
+            let fate = if deployed.set_by_hand_ms.get(secret).is_some_and(|ms| *ms > since_ms) {
+                "goes back to Docker's OLDER value, from before `disco secret set`"
+            } else if self.is_unknown(value) {
+                "gets Docker's value, which may be older; this folder lacks the current one"
+            } else {
+                continue;
+            };
+            self.lines.insert((format!("{place} of {name}"), fate.into()));
         }
     }
 
@@ -112,7 +141,7 @@ impl<'a> Survey<'a> {
         value.as_str().map(str::as_bytes).or_else(secret)
     }
 
-    /// On the way back, a secret that only the cluster has is taken to be as in Docker.
+    /// Whether this is the way back, and only the cluster has the value, so it cannot be compared.
     fn is_unknown(&self, value: &Value) -> bool {
         self.deployed().is_some() && self.content(value).is_none()
     }

@@ -24,6 +24,8 @@ struct Sides {
     specs: Vec<ServiceSpec>,
     paths: Vec<(&'static str, PathContent)>,
     sockets: &'static str,
+    /// When `disco secret set WORD` has run.
+    word_set_ms: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -31,6 +33,8 @@ struct Decision {
     started: String,
     filled: Vec<String>,
     words: String,
+    /// The subjects of the lines that call something older.
+    older: Vec<String>,
 }
 
 impl Sides {
@@ -46,6 +50,7 @@ impl Sides {
             specs: Vec::new(),
             paths: Vec::new(),
             sockets: "",
+            word_set_ms: None,
         }
     }
 
@@ -56,8 +61,15 @@ impl Sides {
     /// It leaves the record as an interrupted command does.
     fn decide(&mut self) -> Result<Decision, String> {
         let record = &self.record;
+        let mut modules = modules(&self.file);
+        if let Some(set_ms) = self.word_set_ms {
+            modules.known.cluster.by_hand.insert("WORD".into(), set_ms);
+            for used in modules.stacks[0].uses.values_mut().flatten() {
+                used.kept = Some(Default::default());
+            }
+        }
         let deployed = &Deployed::new(
-            &modules(&self.file),
+            &modules,
             record,
             "/laptop".as_ref(),
             ProjectName::FIRST,
@@ -76,7 +88,9 @@ impl Sides {
         let mut words = Vec::from_iter(survey.differences.0.iter().map(|(word, _)| *word));
         words.dedup();
         self.record.containers = list.to_record();
+        let older = survey.lines.iter().filter(|(_, fate)| fate.contains("OLDER"));
         Ok(Decision {
+            older: older.map(|(subject, _)| subject.clone()).collect(),
             started: Vec::from_iter(list.starting().map(|it| it.name())).join(" "),
             filled: returns.into_iter().map(|it| it.to).collect(),
             words: words.join(" "),
@@ -223,5 +237,19 @@ fn a_port_that_another_program_has_stops_it() {
     ] {
         let mut sides = Sides { containers: vec![created("db")], sockets, ..Sides::usual() };
         assert_eq!(sides.decide().is_ok(), is_free, "{sockets}");
+    }
+}
+
+#[test]
+fn secrets_and_images_that_changed_after_the_move_are_named_as_older() {
+    for (word_set_ms, tag, older) in [
+        (None, ":15", ""),
+        (Some(4), ":15", ""),
+        (Some(6), ":15", "WORD of shop-db"),
+        (None, ":16", "image of shop-db"),
+    ] {
+        let mut sides = Sides { word_set_ms, file: FILE.replace(":15", tag), ..Sides::usual() };
+        sides.record.at_ms = 5;
+        assert_eq!(sides.decide().unwrap().older.concat(), older);
     }
 }
