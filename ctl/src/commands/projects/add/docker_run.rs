@@ -134,6 +134,12 @@ pub fn run(global: &GlobalFlags, out: Out, words: &[String]) -> Result<Exit, Fai
                 "as with Docker, it does not start again by itself: see `restart` in that file",
             );
         }
+        for (volume, _) in document["volumes"].as_object().into_iter().flatten() {
+            out.say(plain(&format!(
+                "if Docker has data in its volume `{volume}`, stop that container, and run `disco \
+                 volume import {volume} docker:{volume}` before the first `disco up`"
+            )));
+        }
     };
     let added = super::reading(&context, &given)
         .and_then(|reading| modules::stack(&context, &file, &reading))

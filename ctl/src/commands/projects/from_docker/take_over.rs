@@ -241,11 +241,15 @@ impl Move<'_> {
         let node = &self.host.node.name;
         let failure =
             Failure::negative(format!("Docker on {node} has no Compose project `{name}`"));
-        Err(failure.hint(if all.is_empty() {
+        let next = if all.is_empty() {
             "it has none at all; `disco up` starts the stack without Docker's data".into()
         } else {
             format!("name one with --docker-project: {}", Vec::from_iter(all).join(", "))
-        }))
+        };
+        Err(failure.hint(format!(
+            "{next}. For a container from `docker run`, stop it, and first copy each volume with \
+             `disco volume import NAME docker:NAME`"
+        )))
     }
 
     /// It starts this stack, and leaves all other services as they are.
