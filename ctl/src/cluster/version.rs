@@ -1,12 +1,11 @@
-//! Sends a version of a project to the cluster: its modules, the secrets of its Compose files, and
-//! the images that its plan has shown. Also keeps track of the versions that this folder has seen.
+//! Compares a draft with a project's stored versions, and keeps track of the versions that this
+//! folder has seen.
 
-use super::client::{CallError, Client};
+use super::client::Client;
 use crate::{
     folder::{
         context::Context,
         modules::{Draft, Modules},
-        origin::Origin,
     },
     terminal::{
         out::{Out, now_ms},
@@ -14,7 +13,7 @@ use crate::{
     },
 };
 use disco_model::projects::project::ProjectName;
-use proto::v1::{self, project_read::Query, project_write::Change, read_reply};
+use proto::v1::{self, project_read::Query, read_reply};
 use serde::{Deserialize, Serialize};
 
 /// `cluster.deploy` sets these for its `disco apply`.
@@ -27,48 +26,7 @@ pub fn is_commit() -> bool {
     std::env::var_os(COMMIT_VARIABLE).is_some()
 }
 
-/// `planned` is the plan of this draft. Returns the log index of the version.
-///
-/// # Errors
-/// The cluster refuses the version.
-pub async fn send(
-    client: &mut Client,
-    project: &ProjectName,
-    draft: &Draft,
-    planned: &v1::PlanReply,
-) -> Result<u64, CallError> {
-    let v1::PlanRequest { files, secrets, .. } =
-        super::taken_over::request(client, project, draft).await?;
-    if planned.knows_versions {
-        let [commit, commit_author, commit_subject] =
-            [COMMIT_VARIABLE, AUTHOR_VARIABLE, SUBJECT_VARIABLE]
-                .map(|name| std::env::var(name).ok());
-        let mut variables = serde_json::json!(draft.manifest());
-        variables[Origin::KEY] = serde_json::json!(draft.origin);
-
-        let apply = v1::Apply {
-            files,
-            secrets,
-            images: planned.images.clone(),
-            sources: draft.modules.sources.packed().unwrap_or_default(),
-            commit,
-            commit_author,
-            commit_subject,
-            sender: Vec::new(),
-            variables: Some(variables.to_string()),
-            base: planned.base,
-            evaluation: planned.evaluation.clone(),
-        };
-        return Ok(client.change(project, Change::Apply(apply)).await?.index);
-    }
-    // For f15b0fb3, and until an upgrade from it is finished: each secret is a write of its own.
-    for v1::StackSecret { name, value, .. } in secrets {
-        client.change(project, Change::SecretSet(v1::SecretSet { name, value })).await?;
-    }
-    Ok(client.change(project, Change::ModulesPut(v1::ModulesPut { files })).await?.index)
-}
-
-/// The log index of the version in force, if [`send`] would only repeat it. `script`: the project's
+/// The log index of the version in force, if an apply would only repeat it. `script`: the project's
 /// status. A plan does not see the Compose files, in which a comment may have changed.
 ///
 /// A `stop` or `scale` since the plan stays, as if it had come just after this apply.

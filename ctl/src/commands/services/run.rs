@@ -183,9 +183,10 @@ async fn declared(
         run_dependencies::start(session, others, needs.required, intent.caller).await?;
     }
     let settled = Planner::new(session, draft.clone(), intent).await?.settle(session).await?;
-    let plan = settled.send(session).await?.plan;
+    let sent = settled.send(session).await?;
+    let plan = sent.plan();
     if session.context.remote_cluster().is_some() && !edits_file {
-        for (service, difference) in run_dependencies::differences(&plan) {
+        for (service, difference) in run_dependencies::differences(plan) {
             out.say(format!(
                 "this run uses changes that are not deployed to {service}: {difference}"
             ));

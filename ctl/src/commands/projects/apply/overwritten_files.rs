@@ -4,10 +4,7 @@
 //! Only the node can compare the files, which it does when a task starts. So it starts the task
 //! without the changes, and reports them.
 
-use super::{
-    gather::Planner,
-    settle::{Sent, stale},
-};
+use super::settle::{Sent, stale};
 use crate::{
     cluster::{
         rollout::{self, Deadline, Wait},
@@ -56,10 +53,10 @@ pub async fn settle(
     first: &Wait<'_>,
     deadline: &mut Deadline,
 ) -> Result<v1::Status, Failure> {
-    let Sent { planner, plan, .. } = sent;
-    let held = of(&planner.project, &status);
-    let (Some(concern), false) = (guards::overwritten_files(&planner.intent), held.is_empty())
-    else {
+    let project = &sent.planner().project.clone();
+    let intent = sent.planner().intent;
+    let held = of(project, &status);
+    let (Some(concern), false) = (guards::overwritten_files(&intent), held.is_empty()) else {
         held.iter().for_each(|held| session.out.say(format!("warning: {}", describe(held))));
         return rolled;
     };
@@ -67,12 +64,8 @@ pub async fn settle(
     if let Err(failure) = rolled {
         session.out.say(format!("warning: {}", failure.in_one_line()));
     }
-    // This apply has changed the base. After another one, the old base gets the write refused.
-    let script = rollout::script_of(&status, &planner.project);
-    if Some(script.failed.map_or(script.version, |failed| failed.version)) == sent.index {
-        plan.reply.base = planner.request(session).await?.reply.base;
-    }
-    let Planner { project, draft, intent, .. } = planner;
+
+    sent.prepare_overwrite(session, &status).await?;
     let mut agreed = Vec::new();
     let mut kept = Vec::new();
     for held in held {
@@ -94,9 +87,11 @@ pub async fn settle(
     if agreed.is_empty() {
         return Err(refusal);
     }
+
     let before =
         session.client.status(false).await.map_err(|e| e.failure("cannot replace the files"))?;
-    if rollout::script_of(&before, project).version != script.version {
+    if rollout::script_of(&before, project).version != rollout::script_of(&status, project).version
+    {
         return Err(stale(project));
     }
     session.out.say(if before.kinds_allowed >= kinds::WITHDRAWN_UPLOADS {
@@ -106,14 +101,15 @@ pub async fn settle(
     });
     let newest_volume = before.volumes.iter().map(|volume| volume.number).max().unwrap_or(0);
     let consent = OverwriteConsent { id: u64::from_le_bytes(random_bytes()), newest_volume };
-    draft.files.overwrite.extend(agreed.into_iter().map(|path| (path, consent)));
-    let index = version::send(&mut session.client, project, draft, &plan.reply)
+    let index = sent
+        .overwrite(&mut session.client, agreed, consent)
         .await
         .map_err(|e| e.failure("cannot replace the files"))?;
     version::note_seen(&mut session.client, &session.context, session.out, project, None).await;
+
     let status = deadline.limit(rollout::until_loaded(&mut session.client, project, index)).await?;
     let wait = Wait::after_change(project, &before, &status, first.names().cloned().collect());
-    let wait = Wait { version: Some((&*project, index)), ..wait };
+    let wait = Wait { version: Some((project, index)), ..wait };
     let progress = Progress::new(session.out);
     let status = deadline
         .limit(rollout::until_settled(&mut session.client, &wait, |words| progress.line(words)))

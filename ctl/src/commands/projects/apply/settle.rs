@@ -14,8 +14,12 @@ use crate::{
         projects::{deploy, history, selection},
         session::ClusterSession,
     },
+    folder::{
+        modules::{Draft, Modules},
+        origin::Origin,
+    },
     provider,
-    review::{Caller, Command, Plan, guards, question, review},
+    review::{Caller, Command, Intent, Plan, guards, question, review},
     terminal::{
         message::{ErrorCode, Failure},
         out::Out,
@@ -24,6 +28,7 @@ use crate::{
 use disco_model::{
     projects::{project::ProjectName, scope::PullPolicy, variables::StoredVariables},
     refusal::RefusalReason,
+    services::container::OverwriteConsent,
 };
 use proto::v1::{self, project_write::Change};
 
@@ -47,15 +52,16 @@ pub async fn until_current<T>(
     }
 }
 
-/// A plan to which the caller has agreed. Nothing else can be sent.
+/// A plan to which the caller has agreed. Only this type can store a version, and no other module
+/// can create or change a value of it.
 pub struct Settled {
     planner: Planner,
     plan: Plan,
 }
 
+/// A settled plan after it was sent.
 pub struct Sent {
-    pub planner: Planner,
-    pub plan: Plan,
+    settled: Settled,
     /// Of the write. `None`: no version was stored.
     pub index: Option<u64>,
     /// This is a commit, and the version in force was that of one which has not been deployed.
@@ -162,41 +168,6 @@ impl Planner {
         self.before = status;
         Ok(())
     }
-
-    /// The old volumes go first, or the new image would start on them. The leader has checked the
-    /// version with its plan; if it is not stored all the same, they come back.
-    async fn send_with_new_volumes(
-        &mut self,
-        session: &mut ClusterSession,
-        plan: &mut Plan,
-    ) -> Result<u64, Failure> {
-        let trashed = nameless_volumes::move_to_trash(session, &self.before, &self.renewed).await?;
-        for service in &mut self.before.services {
-            service.stopped |= trashed.stopped.contains(&service.name);
-        }
-        let failure = match self.renew_base(session, plan).await {
-            Ok(()) => {
-                let client = &mut session.client;
-                match version::send(client, &self.project, &self.draft, &plan.reply).await {
-                    Err(error) if !error.is_unanswered() => not_stored(error),
-                    // Without an answer, the new image may be starting.
-                    sent => return sent.map_err(not_stored),
-                }
-            }
-            Err(failure) => failure,
-        };
-        trashed.bring_back(session).await.map_err(|it| it.inside(failure.in_one_line()))?;
-        Err(failure)
-    }
-
-    async fn renew_base(
-        &mut self,
-        session: &mut ClusterSession,
-        plan: &mut Plan,
-    ) -> Result<(), Failure> {
-        plan.reply.base = self.request(session).await?.reply.base;
-        self.check_current(session).await
-    }
 }
 
 impl Settled {
@@ -216,24 +187,25 @@ impl Settled {
         self.planner.check_current(session).await?;
         selection::change(session, names, Change::ServicesRemove).await?;
         self.planner.before.services.retain(|service| !names.contains(&service.name));
-        self.plan.reply.base = self.planner.request(session).await?.reply.base;
+        self.renew_base(session).await?;
         Ok(self)
     }
 
-    pub async fn send(self, session: &mut ClusterSession) -> Result<Sent, Failure> {
-        let Settled { mut planner, mut plan } = self;
+    pub async fn send(mut self, session: &mut ClusterSession) -> Result<Sent, Failure> {
+        let Settled { planner, plan } = &mut self;
         let files = std::mem::take(&mut planner.files);
         files.send(&mut session.client, session.out, &planner.project).await?;
         if plan.stores_nothing(&planner.intent) {
             files.note_in_folder(&session.context)?;
-            return Ok(Sent { planner, plan, index: None, follows_attempt: false });
+            return Ok(Sent { settled: self, index: None, follows_attempt: false });
         }
+
         planner.check_current(session).await?;
         files.note_in_folder(&session.context)?;
         planner.draft.origin =
-            origin::next(&session.context, &planner.draft, &plan, &planner.before);
+            origin::next(&session.context, &planner.draft, plan, &planner.before);
 
-        let Planner { project, draft, intent, before, .. } = &planner;
+        let Planner { project, draft, intent, before, .. } = &*planner;
         let ClusterSession { client, context, out } = session;
         let follows_attempt =
             intent.caller == Caller::Commit && has_open_attempt(client, project, before).await?;
@@ -247,6 +219,7 @@ impl Settled {
         if let Some(disks) = plan.disks {
             provider::permit_disks(context, *out, disks);
         }
+
         let index = if intent.command == Command::Rollback {
             let back = match intent.returns_to {
                 Some(version) => Change::ReturnTo(v1::ReturnTo { version, base: plan.reply.base }),
@@ -254,7 +227,7 @@ impl Settled {
             };
             client.change(project, back).await.map_err(|e| e.failure(CANNOT_RETURN))?.index
         } else if !planner.renewed.is_empty() {
-            Box::pin(planner.send_with_new_volumes(session, &mut plan)).await?
+            Box::pin(self.store_with_new_volumes(session)).await?
         } else if intent.skips_reload
             && let Some(index) =
                 version::repeated(client, project, draft, &plan.reply, &script_of(before, project))
@@ -262,16 +235,151 @@ impl Settled {
         {
             index
         } else {
-            version::send(client, project, draft, &plan.reply).await.map_err(not_stored)?
+            self.store(client).await.map_err(not_stored)?
         };
-        let Planner { project, draft, intent, .. } = &planner;
+
+        let Planner { project, draft, intent, .. } = &self.planner;
         if intent.command != Command::Rollback {
             taken_over::note_applied(&mut session.client, project, draft).await?;
             session.note_pushed(draft);
         }
         version::note_seen(&mut session.client, &session.context, session.out, project, None).await;
-        Ok(Sent { planner, plan, index: Some(index), follows_attempt })
+        Ok(Sent { settled: self, index: Some(index), follows_attempt })
     }
+
+    /// Moves the renewed volumes to the trash, and then stores the version, so that the new image
+    /// cannot start on them. The volumes come back if the version is refused.
+    async fn store_with_new_volumes(
+        &mut self,
+        session: &mut ClusterSession,
+    ) -> Result<u64, Failure> {
+        let Planner { before, renewed, .. } = &mut self.planner;
+        let trashed = nameless_volumes::move_to_trash(session, before, renewed).await?;
+        for service in &mut before.services {
+            service.stopped |= trashed.stopped.contains(&service.name);
+        }
+
+        let checked = async {
+            self.renew_base(session).await?;
+            self.planner.check_current(session).await
+        };
+        let failure = match checked.await {
+            Ok(()) => match self.store(&mut session.client).await {
+                Err(error) if !error.is_unanswered() => not_stored(error),
+                // Without an answer, the new image may be starting.
+                sent => return sent.map_err(not_stored),
+            },
+            Err(failure) => failure,
+        };
+
+        trashed.bring_back(session).await.map_err(|it| it.inside(failure.in_one_line()))?;
+        Err(failure)
+    }
+
+    /// Lets the plan hold for the project as it is now, after this command has changed the project.
+    /// The caller must then check that nobody else has changed it.
+    async fn renew_base(&mut self, session: &mut ClusterSession) -> Result<(), Failure> {
+        let Planner { project, draft, .. } = &self.planner;
+        let request = taken_over::request(&mut session.client, project, draft).await;
+        let reply = session.client.plan(request.map_err(|e| e.failure(CANNOT))?).await;
+        self.plan.reply.base = reply.map_err(|e| e.failure(CANNOT))?.base.or(self.plan.reply.base);
+        Ok(())
+    }
+
+    /// Stores the modules, their secrets and the images of the plan as a new version. Returns the
+    /// version's log index.
+    async fn store(&self, client: &mut Client) -> Result<u64, CallError> {
+        let Planner { project, draft, .. } = &self.planner;
+        let planned = &self.plan.reply;
+        let v1::PlanRequest { files, secrets, .. } =
+            taken_over::request(client, project, draft).await?;
+
+        if planned.knows_versions {
+            let [commit, commit_author, commit_subject] =
+                [version::COMMIT_VARIABLE, version::AUTHOR_VARIABLE, version::SUBJECT_VARIABLE]
+                    .map(|name| std::env::var(name).ok());
+            let mut variables = serde_json::json!(draft.manifest());
+            variables[Origin::KEY] = serde_json::json!(draft.origin);
+
+            let apply = v1::Apply {
+                files,
+                secrets,
+                images: planned.images.clone(),
+                sources: draft.modules.sources.packed().unwrap_or_default(),
+                commit,
+                commit_author,
+                commit_subject,
+                sender: Vec::new(),
+                variables: Some(variables.to_string()),
+                base: planned.base,
+                evaluation: planned.evaluation.clone(),
+            };
+            return Ok(client.change(project, Change::Apply(apply)).await?.index);
+        }
+
+        // For f15b0fb3, and until an upgrade from it is finished: each secret is a write of its own.
+        for v1::StackSecret { name, value, .. } in secrets {
+            client.change(project, Change::SecretSet(v1::SecretSet { name, value })).await?;
+        }
+        Ok(client.change(project, Change::ModulesPut(v1::ModulesPut { files })).await?.index)
+    }
+}
+
+impl Sent {
+    pub fn planner(&self) -> &Planner {
+        &self.settled.planner
+    }
+
+    pub fn plan(&self) -> &Plan {
+        &self.settled.plan
+    }
+
+    /// Prepares [`Self::overwrite`]. If `status` shows a version from somebody else, the plan keeps
+    /// its old base, so that the leader refuses it.
+    pub(super) async fn prepare_overwrite(
+        &mut self,
+        session: &mut ClusterSession,
+        status: &v1::Status,
+    ) -> Result<(), Failure> {
+        let script = script_of(status, &self.planner().project);
+        if Some(script.failed.map_or(script.version, |failed| failed.version)) == self.index {
+            self.settled.renew_base(session).await?;
+        }
+        Ok(())
+    }
+
+    /// Stores the same version again, with the user's consent to replace what services have written
+    /// at these paths. Returns the version's log index.
+    pub(super) async fn overwrite(
+        &mut self,
+        client: &mut Client,
+        paths: Vec<String>,
+        consent: OverwriteConsent,
+    ) -> Result<u64, CallError> {
+        let files = &mut self.settled.planner.draft.files;
+        files.overwrite.extend(paths.into_iter().map(|path| (path, consent)));
+        self.settled.store(client).await
+    }
+}
+
+/// Replaces a version whose script has failed, so that the leader stops retrying it. The new version
+/// concerns only `placeholder`, which is no service, so there is nothing to agree to.
+pub async fn cancel_failed_version(
+    session: &mut ClusterSession,
+    modules: Modules,
+    placeholder: String,
+) -> Result<(), Failure> {
+    let mut draft = Draft::new(modules);
+    draft.choose([placeholder], true);
+    let planner = Planner::new(session, draft, Intent::default()).await?;
+    let plan = Plan::new(v1::PlanReply { knows_versions: true, ..Default::default() });
+    let mut settled = Settled { planner, plan };
+    settled.renew_base(session).await?;
+
+    let ClusterSession { client, context, out } = session;
+    settled.store(client).await.map_err(|e| e.failure("cannot take the version back"))?;
+    version::note_seen(client, context, *out, &settled.planner.project, None).await;
+    Ok(())
 }
 
 async fn has_open_attempt(

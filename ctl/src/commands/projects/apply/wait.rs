@@ -37,8 +37,8 @@ impl Sent {
         session: &mut ClusterSession,
         options: &mut WaitOptions,
     ) -> Result<(), Failure> {
-        let intent = self.planner.intent;
-        let summary = self.planner.draft.modules.summary();
+        let intent = self.planner().intent;
+        let summary = self.planner().draft.modules.summary();
         let (loaded, mut words) = match (intent.command, intent.returns_to) {
             (Command::Rollback, Some(number)) => {
                 (format!("version {number} again"), format!("version {number} is in force again"))
@@ -50,25 +50,25 @@ impl Sent {
             _ => (summary, "applied".into()),
         };
         // A failed plan has no list of open ports.
-        if options.skips && self.plan.reply.error.is_empty() {
-            retry_ports(session, &self.planner, &self.planner.before).await?;
+        if options.skips && self.plan().reply.error.is_empty() {
+            retry_ports(session, self.planner(), &self.planner().before).await?;
             provider::change_ports(
                 &session.context,
                 session.out,
-                self.plan.reply.open_ports.as_ref(),
+                self.plan().reply.open_ports.as_ref(),
             );
             provider::repair_or_warning(&session.context, session.out);
         } else if !options.skips {
             let status = Box::pin(self.until_running(session, options, &loaded)).await?;
             if intent.command == Command::Rollback {
-                words += &rollout::restored::exceptions(&status, &self.planner.project);
+                words += &rollout::restored::exceptions(&status, &self.planner().project);
             }
         }
         if intent.is_step {
             return Ok(());
         }
         if session.out.json {
-            let changes = Vec::from_iter(self.plan.shown().iter().map(json::planned));
+            let changes = Vec::from_iter(self.plan().shown().iter().map(json::planned));
             return session
                 .out
                 .document(&serde_json::json!({ "index": self.index, "changes": changes }));
@@ -86,15 +86,15 @@ impl Sent {
         options: &mut WaitOptions,
         loaded: &str,
     ) -> Result<v1::Status, Failure> {
-        let project = &self.planner.project.clone();
+        let project = &self.planner().project.clone();
         let progress = Progress::new(session.out);
         let tell = |words: &str| progress.line(words);
         let Some(mut index) = self.index else {
-            let wait = self.awaited(options, &self.planner.before);
+            let wait = self.awaited(options, &self.planner().before);
             let settled = rollout::until_settled(&mut session.client, &wait, tell);
             return options.deadline.limit(settled).await;
         };
-        let is_rollback = self.planner.intent.command == Command::Rollback;
+        let is_rollback = self.planner().intent.command == Command::Rollback;
         if is_rollback {
             let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
             index = rollout::script_of(&status, project).version;
@@ -106,7 +106,7 @@ impl Sent {
         session.remember(&status).await;
         progress.step(format!("loaded {loaded}"));
         provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
-        retry_ports(session, &self.planner, &status).await?;
+        retry_ports(session, self.planner(), &status).await?;
         if !is_rollback && self.names_place() {
             backup_file::offer_passphrase(&mut session.client, session.out).await;
         }
@@ -130,21 +130,23 @@ impl Sent {
             overwritten_files::settle(session, self, status, rolled, &wait, deadline).await?;
         warn_of_the_rest(session.out, project, &status);
         if !is_rollback {
-            deadline.limit(until_removed(session, project, &self.planner.before, &status)).await?;
+            deadline
+                .limit(until_removed(session, project, &self.planner().before, &status))
+                .await?;
         }
         Ok(status)
     }
 
     /// Whether an administrator changes where backups go.
     fn names_place(&self) -> bool {
-        let builds = codec::decode::<PlannedBuilds>(&self.plan.reply.node_builds);
+        let builds = codec::decode::<PlannedBuilds>(&self.plan().reply.node_builds);
         builds.is_ok_and(|builds| builds.is_admin)
-            && self.plan.changes().any(|it| matches!(it, PlannedChange::CopiesChanged { .. }))
+            && self.plan().changes().any(|it| matches!(it, PlannedChange::CopiesChanged { .. }))
     }
 
     /// `status`: with the new version in force.
     fn awaited(&self, options: &WaitOptions, status: &v1::Status) -> Wait<'static> {
-        let Planner { project, draft, intent, before, .. } = &self.planner;
+        let Planner { project, draft, intent, before, .. } = self.planner();
         let mut names = match &options.named {
             _ if intent.caller == Caller::Commit => {
                 unfinished(project, before, self.follows_attempt)

@@ -221,9 +221,10 @@ async fn start(
     let was_ready = |service: &v1::Service| {
         !chosen.contains(&service.name) || matches!(service.condition(), Condition::Ready)
     };
-    let is_unchanged =
-        sent.plan.lines.is_empty() && recreated.is_empty() && before.services.iter().all(was_ready);
-    Ok((sent.planner.draft, !is_unchanged))
+    let is_unchanged = sent.plan().lines.is_empty()
+        && recreated.is_empty()
+        && before.services.iter().all(was_ready);
+    Ok((sent.planner().draft.clone(), !is_unchanged))
 }
 
 /// The folder's modules, with the scope of this command. `before`: the project's services.

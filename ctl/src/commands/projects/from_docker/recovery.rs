@@ -12,10 +12,8 @@ use crate::{
     cluster::{
         rollout::script_of,
         taken_over::{Phase, TakenOver},
-        version,
     },
-    commands::projects::selection,
-    folder::modules::Draft,
+    commands::projects::{apply, selection},
     terminal::{message::Failure, prompt::ask},
 };
 use disco_model::{base::limits::EVENTS_KEPT, services::service::single_of};
@@ -129,15 +127,8 @@ impl Move<'_> {
         {
             return Ok(());
         }
-        let mut draft = Draft::new(self.modules.clone());
-        draft.choose([anchor(&record.stack)], true);
-        let planned = v1::PlanReply { knows_versions: true, ..Default::default() };
-        let sent = version::send(&mut self.session.client, &project, &draft, &planned).await;
-        sent.map_err(|e| e.failure("cannot take the version back"))?;
-        let session = &mut *self.session;
-        version::note_seen(&mut session.client, &session.context, session.out, &project, None)
-            .await;
-        Ok(())
+        apply::cancel_failed_version(self.session, self.modules.clone(), anchor(&record.stack))
+            .await
     }
 
     async fn may_have_run(
