@@ -8,6 +8,7 @@ use crate::{
         context::Context,
         modules,
         modules::{Draft, Modules},
+        upload_history::UploadHistory,
     },
     terminal::{
         compact,
@@ -203,6 +204,7 @@ impl ClusterSession {
                 .context
                 .write_pushed(&modules.digest())
                 .and_then(|()| variables::remember(&self.context, &self.project()?, modules))
+                .and_then(|()| UploadHistory::record(&self.context, &self.project()?, draft))
         {
             self.out.say(format!("warning: {}", failure.in_one_line()));
         }

@@ -14,6 +14,7 @@
 //! - `pushed`: the digest of the modules that this folder most recently sent to the cluster
 //! - `variables.PROJECT`: digests of the variables that this folder has applied
 //! - `build-args.PROJECT`: the arguments of the last `disco build`
+//! - `uploads.PROJECT`: the mounted files that this folder has applied (`upload_history.rs`)
 //! - `seen.PROJECT`: the newest version that this folder knows of (`cluster/version.rs`)
 //! - `machine`: the only file in a folder of the machine's node (`machine.rs`), whose own `.disco/`
 //!   has all the others

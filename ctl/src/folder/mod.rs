@@ -20,3 +20,4 @@ pub mod setup;
 pub mod sources;
 pub mod tar;
 pub mod upload;
+pub mod upload_history;

@@ -200,3 +200,5 @@ pub(crate) const FIXED_ADDRESSES: u32 = 12;
 /// A service that returns after `disco down` with the same image waits for no backup, and scaling a
 /// Compose service keeps its running task.
 pub(crate) const FEWER_INTERRUPTIONS: u32 = 12;
+/// A version can give containers new mounted files while they keep their own files.
+pub const RESTARTS_WITH_FILES: u32 = 12;

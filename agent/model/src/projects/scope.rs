@@ -46,6 +46,9 @@ pub struct VersionScope {
     pub ignores_order: bool,
     /// A tag that a service of the project runs is not looked up again.
     pub keeps_images: bool,
+    /// The version comes from `disco restart`: a container keeps its own files if only the content
+    /// of its uploads changes (kind 12).
+    pub keeps_containers: bool,
     /// By the name of an image, or for all with [`ALL_IMAGES`].
     pub pull_policies: BTreeMap<String, PullPolicy>,
     /// The image that a service runs in place of its `build`, if a registry has it.
@@ -94,6 +97,7 @@ impl VersionScope {
                 "knows-address" => scope.knows_address = true,
                 "ignore-order" => scope.ignores_order = true,
                 "keep-images" => scope.keeps_images = true,
+                "keep-containers" => scope.keeps_containers = true,
                 "pull-missing" => _ = scope.pull_policies.insert(rest.into(), PullPolicy::Missing),
                 "pull-always" => _ = scope.pull_policies.insert(rest.into(), PullPolicy::Always),
                 "pull-never" => _ = scope.pull_policies.insert(rest.into(), PullPolicy::Never),
@@ -120,6 +124,7 @@ impl VersionScope {
         let flags = [
             ("ignore-order\n", self.ignores_order),
             ("keep-images\n", self.keeps_images),
+            ("keep-containers\n", self.keeps_containers),
             ("knows-address\n", self.knows_address),
             ("add-dependencies\n", self.adds_dependencies),
         ];
@@ -202,6 +207,7 @@ mod tests {
             adds_dependencies: true,
             ignores_order: true,
             keeps_images: true,
+            keeps_containers: true,
             pull_policies: [("a:1".into(), PullPolicy::Missing), ("b".into(), PullPolicy::Never)]
                 .into(),
             published: [("web".into(), "a:1".into())].into(),

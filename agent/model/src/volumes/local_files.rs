@@ -293,6 +293,25 @@ pub fn written<'a>(services: impl Iterator<Item = &'a ServiceSpec>) -> BTreeSet<
     mounts.filter_map(path).collect()
 }
 
+impl ServiceSpec {
+    /// Whether the specs are equal apart from the content of their uploaded files and folders.
+    pub fn differs_only_in_uploads(&self, other: &ServiceSpec) -> bool {
+        let without_content = |spec: &ServiceSpec| {
+            let mut spec = spec.without_image_volumes();
+            for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
+                if let MountSource::Local(files) = &mut mount.source {
+                    (files.packed, files.fingerprint) = (None, None);
+                    if let Some(part) = &mut files.part {
+                        part.overwrite = None;
+                    }
+                }
+            }
+            spec
+        };
+        without_content(self) == without_content(other)
+    }
+}
+
 /// `./data` becomes the volume `data`, and `./blog/data` the volume `blog_data`.
 pub fn volume_name(path: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' };

@@ -643,8 +643,8 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
         operands: &[SERVICES],
         flags: &[NO_WAIT, TIMEOUT],
         summary: "restart services, a few tasks at a time",
-        about: "Containers keep their files. Your edits take effect only with `disco up`. A \
-                service with a schedule runs only if you name it.",
+        about: "Containers keep their files, and get the mounted files that you have edited. Other \
+                changes need `disco up`. A service with a schedule runs only if you name it.",
         parse: |w| {
             Ok(Command::Everyday(EverydayCommand::Restart {
                 timeout: seconds(w, "timeout")?,

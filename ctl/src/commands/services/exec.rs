@@ -6,7 +6,7 @@
 //! Other threads read the input and write the output. If a slow reader blocked the main thread, the
 //! connection would not answer pings, and the node would close it.
 
-use super::service::or_misspelt;
+use super::{changed_uploads::ChangedUploads, service::or_misspelt};
 use crate::{
     args::table::ExecArgs,
     cluster::client::CallError,
@@ -15,6 +15,7 @@ use crate::{
     terminal::{
         message::{Exit, Failure},
         raw::{self, RawMode},
+        text::plain,
     },
 };
 use async_channel::Sender;
@@ -23,7 +24,7 @@ use futures_lite::FutureExt as _;
 use proto::v1::{self, exec_input::Input, exec_output::Output};
 use std::{
     collections::BTreeMap,
-    io::{self, ErrorKind, Read, Write as _, stderr, stdin, stdout},
+    io::{self, ErrorKind, IsTerminal as _, Read, Write as _, stderr, stdin, stdout},
     time::Duration,
 };
 use tonic::Code;
@@ -38,12 +39,34 @@ const RESIZE_LOOK: Duration = Duration::from_millis(250);
 const READ_AGAIN: Duration = Duration::from_millis(10);
 /// If a signal ended a program, a shell exits with this number plus the number of the signal.
 const SIGNAL_CODE: i32 = 128;
+/// How long the comparison of mounted files may delay the program.
+const COMPARE_FILES_WITHIN: Duration = Duration::from_secs(2);
 
 pub async fn run(mut session: ClusterSession, args: ExecArgs) -> Result<Exit, Failure> {
     let task = session.service_name(&args.task).await?;
     let what = format!("cannot run a program in task `{task}`");
     let command = program(&session.context, &args)?;
+
+    if stderr().is_terminal() {
+        proto::with_timeout(COMPARE_FILES_WITHIN, warn_of_older_files(&mut session, &task)).await;
+    }
     attach(session, task, command, args.terminal, args.user, &what).await
+}
+
+/// Warns if the task lacks edits from this folder. A program like `nginx -t` would otherwise test
+/// the old file, and report success.
+async fn warn_of_older_files(session: &mut ClusterSession, task: &str) {
+    let service = task.split_once('.').map_or(task, |(service, _)| service);
+    let Some(mut changed) = ChangedUploads::find(session, service).await else { return };
+
+    // Otherwise a colleague has deployed newer files than this folder has.
+    changed.uploads.retain(|upload| upload.is_edited || upload.is_own);
+    if !changed.uploads.is_empty() {
+        session.out.say(plain(&format!(
+            "warning: the container does not have this folder's version of {}; `disco up -d` sends it",
+            changed.paths()
+        )));
+    }
 }
 
 /// The program, inside a shell that sets its folder and variables if there are any.

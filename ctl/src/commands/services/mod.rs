@@ -1,5 +1,6 @@
 //! Services and their tasks: images, placement, health and updates.
 
+pub(super) mod changed_uploads;
 pub mod exec;
 pub mod image;
 pub(super) mod list;

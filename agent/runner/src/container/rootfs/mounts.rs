@@ -545,7 +545,7 @@ fn own_copy(
     who: Option<&ProcessUser>,
 ) -> io::Result<File> {
     let about = fs::metadata(from)?;
-    let to = copies.join(copy_name(&mount.path));
+    let to = copy_path(mount, copies)?;
     if !mount.read_only && about.is_dir() {
         return Err(io::Error::other("the folder can only be attached with `:ro`"));
     }
@@ -565,6 +565,26 @@ fn own_copy(
         copy::sync(&new).and_then(|()| fs::rename(&new, &to))?;
     }
     File::open(if to.exists() { &to } else { from })
+}
+
+/// Returns the path of the container's copy of this mount. A restart can bring new content for a
+/// read-only mount, so such a copy is named after its layer, and those of other layers are deleted.
+fn copy_path(mount: &PlannedMount, copies: &Path) -> io::Result<PathBuf> {
+    let name = copy_name(&mount.path);
+    let (MountOrigin::Layer(layer), true) = (&mount.source, mount.read_only) else {
+        return Ok(copies.join(name));
+    };
+
+    let prefix = format!("{:016x}-", codec::fingerprint(name.as_bytes()));
+    let current = copies.join(format!("{prefix}{layer}"));
+    for entry in fs::read_dir(copies)? {
+        let entry = entry?;
+        let path = entry.path();
+        if path != current && entry.file_name().to_string_lossy().starts_with(&prefix) {
+            fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path))?;
+        }
+    }
+    Ok(current)
 }
 
 fn may_all(who: &ProcessUser, permissions: u32, path: &Path) -> io::Result<bool> {

@@ -9,7 +9,7 @@ mod settle;
 mod wait;
 
 pub use gather::Planner;
-pub use settle::{cancel_failed_version, stale, until_current};
+pub use settle::{Settled, cancel_failed_version, stale, until_current};
 pub use wait::WaitOptions;
 
 use super::history;

@@ -19,7 +19,7 @@ use crate::{
         origin::Origin,
     },
     provider,
-    review::{Caller, Command, Intent, Plan, guards, question, review},
+    review::{Caller, Command, Intent, Level, Plan, guards, question, review},
     terminal::{
         message::{ErrorCode, Failure},
         out::Out,
@@ -119,6 +119,20 @@ impl Planner {
                 return Ok(Some(Settled { planner: self, plan }));
             }
         }
+    }
+
+    /// Settles a plan without building, showing or asking anything. Returns `None` if the review
+    /// would ask or refuse, even if only on a terminal.
+    pub async fn settle_unasked(
+        mut self,
+        session: &mut ClusterSession,
+    ) -> Result<Option<Settled>, Failure> {
+        let mut plan = self.with_files(session).await?;
+        self.inspect(session, &mut plan).await;
+
+        let concerns = review(&plan, &self.draft, &self.intent);
+        let is_harmless = concerns.iter().all(|concern| concern.level == Level::Note);
+        Ok(is_harmless.then_some(Settled { planner: self, plan }))
     }
 
     /// Returns whether the person has turned a newer image down.

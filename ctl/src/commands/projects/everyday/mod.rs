@@ -14,6 +14,7 @@ mod port;
 pub mod prepare;
 mod ps;
 pub mod pull;
+mod restart_files;
 pub mod search;
 mod start_stop;
 pub mod up;
@@ -158,7 +159,8 @@ pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Resul
             start_stop::start(session, &services, wait).await
         }
         EverydayCommand::Restart { services, timeout, wait } => {
-            start_stop::restart(session, &services, timeout, wait).await
+            let options = start_stop::RestartOptions { timeout, wait, sends_edits: true };
+            start_stop::restart(session, &services, options).await
         }
         EverydayCommand::Port(args) => port::run(session, args).await,
     }

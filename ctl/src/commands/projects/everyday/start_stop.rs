@@ -1,23 +1,20 @@
 //! `disco stop`, `disco start` and `disco restart`. The cluster keeps the order among the services.
 
+use super::restart_files::Edits;
 use crate::commands::projects::selection;
 use crate::{
     cluster::{
+        client::CallError,
         neighbours,
         rollout::{self, Wait, scope},
     },
-    commands::{projects::apply::Planner, session::ClusterSession},
-    review::Intent,
+    commands::session::ClusterSession,
     terminal::{
         message::{Exit, Failure},
-        names::shown,
         progress::Progress,
     },
 };
-use disco_model::{
-    projects::plan_line::PlannedChange, services::service::is_detached,
-    volumes::local_files::is_image_name,
-};
+use disco_model::services::service::is_detached;
 use proto::v1::{self, project_write::Change, write_request::Op};
 use std::time::Duration;
 
@@ -76,88 +73,90 @@ pub async fn start(
     all.extend_from_slice(&names);
     neighbours::check_services(&mut session.client, &session.context, &before, &all).await?;
     let reply = selection::change(&mut session, &all, Change::ServicesStart).await?;
-    finish(session, &before, names, &reply, wait, "start").await
+
+    let names = follow(&mut session, &before, names, None, wait).await?;
+    session.changed(&reply, summary("start", wait, &names))
+}
+
+pub struct RestartOptions {
+    pub timeout: Option<Duration>,
+    pub wait: bool,
+    /// Whether the services get the mounted files that this folder has edited.
+    pub sends_edits: bool,
 }
 
 pub async fn restart(
     mut session: ClusterSession,
     typed: &[String],
-    timeout: Option<Duration>,
-    wait: bool,
-) -> Result<Exit, Failure> {
-    for name in with_other_files(&mut session, typed).await.unwrap_or_default() {
-        let name = shown(&name);
-        session.out.say(format!(
-            "warning: the files that {name} mounts differ from those in this folder; `disco up` \
-             sends them"
-        ));
-    }
-    restart_as_declared(session, typed, timeout, wait).await
-}
-
-/// Those of the services that have got copies of files which have changed since. `None`: that is
-/// not known.
-async fn with_other_files(session: &mut ClusterSession, typed: &[String]) -> Option<Vec<String>> {
-    let status = selection::status(session, typed, false).await.ok()?;
-    let project = session.project().ok()?;
-    status.images.iter().find(|image| is_image_name(&image.name) && session.is_about_folder())?;
-    let mut draft = session.draft().await.ok()?;
-    draft.scope.keeps_images = true;
-    let planner = Planner::new(session, draft, Intent { is_dry_run: true, ..Intent::default() });
-    let plan = planner.await.ok()?.with_files(session).await.ok()?;
-    let changed = plan.changes().filter_map(|change| match change {
-        PlannedChange::ServiceChanged { service, options, .. } => {
-            options.iter().any(|option| option == "volumes").then(|| service.clone())
-        }
-        _ => None,
-    });
-    Some(
-        changed
-            .filter(|name| selection::names(&status).contains(&project.full_name(name)))
-            .collect(),
-    )
-}
-
-pub async fn restart_as_declared(
-    mut session: ClusterSession,
-    typed: &[String],
-    timeout: Option<Duration>,
-    wait: bool,
+    RestartOptions { timeout, wait, sends_edits }: RestartOptions,
 ) -> Result<Exit, Failure> {
     let mut status = selection::status(&mut session, typed, false).await?;
     status
         .services
         .retain(|service| !typed.is_empty() || service.schedule.is_empty() || service.stopped);
+    let names = selection::names(&status);
     let before = selection::status(&mut session, &[], false).await?;
-    let all = scope::with_needed(&before, &selection::names(&status));
+    let all = scope::with_needed(&before, &names);
     neighbours::check_services(&mut session.client, &session.context, &before, &all).await?;
-    // In one change, or else a service that another one has started would be restarted.
-    let stopped: Vec<String> = status
-        .services
-        .iter()
-        .filter(|service| service.stopped)
-        .map(|service| service.name.clone())
-        .collect();
-    let running = status.services.iter().filter(|service| !service.stopped);
-    let writes = running
-        .map(|service| Op::ServiceRestart(v1::ServiceName { name: service.name.clone() }))
-        .chain(selection::writes(&stopped, Change::ServicesStart));
-    let writes = selection::timeout_writes(&status, timeout)?.into_iter().chain(writes);
-    let cannot = format!("cannot restart service `{}`", selection::names(&status).join("`, `"));
-    let reply = session.client.write_all(writes.collect()).await.map_err(|e| e.failure(cannot))?;
-    finish(session, &before, selection::names(&status), &reply, wait, "restart").await
+    let cannot = format!("cannot restart service `{}`", names.join("`, `"));
+    let refused = |error: CallError| error.failure(cannot.as_str());
+
+    let mut sent = None;
+    if sends_edits && let Some(edits) = Box::pin(Edits::plan(&mut session, &status, wait)).await {
+        // A restart that the cluster refuses must not have sent any files.
+        session.client.check_all(&restart_writes(&status, timeout)?).await.map_err(refused)?;
+        let timeouts = selection::timeout_writes(&status, timeout)?;
+        session.client.write_all(timeouts).await.map_err(refused)?;
+        sent = Box::pin(edits.send(&mut session)).await?;
+
+        // Leave out the services that the new files have restarted.
+        let now = session.client.status(false).await.map_err(refused)?;
+        status.services.retain(|service| service.stopped || !scope::has_changed(service, &now));
+    }
+
+    let version = sent.as_ref().map(|sent| sent.index);
+    let mut reply =
+        session.client.write_all(restart_writes(&status, timeout)?).await.map_err(refused)?;
+    reply.index = reply.index.max(version.unwrap_or(0));
+
+    let names = follow(&mut session, &before, names, version, wait).await?;
+    if let Some(sent) = sent {
+        Box::pin(sent.finish(&mut session)).await?;
+    }
+    session.changed(&reply, summary("restart", wait, &names))
 }
 
-/// Waits for these services, for those that start or restart with them, and for those that they
-/// need.
-async fn finish(
-    mut session: ClusterSession,
+/// The writes that restart the running services in `status`, and start the stopped ones. Send them
+/// as one change, or else a service that another one has started would be restarted.
+fn restart_writes(status: &v1::Status, timeout: Option<Duration>) -> Result<Vec<Op>, Failure> {
+    let mut writes = selection::timeout_writes(status, timeout)?;
+    let mut stopped = Vec::new();
+    for service in &status.services {
+        let name = service.name.clone();
+        if service.stopped {
+            stopped.push(name);
+        } else {
+            writes.push(Op::ServiceRestart(v1::ServiceName { name }));
+        }
+    }
+    writes.extend(selection::writes(&stopped, Change::ServicesStart));
+    Ok(writes)
+}
+
+fn summary(verb: &str, is_done: bool, names: &[String]) -> String {
+    format!("{verb}{} {}", if is_done { "ed" } else { "ing" }, names.join(", "))
+}
+
+/// Returns these services and those that start or restart with them. With `wait`, it first waits for
+/// all of them, and for the services that they need. `version`: the log index of a version that
+/// this command has stored.
+async fn follow(
+    session: &mut ClusterSession,
     before: &v1::Status,
     mut names: Vec<String>,
-    reply: &v1::WriteReply,
+    version: Option<u64>,
     wait: bool,
-    verb: &str,
-) -> Result<Exit, Failure> {
+) -> Result<Vec<String>, Failure> {
     if names.is_empty() {
         return Err(selection::none());
     }
@@ -178,6 +177,7 @@ async fn finish(
     names.extend(scope::restarted_with(&status, &names));
     names.sort();
     names.dedup();
+
     if wait {
         let is_restarted = |name: &String| {
             names.contains(name)
@@ -187,9 +187,10 @@ async fn finish(
             scope::with_needed(&status, &names).into_iter().partition(is_restarted);
         // A mere restart leaves the services alone that it does not name.
         let retries = !names.iter().all(is_restarted);
-        let wait = Wait { changed, unchanged, retries, ..Wait::default() };
+        let project = session.project()?;
+        let version = version.map(|index| (&project, index));
+        let wait = Wait { changed, unchanged, retries, version, ..Wait::default() };
         rollout::until_settled(&mut session.client, &wait, |words| progress.line(words)).await?;
     }
-    session
-        .changed(reply, format!("{verb}{} {}", if wait { "ed" } else { "ing" }, names.join(", ")))
+    Ok(names)
 }

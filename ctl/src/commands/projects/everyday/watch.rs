@@ -321,7 +321,8 @@ async fn act(open: Open<'_>, rule: &WatchRule) -> Result<(), Failure> {
     }
     if rule.restarts {
         let service = std::slice::from_ref(&rule.service);
-        start_stop::restart_as_declared(open()?, service, None, true).await?;
+        let options = start_stop::RestartOptions { timeout: None, wait: true, sends_edits: false };
+        start_stop::restart(open()?, service, options).await?;
     }
     Ok(())
 }

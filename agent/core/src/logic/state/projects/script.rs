@@ -135,6 +135,8 @@ impl State {
         };
         self.remove_services(&removed);
         let has_versions = self.allows(kinds::VERSIONS);
+        let keeps_containers =
+            new_modules && self.allows(kinds::RESTARTS_WITH_FILES) && set.scope().keeps_containers;
         for (name, mut spec) in
             declaration.services.into_iter().filter(|(name, _)| !untouched.contains(name))
         {
@@ -152,7 +154,10 @@ impl State {
                 let prior = return_scope.as_ref().and_then(|scope| scope.get(&name).copied());
                 self.return_service(&name, spec, prior.unwrap_or_default());
             } else {
-                self.set_spec(name, spec);
+                self.set_spec(name.clone(), spec);
+                if keeps_containers {
+                    self.keep_containers(&name);
+                }
             }
         }
         // Only a person starts what a person has stopped.

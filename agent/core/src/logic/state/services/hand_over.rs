@@ -74,6 +74,21 @@ impl State {
         }
     }
 
+    /// Turns an update that only changes the content of uploads into a restart, so that the
+    /// containers keep their own files. Call it after the version was added.
+    pub(in crate::logic::state) fn keep_containers(&mut self, name: &str) {
+        let Some(service) = self.services.get(name) else { return };
+        for task in self.tasks.values_mut().filter(|task| task.service == name && task.wanted) {
+            if let Some(runs) = service.specs.get(&task.version)
+                && task.version != service.version
+                && (task.has_run() || task.follows.is_some())
+                && runs.differs_only_in_uploads(service.spec())
+            {
+                task.hands_over = Some(HandOver::All);
+            }
+        }
+    }
+
     /// The earlier versions of the service would look for its data in the old place, so nothing may
     /// go back to them.
     pub(in crate::logic::state) fn forget_earlier_versions(&mut self, name: &str) {

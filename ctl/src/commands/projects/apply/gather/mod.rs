@@ -129,12 +129,13 @@ impl Planner {
     }
 
     /// The leader's plan, with the files of this folder.
-    pub async fn with_files(mut self, session: &mut ClusterSession) -> Result<Plan, Failure> {
+    pub async fn with_files(&mut self, session: &mut ClusterSession) -> Result<Plan, Failure> {
         let plan = self.request(session).await?;
         if plan.reply.local_files.is_empty() {
             return Ok(plan);
         }
-        LocalFiles::pack(&session.context, session.out, &plan.reply, &mut self.draft).await?;
+        self.files =
+            LocalFiles::pack(&session.context, session.out, &plan.reply, &mut self.draft).await?;
         self.request(session).await
     }
 

@@ -1,0 +1,91 @@
+//! Compares the uploaded files that a deployed service mounts with the files in this folder.
+
+use crate::{
+    commands::session::ClusterSession,
+    folder::{
+        local_run::LocalRun, modules::Modules, upload::PackedFiles, upload_history::UploadHistory,
+    },
+};
+use disco_model::{
+    base::codec,
+    services::{
+        container::{LocalFiles, MountSource},
+        service::ServiceSpec,
+    },
+};
+use proto::v1::{project_read::Query, read_reply};
+use std::collections::BTreeSet;
+
+/// A service whose uploads differ from the folder.
+#[derive(Clone)]
+pub struct ChangedUploads {
+    /// The service's full name.
+    pub service: String,
+    pub deployed: ServiceSpec,
+    pub uploads: Vec<ChangedUpload>,
+}
+
+#[derive(Clone)]
+pub struct ChangedUpload {
+    pub deployed: LocalFiles,
+    pub is_read_only: bool,
+    /// The deployed content came from this folder, and not from a colleague.
+    pub is_own: bool,
+    /// The folder has other content than at its last apply. A missing path does not count.
+    pub is_edited: bool,
+}
+
+impl ChangedUploads {
+    /// Returns `None` if nothing differs, or if that cannot be found out: the commands that ask
+    /// must also work in a broken folder.
+    pub async fn find(session: &mut ClusterSession, service: &str) -> Option<ChangedUploads> {
+        let project = session.project().ok()?;
+        let context = &session.context;
+        let has_files = Modules::are_there(context) || context.call.project.is_some();
+        if !has_files || !session.is_about_folder() || !project.owns(service) {
+            return None;
+        }
+
+        let name = project.short_name(service).into_owned();
+        let reply = session.client.look_up(false, &project, Query::ServiceSpec(name.clone())).await;
+        let Ok(read_reply::Result::ServiceSpec(bytes)) = reply else { return None };
+        let deployed: ServiceSpec = codec::decode(&bytes).ok()?;
+
+        let history = UploadHistory::read(context, &project);
+        let mut uploads = Vec::new();
+        for mount in &deployed.container.as_ref()?.mounts {
+            let MountSource::Local(files) = &mount.source else { continue };
+            let path = files.written_path();
+            let (folder, owned_path) = (context.folder.clone(), path.to_owned());
+            let packed = smol::unblock(move || {
+                let copies = LocalRun::open(&folder)?.map(|run| run.copies()).unwrap_or_default();
+                PackedFiles::with_copies(&folder, &owned_path, &copies)
+            });
+            let Ok(packed) = packed.await else { continue };
+
+            let is_edited =
+                packed.as_ref().is_some_and(|it| !history.is_latest(path, &name, it.fingerprint));
+            let packed = packed.or_else(|| PackedFiles::empty(path).ok())?;
+            // A missing or empty folder leaves its volume alone.
+            if packed.is_folder && packed.is_empty && files.volume.is_some()
+                || packed.matches(files)
+            {
+                continue;
+            }
+            uploads.push(ChangedUpload {
+                deployed: files.clone(),
+                is_read_only: mount.read_only,
+                is_own: files.fingerprint.is_some_and(|it| history.contains(path, it)),
+                is_edited,
+            });
+        }
+
+        (!uploads.is_empty()).then(|| ChangedUploads { service: service.into(), deployed, uploads })
+    }
+
+    /// Lists the paths for a message.
+    pub fn paths(&self) -> String {
+        let paths = BTreeSet::from_iter(self.uploads.iter().map(|it| it.deployed.written_path()));
+        Vec::from_iter(paths).join(", ")
+    }
+}

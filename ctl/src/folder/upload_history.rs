@@ -1,0 +1,68 @@
+//! Remembers which content of each mounted path this folder has applied. That tells an edit in this
+//! folder from a colleague's change or a rollback.
+
+use super::{context::Context, modules::Draft};
+use crate::terminal::message::Failure;
+use disco_model::{base::digest::Digest, projects::project::ProjectName};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How many uploads are remembered for each path. After a failed update, a service runs an earlier
+/// upload than the last one.
+const UPLOADS_MAX: usize = 16;
+
+/// The uploads of each path, oldest first.
+#[derive(Default, Serialize, Deserialize)]
+pub struct UploadHistory(BTreeMap<String, Vec<Upload>>);
+
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Upload {
+    fingerprint: String,
+    /// The services that the apply concerned. Empty: all services.
+    services: BTreeSet<String>,
+}
+
+impl UploadHistory {
+    /// A missing or damaged file counts as an empty history.
+    pub fn read(context: &Context, project: &ProjectName) -> UploadHistory {
+        context.json(&file_name(project)).ok().flatten().unwrap_or_default()
+    }
+
+    /// Adds the uploads of a draft that has been applied.
+    ///
+    /// # Errors
+    /// The history cannot be written.
+    pub fn record(context: &Context, project: &ProjectName, draft: &Draft) -> Result<(), Failure> {
+        if draft.files.fingerprints.is_empty() {
+            return Ok(());
+        }
+
+        let mut history = UploadHistory::read(context, project);
+        for (path, fingerprint) in &draft.files.fingerprints {
+            let new = Upload { fingerprint: fingerprint.hex(), services: draft.scope.only.clone() };
+            let uploads = history.0.entry(path.clone()).or_default();
+            uploads.retain(|upload| *upload != new);
+            uploads.push(new);
+            uploads.drain(..uploads.len().saturating_sub(UPLOADS_MAX));
+        }
+
+        // The fingerprint of a short password file would allow guessing.
+        context.write_secret_json(&file_name(project), &history)
+    }
+
+    /// Whether this folder has applied this content.
+    pub fn contains(&self, path: &str, fingerprint: Digest) -> bool {
+        self.0.get(path).into_iter().flatten().any(|it| it.fingerprint == fingerprint.hex())
+    }
+
+    /// Whether this is the content that this folder has last applied to the service.
+    pub fn is_latest(&self, path: &str, service: &str, fingerprint: Digest) -> bool {
+        let mut uploads = self.0.get(path).into_iter().flatten();
+        let latest = uploads.rfind(|it| it.services.is_empty() || it.services.contains(service));
+        latest.is_some_and(|upload| upload.fingerprint == fingerprint.hex())
+    }
+}
+
+fn file_name(project: &ProjectName) -> String {
+    format!("uploads.{}", project.name())
+}
