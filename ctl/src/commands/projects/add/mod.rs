@@ -53,6 +53,12 @@ pub fn run(
         failure.hint(format!("`disco init {}` makes a new project folder", plain(&given.first)))
     })?;
     let addition = Addition::new(&context, out, given, eject, &text)?;
+
+    // `disco init --provider` adds the folder's Compose file, which older scripts then add again.
+    if !eject && addition.is_declared_in(&text) {
+        out.say(format!("{ENTRY} already declares the stack `{}`", addition.stack.name));
+        return Ok(Exit::Done);
+    }
     if text.contains(&addition.import)
         || !eject && modules::is_imported(&text, &addition.stack.file)
     {
@@ -61,6 +67,7 @@ pub fn run(
             addition.stack.name
         )));
     }
+
     let call = |cluster: &str| match addition.module {
         Some(_) => format!("  {}({cluster});", addition.name),
         None => format!("  {cluster}.stack({});", addition.name),
@@ -74,6 +81,7 @@ pub fn run(
             call("cluster").trim()
         ))
     })?;
+
     if let Some((name, text)) = &addition.module {
         write_new(&context.folder.join(name), text)?;
         out.say(format!("wrote {name}"));
@@ -170,6 +178,17 @@ pub fn write_with_stack(
 }
 
 impl Addition {
+    /// Whether this text of cluster.js imports the file with the same attributes, and declares it.
+    fn is_declared_in(&self, text: &str) -> bool {
+        let source = &self.import[format!("import {}", self.name).len()..];
+        let mut names =
+            text.lines().filter_map(|line| line.strip_prefix("import ")?.strip_suffix(source));
+        names.any(|name| {
+            let call = format!("cluster.stack({name});");
+            text.lines().any(|line| line.trim_start().starts_with(&call))
+        })
+    }
+
     /// `text`: the current content of cluster.js.
     fn new(
         context: &Context,
@@ -331,6 +350,11 @@ mod tests {
             is_of_env_file: false,
         };
         run(&at("static"), out, &other, false).unwrap();
+        let script = || fs::read_to_string(dir.path().join("static").join(ENTRY)).unwrap();
+        let before = script();
+        run(&at("static"), out, &other, false).unwrap();
+        assert_eq!(script(), before);
+        let other = ComposeFiles { env_files: files.env_files.clone(), ..other };
         assert_eq!(
             run(&at("static"), out, &other, false).unwrap_err().what(),
             "cluster.js has the stack `blog` already"
