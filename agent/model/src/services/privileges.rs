@@ -254,6 +254,7 @@ fn of_options(options: &ContainerOptions, privileges: &mut Vec<NodePrivilege>) {
         hairpin: _,
         unset_env: _,
         swap: _,
+        ipv4_addresses: _,
     } = options;
 
     privileges.extend(unconfined.then_some(NodePrivilege::NoSyscallFilter));
