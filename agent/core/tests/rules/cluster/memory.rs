@@ -194,7 +194,7 @@ fn the_task_of_a_lost_node_goes_where_it_fits_and_none_is_refused() {
 
 fn kill(cluster: &Cluster, at_ms: u64, cause: KillCause) -> MemoryKill {
     let task = cluster.newest("web").number;
-    MemoryKill { at_ms, task, service: "web".into(), cause, workers: 1, used: 0 }
+    MemoryKill { at_ms, task, service: "web".into(), cause, workers: 1, used: 320 << 20 }
 }
 
 #[test]
@@ -223,7 +223,10 @@ fn a_full_machine_gets_a_note_and_a_stall_or_a_kill_a_problem() {
     assert_eq!(cluster.problems(), [""; 0]);
     for (cause, words) in [
         (None, format!("node n1 stalls for lack of memory (50 MiB left); {largest}: limit")),
-        (Some(KillCause::Guard), format!("has killed processes of web.1; {largest}: limit")),
+        (
+            Some(KillCause::Guard),
+            "has killed processes of web.1; its largest tasks are web.1 (320 MiB), db.2".into(),
+        ),
         (Some(KillCause::Share), "raise `memory` in its disco.toml".into()),
         (Some(KillCause::Limit), "task web.1 on n1 has reached its memory limit".into()),
     ] {

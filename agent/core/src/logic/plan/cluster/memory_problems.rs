@@ -37,7 +37,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         if memory.is_full() && of_machine(input, node, memory).is_none() {
             let left = rounded(memory.machine.available);
             let mut note = format!("node {name} has little memory left ({left})");
-            let largest = largest(input, node);
+            let largest = largest(input, node, &[]);
             if !largest.is_empty() {
                 note += &format!("; its largest tasks are {}", largest.join(", "));
             }
@@ -74,8 +74,8 @@ fn of_machine(input: &PlanInput, node: &NodeRecord, memory: &NodeMemory) -> Opti
         is_stalling,
         is_share: !is_stalling && kills.iter().all(|kill| kill.cause == KillCause::Share),
         by_others: kills.is_empty() && memory.is_full() && of_tasks < memory.machine.total / 4,
-        killed: kills.into_iter().map(id).collect(),
-        largest: largest(input, node),
+        killed: kills.iter().copied().map(id).collect(),
+        largest: largest(input, node, &kills),
     })
 }
 
@@ -100,10 +100,16 @@ fn id(kill: &MemoryKill) -> String {
     format!("{}.{}", kill.service, kill.task.0)
 }
 
-fn largest(input: &PlanInput, node: &NodeRecord) -> Vec<String> {
+/// Names the node's largest tasks. A victim counts with its size at the kill, because after its
+/// restart the list would point at innocent tasks.
+fn largest(input: &PlanInput, node: &NodeRecord, kills: &[&MemoryKill]) -> Vec<String> {
+    let size = |task: &TaskRecord| {
+        let at_kill = kills.iter().find(|kill| kill.task == task.number).map(|kill| kill.used);
+        input.observed.memory.used(task).max(at_kill)
+    };
+
     let tasks = input.state.tasks.on(node.id);
-    let mut tasks: Vec<_> =
-        tasks.filter_map(|task| Some((task, input.observed.memory.used(task)?))).collect();
+    let mut tasks: Vec<_> = tasks.filter_map(|task| Some((task, size(task)?))).collect();
     tasks.sort_by_key(|(_, bytes)| Reverse(*bytes));
     tasks
         .into_iter()
