@@ -62,6 +62,7 @@ fn operate(world: &mut World, caller: &Principal) -> Vec<String> {
     for op in [
         WriteOp::Command(Command::ServiceRun(name())),
         WriteOp::Batch(vec![WriteOp::Command(Command::ServiceRestart(name()))]),
+        WriteOp::DryRun(vec![WriteOp::Command(Command::ServiceRestart(name()))]),
         in_blog(ProjectChange::ServicesStart(vec![name()])),
         in_blog(ProjectChange::ServicesRecreate(vec![name()])),
         in_blog(ProjectChange::StopTimeout { services: vec![name()], ms: 1 }),

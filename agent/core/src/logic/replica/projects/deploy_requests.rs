@@ -137,7 +137,7 @@ fn check_operation(
     permissions: Option<Permissions>,
 ) -> Result<(), String> {
     match op {
-        WriteOp::Batch(all) => {
+        WriteOp::Batch(all) | WriteOp::DryRun(all) => {
             all.iter().try_for_each(|op| check_operation(state, op, own, permissions))
         }
         WriteOp::Command(command) => {
