@@ -32,6 +32,12 @@ impl Origin {
     pub fn of(stored: &StoredVariables) -> Origin {
         let text = stored.manifest.as_deref().unwrap_or_default();
         let document: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
-        Origin::deserialize(&document[Origin::KEY]).unwrap_or_default()
+        let mut origin = Origin::deserialize(&document[Origin::KEY]).unwrap_or_default();
+
+        // A removed project leaves its record with its secrets, but its ports count as new again.
+        if !stored.has_version {
+            origin.ports.clear();
+        }
+        origin
     }
 }

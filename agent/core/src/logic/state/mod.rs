@@ -213,6 +213,10 @@ pub struct State {
     /// `Some(true)`: the cluster was made at kind 11 or later; see `BuildOptions::user_namespace`.
     #[n(76)]
     pub isolates_builds: Option<bool>,
+    /// The last `ModuleSet::variables` of each removed project that still has secrets. It tells the
+    /// next apply which values to keep if its folder lacks them (kind 12).
+    #[n(77)]
+    pub kept_manifests: Option<BTreeMap<ProjectName, String>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -77,7 +77,7 @@ impl State {
         #[rustfmt::skip]
         let State {
             cluster, name, settings, kv, kv_bytes, kinds_in_use, services, tasks, last_task, script, projects, users, volumes, secrets,
-            certificates, dns_names, drill, isolates_builds,
+            certificates, dns_names, drill, isolates_builds, kept_manifests,
             // These belong to the old nodes and machines, or to the old CA. `disco restore` pushes
             // the images again.
             ca: _, epoch: _, desired_nodes: _, nodes: _, removed: _, next_member: _, instances: _, next_ordinal: _, launches: _, tokens: _,
@@ -94,6 +94,7 @@ impl State {
         self.origin =
             Some(RestoreOrigin { cluster, index: backup.index, awaited_nodes: nodes, missing });
         self.drill = drill;
+        self.kept_manifests = kept_manifests;
         self.isolates_builds = isolates_builds;
         self.count_awaited_nodes(nodes);
         self.restore_services();

@@ -524,6 +524,11 @@ impl State {
             if is_generated { keeps_generated } else { keeps_all && !is_of_run }
         });
         self.secrets.take_if(|secrets| secrets.is_empty());
+
+        if keeps_all && let Some(manifest) = script.in_force().and_then(|set| set.variables.clone())
+        {
+            self.kept_manifests.get_or_insert_default().insert(project.clone(), manifest);
+        }
         self.drop_secrets_without_data();
     }
 
@@ -558,6 +563,13 @@ impl State {
             self.secrets.get_or_insert_default().remove(&key);
             self.secrets.take_if(|secrets| secrets.is_empty());
         }
+
+        let mut manifests = self.kept_manifests.take().unwrap_or_default();
+        manifests.retain(|project, _| {
+            let is_back = self.script_of(project).is_some_and(|it| it.in_force().is_some());
+            !is_back && self.secrets_of(project).next().is_some()
+        });
+        self.kept_manifests = (!manifests.is_empty()).then_some(manifests);
     }
 
     /// For each secret of the project, the services that use it, either in their newest version or

@@ -142,8 +142,13 @@ impl State {
             return None;
         }
         let in_force = self.script_of(project).and_then(|script| script.in_force());
+        let manifest = match in_force {
+            Some(set) => set.variables.clone(),
+            None => self.kept_manifests.as_ref().and_then(|all| all.get(project).cloned()),
+        };
+
         let mut stored = StoredVariables {
-            manifest: in_force.and_then(|set| set.variables.clone()),
+            manifest,
             has_version: in_force.is_some(),
             comparison: secrets_key.map(|key| Comparison {
                 salt: derived_key(key, &format!("disco variables: {project}")),
