@@ -143,6 +143,7 @@ RULES: dict[str, dict[str, Rule]] = {
         "disco status": Rule(needs=guides.after_boot, then="disco exec web grep order /data/orders.txt"),
     },
     "docs/guides/recovery.md": {
+        "blog": Rule("elsewhere", "years"),
         "disco restore": Rule(bucket=True, given=DB + TO_BUCKET, swap={"https://s3.example.com": S3}, then=HAS_ROW, before="""
             disco exec db -- sh -c 'echo kept >/var/lib/postgresql/data/row'; echo ann:key | disco secret set s3
             echo correct horse battery staple | disco backup; disco volume backup data; disco destroy --yes"""),
