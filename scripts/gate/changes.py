@@ -51,7 +51,8 @@ SUBJECTS = {
     ),
     "volumes": Subject(
         "volume copies backup restore restoring drill bucket storage disk files archive",
-        "restic containers:copied:: containers:stored:: docker:kept scenes:files scenes:restoring trouble total-loss memprof:copies",
+        "restic containers:copied:: containers:stored:: docker:kept scenes:files scenes:restoring trouble total-loss memprof:copies "
+        "scenes:years",
     ),
     "memory": Subject("memory cgroups hungry", "small machine memprof:containers"),
     "losses": Subject("loss failover", "three-servers reboots sim:losses"),

@@ -275,6 +275,8 @@ FULL = [
     scenes("scenes:docker-api", "docker-api", after=["tools:manual"]),
     # A drill beside production, a restore that lacks things, and a revoked certificate.
     scenes("scenes:restoring", "restoring", after=["tools:clouds"]),
+    # Moves the date by 14 months: backups are thinned and expire, and certificates and logins are renewed.
+    scenes("scenes:years", "years", needs=["pebble", "restic"]),
     # Full and broken disks, hung processes, reboots and losses on small servers, while a witness calls the site and reads the status.
     scenes("trouble", needs=["e2fsprogs", "restic", "xfsprogs"]),
     # Harmless events that resemble the trigger of an automatic action, with PostgreSQL and Redis.
