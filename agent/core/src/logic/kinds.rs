@@ -188,7 +188,7 @@ pub const DAILY_BACKUPS: u32 = 12;
 pub(crate) const DISK_CLEANER: u32 = 12;
 
 /// The state records which nodes have announced their shutdown.
-pub const PLANNED_REBOOTS: u32 = 12;
+pub(crate) const PLANNED_REBOOTS: u32 = 12;
 /// A standby records its images, and stays until its replacement is ready. A failover runs
 /// migrations again.
 pub(crate) const STACK_FAILOVER: u32 = 12;

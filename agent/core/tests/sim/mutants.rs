@@ -146,7 +146,10 @@ mutants! {
     // keep running if the daemon hangs or has restarted.
     LeaseNotEnforced "lease-not-enforced" |o| { group(o); calm(o); containers(o); (o.on_loss, o.safety_ms) = (true, 2_000) },
     // The daemon stops for a reboot without telling the cluster.
-    ShutdownNotAnnounced "shutdown-not-announced" |o| { group(o); calm(o); containers(o); (o.on_loss, o.safety_ms) = (true, 2_000) },
+    ShutdownNotAnnounced "shutdown-not-announced" |o| {
+        group(o); calm(o); containers(o);
+        (o.on_loss, o.safety_ms, o.ending_is_schedule, o.ending_is_hidden) = (true, 2_000, false, false)
+    },
     // When a volume is moved, the new volume is filled from the early copy, which was made while
     // the services were still writing.
     MoveLosesWrites "move-loses-writes" |o| { group(o); containers(o); (o.whim_every_ms, o.safety_ms) = (500, 25_000) },

@@ -7,7 +7,7 @@
 
 use crate::{
     cluster::{
-        forks::{until, write},
+        forks::{try_write_op, until},
         promotion::membership,
     },
     counts::Count,
@@ -17,7 +17,7 @@ use crate::{
     volumes::mirrors::{switch_off, switch_on},
     world::{Event, World},
 };
-use disco_core::logic::{kinds, state::State};
+use disco_core::logic::state::State;
 use disco_model::{
     base::limits::RESTORE_AFTER_MS_MIN,
     command::Command,
@@ -253,13 +253,17 @@ pub fn play_in(world: &mut World) {
 fn reboot_slowly(world: &mut World) {
     let Some(state) = world.leader_state() else { return };
     let Some(volume) = state.volume(OWN[0]).cloned() else { return };
-    let can_announce = state.kinds_allowed() >= kinds::PLANNED_REBOOTS;
     let holder = world.host_of(volume.node).expect("each node has a machine");
+    let set_drained = |world: &mut World, drain: bool| {
+        until(world, "the cluster accepts no drain", |world| {
+            try_write_op(world, WriteOp::NodeDrain { node: volume.node.to_string(), drain })
+        });
+    };
 
     // Either a drain or an announcement must be enough.
-    let is_drained = !can_announce || world.rng.chance(300);
+    let is_drained = world.rng.chance(300);
     if is_drained {
-        write(world, Command::NodeDrain { node: volume.node, drain: true });
+        set_drained(world, true);
     } else {
         let is_silent = world.mutant == Some(Mutant::ShutdownNotAnnounced);
         world.machines[holder].is_switched_off = true;
@@ -283,7 +287,7 @@ fn reboot_slowly(world: &mut World) {
         world.leader_state().is_some_and(|state| !state.is_lost(volume.node))
     });
     if is_drained {
-        write(world, Command::NodeDrain { node: volume.node, drain: false });
+        set_drained(world, false);
     }
     settle(world);
     assert!(
