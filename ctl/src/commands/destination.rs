@@ -130,8 +130,9 @@ pub fn check_environment(global: &GlobalFlags, command: &Command) -> Result<(), 
 
 /// Names a remote cluster before the command changes it.
 pub fn announce(global: &GlobalFlags, command: &Command, out: Out) {
-    // The task that deploys a commit runs in its cluster.
-    if !may_change(command) || is_commit() {
+    // The task that deploys a commit runs in its cluster. And cron mails any output of `pull -q`.
+    let is_quiet = matches!(command, Command::Pull { is_quiet: true, .. });
+    if !may_change(command) || is_commit() || is_quiet {
         return;
     }
     // The command itself reports a wrong folder.

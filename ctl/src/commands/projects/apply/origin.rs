@@ -69,7 +69,7 @@ pub fn opened_ports(draft: &Draft, planned: &v1::PlanReply, before: &v1::Status)
         expected.extend([(80, false), (80, true), (443, false), (443, true)]);
     }
 
-    // A deploy certificate's status lacks the ports of other projects.
+    // Earlier releases send only the ports of all projects.
     let wanted = port_set(planned.project_ports.as_ref().or(planned.open_ports.as_ref()));
     let opened = wanted.difference(&expected);
     opened.map(|(port, udp)| format!("port {port}{}", if *udp { "/udp" } else { "" })).collect()
