@@ -1,4 +1,4 @@
-//! Decides when a migration runs again after a failover. See `state/volumes/reruns.rs`.
+//! Decides when a migration runs again after a failover. See `state/volumes/failover/reruns.rs`.
 
 use crate::logic::{
     plan::{Decision, PlanInput},

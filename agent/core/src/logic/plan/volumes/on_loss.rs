@@ -1,5 +1,5 @@
 //! Implements the volume option `on_loss`, which restores the volumes of a lost node from their
-//! backups. Decides when the restore begins, and on which node. See `state/volumes/on_loss.rs`.
+//! backups. Decides when the restore begins, and on which node. See `state/volumes/failover/on_loss.rs`.
 
 use super::successors::successors;
 use crate::logic::{

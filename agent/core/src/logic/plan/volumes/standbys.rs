@@ -1,4 +1,4 @@
-//! Chooses the standby nodes of volumes with `on_loss`. See `state/volumes/standbys.rs`.
+//! Chooses the standby nodes of volumes with `on_loss`. See `state/volumes/failover/standbys.rs`.
 
 use super::{
     host_paths::sought,

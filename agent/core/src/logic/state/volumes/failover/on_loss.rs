@@ -140,11 +140,19 @@ impl State {
             .filter_map(|new| Some((new, new.copy.as_ref()?)))
     }
 
-    pub(super) fn change_source(&mut self, number: u64) -> Option<&mut CopySource> {
+    pub(in crate::logic::state::volumes) fn change_source(
+        &mut self,
+        number: u64,
+    ) -> Option<&mut CopySource> {
         self.volumes.as_mut()?.trashed.get_mut(&number)?.copy.as_mut()
     }
 
-    pub(super) fn volume_lost(&mut self, name: &str, to: NodeId, silent_ms: u64) -> CommandOutcome {
+    pub(in crate::logic::state::volumes) fn volume_lost(
+        &mut self,
+        name: &str,
+        to: NodeId,
+        silent_ms: u64,
+    ) -> CommandOutcome {
         let is_lost = self.volume(name).is_some_and(|volume| self.is_lost(volume.node));
         let parts = match self.loss(name) {
             Ok(loss) if is_lost && silent_ms >= loss.after_ms => loss.parts,
@@ -180,7 +188,10 @@ impl State {
     }
 
     /// Records that the new volume with this number has received all data from its backup.
-    pub(super) fn volume_filled(&mut self, number: u64) -> CommandOutcome {
+    pub(in crate::logic::state::volumes) fn volume_filled(
+        &mut self,
+        number: u64,
+    ) -> CommandOutcome {
         self.check_losses();
         let Some(source) = self.change_source(number).filter(|source| !source.together.is_empty())
         else {
@@ -227,7 +238,10 @@ impl State {
 
     /// Called when a person has seen the loss. `is_seen` gets the name of a volume, and what it
     /// lacks.
-    pub(super) fn forget_dropped_writes(&mut self, is_seen: impl Fn(&str, DroppedWrites) -> bool) {
+    pub(in crate::logic::state::volumes) fn forget_dropped_writes(
+        &mut self,
+        is_seen: impl Fn(&str, DroppedWrites) -> bool,
+    ) {
         for (name, volume) in self.volumes.iter_mut().flat_map(|volumes| &mut volumes.by_name) {
             volume.dropped.take_if(|dropped| is_seen(name, *dropped));
         }

@@ -128,7 +128,11 @@ impl State {
         declared.filter(is_needed).collect()
     }
 
-    pub(super) fn set_standby(&mut self, name: &str, node: Option<NodeId>) -> CommandOutcome {
+    pub(in crate::logic::state::volumes) fn set_standby(
+        &mut self,
+        name: &str,
+        node: Option<NodeId>,
+    ) -> CommandOutcome {
         let Some(volume) = self.volume(name) else {
             return CommandOutcome::because(RefusalReason::NoVolume {
                 volume: bounded(name, NAME_BYTES_MAX),
@@ -200,7 +204,7 @@ impl State {
         volumes.standbys.get_or_insert_default().insert(volume, standby);
     }
 
-    pub(super) fn standby_unpacked(
+    pub(in crate::logic::state::volumes) fn standby_unpacked(
         &mut self,
         number: u64,
         snapshot: String,
@@ -231,7 +235,7 @@ impl State {
 
     /// Lets the restore that was just prepared with this number fill the standby's folder instead,
     /// if that is on the same node. Returns the number of the new volume.
-    pub(super) fn use_standby(&mut self, number: u64) -> Option<u64> {
+    pub(in crate::logic::state::volumes) fn use_standby(&mut self, number: u64) -> Option<u64> {
         let new = self.trashed_volume(number).ok()?;
         let lost = new.copy.as_ref()?.replaces;
         let standby = self.standby_of(lost)?.active();
@@ -254,7 +258,7 @@ impl State {
     }
 
     /// Ends the standbys whose volume was removed, replaced or renamed, and those of removed nodes.
-    pub(super) fn check_standbys(&mut self) {
+    pub(in crate::logic::state::volumes) fn check_standbys(&mut self) {
         let is_needed = |(volume, standby): &(u64, &StandbyCopy)| {
             self.volume(&standby.name).is_some_and(|named| named.number == *volume)
                 && self.nodes.contains_key(&standby.node)

@@ -48,7 +48,7 @@ impl State {
     }
 
     /// Marks the services whose work is missing from this volume, which a failover has restored.
-    pub(super) fn request_reruns(&mut self, volume: &str) {
+    pub(in crate::logic::state::volumes) fn request_reruns(&mut self, volume: &str) {
         let backup_ms = self.volume(volume).and_then(|volume| volume.restored_ms).unwrap_or(0);
         let undone = self.services.values().filter(|service| {
             service.finished_ms >= Some(backup_ms)

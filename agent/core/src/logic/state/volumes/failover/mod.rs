@@ -1,0 +1,5 @@
+//! Failovers from backups: the restore, the standbys that prepare it, and the migrations after it.
+
+pub(in crate::logic::state) mod on_loss;
+mod reruns;
+mod standbys;
