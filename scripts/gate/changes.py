@@ -25,7 +25,7 @@ class Subject(NamedTuple):
 SUBJECTS = {
     "cluster": Subject(
         "cluster raft peers store pki startup upgrade renew compat",
-        "node cluster chaos trouble upgrade older containers:stored:: scenes:share "
+        "node cluster chaos trouble controls upgrade older containers:stored:: scenes:share "
         "memprof:idle memprof:leader-changes memprof:snapshot memprof:joins memprof:load memprof:requests",
     ),
     "machines": Subject(
