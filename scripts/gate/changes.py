@@ -36,7 +36,7 @@ SUBJECTS = {
     "projects": Subject(
         "project script deploy build secret folder guestbook",
         "node:script:: cluster:declared:: cluster:projects:: containers:versions:: ship deploy scenes:scripting scenes:sockets "
-        "memprof:script memprof:hooks memprof:deploys sim:everyday sim:team two-commands",
+        "memprof:script memprof:hooks memprof:deploys sim:everyday sim:team two-commands guides-as-ci",
     ),
     "services": Subject(
         "service task runner runtime container image health rollout drain namespace",
