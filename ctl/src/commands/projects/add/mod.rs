@@ -7,7 +7,7 @@ use super::init;
 use crate::{
     args::{GlobalFlags, table::ComposeFiles},
     compose::{
-        DOCKERFILE_SERVICE, Stack, is_compose, is_dockerfile,
+        DOCKERFILE_SERVICE, OVERRIDES, Stack, is_compose, is_dockerfile,
         read_options::{Naming, ReadOptions},
         script,
     },
@@ -55,7 +55,7 @@ pub fn run(
     let addition = Addition::new(&context, out, given, eject, &text)?;
 
     // `disco init --provider` adds the folder's Compose file, which older scripts then add again.
-    if !eject && addition.is_declared_in(&text) {
+    if !eject && addition.is_declared_in(&text, &context.folder) {
         out.say(format!("{ENTRY} already declares the stack `{}`", addition.stack.name));
         return Ok(Exit::Done);
     }
@@ -179,7 +179,13 @@ pub fn write_with_stack(
 
 impl Addition {
     /// Whether this text of cluster.js imports the file with the same attributes, and declares it.
-    fn is_declared_in(&self, text: &str) -> bool {
+    fn is_declared_in(&self, text: &str, folder: &Path) -> bool {
+        // Without an override file, the attribute that skips it makes no difference.
+        let file = folder.join(&self.stack.file);
+        let has_override = OVERRIDES.iter().any(|name| file.with_file_name(name).exists());
+        let text =
+            if has_override { text.to_owned() } else { text.replace(", override: \"local\"", "") };
+
         let source = &self.import[format!("import {}", self.name).len()..];
         let mut names =
             text.lines().filter_map(|line| line.strip_prefix("import ")?.strip_suffix(source));
