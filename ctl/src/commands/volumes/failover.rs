@@ -153,13 +153,29 @@ async fn until_untied_run(
             tied.push(problem.to_string());
         }
     }
-    until_running(session, before, services.clone()).await?;
+
+    // A repeated migration gives its service a new version, which ends the wait for the old one.
+    let mut versions = versions_of(&status, &services);
+    while let Err(failure) = until_running(session, before, services.clone()).await {
+        let Ok(now) = session.client.status(false).await else { return Err(failure) };
+        let current = versions_of(&now, &services);
+        if current == versions {
+            return Err(failure);
+        }
+        versions = current;
+    }
+
     if tied.is_empty() {
         return check_folders(session, &services).await;
     }
     Err(Failure::negative(tied.join("; ")).hint(format!(
         "once another node has what they need, `disco node rm {node}` lets them start there"
     )))
+}
+
+fn versions_of(status: &v1::Status, names: &[String]) -> Vec<u64> {
+    let services = status.services.iter().filter(|service| names.contains(&service.name));
+    services.map(|service| service.version).collect()
 }
 
 /// No backup fills a bind mount, so a service may have started on another node's files.
