@@ -315,7 +315,7 @@ Asks you to confirm that they are lost, unless the provider confirms it. If some
             valued(
                 "deploy",
                 "PROJECT",
-                "print a line that lets a CI job plan, apply and deploy only this project",
+                "print a line that lets a CI job deploy and operate only this project",
             ),
             valued(
                 "allow",
@@ -339,7 +339,7 @@ What --allow can give to a deploy certificate; `run`, `processes`, `node`, `buil
   processes  services without an image
   node       options that give something of the node, like its folders, devices, network, or `privileged`
   builds     builds on a node, which give that node to the Dockerfile
-  projects   links to other projects, their images, and paths below their public hosts
+  projects   links to other projects, their networks, volumes and images, and paths below their public hosts
   cluster    for the first project: the cluster's options, its number of nodes, and the bucket for its backup",
         parse: issue,
     },
