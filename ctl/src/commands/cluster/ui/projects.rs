@@ -60,7 +60,7 @@ struct Deploy {
     why: Option<String>,
     /// The query for `/logs`.
     log: Option<String>,
-    /// The cluster keeps these lines of a failed commit, also when the nodes have dropped the log.
+    /// The end of a failed commit's log. It is empty unless an earlier release has stored it.
     last_lines: Option<String>,
     rollback: Option<String>,
 }

@@ -64,7 +64,8 @@ pub async fn run(
     }
     let (found, exit) = look_up_all(&mut session, &declared, &services).await?;
 
-    // This comes first, because it is refused to a deploy certificate.
+    // A deploy certificate may not release the images of `disco from-docker`. Try that first, so
+    // that the refusal changes nothing.
     taken_over::release_images(&mut session.client, &project, &found).await?;
 
     let is_pushed = |name: &str| status.images.iter().any(|image| image.name == full_name(name));
