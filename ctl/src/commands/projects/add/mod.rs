@@ -360,7 +360,7 @@ mod tests {
         let before = script();
         run(&at("static"), out, &other, false).unwrap();
         assert_eq!(script(), before);
-        let other = ComposeFiles { env_files: files.env_files.clone(), ..other };
+        let other = ComposeFiles { at_localhost: true, ..other };
         assert_eq!(
             run(&at("static"), out, &other, false).unwrap_err().what(),
             "cluster.js has the stack `blog` already"
