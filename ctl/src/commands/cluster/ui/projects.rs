@@ -344,6 +344,7 @@ mod tests {
         let own = json!({
             "name": "deploy-tool", "short": "deploy-tool",
             "restart": "disco service restart /deploy-tool", "shell": "disco exec /deploy-tool",
+            "published": [],
         });
         assert_eq!(shown(&status, "/", &Details::default())["services"], json!([own]));
     }
