@@ -97,9 +97,15 @@ impl UpdateCopies<'_> {
             .collect()
     }
 
-    /// Lists the backups that have failed, for the person who watches the update. The plan has
-    /// announced the others, and [`Self::way_back`] names them if the update fails.
+    /// Lists the backups that have failed, and those from before an update that this one repairs or
+    /// takes back. The plan has announced the others, and [`Self::way_back`] names them if the
+    /// update fails.
     pub fn notes(&self) -> Vec<String> {
-        self.0.iter().filter_map(UpdateCopy::failure).collect()
+        let mut notes = Vec::new();
+        for backup in self.0 {
+            let without_routine_backup = UpdateCopy { copy: None, ..backup.clone() };
+            notes.extend(without_routine_backup.sentences());
+        }
+        notes
     }
 }

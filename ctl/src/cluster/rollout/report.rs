@@ -183,7 +183,7 @@ impl Awaited {
         }
     }
 
-    /// Reports each failed backup before an update once, and remembers whose log to show.
+    /// Reports each note on the backups before an update once, and remembers whose log to show.
     fn note(&mut self, seen: &mut RolloutProgress, service: &v1::Service) {
         for note in &service.copy_notes {
             if service.roll() == Roll::Going && self.copy_notes.insert(note.clone()) {

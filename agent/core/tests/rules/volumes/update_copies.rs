@@ -183,6 +183,7 @@ fn a_return_to_the_image_before_also_names_the_copy_from_that_time() {
             (copies.earlier, copies.copy.map(|copy| copy.at_ms)),
             (last, Some(cluster.state.stamp_ms))
         );
+        assert_eq!(cluster.service("db").copies().notes().len(), copies.earlier.iter().len());
         last = copies.copy;
     }
 }
