@@ -267,7 +267,7 @@ FULL = [
             after=["tools:machines"],
             needs=["bsdutils", "git", "openssh-client"],
         )
-        for name in ("short", "sixty-steps")
+        for name in ("short", "sixty-steps", "forty-steps")
     ),
     scenes("scenes:files", "files"),
     scenes("scenes:folders", "folders", after=["tools:traefik"], needs=["docker.io", "uidmap"]),
