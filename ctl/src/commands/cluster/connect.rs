@@ -16,9 +16,9 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::cluster::admin::AdminScope;
+use disco_model::{cluster::admin::AdminScope, projects::project::ProjectName};
 use disco_pki::{PkiError, Subject};
-use proto::Spawner;
+use proto::{Spawner, v1};
 use std::{io::Read as _, path::Path};
 
 /// Maximum size of the line. A valid line is only about 2,000 bytes long.
@@ -67,6 +67,15 @@ pub async fn run(
         ));
     }
     Ok(Exit::Done)
+}
+
+/// Whether a Compose stack of the first project has this name, while no project of this name has
+/// services. Compose calls a stack a project, so the two are easily confused.
+fn is_only_a_stack(project: &ProjectName, services: &[v1::Service]) -> bool {
+    let prefix = format!("{project}-");
+    let is_in_stack = |name: &str| ProjectName::of(name).is_first() && name.starts_with(&prefix);
+    services.iter().any(|service| is_in_stack(&service.name))
+        && !services.iter().any(|service| project.owns(&service.name))
 }
 
 /// Prints a line with a new key and its certificate. `name`: the name that `disco ca ls` shows.
@@ -119,7 +128,18 @@ pub async fn issue(
                 .because("the node that answered runs an older release; upgrade it first"));
         }
     };
-    let seeds = session.client.status(true).await.map_err(|e| e.failure(CANNOT_ISSUE))?.seeds;
+
+    let status = session.client.status(true).await.map_err(|e| e.failure(CANNOT_ISSUE))?;
+    if let AdminScope::Deploy(project, _) = &scope
+        && is_only_a_stack(project, &status.services)
+    {
+        session.out.say(format!(
+            "warning: this login is for a new project `{project}`; the running services \
+             `{project}-*` belong to the first project, which needs `--deploy /`"
+        ));
+    }
+
+    let seeds = status.seeds;
     let identity = issued(&reply, &key);
     // With `--socket`, the folder's addresses are not in use, so take the nodes' addresses from the
     // reply. Otherwise use this folder's addresses, which are known to be reachable.
