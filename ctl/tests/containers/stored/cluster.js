@@ -53,6 +53,7 @@ export function configure(cluster) {
       logs: { size: "1MiB", to: "syslog+tls://192.0.2.14:6514", requests: true },
     }),
     ...from(10, { unset_env: ["FROM"], other_writers: true, stop: { signal: "SIGTERM" } }),
+    ...from(11, { memory: "64MiB", swap: "32MiB", oom_score_adj: 500 }),
   });
   if (kind < 9) return;
 
@@ -71,4 +72,12 @@ export function configure(cluster) {
   cluster.key("ping").on("change", (value) => append("pong", value));
   cluster.on("service.deployed", (event) => append("deployed", event.subject));
   every("7d", () => append("weeks", "one more"));
+  if (kind < 11) return;
+
+  cluster.service("pinned", {
+    command: ["sleep", "9999999"], stop, health: { grace: "100ms" }, place: { node: "n2" },
+    env: { LOGIN: `ann:${secret("password")}@db` },
+  });
+  cluster.service("single", { image: "app", command: ["single"], replicas: 0, place: { at_most_one: true } });
+  every({ cron: "0 3 29 2 *", zone: "Europe/Berlin" }, () => append("leap-years", "one more"));
 }

@@ -244,11 +244,22 @@ fn the_folders_of_88f832cc_open_whole() {
 
 #[test]
 fn the_folders_of_5608299a_open_whole() {
-    let project = open_and_upgrade("5608299a", &[]);
+    opens_with_hooks_and_a_moved_stack("5608299a");
+}
+
+#[test]
+fn the_folders_of_d30103e3_open_whole() {
+    opens_with_hooks_and_a_moved_stack("d30103e3");
+}
+
+fn opens_with_hooks_and_a_moved_stack(release: &str) {
+    let project = open_and_upgrade(release, &[]);
+
     project.ok(&["kv", "set", "ping", "after it"]);
     let calls = || project.ok(&["kv", "get", "pong"]);
     let has_run_once = || calls().trim() == "before the upgrade;after it;";
     wait_until(SOON, "the stored script's hook", has_run_once, calls);
+
     // The stack from Docker keeps its folder, image and port.
     let moved = project.path().join("moved");
     let plan = Command::new(programs::disco()).current_dir(moved).args(["plan", "--json"]).output();
