@@ -128,7 +128,7 @@ pub enum PlannedCall {
         operation: OperationId,
         id: String,
     },
-    /// Terminates a second machine of a launch. The launch itself goes on.
+    /// Terminates a duplicate machine that one launch created. The launch's other machine stays.
     EndTwin {
         operation: OperationId,
         id: String,
@@ -233,6 +233,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
     // The choice of machines to end depends on which nodes are alive. So if the state of a node has
     // changed, just record the change, and leave decisions about machines to the next plan.
     let has_news = !decisions.is_empty();
+
     cluster::min_nodes::decide(input, &mut decisions);
     cluster::unreachable_nodes::decide(input, &mut decisions);
     cluster::joiners::decide(input, &mut decisions);
@@ -244,14 +245,18 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
             machines::node_count::decide(input, &mut decisions);
         }
     }
+
     if input.state.previews_are_due(input.stamp_ms()) {
         let change = ProjectChange::PreviewsDue;
         decisions.push(Decision::Propose(Command::Project { project: ProjectName::FIRST, change }));
     }
+
     let unplaced = services::rollout::decide(input, &mut decisions);
     volumes::host_paths::decide(input, unplaced.keys(), &mut decisions);
     services::replica_range::decide(input, &mut decisions);
-    // These decisions change the room on the nodes, so the next plan judges it.
+
+    // These decisions change the free capacity of the nodes, so autoscaling waits for the next
+    // plan.
     let takes_room = |decision: &Decision| {
         matches!(
             decision,
@@ -267,6 +272,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
     if !has_news && !decisions.iter().any(takes_room) {
         machines::node_range::decide(input, &unplaced, &mut decisions);
     }
+
     volumes::disks::decide(input, &mut decisions);
     volumes::mirrors::decide(input, &mut decisions);
     services::images::decide(input, &mut decisions);
@@ -278,9 +284,11 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
     volumes::standbys::decide(input, &mut decisions);
     volumes::moves::decide(input, &mut decisions);
     volumes::copies::decide(input, &mut decisions);
+
     network::certificates::decide(input, &mut decisions);
     network::dns::decide(input, &mut decisions);
     cluster::upgrade::decide(input, &mut decisions);
+
     decisions
 }
 
@@ -296,8 +304,9 @@ pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> 
         } else {
             None
         };
-        // A full disk may have ended only the daemon. Its services would go on writing, so a
-        // restore is no way out.
+
+        // A full disk may have stopped only the daemon. The node's services would still be writing,
+        // so do not suggest restoring their volumes elsewhere.
         let is_full =
             input.observed.conditions.of(node.id).iter().any(NodeCondition::is_system_disk_full);
         let (copied_volume, copy_age_ms) =
@@ -310,6 +319,7 @@ pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> 
             kept_because,
         });
     }
+
     problems.extend(input.observed.conditions.problems(input.state));
     cluster::memory_problems::problems(input, &mut problems);
     problems.extend(input.observed.failed_starts.problems(input.state));
@@ -326,6 +336,7 @@ pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> 
             waits_for: input.state.ca_waits_for(),
         });
     }
+
     services::problems::problems(input, unplaced, &mut problems);
     services::replica_range::problems(input, &mut problems);
     problems.extend(machines::node_range::problem(input, unplaced));
@@ -334,6 +345,7 @@ pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> 
     volumes::backup_problems::problems(input, &mut problems);
     network::certificates::problems(input, &mut problems);
     network::dns::problems(input, &mut problems);
+
     for project in input.state.projects() {
         let error = input.state.script_of(project).map_or("", |script| script.error.as_str());
         if let Some(first) = error.lines().next() {
@@ -345,10 +357,11 @@ pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> 
         problems.extend(machines::node_count::problem(input));
         problems.extend(machines::node_count::join_problem(input));
     }
+
     problems
 }
 
-/// What the status says about tasks and nodes that follow the load.
+/// Returns the status notes about the autoscaling of services and nodes.
 pub(crate) fn load_notes(input: &PlanInput) -> Vec<String> {
     services::replica_range::notes(input).chain(machines::node_range::note(input)).collect()
 }

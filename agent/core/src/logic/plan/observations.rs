@@ -40,7 +40,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A call that gets no answer for this long is forgotten, so that it can be made again.
 const CALL_FORGOTTEN_AFTER_MS: u64 = 180_000;
 const BACKOFF_MAX_MS: u64 = 30_000;
-/// Each attempt to prune reads much, and a bucket may forbid it for good.
+/// The longest wait between attempts to prune backups. Each attempt reads a lot of data, and a
+/// bucket may forbid pruning permanently.
 const PRUNE_BACKOFF_MAX_MS: u64 = 6 * 3_600_000;
 /// An instance is marked as unlisted once the provider has omitted it from this many consecutive
 /// answers, over a period of at least `UNLISTED_AFTER_MS`. One answer is not enough, because EC2
@@ -171,7 +172,8 @@ pub struct LeaderObservations {
     removed_members: BTreeSet<MemberId>,
     described_at: Option<u64>,
     pub pace: ProviderPolling,
-    /// When a list last showed a change, or this leader began to change a machine.
+    /// When the provider's list of machines last showed a change, or this leader began to change a
+    /// machine.
     stirred_at: u64,
     /// The machines that were launched twice for one decision, each with the operation of that
     /// launch. See `twins()`.
@@ -220,7 +222,7 @@ pub struct LeaderObservations {
     pub host_paths: HostPaths,
     pub(super) steadiness: NodeStability,
     pub(super) room_steps: DiskCleanupSteps,
-    /// By repository: why it was not pruned.
+    /// The error of the last attempt to prune each repository.
     pub(super) prune_failures: BTreeMap<u64, String>,
     /// Up to when this leader's time is in the state. See `VolumeChange::Waited`.
     pub(super) waited_until: u64,
@@ -236,7 +238,8 @@ impl LeaderObservations {
         }
     }
 
-    /// For the rehearsal of a loss: no answer gets old, and no update misses its deadline.
+    /// Disables timeouts while a node failure is simulated: answers about host paths do not expire,
+    /// and no update misses its deadline.
     pub(super) fn stop_timers(&mut self) {
         self.rolling.clear();
         self.host_paths.trusts_state = true;
@@ -458,6 +461,8 @@ impl LeaderObservations {
         began: u64,
     ) {
         self.described_at = Some(began);
+
+        // Find billed machines that have no record in the state.
         let is_known =
             |seen: &InstanceObservation| known.iter().any(|k| seen.operation == Some(k.operation));
         let billed = |seen: &&InstanceObservation| {
@@ -469,6 +474,8 @@ impl LeaderObservations {
             .filter_map(|seen| Some((seen.operation?, seen.id.clone())))
             .collect();
         self.unaccounted = self.strays.iter().map(|(operation, _)| *operation).collect();
+
+        // Update what is known about each recorded instance.
         (self.twins, self.has_twins) = (Vec::new(), false);
         for RecordedInstance { operation, id, expected, node_address } in known {
             let found = self.found.entry(*operation).or_default();
@@ -487,6 +494,7 @@ impl LeaderObservations {
                     .filter(|seen| joined.is_some_and(|kept| kept.id != seen.id))
                     .map(|seen| (*operation, seen.id.clone())),
             );
+
             let recorded = || seen.iter().find(|seen| Some(&seen.id) == id.as_ref());
             match joined
                 .or_else(recorded)
@@ -516,6 +524,7 @@ impl LeaderObservations {
                 }
             }
         }
+
         self.found.retain(|operation, _| known.iter().any(|k| k.operation == *operation));
     }
 
@@ -525,7 +534,7 @@ impl LeaderObservations {
         &self.strays
     }
 
-    /// Second machines of launches whose node runs on another machine.
+    /// Returns the duplicate machines of launches whose node has joined from another machine.
     pub(super) fn twins(&self) -> &[(OperationId, String)] {
         &self.twins
     }
@@ -558,6 +567,7 @@ impl LeaderObservations {
         let has_seat = |member: &MemberId| state.node_of_member(*member).is_some();
         self.added_members.retain(has_seat);
         self.removed_members.retain(has_seat);
+
         let strays = &self.strays;
         self.tries.retain(|key, tries| match key {
             _ if tries.not_before > now => true,
@@ -595,6 +605,8 @@ impl LeaderObservations {
                     || strays.iter().any(|(stray, _)| stray == operation)
             }
         });
+
+        // Track how long each node has reported its current memory size.
         self.claims.retain(|node, _| state.nodes.contains_key(node));
         for node in state.nodes.values() {
             let claim =
@@ -603,11 +615,13 @@ impl LeaderObservations {
                 *claim = Claim { memory: node.memory, since: now };
             }
         }
+
         self.orders.retain(|_, tries| tries.not_before + ORDER_WAIT_MS_MAX > now);
         if !self.dns.watch(state) {
             // Ignore the result of any call that was made with the old DNS configuration.
             self.end_key(CallKey::Dns);
         }
+
         self.watch_rollouts(state, now);
         self.watch_images(state, now);
         self.watch_nodes(state, now);
@@ -698,13 +712,16 @@ impl LeaderObservations {
                 .is_some_and(|one| state.restore_obstacle(name, one.spec()).is_some())
         };
         self.rolling.retain(|name, rolling| rolls(name) == Some(rolling.version));
-        // The search for the members of a quorum takes a look at all services.
+
+        // Finding the members of a quorum scans all services, so first check whether that is
+        // needed.
         let is_any_out = state
             .services
             .values()
             .any(|service| service.roll == Rollout::InProgress && state.is_out(service));
         let is_any_prepared = !state.awaited_volumes().is_empty()
             || state.services.keys().any(|name| migrated_by(name).is_some());
+
         for name in state.services.keys() {
             if let Some(version) = rolls(name) {
                 let rolling = self.rolling.entry(name.clone()).or_insert(Rolling {
@@ -712,10 +729,10 @@ impl LeaderObservations {
                     since: now,
                     fetched: 0,
                 });
-                // The deadline of an update does not include the time to fetch images, because a
-                // large image could use up all of the time by itself. But a task fetches again
-                // after each failure, so a further try counts unless it gets further than all
-                // before.
+
+                // The deadline of an update excludes the time to fetch images, because a large
+                // image could use up all of it. A task fetches again after each failure, so a retry
+                // extends the deadline only if it gets further than every earlier attempt.
                 for seen in state.tasks_of(name).filter(|task| task.wanted).map(|task| &task.seen) {
                     let is_first_try = seen.error.is_empty()
                         && (seen.restarts == 0 || seen.state == TaskState::Running);
@@ -725,8 +742,10 @@ impl LeaderObservations {
                         (rolling.since, rolling.fetched) = (now, rolling.fetched.max(percent));
                     }
                 }
-                // Nor does it include the updates of the other members of a quorum, or the backups
-                // and migrations before its own update and before those that it waits for.
+
+                // The deadline also excludes the time spent waiting: for updates of other quorum
+                // members, and for the backups and migrations that precede this update or the
+                // updates of its dependencies.
                 let service = &state.services[name];
                 let is_queued = state.waits_for_build(service).is_some();
                 // An update that this one waits for has a deadline of its own.

@@ -1,5 +1,5 @@
-//! The highest need of the recent past. Tasks and machines are given up only above it, which is
-//! what prevents flapping.
+//! Tracks the peak demand in a recent time window. Autoscaling never scales down below this peak,
+//! which prevents flapping.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,8 @@ impl RecentPeak {
         self.0.insert(need, now);
     }
 
-    /// Without a record, everything counts as needed.
+    /// Returns the peak demand. If nothing is recorded, returns `u32::MAX`, which prevents scaling
+    /// down.
     pub(super) fn highest(&self) -> u32 {
         self.0.last_key_value().map_or(u32::MAX, |(need, _)| *need)
     }

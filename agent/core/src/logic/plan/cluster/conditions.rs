@@ -1,4 +1,4 @@
-//! What the nodes have found in their tests of themselves, as far as this leader has heard.
+//! The results of the nodes' self-checks, as reported to this leader.
 
 use crate::logic::state::State;
 use disco_model::{
@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default)]
 pub struct Conditions {
-    /// No list is empty.
+    /// The conditions that each node has reported. No list is empty.
     lists: BTreeMap<NodeId, Vec<NodeCondition>>,
     /// Since when each node has been unable to start tasks.
     broken_since: BTreeMap<NodeId, u64>,
 }
 
 impl Conditions {
-    /// Returns the former list.
+    /// Replaces a node's conditions, and returns the previous list.
     pub fn set(&mut self, node: NodeId, list: Vec<NodeCondition>, now: u64) -> Vec<NodeCondition> {
         if list.iter().any(NodeCondition::stops_tasks) {
             self.broken_since.entry(node).or_insert(now);
@@ -70,8 +70,8 @@ impl Conditions {
         notes
     }
 
-    /// What a lost node has said last about its disks still counts, because it may be why the node
-    /// is silent.
+    /// Returns the problems that the nodes have reported. For a lost node only disk problems count,
+    /// because they may be why the node is silent.
     pub(in crate::logic::plan) fn problems<'a>(
         &'a self,
         state: &'a State,

@@ -10,7 +10,7 @@ const GATHERS_MS: u64 = 500;
 /// again.
 const COUNTS_MS: u64 = 20_000;
 
-/// For each node, when it has said so first and last.
+/// For each node, when it first and last announced that it is about to stop.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Departures(BTreeMap<NodeId, (u64, u64)>);
 

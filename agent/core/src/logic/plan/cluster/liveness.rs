@@ -29,6 +29,7 @@ fn observed_state(input: &PlanInput, node: &NodeRecord) -> (NodeState, String) {
     }
     let heard = input.observed.heard_at(node.id);
     let silent_ms = input.now.mono.saturating_sub(heard);
+
     if let Some(gone) = machine_gone(input, node) {
         return (NodeState::Lost, gone.into());
     }
@@ -46,6 +47,7 @@ fn observed_state(input: &PlanInput, node: &NodeRecord) -> (NodeState, String) {
             _ => (NodeState::Lost, format!("silent for {:.1} s", silent_ms as f64 / 1000.0)),
         };
     }
+
     match node.state {
         NodeState::Joining | NodeState::Lost
             if input.observed.has_heard(node.id) && !input.observed.is_unreachable(node.id) =>

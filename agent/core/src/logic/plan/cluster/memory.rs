@@ -23,9 +23,9 @@ const GROWS_FOR_MS: u64 = 30_000;
 
 #[derive(Clone, Debug, Default)]
 pub struct MemoryObservations {
-    /// The tasks of each are sorted.
+    /// The newest measurement of each node, with its tasks sorted.
     nodes: BTreeMap<NodeId, NodeMemory>,
-    /// A service without tasks keeps its last figure.
+    /// The measured memory use of each service. A service without tasks keeps its last value.
     needs: MemoryNeeds,
     growing: BTreeMap<TaskNumber, GrowingTask>,
 }
@@ -37,7 +37,7 @@ struct GrowingTask {
 }
 
 impl MemoryObservations {
-    /// `needs`: what the previous leader has known.
+    /// Starts with the memory needs of services that the previous leader had measured.
     pub fn inheriting(needs: MemoryNeeds) -> MemoryObservations {
         MemoryObservations { needs, ..MemoryObservations::default() }
     }
@@ -101,8 +101,9 @@ impl MemoryObservations {
         self.used(task).max(expected).unwrap_or(0)
     }
 
-    /// What further tasks can take; negative if the reserve is in use. The measurement is some
-    /// seconds old, so it is corrected for the tasks that have come and gone since.
+    /// Returns the memory available for new tasks, which is negative if the reserve is in use. The
+    /// measurement is a few seconds old, so it is corrected for tasks that have started or exited
+    /// since.
     pub(in crate::logic::plan) fn room(&self, state: &State, node: &NodeRecord) -> Option<i128> {
         let NodeMemory { machine, runner } = self.of(node.id)?;
         let measured: i128 = runner.tasks.iter().map(|(_, bytes)| i128::from(*bytes)).sum();
@@ -115,7 +116,7 @@ impl MemoryObservations {
         Some((spare + measured).min(lent) - taken)
     }
 
-    /// Whether the node is known to have too little for the services that use these volumes.
+    /// Whether the node is known to have too little memory for the services that use these volumes.
     pub(in crate::logic::plan) fn is_short_for_users(
         &self,
         state: &State,

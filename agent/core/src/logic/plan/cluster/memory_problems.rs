@@ -56,7 +56,8 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     notes
 }
 
-/// A stall still counts when the node is lost, because it may be why the node is silent.
+/// Returns the memory measurements of the live nodes. A lost node is included if it was stalling,
+/// because that may be why it is silent.
 fn measured<'a>(input: &'a PlanInput) -> impl Iterator<Item = (&'a NodeRecord, &'a NodeMemory)> {
     input.state.nodes.values().filter_map(|node| {
         let memory = input.observed.memory.of(node.id)?;
@@ -79,7 +80,7 @@ fn of_machine(input: &PlanInput, node: &NodeRecord, memory: &NodeMemory) -> Opti
     })
 }
 
-/// One for each service.
+/// Returns each service's newest out-of-memory kill among the causes that `counts` accepts.
 fn newest_kills(
     memory: &NodeMemory,
     counts: fn(KillCause) -> bool,

@@ -51,8 +51,8 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
     problems.extend(cut_off_nodes(input));
 }
 
-/// What the other nodes have found (`replica/network/peer_probes.rs`). A node that the leader
-/// cannot call either is left out: it opens the connections to its peers itself.
+/// Returns a problem for each node that its peers cannot reach (`replica/network/peer_probes.rs`).
+/// A node that the leader cannot call either is left out, because it connects to its peers itself.
 fn cut_off_nodes(input: &PlanInput) -> Vec<Problem> {
     let is_there = |node: &NodeRecord| {
         input.is_alive(node) && input.observed.heard_at(node.id) + ALIVE_WITHIN_MS >= input.now.mono
@@ -81,7 +81,8 @@ fn cut_off_nodes(input: &PlanInput) -> Vec<Problem> {
     problems
 }
 
-/// A machine behind a router does all that a worker does.
+/// Returns a test for whether an unreachable node is harmless. A machine behind NAT works fully as
+/// a worker, so it is a problem only if it is needed as a manager.
 fn is_harmless<'a>(input: &'a PlanInput) -> impl Fn(&NodeRecord, &Problem) -> bool + 'a {
     let odd =
         |count: usize| count.min(input.state.settings.managers as usize).saturating_sub(1) / 2;

@@ -213,6 +213,8 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
     let must_end = node_count::must_end(input);
     let leader_goes =
         input.observed.was_asked_to_step_down(input.now.mono) || must_end == Some(input.me);
+
+    // Rank every node that may vote.
     for node in input.state.nodes.values() {
         let preference =
             request.filter(|(id, _)| *id == node.id).map(|(_, role)| role).or(node.preference);
@@ -238,6 +240,7 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
         {
             continue;
         }
+
         let (state, in_state_ms) = match input.unreachable_ms(node) {
             Some(ms) if input.is_alive(node) => (NodeState::Lost, ms),
             _ => (node.state, input.in_state_ms(node)),
@@ -269,11 +272,14 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
         };
         ranked.push((rank, node));
     }
+
     if ranked.is_empty() && node_count::seats_block_replacement(input) {
         // The leader remains as the only voter, so that the other machines can end and make room
         // for a new one.
         ranked.extend(input.state.nodes.get(&input.me).map(|leader| (Rank::Leader, leader)));
     }
+
+    // Choose an odd number of voters.
     let seats = (input.state.settings.managers as usize).min(ranked.len());
     let odd = if seats.is_multiple_of(2) { seats.saturating_sub(1) } else { seats };
     // Limit the number of lost voters: none in a set of one, one in a set of three, and so on. With
@@ -291,6 +297,8 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
         voters[worse] = better;
         ranked.retain(|(_, node)| node.id != better.id);
     }
+
+    // Fill the remaining seats with learners.
     let mut learners = take_best(input, &mut ranked, seats, voters.clone()).split_off(odd);
     let room = (input.state.settings.managers as usize).saturating_sub(seats);
     learners.extend(lost_learners.into_iter().take(room));
@@ -337,6 +345,7 @@ fn swap<'a>(
     if request.is_some() || !calm || !voters.iter().all(|n| votes(n)) {
         return None;
     }
+
     let steady = |n: &&&NodeRecord| input.in_state_ms(n) >= input.swap_after_ms;
     let mut best = None;
     for better in able.iter().filter(|n| !votes(n)).filter(steady) {
@@ -379,6 +388,7 @@ fn next_change(
     decisions: &mut Vec<Decision>,
 ) -> Option<MembershipChange> {
     let group = input.membership;
+
     // First, every chosen node gets a seat and becomes at least a learner.
     for node in chosen.all().filter(|n| input.can_take_part(n)) {
         match node.member {
@@ -395,6 +405,8 @@ fn next_change(
             }
         }
     }
+
+    // Then change the voters in one joint change, once all new voters have caught up.
     let want: Vec<MemberId> =
         chosen.voters.iter().filter_map(|n| n.member).filter(|m| group.contains(*m)).collect();
     let joins: Vec<MemberId> = want.iter().copied().filter(|m| !group.voters.contains(m)).collect();
@@ -423,6 +435,8 @@ fn next_change(
         let (learners, remove) = leaves.into_iter().partition(|m| chosen.wants(*m));
         return Some(MembershipChange::Joint { voters: joins, learners, remove });
     }
+
+    // Finally, remove the learners that are no longer wanted.
     if joins.is_empty() && leaves.is_empty() {
         return group
             .learners
@@ -457,6 +471,7 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
             }
             continue;
         }
+
         let Some(member) = node.member else { continue };
         if !node.seated {
             // The seat was never part of the group, and seat numbers are never reused. So no
@@ -469,6 +484,7 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
             }
             continue;
         }
+
         if input.observed.is_removed_member(member) {
             decisions.push(Decision::Propose(Command::MemberClear(node.id)));
         } else if input.is_alive(node)

@@ -1,4 +1,4 @@
-//! Reads from a rehearsal (`rehearsal.rs`) what the loss of a node would cost.
+//! Forecasts the outages that losing a node would cause, from a simulation (`rehearsal.rs`).
 //!
 //! A forecast takes a copy of the state and several plans. So it is no part of the status, which
 //! waiting clients read after each change.
@@ -48,6 +48,7 @@ fn forecast(input: &PlanInput, node: NodeId) -> LossForecast {
     let keeps_majority = keeps_majority(input, node);
     let concerned: Vec<&ServiceRecord> =
         state.services.values().filter(|service| is_in_use(input, service, node)).collect();
+
     // For each service that stops: when it starts again.
     let mut outages: BTreeMap<&str, Option<u64>> = BTreeMap::new();
     let mut look = |then: &PlanInput, ms: u64| {
@@ -59,6 +60,8 @@ fn forecast(input: &PlanInput, node: NodeId) -> LossForecast {
             }
         }
     };
+
+    // Simulate the loss. Without a majority there is no leader, so nothing recovers.
     let mut rehearsal = Rehearsal::new(input, node);
     look(&rehearsal.input(), 0);
     if keeps_majority {
@@ -67,6 +70,8 @@ fn forecast(input: &PlanInput, node: NodeId) -> LossForecast {
             look(&rehearsal.input(), ms);
         }
     }
+
+    // Explain why services stay down or get outdated files.
     let after = rehearsal.input();
     let mut reasons: BTreeMap<&str, String> = BTreeMap::new();
     for service in &concerned {
@@ -91,10 +96,12 @@ fn forecast(input: &PlanInput, node: NodeId) -> LossForecast {
             reasons.insert(name, why);
         }
     }
+
     let specs: Specs = state.services.values().map(|one| (one.name.as_str(), one.spec())).collect();
     let services = concerned
         .iter()
         .filter_map(|service| outage(after.state, service, &specs, &outages, &reasons));
+
     let mut fixed_names = Vec::new();
     let moves_names = state.sets_dns() || input.observed.attachment.address().is_some();
     if !(keeps_majority && moves_names) {
@@ -125,7 +132,8 @@ fn keeps_majority(input: &PlanInput, lost: NodeId) -> bool {
     })
 }
 
-/// A service that is down already is not this node's cost, unless it is restarting there.
+/// Whether the service counts in the forecast. A service that is already down does not, unless it
+/// is restarting on this node.
 fn is_in_use(input: &PlanInput, service: &ServiceRecord, node: NodeId) -> bool {
     let is_here = |task: &TaskRecord| task.node == node && task.wanted && !task.seen.state.ended();
     single_of(&service.name).is_none()
@@ -225,6 +233,7 @@ fn volumes(
     };
     // What has shared a node stays together if it fits, so that it depends on one node only.
     let for_all = successor(input, own().map(|(name, _)| name), node).ok();
+
     let describe = |(name, volume): (&str, &VolumeRecord)| {
         let outcome = match after.state.volume(name) {
             Some(new) if new.number != volume.number => VolumeOutcome::Restored,
@@ -244,6 +253,7 @@ fn volumes(
         } else {
             on_loss::restore(after, name, node).err()
         };
+
         VolumeLoss {
             volume: name.into(),
             outcome,
@@ -255,8 +265,9 @@ fn volumes(
     own().map(describe).collect()
 }
 
-/// A service needs all its volumes on one node. If only some were restored, it could not even run
-/// when the lost node is back.
+/// Chooses the node on which to restore a volume and those used with it. A service needs all its
+/// volumes on one node. If only some were restored, it could not even run when the lost node is
+/// back.
 fn restore_on(
     input: &PlanInput,
     name: &str,

@@ -1,4 +1,5 @@
-//! Names in a plan all that still keeps services with `on_loss` or `mirrors` from surviving a node.
+//! Warns in a plan about everything that prevents services with `on_loss` or `mirrors` from
+//! surviving the loss of a node.
 //!
 //! A failover of the database is of no use while the site's cache waits for its node. So the
 //! services that need such a service count too, and all that these need.
@@ -21,6 +22,7 @@ pub fn warnings(input: &PlanInput, project: &ProjectName, declared: &Declaration
     if !declared.services.values().any(fails_over) {
         return Vec::new();
     }
+
     let mut concerned = BTreeSet::new();
     for (name, spec) in &declared.services {
         let mut group = dependencies(spec, &specs);
@@ -30,12 +32,14 @@ pub fn warnings(input: &PlanInput, project: &ProjectName, declared: &Declaration
             concerned.extend(group);
         }
     }
+
     let mut warnings = Vec::new();
     // Mirrors have a warning of their own.
     let restores = options.volumes.values().any(|how| how.restore_after_ms.is_some());
     if restores && input.membership.voters.len() < 3 {
         warnings.push("`on_loss` needs three managers: add servers".to_owned());
     }
+
     for (name, spec) in concerned.into_iter().filter_map(|name| Some((name, *specs.get(name)?))) {
         let data: BTreeSet<&str> =
             input.state.tying_data(spec).filter(|name| !spec.is_on_each_node(name)).collect();

@@ -1,4 +1,4 @@
-//! Plays the loss of a node on a copy of the state.
+//! Simulates the loss of a node on a clone of the state.
 //!
 //! The planner decides and the state applies, as they would in earnest. This file only stands in
 //! for the other nodes and the provider, and lets all their work succeed at once.
@@ -31,7 +31,8 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
-/// Enough for a disk's steps and the tasks that follow. Each restore takes a further round.
+/// The maximum number of planning rounds: enough to move a disk and start its tasks. Each restore
+/// adds one round.
 const ROUNDS_MAX: usize = 12;
 
 pub(super) struct Rehearsal<'a> {
@@ -44,7 +45,7 @@ pub(super) struct Rehearsal<'a> {
 }
 
 impl<'a> Rehearsal<'a> {
-    /// The node's machine has just been switched off.
+    /// Starts a simulation in which the node's machine has just been switched off.
     pub(super) fn new(real: &'a PlanInput<'a>, node: NodeId) -> Rehearsal<'a> {
         let mut play = Rehearsal {
             real,
@@ -73,7 +74,8 @@ impl<'a> Rehearsal<'a> {
         }
     }
 
-    /// The times after the loss at which the planner may act. What moves first takes the room.
+    /// Returns the times after the loss at which the planner may act. The order matters, because
+    /// what moves first takes the free capacity.
     pub(super) fn moments_ms(&self) -> BTreeSet<u64> {
         let state = self.real.state;
         let of_tasks = state.tasks.on(self.node).filter_map(|task| Lease::of(state.spec_of(task)?));
@@ -138,12 +140,14 @@ impl<'a> Rehearsal<'a> {
                 commands.push(Command::TaskSeen { node: node.id, tasks });
             }
         }
+
         for new in state.trashed_volumes() {
             let is_arriving = !new.is_over && new.copy.as_ref().is_some_and(|it| !it.is_filled);
             if is_arriving && state.is_present(new.record.node) {
                 commands.push(Command::Volume(VolumeChange::Filled(new.record.number)));
             }
         }
+
         for one in state.disk_volumes() {
             let change = match one.disk.step {
                 DiskStep::Close | DiskStep::Detach => DiskChange::Detached,
@@ -157,7 +161,7 @@ impl<'a> Rehearsal<'a> {
         commands
     }
 
-    /// Returns whether the state has taken any of them.
+    /// Applies the commands, and returns whether the state has accepted any of them.
     fn apply_all(&mut self, commands: Vec<Command>) -> bool {
         let mut has_changed = false;
         for command in commands {

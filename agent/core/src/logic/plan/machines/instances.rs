@@ -114,6 +114,7 @@ fn pursue_desired_state(
             decisions.push(Decision::Call(call));
         }
     };
+
     let Some(id) = instance.id.clone() else {
         // The provider has answered already, and the machine's id or the refusal is being written
         // to the log.
@@ -132,6 +133,7 @@ fn pursue_desired_state(
         }
         return;
     };
+
     match (instance.desired, instance.state) {
         (InstanceDesired::Running, InstanceState::Stopped)
             if disks::delays_start(input, instance) => {}
@@ -235,7 +237,8 @@ fn describe(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// The pause for a reason that asks for a list every `wanted_ms`, and has existed since `since`.
+/// Returns the polling interval for a condition that calls for a poll every `wanted_ms`, and that
+/// began at `since`.
 fn paced(input: &PlanInput, wanted_ms: u64, since: u64) -> u64 {
     input
         .observed
@@ -254,6 +257,7 @@ fn describe_interval_ms(input: &PlanInput, instance: &InstanceRecord) -> u64 {
     let Some(node) = instance.node.and_then(|n| input.state.nodes.get(&n)) else {
         return paced(input, DESCRIBE_ALERT_MS, 0);
     };
+
     let pace = input.observed.pace;
     let heard_at = input.observed.heard_at(node.id);
     // DNS records wait for the public address, and the next calm list is minutes away.
@@ -271,6 +275,7 @@ fn describe_interval_ms(input: &PlanInput, instance: &InstanceRecord) -> u64 {
     if input.observed.is_unreachable(node.id) && node.state != NodeState::Lost {
         return paced(input, DESCRIBE_URGENT_MS, heard_at);
     }
+
     let silent =
         input.now.mono.saturating_sub(heard_at) > SUSPICIOUS_SILENCE_MS.max(pace.least_ms());
     // An instance that is stopped on purpose does not need frequent polling.

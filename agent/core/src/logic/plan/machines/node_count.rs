@@ -227,6 +227,7 @@ fn launches_allowed(input: &PlanInput) -> usize {
 fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>) {
     let may_end = |i: &&InstanceRecord| i.node != Some(input.me) && !has_data(input, i);
     let mut victims: Vec<&InstanceRecord> = input.state.machines().filter(may_end).collect();
+
     // A volume that was removed or replaced (a given-up volume) keeps its data for a while, and a
     // user may still want that data. So machines with such data end later than others. But a
     // machine whose node is not alive always ends before a machine whose node is alive.
@@ -259,6 +260,7 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
             .filter_map(|(_, backups)| backups.node())
     };
     let has_backups = |i: &InstanceRecord| keepers().any(|node| Some(node) == i.node);
+
     victims.sort_by_key(|i| {
         (
             is_present(i),
@@ -270,6 +272,7 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
             u32::MAX - i.ordinal,
         )
     });
+
     // This leader's machine ends when another node leads.
     let too_many = too_many.saturating_sub(usize::from(must_end(input) == Some(input.me)));
     let mut ending = Vec::new();

@@ -1,4 +1,5 @@
-//! `nodes: { min, max }`: asks for machines while tasks find no room, and gives needless ones back.
+//! Autoscales the cluster with `nodes: { min, max }`: adds machines while tasks do not fit, and
+//! removes machines that are not needed.
 //!
 //! Growing only raises the wanted number, so `node_count.rs` launches within its limits. Shrinking
 //! drains one node, and ends its machine once it is empty. Until then the node is taken back as
@@ -28,7 +29,7 @@ use disco_model::{
     volumes::ties::TieKind,
 };
 
-/// A node whose tasks have not moved after this long is taken back.
+/// A scale-down is cancelled if the node's tasks have not moved after this long.
 const DRAIN_MS_MAX: u64 = 600_000;
 /// How long visitors may still come to a node that has left the DNS records.
 const DNS_CACHED_MS: u64 = 120_000;
@@ -63,12 +64,14 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> O
     let present = present(input) as u32;
     let set =
         |to: u32, why: &str| (to != from).then(|| LoadChange::Nodes { from, to, why: why.into() });
+
     if from < range.min || from > range.max.max(present) {
         return set(from.clamp(range.min, range.max.max(present)), "`nodes` has another range");
     }
     if state.machines().any(|machine| is_awaited(input, machine)) {
         return None;
     }
+
     let retire = || spare_nodes(state, |node| may_end(input, range, node)).first().copied();
     if is_above_max(state, range, present) {
         let any = || {
@@ -79,6 +82,8 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> O
         };
         return retire().or_else(any).map(LoadChange::Retire);
     }
+
+    // Scale up for tasks that do not fit.
     if let Some((service, machines)) = shortage(state, unplaced) {
         // A machine that is ending still costs money.
         let ending = state.instances.values().filter(|machine| !machine.ended()).count()
@@ -89,6 +94,8 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> O
         }
         return set(to, &format!("tasks of {service} find no room"));
     }
+
+    // Stop asking for machines that cannot be launched and are no longer needed.
     if from > present {
         let is_held_back = input.observed.refusal().is_some()
             || state.launch_obstacle(input.launches_counted_at()).is_some();
@@ -97,6 +104,8 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> O
         }
         return set(present.max(range.min), "no task waits for a further machine");
     }
+
+    // Scale down if even the recent peak needed fewer machines.
     let needed = &input.observed.machines_needed;
     let (looked_at, _, open) = needed.known?;
     let is_calm = state.nodes.values().all(|node| !state.is_leaving(node) || !input.is_alive(node));
@@ -137,7 +146,7 @@ fn is_above_max(state: &State, range: NodeRange, present: u32) -> bool {
     present.min(state.desired_nodes) > range.max
 }
 
-/// Whether the machine is about to bring room: it starts, or will be repaired or replaced.
+/// Whether the machine is about to add capacity: it is starting, or will be repaired or replaced.
 fn is_awaited(input: &PlanInput, machine: &InstanceRecord) -> bool {
     let is_replaced = |node: &NodeRecord| {
         input.state.settings.replace_after_ms.is_some() && !input.state.holds_data(node.id)
@@ -178,6 +187,8 @@ fn shortage<'a>(state: &'a State, unplaced: &UnplacedReplicas) -> Option<(&'a st
     let waiting: Vec<_> = waiting.filter(|(_, tasks)| *tasks > 0).collect();
     let model =
         waiting.first().and_then(|_| open_machines(state).max_by_key(|node| node.joined_ms))?.id;
+
+    // Model a new machine as the newest machine without its movable tasks.
     let mut room = FreeCapacity::new(state).after_ends();
     let mut empty = room.clone();
     let moves = |task: &&TaskRecord| {
@@ -185,6 +196,8 @@ fn shortage<'a>(state: &'a State, unplaced: &UnplacedReplicas) -> Option<(&'a st
     };
     tasks_on(state, model).filter(moves).for_each(|task| empty.without(task));
     open_machines(state).filter(|node| node.id != model).for_each(|node| empty.close(node.id));
+
+    // Place the waiting tasks, and add a machine whenever a task fits nowhere.
     let mut new = Vec::<FreeCapacity>::new();
     let mut first = None;
     for (service, tasks) in waiting {

@@ -7,7 +7,7 @@
 /// most a quarter later than it came.
 const QUIET_PARTS: u64 = 4;
 
-/// What a list costs with this node's provider.
+/// How expensive it is to list the machines with this node's provider.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ProviderPolling {
     /// Nothing: the machines are processes.

@@ -69,7 +69,7 @@ pub(in crate::logic::plan) fn candidates(state: &State) -> Vec<&NodeRecord> {
     nodes
 }
 
-/// Nodes that could all go together.
+/// Returns nodes that could all be removed together.
 pub(super) fn spare_nodes(state: &State, may_go: impl Fn(&NodeRecord) -> bool) -> Vec<NodeId> {
     let mut room = FreeCapacity::new(state).after_ends();
     let mut spare = Vec::new();

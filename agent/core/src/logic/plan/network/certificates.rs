@@ -48,6 +48,8 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     if !input.observed.may_call(CallKey::Certificate, input.now.mono) {
         return;
     }
+
+    // Certificates that users supply only need to be read from their secrets.
     let (own, hosts): (Vec<&str>, Vec<&str>) =
         state.public_hosts().into_iter().partition(|name| state.own_certificate(name).is_some());
     if let Some(name) = own.into_iter().find(|name| {
@@ -57,6 +59,8 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             name.to_owned(),
         ))));
     }
+
+    // All other names need a certificate authority, and an account there.
     let Some(authority) = input.authority else { return };
     if hosts.is_empty() {
         return;
@@ -65,6 +69,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         return decisions
             .push(Decision::Call(PlannedCall::Certificate(CertificateStep::MakeAccount)));
     }
+
     let none = CertificateRecord::default();
     let stays_until = |name: &str, at_ms: u64| {
         let issued = state
@@ -89,6 +94,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         (!stays_until(name, now_ms) && record.may_order(&authority.url, now_ms))
             .then(|| CertificateStep::Order(name.to_owned()))
     };
+
     // The name that has waited longest comes first, so that no name can starve the others.
     let due = hosts
         .iter()
@@ -104,6 +110,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             Decision::Call(PlannedCall::Certificate(CertificateStep::Ask(name.into())))
         }));
     };
+
     let too_old = |name: &String| {
         let order = state.certificate(name)?.order.as_ref()?;
         (input.waited_ms(order.since_ms) >= ORDER_MS_MAX).then(|| {

@@ -30,6 +30,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     else {
         return;
     };
+
     let mut wanted = if state.sets_dns() { state.public_hosts() } else { BTreeSet::new() };
     let none = BTreeSet::new();
     wanted.extend(published);
@@ -40,6 +41,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         true => addresses.clone(),
         false => Vec::new(),
     };
+
     let names: BTreeSet<&str> =
         wanted.iter().copied().chain(known.iter().map(String::as_str)).collect();
     let (done, open): (Vec<&str>, Vec<&str>) = names
@@ -51,6 +53,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     let possible =
         open.into_iter().filter(|name| !target(name).is_empty() || !wanted.contains(name));
     let due = possible.filter(|name| input.observed.dns.due(name) <= input.now.mono);
+
     let command =
         |name: &str, is_set| Decision::Propose(Command::DnsName { name: name.to_owned(), is_set });
     // The name that has waited longest comes first, so that a name that fails cannot starve the

@@ -8,7 +8,7 @@ use disco_model::network::certificate::IssuedCertificate;
 use std::collections::BTreeMap;
 
 const FIRST_ROUND_AFTER_MS: u64 = 3_600_000;
-/// Let's Encrypt asks for this pause.
+/// The time between two rounds, as Let's Encrypt requests.
 pub(super) const ROUND_MS: u64 = 6 * 3_600_000;
 
 #[derive(Clone, Debug, Default)]

@@ -64,6 +64,7 @@ pub(crate) fn changes_with_summary(
     let secrets = &state.secret_changes(project, set, is_return);
     let mut changes = Vec::new();
     let short = |name: &str| project.short_name(name).into_owned();
+
     // Invalid settings are skipped here. They are reported when the script is applied.
     if let Ok(new) = state.with_settings(&declaration.settings) {
         let (mut options, mut texts): (Vec<_>, Vec<_>) =
@@ -84,6 +85,8 @@ pub(crate) fn changes_with_summary(
             changes.push(PlannedChange::ClusterChanged { options, changes: texts });
         }
     }
+
+    // List the added and changed services.
     let in_force = state.script_of(project).and_then(|script| script.in_force());
     let is_of_earlier_release = in_force.is_some_and(|set| set.kind.is_none());
     let merges = state.merges_for(project, declaration);
@@ -112,6 +115,7 @@ pub(crate) fn changes_with_summary(
         let migrates = (!is_return && state.needs_migration(name, spec))
             .then(|| "`update.before` runs first".to_owned());
         let service = short(name);
+
         let notes = || -> (Vec<String>, Vec<String>) {
             let (full, short): (_, Vec<_>) = gained()
                 .into_iter()
@@ -143,6 +147,7 @@ pub(crate) fn changes_with_summary(
             changes.push(added(notes));
             continue;
         };
+
         // An earlier release has not stored whether `rollback` was written.
         let mut comparable = state.ignoring_default_hostname(name, spec).into_owned();
         comparable
@@ -178,6 +183,8 @@ pub(crate) fn changes_with_summary(
             });
         }
     }
+
+    // List the removed services.
     let own = state.services.keys().filter(|name| state.is_declared_by(project, name));
     for name in own.filter(|name| !declaration.services.contains_key(*name)) {
         let tasks = state.tasks_of(name).filter(|t| t.wanted).count();
@@ -187,6 +194,7 @@ pub(crate) fn changes_with_summary(
             lost: kept.lost_with(name),
         });
     }
+
     changes.extend(exposure::secrets(state, project, declaration, set, secrets));
     changes.append(&mut left);
     for VolumeMerge { from, into, below, .. } in &merges {
@@ -196,6 +204,8 @@ pub(crate) fn changes_with_summary(
             below: below.clone(),
         });
     }
+
+    // List the changed keys.
     for (key, value) in &declaration.keys {
         match state.key(project, key) {
             None => changes.push(PlannedChange::KeyAdded { key: key.clone(), value: shown(value) }),
@@ -210,6 +220,8 @@ pub(crate) fn changes_with_summary(
             }
         }
     }
+
+    // List the changes to backups, volume sizes and disks.
     let usual = BackupOptions::default();
     let before =
         state.script_of(project).and_then(|script| script.backups.as_deref()).unwrap_or(&usual);
@@ -264,7 +276,8 @@ pub(crate) fn changes_with_summary(
     (changes, summary)
 }
 
-/// Says where backups go from now on, also those of the projects that follow the first one.
+/// Lists the changes to where and how backups are stored, including for projects that inherit the
+/// first project's location.
 fn place_changes(
     state: &State,
     project: &ProjectName,
@@ -297,6 +310,7 @@ fn place_changes(
             verify_ms,
         });
     }
+
     if project.is_first() {
         let (projects, place) = state.default_place_change(Some(after));
         if !projects.is_empty() {
@@ -393,7 +407,8 @@ fn new_data<'a>(
     spec.data().filter(|name| state.volume(name).is_none() && !filled.contains(name)).collect()
 }
 
-/// Says where the data is if one of these new volumes has existed before.
+/// Returns a note that says where the earlier data is, if one of these new volumes has existed
+/// before.
 fn earlier_data(state: &State, project: &ProjectName, new: &[&str]) -> Option<String> {
     let new: Vec<&str> = new.iter().copied().filter(|name| !name.starts_with('/')).collect();
     if let Some((name, to)) = new.iter().find_map(|name| {
@@ -448,6 +463,7 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
         network_range,
         trusted_proxies,
     } = settings;
+
     let below_min = match below_min {
         BelowMin::Stop => "stop",
         BelowMin::Pause => "pause",
@@ -475,6 +491,7 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
     let proxies = trusted_proxies
         .iter()
         .map(|ranges| ("trusted_proxies".into(), ranges.iter().map(ToString::to_string).collect()));
+
     fields
         .into_iter()
         .chain(certificates)

@@ -1,5 +1,5 @@
-//! What `disco plan` says about a service's data: where it is kept without a declared volume, what
-//! is lost, and what is copied first.
+//! The notes of `disco plan` about a service's data: where data is kept without a declared volume,
+//! what is lost, and what is backed up first.
 
 use super::summary::Note;
 use crate::logic::{
@@ -62,6 +62,8 @@ impl<'a> KeptData<'a> {
             self.state.services.get(name).and_then(|service| service.spec().container.as_deref());
         let mut volume_notes = self.new_volumes(container, before);
         let mut notes = Vec::new();
+
+        // Report the files that move from the running container into a new volume.
         let donor = self.state.donor(name, spec).map(|(task, mut mounts)| {
             // An earlier service of the declaration may get the volume on its own node.
             mounts.retain(|mount| {
@@ -96,6 +98,7 @@ impl<'a> KeptData<'a> {
             let has_other_nodes = self.state.nodes.len() > 1;
             volume_notes.push(if has_other_nodes { full.into() } else { Note::only_in_full(full) });
         }
+
         let unkept = container.own_data();
         if !unkept.is_empty() {
             let (each, loss) =
@@ -105,6 +108,8 @@ impl<'a> KeptData<'a> {
                 unkept.join(" and ")
             ));
         }
+
+        // Report the data that the update loses or leaves behind.
         if let Some(before) = before {
             let had = image_volumes::uncovered(container.volumes_of_image(), before)
                 .into_iter()
@@ -132,6 +137,7 @@ impl<'a> KeptData<'a> {
             }
             notes.extend(before.mounts.iter().filter_map(|old| self.left_behind(old, container)));
         }
+
         for folder in self
             .state
             .shared_folders(self.declaration, name)
@@ -164,7 +170,7 @@ impl<'a> KeptData<'a> {
         self.state.prospects(name, spec, self.declaration.backups.as_deref())
     }
 
-    /// Names those of `new` that get no data from anywhere.
+    /// Returns a note that names the volumes in `new` that start empty.
     pub(in crate::logic::plan) fn empty_volumes(&self, name: &str, new: &[&str]) -> Option<Note> {
         let mut names = BTreeSet::new();
         for mount in mounts(&self.declaration.services[name]) {
@@ -194,8 +200,9 @@ impl<'a> KeptData<'a> {
         Some(if is_new_project && are_own { Note::only_in_full(full) } else { full.into() })
     }
 
-    /// A line for each place with data that a declared service exchanges for another one. `new`:
-    /// its volumes that do not exist yet. `moved`: see [`moved_folders`].
+    /// Returns a plan line for each volume or bind mount with data that a service replaces with
+    /// another. `new` lists the service's volumes that do not exist yet. For `moved`, see
+    /// [`moved_folders`].
     pub(in crate::logic::plan) fn left_volumes(
         &self,
         name: &str,
@@ -221,6 +228,8 @@ impl<'a> KeptData<'a> {
             let written = mounts(spec).filter(|mount| !mount.read_only).map(store_of);
             unpaired.extend(written.filter(is_of_others));
         }
+
+        // Pair old and new sources that are mounted at the same container path.
         let mut others = Vec::new();
         for (old, path) in self.former_volumes(name) {
             let there = mounts(spec).find(|mount| Some(mount.path.as_str()) == path);
@@ -235,6 +244,8 @@ impl<'a> KeptData<'a> {
         if others.iter().all(|(old, path)| path.is_some() && !old.starts_with('/')) {
             unpaired.retain(|new| !new.starts_with('/'));
         }
+
+        // Pair the remaining sources by the longest common suffix of their names.
         let mut others = Vec::from_iter(others.into_iter().map(|(old, _)| old));
         others.dedup();
         while !others.is_empty() && !unpaired.is_empty() {
@@ -249,6 +260,7 @@ impl<'a> KeptData<'a> {
                 .expect("neither list is empty");
             pairs.push((others.remove(old), unpaired.remove(to)));
         }
+
         pairs.retain(|(old, new)| !moved.iter().any(|(from, to)| from == old && to == new));
         let line = |(old, to): (&str, &str)| {
             let is_volume = !old.starts_with('/') && self.state.volume(old).is_some();
@@ -264,7 +276,8 @@ impl<'a> KeptData<'a> {
         lines
     }
 
-    /// The mounts in which a service has written data, each with the one that is declared at its path.
+    /// Returns the mounts in which a service has written data, each paired with the mount that is
+    /// now declared at the same path.
     fn written_mounts(&self, name: &str) -> Vec<(&'a Mount, &'a Mount)> {
         let Some(service) = self.state.services.get(name) else { return Vec::new() };
         let has_run = self.state.tasks_of(name).any(|task| task.has_run());
@@ -284,7 +297,7 @@ impl<'a> KeptData<'a> {
         mounts(service.spec()).filter(has_data).filter_map(with_next).collect()
     }
 
-    /// The old and the new source of each written mount that gets another one.
+    /// Returns the old and the new source of each writable mount whose source changes.
     fn swapped_sources(&self, name: &str) -> Vec<(&'a str, &'a str)> {
         let pairs = self.written_mounts(name).into_iter();
         let mut pairs = Vec::from_iter(pairs.map(|(old, next)| (store_of(old), store_of(next))));
@@ -330,6 +343,7 @@ impl<'a> KeptData<'a> {
             let holds_data = is_written_folder || mount.source.volume().is_some();
             holds_data.then(|| (store_of(mount), Some(&*mount.path)))
         };
+
         let mut found: Vec<_> = match state.services.get(name) {
             Some(service) => mounts(service.spec()).filter_map(with_path).collect(),
             None => {
@@ -350,6 +364,7 @@ impl<'a> KeptData<'a> {
                 replaced.chain(written.map(|(old, _)| (old, None))).filter(is_unused).collect()
             }
         };
+
         found.retain(|(old, _)| {
             let has_data = state.volume(old).is_some_and(|volume| {
                 volume.is_filled.is_some() || state.tasks_of(name).any(|task| task.has_run())
@@ -363,7 +378,7 @@ impl<'a> KeptData<'a> {
         found
     }
 
-    /// Says whether the volume is copied before the new image starts on it.
+    /// Returns a note on whether the volume is backed up before the new image starts on it.
     fn backup_first(&self, volume: &str, prospect: UpdateCopyPlan) -> String {
         let last = self
             .state
@@ -374,6 +389,7 @@ impl<'a> KeptData<'a> {
             .unwrap_or_default();
         let volume = self.project.short_volume_name(volume);
         let large = size(COPY_UNASKED_BYTES_MAX);
+
         let why_not = match prospect {
             UpdateCopyPlan::Promised => {
                 return format!("volume `{volume}` is backed up first{pause}");
@@ -417,13 +433,14 @@ impl<'a> KeptData<'a> {
         }
     }
 
-    /// The volumes that the container gets without asking for them.
+    /// Returns a note for each volume that the container gets implicitly.
     fn new_volumes(&self, container: &ContainerSpec, before: Option<&ContainerSpec>) -> Vec<Note> {
         let note = |mount: &Mount| {
             let volume = mount.source.volume().filter(|volume| {
                 before.is_none_or(|before| !before.volumes().any(|old| old == *volume))
             })?;
             let volume = self.project.short_name(volume);
+
             match (&mount.source, mount.part()) {
                 _ if mount.filling == Some(MountContent::OfImage) => Some(Note::new(
                     format!(
@@ -455,7 +472,7 @@ impl<'a> KeptData<'a> {
         container.mounts.iter().filter_map(note).collect()
     }
 
-    /// Says so if the container no longer reaches the files of such a volume.
+    /// Returns a note if the container can no longer access the files of an implicit volume.
     fn left_behind(&self, old: &Mount, container: &ContainerSpec) -> Option<String> {
         let is_implied = old.filling == Some(MountContent::OfImage)
             || matches!(old.source, MountSource::Local(_));

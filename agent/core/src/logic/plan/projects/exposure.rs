@@ -1,5 +1,5 @@
-//! The parts of a plan about what crosses a border: what a service gets of its node, what is open
-//! to the world, and secrets.
+//! The security-relevant parts of a plan: what a service can access on its node, what is exposed to
+//! the network, and secrets.
 
 use super::summary::Note;
 use crate::logic::state::{SecretChanges, SecretOrigin, State};
@@ -18,8 +18,8 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a service can reach or can be reached by, beyond an ordinary container of its stack. Leaves
-/// out what it has already.
+/// Returns notes on the access and exposure that a service gains with its new spec, beyond those of
+/// an ordinary container in its stack.
 pub(super) fn gained(
     project: &ProjectName,
     old: Option<&ServiceSpec>,
@@ -111,6 +111,7 @@ fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<
         .into_iter()
         .filter(|(_, items)| !items.is_empty())
         .map(|(words, items)| Note::from(format!("it {words} {}", items.join(", "))));
+
     let deploys = spec.deploy.as_deref().into_iter().map(|source| {
         let DeploySource { project, git, allow, previews, .. } = source;
         let also = previews.as_ref().map(|one| format!(", with previews of {},", one.branches));
@@ -120,6 +121,7 @@ fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<
                  there runs code on the node that builds, possibly as its root"
         )
     });
+
     let privileges = spec.node_privileges().into_iter().map(|privilege| {
         let full = format!("it {privilege}");
         let short = match privilege {
@@ -194,7 +196,7 @@ pub(crate) fn ignored_oom_scores(
         .collect()
 }
 
-/// Like `port 80`, `ports 5000-5099/udp`.
+/// Formats ports as ranges, like `port 80` or `ports 5000-5099/udp`.
 fn ranges(ports: impl Iterator<Item = OpenPort>) -> Vec<String> {
     let sorted: Vec<(bool, u16)> =
         ports.map(|open| (open.udp, open.port)).collect::<BTreeSet<_>>().into_iter().collect();
@@ -226,6 +228,8 @@ pub(in crate::logic::plan) fn secrets(
         removed: Vec<String>,
         restarts: BTreeSet<String>,
     }
+
+    // Find the added and changed secrets, and the services that they restart.
     let mut lines: BTreeMap<&String, Line> = BTreeMap::new();
     let is_other =
         |name: &str| changes.set.get(name).filter(|new| state.changes_secret(project, name, new));
@@ -254,6 +258,8 @@ pub(in crate::logic::plan) fn secrets(
                 .insert(project.short_name(name).into_owned());
         }
     }
+
+    // Find the removed secrets.
     let before = state.script_of(project).and_then(|script| script.in_force()?.secrets.as_ref());
     // A version lacks the secrets of the services that it does not concern.
     let untouched = declaration.services.iter().filter(|(name, _)| declaration.leaves(name));
@@ -267,6 +273,7 @@ pub(in crate::logic::plan) fn secrets(
     for (name, secret) in before.into_iter().flatten().filter(|(name, _)| is_dropped(name)) {
         lines.entry(&secret.stack).or_default().removed.push(name.clone());
     }
+
     let line = |(stack, Line { added, changed, by_hand, removed, restarts }): (&String, Line)| {
         PlannedChange::SecretsChanged {
             stack: stack.clone(),

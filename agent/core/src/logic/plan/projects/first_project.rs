@@ -1,4 +1,4 @@
-//! Judges a project for a cluster that does not exist yet, as its first leader will.
+//! Validates a project for a cluster that does not exist yet, as its first leader will.
 
 use super::exposure::dead_links;
 use crate::logic::state::State;
@@ -12,7 +12,7 @@ use disco_model::projects::{
 #[error("{0}")]
 pub struct DeclarationError(String);
 
-/// Returns the warnings.
+/// Validates the declaration of a new cluster's first project, and returns the warnings.
 ///
 /// # Errors
 /// Why the leader would refuse the declaration.

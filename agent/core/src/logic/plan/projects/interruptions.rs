@@ -1,4 +1,5 @@
-//! What `disco plan` says about the callers of a service whose tasks an apply replaces.
+//! The warnings of `disco plan` about downtime and other risks when an apply replaces a service's
+//! tasks.
 
 use crate::logic::{
     kinds,
@@ -47,6 +48,7 @@ pub fn interruptions(
                  the data in {volumes}; if it cannot read that data, use `disco volume restore`"
             ));
         }
+
         let is_other = |secret: &str| {
             secrets
                 .set
@@ -65,6 +67,8 @@ pub fn interruptions(
         if !is_replaced || spec.schedule.is_some() {
             continue;
         }
+
+        // Check whether a new task fits beside the old tasks.
         let all_at_once = running().count() <= spec.update.parallel.max(1) as usize;
         let starts_first =
             spec.update.start_first && spec.may_start_first() && state.donor(name, spec).is_none();
@@ -82,6 +86,7 @@ pub fn interruptions(
         let interrupted = format!(
             "service `{short}` is interrupted, because its task stops before the new one starts"
         );
+
         let Some(node) = beside else {
             if all_at_once && (starts_first || spec.update.insists_on_start_first()) {
                 warnings.push(format!(
@@ -92,6 +97,7 @@ pub fn interruptions(
             }
             continue;
         };
+
         if room.measured.need(name, spec).is_some() && room.measured.is_short(name, spec, node) {
             // It has no figures, because a second plan must have the words that were confirmed.
             let lack = "there is no memory for both (see `disco top`)";
@@ -108,6 +114,7 @@ pub fn interruptions(
                  {lack}; a task may be killed, unless you set its `order` to `stop-first`"
             ));
         }
+
         // The updates of one apply run at the same time.
         room.measured.take(name, spec, node);
         if all_at_once && spec.update.shares_data.is_some() {

@@ -49,6 +49,7 @@ pub fn user_changes(
         };
         let former: Vec<&NodeRecord> =
             with_users(input, TaskUsers::Former).filter(runs_on).collect();
+
         let detail = match former.first() {
             Some(first) => {
                 let names: Vec<&str> = former.iter().map(|node| node.name.as_str()).collect();
@@ -69,6 +70,7 @@ pub fn user_changes(
             }
             None => return None,
         };
+
         Some(UserChange {
             service: project.short_name(name).into_owned(),
             detail,

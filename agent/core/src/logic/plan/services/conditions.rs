@@ -15,7 +15,8 @@ use disco_model::services::{
 };
 use std::collections::BTreeMap;
 
-/// An update stops at its deadline, which must come first. Old tasks then still drain and end.
+/// Extra time after an update's deadline before the service counts as late. It lets the update stop
+/// first, and old tasks drain and exit.
 const AFTER_DEADLINE_MS: u64 = 10_000;
 
 /// The condition of each service. `unplaced` is the result of `unplaced(input)`.
@@ -23,6 +24,7 @@ pub fn conditions(input: &PlanInput, unplaced: &UnplacedReplicas) -> BTreeMap<St
     let PlanInput { state, observed, .. } = *input;
     let now = input.now.mono;
     let assessor = Assessor::new(state);
+
     let refine = |service: &ServiceRecord, own| {
         let own = observed.crash_loops.refine(state, service, own);
         if own == Condition::Ready
@@ -38,6 +40,8 @@ pub fn conditions(input: &PlanInput, unplaced: &UnplacedReplicas) -> BTreeMap<St
             let why = unplaced.get(&service.name).and_then(|whys| whys.first());
             cause.message = why.cloned().unwrap_or_default();
         }
+
+        // Check whether the service has been progressing for too long.
         let clock = observed.progress.0.get(&service.name).filter(|clock| {
             clock.goal == goal(state, service) && !clock.is_released(step(state, &cause), now)
         });
@@ -49,6 +53,7 @@ pub fn conditions(input: &PlanInput, unplaced: &UnplacedReplicas) -> BTreeMap<St
             service.specs.values().map(|spec| spec.stop_timeout_ms).chain(given).max().unwrap_or(0);
         let is_late =
             now > clock.since.max(rolling_since) + deadline_ms + 2 * stop_ms + AFTER_DEADLINE_MS;
+
         // Without a message, the next plan places the task.
         let has_obstacle = cause.reason.is_obstacle() && !cause.message.is_empty();
         if has_obstacle && (clock.is_blocked(now) || is_late) {
@@ -63,6 +68,7 @@ pub fn conditions(input: &PlanInput, unplaced: &UnplacedReplicas) -> BTreeMap<St
             Condition::Progressing(cause)
         }
     };
+
     let mut all = BTreeMap::new();
     for service in state.services.values() {
         all.insert(service.name.clone(), assessor.condition(service, &refine));

@@ -1,5 +1,5 @@
-//! Finds the services whose tasks keep ending. A task reports only its restarts of all time, and
-//! counts as running between two crashes, so the leader keeps track of the ends in a row.
+//! Detects crash loops. A task reports only its total number of restarts, and counts as running
+//! between two crashes, so the leader counts the consecutive exits itself.
 
 use crate::logic::{
     state::{State, TRIES},
@@ -29,7 +29,8 @@ struct Runs {
     restarts: u32,
     ends_in_a_row: u32,
     running_since: Option<u64>,
-    /// A run of this length ends the row: well over the length of the last one.
+    /// How long the task must stay up to leave the crash loop. This is well over the length of its
+    /// last run.
     steady_ms: u64,
 }
 
@@ -47,6 +48,9 @@ impl CrashLoops {
             let ends = task.seen.restarts.saturating_sub(runs.restarts);
             runs.restarts = task.seen.restarts;
             runs.ends_in_a_row += ends;
+
+            // After a crash, the task must stay up about twice as long as its last run to count as
+            // stable.
             if ends > 0
                 && let Some(since) = runs.running_since.take()
             {
@@ -63,6 +67,7 @@ impl CrashLoops {
                         .insert(task.service.clone(), (fingerprint_of(spec), runs.steady_ms));
                 }
             }
+
             match task.seen.state {
                 TaskState::Running => _ = runs.running_since.get_or_insert(now),
                 // Its end is still to come.
@@ -75,6 +80,8 @@ impl CrashLoops {
                 runs.steady_ms = 0;
             }
         }
+
+        // Stop suspecting a service once its tasks are stable, or its spec has changed.
         self.suspects.retain(|name, (spec, steady_ms)| {
             let Some(service) = state.services.get(name) else { return false };
             let is_steady = |task: &TaskRecord| {
@@ -90,7 +97,9 @@ impl CrashLoops {
         });
     }
 
-    /// Corrects a condition that rests on one moment. An update has its own rules for failure.
+    /// Corrects the condition of a service in a crash loop, which can look ready between two
+    /// crashes. Services that are being updated are skipped, because updates have their own rules
+    /// for failure.
     pub(super) fn refine(
         &self,
         state: &State,

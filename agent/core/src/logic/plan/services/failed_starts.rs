@@ -22,7 +22,8 @@ const NEW_MOVES_AFTER_MS: u64 = 5_000;
 const OLD_MOVES_AFTER_MS: u64 = 30_000;
 /// For this long, the service's tasks prefer other nodes.
 const AVOIDED_MS: u64 = 600_000;
-/// The problem outlasts the next attempt, so that it is not posted as solved in between.
+/// How long a failed start is reported as a problem. This extends past the next attempt, so that
+/// the problem is not posted as resolved in between.
 const NAMED_MS: u64 = AVOIDED_MS + 120_000;
 
 #[derive(Clone, Debug, Default)]
@@ -43,6 +44,7 @@ struct FailedStart {
 impl FailedStarts {
     pub(in crate::logic::plan) fn watch(&mut self, state: &State, now: u64) {
         self.failing.retain(|number, _| state.tasks.get(number).is_some_and(fails_to_start));
+
         for task in state.tasks.values().filter(|task| fails_to_start(task)) {
             let since = self.failing.entry(task.number).or_insert(now);
             let wait_ms = if task.started { OLD_MOVES_AFTER_MS } else { NEW_MOVES_AFTER_MS };
@@ -65,6 +67,8 @@ impl FailedStarts {
                 known.filter(|(node, _)| **node != task.node).for_each(|(_, one)| one.why = None);
             }
         }
+
+        // Forget a failure once it is old, or the service has started on that node.
         self.failures.retain(|service, nodes| {
             nodes.retain(|node, FailedStart { at, .. }| {
                 let has_started =
@@ -94,7 +98,8 @@ impl FailedStarts {
             && self.avoids(&task.service, task.node, now)
     }
 
-    /// While no task of a service runs, the service's own problem says why.
+    /// Returns a problem for each node that could not start a service which runs elsewhere. A
+    /// service without any running task reports the reason in its own problem.
     pub(in crate::logic::plan) fn problems<'a>(
         &'a self,
         state: &'a State,
@@ -119,8 +124,8 @@ fn runs(state: &State, service: &str) -> bool {
     state.tasks_of(service).any(|task| task.wanted && task.is_up())
 }
 
-/// A download that makes progress is no failure, although the note of the last attempt is still
-/// there.
+/// Whether the task is failing to start or to fetch its image. A download that makes progress is no
+/// failure, although the note of the last attempt is still there.
 fn fails_to_start(task: &TaskRecord) -> bool {
     let has_note = matches!(task.seen.note, Some(TaskNote::NotStarted | TaskNote::ImageNotFetched));
     task.wanted

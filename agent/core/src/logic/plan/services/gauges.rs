@@ -20,7 +20,8 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-/// A task stops only if the others then stay within this part of their load.
+/// A service scales down only if the remaining tasks stay within this percentage of their target
+/// load.
 const MARGIN_PERCENT: u64 = 80;
 /// A node is named in the status when this many measurements in a row have lacked it.
 const SILENT_AFTER: u32 = 4;
@@ -30,14 +31,15 @@ type Reading = BTreeMap<NodeId, LoadCounters>;
 #[derive(Clone, Debug, Default)]
 pub struct LoadGauges {
     pub(super) measured_at: Option<u64>,
-    /// Has only the tasks that were running: a program that starts is busy without any load.
+    /// The previous reading. It includes only running tasks, because a starting program uses CPU
+    /// without any load.
     last: Reading,
     pub(in crate::logic::plan) services: BTreeMap<String, Gauge>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::logic::plan) struct Gauge {
-    /// By the last two measurements.
+    /// The number of tasks needed according to each of the last two measurements.
     needs: [u32; 2],
     peak: RecentPeak,
     /// The range and the number of tasks at the last measurement.
@@ -47,7 +49,8 @@ pub(in crate::logic::plan) struct Gauge {
     silent: Option<(NodeId, u32)>,
 }
 
-/// The services that follow the load now. A stopped one keeps its tasks, with their files.
+/// Returns the services that are currently autoscaled. Stopped services are excluded, so that they
+/// keep their tasks and files.
 pub(super) fn following(state: &State) -> impl Iterator<Item = (&ServiceRecord, ReplicaRange)> {
     let free = state
         .services
@@ -67,7 +70,8 @@ impl LoadGauges {
         }
     }
 
-    /// `reading` lacks the nodes that have not answered.
+    /// Records a new reading of the nodes' load counters. `reading` omits the nodes that did not
+    /// answer.
     pub fn measured(
         &mut self,
         state: &State,
@@ -99,6 +103,9 @@ impl Gauge {
     ) {
         let spec = service.spec();
         let count = state.desired(service);
+
+        // `need` is the number of tasks for the measured load. `kept` adds a margin and the
+        // unmeasured tasks, and limits scaling down.
         let mut need = 0;
         let mut kept = 0;
         let mut texts = Vec::new();
@@ -110,6 +117,7 @@ impl Gauge {
             (need, kept) =
                 (need.max(tasks(100)), kept.max(tasks(MARGIN_PERCENT).saturating_add(unmeasured)));
         };
+
         if let Some(percent) = range.cpu_percent {
             let busy = |task: &TaskRecord| {
                 per_second(readings, task.node, |counters| {
@@ -131,6 +139,7 @@ impl Gauge {
             add(busy_us, u64::from(milli) * 10 * u64::from(percent), unmeasured as u32);
             texts.push(format!("{} cpus", cores(busy_us / 1_000)));
         }
+
         if let Some(each) = range.requests {
             // A volunteer gets no visitors, whatever it says.
             let milli = |counters: &LoadCounters| {
@@ -155,6 +164,8 @@ impl Gauge {
             );
             texts.push(format!("{} requests/s", rate / 1_000));
         }
+
+        // On the first measurement, a new range or a scale-up, all current tasks count as needed.
         let is_familiar = self
             .known
             .replace((range, count))
@@ -165,6 +176,8 @@ impl Gauge {
             range.down_after_ms,
         );
         (self.needs, self.load) = ([self.needs[1], need], texts.join(" and "));
+
+        // Count consecutive measurements in which a relevant node did not answer.
         let matters = |node: &NodeId| {
             (range.requests.is_some() && !is_volunteer(&state.nodes[node]))
                 || state.tasks_of(&service.name).any(|task| task.node == *node)
@@ -194,7 +207,8 @@ impl Gauge {
     }
 }
 
-/// `None`: a reading lacks the counter, or it has begun again.
+/// Returns a counter's rate per second between two readings. Returns `None` if a reading lacks the
+/// counter, or the counter was reset.
 fn per_second(
     readings: [&Reading; 2],
     node: NodeId,

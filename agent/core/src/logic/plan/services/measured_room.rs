@@ -1,5 +1,5 @@
-//! The measured memory that nodes have left, while one plan places and ends tasks. Unlike a
-//! reservation, it only makes one node better than another. Sizes are bytes.
+//! Tracks the measured free memory of each node while a plan places and stops tasks. Unlike a
+//! reservation, measured memory only ranks nodes and excludes none. Sizes are in bytes.
 
 use crate::logic::{plan::MemoryObservations, state::State};
 use disco_model::{
@@ -8,12 +8,12 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-/// What a service that was never measured may well need.
+/// The assumed memory use of a service that was never measured.
 const GUESSED_NEED: u64 = 128 << 20;
 /// A smaller task fits into the reserve, and is not worth an interruption.
 const NEED_MIN: u64 = 4 << 20;
 
-/// By default, all nodes have room.
+/// The measured free memory of each node. The default value treats all nodes as having enough.
 #[derive(Clone, Default)]
 pub(in crate::logic::plan) struct MeasuredRoom<'a> {
     observed: Option<&'a MemoryObservations>,
@@ -23,7 +23,8 @@ pub(in crate::logic::plan) struct MeasuredRoom<'a> {
 #[derive(Clone, Copy)]
 struct NodeRoom {
     left: i128,
-    /// For the tasks of unknown size that this plan has placed. No update stops first for a guess.
+    /// The guessed memory use of the unmeasured tasks that this plan has placed. A guess never
+    /// switches an update to stop-first.
     guessed: i128,
 }
 
@@ -39,7 +40,7 @@ impl<'a> MeasuredRoom<'a> {
         self.observed?.need(service, spec)
     }
 
-    /// Whether the node is known to have too little for a further task.
+    /// Whether the node is known to have too little memory for one more task.
     pub(in crate::logic::plan) fn is_short(
         &self,
         service: &str,
@@ -50,7 +51,7 @@ impl<'a> MeasuredRoom<'a> {
         need >= NEED_MIN && self.nodes.get(&node).is_some_and(|room| room.left < i128::from(need))
     }
 
-    /// How much the node probably lacks for a further task.
+    /// Estimates how many bytes of memory the node lacks for one more task.
     pub(super) fn shortfall(&self, service: &str, spec: &ServiceSpec, node: NodeId) -> i128 {
         let need = i128::from(self.need(service, spec).unwrap_or_else(|| guess(spec)));
         self.nodes.get(&node).map_or(0, |room| (need + room.guessed - room.left).max(0))

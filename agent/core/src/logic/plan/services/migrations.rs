@@ -16,7 +16,7 @@ use disco_model::{
     },
 };
 
-/// Why nothing more is to be expected of this job.
+/// Returns why this migration job can no longer succeed, or `None` if it still can.
 pub(super) fn end_of(input: &PlanInput, job: &ServiceRecord) -> Option<String> {
     if input.state.desired(job) != 1 {
         return Some("it was stopped by hand".into());
@@ -54,7 +54,7 @@ pub(in crate::logic::plan) fn is_over(input: &PlanInput, job: &ServiceRecord) ->
         && (input.state.tasks_of(&job.name).next().is_none() || end_of(input, job).is_some())
 }
 
-/// Why the update of this service must stop.
+/// If the service's migration has failed, returns the message with which its update stops.
 pub(in crate::logic::plan) fn failure(
     input: &PlanInput,
     service: &ServiceRecord,
@@ -85,7 +85,7 @@ pub(in crate::logic::plan) fn failure(
     })
 }
 
-/// Says so if the service waits for the migration of another one.
+/// Returns a status message if the service waits for another service's migration.
 pub(super) fn of_another(state: &State, service: &ServiceRecord) -> Option<String> {
     let other = state.awaited_migration(service)?;
     Some(format!(

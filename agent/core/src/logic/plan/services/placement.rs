@@ -1,5 +1,5 @@
-//! Chooses the node for a task: a node that has room and the right labels, and that runs the fewest
-//! copies of the service.
+//! Chooses the node for a task: a node that has enough free resources and the right labels, and
+//! that runs the fewest replicas of the service.
 //!
 //! If no node is suitable, the error message contains the reason. The filters run one
 //! after the other, and the filter that excludes the last remaining node determines the reason.
@@ -49,7 +49,7 @@ pub struct FreeCapacity<'a> {
     guests: BTreeMap<&'a str, NodeId>,
     /// The number of tasks in the cluster.
     tasks: usize,
-    /// Without it, all nodes count as sound.
+    /// The leader's observations. If `None`, all nodes count as healthy.
     observed: Option<NodeHealth<'a>>,
     pub(in crate::logic::plan) measured: MeasuredRoom<'a>,
 }
@@ -101,6 +101,8 @@ impl<'a> FreeCapacity<'a> {
             orders_bytes: 0,
             runs: BTreeMap::new(),
         };
+
+        // Find the nodes to which volumes tie services.
         let tying = state.volumes().filter(|(name, _)| !state.is_on_each_node(name));
         let volumes = tying.map(|(name, volume)| (name, volume.node)).collect();
         let of_guest = |spec: &'a ServiceSpec| {
@@ -111,6 +113,8 @@ impl<'a> FreeCapacity<'a> {
         };
         let guests =
             state.services.values().filter_map(|service| of_guest(service.spec())).collect();
+
+        // Start from empty nodes, and subtract the existing tasks.
         let mut room = FreeCapacity {
             state,
             guests,
@@ -129,7 +133,8 @@ impl<'a> FreeCapacity<'a> {
         room
     }
 
-    /// Like `new`, for tasks that are to start now.
+    /// Like `new`, but also uses the leader's observations of node health, host paths and memory.
+    /// Use it for tasks that are to start now.
     pub(in crate::logic::plan) fn observed(input: &PlanInput<'a>) -> FreeCapacity<'a> {
         let seen = input.observed;
         let now = input.now.mono;
@@ -153,8 +158,8 @@ impl<'a> FreeCapacity<'a> {
             })
     }
 
-    /// A task uses its resources until its node reports that it ended, whether the task is wanted
-    /// or not.
+    /// Subtracts a task's resources from its node. A task uses its resources until its node reports
+    /// that it ended, whether the task is wanted or not.
     fn count(&mut self, task: &'a TaskRecord, weights: &mut BTreeMap<(&'a str, u64), usize>) {
         let Some(slot) = self.slots.get_mut(&task.node) else { return };
         slot.tasks += 1;
@@ -178,8 +183,8 @@ impl<'a> FreeCapacity<'a> {
         }
     }
 
-    /// Reserves room for one task of the service, on any suitable node. If `among` is set, only
-    /// that node is considered.
+    /// Chooses a node for one task of the service, and reserves resources there. If `among` is set,
+    /// only that node is considered.
     ///
     /// # Errors
     /// Why no node is suitable, as one sentence.
@@ -205,6 +210,9 @@ impl<'a> FreeCapacity<'a> {
         if self.tasks >= self.state.capacity().tasks {
             return Err(format!("the cluster has {} tasks already, the most it takes", self.tasks));
         }
+
+        // Existing volumes dictate the node. Otherwise, prefer the node of related services'
+        // volumes.
         let choose =
             |among| self.choose_tied(service, version, spec, self.candidates(spec, among)?);
         let node = match self.node_of_volumes(spec)? {
@@ -217,6 +225,8 @@ impl<'a> FreeCapacity<'a> {
                 choose(Some(node)).map_err(|why| format!("{why}; {}", self.bound(spec, node)))?
             }
         };
+
+        // Reserve the resources, so that later placements in this plan see them as taken.
         let slot = self.slots.get_mut(&node).expect("it was chosen among the slots");
         self.tasks += 1;
         slot.tasks += 1;
@@ -229,8 +239,8 @@ impl<'a> FreeCapacity<'a> {
         Ok(node)
     }
 
-    /// Reserves room on this node for one task of the service, regardless of where the service's
-    /// volumes are now.
+    /// Reserves resources on this node for one task of the service, regardless of where the
+    /// service's volumes are now.
     ///
     /// # Errors
     /// Why the node is not suitable.
@@ -387,8 +397,8 @@ impl<'a> FreeCapacity<'a> {
         slot.volumes.iter().any(|used| blocks(used) || is_merged(used))
     }
 
-    /// Where the only task of this service belongs, because services in its network have their
-    /// volumes there. `None` if it cannot go there.
+    /// Returns the node for this service's only task if other services share its network namespace
+    /// and have their volumes on that node. Returns `None` if the task cannot run there.
     pub(super) fn node_of_guests(
         &self,
         service: &str,
@@ -415,7 +425,8 @@ impl<'a> FreeCapacity<'a> {
             .then_some(slot.node.id)
     }
 
-    /// The nodes that have the network for a task with this spec.
+    /// Returns the candidate nodes for a task. A task that joins another service's network
+    /// namespace can run only where that service runs.
     fn candidates(
         &self,
         spec: &ServiceSpec,
@@ -445,7 +456,8 @@ impl<'a> FreeCapacity<'a> {
         }
     }
 
-    /// For a task of `disco run`: the ports that its service holds on this node, if that is stopped.
+    /// Returns the ports that a `disco run` task may borrow: the ports that its service holds on
+    /// this node while the service is stopped.
     fn lent_ports<'s>(&'s self, run: &'s str, node: NodeId) -> Vec<&'s PortSpec> {
         let state = self.state;
         let stopped = single_of(run).filter(|service| state.has_stopped(service));
@@ -454,8 +466,8 @@ impl<'a> FreeCapacity<'a> {
         held.filter_map(|task| state.spec_of(task)).flat_map(fixed_ports).collect()
     }
 
-    /// For each node whose disk is too small for the sizes of its volumes and those that this spec
-    /// would add: the missing bytes.
+    /// Returns the missing bytes for each node whose disk cannot hold its current volumes plus the
+    /// volumes that this spec would add.
     fn lacking_disk(&self, spec: &ServiceSpec, slots: &[&Slot]) -> BTreeMap<NodeId, u64> {
         let sized: BTreeMap<&str, u64> =
             spec.data().filter_map(|name| Some((name, self.state.size_of(name)?))).collect();
@@ -517,6 +529,7 @@ impl<'a> FreeCapacity<'a> {
         if state.nodes.len() == 1 || !fit.iter().any(is_suitable) {
             return self.choose(service, version, spec, fit);
         }
+
         fit.retain(is_suitable);
         if let Some(path) =
             self.observed.and_then(|seen| seen.host_paths.awaited(state, spec, seen.now))
@@ -524,6 +537,8 @@ impl<'a> FreeCapacity<'a> {
         {
             return Err(format!("the leader asks the nodes for {path}"));
         }
+
+        // Firm ties are requirements. The other ties are only preferences.
         let (mut firm, homes): (Vec<Tie>, Vec<Tie>) =
             self.ties(service, spec).into_iter().partition(|tie| tie.is_firm);
         if let Some(device) = state.missing_device(service, spec, &firm) {
@@ -537,7 +552,9 @@ impl<'a> FreeCapacity<'a> {
                 if tie.kind != TieKind::Folder {
                     return Err(state.explain_with_way_out(tie));
                 }
-                // Where the service has run, a person has emptied the folder, and means it.
+
+                // If the service last ran on such a node, assume that the folder was emptied on
+                // purpose.
                 let last = state.last_nodes(service);
                 if !narrow(&mut fit, |node| last.contains(&node)) {
                     return Err(format!(
@@ -558,10 +575,15 @@ impl<'a> FreeCapacity<'a> {
                 narrowed_by = format!("; {}", state.explain_tie(tie));
             }
         }
-        // A lack of room is no reason to split a folder.
+
+        // Stay with a writable folder even if its node is full, because moving would split the
+        // data.
         for tie in homes.iter().filter(|tie| tie.kind == TieKind::WrittenFolder) {
             narrow(&mut fit, |node| tie.nodes.contains(&node));
         }
+
+        // Try the preferred nodes first. Wait for them if replacing the old tasks will free enough
+        // resources.
         let mut at_home = fit.clone();
         for tie in &homes {
             narrow(&mut at_home, |node| {
@@ -574,6 +596,7 @@ impl<'a> FreeCapacity<'a> {
                 return chosen;
             }
         }
+
         self.choose(service, version, spec, fit).map_err(|why| why + narrowed_by.as_str())
     }
 
@@ -605,6 +628,8 @@ impl<'a> FreeCapacity<'a> {
         if fit.is_empty() {
             return Err("no node takes tasks".into());
         }
+
+        // Filter by volumes and disks.
         if self.volumes.len() + spec.data().filter(|name| !self.volumes.contains_key(name)).count()
             > self.state.capacity().volumes
         {
@@ -628,6 +653,8 @@ impl<'a> FreeCapacity<'a> {
         if fit.is_empty() {
             return Err(lack);
         }
+
+        // Filter by labels, trust and what the node can run.
         fit.retain(|s| has_labels(s.node, spec));
         if fit.is_empty() {
             let labels: Vec<String> =
@@ -673,6 +700,8 @@ impl<'a> FreeCapacity<'a> {
                 return Err(format!("node {name} cannot start tasks"));
             }
         }
+
+        // Filter by the limits for each node, and by disk space.
         fit.retain(|s| s.tasks < TASKS_PER_NODE_MAX);
         if fit.is_empty() {
             return Err(format!("each node has {TASKS_PER_NODE_MAX} tasks already"));
@@ -689,8 +718,9 @@ impl<'a> FreeCapacity<'a> {
         if fit.is_empty() {
             return Err("each suitable node has used up its share of the disk".into());
         }
-        // The file of a volume takes only what its data needs, so a disk may be overbooked, unless
-        // it is lent.
+
+        // A volume's file takes only the space that its data needs, so a disk may be overcommitted,
+        // unless the node lends only a share of it.
         let lacking = self.lacking_disk(spec, &fit);
         fit.retain(|s| s.node.offer().lent.disk.is_none() || !lacking.contains_key(&s.node.id));
         if let Some((node, bytes)) = lacking.iter().min_by_key(|(_, bytes)| **bytes)
@@ -702,6 +732,8 @@ impl<'a> FreeCapacity<'a> {
                 size(*bytes)
             ));
         }
+
+        // Filter by reserved memory and CPUs.
         let reserved = spec.reserved();
         if reserved != Reservation::default() || !spec.may_overlap() {
             fit.retain(|s| !s.is_unclear);
@@ -743,6 +775,8 @@ impl<'a> FreeCapacity<'a> {
                 ));
             }
         }
+
+        // Filter by fixed ports.
         for port in fixed_ports(spec) {
             let is_taken = |s: &Slot, counts: &dyn Fn(&PortSpec) -> bool| {
                 let is_rival = |used: &&PortSpec| counts(used) && used.collides_with(port);
@@ -762,6 +796,8 @@ impl<'a> FreeCapacity<'a> {
                 ));
             }
         }
+
+        // For a new mirrored volume, prefer nodes that support mirrors.
         let is_new = |name: &&str| !self.volumes.contains_key(name);
         if spec.data().filter(is_new).any(|name| self.state.declared_mirror(name).is_some()) {
             let check = |s: &&Slot| disco_model::volumes::mirror_support::check_support(s.node);
@@ -771,6 +807,8 @@ impl<'a> FreeCapacity<'a> {
                 check(unknown)?;
             }
         }
+
+        // All remaining nodes are suitable. Collect what is needed to rank them.
         let fellows: BTreeSet<&str> = self
             .state
             .fellows(service, spec)
@@ -797,6 +835,8 @@ impl<'a> FreeCapacity<'a> {
                     slot.runs.get(&(service, version)).copied().unwrap_or(0);
             }
         }
+
+        // Choose the node with the lowest key. Earlier criteria take precedence.
         let best = fit.into_iter().min_by_key(|s| {
             let avoided =
                 s.runs.keys().any(|(name, _)| spec.avoid.iter().any(|avoid| avoid == name));
@@ -831,7 +871,7 @@ impl<'a> FreeCapacity<'a> {
 }
 
 impl<'a> Slot<'a> {
-    /// Nodes that reach each other at loopback addresses are on one machine.
+    /// Whether the node has a loopback address. Nodes with such addresses are on one machine.
     fn shares_machine(&self) -> bool {
         self.node
             .address

@@ -20,7 +20,7 @@ use disco_model::{
     },
 };
 
-/// The services that do not run as declared.
+/// Adds a problem for each way in which a service does not run as declared.
 pub(in crate::logic::plan) fn problems(
     input: &PlanInput,
     unplaced: &UnplacedReplicas,
@@ -31,6 +31,7 @@ pub(in crate::logic::plan) fn problems(
     problems.extend(input.state.move_problems());
     problems.extend(input.state.split_folders());
     problems.extend(input.state.incomplete_folders());
+
     let conditions = conditions(input, unplaced);
     // Skip the services that `disco run` creates, because that command reports their problems
     // itself.
@@ -55,6 +56,7 @@ pub(in crate::logic::plan) fn problems(
             }
             continue;
         }
+
         if service.spec().schedule.is_some() {
             schedules::problems(
                 service,
@@ -63,6 +65,8 @@ pub(in crate::logic::plan) fn problems(
             );
             continue;
         }
+
+        // Report missing replicas, or else what the service is waiting for.
         let wanted = || input.state.tasks_of(name).filter(|t| t.wanted);
         // A task that has finished needs no node. Any other may have ended with its node.
         let is_up = |task: &&TaskRecord| {
@@ -120,6 +124,7 @@ pub(in crate::logic::plan) fn problems(
         } else if !matches!(service.roll, Rollout::Stopped(_)) {
             problems.extend(not_ready(service, &conditions[name]));
         }
+
         let is_lost = |task: &&TaskRecord| {
             input.state.nodes.get(&task.node).is_some_and(|node| node.state == NodeState::Lost)
         };
@@ -133,6 +138,7 @@ pub(in crate::logic::plan) fn problems(
                 files: held.list(),
             });
         }
+
         // The supervisor clears a task's error when the task starts to run. So if a running task
         // has an error, the error arose after the start: part of its output was lost, or the image
         // of the next version cannot be fetched.
@@ -152,8 +158,8 @@ pub(in crate::logic::plan) fn problems(
     }
 }
 
-/// The problem of a service that has enough tasks. Work in progress is none, unless clients find a
-/// port closed meanwhile, or the service runs without its migration.
+/// Returns the problem of a service that has enough tasks but is not ready. Normal progress is not
+/// a problem, unless a port is closed to clients or the service runs without its migration.
 fn not_ready(service: &ServiceRecord, condition: &Condition) -> Option<Problem> {
     let cause = condition.cause()?;
     let is_problem = match cause.reason {

@@ -102,7 +102,8 @@ fn gains_room(state: &State) -> bool {
     has_ending || has_coming
 }
 
-/// A service with a public name is not ready while no node can open the ports for clients.
+/// Changes a public service's condition from ready to progressing if no node can open the ingress
+/// ports.
 pub(super) fn with_ingress(
     state: &State,
     nodes: &Conditions,

@@ -1,5 +1,5 @@
-//! When replicas may move to a node that has returned or joined. `rollout/` starts the new task
-//! first, and then drops the surplus one.
+//! Decides when replicas may move to a node that has returned or joined. `rollout/` starts the new
+//! task first, and then stops the surplus task.
 
 use crate::logic::state::State;
 use disco_model::{
@@ -14,11 +14,11 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-/// A node gets tasks from others once it has been ready for this long. The time doubles with each
-/// loss.
+/// Tasks are rebalanced onto a node once it has been ready for this long. The time doubles each
+/// time the node is lost.
 const STEADY_MS: u64 = 15_000;
-/// A node that has been ready for this long, which is also the longest wait, has its losses
-/// forgiven.
+/// A node's earlier outages are forgotten once it has been ready for this long. This is also the
+/// longest wait.
 const FORGIVEN_AFTER_MS: u64 = 32 * STEADY_MS;
 
 #[derive(Clone, Debug, Default)]
@@ -61,7 +61,7 @@ impl NodeStability {
         }
     }
 
-    /// After a new task has failed, the service rests.
+    /// Whether the service may be rebalanced. Rebalancing pauses after a new task has failed.
     pub(super) fn may_try(&self, service: &str) -> bool {
         !self.failed_at.contains_key(service)
     }
@@ -72,7 +72,7 @@ impl NodeStability {
     }
 }
 
-/// Whether a further task of the service may start, and any old one end, without a loss.
+/// Whether the service's tasks can move safely, by starting a new task and stopping any old task.
 pub(super) fn may_move(state: &State, service: &ServiceRecord) -> bool {
     let spec = service.spec();
     let is_shared =
@@ -82,7 +82,8 @@ pub(super) fn may_move(state: &State, service: &ServiceRecord) -> bool {
     is_at_rest && !has_data(state, spec) && spec.network_owner().is_none() && !is_shared()
 }
 
-/// The home of a single task that runs elsewhere, if clients or the task itself need that machine.
+/// Returns the home node to which a service's only task should move back. A task moves back only if
+/// it publishes a port or needs something on that host.
 pub(super) fn way_home(
     state: &State,
     service: &ServiceRecord,
@@ -101,7 +102,8 @@ pub(super) fn way_home(
     returns.then_some(*home)
 }
 
-/// A `VOLUME` of the image is among the own files of a replica.
+/// Whether moving a task would leave data behind: in a volume, a writable host path, or a `VOLUME`
+/// of the image, which is stored with the replica's own files.
 pub(in crate::logic::plan) fn has_data(state: &State, spec: &ServiceSpec) -> bool {
     let has_own = spec.container.iter().any(
         |one| matches!(&one.image_volumes, Some(ImageVolumes::At(paths)) if !paths.is_empty()),
@@ -111,8 +113,8 @@ pub(in crate::logic::plan) fn has_data(state: &State, spec: &ServiceSpec) -> boo
         || spec.host_paths().any(|(path, is_written)| is_written && !spec.is_on_each_node(path))
 }
 
-/// The node with the most tasks of the service and their number, if a node that could run them has
-/// two fewer. `without` does not count.
+/// Returns the node with the most tasks of the service, and their number, if another suitable node
+/// has at least two fewer. The task `without` is not counted.
 pub(super) fn crowded(
     state: &State,
     service: &ServiceRecord,

@@ -1,5 +1,5 @@
-//! `replicas: { min, max }`: asks for measurements, and sets the number of tasks that `gauges.rs`
-//! has found.
+//! Autoscales services with `replicas: { min, max }`: requests load measurements, and sets the
+//! number of tasks that `gauges.rs` computes.
 
 use super::gauges::{following, measured_nodes};
 use crate::logic::plan::{CallKey, Decision, PlanInput, PlannedCall};

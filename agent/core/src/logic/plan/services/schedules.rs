@@ -30,6 +30,7 @@ pub(in crate::logic::plan) fn plan<'a>(
     let state = input.state;
     let none = ScheduledRuns::default();
     let runs = service.runs.as_deref().unwrap_or(&none);
+
     let forgotten = state.tasks_of(name).filter(|task| task.wanted && !runs.has(task.number));
     commands.extend(forgotten.map(|task| Command::TaskStop(task.number)));
     if service.roll != Rollout::Done {
@@ -39,6 +40,7 @@ pub(in crate::logic::plan) fn plan<'a>(
             roll: Rollout::Done,
         });
     }
+
     let schedule = spec.schedule.as_ref()?;
     let now = input.stamp_ms();
     let due_ms = runs.next_ms;
@@ -46,6 +48,8 @@ pub(in crate::logic::plan) fn plan<'a>(
         return None;
     }
     let next_ms = runs.next_after(now, schedule)?;
+
+    // Choose a node. Without a node, the command skips this run and only schedules the next.
     let going = state.tasks_of(name).filter(|task| goes_on(input, task)).count();
     let is_full = going >= if schedule.overlap { RUNS_AT_ONCE_MAX } else { 1 };
     let is_left_out = due_ms.is_none()
@@ -69,6 +73,7 @@ pub(in crate::logic::plan) fn plan<'a>(
             Err(why) => return Some(why),
         }
     };
+
     commands.push(Command::ServiceDue { service: name.clone(), due_ms, next_ms, node });
     None
 }

@@ -1,4 +1,4 @@
-//! How a task stands: whether it is over, has failed, or is tied to its node.
+//! Classifies a task: whether it has finished, has failed, or is tied to its node.
 
 use crate::logic::{
     plan::PlanInput,
@@ -13,7 +13,7 @@ use disco_model::{
     volumes::{lease::Lease, ties::TieKind},
 };
 
-/// Whether the task has finished, and its service has a fixed number of copies (not one on every
+/// Whether the task has finished, and its service has a fixed number of replicas (not one on every
 /// node). Such a task no longer needs its node, so it does not run again if the node is drained,
 /// lost or removed. With `restart: "never"` or a schedule, a failed task also counts as finished.
 pub(in crate::logic::plan) fn is_over(state: &State, task: &TaskRecord) -> bool {
@@ -58,7 +58,8 @@ pub(super) fn bound(state: &State, task: &TaskRecord) -> Option<String> {
     })
 }
 
-/// For `place.at_most_one`: why no task may start yet.
+/// Returns why no task of a service with `place.at_most_one` may start yet: an earlier task may
+/// still be running.
 pub(super) fn rival(input: &PlanInput, service: &ServiceRecord) -> Option<String> {
     if !service.spec().is_at_most_one() {
         return None;

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 /// A node that cannot find its tasks for this long blocks their services.
 const DOUBTED_MS: u64 = 30_000;
 
-/// By node: since when its reports lack running tasks, and which.
+/// For each node, the running tasks that its reports omit, and since when.
 #[derive(Clone, Debug, Default)]
 pub struct UnconfirmedTasks(BTreeMap<NodeId, (u64, Vec<TaskNumber>)>);
 

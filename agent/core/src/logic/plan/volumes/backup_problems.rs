@@ -131,6 +131,7 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
             why: why.map(str::to_owned),
         });
     }
+
     for (_, backups) in state.repositories().filter(|(_, backups)| !backups.is_over) {
         let Some(held) = &backups.held else { continue };
         let Some((_, backup)) = state
@@ -148,6 +149,7 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
             snapshot,
         });
     }
+
     for project in state.projects() {
         let Some(bucket) =
             state.script_of(project).and_then(|script| script.backups.as_ref()?.bucket.as_ref())
@@ -195,6 +197,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         .collect();
     notes.extend(prune::space_notes(input).take(NOTES_MAX));
     notes.extend(on_loss::notes(input).chain(standbys::notes(input).take(NOTES_MAX)));
+
     let mut name = |names: Vec<&str>, before: &str, after: &str| {
         notes.extend((!names.is_empty()).then(|| {
             format!("{before} ({}): {after}", bounded(&names.join(", "), EVENT_TEXT_BYTES_MAX))
@@ -216,6 +219,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         "some volumes have no backup outside their server",
         "add a node, or name a bucket or a second disk with `cluster.backups()` in their project",
     );
+
     let in_folder = copied
         .iter()
         .map(|(name, ..)| *name)
@@ -234,6 +238,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         "some volumes go to another node now, so their backups in a folder grow old",
         "only a bucket survives both the loss of one node and that of all",
     );
+
     let new = recent().filter(|(name, volume, _)| {
         state.regular_backups(name, volume).all(|backups| backups.current().is_none())
             && last_failure(input, volume).is_none()
@@ -244,6 +249,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         "the data of some volumes has no backup yet",
         "it comes at the usual time, or now with `disco volume backup NAME`",
     );
+
     let frozen = state.frozen_volumes();
     name(
         frozen.iter().map(String::as_str).collect(),
@@ -256,6 +262,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         "`disco up --send-files ./PATH` uploads yours in their place, and `cluster.volume(PATH, \
          { backup: false })` ends this note",
     );
+
     let (single, shared) =
         uncopied_folders(state).into_iter().partition(|path| state.volume(path).is_some());
     name(

@@ -96,6 +96,7 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
     // Each volume's period has its own offset, so that the backups do not all start at once.
     let spread = fingerprint(name.as_bytes()) % (every_ms / 4).clamp(1, HOUR_MS);
     let begin = period_begin(now.saturating_sub(spread), every_ms, &state.zone_of(volume.node));
+
     // A volume that was created in this period is first backed up in the next period. The exception
     // is a volume that was restored from a backup, because it already has data that is worth a
     // backup. With `on_loss`, data that has replaced data with backups is backed up at once,
@@ -108,6 +109,8 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
     };
     let is_new = volume.made_ms >= begin
         && !state.repositories_of(volume.number).any(|(_, backups)| is_worth(backups));
+
+    // Skip a volume that has a backup in this period, or that is waiting after a failure.
     let is_coming = |backups: &Repository| {
         backups.is_due && backups.node().is_none_or(|node| input.has_alive(node))
     };
@@ -125,6 +128,7 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
     let rests = failed.is_some_and(|last| {
         last.failures >= FAILURES_MAX || now < last.changed_ms.saturating_add(AGAIN_MS)
     });
+
     !is_new && !is_done && !rests
 }
 

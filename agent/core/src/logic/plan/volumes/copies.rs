@@ -22,7 +22,8 @@ struct Work {
     lane: Lane,
 }
 
-/// A node takes part in one job of each lane at a time.
+/// A class of jobs that run one after the other. A node takes part in one job of each lane at a
+/// time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lane {
     Restore,
@@ -58,6 +59,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             || all.iter().any(|work| work.repository == repository && is_going(work.volume))
     };
     let pruned = prune::decide(input, is_used, decisions);
+
     all.retain(|work| work.nodes.iter().all(|node| input.has_alive(*node)));
     // While a volume moves to another node, do not start a backup on either of the two nodes. A
     // backup would delay the next step of the move, and the services might be down until the move
@@ -86,6 +88,8 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             decisions.push(Decision::Call(PlannedCall::CopyVolume { repository, volume }));
         }
     }
+
+    // Delete the repositories that are no longer needed.
     for (number, repository) in input.state.repositories().filter(|(number, repository)| {
         // One without a name may still get files of a move that has been cancelled.
         let is_written =
@@ -120,6 +124,7 @@ fn all(input: &PlanInput) -> Vec<Work> {
             lane: Lane::Move,
         })
     });
+
     let filled = state.trashed_volumes().filter(|volume| !volume.is_over).filter_map(|volume| {
         let repository = volume.copy.as_ref().filter(|source| !source.is_filled)?.repository;
         let nodes = [volume.record.node, state.repository(repository)?.node().unwrap_or(leader)];
@@ -131,11 +136,13 @@ fn all(input: &PlanInput) -> Vec<Work> {
             lane: Lane::Restore,
         })
     });
+
     let unpacked = state.standbys().filter_map(|(_, standby)| {
         let repository = standbys::due_from(input, standby)?;
         let nodes = [standby.node, state.repository(repository)?.node().unwrap_or(leader)];
         Some(Work { repository, volume: standby.number, nodes, turn: None, lane: Lane::Standby })
     });
+
     let mut copied: Vec<_> = state
         .repositories()
         .filter(|(_, backups)| backups.is_due && !backups.is_over && backups.moves_to.is_none())
@@ -172,6 +179,7 @@ fn all(input: &PlanInput) -> Vec<Work> {
             lane,
         })
     });
+
     moved
         .into_iter()
         .chain(filled)

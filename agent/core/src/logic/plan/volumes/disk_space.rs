@@ -1,5 +1,5 @@
-//! Makes room on a node that asks for it: first old versions go, and then the oldest backups of
-//! volumes.
+//! Frees disk space on a node that asks for it, by deleting old versions first, and then the oldest
+//! backups of volumes.
 //!
 //! Each step deletes little. The next one waits until the node has measured its disk again.
 

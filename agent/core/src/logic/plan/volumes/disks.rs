@@ -39,6 +39,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     if state.destroying {
         return;
     }
+
     // The list finds disks that have lost their record, so it is also needed after the last volume
     // is gone.
     let has_sites = state.instances.values().any(|instance| instance.site.is_some());
@@ -58,6 +59,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         });
         decisions.extend(located.map(Decision::Propose));
     }
+
     for one in state.disk_volumes() {
         let number = one.volume.number;
         let turn = one.disk.turn;
@@ -122,6 +124,7 @@ fn call(input: &PlanInput, one: DiskVolume) -> Option<PlannedCall> {
     let node = volume.node;
     let number = volume.number;
     let key = CallKey::Disk(number, disk.turn);
+
     let order = |opens: bool| {
         let name = name.to_owned();
         let may_format = opens && !disk.is_formatted;
@@ -136,6 +139,7 @@ fn call(input: &PlanInput, one: DiskVolume) -> Option<PlannedCall> {
             DiskCall::Detach { id: disk.id.clone()?, at: disk.at.clone(), is_closed },
         ))
     };
+
     match disk.step {
         DiskStep::Create => Some(PlannedCall::Disk(
             key,
@@ -204,6 +208,8 @@ impl<'a> Group<'a> {
         if let Some(node) = preferred.find(|node| self.check(*node, true).is_ok()) {
             return Ok(node);
         }
+
+        // Otherwise choose among the nodes in the disks' zone.
         let zone = self.disks.first().map_or("", |one| one.disk.zone.as_str());
         let is_near = |node: &NodeId| {
             state.takes_tasks(&state.nodes[node]) && state.disk_zone(*node) == Some(zone)
@@ -258,6 +264,7 @@ impl<'a> Group<'a> {
         if coming > 0 {
             state.check_takes_disks(node, coming)?;
         }
+
         // A short run is no reason to move a disk, so `disco run` and schedules do not count.
         let lacks_task = |service: &&ServiceRecord| {
             let is_user = service.spec().data().any(|name| self.names.contains(name));
@@ -416,6 +423,7 @@ fn problem(input: &PlanInput, one: DiskVolume) -> Option<Problem> {
     let node = one.volume.node;
     let disk = one.disk;
     let on = state.nodes.get(&node).map_or(disk.at.machine.as_str(), |node| node.name.as_str());
+
     if state.is_lost(node)
         && !is_off(state, node)
         && !matches!(disk.step, DiskStep::Create | DiskStep::Detach | DiskStep::Free)
@@ -435,6 +443,7 @@ fn problem(input: &PlanInput, one: DiskVolume) -> Option<Problem> {
         }
         return Some(Problem::DiskHasNoNode { volume, why, nodes: state.desired_nodes });
     }
+
     let why = input.observed.disks.obstacle(one.volume.number, disk.turn).map(str::to_owned);
     // Do not use `waited_ms` here: a change of the leader must not hide the problem.
     let took_ms = input.stamp_ms().saturating_sub(disk.since_ms);

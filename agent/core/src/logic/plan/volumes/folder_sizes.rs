@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 /// How long a client or a new service waits for sizes.
 pub(super) const AWAITED_MS: u64 = 3_000;
-/// Sizes count for this long.
+/// Measured sizes are valid for this long.
 const VALID_MS: u64 = 5_000;
 /// The pause between two rounds for a copy that is new, newly used, or used though it differs.
 const SOON_MS: u64 = 10_000;
@@ -23,7 +23,7 @@ const REST_FACTOR: u64 = 6;
 
 #[derive(Clone, Debug, Default)]
 pub struct FolderSizes {
-    /// The newest of each path.
+    /// The newest round of measurements for each path.
     rounds: BTreeMap<String, Round>,
 }
 
@@ -34,7 +34,7 @@ struct Round {
     /// The nodes on which tasks had the folder at the beginning.
     in_use: Vec<NodeId>,
     nodes_asked: usize,
-    /// Without the nodes that could not tell.
+    /// The measured sizes. Nodes that could not measure the folder are omitted.
     sizes: BTreeMap<NodeId, FolderSize>,
     /// How many rounds before it have lacked an answer, in a row.
     failures: u32,
@@ -49,15 +49,18 @@ impl Round {
         old.size.zip(self.sizes.get(&node)).is_some_and(|(old, new)| old != *new)
     }
 
-    /// What the state shall know of each copy. `None`: the original is not certain.
+    /// Compares each copy of the folder with the original, and returns the results to record.
+    /// Returns `None` if it is not certain which copy is the original.
     fn verdicts(&self, state: &State, path: &str) -> Option<BTreeMap<NodeId, FolderCopy>> {
         let copies = state.copies_of_folder(path);
         let is_first = copies.values().all(Option::is_none);
         let old = |node: NodeId| copies[&node].unwrap_or_default();
         let size = |node: NodeId| self.sizes.get(&node).copied().or(old(node).size);
         let whole = state.whole_copies(path, &Vec::from_iter(copies.keys().copied()));
-        // People edit where the tasks run, and those may have left since. The size comes last,
-        // because an edit may delete files. An empty folder has been moved, or lacks its disk.
+
+        // Identify the original. Users edit the folder where its tasks run, though the tasks may
+        // have moved since. The size matters least, because an edit may delete files. An empty
+        // folder has been moved, or its disk is missing.
         let original = whole.iter().copied().max_by_key(|&node| {
             let has_changed = self.has_changed(node, old(node));
             let bytes = size(node).map(|it| it.bytes);
@@ -73,6 +76,7 @@ impl Round {
             None => copies.values().flatten().find_map(|copy| copy.needed),
         }?;
         let needed_before = original.and_then(|node| old(node).size);
+
         let mut verdicts = BTreeMap::new();
         for node in copies.keys().copied().filter(|node| size(*node).is_some()) {
             let mut copy = old(node);
@@ -121,8 +125,8 @@ impl FolderSizes {
         }
     }
 
-    /// The commands that record new verdicts. Each edit of an original is one, because after
-    /// its loss only the record can tell whether a copy has caught up.
+    /// Returns the commands that record new comparison results. Every edit of an original is
+    /// recorded, because after its loss only the record can tell whether a copy is up to date.
     pub(super) fn news(&self, state: &State, now: u64) -> Vec<Command> {
         let mut commands = Vec::new();
         for (path, round) in &self.rounds {
@@ -145,7 +149,8 @@ impl FolderSizes {
         commands
     }
 
-    /// The next round. `requested_at`: since when a client waits for new sizes.
+    /// Returns the next call to measure a folder, if one is due. `requested_at` is when a client
+    /// began to wait for new sizes.
     pub(super) fn due(
         &self,
         state: &State,

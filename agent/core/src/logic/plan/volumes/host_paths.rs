@@ -27,11 +27,12 @@ const ASK_MS: u64 = 60_000;
 
 #[derive(Clone, Debug, Default)]
 pub struct HostPaths {
-    /// The newest of each node.
+    /// The newest answer of each node.
     answers: BTreeMap<NodeId, Answer>,
     /// Since when a client waits for new answers.
     requested_at: Option<u64>,
-    /// For a forecast, which cannot wait for answers.
+    /// If true, placement relies on the recorded state. A forecast sets this, because it cannot
+    /// wait for answers.
     pub trusts_state: bool,
     pub sizes: FolderSizes,
 }
@@ -50,7 +51,7 @@ impl Answer {
         paths.all(|path| self.asked.binary_search_by_key(&path, String::as_str).is_ok())
     }
 
-    /// The command that records it, if the state differs.
+    /// Returns the command that records this answer, if the state differs from it.
     fn news(&self, state: &State, node: NodeId) -> Option<Command> {
         let paths = self.found.as_ref()?;
         let is_new = paths.iter().any(|(path, it)| state.content_at(node, path) != Some(*it));
@@ -104,7 +105,7 @@ impl HostPaths {
         (!self.trusts_state && waits).then_some(first)
     }
 
-    /// Has all nodes asked again. Returns true once the state has their answers.
+    /// Requests fresh answers from all nodes. Returns true once the state has recorded them.
     pub fn try_refresh(&mut self, state: &State, now: u64) -> bool {
         if !state.allows(kinds::TIES) || all_paths(state, true).is_empty() {
             return true;
@@ -146,7 +147,8 @@ fn present(state: &State) -> impl Iterator<Item = NodeId> {
     state.nodes.keys().copied().filter(|node| state.is_present(*node))
 }
 
-/// The paths that decide about the node. A node answers for the name of a CDI device as for a path.
+/// Returns the host paths that affect where this spec can run. Names of CDI devices are treated
+/// like paths.
 pub(super) fn sought<'a>(state: &'a State, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a str> {
     let mounts = spec.tying_paths(PathKind::Data).chain(spec.tying_paths(PathKind::Socket));
     mounts
@@ -155,7 +157,8 @@ pub(super) fn sought<'a>(state: &'a State, spec: &'a ServiceSpec) -> impl Iterat
         .chain(spec.cdi_devices().filter(|_| spec.replicas != Replicas::EveryNode))
 }
 
-/// The paths that are recorded as volumes matter only before a move, so only on request.
+/// Returns all paths to ask the nodes about. Paths that are recorded as volumes matter only before
+/// a move, so they are included only on request.
 fn all_paths(state: &State, is_requested: bool) -> BTreeSet<&str> {
     let specs = state.services.values().flat_map(|service| service.specs.values());
     let mut paths: BTreeSet<&str> =
@@ -168,7 +171,8 @@ fn all_paths(state: &State, is_requested: bool) -> BTreeSet<&str> {
     paths
 }
 
-/// `unplaced`: the services that have a task without a node.
+/// Records the nodes' answers about host paths, and asks again when due. `unplaced` lists the
+/// services that have a task without a node.
 pub(in crate::logic::plan) fn decide<'a>(
     input: &PlanInput,
     unplaced: impl Iterator<Item = &'a String>,
@@ -179,6 +183,8 @@ pub(in crate::logic::plan) fn decide<'a>(
     let of = |name: &String| {
         state.services.get(name).into_iter().flat_map(|service| service.specs.values())
     };
+
+    // After a restore, accept each missing path once its files have arrived.
     let missing: Vec<&str> = state.awaited_paths().collect();
     for path in &missing {
         if input.observed.host_paths.has_arrived(state, path, now) {
@@ -188,11 +194,13 @@ pub(in crate::logic::plan) fn decide<'a>(
     }
     let is_awaited = !missing.is_empty()
         || unplaced.flat_map(of).any(|spec| sought(state, spec).next().is_some());
+
     let seen = &input.observed.host_paths;
     let news = present(state).filter_map(|node| seen.answers.get(&node)?.news(state, node));
     let news: Vec<Command> = news.chain(seen.sizes.news(state, now)).collect();
     let is_recorded = news.is_empty();
     decisions.extend(news.into_iter().map(Decision::Propose));
+
     let request = seen.request(now);
     let round = seen.sizes.due(state, request, now);
     if !is_awaited && request.is_none() && round.is_none() && state.nodes.len() == 1 {
@@ -209,6 +217,7 @@ pub(in crate::logic::plan) fn decide<'a>(
     if paths.is_empty() || present(state).any(|node| input.observed.is_under_way(key(node))) {
         return;
     }
+
     // The first node to answer must not pass for the only one with the folder.
     let has_answered =
         |node: NodeId| seen.answers.get(&node).is_some_and(|it| it.covers(paths.iter().copied()));
@@ -219,6 +228,7 @@ pub(in crate::logic::plan) fn decide<'a>(
     {
         decisions.push(Decision::Call(call));
     }
+
     if present(state).all(|node| seen.answers.get(&node).is_some_and(is_recent)) {
         return;
     }

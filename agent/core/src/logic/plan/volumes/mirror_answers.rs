@@ -12,7 +12,7 @@ use disco_model::{
 use std::collections::BTreeMap;
 
 const LOOK_EVERY_MS: u64 = 900;
-/// Nothing is decided on an older status.
+/// The maximum age of a status on which decisions are based.
 const STATUS_COUNTS_MS: u64 = 4_000;
 const IMAGES_EVERY_MS: u64 = 60_000;
 const BACKOFF_MAX_MS: u64 = 30_000;
@@ -76,7 +76,7 @@ impl MirrorAnswers {
         due.map(|known| known.images_due_at = now + IMAGES_EVERY_MS).is_some()
     }
 
-    /// Returns whether the plan has news.
+    /// Records a node's answer to a mirror order. Returns whether the plan has new information.
     pub fn answered(
         &mut self,
         number: u64,
@@ -86,6 +86,8 @@ impl MirrorAnswers {
     ) -> bool {
         let Some(known) = self.nodes.get_mut(&(number, node)) else { return false };
         let Some((step, turn, _)) = known.asked else { return false };
+
+        // Pass checksums to the comparison in progress.
         let mut reads_on = false;
         if known.is_comparing
             && let Some(scan) = self.scans.get_mut(&number).filter(|scan| scan.turn == turn)
@@ -101,6 +103,7 @@ impl MirrorAnswers {
                 Err(why) => scan.handle_checksums(node, Err(why.clone()), now),
             }
         }
+
         let before = (known.status, known.status_turn);
         let (status, failure) =
             answer.map_or_else(|why| (None, Some(why)), |one| (Some(one.status), one.failure));
@@ -121,6 +124,7 @@ impl MirrorAnswers {
             }
             known.answered_at = now;
         }
+
         match step {
             MirrorStep::Listen if failure.is_none() => known.listens = Some((turn, now)),
             MirrorStep::Connect => {

@@ -13,15 +13,18 @@ use disco_model::{
     volumes::mirror::{MIRROR_BLOCK_BYTES, MIRROR_RANGE_BYTES, MirrorComparison, MirrorRecord},
 };
 
-/// How often a block must differ. That takes longer than DRBD waits for a write to the mirror.
+/// How many reads in a row must show a block as different. These reads take longer than DRBD waits
+/// for a write to the mirror.
 const READS: u32 = 20;
-/// Once a difference is certain, the others only add to its size.
+/// The number of reads once damage is certain. Further differing blocks only add to its size.
 const READS_OF_DAMAGED: u32 = 2;
-/// A new leader, or a new turn, goes on from the last result in the log.
+/// How often progress is written to the log. A new leader, or a new turn, continues from the last
+/// logged result.
 const LOGGED_EVERY_BYTES: u64 = 1 << 30;
 const RETRY_AFTER_MS: u64 = 60_000;
 
-/// The leader's work on one volume. Each array has the writer first, then the mirror.
+/// The progress of comparing one volume with its mirror. Each array has the writer first, then the
+/// mirror.
 #[derive(Clone, Debug)]
 pub(in crate::logic::plan) struct Scan {
     pub turn: u64,
@@ -43,7 +46,7 @@ pub(in crate::logic::plan) struct Scan {
 }
 
 impl Scan {
-    /// `None`: there is nothing to compare now.
+    /// Starts or resumes a comparison. Returns `None` if there is nothing to compare now.
     pub(crate) fn of(record: &MirrorRecord, writer: NodeId) -> Option<Scan> {
         let (logged, is_behind) = (record.comparison, record.in_step.is_none());
         let found = logged.unwrap_or_default();
@@ -128,11 +131,14 @@ impl Scan {
                 self.retry_at = Some(now + RETRY_AFTER_MS);
             }
         }
+
         let [Some(writer), Some(mirror)] = &self.checksums else { return };
         let blocks: Vec<[u32; 2]> = writer.iter().zip(mirror).map(|(a, b)| [*a, *b]).collect();
         self.checksums = [None, None];
         self.failure = None;
         self.retry_at = None;
+
+        // A block stays suspect only while its checksums remain unchanged on both nodes.
         if self.reads == 0 {
             let is_suspect = |(_, [writer, mirror]): &(usize, [u32; 2])| {
                 writer != mirror && (*writer == 0 || !self.is_behind)

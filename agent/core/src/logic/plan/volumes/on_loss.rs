@@ -63,7 +63,8 @@ pub(super) fn needed_manager<'a>(input: &PlanInput<'a>, holder: NodeId) -> Optio
     if alive.len() - 1 <= voters.len() / 2 { Some(*needed) } else { None }
 }
 
-/// Without a leader nothing is restored, and the tasks lose their leases.
+/// Returns a warning if losing one manager would lose the quorum. Without a leader nothing is
+/// restored, and tasks lose their leases.
 fn lacks_majority(input: &PlanInput, name: &str, holder: NodeId) -> Option<String> {
     let needed = needed_manager(input, holder)?;
     let harm = if needed.id == holder { "could not restore" } else { "would stop the services of" };

@@ -9,13 +9,15 @@ use disco_model::{
     volumes::{copies::Repository, volume::VolumeChange},
 };
 
-/// A bucket has no lock, so a new leader gives the one before it this long to notice.
+/// A new leader waits this long before it prunes a bucket. Buckets have no lock, so the previous
+/// leader needs time to notice that it was replaced.
 const BUCKETS_AFTER_MS: u64 = 120_000;
 /// The status mentions for this long that backups were deleted for space.
 const DELETION_SHOWN_MS: u64 = 7 * DAY_MS;
 
-/// `is_used`: whether a backup or a restore works with a repository. Returns the repository that is
-/// being pruned. There is only one, because the leader does the work.
+/// Starts or stops pruning, and returns the repository that is being pruned. The leader does the
+/// work, so it prunes one at a time. `is_used` says whether a backup or a restore is using a
+/// repository.
 pub(in crate::logic::plan) fn decide(
     input: &PlanInput,
     is_used: impl Fn(u64) -> bool,
@@ -35,6 +37,7 @@ pub(in crate::logic::plan) fn decide(
             })));
         }
     }
+
     let mut all = input.state.repositories().map(|(number, _)| number);
     if let Some(number) = all.find(|number| observed.is_under_way(CallKey::Prune(*number))) {
         // A restore does not wait.
@@ -43,6 +46,7 @@ pub(in crate::logic::plan) fn decide(
         );
         return Some(number);
     }
+
     let is_reachable = |backups: &Repository| {
         backups
             .node()

@@ -18,6 +18,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             .waited_ms(since_ms)
             .max(recorded_ms.unwrap_or(0).min(input.stamp_ms().saturating_sub(since_ms)))
     };
+
     let is_due = input.state.allows(kinds::WAITING_TIMES)
         && input.observed.waited_until + WAITED_STEP_MS <= input.now.mono;
     if is_due
@@ -26,6 +27,8 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     {
         decisions.push(Decision::Propose(Command::Volume(VolumeChange::Waited(WAITED_STEP_MS))));
     }
+
+    // Expire the backups of removed volumes.
     for (number, backups) in input.state.left_repositories() {
         if waited_ms(backups.changed_ms, backups.waited_ms) >= input.state.kept_ms(&backups.name)
             && !input.state.is_read(number)
@@ -36,6 +39,8 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             })));
         }
     }
+
+    // Expire trashed volumes, and delete their data once nothing uses it.
     for volume in input.state.trashed_volumes() {
         let node = volume.record.node;
         let number = volume.record.number;

@@ -43,6 +43,7 @@ impl<'a> ServicePlan<'a> {
         {
             return false;
         }
+
         let is_short = |room: &FreeCapacity<'a>| {
             let node = room.clone().place(name, self.target, spec, among);
             node.is_ok_and(|node| room.measured.is_short(name, spec, node))
@@ -55,10 +56,12 @@ impl<'a> ServicePlan<'a> {
         {
             return true;
         }
+
         if room.measured.need(name, spec).is_none() || !is_short(room) {
             return false;
         }
-        // The old task of a replacement that is under way will make room.
+
+        // A replacement in progress will free memory when its old task stops.
         let is_replacing = !self.commands.is_empty() || self.stays.iter().any(|task| !task.is_up());
         if !is_replacing && is_short(&room.after_ends()) {
             self.commands

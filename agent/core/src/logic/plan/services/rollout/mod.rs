@@ -5,7 +5,7 @@
 //! So a new leader continues where the last one stopped.
 //! - A task *stays* if it has the desired version and is allowed to remain on its node.
 //! - A task *leaves* if its version is being replaced or it must move off its node. It still counts
-//!   as one of the service's copies until its replacement is up.
+//!   as one of the service's replicas until its replacement is up.
 //! - A task is *up* if `TaskRecord::is_up` returns true, which means that it needs no replacement.
 //! - A task with a volume can run only where the volume is. So it stays on a drained node. If its
 //!   node is lost, the task waits for the node to return.
@@ -59,7 +59,7 @@ const COMMANDS_PER_PLAN: usize = 256;
 
 const ENDING: &str = "the task that it replaces has not ended yet";
 
-/// Why copies are missing, by service.
+/// For each service, why some of its replicas cannot be placed.
 pub type UnplacedReplicas = BTreeMap<String, Vec<String>>;
 
 pub(in crate::logic::plan) fn decide(
@@ -69,7 +69,8 @@ pub(in crate::logic::plan) fn decide(
     plan_services(input, decisions)
 }
 
-/// Why copies are missing now. This runs the whole plan for services, which is expensive.
+/// Returns, for each service, why some of its replicas cannot be placed. This runs the whole plan
+/// for services, which is expensive.
 pub fn unplaced(input: &PlanInput) -> UnplacedReplicas {
     plan_services(input, &mut Vec::new())
 }
@@ -78,7 +79,8 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
     let full = decisions.len() + COMMANDS_PER_PLAN;
     forget_old_tasks(input, decisions);
     decisions.truncate(full);
-    // Stop these together: each of their updates would wait for the others to end.
+
+    // Stop these tasks together. Otherwise each update would wait for the other tasks to stop.
     for tasks in input
         .state
         .tasks_before_merges()
@@ -88,6 +90,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
             tasks.into_iter().map(|task| Decision::Propose(Command::TaskStop(task.number))),
         );
     }
+
     let assessor = Assessor::new(input.state);
     let mut room = FreeCapacity::observed(input);
     let mut unplaced = UnplacedReplicas::new();
@@ -96,7 +99,8 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
     if input.state.destroying {
         return unplaced;
     }
-    // One task of the whole cluster moves at a time, and only while no other one starts or ends.
+
+    // Rebalance one task in the cluster at a time, and only while no task is starting or stopping.
     let is_changing = |task: &TaskRecord| {
         if task.wanted {
             !task.started && task.seen.error.is_empty() && !task.is_up()
@@ -109,10 +113,13 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
             && input.has_alive(task.node)
             && !input.observed.conditions.is_broken(task.node)
     });
+
     for service in input.state.services.values() {
         if decisions.len() >= full {
             break;
         }
+
+        // One-off services, such as runs and migrations, get one task and are then removed.
         if single_of(&service.name).is_some() {
             let is_migration = migrated_by(&service.name).is_some();
             let is_over = if is_migration { migrations::is_over } else { one_off_tasks::is_over };
@@ -131,6 +138,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
                 continue;
             }
         }
+
         if service.spec().schedule.is_some() {
             let mut commands = Vec::new();
             let waits = schedules::plan(input, service, &mut room, &mut commands);
@@ -138,6 +146,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
             unplaced.extend(waits.map(|why| (service.name.clone(), vec![why])));
             continue;
         }
+
         let mut look = ServicePlan::new(input, &assessor, service, &room);
         if !look.leaves.is_empty() {
             look.member_out = member_out(input.state, service, &taken_out);
@@ -167,7 +176,8 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
         if service.roll == Rollout::Done {
             look.unplaced.extend(input.state.waits_to_start(service).map(|(_, why)| why));
         }
-        // Tasks without processes say nothing about their version.
+
+        // Do not judge a rollout while its tasks are deliberately not running.
         if service.halt.is_none()
             && !crate::logic::plan::mirrors::is_about_to_restart(input, service.spec())
             && (input.state.hold().is_some()
@@ -175,6 +185,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
         {
             look.check_rollout();
         }
+
         taken_out.extend(
             look.commands
                 .iter()
@@ -189,8 +200,8 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
     unplaced
 }
 
-/// Why the service must keep running for now: it would take more members out of a quorum than
-/// `update.parallel` allows.
+/// Returns why the service's update must wait, if stopping its task would take down more members of
+/// a quorum than `update.parallel` allows.
 fn member_out(
     state: &State,
     service: &ServiceRecord,
@@ -268,7 +279,7 @@ struct ServicePlan<'a> {
     input: &'a PlanInput<'a>,
     assessor: &'a Assessor<'a>,
     service: &'a ServiceRecord,
-    /// The version to use when starting missing copies.
+    /// The version to use when starting missing replicas.
     target: u64,
     stays: Vec<&'a TaskRecord>,
     leaves: Vec<&'a TaskRecord>,
@@ -291,9 +302,10 @@ impl<'a> ServicePlan<'a> {
         room: &FreeCapacity<'a>,
     ) -> ServicePlan<'a> {
         let state = input.state;
-        // An update that waits for another service is treated like a stopped update: the copies of
-        // the old version keep running, and lost copies are replaced with copies of the old
-        // version.
+
+        // Choose the version for new tasks. An update that waits for another service is treated
+        // like a stopped update: replicas of the old version keep running, and lost replicas are
+        // replaced with the old version.
         let stopped = matches!(service.roll, Rollout::Stopped(_)) || state.is_held_back(service);
         let tasks: Vec<&TaskRecord> = state.tasks_of(&service.name).filter(|t| t.wanted).collect();
         let older = tasks.iter().map(|t| t.version).filter(|v| *v != service.version).max();
@@ -302,8 +314,10 @@ impl<'a> ServicePlan<'a> {
                 .completed_spec()
                 .is_some_and(|old| state.changed_volumes(&service.name, old).is_empty())
         };
-        // An earlier job has done its work. After a failed restart, the earlier version is no better,
-        // and a task of the newest one completes the update as soon as it runs.
+
+        // Do not fall back for a job, whose earlier version has done its work. Nor fall back after
+        // a failed restart: the earlier version is no better, and the update completes as soon as a
+        // new task runs.
         let has_fallback = || {
             let is_failed_restart = service.has_worked() && !state.is_held_back(service);
             !assessor.is_job(service) && !is_failed_restart
@@ -315,6 +329,7 @@ impl<'a> ServicePlan<'a> {
         };
         let target = if stopped { earlier().filter(|v| service.may_start(*v)) } else { None };
         let target = target.unwrap_or(service.version);
+
         // Two tasks in one network would need the same ports.
         let stops_first = !service.spec().update.start_first
             || service.stops_first_for_memory()
@@ -327,6 +342,7 @@ impl<'a> ServicePlan<'a> {
                 && room.measured.is_short(&service.name, &service.specs[&target], task.node)
                 && !input.observed.conditions.is_broken(task.node)
         };
+
         let mut look = ServicePlan {
             input,
             assessor,
@@ -346,7 +362,9 @@ impl<'a> ServicePlan<'a> {
             predecessors: state.predecessors(&service.name).collect(),
             member_out: None,
         };
-        // The capacity that remains after reserving room for the tasks that must move.
+
+        // Decide for each task whether it stops now, is replaced, or stays. `moved` is the capacity
+        // that remains after reserving resources for the tasks that must move.
         let mut moved = None;
         for task in tasks {
             let over = is_over(state, task);
@@ -374,6 +392,7 @@ impl<'a> ServicePlan<'a> {
             if emptied {
                 look.unplaced.extend(bound);
             }
+
             let failed_update = stopped
                 && target != service.version
                 && task.version == service.version
@@ -390,6 +409,7 @@ impl<'a> ServicePlan<'a> {
                 && task.version != service.version
                 && is_out_of_tries(task)
                 && state.spec_of(task).is_some_and(|runs| task.outlasts(runs, service.spec()));
+
             if failed_update
                 || is_stuck
                 || is_retried
@@ -476,7 +496,7 @@ impl<'a> ServicePlan<'a> {
         self.commands.push(Command::TaskStop(task.number));
     }
 
-    /// Returns the spec with which missing copies are started.
+    /// Returns the spec with which missing replicas are started.
     fn spec(&self) -> &'a ServiceSpec {
         &self.service.specs[&self.target]
     }
@@ -492,7 +512,7 @@ impl<'a> ServicePlan<'a> {
             .iter()
             .map(|task| task.node)
             .find(|node| among.is_none_or(|among| among == *node));
-        // If another service has taken the room meanwhile, the copy starts afresh elsewhere.
+        // If another service has taken the room meanwhile, the replica starts afresh elsewhere.
         // Volumes would tie it to its node.
         match before.and_then(|node| place(Some(node)).ok()).map_or_else(|| place(among), Ok) {
             Ok(node) => {
@@ -513,7 +533,7 @@ impl<'a> ServicePlan<'a> {
         }
     }
 
-    /// Whether there is room for one more copy. If there is, reserves it in `room`.
+    /// Whether one more replica fits. If so, reserves its resources in `room`.
     fn fits(&self, room: &mut FreeCapacity<'a>) -> bool {
         room.place(&self.service.name, self.target, self.spec(), None).is_ok()
     }
@@ -524,8 +544,8 @@ impl<'a> ServicePlan<'a> {
             .is_ok_and(|node| !room.is_doubtful(&self.service.name, node))
     }
 
-    /// Starts a further task on a node that has too few, if nothing else is to do. Returns whether
-    /// it has.
+    /// Rebalances an otherwise idle service by starting an extra task on a node that has too few.
+    /// Returns whether it placed a task.
     fn spread(&mut self, room: &mut FreeCapacity<'a>) -> bool {
         let input = self.input;
         let name = &self.service.name;
@@ -537,6 +557,7 @@ impl<'a> ServicePlan<'a> {
         {
             return false;
         }
+
         let is_running = |task: &&TaskRecord| {
             task.seen.state == TaskState::Running && input.has_alive(task.node)
         };
@@ -548,6 +569,7 @@ impl<'a> ServicePlan<'a> {
             .filter(|node| !input.observed.steadiness.is_steady(**node, input.now.mono))
             .for_each(|node| steady.close(*node));
         let Ok(node) = steady.place(name, self.target, self.spec(), None) else { return false };
+
         // Each move lessens the difference between two nodes, so the moves come to an end.
         let on = |node: NodeId| self.stays.iter().filter(|task| task.node == node).count();
         let gains = self
@@ -577,8 +599,8 @@ impl<'a> ServicePlan<'a> {
         .then_some(new)
     }
 
-    /// Whether a new copy will fit beside the old copies once all stopping tasks have ended. If so,
-    /// no old copy needs to stop first.
+    /// Whether a new replica will fit beside the old replicas once all stopping tasks have exited.
+    /// If so, no old replica needs to stop first.
     fn fits_soon(&self, room: &FreeCapacity<'a>, among: Option<NodeId>) -> bool {
         self.start_first
             && room.after_ends().place(&self.service.name, self.target, self.spec(), among).is_ok()
@@ -600,6 +622,7 @@ impl<'a> ServicePlan<'a> {
         if tasks.is_empty() {
             return;
         }
+
         let mut room = room.clone();
         let mut stopped = 0;
         for task in tasks {
@@ -651,20 +674,22 @@ impl<'a> ServicePlan<'a> {
         self.service.spec().update.parallel.max(1) as usize
     }
 
-    /// Plans a service with a fixed number of copies, which may run on any node with room.
+    /// Plans a service with a fixed number of replicas, which may run on any suitable node.
     fn plan_count(&mut self, room: &mut FreeCapacity<'a>) {
         let up = self.stays.iter().filter(|t| t.is_up()).count();
         let stays = self.stays.len();
+
         // If no update is in progress, tasks are replaced only to move them off a node. A task that
-        // keeps crashing on another node must not block these moves, so it is not counted as a copy
-        // that is still starting (`coming`).
+        // keeps crashing on another node must not block these moves, so it is not counted as a
+        // replica that is still starting (`coming`).
         let crashing = self
             .stays
             .iter()
             .filter(|t| self.service.roll != Rollout::InProgress && keeps_ending(t))
             .count();
         let mut coming = stays - up - crashing;
-        // Place all missing copies immediately, regardless of the limit on parallel replacements.
+
+        // Place all missing replicas immediately, regardless of the limit on parallel replacements.
         let missing = self.desired.saturating_sub(stays + self.leaves.len());
         let awaited = missing.min(self.ending.len());
         if awaited > 0 {
@@ -682,7 +707,7 @@ impl<'a> ServicePlan<'a> {
             coming += 1;
         }
         if !placed {
-            // If a missing copy is merely waiting for an old task to end, count that copy as
+            // If a missing replica is merely waiting for an old task to end, count that replica as
             // `coming`. Otherwise, the plan would stop the next old task too early.
             coming += self
                 .input
@@ -694,9 +719,11 @@ impl<'a> ServicePlan<'a> {
         if placed {
             coming += awaited;
         }
+
         if stays > self.desired && !self.newcomer().is_some_and(|task| self.is_coming(task)) {
             self.drop_surplus();
         }
+
         // First replace the tasks that are not up, then the newest tasks. A task on the node that
         // has the service's volumes is replaced last, because it must keep running until that node
         // has the new image.
@@ -706,7 +733,8 @@ impl<'a> ServicePlan<'a> {
         let leaves = self.leaves.clone();
         let spare = (up + crashing + leaves.len()).saturating_sub(self.desired).min(leaves.len());
         let taken_over = |t: &&TaskRecord| self.stays.iter().any(|s| s.node == t.node && s.is_up());
-        // First stop the tasks whose replacement runs on the same node, so that the copies stay
+
+        // First stop the tasks whose replacement runs on the same node, so that the replicas stay
         // spread over the nodes.
         let (beside, elsewhere): (Vec<&TaskRecord>, Vec<&TaskRecord>) =
             leaves.into_iter().partition(taken_over);
@@ -714,11 +742,13 @@ impl<'a> ServicePlan<'a> {
         for task in ordered.iter().take(spare) {
             self.stop(task);
         }
+
+        // Replace the remaining old tasks, up to `update.parallel` at a time.
         let remaining = &ordered[spare..];
         let slots = self.parallel().saturating_sub(coming);
         let mut new = 0;
         if self.start_first {
-            // Never place more copies than wanted: surplus copies would be stopped, placed and
+            // Never place more replicas than wanted: surplus replicas would be stopped, placed and
             // stopped again.
             let most = slots.min(remaining.len()).min(self.desired.saturating_sub(stays + missing));
             while placed && new < most {
@@ -729,7 +759,8 @@ impl<'a> ServicePlan<'a> {
                 new += usize::from(placed);
             }
         }
-        // The tasks that this plan stops make room, too. The next plan will see how much room they
+
+        // The tasks that this plan stops free resources, too. The next plan will see how much they
         // free.
         if !self.start_first || (!placed && spare == 0 && !self.fits_soon(room, None)) {
             self.make_room(remaining, slots - new, !placed && slots == new, room);
@@ -744,8 +775,8 @@ impl<'a> ServicePlan<'a> {
         }
     }
 
-    /// The position of the task that stops first: one that is not up, or else the newest in the
-    /// fullest zone and node. `added`: the node of a further task.
+    /// Returns the index of the task to stop first: a task that is not up, or else the newest task
+    /// in the fullest zone and node. `added` is the node of an extra task to count.
     fn most_dispensable(&self, tasks: &[&TaskRecord], added: Option<NodeId>) -> Option<usize> {
         let counts_zones = self.service.spec().spread_zones == Some(true);
         let zone = |node: NodeId| {
@@ -779,7 +810,7 @@ impl<'a> ServicePlan<'a> {
         (0..tasks.len()).min_by_key(|at| rank(tasks[*at]))
     }
 
-    /// Plans a service that runs one copy on each eligible node.
+    /// Plans a service that runs one replica on each eligible node.
     fn plan_every_node(&mut self, room: &mut FreeCapacity<'a>) {
         let state = self.input.state;
         let service = self.service;
@@ -790,8 +821,9 @@ impl<'a> ServicePlan<'a> {
             .collect();
         let mut stays = self.stays.clone();
         let mut leaves = self.leaves.clone();
-        // Stop the tasks on nodes that are not eligible for a copy. Lost nodes are an exception,
-        // because they may return with their tasks.
+
+        // Stop the tasks on nodes that are not eligible. Lost nodes are an exception, because they
+        // may return with their tasks.
         let keeps = |t: &&TaskRecord| {
             open.binary_search_by_key(&t.node, |n| n.id).is_ok()
                 || state.nodes.get(&t.node).is_some_and(|n| n.state == NodeState::Lost)
@@ -799,6 +831,7 @@ impl<'a> ServicePlan<'a> {
         for task in stays.iter().chain(&leaves).filter(|t| !keeps(t)) {
             self.stop(task);
         }
+
         stays.sort_by_key(|t| t.node);
         leaves.sort_by_key(|t| t.node);
         let on = |tasks: &[&'a TaskRecord], node: NodeId| {
@@ -806,6 +839,9 @@ impl<'a> ServicePlan<'a> {
                 ..tasks.partition_point(|t| t.node <= node)]
                 .to_vec()
         };
+
+        // Give each node one task of the target version. `coming` counts the replacements in
+        // progress.
         let mut coming = stays.iter().filter(|t| !t.is_up()).count()
             + self.ending.len()
             + self.predecessors.len();
@@ -849,7 +885,8 @@ impl<'a> ServicePlan<'a> {
     /// Decides whether the roll-out of the newest version has succeeded or failed.
     fn check_rollout(&mut self) {
         let service = self.service;
-        // The load may ask for more tasks than have room. That is no fault of the new version.
+
+        // Autoscaling may ask for more tasks than fit. That is not a failure of the new version.
         let is_full = !self.unplaced.is_empty()
             && self.commands.is_empty()
             && self.input.state.tasks_of(&service.name).all(|task| task.wanted);
@@ -864,6 +901,7 @@ impl<'a> ServicePlan<'a> {
             && service.migration.is_none()
             && self.stays.iter().all(|t| t.version == service.version)
             && self.assessor.does_its_work(service);
+
         match &service.roll {
             Rollout::Done => {}
             Rollout::InProgress | Rollout::Stopped(_) if done => self.end_rollout(Rollout::Done),
@@ -912,6 +950,7 @@ impl<'a> ServicePlan<'a> {
             .unwrap_or(self.input.now.mono);
         let took_ms = self.input.now.mono.saturating_sub(began);
         let deadline_ms = self.assessor.deadline_ms(self.service);
+
         let may_hurry = self.service.last_completed.is_some() && self.service.spec().goes_back();
         // A job or a server may count as running for a while in each try, without ever doing its work.
         let has_work = self.assessor.is_job(self.service) || self.service.served_ports.is_some();
@@ -928,6 +967,8 @@ impl<'a> ServicePlan<'a> {
                 task.service, task.number.0
             ));
         }
+
+        // No task has failed, but the update may have missed its deadline.
         (took_ms > deadline_ms).then(|| {
             let unhealthy = || new().filter(|t| !t.is_up()).find_map(|t| t.trouble());
             let is_next_image = |t: &&&TaskRecord| {

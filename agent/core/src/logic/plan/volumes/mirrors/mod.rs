@@ -77,7 +77,8 @@ impl<'a> Pair<'a> {
         numbers.into_iter().filter_map(|number| Pair::of(input, number)).collect()
     }
 
-    /// Rules 2 and 6. A mirror that has not answered may be eligible.
+    /// Whether the mirror may be eligible to take over (rules 2 and 6). A mirror that has not
+    /// answered may be eligible.
     fn may_be_eligible(&self) -> bool {
         let is_it = |mirror: &MirrorStatus| {
             mirror.attachment == self.record.in_step && mirror.disk == MirrorDisk::UpToDate
@@ -94,7 +95,8 @@ impl<'a> Pair<'a> {
         self.mirror.filter(is_connected).filter(|one| one.disk == MirrorDisk::UpToDate)?.attachment
     }
 
-    /// Until the upgrade is finished, only the leader knows this.
+    /// Returns the comparison's result so far. Until the upgrade is finished, only the leader knows
+    /// it.
     fn found(&self) -> Option<MirrorComparison> {
         self.record.comparison.or(self.scan.map(|scan| scan.found))
     }
@@ -113,7 +115,8 @@ impl<'a> Pair<'a> {
             && !self.scan.is_some_and(clears_writer)
     }
 
-    /// Rule 9. After a crash of the writer, or with new metadata, DRBD sends all blocks that differ.
+    /// Whether the resync must wait (rule 9). After a crash of the writer, or with new metadata,
+    /// DRBD overwrites all blocks that differ.
     fn holds_resync(&self, input: &PlanInput) -> bool {
         let sends_only_new_writes = self.mirror.is_some_and(MirrorStatus::is_whole)
             && input.observed.mirrors.has_kept_writing(self.number, self.volume.node);
@@ -153,6 +156,8 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
                 decisions.push(propose(parts(&group), MirrorChange::Loaded));
             }
         }
+
+        // Clean up on the nodes that formerly had the mirror.
         let is_replaced = record.in_step.is_some() || record.stage == MirrorStage::Off;
         for node in record.former.iter().copied().filter(|node| input.has_alive(*node)) {
             let step =
@@ -172,10 +177,12 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             steps.insert((number, node), step);
         }
     }
+
     let scan = due_scan(input);
     if let Some((number, scan)) = scan.filter(|(_, scan)| scan.has_news()) {
         decisions.push(propose(vec![(number, scan.turn)], MirrorChange::Compared(scan.found)));
     }
+
     for ((number, node), step) in steps {
         let scan = scan.filter(|(of, _)| *of == number).map(|(_, scan)| scan);
         if let Some(order) = order(input, number, node, step, scan) {
@@ -184,7 +191,8 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     }
 }
 
-/// One volume at a time is compared: first those whose resync waits, then those that are in step.
+/// Chooses the one volume to compare now. Volumes whose resync is waiting come before volumes that
+/// are in sync.
 fn due_scan<'a>(input: &PlanInput<'a>) -> Option<(u64, &'a Scan)> {
     let due = input.observed.mirrors.scans.keys().filter_map(|number| {
         let pair = Pair::of(input, *number)?;
@@ -208,6 +216,8 @@ fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &
         let nodes = [pair.volume.node].into_iter().chain(pair.record.mirror);
         steps.extend(nodes.map(|node| ((pair.number, node), MirrorStep::Look)));
     }
+
+    // A change of roles takes precedence over all other steps.
     let may_take_over = may_take_over(group);
     let differs = group.iter().any(Pair::differs);
     if is_ready_to_take_over(group) {
@@ -225,9 +235,11 @@ fn plan_group(input: &PlanInput, group: &[Pair], steps: &mut Steps, decisions: &
             return decisions.push(propose(parts(group), MirrorChange::Yield));
         }
     }
+
     if !differs && let Some((pairs, node)) = nodes::new_mirror(input, group, steps) {
         return decisions.push(propose(parts(&pairs), MirrorChange::Assign(node)));
     }
+
     for pair in group {
         match pair.writer.and_then(|writer| for_writer(input, pair, writer, may_take_over)) {
             Some(Next::Change(change)) => decisions.push(propose(parts(&[*pair]), change)),
@@ -303,6 +315,7 @@ fn for_writer(
             None => Step(Detach),
         });
     }
+
     let is_linked = writer.link != MirrorLink::StandAlone;
     let has_mirror = writer.link == MirrorLink::Syncing
         || writer.link == MirrorLink::Connected && writer.is_peer_up_to_date;
@@ -323,12 +336,14 @@ fn for_writer(
         // The mirror may have the only copy, so it must not end either.
         return Some(Change(Doubt));
     }
+
     let is_untouched = record.stage == MirrorStage::Starting && writer.disk == MirrorDisk::Missing;
     if is_untouched && writer.is_loaded == Some(false) {
         let failure = input.observed.mirrors.failure(pair.number, pair.volume.node, input.now.mono);
         let gives_up = failure.is_some() && input.state.allows(kinds::POSTPONED_MIRRORS);
         return Some(if gives_up { Change(Postpone) } else { Step(Load) });
     }
+
     let is_ending = record.stage == MirrorStage::Ending;
     if is_ending && record.in_step.is_none() && !writer.is_frozen && !is_linked {
         let is_released = writer.disk == MirrorDisk::Missing && writer.attachment.is_none();
@@ -338,6 +353,7 @@ fn for_writer(
             (!pair.is_in_use(input)).then_some(Step(Release))
         };
     }
+
     if !writer.may_write() || !is_linked && record.in_step.is_some() {
         return Some(match record.stage {
             // Giving a folder a `size` copies its files.
@@ -348,6 +364,7 @@ fn for_writer(
             _ => Step(Write),
         });
     }
+
     let listens = |node| input.observed.mirrors.listens(pair.number, node, input.now.mono);
     match record.stage {
         MirrorStage::Starting => Some(Change(Started)),
@@ -385,7 +402,8 @@ fn propose(parts: Vec<(u64, u64)>, change: MirrorChange) -> Decision {
     Decision::Propose(Command::Volume(VolumeChange::Mirror { parts, change }))
 }
 
-/// A step that has just failed waits, but the leader keeps looking.
+/// Builds the order for a node, if one is due. While a failed step waits for its retry, the leader
+/// only asks for the status.
 fn order(
     input: &PlanInput,
     number: u64,

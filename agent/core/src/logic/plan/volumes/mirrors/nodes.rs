@@ -34,6 +34,7 @@ pub(super) fn new_mirror<'a>(
     if !group.iter().all(writes) {
         return None;
     }
+
     let present = first?.record.mirror;
     let (answers, now) = (&input.observed.mirrors, input.now.mono);
     let is_stalled = |pair: &Pair| {
@@ -47,6 +48,7 @@ pub(super) fn new_mirror<'a>(
     };
     let stays =
         !group.iter().any(is_stalled) || group.iter().any(|pair| pair.may_need_mirror(input));
+
     let node = match present {
         Some(node) if stays => node,
         _ => match choose(input, group, present, steps) {
@@ -168,7 +170,8 @@ pub(super) fn check_services(
     })
 }
 
-/// A user has asked for the move, or has drained the writer's node. All mirrors are in step.
+/// Whether the writer should hand over to its mirror now: a user has requested the move or drained
+/// the writer's node, and all mirrors are in sync.
 pub(super) fn is_time_to_yield(input: &PlanInput, group: &[Pair]) -> bool {
     let state = input.state;
     let is_drained =

@@ -19,7 +19,8 @@ use disco_model::{
     },
 };
 
-/// `input`: `None` on a node that does not lead, which knows only the log.
+/// Returns the status of a volume's mirror. `input` is `None` on a node that does not lead, which
+/// knows only the log.
 pub(crate) fn view(
     state: &State,
     input: Option<&PlanInput>,
@@ -48,6 +49,7 @@ pub(crate) fn view(
         (Some(record), None) if record.in_step.is_some() => (MirrorState::InStep, None, "".into()),
         (Some(_), None) => (MirrorState::Alone, None, "only the leader knows why".into()),
     };
+
     Some(MirrorView {
         node: record.and_then(|record| record.mirror),
         state: mirror_state,
@@ -68,7 +70,7 @@ fn needs_choice(pair: &Pair) -> bool {
     pair.differs() || pair.scan.is_some_and(|scan| scan.failure.is_some())
 }
 
-/// Why the comparison does not go on, and the way out.
+/// Returns why the comparison cannot continue, and how to fix that.
 fn unreadable(state: &State, name: &str, pair: &Pair) -> Option<String> {
     let (node, why) = pair.scan?.failure.as_ref()?;
     Some(format!(
@@ -95,7 +97,7 @@ fn last_status<'a>(input: &PlanInput<'a>, pair: &Pair, node: NodeId) -> Option<&
     input.observed.mirrors.last_status(pair.number, node, input.now.mono)
 }
 
-/// Like `Pair::of`. A new turn does not make the last answers wrong for the eye.
+/// Like `Pair::of`, but also uses answers from earlier turns, which are good enough for display.
 fn last_seen<'a>(input: &PlanInput<'a>, number: u64) -> Option<Pair<'a>> {
     let pair = Pair::of(input, number)?;
     let status = |node| last_status(input, &pair, node);
@@ -121,6 +123,7 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
         let why = input.observed.mirrors.failure(number, node, input.now.mono)?;
         Some(format!("{}: {why}", name_of(state, node)))
     };
+
     let waits = why_waiting(input, name, &pair, &group);
     let difference = difference(input, name, &pair, &group);
     if waits.is_some() && state.mirror_differs(number) {
@@ -140,10 +143,12 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
         let why = failed.map_or(why.clone(), |failed| format!("{why} ({failed})"));
         return Some((MirrorState::Waiting, None, why));
     }
+
     let Some(mirror) = pair.record.mirror else {
         let why = nodes::choose(input, &group, None, &mut Steps::new()).err();
         return Some((MirrorState::Alone, None, why.unwrap_or_else(|| "its mirror begins".into())));
     };
+
     let is_joined = pair.writer.is_none_or(|writer| writer.is_peer_up_to_date);
     Some(match pair.writer {
         _ if pair.may_be_eligible() && is_joined => (MirrorState::InStep, None, String::new()),
@@ -179,11 +184,12 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
     })
 }
 
-/// How the two files differ, and the way out.
+/// Describes how the two files differ, and how to resolve the difference.
 fn difference(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Option<String> {
     if !pair.differs() {
         return None;
     }
+
     let found = pair.found()?;
     let [writer, mirror] =
         [pair.volume.node, pair.record.mirror?].map(|node| name_of(input.state, node));
@@ -199,6 +205,7 @@ fn difference(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Opt
     if pair.record.in_step.is_none() {
         why += &format!("; {mirror} LACKS all writes since its link was lost");
     }
+
     // The choice holds for the whole group.
     let all = || group.iter().filter_map(Pair::found);
     let goes_on = |pair: &Pair| {
@@ -246,9 +253,11 @@ fn why_waiting(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Op
         Some(node) => format!("{} goes on with that data", promote(name_of(state, node))),
         None => format!("`disco volume restore {name}` goes on with its backup"),
     };
+
     let takeover_ms = if pair.writer.is_none() { takes_over_in_ms(input, pair) } else { None };
     let is_away = takeover_ms.is_some();
     let is_down = pair.writer.is_some_and(|writer| !writer.is_primary);
+
     Some(
         if may_take_over(group)
             && (is_away || is_down && (!record.is_yielding || pair.mirror.is_none()))
@@ -388,7 +397,8 @@ fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), St
     Ok(())
 }
 
-/// `bytes`: the size that is about to be declared with `mirrors`.
+/// Returns a warning if a change to the volume's mirror or size is unsafe or must wait. `bytes` is
+/// the size that is about to be declared with `mirrors`.
 fn risk_of_change(state: &State, number: u64, bytes: Option<u64>) -> Option<&'static str> {
     let record = state.mirror(number);
     if record.map(|record| record.bytes) == bytes {
@@ -416,6 +426,7 @@ pub(crate) fn warnings(
             warnings.push(format!("volume {} {risk}", project.short_name(name)));
         }
     }
+
     let Some(all) = &declared.backups else { return warnings };
     for (name, bytes) in all.sizes.iter().filter(|(name, _)| all.of(name).mirrors.is_some()) {
         let check = |node: &NodeRecord| {
@@ -425,6 +436,7 @@ pub(crate) fn warnings(
             let theirs: u64 = others.filter(|n| n != name).filter_map(|n| all.sizes.get(n)).sum();
             state.check_room_for_mirror(node, bytes + theirs, |n| all.sizes.contains_key(n))
         };
+
         let writer = state.volume(name).and_then(|volume| state.nodes.get(&volume.node));
         let mut lacks = Vec::from_iter(writer.and_then(|node| check(node).err()));
         if lacks.is_empty() && state.nodes.values().filter(|node| check(node).is_ok()).count() < 2 {
