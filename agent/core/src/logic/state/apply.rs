@@ -76,6 +76,8 @@ impl State {
         let Some(command) = self.join_pieces(proposal.command) else {
             return (index, CommandOutcome::Done);
         };
+
+        // A retried request gets its original answer, and must not run twice.
         if let Some(id) = proposal.request
             && let Some(answered) = self.clients.answer(id)
         {
@@ -99,10 +101,12 @@ impl State {
                 ),
             );
         }
+
         self.stamp_ms = self.stamp_ms.max(proposal.stamp_ms);
         if let Command::Leading(leader) = command {
             self.extend_lineage(LogPosition { term, index }, leader, proposal.stamp_ms);
         }
+
         // A script's command carries the term in which the script ran (the fence), so that an
         // earlier leader's script cannot change anything.
         let outcome = match proposal.fence {
@@ -130,10 +134,13 @@ impl State {
                     }
                     _ => None,
                 };
+
                 let outcome = self.carry_out(index, command);
                 if let (Some(name), CommandOutcome::Done) = (scaled_by_script, &outcome) {
                     self.note_scaled_by_script(&name);
                 }
+
+                // Update derived data. Frequent commands skip this work.
                 if !is_frequent && !matches!(outcome, CommandOutcome::Refused { .. }) {
                     self.update_mirrors();
                     self.update_addresses();
@@ -147,6 +154,8 @@ impl State {
                 outcome
             }
         };
+
+        // Remember the answer in case the client retries.
         if let Some(id) = proposal.request {
             let by_number = !self.allows(kinds::ANSWERS_BY_AGE);
             let keeps_reasons = self.allows(kinds::CODES);
@@ -158,6 +167,7 @@ impl State {
 
     fn carry_out(&mut self, index: u64, command: Command) -> CommandOutcome {
         self.kinds_in_use = self.kinds_in_use.max(command.kind());
+
         let first = &ProjectName::FIRST;
         match command {
             Command::Batch(commands) => match self.after_all(index, commands) {
@@ -360,6 +370,7 @@ impl State {
             );
             return CommandOutcome::refused("invalid", why);
         }
+
         let keeping: Vec<String> = self.machines_with_data().collect();
         if nodes < self.desired_nodes && keeping.len() > nodes as usize {
             let why = "machines have volumes, and end only after `disco node drain NODE \
@@ -369,6 +380,7 @@ impl State {
                 format!("{} {why}: {}", keeping.len(), keeping.join("; ")),
             );
         }
+
         self.count_awaited_nodes(nodes);
         if nodes != self.desired_nodes {
             self.desired_nodes = nodes;
@@ -400,6 +412,7 @@ impl State {
     ) -> Result<Settings, String> {
         let mut new = self.settings.clone();
         let nodes_max = self.capacity().nodes;
+
         if let Some(managers) = change.managers {
             if ![1, 3, 5, 7].contains(&managers) {
                 return Err(format!("managers is 1, 3, 5 or 7, not {managers}"));
@@ -420,6 +433,7 @@ impl State {
         }
         new.nodes = change.nodes.map_or(new.nodes, |change| change.0);
         State::check_node_range(&new)?;
+
         new.max_launches_per_hour =
             change.max_launches_per_hour.unwrap_or(new.max_launches_per_hour);
         new.below_min = change.below_min.unwrap_or(new.below_min);
@@ -430,6 +444,7 @@ impl State {
             authority.check()?;
             new.certificates = Some(authority.clone());
         }
+
         if change.network_range.is_some_and(|range| !range.is_range()) {
             return Err(RANGE_RULE.into());
         }
@@ -445,6 +460,7 @@ impl State {
             ));
         }
         new.network_range = change.network_range.or(new.network_range);
+
         if let Some(proxies) = &change.trusted_proxies {
             new.trusted_proxies.clone_from(&proxies.0);
         }
@@ -452,6 +468,7 @@ impl State {
             new.seeds = Some(seeds.clone()).filter(|seeds| !seeds.at.is_empty());
         }
         new.dns = change.dns.or(new.dns);
+
         for (option, url, setting) in [
             ("notify", &change.notify, &mut new.notify),
             ("heartbeat", &change.heartbeat, &mut new.heartbeat),
@@ -466,6 +483,7 @@ impl State {
             // The client.js of a drill may be a copy of the original's.
             *setting = if url.is_empty() || self.is_drill() { None } else { Some(url.clone()) };
         }
+
         Ok(new)
     }
 

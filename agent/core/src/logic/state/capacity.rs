@@ -1,11 +1,11 @@
-//! How much the state takes. All members must refuse the same commands, so a limit rises only when
-//! an upgrade is finished.
+//! The capacity limits of the replicated state. All members must refuse the same commands, so a
+//! limit rises only when an upgrade is finished.
 
 use super::State;
 use crate::logic::kinds;
 use disco_model::base::limits;
 
-/// Each field is the limit of `limits` that `NOW` names.
+/// The limits in effect. `NOW` shows which constant in `limits` each field corresponds to.
 #[derive(Clone, Copy)]
 pub(crate) struct Capacity {
     pub state_bytes: usize,
@@ -55,7 +55,7 @@ const NOW: Capacity = Capacity {
     public_names: limits::PUBLIC_NAMES_MAX,
 };
 
-/// For 69c97c8 and f15b0fb3.
+/// The limits of the releases 69c97c8 and f15b0fb3.
 const BEFORE: Capacity = Capacity {
     state_bytes: 5 << 20,
     nodes: 64,
@@ -85,8 +85,8 @@ impl State {
         if self.allows(kinds::CAPACITY) { &NOW } else { &BEFORE }
     }
 
-    /// The end of a refusal at a limit. Earlier releases have none, and compare the texts of
-    /// refusals.
+    /// Returns the advice to append to an error about a limit. It is empty while earlier releases
+    /// may be running, because they give no advice and compare the texts of refusals.
     pub(super) fn way_out(&self, words: &str) -> String {
         if self.allows(kinds::CAPACITY) { format!("; {words}") } else { String::new() }
     }

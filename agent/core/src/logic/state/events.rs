@@ -1,9 +1,9 @@
 //! Records the events that users see.
 //!
-//! The newest `EVENTS_KEPT` stay, without gaps in their ids: scripts and `disco events -f` read
-//! them. Before them are up to `OLDER_EVENTS_KEPT` older ones, for people who look back. The
-//! routine of jobs never gets there, and room is made in the largest group, so a service that
-//! crashes in a loop pushes out its own events.
+//! The newest `EVENTS_KEPT` events are kept without gaps in their ids, because scripts and
+//! `disco events -f` read them. Up to `OLDER_EVENTS_KEPT` older events are kept as history,
+//! excluding the routine events of jobs. A full history drops events from its largest group, so a
+//! service in a crash loop displaces its own events.
 
 use super::State;
 use crate::logic::kinds;
@@ -46,12 +46,14 @@ impl State {
         );
         let text = bounded(&self.stored_sentence(text), EVENT_TEXT_BYTES_MAX);
         let subject = bounded(subject, EVENT_TEXT_BYTES_MAX);
+
         // Make room first, so that the list's buffer does not double.
         if self.allows(kinds::OLDER_EVENTS) {
             self.thin_out_events();
         } else if self.events.len() >= EVENTS_KEPT {
             self.events.pop_front();
         }
+
         // The service of a `disco run` comes and goes with that run.
         let is_of_run = name.starts_with("service.") && awaits_program(&subject);
         let importance = if self.allows(kinds::OLDER_EVENTS) {
@@ -59,6 +61,7 @@ impl State {
         } else {
             None
         };
+
         self.events.push_back(Event {
             id: self.next_event,
             at_ms: self.stamp_ms,
@@ -70,7 +73,8 @@ impl State {
         self.next_event += 1;
     }
 
-    /// Prepares for one more event, which makes the oldest of the newest an older one.
+    /// Deletes older events to make space for a new event. Expired and routine events go first,
+    /// then the oldest event of the largest group.
     fn thin_out_events(&mut self) {
         let events = &mut self.events;
         let is_expired =
@@ -95,8 +99,8 @@ impl State {
     }
 }
 
-/// Events that displace each other, oldest first: the failures of a service, its other events, or
-/// those whose names begin alike, like `node.`.
+/// Returns the group within which this event competes for space: the failures of one service, its
+/// other events, or all events with the same name prefix, like `node.`.
 fn group_of(event: &Event) -> (&str, &str) {
     let service = match event.name.split('.').next().unwrap_or_default() {
         "service" => event.subject.as_str(),

@@ -92,7 +92,7 @@ pub struct State {
     /// How many nodes the cluster should have.
     #[n(5)]
     pub desired_nodes: u32,
-    /// The needless node that the cluster itself drains, to end its machine (kind 8).
+    /// The node that autoscaling is draining in order to terminate its machine (kind 8).
     #[n(74)]
     pub retiring: Option<NodeId>,
     #[n(6)]
@@ -198,13 +198,14 @@ pub struct State {
     /// The beginning of a command whose last piece is still to come (kind 8).
     #[n(67)]
     pub pieces: Option<minicbor::bytes::ByteVec>,
-    /// `None` until the first election at kind 8.
+    /// The history of leaders, for detecting a forked log. `None` until the first election at kind
+    /// 8.
     #[n(68)]
     pub lineage: Option<LeaderHistory>,
     /// For each lost node, `next_member` at the time of its loss (kind 8); `None` if there is none.
     #[n(69)]
     pub lost_before: Option<BTreeMap<NodeId, u64>>,
-    /// `None` until kind 8 is allowed.
+    /// The network addresses of nodes, services and tasks. `None` until kind 8 is allowed.
     #[n(70)]
     pub addresses: Option<Box<AddressBook>>,
     /// `Some(true)`: the cluster is a drill (kind 10).
@@ -251,6 +252,7 @@ impl State {
             ..State::default()
         };
         let mut state = State { cluster, name, ca, stamp_ms, ..counters };
+
         if let Some(id) = &node.instance {
             let operation = OperationId { cluster, epoch: 0, index: 0 };
             let record = InstanceRecord {
@@ -270,6 +272,7 @@ impl State {
             state.instances.insert(operation, record);
             state.next_ordinal = 2;
         }
+
         let mut record = cluster::join::record(node, Role::Manager, stamp_ms);
         record.member = Some(MemberId(1));
         record.seated = true;
@@ -298,7 +301,7 @@ impl State {
         codec::decode(bytes)
     }
 
-    /// Equal states have equal digests.
+    /// Returns a hash of the state, which managers use to compare their states.
     pub fn digest(&self) -> u64 {
         if self.allows(kinds::CODES) {
             self.digest_without_words()

@@ -63,8 +63,11 @@ impl State {
                 format!("this administrator's key was revoked; {hint}"),
             );
         }
+
         admins.listed.retain(|admin| admin.expires_ms > stamp_ms);
         let expires_ms = stamp_ms + ADMIN_CERTIFICATE_TTL_MS;
+
+        // A known key renews its certificate, and keeps its name.
         if let Some(known) = admins.listed.iter_mut().find(|admin| admin.key == key) {
             (known.renewed_ms, known.expires_ms, known.ca, known.scope) =
                 (stamp_ms, expires_ms, ca, scope);
@@ -76,6 +79,7 @@ impl State {
             );
             return CommandOutcome::AdminIssued { name, stamp_ms };
         }
+
         if admins.listed.len() >= ADMINS_MAX {
             return CommandOutcome::because(RefusalReason::TooManyAdmins { max: ADMINS_MAX });
         }
@@ -120,6 +124,7 @@ impl State {
                 }
             },
         };
+
         let full = admins.listed.iter().filter(|admin| admin.may_administer());
         if full.map(|admin| admin.name.as_str()).eq([name]) && !last {
             return CommandOutcome::refused(
@@ -138,6 +143,7 @@ impl State {
             }
             admins.revoked.remove(0);
         }
+
         admins.revoked.push(id);
         if let Some(place) = place {
             admins.listed.remove(place);

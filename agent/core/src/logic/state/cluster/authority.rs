@@ -122,6 +122,7 @@ impl State {
                 format!("the CA is not replaced yet: {} are not ready", waits.join(", ")),
             );
         }
+
         self.ca_version += 1;
         match from {
             RotationStage::Introduced => {

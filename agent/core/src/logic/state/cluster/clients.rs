@@ -167,12 +167,14 @@ impl ClientReplies {
                 Stored::Refused((*code).into(), why.clone())
             }
         };
+
         if by_number && !self.knows(id.client) && self.clients.len() >= CLIENTS_MAX_BEFORE {
             let oldest = self.clients.iter().min_by_key(|(_, c)| c.used).map(|(k, _)| *k);
             if let Some(oldest) = oldest {
                 self.clients.remove(&oldest);
             }
         }
+
         let client = self.clients.entry(id.client).or_default();
         client.used = index;
         // Most clients write only once, so reserve room for one answer.

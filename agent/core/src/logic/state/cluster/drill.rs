@@ -1,7 +1,9 @@
-//! A drill: a restored cluster that proves the backups, and can reach nothing of the original.
+//! Disaster recovery drills: a restored cluster that tests the backups, isolated from the original
+//! cluster.
 //!
-//! `disco` takes all that leads outward out of the backup before the drill gets it. No script runs
-//! in a drill, so nothing declares it again. What cannot be taken out keeps a task from starting.
+//! `disco` removes all outside access from the backup before the drill restores it. No script runs
+//! in a drill, so nothing declares that access again. A task that cannot be isolated does not
+//! start.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -14,7 +16,7 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// These act only inside the container.
+/// Linux capabilities that have an effect only inside the container.
 const HARMLESS_CAPABILITIES: [&str; 6] =
     ["IPC_LOCK", "NET_ADMIN", "NET_BROADCAST", "SYS_NICE", "SYS_PTRACE", "SYS_RESOURCE"];
 /// A read-only mount does not keep a task from using the sockets and devices in these folders.
@@ -56,7 +58,8 @@ impl State {
         volumes
     }
 
-    /// The original may use these paths on the same machine, so their backups go elsewhere.
+    /// Turns backed-up host paths into named volumes, and returns the names by path. The original
+    /// cluster may use these paths on the same machine, so a drill must not restore into them.
     fn turn_host_paths_into_volumes(&mut self) -> BTreeMap<String, String> {
         let mut names = BTreeMap::new();
         for (path, volume) in self.volumes().filter(|(name, _)| name.starts_with('/')) {
@@ -110,7 +113,9 @@ impl State {
     }
 }
 
-/// `volumes`: those that stand for host paths, by path. `files`: the paths of single files.
+/// Isolates a spec for a drill: removes its public names, published ports and outbound network
+/// access. `volumes` maps host paths to the volumes that replace them. `files` lists the paths that
+/// are single files.
 fn confine(spec: &mut ServiceSpec, volumes: &BTreeMap<String, String>, files: &[String]) {
     spec.logs = None;
     spec.public = None;

@@ -87,6 +87,8 @@ impl State {
         {
             return CommandOutcome::refused("invalid", invalid_labels());
         }
+
+        // If the list is full, drop the oldest token that is used up or expired.
         if self.tokens.len() >= TOKENS_MAX {
             let stamp = self.stamp_ms;
             let is_spent = |t: &&TokenRecord| t.uses_left == 0 || t.expires_ms <= stamp;
@@ -105,6 +107,7 @@ impl State {
                 }
             };
         }
+
         record.expires_ms = self.stamp_ms + ttl_ms;
         let id = record.id.clone();
         self.tokens.insert(id.clone(), record);
@@ -145,6 +148,7 @@ impl State {
                 ),
             };
         }
+
         if self.removed.contains(&joiner.id) {
             return CommandOutcome::refused(
                 "removed",
@@ -170,6 +174,7 @@ impl State {
             );
             return CommandOutcome::refused("too_old", why);
         }
+
         let admitted = match credential {
             JoinCredential::Token(id) => self.use_token(id, &mut joiner),
             JoinCredential::Launch(operation) => self.use_launch(*operation, joiner.id),
@@ -178,6 +183,7 @@ impl State {
             Ok(role) => role,
             Err(refused) => return refused,
         };
+
         self.free_name_of_lost(&joiner.name);
         if self.nodes.values().any(|n| n.name == joiner.name) {
             joiner.name = numbered(&joiner.name, joiner.id);
@@ -191,6 +197,7 @@ impl State {
             JoinCredential::Token(_) if self.allows(kinds::TOKEN_LIMITS) => joiner.instance = None,
             JoinCredential::Token(_) => {}
         }
+
         let id = joiner.id;
         let limits = match credential {
             JoinCredential::Token(token) if self.allows(kinds::DESCRIPTIONS) => {
@@ -290,6 +297,7 @@ impl State {
         if let Some(instance) = self.instances.values_mut().find(|i| i.node == Some(id)) {
             instance.desired = InstanceDesired::Terminated;
         }
+
         // The node stays in the cluster until it has left the Raft group, because the group may
         // need the node's vote to commit the removal.
         if node.member.is_some() {
@@ -300,6 +308,7 @@ impl State {
             }
             return CommandOutcome::Done;
         }
+
         let node = self.nodes.remove(&id).expect("just seen");
         self.removed.push_back(id);
         if self.removed.len() > REMOVED_NODES_KEPT {

@@ -81,8 +81,8 @@ impl State {
             })
     }
 
-    /// The same for a member that has left the group. If it had come as far in this log, it would
-    /// know that.
+    /// Like `has_forked_from`, for a member that has left the group. If that member had applied as
+    /// much of this same log, it would know that it has left.
     pub(crate) fn has_forked_from_former(&self, other: &StateFacts, applied: u64) -> bool {
         self.has_forked_from(other, applied)
             || other.epoch == self.epoch && other.is_in_group && other.applied.index >= applied

@@ -1,4 +1,5 @@
-//! The little about memory that is stored: an event for each kill, and the order of an update.
+//! The replicated facts about memory: an event for each out-of-memory kill, and which updates must
+//! stop their old tasks first.
 
 use crate::logic::{
     kinds,
@@ -44,7 +45,8 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// The decision is stored, because the nodes must fetch the new image before the old tasks stop.
+    /// Switches an update to stop-first for lack of memory. The decision is stored, because the
+    /// nodes must fetch the new image before the old tasks stop.
     pub(in crate::logic::state) fn service_stop_first(
         &mut self,
         name: &str,

@@ -47,7 +47,8 @@ enum MissingItem<'a> {
 }
 
 impl Missing {
-    /// All that the backup of this state does not hold. `old` may be restoring itself.
+    /// Lists everything that a cluster backup of `old` does not contain. `old` may itself be in the
+    /// middle of a restore.
     pub(super) fn of(old: &State) -> Missing {
         let mut images = old.missing().map(|missing| missing.images.clone()).unwrap_or_default();
         images.extend(old.pushed_images().map(|(name, image)| (name.to_owned(), image.digest)));
@@ -98,7 +99,8 @@ impl State {
         Some((item.reason_and_name().0, self.explain_missing(item)))
     }
 
-    /// The whole list. An image or a folder that no service uses is not on it.
+    /// Returns a problem for each item that the restored cluster still lacks. Images and folders
+    /// that no service uses are omitted.
     pub(crate) fn restore_problems(&self) -> Vec<Problem> {
         if self.missing().is_none() {
             return Vec::new();
@@ -161,7 +163,7 @@ impl State {
         items
     }
 
-    /// A sentence that names the item, and the way out.
+    /// Returns a message that names the missing item, and says how to provide it.
     fn explain_missing(&self, item: MissingItem) -> String {
         self.aim_hints(match item {
             MissingItem::Nodes => format!(
@@ -295,7 +297,8 @@ impl State {
         self.volume(path).is_some() || mounts.any(|mount| mount == (path, true))
     }
 
-    /// `disco volume accept`: a host path counts as it is now. `None`: the name is not on the list.
+    /// Accepts a missing host path with its current content, for `disco volume accept`. Returns
+    /// `None` if the name is not missing.
     pub(in crate::logic::state) fn accept_missing(&mut self, name: &str) -> Option<CommandOutcome> {
         if self.missing_mut()?.paths.remove(name) {
             Some(CommandOutcome::Done)

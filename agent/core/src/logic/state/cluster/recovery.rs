@@ -33,12 +33,15 @@ impl State {
             self.recover_disks(NUMBERS_JUMP);
             self.recover_mirrors(NUMBERS_JUMP);
         }
+
+        // Dissolve the old Raft group, and make this node the only member.
         for node in self.nodes.values_mut() {
             (node.member, node.seated) = (None, false);
         }
         if let Some(node) = self.nodes.get_mut(&me) {
             (node.member, node.seated, node.leaving) = (Some(member), true, false);
         }
+
         let name =
             |id: &NodeId| self.nodes.get(id).map_or_else(|| id.to_string(), |n| n.name.clone());
         let text = format!(

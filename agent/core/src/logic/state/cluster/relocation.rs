@@ -1,5 +1,5 @@
-//! Fits a cluster backup to what `disco restore` finds: a place that has moved or has newer
-//! backups, and a project folder at another path.
+//! Adapts a cluster backup to what `disco restore` finds: a backup location that has moved or has
+//! newer backups, or a project folder at another path.
 
 use super::restore::{ClusterBackup, UNKNOWN_DIGEST, expect_newer_backups};
 use crate::logic::state::State;
@@ -62,12 +62,15 @@ impl ClusterBackup {
             .collect()
     }
 
-    /// Lets the restored cluster read from this place all repositories that are there, wherever
-    /// they were written. If one of the cluster's places has moved there, later backups follow it.
+    /// Points the restored cluster at `place` for all repositories found there, wherever they were
+    /// originally written. If one of the cluster's backup locations has moved there, future backups
+    /// go there too.
     pub fn locate(&mut self, place: &BackupPlace, content: &PlaceContent) -> Located {
         let cluster = self.state.cluster;
         let former = self.former_address(place, content);
         let mut located = Located::default();
+
+        // Determine how to access the location, and with which keys.
         for (project, named) in self.state.cluster_places() {
             if let (BackupPlace::Bucket(bucket), BackupPlace::Bucket(_)) = (&named, place)
                 && !bucket.uses_role()
@@ -100,6 +103,8 @@ impl ClusterBackup {
         {
             located.moved_from = Some(former);
         }
+
+        // Update each known repository with the snapshots that were found.
         let last = self.state.volumes.as_ref().map_or(0, |volumes| volumes.last);
         for ((origin, number), (path, snapshots)) in content {
             match self.state.change_repository(*number) {
@@ -123,7 +128,7 @@ impl ClusterBackup {
         located
     }
 
-    /// Which of the cluster's places this is.
+    /// Returns which of the cluster's configured backup locations `place` corresponds to.
     fn former_address(&self, place: &BackupPlace, content: &PlaceContent) -> Option<BackupPlace> {
         let named: Vec<BackupPlace> =
             self.state.cluster_places().into_iter().map(|(_, place)| place).collect();
@@ -213,7 +218,9 @@ impl ClusterBackup {
                 volumes.by_name.entry(name.clone()).or_insert_with(|| volume.clone());
             }
         }
-        // These repositories end with the data that this backup means, and other data has its name now.
+
+        // These volumes were replaced after this backup. Use the repositories of their old data,
+        // not those of the volumes that now have their names.
         let ended = later
             .repositories
             .values()
@@ -248,6 +255,8 @@ impl ClusterBackup {
     /// makes a path like `./data` absolute.
     pub fn move_project_folder(&mut self, project: &ProjectName, resolve: impl Fn(&str) -> String) {
         let Some(script) = self.state.script_mut(project) else { return };
+
+        // Update the paths in the stored versions.
         let mut moved = BTreeMap::new();
         // The folder may have moved before. Only its last path has the data that is in use.
         let mut last_paths = BTreeMap::new();
@@ -270,6 +279,8 @@ impl ClusterBackup {
         if moved.is_empty() {
             return;
         }
+
+        // Apply the same renames to backup options, mounts and volume records.
         if let Some(options) = &mut script.backups {
             rename_keys(&mut options.volumes, &moved);
         }

@@ -108,8 +108,8 @@ impl ClusterBackup {
             .map(SecretValue::new)
     }
 
-    /// It does not depend on the backup's passphrase, so the images need no new upload when that
-    /// changes.
+    /// Derives the passphrase that encrypts backed-up images. It does not depend on the backup's
+    /// passphrase, so changing that passphrase needs no new upload.
     pub fn images_passphrase(&self) -> SecretValue {
         SecretValue::new(
             Digest::new(derived_key(self.secrets_key.as_bytes(), "disco images"))
@@ -167,6 +167,7 @@ impl ClusterBackup {
             .projects()
             .filter_map(|project| Some((project.clone(), newest_list(project)?)))
             .collect();
+
         let changed = change_local_files(&mut state.services, |service, files| {
             if files.packed.is_none() {
                 return;

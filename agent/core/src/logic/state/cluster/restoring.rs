@@ -85,6 +85,7 @@ impl State {
             clients: _, events: _, next_event: _, stamp_ms: _, destroying: _, has_too_few_nodes: _, rotation: _, ca_version: _, launch: _,
             kinds_allowed: _, admins: _, images, noticed: _, origin: _, pieces: _, lineage: _, lost_before: _, addresses: _,
         } = backup.state;
+
         (self.settings, self.kv, self.kv_bytes, self.script, self.projects) =
             (settings, kv, kv_bytes, script, projects);
         (self.services, self.tasks, self.last_task, self.users, self.volumes) =
@@ -96,6 +97,7 @@ impl State {
         self.drill = drill;
         self.kept_manifests = kept_manifests;
         self.isolates_builds = isolates_builds;
+
         self.count_awaited_nodes(nodes);
         self.restore_services();
         for name in followers {
@@ -117,14 +119,16 @@ impl State {
                 utc(backup.at_ms)
             ),
         );
+
         let member = MemberId(self.next_member);
         self.next_member += 1;
         self.nodes.entry(me).and_modify(|node| node.member = Some(member));
         member
     }
 
-    /// The services that start after others, as with `disco start`. Otherwise they would crash for
-    /// as long as their database is being filled. One that ran without those others does so again.
+    /// Returns the services that must wait for their dependencies after a restore, as with
+    /// `disco start`. Otherwise they would crash while their database is being restored. A service
+    /// that was running without its dependencies does not wait.
     fn followers(&self) -> Vec<String> {
         let starts = |service: &ServiceRecord| {
             service.halt.is_none() && self.excluded_from_drill(service.spec()).is_none()
@@ -165,7 +169,8 @@ impl State {
         self.scripts_mut().for_each(|script| script.led_term = 0);
     }
 
-    /// Each volume stays assigned to its old node until its data is back.
+    /// Prepares the volume records of a restored cluster. Each volume stays assigned to its old
+    /// node until its data is back.
     fn restore_volumes(&mut self, from: ClusterId) {
         let has_backup = |number| {
             self.repositories_of(number).any(|(_, repository)| repository.newest.is_some())

@@ -1,4 +1,4 @@
-//! What the nodes give of their machines.
+//! Records how much of its machine's resources each node offers to the cluster.
 
 use crate::logic::{
     kinds,

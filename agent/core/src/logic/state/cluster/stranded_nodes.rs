@@ -8,7 +8,8 @@ use disco_model::{
 };
 
 impl State {
-    /// Call it when the state of the node has changed.
+    /// Updates the record of which seats existed when each node was lost. Call it when a node's
+    /// state has changed.
     pub(in crate::logic::state) fn record_absence(&mut self, node: NodeId) {
         if self.allows(kinds::STRANDED_NODES) {
             let mut lost = self.lost_before.take().unwrap_or_default();

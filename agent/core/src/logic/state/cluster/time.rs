@@ -66,6 +66,7 @@ impl State {
             rotation: _, ca_version: _, launch: _, kinds_allowed: _, users: _, noticed: _, dns_names: _, pieces: _, origin: _,
             lineage, lost_before: _, addresses: _, retiring: _, drill: _, isolates_builds: _, kept_manifests: _,
         } = self;
+
         *stamp_ms = to;
         lineage
             .iter_mut()
@@ -84,6 +85,7 @@ impl State {
         events.iter_mut().for_each(|event| by.correct(&mut event.at_ms));
         tasks.values_mut().for_each(|task| by.correct(&mut task.placed_ms));
         admins.iter_mut().for_each(|admins| by.correct_admins(admins));
+
         services
             .values_mut()
             .filter_map(|service| service.runs.as_mut())
@@ -107,6 +109,7 @@ impl State {
                 by.correct(at);
             }
         }
+
         for volumes in volumes.iter_mut() {
             volumes
                 .standbys
@@ -125,6 +128,7 @@ impl State {
                 record.restored_ms.iter_mut().for_each(|at| by.correct(at));
                 by.correct(since_ms);
             }
+
             for repository in volumes.repositories.values_mut() {
                 by.correct(&mut repository.changed_ms);
                 by.correct(&mut repository.made_ms);
@@ -155,6 +159,7 @@ impl State {
                     .for_each(|backup| by.correct(&mut backup.at_ms));
             }
         }
+
         secrets
             .iter_mut()
             .flat_map(|secrets| secrets.values_mut())
@@ -174,6 +179,7 @@ impl State {
             .chain([script])
             .flat_map(|script| &mut script.sets)
             .for_each(|set| by.correct(&mut set.pushed_ms));
+
         let text = format!("it was {} ahead of most managers' clocks", rough(by.from - to));
         self.event("cluster.clock", "", &format!("the cluster's time was set back: {text}"));
         CommandOutcome::Done

@@ -13,11 +13,11 @@ use std::{
     sync::OnceLock,
 };
 
-/// Is read, changed and stored as a map by operation.
+/// All instances, read and stored as a map by the id of their launch operation.
 #[derive(Clone, Default)]
 pub struct InstanceTable {
     by_operation: BTreeMap<OperationId, InstanceRecord>,
-    /// Each change drops it.
+    /// A cached index by node. Every change to the table clears it.
     by_node: OnceLock<BTreeMap<NodeId, OperationId>>,
 }
 

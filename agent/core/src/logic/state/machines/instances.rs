@@ -84,6 +84,7 @@ impl State {
         {
             self.launches.pop_front();
         }
+
         if let Some(why) = self.launch_obstacle(stamp) {
             return CommandOutcome::refused("limit", why);
         }
@@ -93,6 +94,7 @@ impl State {
                 format!("the next ordinal is {}", self.next_ordinal),
             );
         }
+
         self.launches.push_back(stamp);
         self.next_ordinal += 1;
         let operation = OperationId { cluster: self.cluster, epoch: self.epoch, index };
@@ -135,6 +137,7 @@ impl State {
         {
             return refused;
         }
+
         let wanted_again =
             instance.desired == InstanceDesired::Stopped && desired == InstanceDesired::Running;
         let operation = instance.operation;
@@ -142,6 +145,7 @@ impl State {
         if let Some(instance) = self.instances.get_mut(&operation) {
             instance.desired = desired;
         }
+
         // The instance was stopped on purpose and should now run again, so its node may have been
         // lost for a long time. Restart the count of how long the node has been lost. Otherwise the
         // plan might replace the instance instead of starting it.
@@ -169,6 +173,7 @@ impl State {
         if let Some(refused) = instance.node.and_then(|node| self.check_data(node).err()) {
             return refused;
         }
+
         let node = instance.node.and_then(|node| self.nodes.get(&node));
         let is_back =
             node.is_some_and(|node| matches!(node.state, NodeState::Ready | NodeState::Draining));
@@ -190,6 +195,7 @@ impl State {
                                        machine takes its place"
                 .into(),
         };
+
         let name = instance.id.clone().unwrap_or_else(|| instance.pending_name());
         if let Some(instance) = self.instances.get_mut(&operation) {
             instance.desired = InstanceDesired::Terminated;
@@ -214,6 +220,7 @@ impl State {
         if instance.ended() {
             return CommandOutcome::refused("stale", format!("operation {operation} has ended"));
         }
+
         let is_twin = knows_twins && id.is_some() && instance.id.is_some() && id != instance.id;
         if id.is_some() {
             instance.id = id;
@@ -227,6 +234,7 @@ impl State {
             instance.state = seen;
             instance.since_ms = stamp;
         }
+
         let id = instance.id.clone();
         let name = id.clone().unwrap_or_else(|| instance.pending_name());
         if let Some(node) = instance.node.and_then(|n| self.nodes.get_mut(&n))
@@ -234,6 +242,7 @@ impl State {
         {
             node.instance = id;
         }
+
         match seen {
             InstanceState::Running if changed => self.event("instance.started", &name, ""),
             InstanceState::Stopped if changed => self.event("instance.stopped", &name, problem),

@@ -1,5 +1,5 @@
-//! Applies what the leader has decided from the load, and says which machines the load may never
-//! end.
+//! Applies the leader's autoscaling decisions, and determines which machines autoscaling must never
+//! terminate.
 
 use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
@@ -61,6 +61,7 @@ impl State {
                 self.settings
                     .nodes
                     .filter(|range| range.min <= nodes && nodes + 1 >= self.desired_nodes)?;
+
                 let machine = self
                     .instances
                     .values_mut()
@@ -75,9 +76,9 @@ impl State {
         Some(CommandOutcome::Done)
     }
 
-    /// The data that keeps this node's machine, for people. Nobody is asked before the load ends a
-    /// machine, so this counts more than `holds_data`: older backups exist only in their one
-    /// repository.
+    /// Describes the data that keeps autoscaling from terminating this node's machine. No user
+    /// confirms a scale-down, so this is stricter than `holds_data`. For example, older backups
+    /// exist in only one repository.
     pub(crate) fn anchor(&self, node: NodeId) -> Option<String> {
         let volume = || {
             self.volumes()
@@ -114,6 +115,7 @@ impl State {
             containers.flat_map(|container| &container.mounts).find_map(written)
         };
         let files = || self.tasks.on(node).find_map(|task| self.files_to_keep(task));
+
         volume()
             .or_else(backups)
             .or_else(earlier)

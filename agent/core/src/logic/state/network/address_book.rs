@@ -1,5 +1,5 @@
-//! Who has which part of the cluster's range. The book has only offsets, so it stays valid if the
-//! range changes.
+//! Allocates the addresses in the cluster's range. The book stores only offsets, so it stays valid
+//! if the range changes.
 
 use disco_model::{
     base::ids::{NodeId, TaskNumber},
@@ -14,10 +14,10 @@ use std::{
 const BLOCK_SIZE: u16 = !BLOCK_MASK as u16 + 1;
 /// The part of a block that is for tasks.
 const FOR_TASKS: Range<u16> = 2..BLOCK_SIZE - 1;
-/// A removed node never says that its tasks have ended, so the oldest doubt must go at some time.
-/// No node takes its packets anyway.
+/// The maximum number of quarantined addresses. A removed node never confirms that its tasks have
+/// stopped, so the oldest entry must be dropped eventually. No node accepts its packets anyway.
 const DOUBTS_MAX: usize = 1024;
-/// With more free blocks than this, doubts cannot cover them all.
+/// With more free blocks than this, quarantined addresses cannot fill them all.
 const FEW_BLOCKS: usize = DOUBTS_MAX / 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -96,8 +96,8 @@ impl AddressBook {
         self.services.keys().map(String::as_str)
     }
 
-    /// Nodes get their addresses in a circle, so that of a removed node rests for as long as
-    /// possible.
+    /// Assigns addresses to new nodes, and frees those of removed nodes. Addresses are assigned
+    /// round-robin, so that a freed address is reused as late as possible.
     pub(super) fn set_nodes<T>(&mut self, nodes: &BTreeMap<NodeId, T>) {
         self.nodes.retain(|node, _| nodes.contains_key(node));
         for node in nodes.keys() {
@@ -208,8 +208,9 @@ impl AddressBook {
         self.doubts.push_back(QuarantinedAddress { offset: offset_of(address), node, newest });
     }
 
-    /// A node takes up a task only after it has stored the orders with it, and has ended all tasks
-    /// that are not in these orders.
+    /// Releases a node's quarantined addresses once it reports a newer task. A node starts a task
+    /// only after it has stored the orders with that task, and has stopped all tasks that are not
+    /// in them.
     pub(in crate::logic::state) fn end_doubts(&mut self, node: NodeId, reported: TaskNumber) {
         self.doubts.retain(|doubt| doubt.node != node || reported <= doubt.newest);
     }

@@ -87,8 +87,8 @@ impl State {
         running.filter(move |task| task.address.is_some_and(|address| address.range() != range))
     }
 
-    /// A switch has one range, so the old tasks are cut off, and there is no point in replacing one
-    /// after the other.
+    /// Replaces all tasks outside the new range at once. A node's switch has only one range, so the
+    /// old tasks are cut off, and a rolling update would not help.
     fn move_to_range(&mut self, range: Ipv4Address) {
         let (tasks, services): (Vec<_>, BTreeSet<_>) =
             self.tasks_outside(range).map(|task| (task.number, task.service.clone())).unzip();
@@ -163,7 +163,8 @@ impl State {
         self.addresses.as_ref().and_then(|book| book.ordinals.get(&task)).copied().unwrap_or(1)
     }
 
-    /// A number that no task has, else that of a task which is being replaced.
+    /// Chooses a new task's Compose ordinal: an unused number, or else that of a task being
+    /// replaced.
     fn next_ordinal_for(&self, new: &TaskRecord) -> Option<u16> {
         self.spec_of(new).filter(|spec| spec.is_of_compose())?;
         let others =
@@ -190,7 +191,8 @@ impl State {
             .or_else(|| (1..u16::MAX).find(|ordinal| !kept.contains(ordinal)))
     }
 
-    /// Call this before the task is forgotten.
+    /// Frees a task's address, or quarantines it if the task may still be running. Call this before
+    /// the task is forgotten.
     pub(in crate::logic::state) fn take_address_back(&mut self, number: TaskNumber) {
         let Some((book, task)) = self.addresses.as_mut().zip(self.tasks.get(&number)) else {
             return;

@@ -88,6 +88,7 @@ impl State {
                     Ok(record) => record,
                     Err(refused) => return refused,
                 };
+
                 record.issued =
                     Some(IssuedCertificate { authority: source, chain, key, from_ms, until_ms });
                 (record.problem, record.order) = (None, None);
@@ -99,6 +100,7 @@ impl State {
                     Ok(record) => record,
                     Err(refused) => return refused,
                 };
+
                 let why = bounded(&why, EVENT_TEXT_BYTES_MAX);
                 let is_news = record.problem.as_ref().is_none_or(|before| before.why != why);
                 record.problem = Some(CertificateProblem {

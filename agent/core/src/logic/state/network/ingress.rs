@@ -46,6 +46,7 @@ impl State {
         if !self.serves_public_names(node) {
             return IngressTable::default();
         }
+
         let mut routes = Vec::new();
         let mut request_logs = BTreeMap::new();
         let mut held = BTreeSet::new();
@@ -63,6 +64,7 @@ impl State {
             }
             tasks
         };
+
         for (service, spec) in self.services.iter().map(|(name, service)| (name, service.spec())) {
             let Some(public) = &spec.public else { continue };
             if let Some(logs) = spec.logs.as_deref().filter(|logs| logs.requests == Some(true)) {
@@ -71,6 +73,7 @@ impl State {
                 });
                 request_logs.insert(service.clone(), (logs.clone(), secrets.collect()));
             }
+
             for route in public.all_routes().iter() {
                 // If the password's secret is not set, use an empty list of logins. An empty list
                 // refuses every visitor, whereas no list would admit everybody.
@@ -91,6 +94,7 @@ impl State {
                         auth.port = self.auth_port(auth).unwrap_or_default();
                         listening(&auth.service, auth.port)
                     });
+
                 routes.extend(route.names.iter().map(|name| IngressRoute {
                     name: name.clone(),
                     service: service.clone(),
@@ -106,6 +110,7 @@ impl State {
                 }));
             }
         }
+
         let trusted_proxies =
             if routes.is_empty() { None } else { self.settings.trusted_proxies.clone() };
         let network = if routes.is_empty() {
@@ -123,7 +128,8 @@ impl State {
         }
     }
 
-    /// A generated value names no user.
+    /// Converts a secret into a list of logins. A generated secret is only a password, so it gets a
+    /// fixed user name.
     fn as_logins(&self, key: &SecretName, value: Option<SecretValue>) -> SecretValue {
         let Some(value) = value else { return SecretValue::new(Vec::new()) };
         match self.secret(&key.project, &key.name).and_then(|record| record.set_by.as_ref()) {
@@ -159,7 +165,7 @@ impl State {
         if auth.port == 0 { self.first_port(spec) } else { Some(auth.port) }
     }
 
-    /// The services that decide about visitors, with the ports at which they are asked.
+    /// Returns the services that authenticate requests for the ingress, with their ports.
     pub(in crate::logic::state) fn auth_ports(&self) -> BTreeMap<&str, BTreeSet<u16>> {
         let auths = self
             .services
@@ -259,6 +265,7 @@ impl State {
                     return Err(format!("the services `{other}` and `{service}` both have {name}"));
                 }
             }
+
             let certificate = spec.public.as_ref().and_then(|public| public.certificate.as_ref());
             let secret = certificate.map(|name| SecretName::new(ProjectName::of(service), name));
             for (host, secret) in
@@ -276,6 +283,7 @@ impl State {
                 }
             }
         }
+
         // If a service supplies its own certificate for a host, no other project may use that host.
         // Otherwise one project could replace the certificate of another project, or stop its
         // renewal.
@@ -294,6 +302,7 @@ impl State {
                  another project has too"
             ));
         }
+
         // A name with `*` must not cover a name of another project. Otherwise the other project
         // would receive visitors and cookies that are meant for the wildcard name, and could serve
         // them under the wildcard's certificate.
@@ -312,6 +321,7 @@ impl State {
                 ));
             }
         }
+
         let hosts: BTreeSet<&str> = known.keys().map(|name| name.host.as_str()).collect();
         if hosts.len() > public_hosts_max || known.len() > public_names_max {
             return Err(format!(

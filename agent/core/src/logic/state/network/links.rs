@@ -41,6 +41,8 @@ impl State {
                     .map(|service| service.name.as_str()),
             );
         }
+
+        // Collect the links of local tasks, and the nodes that may call services here.
         let mut callers: BTreeMap<(&str, &str), BTreeSet<NodeId>> = BTreeMap::new();
         let calls_here = |spec: &ServiceSpec| {
             spec.linked()
@@ -81,6 +83,7 @@ impl State {
                 }
             }
         }
+
         // Skip the ports that this node's own tasks occupy. Of services that share a port since an
         // earlier release, the first gets it.
         let mut used: BTreeMap<Option<u16>, Vec<&PortSpec>> = BTreeMap::new();
@@ -91,6 +94,7 @@ impl State {
         {
             used.entry(port.public).or_default().push(port);
         }
+
         let auth_ports = self.auth_ports();
         for (name, spec) in self.services.iter().map(|(name, service)| (name, service.spec())) {
             let is_visited = spec.public.is_some() || auth_ports.contains_key(name.as_str());
@@ -108,6 +112,7 @@ impl State {
                 }
                 continue;
             }
+
             // The proxy carries no UDP.
             for port in spec
                 .ports
@@ -133,6 +138,7 @@ impl State {
                 }
             }
         }
+
         self.add_ports(node, &mut table);
         let addresses = self
             .services
@@ -148,6 +154,8 @@ impl State {
                 nodes: nodes.into_iter().collect(),
             };
         table.callers = callers.into_iter().map(to_caller).collect();
+
+        // Resolve every service that the table mentions to its endpoints.
         let mut names: BTreeSet<&String> =
             table.all_published().map(|port| &port.target).chain(&table.ingress).collect();
         let network = self.network_of(node, names.iter().map(|name| name.as_str()));
@@ -254,6 +262,7 @@ impl State {
         let alive = || self.tasks_of(service).filter(|task| self.is_alive(task));
         let healthy = alive().filter(|task| task.seen.state == TaskState::Running);
         let (mut tasks, leaving): (Vec<_>, Vec<_>) = healthy.partition(|task| self.serves(task));
+
         // A new task may be running but not listening yet. Until it listens, the tasks that it
         // replaces stand in.
         let ports = || tasks.iter().flat_map(|task| self.ports_of(task).into_keys());
@@ -277,6 +286,7 @@ impl State {
         if !leaving.is_empty() && is_deaf() {
             tasks.extend(leaving);
         }
+
         // The members of a quorum become healthy only once they have reached each other.
         if tasks.is_empty() && self.allows(kinds::NETWORK) {
             tasks.extend(alive().filter(|task| {

@@ -41,6 +41,7 @@ impl State {
         if !self.allows(kinds::PORTS) {
             return Ok(());
         }
+
         let others = self
             .services
             .iter()
@@ -55,6 +56,7 @@ impl State {
             .find(|(_, spec)| spec.public.is_some())
             .map(|(name, _)| project.short_name(name));
         let had_site = self.services.values().any(|service| service.spec().public.is_some());
+
         let mut owners: BTreeMap<u16, Vec<(&str, &PortSpec)>> = BTreeMap::new();
         for (name, port) in all
             .iter()
@@ -79,6 +81,7 @@ impl State {
                      choose another port"
                 ));
             }
+
             let is_rival = |(other, own): &&(&str, &PortSpec)| {
                 let are_apart = own.is_host_mode()
                     && port.is_host_mode()
@@ -109,7 +112,8 @@ impl State {
         Ok(())
     }
 
-    /// On a developer's machine, the ingress takes other ports if it must.
+    /// Whether this port conflicts with the ingress. On a developer's machine it never does,
+    /// because the ingress can use other ports there.
     fn meets_ingress(&self, port: &PortSpec) -> bool {
         let can_avoid = || {
             port.is_host_mode() && self.nodes.keys().any(|node| !self.serves_public_names(*node))
@@ -120,7 +124,8 @@ impl State {
             && !can_avoid()
     }
 
-    /// A report may be older than the declaration.
+    /// Whether a reported port conflict is new and still relevant. The report may be older than the
+    /// service's declaration.
     pub(crate) fn is_new_port_in_use(&self, node: NodeId, found: &PortInUse) -> bool {
         let is_declared = self
             .services
@@ -149,8 +154,8 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// A task that has failed for a port is replaced, so that it need not wait for its next
-    /// attempt.
+    /// Forgets the project's port conflicts, and replaces the tasks that failed because of them, so
+    /// that they need not wait for their next restart.
     pub(in crate::logic::state) fn ports_retry(&mut self, project: &ProjectName) -> CommandOutcome {
         let own =
             self.tasks.values().filter(|task| project.owns(&task.service) && fails_to_start(task));
@@ -221,6 +226,7 @@ impl State {
                 .filter(|node| node.state != NodeState::Lost && is_wanted)?
                 .name
                 .clone();
+
             let service = service.name.clone();
             let only_ipv6 = *only_ipv6;
             let holder = holder.clone();
@@ -257,6 +263,7 @@ impl State {
     /// Completes the ports in a node's table, which has those that the node forwards.
     pub(super) fn add_ports(&self, node: NodeId, table: &mut LinkTable) {
         let mut over_ipv6: BTreeSet<PublishedPort> = table.all_published().cloned().collect();
+
         for (task, spec) in self.tasks.on(node).filter_map(|task| Some((task, self.spec_of(task)?)))
         {
             let ports = if self.has_stopped(&task.service) { &[][..] } else { &spec.ports };
@@ -280,6 +287,7 @@ impl State {
                     .insert(task.number, spec.closed_ports().union(&newest).copied().collect());
             }
         }
+
         let is_free = |port: &PublishedPort| {
             self.ports_in_use(&port.target, node).all(|found| found.port != *port)
         };
@@ -289,6 +297,7 @@ impl State {
                 .filter(|port| port.as_declared().has_both_families() && is_free(port))
                 .collect();
         }
+
         if !table.closed_ports.is_empty() {
             let others =
                 self.nodes.values().filter(|other| other.id != node && !is_volunteer(other));

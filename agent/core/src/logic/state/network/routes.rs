@@ -9,14 +9,15 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-/// Browsers give up after 20.
+/// The longest allowed chain of redirects. Browsers give up after 20.
 const REDIRECTS_MAX: usize = 10;
 
 /// For each host, its names and where they redirect to.
 type Hosts = BTreeMap<String, Vec<(PublicName, Option<PublicName>)>>;
 
 impl State {
-    /// `services` are all services that the project will have.
+    /// Checks the targets, redirects and total size of the routes. `services` are all services that
+    /// the project will have.
     pub(super) fn check_routes(
         &self,
         project: &ProjectName,
@@ -41,6 +42,7 @@ impl State {
                 });
             }
         }
+
         for (name, spec) in services {
             let Some(public) = spec.public.as_ref().filter(|public| public.routes.is_some()) else {
                 continue;
@@ -50,6 +52,7 @@ impl State {
                 .and_then(|()| check_names(public, &hosts));
             checked.map_err(|why| format!("service `{}`: {why}", project.short_name(name)))?;
         }
+
         if bytes > ROUTE_OPTIONS_BYTES_MAX {
             return Err(format!(
                 "the options of all public names would have {bytes} bytes, but at most \
@@ -75,6 +78,7 @@ impl State {
             };
             return Err(format!("`public` leads to port {port}, but {way_out}"));
         }
+
         for auth in public.auths() {
             let name = project.short_name(&auth.service);
             let other = all
@@ -98,7 +102,8 @@ impl State {
         Ok(())
     }
 
-    /// A container with an address need not declare its ports.
+    /// Whether the service may listen on this TCP port. A container with an address need not
+    /// declare its ports.
     fn may_listen(&self, spec: &ServiceSpec, number: u16) -> bool {
         let is_declared = spec.external.is_none()
             && spec.ports.iter().any(|port| !port.udp && port.port == number);

@@ -20,7 +20,8 @@ use disco_model::{
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
-    /// `visited`: the services to which the node passes visitors.
+    /// Builds a node's network table. `visited` lists the services to which the node forwards
+    /// outside traffic.
     pub(super) fn network_of<'a>(
         &'a self,
         node: NodeId,
@@ -36,6 +37,8 @@ impl State {
         if names.is_empty() {
             return None;
         }
+
+        // Add the services that local tasks can call, and those that can call them.
         let mut networks = BTreeSet::new();
         for spec in here.iter().flat_map(|name| self.live_specs(name)) {
             names.extend(spec.linked().map(|target| self.reached_as(target)));
@@ -49,6 +52,7 @@ impl State {
         names.extend(book.holders().filter(|name| {
             callers.contains(name) && self.live_specs(name).into_iter().any(calls_here)
         }));
+
         let mut members = BTreeMap::new();
         let auth_ports = self.auth_ports();
         for name in names {
@@ -69,6 +73,7 @@ impl State {
             }
             members.insert(name.to_owned(), member);
         }
+
         // Any node may pass visitors on.
         let is_visited = here
             .iter()
@@ -103,8 +108,8 @@ impl State {
         })
     }
 
-    /// Leaves out the replaced tasks of lost nodes, which would otherwise keep a removed link open
-    /// for the whole service.
+    /// Returns the service's live tasks. Replaced tasks on lost nodes are omitted, because they
+    /// would keep a removed link open for the whole service.
     fn live_tasks<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a TaskRecord> {
         self.tasks_of(service)
             .filter(|task| !task.seen.state.ended() && (task.wanted || self.is_alive(task)))
@@ -141,6 +146,7 @@ impl State {
                 && service.is_none_or(|service| self.desired(service) <= 1),
             ..NetworkService::default()
         };
+
         for spec in &specs {
             let fixed = spec.fixed_addresses();
             member.fixed_addresses.extend(fixed.map(|(network, at)| (network.clone(), *at)));
@@ -163,6 +169,7 @@ impl State {
             .chain(service.map(ServiceRecord::spec))
             .flat_map(|spec| self.public_ports(spec));
         member.public_ports = public.collect::<BTreeSet<ServicePort>>().into_iter().collect();
+
         let takers: BTreeSet<Ipv4Address> = member.takers.iter().copied().collect();
         let is_taken_over = |address| !answering.is_empty() && !takers.contains(&address);
         for (task, address) in
@@ -181,6 +188,7 @@ impl State {
                 names: self.names_of(task),
             });
         }
+
         // A host name wins over the name that Compose would give to a task.
         let hosts: BTreeSet<String> =
             member.seats.iter().filter_map(|seat| seat.names.first().cloned()).collect();
@@ -198,7 +206,8 @@ impl State {
         Some(member).filter(|member| !member.blocks.is_empty())
     }
 
-    /// The kernel tries no second task after a refusal, so tasks that do not listen yet come last.
+    /// Returns the addresses that get the service's new connections. The kernel tries no second
+    /// task after a refused connection, so tasks that already listen are preferred.
     fn takers(&self, service: &str, answering: &[&TaskRecord]) -> Vec<Ipv4Address> {
         // Perhaps only the daemon of a lost node is down.
         let unheard = self.tasks_of(service).filter(|task| {

@@ -35,7 +35,8 @@ impl State {
         Some(Image { name: name.into(), digest: Some(self.images.as_ref()?.get(name)?.digest) })
     }
 
-    /// `declared` has full names. The caller adds the client's rights.
+    /// Returns what a client needs to know to plan builds on nodes, such as the required
+    /// architectures. `declared` has full names. The caller adds the client's permissions.
     pub(crate) fn planned_builds(
         &self,
         project: &ProjectName,
@@ -49,6 +50,7 @@ impl State {
                 .filter_map(|node| node.architecture.clone())
                 .collect()
         };
+
         let wanted = |name: &String| {
             let full = project.image_name(name);
             let uses = |spec: &&ServiceSpec| {
@@ -69,6 +71,7 @@ impl State {
             };
             (name.clone(), declared.services.values().filter(uses).flat_map(of_service).collect())
         };
+
         PlannedBuilds {
             options: if project.is_first() { &declared.builds } else { &self.script.builds }
                 .as_deref()
@@ -115,12 +118,14 @@ impl State {
         if let Some(name) = order.secrets.iter().find(|name| !is_secret_name(name)) {
             return Err(format!("no secret can have the name `{}`", bounded(name, NAME_BYTES_MAX)));
         }
+
         let node = self.build_node(order, &options)?;
         let builder = bounded(&options.image, NAME_BYTES_MAX);
         let image = self.pushed_image(&options.image);
         let image = image.ok_or_else(|| {
             format!("the cluster lacks the builder image: `disco image push {builder}` sends it")
         })?;
+
         let memory = options.memory.unwrap_or(node.memory / 2);
         let limits = [
             ("MEMORY", memory),
@@ -140,6 +145,7 @@ impl State {
                 .collect(),
             ..ContainerSpec::new(image)
         };
+
         let (program, user_namespace) = match options.user_namespace {
             // A builder image that would ignore the variable lacks this program.
             Some(true) => ("disco-isolate", Some("required")),
@@ -164,6 +170,7 @@ impl State {
             builds_on: Some(node.id),
             ..ServiceSpec::default()
         };
+
         if !self.suits(node, &spec) {
             return Err(format!("the builder image {builder} is not for {}", order.architecture));
         }
@@ -172,7 +179,8 @@ impl State {
         self.missing_secret(&name, &spec).map_or_else(|| Ok(spec.for_single_task()), Err)
     }
 
-    /// A project always gets the same node, because its cache is there.
+    /// Chooses the node for a build. The choice is stable for each project, so that its build cache
+    /// is reused.
     fn build_node(
         &self,
         order: &BuildOrder,
@@ -186,11 +194,13 @@ impl State {
                 && options.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value))
                 && options.memory <= Some(node.memory)
         };
+
         let rank = |node: &&NodeRecord| {
             let lot = codec::fingerprint(format!("{}{}", order.project, node.id).as_bytes());
             // Machines of one type differ a little in their memory.
             (node.labels.contains_key(LABEL), node.member.is_none(), node.memory >> 30, lot)
         };
+
         self.nodes.values().filter(fits).max_by_key(rank).ok_or_else(|| {
             let labels =
                 options.labels.iter().map(|(key, value)| format!(", the label {key}={value}"));
@@ -210,7 +220,7 @@ impl State {
         })
     }
 
-    /// Why a build has no task yet: its node makes one after the other, the oldest first.
+    /// Returns why a build has no task yet. Each node runs one build at a time, oldest first.
     pub(crate) fn waits_for_build(&self, service: &ServiceRecord) -> Option<String> {
         let node = self.nodes.get(&service.spec().builds_on?)?;
         if self.tasks_of(&service.name).next().is_some() {

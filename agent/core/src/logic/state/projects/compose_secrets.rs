@@ -26,7 +26,7 @@ pub struct SecretChanges {
 }
 
 impl State {
-    /// `is_return`: a rollback has chosen the version.
+    /// Returns how a version changes the project's secrets. `is_return` is true for a rollback.
     pub(crate) fn secret_changes(
         &self,
         project: &ProjectName,
@@ -80,8 +80,9 @@ impl State {
         self.check_secret_bytes(sizes.sum())
     }
 
-    /// Call it after the declaration's services are set, so that a service which changes anyway is
-    /// not replaced twice.
+    /// Stores a version's secrets, and replaces the tasks that use changed values. Call it after
+    /// the declaration's services are set, so that a service which changes anyway is not replaced
+    /// twice.
     pub(super) fn set_stack_secrets(&mut self, project: &ProjectName, changes: SecretChanges) {
         let mut changed = BTreeSet::new();
         for (name, secret) in changes.set {
@@ -99,6 +100,8 @@ impl State {
             self.store_secret(SecretName::new(project.clone(), &name), record);
         }
         self.replace_users_of_secrets(project, &changed);
+
+        // Record each stack's volumes, so that its secrets are kept as long as its data.
         let mut volumes = self
             .script_mut(project)
             .and_then(|script| script.stack_volumes.take())
@@ -152,6 +155,7 @@ impl State {
         let Some(wanted) = script.in_force().and_then(|set| set.secrets.as_ref()) else {
             return BTreeSet::new();
         };
+
         let own = self.secrets_of(project).filter(|(name, _)| !wanted.contains_key(*name));
         let mut left: BTreeMap<&str, &SecretRecord> =
             own.filter(|(_, record)| record.stack().is_some()).collect();
@@ -160,6 +164,7 @@ impl State {
         if left.is_empty() || script.in_force().is_some_and(is_partial) {
             return BTreeSet::new();
         }
+
         let present: BTreeSet<&String> = wanted.values().map(|secret| &secret.stack).collect();
         left.retain(|_, record| {
             // A project that was removed and made again has forgotten the volumes of its stacks.
@@ -168,6 +173,7 @@ impl State {
                     && !self.data_keeping(project, record).is_empty());
             record.stack().is_some_and(|stack| present.contains(stack)) || !has_data
         });
+
         // A service that goes back to its earlier version needs the secrets of that version.
         let specs = self
             .services
@@ -187,7 +193,8 @@ impl State {
         left.into_keys().map(str::to_owned).collect()
     }
 
-    /// The volumes for which a secret stays that no version in force sets.
+    /// Returns the volumes whose data keeps this secret from being deleted once the deployed
+    /// version no longer sets it.
     pub(crate) fn volumes_keeping<'a>(
         &'a self,
         project: &ProjectName,

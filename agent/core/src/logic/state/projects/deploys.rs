@@ -26,7 +26,8 @@ use disco_model::{
 };
 use std::ops::Bound;
 
-/// A commit may itself be what ends the task or its node.
+/// The maximum number of attempts to deploy a commit. The commit itself may be what crashes the
+/// task or its node.
 const TRIES_MAX: u32 = 5;
 const WHY_BYTES_MAX: usize = 1024;
 
@@ -57,7 +58,7 @@ impl State {
         Some(service.deploy.get_or_insert_default())
     }
 
-    /// The options as the task gets them, with what it cannot know.
+    /// Returns the deploy options for the task, completed with facts that only the cluster knows.
     pub(crate) fn source_for_task(&self, service: &ServiceRecord) -> Option<DeploySource> {
         let mut source = service.spec().deploy.as_deref()?.clone();
         // In its environment, texts and secrets look alike.
@@ -72,8 +73,8 @@ impl State {
         Some(source)
     }
 
-    /// The pass that is valid, with its task. A task with earlier options may have rights that were
-    /// taken back.
+    /// Returns the valid deploy certificate and its task. Only a task of the current version
+    /// counts, because an older task may have permissions that were since revoked.
     pub(crate) fn pass_of<'a>(
         &'a self,
         service: &'a ServiceRecord,
@@ -92,8 +93,8 @@ impl State {
             .filter_map(|(service, _)| Some(PublicKey(self.pass_of(service)?.0.key.clone())))
     }
 
-    /// Whoever reports chooses what is applied, and so must have all the rights with which that is
-    /// done.
+    /// Whether a client may send deploy reports. A report chooses what is applied, so the client
+    /// needs all permissions of the deploy.
     pub(crate) fn may_report_deploy(
         &self,
         project: &ProjectName,
@@ -164,6 +165,7 @@ impl State {
             .rfind(|event| matches!(event.name.as_str(), "leader" | "node.lost"))
             .map(|event| event.id);
         let Some(record) = self.deploy_mut(project) else { return not_deployed(project) };
+
         match report {
             DeployReport::Branches(branches) => {
                 return self.set_branches(project, branches, &[].into());
@@ -209,6 +211,8 @@ impl State {
                 else {
                     return overtaken();
                 };
+
+                // Retry a failure that an interruption, an election or a lost node may have caused.
                 let is_excused = fault.as_ref().is_some_and(|fault| {
                     fault.is_cut_short || last_upset >= Some(attempt.first_event)
                 });
@@ -290,8 +294,8 @@ impl State {
         }
     }
 
-    /// Nobody reads the plan of a commit, so a database would begin empty under its new name, and
-    /// all would look well.
+    /// Refuses a commit that drops one volume and adds another. Nobody reviews the plan of a
+    /// commit, so a renamed database volume would silently start empty.
     pub(super) fn check_keeps_volumes(
         &self,
         project: &ProjectName,
@@ -324,7 +328,8 @@ impl State {
         ))
     }
 
-    /// Without the pin, the next commit would undo the rollback.
+    /// Pins a project that deploys from git to the version that a rollback has restored. Without
+    /// the pin, the next commit would undo the rollback.
     pub(super) fn pin_after_rollback(&mut self, project: &ProjectName) {
         let current = self
             .script_of(project)
@@ -336,7 +341,7 @@ impl State {
         }
     }
 
-    /// A version that somebody has applied by hand stays until the next commit.
+    /// Records that a version was applied by hand. It stays deployed until the next commit.
     pub(super) fn note_version_by_hand(&mut self, project: &ProjectName) {
         let number = self.script_of(project).and_then(|script| script.current()?.number);
         if let Some(record) = self.deploy_mut(project) {

@@ -48,14 +48,14 @@ impl Separation {
         }
     }
 
-    /// Whether the project gets an empty volume in place of this one. Production is refused rather
-    /// than that, if staging merely came first to the volume of a third project.
+    /// Whether the project gets an empty volume instead of sharing this volume. If staging was
+    /// merely the first to use a third project's volume, production is refused instead.
     pub(crate) fn replaces(&self, volume: &str) -> bool {
         let holder = self.holder(&Claim::Volume(volume.into()));
         holder.is_some_and(|holder| self.production.is_some() || holder.owns(volume))
     }
 
-    /// The other environment that has this.
+    /// Returns the other environment that holds this claim.
     pub(super) fn holder(&self, claim: &Claim) -> Option<&ProjectName> {
         let found = self.others.iter().find(|(other, claims)| {
             matches!(claim, Claim::Volume(name) if other.owns(name))
@@ -66,7 +66,8 @@ impl Separation {
 }
 
 impl State {
-    /// `services`: what the version `set` declares, with full names.
+    /// Determines what the version `set` may claim, given the app's other environments. `services`
+    /// are its declared services, with full names.
     pub(super) fn separation(
         &self,
         project: &ProjectName,
@@ -76,6 +77,7 @@ impl State {
         if !self.allows(kinds::ENVIRONMENTS) || self.preview_mark(project).is_some() {
             return Separation::default();
         }
+
         let services = services.iter().collect();
         let own = Environment { project: project.clone(), scope: set.scope(), services };
         // A version that renames all services is still one of staging.
@@ -89,6 +91,7 @@ impl State {
         });
         let others = production.iter().chain(stagings);
         let others = others.map(|other| (other.clone(), self.reserved_by(other))).collect();
+
         let mut kept = self.claims_of(project);
         kept.extend(set.claims.iter().flatten().cloned());
         let mut named = if set.commit.is_none() { own.scope.shared } else { BTreeSet::new() };
@@ -168,8 +171,8 @@ impl State {
         self.version_in_force(production).is_none() && !may_differ
     }
 
-    /// Call it before the services of a project are removed or declared anew. So `disco down` gives
-    /// nothing away, and a rollback gets back what its version had.
+    /// Records the project's claims in its deployed version, so that `disco down` does not release
+    /// them and a rollback gets them back. Call it before services are removed or declared again.
     pub(super) fn remember_claims(&mut self, project: &ProjectName, next: Option<&ModuleSet>) {
         let claims = self.claims_of(project);
         if claims.is_empty() || !self.allows(kinds::ENVIRONMENTS) {
@@ -185,7 +188,7 @@ impl State {
         }
     }
 
-    /// For the status.
+    /// Returns status notes about what staging and production environments share.
     pub(crate) fn sharing_notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
         for project in self.possible_stagings() {
@@ -237,7 +240,8 @@ impl State {
         PublicName::parse(self.deploy_of(project)?.1.public.as_ref()?).ok()
     }
 
-    /// Previews have stricter rules of their own.
+    /// Returns the projects that may be staging environments. Previews are excluded, because they
+    /// have stricter rules of their own.
     fn possible_stagings(&self) -> impl Iterator<Item = &ProjectName> {
         self.projects().filter(|one| one.name().contains('-') && self.preview_mark(one).is_none())
     }
@@ -274,8 +278,9 @@ impl State {
 }
 
 impl Environment<'_> {
-    /// The cluster never learns which file a folder has read, and a checkout may be of any age. So
-    /// two files count as one if most services of the smaller are in both, with the same images.
+    /// Whether two environments appear to come from the same Compose file. The cluster never learns
+    /// which file was read, so they match if most services of the smaller environment are in both,
+    /// with the same images.
     fn is_like(&self, other: &Environment, stem: &str) -> bool {
         let [ours, theirs] = [self, other].map(|one| one.images(stem));
         let common = ours.iter().filter(|(service, image)| {
@@ -284,7 +289,8 @@ impl Environment<'_> {
         2 * common.count() > ours.len().min(theirs.len())
     }
 
-    /// By the names in the file, and without registry and tag. `None`: it is built, or not known.
+    /// Returns each service's image without registry and tag, keyed by the service's name in the
+    /// Compose file. The image is `None` if it is built or unknown.
     fn images(&self, stem: &str) -> BTreeMap<String, Option<&str>> {
         let described = self.scope.descriptions.keys().map(|name| (name.clone(), None));
         let declared = self.services.iter().map(|(name, spec)| {
@@ -305,7 +311,7 @@ impl Environment<'_> {
     }
 }
 
-/// The same for the addresses of a repository over SSH and HTTPS.
+/// Normalizes a repository's address, so that its SSH and HTTPS forms are equal.
 fn repository(source: &DeploySource) -> String {
     let rest = source.git.rsplit("://").next().and_then(|rest| rest.rsplit('@').next());
     rest.unwrap_or_default().trim_end_matches('/').trim_end_matches(".git").replace(':', "/")

@@ -1,5 +1,5 @@
-//! Keeps what the versions have declared (`disco_model::projects::evaluation`). It has a budget of
-//! its own, so it takes no room from versions, services and keys.
+//! Stores what each version's script has declared (`disco_model::projects::evaluation`). This data
+//! has its own size limit, so it takes no space from versions, services and keys.
 
 use crate::logic::state::State;
 use disco_model::{
@@ -12,7 +12,7 @@ impl State {
         self.projects().filter_map(|project| self.script_of(project)).map(evaluations_bytes).sum()
     }
 
-    /// Stores it with the project's current version.
+    /// Stores the evaluation with the project's current version.
     pub(super) fn store_evaluation(
         &mut self,
         project: &ProjectName,
@@ -54,7 +54,8 @@ pub(super) fn evaluations_bytes(script: &ScriptRecord) -> usize {
     script.sets.iter().filter_map(|set| set.evaluation.as_ref()).map(codec::encoded_len).sum()
 }
 
-/// Responses can be large, so only the current version and the one before it keep theirs.
+/// Drops the stored responses of all but the current and the previous version, because responses
+/// can be large.
 fn drop_old_responses(script: &mut ScriptRecord) {
     let Some(current) = script.current() else { return };
     let needed = [current.number, current.previous];

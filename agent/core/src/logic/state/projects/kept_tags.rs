@@ -1,5 +1,5 @@
-//! What the tags of a project stand for, as Docker's image store tells it to Compose. A pull policy
-//! takes its digest from here, or else from the services.
+//! Remembers the digest of each image tag in a project, as Docker's local image store does for
+//! Compose. A pull policy takes its digest from here, or else from the services.
 
 use crate::logic::{
     kinds,
@@ -50,7 +50,8 @@ impl State {
         Some((name.clone(), (*digest)?))
     }
 
-    /// Call it after a service has changed or gone, with its `tag_of` from before.
+    /// Updates the remembered tags after a service was changed or removed. `before` is the
+    /// service's earlier `tag_of`.
     pub(in crate::logic::state) fn follow_tag(
         &mut self,
         service: &str,

@@ -31,7 +31,8 @@ impl State {
         self.version_number(service)
     }
 
-    /// `None` also for the version of an earlier release, which has recorded no effect.
+    /// Returns the version that a rollback has restored. Returns `None` for a version of an earlier
+    /// release, which has recorded no effect.
     fn restored_version(&self, project: &ProjectName) -> Option<&ModuleSet> {
         let script = self.script_of(project).filter(|script| script.is_return.is_some())?;
         script.in_force().filter(|set| set.effect.is_some())

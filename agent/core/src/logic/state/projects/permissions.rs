@@ -47,6 +47,7 @@ impl State {
                 self.check_may_replace(project, name, permissions)?;
             }
         }
+
         if self.with_settings(&declaration.settings)? != self.settings {
             permissions
                 .need(Permission::Cluster, || "init() changes options of the cluster".into())?;
@@ -55,6 +56,7 @@ impl State {
             permissions
                 .need(Permission::Cluster, || "cluster.builds() changes how nodes build".into())?;
         }
+
         // The first project's bucket gets the backup of the whole cluster.
         let [now, new] = [&self.script.backups, &declaration.backups]
             .map(|backups| backups.as_ref().and_then(|all| all.bucket.as_ref()));
@@ -91,7 +93,7 @@ impl State {
         }
     }
 
-    /// A hook sets a service.
+    /// Creates or changes a service for a hook, within the permissions of the hook's script.
     pub(in crate::logic::state) fn service_set_by_script(
         &mut self,
         project: &ProjectName,
@@ -107,6 +109,7 @@ impl State {
         {
             return CommandOutcome::refused("denied", why);
         }
+
         // The hooks of the version that the cluster has gone back to run again.
         let is_undone = self.script_of(project).is_some_and(|script| script.failed.is_some());
         if let Some(volume) = self.changed_volumes(&name, &spec).first()
@@ -118,6 +121,7 @@ impl State {
                 format!("a newer image of service `{name}` has run on the volume {volume}"),
             );
         }
+
         let Some(permissions) = self.permissions_of(project) else {
             return self.service_set(project, name, spec);
         };
@@ -146,8 +150,9 @@ impl State {
             spec,
             known.and_then(|known| known.spec().external.as_deref()),
         )?;
-        // A guest gets all that the network of its owner reaches, and the owner's present tasks may
-        // be an administrator's.
+
+        // A service that joins another's network namespace gets all of its access, and that
+        // service's current tasks may have been deployed by an administrator.
         if let Some(owner) = spec
             .network_owner()
             .filter(|owner| known.is_none_or(|known| known.spec().network_owner() != Some(owner)))
@@ -158,6 +163,7 @@ impl State {
                 .filter_map(|task| self.spec_of(task));
             in_use.try_for_each(|spec| permissions.check_service(owner, spec, None))?;
         }
+
         let is_new = |new: &&PublicName| {
             !known.is_some_and(|known| public_names(known.spec()).any(|old| old == *new))
         };
@@ -227,8 +233,9 @@ impl State {
         current.into_iter().chain(running.filter_map(|task| self.spec_of(task)))
     }
 
-    /// Otherwise a service could gain rights by going back to an earlier version, for example after
-    /// an update that fails on purpose.
+    /// Forgets the earlier versions of services that have a spec beyond these permissions.
+    /// Otherwise a service could gain permissions through a rollback, for example after an update
+    /// that fails on purpose.
     pub(super) fn forget_versions_beyond(
         &mut self,
         project: &ProjectName,

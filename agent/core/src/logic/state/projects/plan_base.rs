@@ -10,8 +10,8 @@ use disco_model::{
 };
 
 impl State {
-    /// See `ApplyPlan::base`. It covers what an apply replaces, and leaves out what changes by
-    /// itself, like tasks and the replicas that follow the load.
+    /// Returns a fingerprint of everything that an apply replaces (see `ApplyPlan::base`). It omits
+    /// what changes automatically, like tasks and autoscaled replicas.
     ///
     /// All members must compute the same, so a change here needs a new kind.
     pub(crate) fn plan_base(&self, project: &ProjectName) -> u64 {
@@ -42,7 +42,8 @@ impl State {
         fingerprint_of(&(version, services, secrets))
     }
 
-    /// A hook that scales is an autoscaler, so it makes no plan stale.
+    /// Records that a hook has scaled the service. That counts as autoscaling, so it does not
+    /// invalidate a plan.
     pub(in crate::logic::state) fn note_scaled_by_script(&mut self, name: &str) {
         if self.allows(kinds::SAVED_PLANS)
             && let Some(service) = self.services.get_mut(name)

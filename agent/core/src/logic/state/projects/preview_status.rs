@@ -30,7 +30,8 @@ impl State {
             || self.is_visited(project)
     }
 
-    /// Faults of nodes stay problems, also if only a preview has met them so far.
+    /// Whether a problem affects only previews. A fault of a node never does, even if only a
+    /// preview has run into it so far.
     pub(crate) fn concerns_only_previews(&self, problem: &Problem) -> bool {
         use Problem::*;
         match problem {
@@ -65,7 +66,8 @@ impl State {
         self.deploy_of(project)?.0.deploy.as_deref()
     }
 
-    /// Other services say nothing about visits: a worker may keep a database awake.
+    /// Returns the project's public services. Only these show whether it has visitors, because a
+    /// worker may keep a database awake.
     fn sites<'a>(&'a self, project: &'a ProjectName) -> impl Iterator<Item = &'a ServiceRecord> {
         self.services_of(project).filter(|service| service.spec().public.is_some())
     }

@@ -27,7 +27,8 @@ use disco_model::{
 };
 use std::{cmp::Reverse, collections::BTreeMap};
 
-/// Each deploy takes several times the memory of an idle node.
+/// The maximum number of concurrent preview deploys. Each takes several times the memory of an idle
+/// node.
 const DEPLOYS_AT_ONCE: usize = 2;
 
 enum Step {
@@ -38,7 +39,8 @@ enum Step {
 }
 
 impl State {
-    /// If a service is that of a preview, the first project has not declared it.
+    /// Whether this service deploys a preview. The cluster creates such services; the first project
+    /// does not declare them.
     pub(crate) fn deploys_preview(&self, service: &str) -> bool {
         self.services.get(service).is_some_and(|service| site_of(service).is_some())
     }
@@ -167,6 +169,8 @@ impl State {
                 return Some(Step::SetService(project.clone(), spec.into()));
             }
         }
+
+        // Add a preview for a waiting branch. At the limit, first park or remove an idle preview.
         let placed = self.deploys().find_map(|(service, source)| {
             let waiting = self.without_preview(service, source, now_ms);
             let newest = *waiting.first()?;
@@ -183,6 +187,7 @@ impl State {
                 Some(Step::Add(project, mark))
             })
         });
+
         placed.or_else(|| {
             let mut all = self.deploys();
             all.find_map(|(service, source)| self.parked_too_many(service, source))
@@ -191,7 +196,8 @@ impl State {
         })
     }
 
-    /// The preview with the oldest branch among those that nobody uses, if `waiting` is newer.
+    /// Chooses the preview to evict for the branch `waiting`: the unused preview with the oldest
+    /// branch, if `waiting` is newer.
     fn gives_way(
         &self,
         service: &ServiceRecord,
@@ -209,7 +215,8 @@ impl State {
         idle.min_by_key(|(branch, _)| newness_of(branch)).map(|(_, project)| project.clone())
     }
 
-    /// Their volumes are on production's disks, so `max` bounds them too.
+    /// Returns a parked preview that exceeds `max`. The limit applies to parked previews too,
+    /// because their volumes are on production's disks.
     fn parked_too_many(
         &self,
         service: &ServiceRecord,
@@ -316,7 +323,8 @@ impl State {
             .ok_or_else(|| "other projects have the names that it could get; rename it".into())
     }
 
-    /// For a restored cluster, which lacks their data. They come back empty.
+    /// Removes all previews from a restored cluster, which lacks their data. They are recreated
+    /// empty.
     pub(in crate::logic::state) fn remove_previews(&mut self) {
         let all: Vec<_> = self.previews().map(|(project, _)| project.clone()).collect();
         all.iter().for_each(|project| self.remove_preview(project));
@@ -391,7 +399,7 @@ impl State {
         })
     }
 
-    /// For the plan of the first project.
+    /// Returns a warning for each preview that this declaration of the first project would remove.
     pub(crate) fn ending_previews(
         &self,
         project: &ProjectName,
@@ -463,6 +471,7 @@ fn deploy_spec(
 ) -> Option<ServiceSpec> {
     let source = parent.deploy.as_deref()?;
     let options = source.previews.as_deref()?;
+
     let own = |variables: &BTreeMap<String, String>| -> BTreeMap<String, String> {
         let renamed = |(name, value): (&String, &String)| match name.strip_prefix(PREVIEW_PREFIX) {
             Some(rest) => Some((format!("{APPLY_PREFIX}{rest}"), value.clone())),
@@ -470,6 +479,7 @@ fn deploy_spec(
         };
         variables.iter().filter_map(renamed).collect()
     };
+
     let site = PreviewSite {
         label: project.name().get(source.project.len() + 1..)?.into(),
         public: options.public.clone(),

@@ -264,6 +264,7 @@ impl State {
         else {
             return no_project(project);
         };
+
         // A state whose other projects were all removed must have the same encoding as a state that
         // never had any.
         self.projects.take_if(|projects| projects.is_empty());

@@ -16,11 +16,13 @@ use disco_model::{
     services::service_record::Rollout,
 };
 
-/// The copy of a larger state would cost too much memory. Then each apply is stored.
+/// The largest state that is cloned for the comparison. A larger state would cost too much memory,
+/// so every apply is then stored.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
 impl State {
-    /// See `ApplyPlan::same_as_version`. `set` has declared `declared` in a plan.
+    /// Returns the current version if applying `set` would change nothing (see
+    /// `ApplyPlan::same_as_version`). `declared` is what `set` has declared in the plan.
     pub(crate) fn same_as_version(
         &self,
         project: &ProjectName,
@@ -39,6 +41,7 @@ impl State {
         {
             return None;
         }
+
         let version = ProjectVersion {
             files: set.files.clone(),
             secrets: set.secrets.clone(),

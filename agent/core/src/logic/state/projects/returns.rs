@@ -1,4 +1,4 @@
-//! Where a return to an earlier version leads, and which services it touches.
+//! Decides which version a rollback restores, and which services it changes.
 //!
 //! Each version records its effect. The cluster's own *undo* touches only the services that the
 //! failed apply has changed. A person's *rollback* touches those that the reverted applies have
@@ -23,7 +23,7 @@ use disco_model::{
 use std::collections::BTreeSet;
 
 impl State {
-    /// Call it when a new version is about to take effect.
+    /// Records which services a new version changes. Call it just before the version takes effect.
     pub(super) fn record_effect(
         &mut self,
         project: &ProjectName,
@@ -79,7 +79,8 @@ impl State {
         VersionEffect { changed, services, rest, only_starts, is_applied_again: false }
     }
 
-    /// Leaves out the order among the services, which `--no-deps` drops.
+    /// Returns a fingerprint of a service's declaration. It omits the start order, which
+    /// `--no-deps` drops.
     pub(in crate::logic::state) fn service_fingerprint(
         &self,
         project: &ProjectName,
@@ -106,6 +107,7 @@ impl State {
         let added = declaration.services.keys().filter(|name| !self.services.contains_key(*name));
         let mut changed: PriorServices =
             added.map(|name| (name.clone(), PriorService::default())).collect();
+
         for (name, service) in
             self.services.iter().filter(|(name, _)| self.is_declared_by(project, name))
         {
@@ -137,13 +139,15 @@ impl State {
         changed
     }
 
-    /// Call it before a service is changed or removed. If its declared spec has only ever failed, so have all
-    /// versions that have it: also one that was corrected before its update had stopped.
+    /// If the service's declared spec has never worked, marks the versions with that spec as
+    /// failed. This includes a version that was corrected before its update had stopped. Call it
+    /// before the service is changed or removed.
     pub(super) fn blame_versions(&mut self, name: &str) {
         let project = &ProjectName::of(name);
         if !self.services.get(name).is_some_and(|service| self.has_only_failed(service)) {
             return;
         }
+
         let Some(script) = self.script_of(project) else { return };
         let Some(in_force) = script.in_force() else { return };
         let spec_in = |set: &ModuleSet| set.effect.as_ref()?.services.get(name).copied();
@@ -151,10 +155,12 @@ impl State {
         let with_spec: Vec<_> =
             script.lineage(in_force).take_while(|set| spec_in(set) == Some(spec)).collect();
         let Some(oldest) = with_spec.last() else { return };
+
         // A service that was added and has never worked does not spoil the updates of the others.
         let is_added = script.lineage(oldest).nth(1).and_then(spec_in).is_none();
         let blamed = if is_added { &[*oldest][..] } else { &with_spec[..] };
         let numbers: Vec<_> = blamed.iter().map(|set| set.number).collect();
+
         // Otherwise a change by hand has failed, or a spec that has worked before `disco down`.
         let is_of_apply = !is_applied_again(oldest)
             && matches!(self.services[name].origin, Some(UpdateOrigin::Apply { number, .. }) if Some(number) == oldest.number);
@@ -166,6 +172,7 @@ impl State {
         let is_adopted = (service.last_completed.is_some() || was_undone)
             && oldest.effect.as_ref().is_some_and(|effect| !effect.changed.contains_key(name))
             && self.service_fingerprint(project, service.spec(), &SecretChanges::default()) == spec;
+
         let failure = match &oldest.failure {
             Some(known) => known.clone(),
             None if is_of_apply || is_adopted => {
@@ -241,8 +248,9 @@ impl State {
             .then(|| names.into_iter().map(|name| (name, PriorService::default())).collect())
     }
 
-    /// `ScriptRecord::return_scope` for the undo of the applies that have brought the service
-    /// `failing` its update. If that is empty, a commit has failed as a whole.
+    /// Returns the services that an automatic rollback changes (`ScriptRecord::return_scope`):
+    /// those of the applies that updated the service `failing`. An empty `failing` means that a
+    /// commit has failed as a whole.
     pub(in crate::logic::state) fn undo_scope(
         &self,
         project: &ProjectName,
@@ -304,7 +312,7 @@ impl State {
         }
     }
 
-    /// Gives a service the spec of a return, and what a person had set for it.
+    /// Rolls a service back to this spec, and restores the settings that a user had made by hand.
     pub(super) fn return_service(&mut self, name: &str, spec: ServiceSpec, prior: PriorService) {
         // A person who stops a service and gives it a new image may have migrated its database.
         let stays_stopped = prior.was_stopped
@@ -365,7 +373,8 @@ fn reverted(script: &ScriptRecord, target: Option<u32>) -> Option<Vec<&ModuleSet
     Some(versions)
 }
 
-/// `None` also if the service must not go back to it (`forget_earlier_versions`).
+/// Returns the service's spec from before an apply, unless a rollback to it is forbidden
+/// (`forget_earlier_versions`).
 fn prior_spec<'a>(service: &'a ServiceRecord, prior: &PriorService) -> Option<&'a ServiceSpec> {
     let version = prior.version?;
     if version != service.version && Some(version) > service.last_completed {

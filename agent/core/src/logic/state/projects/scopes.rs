@@ -73,7 +73,8 @@ impl State {
         left.map(|service| (service.name.clone(), service.spec().clone())).collect()
     }
 
-    /// Call it when a new version takes effect, before its secrets are set.
+    /// Stores the specs and secrets of the services that a version leaves unchanged. Call it when a
+    /// new version takes effect, before its secrets are set.
     pub(super) fn record_untouched(&mut self, project: &ProjectName, declaration: &Declaration) {
         let Some(names) = &declaration.untouched else { return };
         let services: BTreeMap<_, _> = names
@@ -99,7 +100,8 @@ impl State {
         }
     }
 
-    /// Without the permission, networks and volumes stay within the project.
+    /// Resolves external networks and volumes to those of other projects. Without the permission
+    /// `projects`, they stay within the project.
     fn share_with_projects(
         &self,
         project: &ProjectName,
@@ -177,8 +179,9 @@ impl State {
         Ok(())
     }
 
-    /// The volumes of other projects for which `volume` may stand. One that environments share on
-    /// purpose comes first, then the project's own, then the one that the project uses.
+    /// Returns the volumes of other projects that the external `volume` may refer to. A volume that
+    /// environments share on purpose takes precedence, then the project's own volume, then the
+    /// volume that the project already uses.
     fn volumes_elsewhere(&self, volume: &str, separation: &Separation) -> Vec<&str> {
         let (mut shared, mut free): (Vec<_>, Vec<_>) =
             (self.namesakes(volume).into_iter()).partition(|name| separation.replaces(name));
@@ -220,7 +223,8 @@ impl State {
         self.volumes().map(|(name, _)| name).filter(fits).collect()
     }
 
-    /// Says where an external network or volume is not the one that its name suggests.
+    /// Returns warnings about external networks and volumes that are not shared as their names
+    /// suggest.
     pub(crate) fn unshared(
         &self,
         project: &ProjectName,
@@ -235,6 +239,7 @@ impl State {
             };
             return scope.networks.iter().chain(&scope.volumes).map(stays).collect();
         }
+
         let apart = |network: &String| {
             let mut others = self
                 .services
@@ -251,6 +256,7 @@ impl State {
                  `external` there, and apply that"
             ))
         };
+
         let separation = self.separation(project, set, &declaration.services);
         let unclear = |volume: &String| {
             let own = project.full_name(volume);
@@ -267,6 +273,7 @@ impl State {
             };
             Some(format!("the external volume `{volume}` begins empty: {why}"))
         };
+
         scope
             .networks
             .iter()

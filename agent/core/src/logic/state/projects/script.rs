@@ -42,6 +42,8 @@ impl State {
                 format!("the modules in force are version {}", script.version),
             );
         }
+
+        // Determine whether this is a new version, a rollback, or a repeat of the last declaration.
         let evaluation = declaration.evaluation.take();
         let digest = digest(&declaration);
         let first = script.applied == 0;
@@ -63,6 +65,8 @@ impl State {
             // What a person has removed since the apply stays away.
             scope.retain(|name, prior| prior.is_removed || self.services.contains_key(name));
         }
+
+        // Validate the whole declaration before changing anything.
         let is_admins_return = script.is_return.is_some() && script.return_permissions.is_none();
         if !repeated
             && let Err(why) =
@@ -70,6 +74,7 @@ impl State {
         {
             return CommandOutcome::refused("invalid", why);
         }
+
         if let Some(script) = self.script_mut(project) {
             script.error.clear();
             if repeated {
@@ -89,6 +94,8 @@ impl State {
         if repeated {
             return CommandOutcome::Done;
         }
+
+        // Record what a later rollback needs, and decide which services stay unchanged.
         let images: BTreeMap<String, Digest> =
             declaration.images().map(|(name, digest)| (name.clone(), digest)).collect();
         let images = (!images.is_empty()).then_some(images);
@@ -116,6 +123,7 @@ impl State {
         if new_modules {
             self.record_in_force(project, images.clone().unwrap_or_default());
         }
+
         let own = self
             .services
             .keys()
@@ -134,13 +142,15 @@ impl State {
             Vec::new()
         };
         self.remove_services(&removed);
+
+        // Create or update the declared services.
         let has_versions = self.allows(kinds::VERSIONS);
         let keeps_containers =
             new_modules && self.allows(kinds::RESTARTS_WITH_FILES) && set.scope().keeps_containers;
         for (name, mut spec) in
             declaration.services.into_iter().filter(|(name, _)| !untouched.contains(name))
         {
-            // A declaration overrides any number of copies that a user has set by hand.
+            // A declaration overrides any number of replicas that a user has set by hand.
             if let Some(service) = self.services.get_mut(&name) {
                 service.replicas_by_hand = None;
                 if !new_modules {
@@ -160,7 +170,8 @@ impl State {
                 }
             }
         }
-        // Only a person starts what a person has stopped.
+
+        // An apply starts stopped services, but an automatic rollback does not.
         if new_modules && !(is_undo && self.allows(kinds::NAMED_CHANGES)) {
             let concerned = self
                 .services
@@ -168,12 +179,14 @@ impl State {
                 .filter(|name| project.owns(name) && !untouched.contains(*name));
             self.start_services(&concerned.cloned().collect::<Vec<_>>());
         }
+
         self.check_update_backups();
         self.set_stack_secrets(project, secrets);
         if let Some(permissions) = set.permissions {
             self.forget_versions_beyond(project, permissions);
         }
         merged.iter().for_each(|name| self.forget_earlier_versions(name));
+
         for (key, value) in &declaration.keys {
             if self.key(project, key).is_none_or(|record| record.value != value.as_bytes()) {
                 self.kv_put(project, index, key.clone(), value.clone().into_bytes());
@@ -202,7 +215,8 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// After a restore, the next declaration of the same version only records its digest.
+    /// Whether a restore has left the digest of the project's declaration unknown. After a restore,
+    /// the next declaration of the same version only records its digest.
     pub(crate) fn has_lost_digest(&self, script: &ScriptRecord) -> bool {
         script.digest == UNKNOWN_DIGEST && self.origin.is_some()
     }
@@ -245,12 +259,14 @@ impl State {
                 self.way_out("remove services, or start a second cluster")
             ));
         }
+
         if !project.is_first() && declaration.settings != SettingsChange::default() {
             return Err("options of the cluster belong to its first project".into());
         }
         if !project.is_first() && declaration.builds.is_some() {
             return Err("cluster.builds() belongs to the cluster's first project".into());
         }
+
         self.check_own_bucket(project, declaration)?;
         declaration
             .backups
@@ -269,6 +285,7 @@ impl State {
         if !is_admins_return {
             self.check_keeps_sharing(project, set, declaration)?;
         }
+
         // A service that stays as it is may wait for one that `disco down` has removed.
         let is_exempt = |name: &str| self.allows(kinds::NAMED_CHANGES) && declaration.leaves(name);
         self.check_after(project, &declaration.services, &is_exempt)?;
@@ -286,6 +303,8 @@ impl State {
         {
             self.check_together(project, declaration)?;
         }
+
+        // Check the limits of the key-value store.
         let mut count = self.keys_count();
         let mut bytes = self.kv_bytes;
         for (key, value) in &declaration.keys {
@@ -307,12 +326,13 @@ impl State {
                  {KEYS_MAX} of {KV_BYTES_MAX}"
             ));
         }
+
         self.check_generated_secrets(project, declaration)?;
         self.check_secrets_fit(project, secrets)
     }
 
-    /// Refuses more copies than the cluster can have tasks. A copy on every node is not counted:
-    /// nodes come and go.
+    /// Refuses a declaration whose replicas would exceed the cluster's limit on tasks. Services
+    /// that run on every node are not counted, because nodes come and go.
     fn check_copies(&self, project: &ProjectName, declaration: &Declaration) -> Result<(), String> {
         let others = self
             .services

@@ -56,7 +56,7 @@ pub enum SecretOrigin {
     /// It ends with the service of `disco run` that has this name (kind 9).
     #[n(2)]
     Run(#[n(0)] String),
-    /// The leader has drawn it (kind 9).
+    /// The leader has generated the value (kind 9).
     #[n(3)]
     Generated,
 }
@@ -73,7 +73,8 @@ impl SecretRecord {
 
 /// An upper bound on the number of bytes that encryption adds to a value.
 const SEAL_BYTES: usize = 64;
-/// For f15b0fb3. Since then only their bytes count.
+/// The limit on the number of secrets in release f15b0fb3. Later releases limit only their total
+/// size.
 const SECRETS_MAX_BEFORE: usize = 256;
 
 impl State {
@@ -89,6 +90,7 @@ impl State {
         {
             return refused;
         }
+
         let mut changed = BTreeSet::new();
         let mut overriding = BTreeSet::new();
         let composed = self.composed_fingerprints();
@@ -96,6 +98,7 @@ impl State {
         let times = self.secrets.iter().flatten().filter_map(|(_, record)| record.variable_ms);
         let variable_ms = self.stamp_ms.max(times.max().unwrap_or(0) + 1);
         let set_by = self.allows(kinds::VERSIONS).then_some(SecretOrigin::Hand);
+
         for (name, sealed) in values {
             let key = SecretName::new(project.clone(), &name);
             let is_usual =
@@ -109,6 +112,7 @@ impl State {
                 Some(previous) if is_unproved => previous,
                 _ => Box::new(known),
             });
+
             let mut record = SecretRecord {
                 sealed,
                 changed_ms: self.stamp_ms,
@@ -134,6 +138,7 @@ impl State {
                 changed.insert(name);
             }
         }
+
         self.replace_all_users(project, changed, &overriding, composed);
         CommandOutcome::Done
     }
@@ -155,6 +160,7 @@ impl State {
             );
             return Err(CommandOutcome::refused("invalid", why));
         }
+
         let others = self
             .secrets
             .iter()
@@ -193,7 +199,8 @@ impl State {
         missing.map(|(name, length)| (name, *length as usize))
     }
 
-    /// No task is replaced, because none has started without its secrets.
+    /// Stores generated values for the secrets that still have none. No task is replaced, because
+    /// no task starts without its secrets.
     pub(super) fn secrets_generated(
         &mut self,
         project: &ProjectName,
@@ -227,13 +234,13 @@ impl State {
         self.check_room_for_secrets(new.map(|(_, length)| *length as usize + SEAL_BYTES).sum())
     }
 
-    /// `bytes`: the size of further secrets, encrypted.
+    /// Checks that `bytes` more bytes of encrypted secrets fit within the cluster's limit.
     pub(crate) fn check_room_for_secrets(&self, bytes: usize) -> Result<(), String> {
         let stored = self.secrets.iter().flatten().map(|(_, record)| record.sealed.len());
         self.check_secret_bytes(stored.sum::<usize>() + bytes)
     }
 
-    /// `disco secret rollback`.
+    /// Restores the previous values of these secrets, for `disco secret rollback`.
     pub(super) fn secrets_rollback(
         &mut self,
         project: &ProjectName,
@@ -255,7 +262,8 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Takes back values with which a service has failed. Returns false if none has a previous one.
+    /// Rolls back the secrets with which a service has failed. Returns false if none has a previous
+    /// value.
     pub(in crate::logic::state) fn undo_secrets(
         &mut self,
         project: &ProjectName,
@@ -278,8 +286,8 @@ impl State {
         !changed.is_empty()
     }
 
-    /// Returns the names of those that had a previous value. The replaced value becomes the
-    /// previous one.
+    /// Swaps each secret's value with its previous value. Returns the names of the secrets that had
+    /// a previous value.
     fn swap_secrets(&mut self, project: &ProjectName, names: &[String]) -> BTreeSet<String> {
         let now = self.stamp_ms;
         let mut changed = BTreeSet::new();
@@ -301,8 +309,8 @@ impl State {
         changed
     }
 
-    /// A person has `changed` secrets of `owner`, or made them `overriding`. `composed`: the
-    /// fingerprints from before that.
+    /// Replaces the affected tasks of all projects after a user has `changed` secrets of `owner`,
+    /// or made them `overriding`. `composed` holds the fingerprints from before the change.
     fn replace_all_users(
         &mut self,
         owner: &ProjectName,
@@ -318,7 +326,7 @@ impl State {
         }
     }
 
-    /// Like `replace_users_of_secrets`, and notes what to take back if one of them fails: the
+    /// Like `replace_users_of_secrets`, but also records what to roll back if an update fails: the
     /// secrets `causes` of `owner`.
     fn replace_users_by_hand(
         &mut self,
@@ -339,6 +347,7 @@ impl State {
             .services_of(project)
             .map(|service| (service.name.clone(), service.version, unproved(service)))
             .collect();
+
         self.replace_users_of_secrets(project, names);
         if self.allows(kinds::FAILED_UPDATES) {
             for (name, version, unproved) in before {
@@ -371,7 +380,7 @@ impl State {
         }
     }
 
-    /// `bytes`: the size that all secrets would have together.
+    /// Checks `bytes`, the total size of all secrets, against the cluster's limit.
     pub(in crate::logic::state) fn check_secret_bytes(&self, bytes: usize) -> Result<(), String> {
         let most = self.capacity().secrets_bytes;
         if bytes <= most {
@@ -383,7 +392,7 @@ impl State {
         ))
     }
 
-    /// Returns whether the value has changed.
+    /// Stores a secret, and returns whether its value has changed.
     pub(in crate::logic::state) fn store_secret(
         &mut self,
         key: SecretName,
@@ -496,8 +505,9 @@ impl State {
         users
     }
 
-    /// For a project that is being removed, while it still has its services. Its data may open only
-    /// with its secrets, so they stay as long as that data. A preview keeps only generated ones.
+    /// Deletes the secrets of a project that is being removed. Its data may be usable only with its
+    /// secrets, so they stay as long as the data does. A preview keeps only generated secrets. Call
+    /// it while the project still has its services.
     pub(super) fn drop_secrets_of(
         &mut self,
         project: &ProjectName,

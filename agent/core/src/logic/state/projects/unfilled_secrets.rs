@@ -1,5 +1,6 @@
-//! Before kind 11, a secret inside a text became `[object Object]`. A database that was set up with
-//! that password still has it, so the real secret would lock its clients out.
+//! Detects secrets that an earlier release failed to fill in. Before kind 11, a secret inside a
+//! text became `[object Object]`. A database that was set up with that password still has it, so
+//! the real secret would lock its clients out.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -62,8 +63,8 @@ impl State {
     }
 }
 
-/// Each way to name a secret has this word, also `names.map(secret)` and `{ secret: "db" }`. A line
-/// that the same file spells out is meant.
+/// Whether this line may come from a secret that was not filled in. Every way to name a secret
+/// contains the word `secret`. A line that the same file spells out literally is intentional.
 fn may_mean_secret(set: &ModuleSet, line: &str) -> bool {
     set.files.values().any(|text| text.contains("secret") && !text.contains(line))
 }
@@ -73,7 +74,7 @@ fn scripts(set: &ModuleSet) -> impl Iterator<Item = (&String, &String)> {
     set.files.iter().filter(|(name, _)| name.ends_with(".js") || name.ends_with(".mjs"))
 }
 
-/// The first option that has such a line, and that line.
+/// Returns the first option that contains an unfilled secret, and the affected line.
 fn unfilled_option(spec: &ServiceSpec) -> Option<(String, &str)> {
     for (name, value) in &spec.env {
         if let Some(line) = unfilled_line(value) {

@@ -20,7 +20,7 @@ use minicbor::bytes::ByteVec;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
-    /// The secret whose value counts for this variable. Of two, the newer one does.
+    /// Returns the secret that overrides this variable. If two secrets do, the newer secret wins.
     pub(crate) fn override_of(
         &self,
         project: &ProjectName,

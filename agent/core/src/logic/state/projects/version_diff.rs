@@ -6,7 +6,7 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Whether they differ in more than their scopes.
+/// Whether two versions differ in more than their scopes.
 pub(super) fn has_other_content(old: &ModuleSet, new: &ModuleSet) -> bool {
     differences(&ProjectName::FIRST, old, new).iter().any(|names| !names.is_empty())
 }
@@ -37,7 +37,8 @@ pub(super) fn differences(
     [files, images.into_iter().map(as_written).collect(), secrets]
 }
 
-/// The answer to `--overwrite` is in the list of files too, but makes no other version.
+/// Returns the modules and local files that differ between two versions. The answer to
+/// `--overwrite` is stored in the file list too, but does not count as a difference.
 pub(super) fn changed_files(old: &ModuleSet, new: &ModuleSet) -> Vec<String> {
     let mut names = changed(&old.files, &new.files);
     names.retain(|name| name != LIST);

@@ -32,7 +32,7 @@ use std::collections::BTreeMap;
 /// The entry module of a project's script.
 pub const ENTRY: &str = "cluster.js";
 const PATH_BYTES_MAX: usize = 256;
-/// For 69c97c8 and f15b0fb3.
+/// How many versions the releases 69c97c8 and f15b0fb3 keep.
 const VERSIONS_KEPT_BEFORE: usize = 5;
 
 impl State {
@@ -58,6 +58,7 @@ impl State {
         if let (None, Err(why)) = (&version.commit, self.check_is_no_preview(project, what)) {
             return CommandOutcome::refused("in_use", why);
         }
+
         self.open_project(project).expect("`check_version` has found room for it");
         self.adopt_rules_of_kind_8(project);
         let ProjectVersion {
@@ -87,6 +88,7 @@ impl State {
             ..ModuleSet::default()
         };
         let set = ModuleSet { kind: self.kind_of_new_versions(), author, subject, sources, ..set };
+
         let add = if self.allows(kinds::VERSIONS) { add_numbered } else { add_as_before };
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         let is_new = add(script, set);
@@ -96,6 +98,7 @@ impl State {
         // The error came from the previous modules, so clear it.
         script.error.clear();
         self.prune_evaluations();
+
         if is_new && is_by_hand {
             self.note_version_by_hand(project);
         }
@@ -119,6 +122,7 @@ impl State {
         if version.base.is_some_and(|base| base != self.plan_base(project)) {
             return Err(stale_plan(project));
         }
+
         let files = &version.files;
         let most = self.capacity();
         let refused = |code, why| Err(CommandOutcome::refused(code, why));
@@ -162,6 +166,7 @@ impl State {
             version.secrets.iter().flatten().map(|(_, secret)| secret.value.len()).sum(),
         )
         .or_else(|why| refused("limit", why))?;
+
         let images = || version.images.iter().flatten();
         if images().count() > most.services
             || images().any(|(name, _)| name.len() > IMAGE_NAME_BYTES_MAX)
@@ -192,6 +197,7 @@ impl State {
                 ),
             );
         }
+
         version.commit.iter().try_for_each(|commit| self.check_commit(project, commit))?;
         self.check_room_for(project)
     }
@@ -311,8 +317,8 @@ impl State {
         }
     }
 
-    /// Call it when the cluster no longer has these pushed images, so that the plan of a rollback
-    /// can warn.
+    /// Removes deleted pushed images from the stored versions, so that the plan of a rollback can
+    /// warn about them.
     pub(in crate::logic::state) fn forget_images_of_versions(
         &mut self,
         is_gone: impl Fn(&str) -> bool,
@@ -348,6 +354,7 @@ impl State {
                 }
                 _ => VersionStatus::Failed,
             };
+
             let way_back = if is_current { self.way_back(script) } else { None };
             let previous = way_back.and_then(|set| set.number).or(script.previous_of(set));
             let [files, images, secrets] = previous
@@ -356,6 +363,7 @@ impl State {
                 .and_then(|number| script.with_number(number))
                 .map(|old| differences(project, old, set))
                 .unwrap_or_default();
+
             VersionView {
                 number,
                 applied_ms: set.pushed_ms,
@@ -401,9 +409,12 @@ fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
         (known.kind, known.untouched) = (set.kind, None);
         return false;
     }
+
     set.number = Some(script.sets.back().and_then(|last| last.number).unwrap_or(0) + 1);
     let working = if script.error.is_empty() { script.current() } else { None };
     set.previous = script.number_in_force.or(working.and_then(|current| current.number));
+
+    // Drop the oldest versions beyond the limits, except those that a rollback needs.
     let mut needed = vec![set.number, set.previous];
     if set.kind >= Some(kinds::NAMED_CHANGES) {
         // A rollback may skip the version in force, and those that have only started services.

@@ -36,7 +36,8 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// `None`: the image runs anywhere, or the state does not know it.
+    /// Returns the CPU architectures that a pushed image supports. `None` means that the image runs
+    /// anywhere, or is unknown.
     pub(crate) fn architectures_of(&self, image: &Image) -> Option<&Architectures> {
         self.images
             .as_ref()?
@@ -46,8 +47,8 @@ impl State {
             .get(&image.digest?)
     }
 
-    /// Whether the node has the labels and the processor for a task. In doubt it has the processor:
-    /// the task will say what is wrong.
+    /// Whether the node has the labels and the CPU architecture for a task. An unknown architecture
+    /// is accepted; the task will report any mismatch.
     pub(crate) fn suits(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
         let offered =
             spec.container.as_ref().and_then(|container| self.architectures_of(&container.image));

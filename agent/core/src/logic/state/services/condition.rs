@@ -31,17 +31,17 @@ pub(crate) fn is_out_of_tries(task: &TaskRecord) -> bool {
     task.seen.state == TaskState::Failed || task.seen.restarts >= TRIES && !task.is_up()
 }
 
-/// Judges the services of one state.
+/// Computes the conditions of services from the replicated state.
 pub(crate) struct Assessor<'a> {
     state: &'a State,
     /// The services whose end others wait for, with the longest deadline among those others.
     jobs: BTreeMap<&'a str, u64>,
 }
 
-/// What a look at one service shows.
+/// The result of assessing one service: its own condition, or another service that it waits for.
 pub(crate) enum Finding<'a> {
     Own(Condition),
-    /// It has the reason of this other service. The text says what it waits for.
+    /// The service waits for this other service, and shows its reason. The text describes the wait.
     Waits(&'a ServiceRecord, String),
 }
 
@@ -66,7 +66,7 @@ impl<'a> Assessor<'a> {
         Assessor { state, jobs }
     }
 
-    /// Whether the service is ready only when it has ended with 0.
+    /// Whether the service is a job, which is ready only once it has exited with code 0.
     pub(crate) fn is_job(&self, service: &ServiceRecord) -> bool {
         let can_end = service.spec().restart.policy != RestartPolicy::Always;
         can_end && self.jobs.contains_key(&*service.name) || migrated_by(&service.name).is_some()
@@ -88,7 +88,8 @@ impl<'a> Assessor<'a> {
         }
     }
 
-    /// `refine` gets the condition of the service at which a chain of waits ends.
+    /// Returns the service's condition, following the chain of services that it waits for. `refine`
+    /// can adjust the condition of the last service in that chain.
     pub(crate) fn condition(
         &self,
         service: &'a ServiceRecord,
@@ -206,7 +207,7 @@ impl<'a> Assessor<'a> {
         }
     }
 
-    /// The service that must get on first, and a sentence.
+    /// Returns the service that this service waits for, and a message that describes the wait.
     fn awaited(&self, service: &'a ServiceRecord) -> Option<(&'a str, String)> {
         let state = self.state;
         if service.roll == Rollout::Done {
@@ -227,7 +228,7 @@ impl<'a> Assessor<'a> {
         state.unreached(service).or_else(own_migration).or_else(other_migration)
     }
 
-    /// What keeps new tasks from starting.
+    /// Returns what prevents new tasks from starting, if anything.
     fn lack(&self, service: &ServiceRecord) -> Option<(Reason, String)> {
         let state = self.state;
         let spec = service.spec();
@@ -263,19 +264,21 @@ impl<'a> Assessor<'a> {
         Some((Reason::VolumeBusy, service.copies().awaited().or(moves)?))
     }
 
-    /// A task with such a tie is not replaced, so it would look like one that starts.
+    /// Returns the tie that binds one of the service's tasks to a lost node. Such a task is not
+    /// replaced, so it would otherwise appear to be starting.
     fn tie_to_lost_node(&self, service: &ServiceRecord) -> Option<Tie> {
         let state = self.state;
         let task = self.current(service).find(|task| state.is_lost(task.node))?;
         state.binding_tie(&service.name, service.spec(), task.node)
     }
 
-    /// What the cluster is doing for a service that lacks nothing.
+    /// Returns what the cluster is currently doing for a service that is not blocked.
     fn work(&self, service: &ServiceRecord) -> (Reason, String) {
         let state = self.state;
         let tasks = || state.tasks_of(&service.name);
         let alive = || tasks().filter(|task| state.is_alive(task));
-        // Each restart begins with a look at the image, which is no download.
+
+        // Every restart checks the image first. That check does not count as a download.
         let download = alive().filter(|task| task.wanted).find_map(|task| {
             let percent = task.seen.fetched?;
             let is_download = percent > 0 || task.trouble().is_none();
@@ -293,6 +296,7 @@ impl<'a> Assessor<'a> {
         };
         let unready = self.current(service).filter(|task| !task.is_healthy(self.node_of(task)));
         let is_placed = self.current(service).count() >= state.desired(service) as usize;
+
         if let Some(download) = download {
             (Reason::Fetching, download)
         } else if service.migration.is_some() {

@@ -1,8 +1,8 @@
 //! Services: their declarations by version, and how the roll-out of the newest version ended.
 //!
 //! Normally, a new version means that the tasks of older versions are replaced. A change that does
-//! not affect a running process (the number of copies, the restart policy) also creates a version,
-//! but the existing tasks move to that version without a restart.
+//! not affect a running process (the number of replicas, the restart policy) also creates a
+//! version, but the existing tasks move to that version without a restart.
 
 use super::{
     condition::{Assessor, is_out_of_tries},
@@ -48,9 +48,9 @@ pub(in crate::logic::state) enum VersionCause {
 }
 
 impl State {
-    /// The number of copies wanted now. A number set by hand overrides the declared number. For
-    /// `every-node`, this is the number of eligible nodes. For a service with a schedule, it is the
-    /// number of runs that have not ended.
+    /// Returns the desired number of replicas. A number set by hand overrides the declared number.
+    /// For `every-node`, this is the number of eligible nodes. For a service with a schedule, it is
+    /// the number of unfinished runs.
     pub fn desired(&self, service: &ServiceRecord) -> u32 {
         if service.spec().schedule.is_some() {
             return service.runs.as_ref().map_or(0, |runs| runs.going() as u32);
@@ -109,6 +109,8 @@ impl State {
         if let Err(why) = self.check_service(project, &name, &spec) {
             return CommandOutcome::refused("invalid", why);
         }
+
+        // Check dependencies, public names and ports together with the project's other services.
         if spec.after.is_some() || spec.network_owner().is_some() || spec.public.is_some() {
             let own = self.services.values().filter(|service| project.owns(&service.name));
             let mut all: BTreeMap<String, ServiceSpec> =
@@ -121,6 +123,7 @@ impl State {
                 return CommandOutcome::refused("invalid", why);
             }
         }
+
         if spec.public.is_some() || spec.has_public_port() {
             let own = self
                 .services
@@ -133,6 +136,7 @@ impl State {
                 return CommandOutcome::refused("invalid", why);
             }
         }
+
         if !self.services.contains_key(&name) && self.services.len() >= services_max {
             return CommandOutcome::because(RefusalReason::TooManyServices { max: services_max });
         }
@@ -206,16 +210,18 @@ impl State {
                     finished_ms: None,
                     rerun: None,
                 };
+
                 self.services.insert(name.clone(), record);
                 self.number_users();
                 self.event("service.updated", &name, &self.version_text(&name, version));
             }
         }
+
         self.follow_tag(&name, tag);
     }
 
-    /// For events. People know only the numbers of `disco history`, but the events of earlier kinds
-    /// are part of the state's digest.
+    /// Names a version in an event. Users know only the numbers in `disco history`. Older kinds
+    /// keep their original text, because their events are part of the state's digest.
     fn version_text(&self, name: &str, version: u64) -> String {
         match self.version_number(name) {
             _ if !self.allows(kinds::FAILED_UPDATES) => format!("version {version}"),
@@ -269,6 +275,8 @@ impl State {
             .map(|(range, old)| self.desired(old).clamp(range.min, range.max));
         let has_early_lease = self.has_early_lease(&spec);
         let comparable = self.ignoring_default_hostname(name, &spec);
+
+        // Reset what the service recorded about its previous update.
         let Some(service) = self.services.get_mut(name) else { return 0 };
         service.replicas_for_load = count;
         service
@@ -282,8 +290,9 @@ impl State {
             && service.origin != Some(UpdateOrigin::WentBack);
         service.origin.take_if(|_| !goes_on);
         service.changed_data.take_if(|_| cause == VersionCause::Change);
-        // A migration has brought other files into the folder of the old tasks. Only a new task
-        // brings these back.
+
+        // An unfinished update's migration may have changed the files in the old tasks' folder.
+        // Only a new task restores them.
         let has_other_files =
             takes_back && service.spec().before.is_some() && service.roll != Rollout::Done;
         let has_other_files = has_other_files && service.spec().edited_folder(&spec).is_some();
@@ -303,6 +312,8 @@ impl State {
             service.deploy.take_if(|_| spec.deploy.is_none());
             service.deploy.iter_mut().for_each(|record| record.reconsider());
         }
+
+        // Move the tasks that the change does not affect to the new version, without a restart.
         if cause == VersionCause::Change && !has_other_files {
             for task in self
                 .tasks
@@ -325,6 +336,7 @@ impl State {
         } else if remembers_restart {
             service.renewed = Some(next);
         }
+
         if spec.data().next().is_some() || spec.is_at_most_one() {
             service.replicas_by_hand = service.replicas_by_hand.filter(|copies| *copies <= 1);
         }
@@ -332,6 +344,7 @@ impl State {
         service.version = next;
         service.specs.insert(next, spec.into());
         (service.roll, service.went_back) = (Rollout::InProgress, None);
+
         self.drop_unused_specs(name);
         if self.allows(kinds::HAND_OVER) {
             self.mark_hand_overs(name, cause == VersionCause::Restart);
@@ -392,6 +405,8 @@ impl State {
                 max: tasks_max,
             });
         }
+
+        // Some services cannot be scaled at all, and some cannot have more than one replica.
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let declared = service.spec().replicas;
         if declared == Replicas::EveryNode {
@@ -445,6 +460,7 @@ impl State {
                 format!("service `{name}` has a schedule: 0 pauses it, and 1 lets it run again"),
             );
         }
+
         let before = if let Replicas::Count(count) = declared {
             service.replicas_by_hand.unwrap_or(count)
         } else {
@@ -477,6 +493,7 @@ impl State {
             Some(service) if service.spec().schedule.is_some() => return self.run_now(name),
             Some(_) => {}
         }
+
         let why = self.reworded("restart of all tasks".into(), "restarts".into());
         self.back_up_again(name);
         // A task with the old value of a secret has the same spec, but must serve until one with
@@ -538,6 +555,7 @@ impl State {
             None
         };
         let failed_migration = service.failed_migration;
+
         let version = self.add_version(name, spec, VersionCause::Change);
         let before = format!("version {version}: as version {target} was");
         let because = why.as_ref().map(|why| format!(", because {why}")).unwrap_or_default();
@@ -548,6 +566,7 @@ impl State {
                 before,
             ),
         };
+
         if let Some(service) = self.services.get_mut(name) {
             (service.went_back, service.migration, service.failed_migration) =
                 (why, None, failed_migration);
@@ -571,6 +590,7 @@ impl State {
         let Some(mut spec) = self.services.get(&service).map(|known| known.spec().clone()) else {
             return no_service(&service);
         };
+
         let links = spec.links.get_or_insert_default();
         for (name, target) in changes {
             if !is_link_name(&name) {
@@ -601,6 +621,7 @@ impl State {
                 }
             }
         }
+
         spec.links.take_if(|links| links.is_empty());
         self.service_set(project, service, spec)
     }
@@ -626,7 +647,7 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// `disco up --force-recreate`.
+    /// Replaces all tasks of these services with new containers, for `disco up --force-recreate`.
     pub(in crate::logic::state) fn recreate_services(&mut self, names: &[String]) {
         names
             .iter()
@@ -650,6 +671,7 @@ impl State {
                 format!("service `{name}` is at version {}", service.version),
             );
         }
+
         // The reason ends with sentences about each backup before the update.
         let roll = match roll {
             Rollout::Stopped(why) => Rollout::Stopped(bounded(
@@ -658,6 +680,7 @@ impl State {
             )),
             other => other,
         };
+
         if service.roll != roll {
             service.roll = roll.clone();
             match roll {
@@ -698,20 +721,22 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Leaves out the services that `disco run`, builds and migrations make.
+    /// Adds a deploy event, except for the temporary services of `disco run`, builds and
+    /// migrations.
     pub(super) fn deploy_event(&mut self, event: &str, service: &str, text: &str) {
         if self.allows(kinds::DEPLOY_EVENTS) && single_of(service).is_none() {
             self.event(event, service, text);
         }
     }
 
-    /// Adds an event when a service drops below its desired number of copies, and another when it
+    /// Adds an event when a service drops below its desired number of replicas, and another when it
     /// has them all and is ready.
     pub(in crate::logic::state) fn update_service_health(&mut self) {
         self.update_health_of(None);
     }
 
-    /// `only`: the one service that has changed. Earlier releases look at all services anyway.
+    /// Like `update_service_health`, but checks only the service `only`, if given. Under the rules
+    /// of earlier releases, all services are checked anyway.
     pub(super) fn update_health_of(&mut self, only: Option<&str>) {
         self.advance_halts();
         let only = if self.allows(kinds::CAPACITY) { only } else { None };
@@ -719,6 +744,7 @@ impl State {
             self.services.values().filter(|service| only.is_none_or(|name| service.name == name));
         let assessor = self.allows(kinds::CONDITIONS).then(|| Assessor::new(self));
         let is_ready = |service| assessor.as_ref().is_none_or(|it| it.is_ready(service));
+
         let mut changed = Vec::new();
         for service in
             services.filter(|s| s.spec().schedule.is_none() && single_of(&s.name).is_none())
@@ -741,6 +767,7 @@ impl State {
                 changed.push((service.name.clone(), true, text()));
             }
         }
+
         for (name, healthy, text) in changed {
             if let Some(service) = self.services.get_mut(&name) {
                 service.healthy = healthy;
@@ -749,9 +776,9 @@ impl State {
         }
     }
 
-    /// The number of copies that need no replacement (running, paused, held, or ended as intended),
-    /// and the number of copies that were placed but have not started yet. On lost nodes, only
-    /// copies that ended as intended count.
+    /// Returns the number of replicas that need no replacement (running, paused, held, or exited as
+    /// intended), and the number that were placed but have not started yet. On lost nodes, only
+    /// replicas that exited as intended count.
     fn count(&self, name: &str) -> (u32, u32) {
         let (mut up, mut coming) = (0, 0);
         for task in self.tasks_of(name).filter(|t| t.wanted) {
@@ -787,6 +814,7 @@ impl State {
         let tasks_max = self.capacity().tasks;
         let links_max = self.capacity().links;
         let spec_bytes_max = self.capacity().spec_bytes;
+
         if !project.owns(name) || !service::is_name(&project.short_name(name)) {
             let name = bounded(name, NAME_BYTES_MAX);
             return Err(format!(
@@ -815,9 +843,11 @@ impl State {
         if spec.deploy.is_some() && !project.is_first() {
             return Err("cluster.deploy() belongs in the cluster's first project".into());
         }
+
         spec.check_sleep().map_err(|why| format!("service `{name}`: {why}"))?;
         spec.check_replica_range().map_err(|why| format!("service `{name}`: {why}"))?;
         spec.check_network(name).map_err(|why| format!("service `{name}`: {why}"))?;
+
         for volume in spec.container.iter().flat_map(|container| container.volumes()) {
             let owner =
                 if self.allows(kinds::SCOPES) { ProjectName::of(volume) } else { project.clone() };
@@ -834,6 +864,7 @@ impl State {
                 ));
             }
         }
+
         let bytes = codec::encode(spec).len();
         if bytes > spec_bytes_max {
             return Err(format!(

@@ -49,7 +49,7 @@ impl State {
         targets.filter(|target| may_have(node, target)).map(|target| &target.container).collect()
     }
 
-    /// The command to propose if a node sees something else than its record has.
+    /// Returns the command to propose if a node's view of Docker differs from its record.
     pub fn docker_change(&self, id: NodeId, seen: Option<&DockerObservation>) -> Option<Command> {
         // A volunteer's container with the right name would get the links to a database, or block
         // them.
@@ -58,6 +58,7 @@ impl State {
             return None;
         }
         let seen = seen?;
+
         let container = |name: &String| {
             // A node that begins to watch must not interrupt the links to other nodes while it
             // looks.
@@ -80,6 +81,7 @@ impl State {
                 },
             ))
         };
+
         let docker = (!seen.socket.is_empty()).then(|| {
             Box::new(DockerObservation {
                 socket: bounded(&seen.socket, EVENT_TEXT_BYTES_MAX),
@@ -151,7 +153,8 @@ impl State {
         target.is_some_and(|target| matches!(self.search(target), Search::Open))
     }
 
-    /// A stopped container has an endpoint too, so that its links work again without a leader.
+    /// Returns the endpoint of the Docker container that a service refers to. A stopped container
+    /// has an endpoint too, so that its links work again without a leader.
     pub(in crate::logic::state) fn docker_endpoint(
         &self,
         spec: &ServiceSpec,

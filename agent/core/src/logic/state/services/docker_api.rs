@@ -27,6 +27,7 @@ impl State {
             scope.descriptions.into_iter().map(|(name, json)| (project.full_name(&name), json))
         });
         let descriptions: BTreeMap<String, String> = described.collect();
+
         let view = |task: &TaskRecord| {
             let spec = self.spec_of(task)?;
             let container = spec.container.as_ref()?;
@@ -67,6 +68,7 @@ impl State {
                 description: descriptions.get(&task.service).cloned().unwrap_or_default(),
             })
         };
+
         self.tasks.values().filter_map(view).collect()
     }
 }

@@ -1,5 +1,5 @@
-//! What follows when an update fails: the cluster takes back what has begun it, which is a version,
-//! a secret, or a change of one service.
+//! Handles failed updates. The cluster rolls back whatever began the update: a project version, a
+//! secret, or a change to one service.
 //!
 //! A service whose new image has run on a volume stays as it is (`volumes/image_history.rs`), until
 //! a person chooses how it goes back.
@@ -32,9 +32,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// How far an update has got when it stops.
 pub(in crate::logic::state) enum Attempt {
-    /// For example for room, or for a secret.
+    /// The update was still waiting, for example for free resources or a secret.
     Waited,
-    /// `task`: one whose log may say why.
+    /// The new version has failed. `task` names a task whose log may say why.
     Failed { task: Option<String> },
 }
 
@@ -79,7 +79,8 @@ impl State {
             .map_or(Attempt::Waited, |task| Attempt::Failed { task: Some(id(task)) })
     }
 
-    /// Called when an update has stopped.
+    /// Rolls back the change that began a failed update, as far as the service's options and data
+    /// allow.
     pub(super) fn take_back(&mut self, name: &str, why: &str, attempt: Attempt) {
         if !self.allows(kinds::FAILED_UPDATES) || single_of(name).is_some() {
             return;
@@ -89,6 +90,8 @@ impl State {
         };
         let spec = service.spec();
         let project = ProjectName::of(name);
+
+        // Determine whether a rollback is wanted, and whether it is safe for the service's volumes.
         let (mut goes_back, takes_change_back, task) = match attempt {
             Attempt::Failed { task } => (spec.goes_back(), spec.takes_change_back(), task),
             Attempt::Waited => (spec.update.rollback, spec.update.rollback, None),
@@ -101,6 +104,8 @@ impl State {
             && changed.is_empty()
             && service.rollback_target().is_some_and(|version| service.may_start(version));
         self.keep_new_image(name, changed);
+
+        // Try to roll back the project version or the secrets that began the update.
         let origin = self.services.get(name).and_then(|service| service.origin.clone());
         let owner = match origin {
             Some(UpdateOrigin::DeploySecrets(_)) => ProjectName::FIRST,
@@ -120,6 +125,7 @@ impl State {
                         set.failure.get_or_insert(failure);
                     }
                 });
+
                 // A new service that fails harms nobody, unless others were changed to use it.
                 let changes_others = self.services_of(&project).any(|other| {
                     other.origin == Some(UpdateOrigin::Apply { number, is_new: false })
@@ -128,12 +134,15 @@ impl State {
                 let target = script.and_then(|script| {
                     script.with_number(script.with_number(number)?.previous?)?.number
                 });
-                // A newer version may be on its way, which is the correction. Then only this
-                // service goes back.
+
+                // A newer version with a fix may be pending. In that case, roll back only this
+                // service.
                 let is_newest = script.is_some_and(|script| {
                     script.applied == script.version || script.failed.is_some()
                 });
-                // So it does if the version in force has nothing to do with this update.
+
+                // Also roll back only this service if the deployed version did not cause this
+                // update.
                 let is_unrelated = script.and_then(ScriptRecord::in_force).is_some_and(|set| {
                     set.effect.as_ref().is_some_and(|effect| {
                         effect.is_applied_again
@@ -164,13 +173,15 @@ impl State {
             }
             _ => {}
         }
+
+        // Otherwise, roll back only this service.
         if goes_back && can_return {
             self.service_rollback(name);
             self.note_return(name, why.into());
         }
     }
 
-    /// Whether services wait for this one, and all of them can do without it (`required: false`).
+    /// Whether the service has dependents, and all of them declare it with `required: false`.
     fn is_optional(&self, name: &str) -> bool {
         let waits =
             || self.services.values().filter_map(|other| other.spec().after.as_ref()?.get(name));
@@ -205,7 +216,8 @@ impl State {
             .map(change);
     }
 
-    /// Called before a new version takes effect. See `ModuleSet::updated_images`.
+    /// Records in the deployed version which services run a different image than it pinned. Call it
+    /// before a new version takes effect. See `ModuleSet::updated_images`.
     pub(in crate::logic::state) fn note_updated_images(&mut self, project: &ProjectName) {
         if !self.allows(kinds::FAILED_UPDATES) {
             return;
@@ -233,8 +245,8 @@ impl State {
         self.change_version(project, number, |set| set.updated_images = images);
     }
 
-    /// Returns to the version `target`, because the current one has failed. `permissions` keep a
-    /// deploy certificate from gaining any that way.
+    /// Rolls the project back to the version `target`, because the current version has failed.
+    /// `permissions` prevents a deploy certificate from gaining permissions through the rollback.
     pub(in crate::logic::state) fn undo_version(
         &mut self,
         project: &ProjectName,
@@ -270,8 +282,7 @@ impl State {
         }
     }
 
-    /// Whether the project's services must wait, because the version that they were getting is
-    /// being taken back.
+    /// Whether the project's services must wait because their new version is being rolled back.
     pub(super) fn is_being_undone(&self, service: &ServiceRecord) -> bool {
         let is_pending =
             |script: &&ScriptRecord| script.failed.is_some() && script.applied != script.version;
@@ -295,6 +306,8 @@ impl State {
             Some(names) if self.allows(kinds::NAMED_CHANGES) => names.clone(),
             _ => BTreeSet::new(),
         };
+
+        // Find the services whose volumes have changed since the restored version.
         for (name, spec) in
             declaration.services.iter_mut().filter(|(name, _)| !untouched.contains(*name))
         {
@@ -328,6 +341,8 @@ impl State {
                 }
             }
         }
+
+        // Keep those services, their secrets, and the dependencies that the restored version lacks.
         let needed = changed
             .keys()
             .flat_map(|name| self.needed_services(name))
@@ -342,7 +357,8 @@ impl State {
             .values_mut()
             .filter(|service| project.owns(&service.name) && !untouched.contains(&service.name))
             .for_each(|service| service.changed_data = None);
-        // From now on the scope is what a person's rollback has left to do.
+
+        // From now on, the scope lists what is left for a manual rollback.
         if let Some(scope) =
             self.script_mut(project).and_then(|script| script.return_scope.as_mut())
         {
@@ -352,7 +368,8 @@ impl State {
         stay
     }
 
-    /// Called when new modules have taken effect. `before`: the project's services until then.
+    /// Records what began each service's update, so that a failure can roll it back. Called when a
+    /// new version has taken effect. `before` describes the project's services until then.
     pub(in crate::logic::state) fn note_origins(
         &mut self,
         project: &ProjectName,
@@ -368,6 +385,7 @@ impl State {
         let number = if script.is_return.is_none() { script.number_in_force } else { None };
         let failed = script.failed.clone();
         let spares_others = self.allows(kinds::NAMED_CHANGES);
+
         for service in self
             .services
             .values_mut()
@@ -385,7 +403,8 @@ impl State {
                 });
                 continue;
             }
-            // A deploy that a new secret has begun must leave the way back from that secret.
+
+            // If a new secret began this deploy, it must remain possible to roll that secret back.
             let tries_secret = service.roll == Rollout::InProgress
                 && matches!(
                     service.origin,
@@ -394,7 +413,8 @@ impl State {
             if spares_others && !is_changed && tries_secret {
                 continue;
             }
-            // A version whose update was not complete is nothing to go back to.
+
+            // Never roll back to a version whose update did not complete.
             let unfinished = before.and_then(|before| before.unfinished.clone());
             service.origin = number.and_then(|number| {
                 unfinished
@@ -416,7 +436,7 @@ impl State {
         }
     }
 
-    /// See `note_origins`.
+    /// Captures the project's services before a new version takes effect, for `note_origins`.
     pub(in crate::logic::state) fn services_before(
         &self,
         project: &ProjectName,
@@ -432,7 +452,7 @@ impl State {
         self.services_of(project).map(|service| (service.name.clone(), before(service))).collect()
     }
 
-    /// Called when an update is complete, also one that had stopped.
+    /// Clears the recorded failure when an update completes, including an update that had stopped.
     pub(super) fn forget_failure(&mut self, name: &str) {
         let project = ProjectName::of(name);
         let Some(script) = self.script_of(&project).filter(|script| script.failed.is_none()) else {
@@ -459,8 +479,8 @@ impl State {
         }
     }
 
-    /// Called when a volume has got other data. A service that has waited for the data from before
-    /// its update goes back.
+    /// Called when a volume's data has been replaced. Rolls back the services that were waiting for
+    /// the data from before their update.
     pub(in crate::logic::state) fn return_with_data(&mut self, volume: &str) {
         let waits = |service: &&ServiceRecord| {
             service
@@ -510,6 +530,7 @@ impl State {
             let script = self.script_of(project)?;
             Some((script.failed.as_ref()?, script.current()?.number?))
         };
+
         let versions = self.projects().filter_map(move |project| {
             // A commit that fails is a problem of its own.
             let (failed, in_force) =
@@ -524,6 +545,7 @@ impl State {
                 is_whole,
             })
         });
+
         let went_back =
             self.services.values().filter(|service| service.origin == Some(UpdateOrigin::WentBack));
         let went_back = went_back.filter_map(|service| {
@@ -532,6 +554,7 @@ impl State {
                 why: service.went_back.clone()?,
             })
         });
+
         let waiting = self.services.values().filter_map(move |service| {
             let name = &service.name;
             let volumes = service.changed_data.as_ref()?.volumes.clone();
@@ -543,11 +566,12 @@ impl State {
             let version = return_of(&ProjectName::of(name)).map(|(_, number)| number);
             Some(Problem::RollbackWaits { service: name.clone(), volumes, snapshots, version })
         });
+
         versions.chain(went_back).chain(waiting)
     }
 }
 
-/// What a new version of a service would forget.
+/// The parts of a service's record that a new version overwrites.
 pub(in crate::logic::state) struct Before {
     version: u64,
     unfinished: Option<UpdateOrigin>,

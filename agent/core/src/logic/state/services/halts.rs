@@ -58,7 +58,7 @@ impl State {
         }
     }
 
-    /// Also starts the stopped services that these need, within their project.
+    /// Starts these stopped services, and their stopped dependencies in the same project.
     pub(in crate::logic::state) fn start_services(&mut self, names: &[String]) {
         let mut open = names.to_vec();
         while let Some(name) = open.pop() {
@@ -116,8 +116,9 @@ impl State {
         }
     }
 
-    /// An update keeps old tasks so that the service stays up. A stopped service has nothing to
-    /// keep up, and a person may have migrated its data, or moved its folder to another node.
+    /// Discards the outdated tasks of a stopped service that starts again. An update normally keeps
+    /// old tasks to avoid downtime. But a stopped service is already down, and a user may have
+    /// migrated its data or moved its folder to another node.
     fn resume_as_declared(&mut self, name: &str) {
         let Some(service) = self.services.get_mut(name) else { return };
         let version = service.version;
@@ -131,7 +132,8 @@ impl State {
         }
     }
 
-    /// For which service one that was started is still stopped, and a sentence.
+    /// If a service was started but still waits for a dependency, returns that dependency and a
+    /// message.
     pub(crate) fn waits_to_start<'a>(
         &self,
         service: &'a ServiceRecord,
@@ -153,7 +155,8 @@ impl State {
         })
     }
 
-    /// No node listens for such a service, so that another engine can run it in the meantime.
+    /// Whether the service was stopped and none of its tasks has a process. No node listens on its
+    /// ports, so another container engine can run it in the meantime.
     pub(crate) fn has_stopped(&self, name: &str) -> bool {
         self.services.get(name).is_some_and(|service| service.halt == Some(ManualStop::Stopped))
             && self.tasks_of(name).all(|task| task.seen.pid == 0)

@@ -50,7 +50,7 @@ impl State {
         let Some(service) = self.services.get(name) else { return };
         let next = service.spec().clone();
         let donor = self.donor(name, &next).map(|(task, _)| (task.number, task.node));
-        // A change that replaces no task, like another number of copies, lets a restart go on.
+        // A change that replaces no task, like another number of replicas, lets a restart go on.
         let goes_on = is_restart || service.renewed != Some(service.version);
         for task in self.tasks.values_mut().filter(|task| task.service == name) {
             let is_alike = next.container.is_some()
@@ -89,8 +89,8 @@ impl State {
         }
     }
 
-    /// The earlier versions of the service would look for its data in the old place, so nothing may
-    /// go back to them.
+    /// Prevents a rollback to earlier versions of the service, which would look for its data in the
+    /// old place.
     pub(in crate::logic::state) fn forget_earlier_versions(&mut self, name: &str) {
         if let Some(service) = self.services.get_mut(name) {
             service.last_completed = None;
@@ -163,7 +163,8 @@ impl State {
         ended.filter(move |task| !self.tasks_of(service).any(|other| follows(other, task)))
     }
 
-    /// See `TaskOrder::follows`. There are several if a successor was replaced before it ran.
+    /// Returns the chain of predecessors whose files this task takes over (see
+    /// `TaskOrder::follows`). There are several if a successor was replaced before it ran.
     pub(super) fn line_of(&self, task: &TaskRecord) -> Vec<(TaskNumber, HandOver)> {
         let before = |task: &TaskRecord| self.tasks.get(&task.follows?);
         std::iter::successors(before(task), |task| before(task))
@@ -171,7 +172,7 @@ impl State {
             .collect()
     }
 
-    /// Lets go of the predecessors of a task that has run, and so has their files.
+    /// Releases the predecessors of a task that has run, and has therefore taken over their files.
     pub(super) fn finish_hand_over(&mut self, number: TaskNumber) {
         let Some(task) = self.tasks.get(&number) else { return };
         for (before, _) in self.line_of(task) {

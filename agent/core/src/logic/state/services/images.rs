@@ -52,6 +52,9 @@ impl State {
                 format!("`{}` is no full name of an image", bounded(&name, NAME_BYTES_MAX)),
             );
         }
+
+        // Keep the architectures of earlier pushes only while the managers still store those
+        // images.
         let mut known = self
             .images
             .as_ref()
@@ -62,6 +65,7 @@ impl State {
             known.retain(|earlier, _| kept.iter().any(|image| image.digest == Some(*earlier)));
         }
         known.extend(architectures.map(|architectures| (digest, architectures)));
+
         let images = self.images.get_or_insert_default();
         if images.len() >= images_max && !images.contains_key(&name) {
             let why = format!(
@@ -70,6 +74,7 @@ impl State {
             );
             return CommandOutcome::refused("limit", why);
         }
+
         let image = PushedImage {
             digest,
             bytes,
@@ -198,8 +203,8 @@ impl State {
         all.into_values().filter(|image| image.digest.is_some()).collect()
     }
 
-    /// The images that no registry has, by their full names: what services use, and last what each
-    /// name refers to now.
+    /// Returns the pushed images to back up, by full name: first the earlier pushes that services
+    /// still use, then the newest push of each name.
     pub fn images_to_back_up(&self) -> Vec<Image> {
         let pushed: BTreeMap<&str, Digest> =
             self.pushed_images().map(|(name, image)| (name, image.digest)).collect();
@@ -256,6 +261,7 @@ impl State {
         let is_there = |node: &NodeRecord| {
             node.id != me && matches!(node.state, NodeState::Ready | NodeState::Draining)
         };
+
         let nodes = self.nodes.values().filter(|node| {
             is_there(node)
                 && (is_pushed && node.member.is_some() || runs_it(node) || stands_by(node))

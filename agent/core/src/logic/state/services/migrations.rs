@@ -16,7 +16,8 @@ use disco_model::{
     },
 };
 
-/// Call it before the newest spec of the service is replaced.
+/// Remembers the service's newest spec if its migration has not succeeded. Call it before that spec
+/// is replaced.
 pub(super) fn note_unmigrated(service: &mut ServiceRecord) {
     if service.migration.is_some() {
         let spec = fingerprint_of(service.spec());
@@ -36,8 +37,8 @@ impl State {
             })
     }
 
-    /// `ServiceRecord::migration` for the next version. A restart or another number of copies adds
-    /// no migration, and drops none.
+    /// Returns `ServiceRecord::migration` for the next version. A restart or a change in the number
+    /// of replicas neither adds nor drops a migration.
     pub(super) fn next_migration(&self, name: &str, spec: &ServiceSpec) -> Option<Migration> {
         if self.needs_migration(name, spec) {
             return Some(Migration::Due);
@@ -45,8 +46,8 @@ impl State {
         if spec.before.is_some() { self.services.get(name)?.migration } else { None }
     }
 
-    /// Like `set_spec`, for a rollback. It runs no migration, so it stops at a version that still
-    /// lacks its own.
+    /// Like `set_spec`, for a rollback. A rollback runs no migration, so the update stops if the
+    /// migration of the restored version has never succeeded.
     pub(in crate::logic::state) fn return_to_spec(&mut self, name: String, spec: ServiceSpec) {
         let would_migrate = self.needs_migration(&name, &spec);
         self.set_spec(name.clone(), spec);
@@ -72,8 +73,8 @@ impl State {
         }
     }
 
-    /// A task of the last migration may still be at work until it is forgotten, even on a lost
-    /// node.
+    /// Whether the service's migration may begin. The previous migration's task must be forgotten
+    /// first, because it may still be running, even on a lost node.
     pub(crate) fn may_migrate(&self, service: &ServiceRecord) -> bool {
         let is_free =
             |job: String| !self.services.contains_key(&job) && self.tasks_of(&job).next().is_none();
@@ -83,7 +84,8 @@ impl State {
             && is_free(migration_name(&service.name))
     }
 
-    /// Says so if the service waits for a migration of which nobody knows whether it still runs.
+    /// Returns a status message if the service waits for a migration that may still be running on a
+    /// lost node.
     pub(crate) fn migration_out_of_reach(&self, service: &ServiceRecord) -> Option<String> {
         service.migration?;
         let node = self
@@ -112,7 +114,7 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Lets the update go on if this report about a wanted task is the good end of its migration.
+    /// Lets the update continue if this report shows that its migration has succeeded.
     pub(super) fn note_migration(&mut self, job: &str, seen: &TaskReport) {
         let has_succeeded =
             seen.state == TaskState::Exited && seen.exit == Some(ProcessExit::Code(0));
@@ -128,7 +130,8 @@ impl State {
         }
     }
 
-    /// Called when the update of this service has stopped.
+    /// Records a running migration as failed and due again. Called when the service's update has
+    /// stopped.
     pub(super) fn give_up_migration(&mut self, name: &str) {
         let task = self.tasks_of(&migration_name(name)).next().map(|task| task.number);
         if let Some(service) = self

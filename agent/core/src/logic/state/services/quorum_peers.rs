@@ -36,7 +36,8 @@ impl State {
         })
     }
 
-    /// The fellows that call this service, or that it calls.
+    /// Returns the likely members of this service's quorum: the `fellows` that can call it, or that
+    /// it can call.
     pub fn members<'a>(
         &'a self,
         service: &'a ServiceRecord,
@@ -69,8 +70,9 @@ impl State {
     }
 }
 
-/// A stack's data lies together, so there the same image is not enough to part two services. The
-/// members of a quorum also have one name but for a number, or their volumes at one path.
+/// Whether two services with the same image look like members of one quorum, which belong on
+/// different nodes. A Compose stack's data normally stays together. So its services must also have
+/// names that differ only in digits, or the same writable mount paths.
 pub(crate) fn looks_like_peer(name: &str, spec: &ServiceSpec, other: &ServiceRecord) -> bool {
     let stem = |name: &str| name.replace(|c: char| c.is_ascii_digit(), "");
     let paths = |spec: &ServiceSpec| -> Vec<String> {

@@ -1,7 +1,7 @@
-//! A hook's rollback, as after a smoke test.
+//! Rolls a service back at the request of a hook, for example after a failed smoke test.
 //!
-//! A test that fails for an outer cause fails for the old release too. So the update counts as a
-//! failed one, and the service neither returns to it nor goes further back.
+//! A test that fails for an external reason fails for the old version too. So the update counts as
+//! failed, and the service neither returns to it nor rolls back further.
 
 use super::declarations::no_service;
 use crate::logic::state::{State, apply::CommandOutcome, projects::compose_secrets::SecretChanges};
@@ -24,6 +24,8 @@ impl State {
             let why = format!("service `{name}` stays as it is, because {why}");
             return CommandOutcome::refused("invalid", why);
         }
+
+        // Find the project versions that declare the rejected spec.
         let blamed: Vec<u32> = (self.versions_with(project, name, service.spec()).into_iter())
             .filter_map(|set| set.number)
             .collect();
@@ -38,7 +40,8 @@ impl State {
         if let Some(service) = self.services.get_mut(name) {
             service.rejection = Some(rejection);
         }
-        // A hook or a person has set the spec, and no version.
+
+        // Without a number, the spec was set by a hook or by hand, so no version has failed.
         let Some(number) = number else {
             self.note_return(name, "a hook has rejected its update".into());
             return CommandOutcome::Done;
@@ -82,7 +85,7 @@ impl State {
         sets.filter(|set| declared(set) == Some(wanted)).collect()
     }
 
-    /// Whether a hook has taken a service of this version back.
+    /// Whether a hook has rolled back a service of this version.
     pub(in crate::logic::state) fn is_rejected(&self, project: &ProjectName, number: u32) -> bool {
         let mut rejections = self.services_of(project).filter_map(|service| service.rejection);
         rejections.any(|rejection| rejection.number == Some(number))

@@ -53,7 +53,8 @@ impl State {
         }
     }
 
-    /// Those of `among` that start after this service, directly or through others of them.
+    /// Returns the services in `among` that depend on this service, directly or through other
+    /// services in `among`.
     pub(super) fn dependents<'a>(&self, name: &'a str, among: &'a [String]) -> BTreeSet<&'a str> {
         let mut found = BTreeSet::new();
         let mut open = vec![name];
@@ -93,7 +94,8 @@ impl State {
     }
 }
 
-/// What an ending task still holds. Each task keeps its own copy, so the large parts are left out.
+/// Returns the part of a spec that describes the resources of a stopping task. Each task stores its
+/// own spec, so the large fields are left out.
 fn resources(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = ServiceSpec {
         command: Vec::new(),

@@ -1,5 +1,5 @@
-//! What keeps the callers of a service from noticing an update: the new task waits for its ports,
-//! the old one drains, and visitors wait.
+//! Zero-downtime updates: a new task is not ready until its ports are open, the old task drains its
+//! connections, and the ingress holds requests meanwhile.
 
 use crate::logic::state::State;
 use disco_model::{
@@ -13,9 +13,9 @@ use disco_model::{
 use std::collections::BTreeSet;
 
 impl State {
-    /// See `TaskOrder::awaited_ports`. A route to a port that never opens must not keep visitors
-    /// from the others. So a task needs all the declared ports at which the old tasks listen, or
-    /// else any of its routes' ports.
+    /// Returns the ports that a new task must open to be ready (see `TaskOrder::awaited_ports`). It
+    /// needs all declared ports on which the old tasks listen, or else any one port of its routes.
+    /// So a route to a port that never opens does not block the other routes.
     pub(super) fn awaited_ports(
         &self,
         task: &TaskRecord,
@@ -24,6 +24,7 @@ impl State {
     ) -> Option<AwaitedPorts> {
         let mut visited = self.visited_ports(spec);
         visited.extend(as_auth.into_iter().flatten());
+
         let older = self
             .tasks_of(&task.service)
             .filter(|other| other.version < task.version && self.takes_connections(other));
@@ -42,6 +43,7 @@ impl State {
         if visited.is_empty() && needed.is_empty() {
             return None;
         }
+
         // With an earlier release, a service has run although its route led nowhere.
         let is_of_release = self
             .script_of(&ProjectName::of(&task.service))
@@ -54,8 +56,9 @@ impl State {
         }
     }
 
-    /// See `TaskOrder::drains`. Only the ingress waits for a task. So for other callers, draining
-    /// helps only if another task takes over.
+    /// Whether a task drains its connections before it stops (see `TaskOrder::drains`). Only the
+    /// ingress can wait for a new task. For other callers, draining helps only if another task
+    /// takes over.
     pub(super) fn drains(&self, task: &TaskRecord, is_auth: bool) -> bool {
         if task.wanted {
             return false;

@@ -17,7 +17,7 @@ use disco_model::{
 };
 
 impl State {
-    /// With the declaration that the cluster has.
+    /// Starts a one-off task from the service's deployed spec.
     pub(in crate::logic::state) fn service_run(
         &mut self,
         index: u64,
@@ -32,7 +32,8 @@ impl State {
         self.add_single(single_name(name, index), name, service.spec().for_single_task())
     }
 
-    /// With the declaration of a plan. The service itself stays as it is, or absent.
+    /// Starts a one-off task from the spec in the request. The service itself is neither changed
+    /// nor created.
     pub(in crate::logic::state) fn run_as_planned(
         &mut self,
         project: &ProjectName,
@@ -65,6 +66,7 @@ impl State {
         if let Err(refused) = self.open_project(project) {
             return refused;
         }
+
         let mut single = spec.for_single_task();
         if has_ports {
             single.ports = spec.ports;
@@ -76,6 +78,7 @@ impl State {
             single.stop_timeout_ms = spec.stop_timeout_ms;
             single.logs = spec.logs;
         }
+
         let outcome = self.add_single(run.clone(), &service, single);
         if outcome == CommandOutcome::Done {
             for (name, sealed) in secrets {

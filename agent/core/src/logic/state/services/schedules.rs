@@ -37,6 +37,7 @@ impl State {
                 format!("service `{name}` runs at another time now"),
             );
         }
+
         let version = service.version;
         let begun = match (due_ms, node) {
             (Some(due_ms), Some(node)) => match self.task_place(name.to_owned(), version, node) {
@@ -45,6 +46,7 @@ impl State {
             },
             _ => None,
         };
+
         let Some(service) = self.services.get_mut(name) else { return no_service(name) };
         let runs = service.runs.get_or_insert_default();
         runs.next_ms = Some(next_ms);

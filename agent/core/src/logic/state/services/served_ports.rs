@@ -9,8 +9,8 @@ use disco_model::services::{
 };
 
 impl State {
-    /// Called after a task's report. A port that a running program closes was open only for a
-    /// while, like one for passive FTP, and is forgotten.
+    /// Records on which published ports a task listens, after the task's report. A port that a
+    /// running program closes was only temporary, as with passive FTP, and is forgotten.
     pub(super) fn note_served_ports(&mut self, number: TaskNumber, before: &TaskReport) {
         let Some(task) = self.tasks.get(&number) else { return };
         if !self.allows(kinds::CONDITIONS) || !runs(task) || task.seen.listening.is_none() {
@@ -26,7 +26,8 @@ impl State {
         service.served_ports = Some(served).filter(|ports| !ports.is_empty());
     }
 
-    /// Called before an update. The tasks may have made their last report to an earlier release.
+    /// Records the ports of the service's current tasks before an update. The tasks may have made
+    /// their last report to an earlier release.
     pub(super) fn note_ports_of_predecessors(&mut self, service: &str) {
         let reports: Vec<TaskReport> =
             self.tasks_of(service).map(|task| task.seen.clone()).collect();
@@ -35,7 +36,7 @@ impl State {
         }
     }
 
-    /// `disco service accept`.
+    /// Forgets on which ports these services used to listen, for `disco service accept`.
     pub(in crate::logic::state) fn accept_closed_ports(&mut self, names: &[String]) {
         for name in names {
             if let Some(service) = self.services.get_mut(name) {
@@ -45,7 +46,8 @@ impl State {
         self.update_service_health();
     }
 
-    /// Says so if the newest version runs, but none of its tasks listens on such a port.
+    /// Returns a message if the newest version runs, but none of its tasks listens on a published
+    /// port that was served before.
     pub(crate) fn closed_port(&self, service: &ServiceRecord) -> Option<String> {
         let name = &service.name;
         let new =
@@ -81,7 +83,8 @@ fn published(spec: &ServiceSpec) -> impl Iterator<Item = (u16, u16)> {
     spec.ports.iter().filter(|port| !port.udp).filter_map(|port| Some((port.port, port.public?)))
 }
 
-/// An update may change either number.
+/// Whether the service listened on this port before. Either the container port or the published
+/// port may match, because an update may change the other.
 fn was_served(service: &ServiceRecord, (port, public): (u16, u16)) -> bool {
     service.served_ports.iter().flatten().any(|served| served.0 == port || served.1 == public)
 }

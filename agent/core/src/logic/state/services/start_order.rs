@@ -52,8 +52,8 @@ impl State {
             || eligible().count() <= desired
     }
 
-    /// A service that runs the image of this one, like the `web` of a worker, and whose migration
-    /// is still to succeed.
+    /// Returns another service with the same image whose migration must succeed first. For example,
+    /// a worker waits for the migration of `web`.
     pub(crate) fn awaited_migration(&self, service: &ServiceRecord) -> Option<&str> {
         let is_updated = service.roll != Rollout::Done || service.spec().schedule.is_some();
         let is_updated =
@@ -104,9 +104,9 @@ impl State {
         is_being_restored || is_stopped || self.waits_for_others(service).is_some()
     }
 
-    /// For which service the newest version of this one waits. Once all copies of this version have
-    /// been up, the service never waits again for this version. From then on, tasks that are
-    /// restarted, or that move to another node, start at once.
+    /// Returns a message if the service's newest version waits for a dependency. Once all replicas
+    /// of this version have been up, the service never waits again for this version. From then on,
+    /// tasks that restart or move to another node start at once.
     pub(crate) fn waits_for_others(&self, service: &ServiceRecord) -> Option<String> {
         if service.roll == Rollout::Done {
             return None;
@@ -114,8 +114,8 @@ impl State {
         self.unreached(service).map(|(_, why)| why)
     }
 
-    /// The first milestone of another service that this one needs, and that is not reached: that
-    /// service's name, and a sentence.
+    /// Returns the first dependency that has not reached its required condition, and a message that
+    /// describes the wait.
     pub(crate) fn unreached<'a>(&self, service: &'a ServiceRecord) -> Option<(&'a str, String)> {
         let after = service
             .spec()
@@ -166,11 +166,13 @@ impl State {
         if service.spec().external.is_some() {
             return true;
         }
+
         let mut tasks =
             self.tasks_of(name).filter(|task| task.wanted && task.version == service.version);
         let node = |task: &TaskRecord| self.nodes.get(&task.node).map(|node| node.state);
-        // A task gets minutes to become healthy. Those who can do without it wait only as long as
-        // Docker takes to call it unhealthy.
+
+        // A task gets minutes to become healthy. Services for which it is optional wait only as
+        // long as Docker would take to call it unhealthy.
         let health = service.spec().health.clone().unwrap_or_default();
         let patience_ms = health.grace_ms.unwrap_or(0)
             + health.every_ms.unwrap_or(30_000) * u64::from(health.failures.unwrap_or(3));
@@ -181,6 +183,7 @@ impl State {
             task.version == service.version
                 && (task.seen.restarts > 0 || task.seen.state.ended() || is_late(task))
         };
+
         match milestone {
             _ if milestone.accepts_failure()
                 && (matches!(service.roll, Rollout::Stopped(_))
@@ -223,6 +226,7 @@ impl State {
         let all: BTreeMap<&str, &ServiceSpec> =
             services.iter().map(|(name, spec)| (name.as_str(), spec)).chain(others).collect();
         let short = |name: &str| project.short_name(name).into_owned();
+
         for (name, spec) in services.iter().filter(|(name, _)| !is_exempt(name)) {
             for (other, milestone) in spec.after.iter().flatten() {
                 let Some(awaited) = all.get(other.as_str()) else {
@@ -243,6 +247,7 @@ impl State {
                     ));
                 }
             }
+
             if let Some(other) =
                 spec.restart_with.iter().flatten().find(|other| !all.contains_key(other.as_str()))
             {
@@ -273,6 +278,7 @@ impl State {
                     short(name)
                 ));
             }
+
             if let Some(circle) = circle(&all, name) {
                 let names: Vec<String> = circle.into_iter().map(short).collect();
                 return Err(format!(

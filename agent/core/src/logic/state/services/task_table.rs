@@ -8,8 +8,8 @@ use disco_model::{
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use std::{collections::BTreeMap, ops::Deref};
 
-/// Is read and stored as a map by number. Callers must not change the service or the node of a
-/// task.
+/// All tasks, read and stored as a map by task number. Callers must not change the service or the
+/// node of a task, because those are indexed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TaskTable {
     by_number: BTreeMap<TaskNumber, TaskRecord>,

@@ -25,8 +25,9 @@ use disco_model::{
 };
 
 impl State {
-    /// A version from before the option existed may share a folder on purpose, and an upgrade must
-    /// not keep its tasks from starting.
+    /// Whether the service's version is new enough to have had the option that allows other
+    /// writers. An older version may share a folder on purpose, and an upgrade must not keep its
+    /// tasks from starting.
     fn could_allow_other_writers(&self, service: &str) -> bool {
         match self.script_of(&ProjectName::of(service)).and_then(|script| script.in_force()) {
             Some(version) => version.kind >= Some(kinds::ONLY_WRITER),
@@ -52,6 +53,7 @@ impl State {
             let version = task.version;
             let hold = self.hold_of(task);
             let drains = self.drains(task, as_auth.is_some());
+
             let sizes = spec
                 .data()
                 .zip(&volumes)
@@ -74,6 +76,7 @@ impl State {
                 .get(&service)
                 .and_then(|service| service.specs.get(&service.rollback_target()?));
             let deploy = self.services.get(&service).and_then(|service| service.deploy.as_ref());
+
             TaskOrder {
                 is_only_writer: !WrittenFolder::all_of(&service, &spec).is_empty()
                     && self.could_allow_other_writers(&service),
@@ -108,6 +111,7 @@ impl State {
                 earlier_image: earlier.and_then(|spec| spec.container.as_ref()?.image.digest),
             }
         };
+
         // A new task waits for its disks and mirrors.
         let if_due = |task: &TaskRecord| {
             let is_new = task.wanted && task.seen.state != TaskState::Exited;
@@ -131,6 +135,7 @@ impl State {
             && task.version != service.version
             && service.roll == Rollout::InProgress
             && self.desired(service) > 0;
+
         // A volume that does not exist yet may still tie the service to this node, because another
         // service that shares the volume may create it here at any moment.
         let is_shared = |name| self.users_of_volume(name).any(|user| user != service.name);
@@ -147,6 +152,7 @@ impl State {
         // wait there for a download.
         let stops_first =
             (!next.update.start_first && next.is_of_compose()) || service.stops_first_for_memory();
+
         let next = NextImage {
             task: task.number,
             version: service.version,
@@ -194,8 +200,8 @@ impl State {
         .collect()
     }
 
-    /// A report of a newer kind would not enter the log before the end of an upgrade, or while a
-    /// member has missed one.
+    /// Whether reports of this kind can enter the log. They cannot until the upgrade is finished,
+    /// or while a member still runs an older program.
     pub(crate) fn takes_reports_of(&self, kind: u32) -> bool {
         self.allows(kind)
             && self.nodes.values().all(|node| node.member.is_none() || node.commands_known >= kind)
@@ -245,8 +251,9 @@ impl State {
         let Some(service) = self.services.get(&name) else {
             return CommandOutcome::refused("not_found", format!("no service `{name}`"));
         };
-        // While an update is stopped or is waiting for another service, missing copies are started
-        // with the version from before the update.
+
+        // While an update is stopped or is waiting for another service, missing replicas are
+        // started with the version from before the update.
         let rests = matches!(service.roll, Rollout::Stopped(_)) || self.is_held_back(service);
         let kept = rests && service.may_start(version);
         if version != service.version && !kept {
@@ -255,6 +262,7 @@ impl State {
                 format!("service `{name}` is at version {}", service.version),
             );
         }
+
         match self.nodes.get(&node) {
             None => return CommandOutcome::refused("not_found", format!("no node {node}")),
             Some(record) if !self.takes_tasks(record) => {
@@ -271,6 +279,7 @@ impl State {
                 format!("a cluster has at most {tasks_max} tasks, a node {TASKS_PER_NODE_MAX}"),
             );
         }
+
         let spec = &service.specs[&version];
         if let Some(why) = self.lacks_address(&name, spec) {
             return CommandOutcome::refused("limit", why);
@@ -292,6 +301,7 @@ impl State {
         {
             return refused;
         }
+
         self.last_task += 1;
         let number = TaskNumber(self.last_task);
         let seen = TaskReport::pending(number);
@@ -318,6 +328,7 @@ impl State {
             joins,
             merges,
         };
+
         self.tasks.insert(record);
         self.give_address(number);
         self.note_placement(&name, version, node);
@@ -367,7 +378,8 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// A node may report about its own tasks only; reports about other tasks are ignored.
+    /// Records a node's task reports, and adds events for tasks that have started or exited.
+    /// Reports about tasks of other nodes are ignored.
     pub(in crate::logic::state) fn task_seen(
         &mut self,
         node: NodeId,
@@ -379,6 +391,7 @@ impl State {
             let Some(task) = self.tasks.get_mut(&seen.number).filter(|t| t.node == node) else {
                 continue;
             };
+
             let before = std::mem::replace(&mut task.seen, seen);
             if task.seen.pid != before.pid {
                 task.stop_timeout_ms = None;
@@ -395,6 +408,7 @@ impl State {
             let service = task.service.clone();
             let version = task.version;
             self.addresses.iter_mut().for_each(|book| book.end_doubts(node, now.number));
+
             if task.has_run() {
                 self.finish_hand_over(now.number);
                 self.finish_merges(now.number);
@@ -410,6 +424,8 @@ impl State {
             self.run_ended(&service, &now);
             self.mark_volumes_of(now.number);
             self.note_writer(now.number, &before);
+
+            // Add the events. The starts and normal exits of jobs are routine.
             let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone());
             let is_build = self
                 .services
@@ -442,6 +458,7 @@ impl State {
                 self.event_of(routine, "task.started", &subject, &format!("on {on}"));
             }
         }
+
         self.update_service_health();
         CommandOutcome::Done
     }

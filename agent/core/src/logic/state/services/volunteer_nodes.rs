@@ -1,4 +1,4 @@
-//! What a volunteer's node may get. Its owner can read everything on it.
+//! Decides what may run on a volunteer's node, whose owner can read everything on it.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{

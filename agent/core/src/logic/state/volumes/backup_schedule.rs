@@ -35,8 +35,8 @@ impl State {
         self.backup_options(&self.project_of_volume(volume))
     }
 
-    /// A folder of a node belongs to the project of its service. Another project must not say where
-    /// its files go.
+    /// Returns the project that owns a volume. A bind mount belongs to the project of its service,
+    /// so that no other project can decide where its backups go.
     pub(crate) fn project_of_volume(&self, volume: &str) -> ProjectName {
         ProjectName::of(
             volume
@@ -99,7 +99,7 @@ impl State {
         names.filter_map(|other| Some((other.to_owned(), self.volume(other)?.clone()))).collect()
     }
 
-    /// Returns a sort key for the order of copying. Databases come first, and each service comes
+    /// Returns a sort key for the order of backups. Databases come first, and each service comes
     /// before the services that call it or wait for it.
     pub(crate) fn rank_of(&self, service: &str) -> (bool, usize, usize) {
         let spec = |name: &str| self.services.get(name).map(|service| service.spec());

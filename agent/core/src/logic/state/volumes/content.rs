@@ -84,8 +84,8 @@ impl State {
     }
 }
 
-/// A node fills a task's volumes before it reports the task's process. A short job may end before
-/// that report is sent.
+/// Whether the task may have written to its volumes. A node fills a task's volumes before it
+/// reports the task's process. A short job may end before that report is sent.
 fn may_have_written(task: &TaskRecord) -> bool {
     task.started || task.seen.pid != 0 || task.seen.exit == Some(ProcessExit::Code(0))
 }

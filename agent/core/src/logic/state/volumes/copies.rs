@@ -101,6 +101,7 @@ impl State {
             let why = format!("Docker has newer data than volume {short}, so it gets no backup");
             return CommandOutcome::refused("invalid", why);
         }
+
         let keeper = match node {
             Some(node) if node == volume.node => {
                 return CommandOutcome::refused(
@@ -202,6 +203,7 @@ impl State {
         let known = self.open_repository(volume, &keeper);
         let failures = self.last_tried(volume).map_or(0, |last| last.failures);
         let new = self.new_repository(name, volume.number, keeper);
+
         let volumes = self.volumes.get_or_insert_default();
         let number = known.unwrap_or_else(|| {
             volumes.last += 1;
@@ -217,6 +219,7 @@ impl State {
             other.is_due = false;
             other.is_over |= other.newest.is_none();
         }
+
         let repository = volumes.repositories.entry(number).or_insert(new);
         (repository.is_due, repository.changed_ms, repository.is_planned) = (true, now, is_planned);
         (repository.failures, repository.is_full, repository.turn) = (failures, false, turn);
@@ -286,8 +289,8 @@ impl State {
             .max_by_key(|repository| (repository.is_due, repository.changed_ms))
     }
 
-    /// Like `keeper_with`, but without another place the backup stays on the volume's own disk.
-    /// That helps against a bad update and a deleted file, so the schedule makes no such backups.
+    /// Like `keeper_with`, but falls back to the volume's own disk. Such a backup protects only
+    /// against a bad update or a deleted file, so scheduled backups never use it.
     pub(super) fn any_keeper(
         &self,
         place: Option<BackupPlace>,
@@ -338,6 +341,7 @@ impl State {
             }
             None => {}
         }
+
         let nodes = || {
             self.nodes
                 .values()
@@ -375,6 +379,7 @@ impl State {
         if has_history {
             self.hold_if_shrunk(volume, &backup);
         }
+
         let Some(repository) = self.change_repository(number) else { return CommandOutcome::Done };
         record_reading(repository, &backup, verify_ms);
         let is_verified = repository.unverified_ms.is_none();
@@ -421,6 +426,7 @@ impl State {
         let before = repository.clone();
         (repository.damaged_ms, repository.is_due, repository.pruning) =
             (before.damaged_ms.or(Some(now)), false, None);
+
         if is_filled && let Some(new) = volume {
             self.volume_filled(new);
         }
@@ -437,6 +443,7 @@ impl State {
             // If the new volume has got its name, this only records what it lacks.
             self.volume_copy_failed(number, volume, why, false);
         }
+
         // If already the first backup of a repository is damaged, the keeper may be broken. So
         // wait, as after any other failure.
         let of =
@@ -471,6 +478,7 @@ impl State {
             new.is_over = true;
             new.name.clone()
         });
+
         if let Some(repository) = self.change_repository(number) {
             (repository.problem, repository.changed_ms) = (why.clone(), now);
             if volume.is_none() {
@@ -498,6 +506,7 @@ impl State {
             }
             name = name.or_else(|| Some(self.volume_by_number(of)?.0.to_owned()));
         }
+
         let event = if volume.is_some() { "volume.not_restored" } else { "volume.not_copied" };
         self.event(event, &name.unwrap_or_default(), &why);
         CommandOutcome::Done

@@ -26,12 +26,13 @@ use disco_model::{
 use std::collections::BTreeSet;
 
 impl State {
-    /// `keep`.
+    /// Returns how long this volume's backups are kept (the option `keep`).
     pub(crate) fn kept_ms(&self, volume: &str) -> u64 {
         self.backups_of(volume).map_or(COPIES_KEPT_MS, BackupOptions::kept_ms)
     }
 
-    /// The repositories whose name no volume has. Their `keep` counts from `changed_ms`.
+    /// Returns the repositories that removed volumes have left behind. Their retention period
+    /// (`keep`) counts from `changed_ms`.
     pub fn left_repositories(&self) -> impl Iterator<Item = (u64, &Repository)> {
         let all = self.repositories().filter(|(_, repository)| {
             self.allows(kinds::HISTORY) && !repository.is_over && repository.newest.is_some()
@@ -39,8 +40,8 @@ impl State {
         all.filter(|(_, repository)| self.volume(repository.volume_name()).is_none())
     }
 
-    /// Called when a volume has got this name. `restored_ms`: the time of the backup from which it
-    /// has just been filled.
+    /// Attaches the backups under this name to the volume that has just received the name.
+    /// `restored_ms` is the time of the backup from which the volume was restored, if any.
     pub(super) fn gather_backups(&mut self, name: &str, restored_ms: Option<u64>) {
         if !self.allows(kinds::HISTORY) {
             return;
@@ -61,7 +62,7 @@ impl State {
         }
     }
 
-    /// Called when a person has removed the volume with this number.
+    /// Starts the retention period for the backups of a volume that a user has removed.
     pub(super) fn leave_backups(&mut self, volume: u64) {
         let now = self.stamp_ms;
         let has_history = self.allows(kinds::HISTORY);
@@ -75,8 +76,8 @@ impl State {
         }
     }
 
-    /// Called when the ceiling has risen, and for a restored backup. Before [`kinds::HISTORY`],
-    /// backups stayed with the data from which they were made.
+    /// Attaches all backups to their volumes' names, after an upgrade or a cluster restore. Before
+    /// [`kinds::HISTORY`], backups stayed with the data from which they were made.
     pub(in crate::logic::state) fn begin_history(&mut self) {
         let names: Vec<String> = self.volumes().map(|(name, _)| name.to_owned()).collect();
         names.iter().for_each(|name| self.gather_backups(name, None));
@@ -161,8 +162,9 @@ impl State {
             .for_each(|repository| repository.held = None);
     }
 
-    /// Called when the repository `newest` has got a backup. Only a new backup ends old ones, so a
-    /// volume never loses its last.
+    /// Marks a volume's expired or surplus repositories for deletion, after the repository `newest`
+    /// has received a backup. Only a new backup triggers this, so a volume never loses its last
+    /// backup.
     pub(super) fn end_old_repositories(&mut self, volume: u64, newest: u64) {
         let held_ms = self.held_backup(volume).map(|held| held.at_ms);
         let mut others: Vec<(u64, &Repository)> = self
@@ -170,6 +172,7 @@ impl State {
             .filter(|(number, repository)| *number != newest && repository.newest.is_some())
             .collect();
         let count = others.len() + 1;
+
         // The last sound repository before the new one stays in any case: after a long time without
         // backups, it is the whole history.
         let previous = others
@@ -182,6 +185,7 @@ impl State {
                 && Some(repository.made_ms) > held_ms
                 && !self.is_read(*number)
         });
+
         let at_ms = |repository: &Repository| repository.at_ms().unwrap_or_default();
         // `expire_backups` ends the cluster's own repositories, because it knows which backups must
         // stay.
@@ -192,6 +196,7 @@ impl State {
             self.stamp_ms >= at_ms(repository).saturating_add(self.kept_ms(&repository.name))
         });
         let expired: Vec<u64> = expired.map(|(number, _)| *number).collect();
+
         let shortest = others
             .iter()
             .min_by_key(|(_, repository)| at_ms(repository).saturating_sub(repository.made_ms))
@@ -253,7 +258,8 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// See `VolumeChange::Waited`.
+    /// Adds `ms` to the elapsed retention time of trashed volumes and left-behind backups. See
+    /// `VolumeChange::Waited`.
     pub(super) fn waited(&mut self, ms: u64) -> CommandOutcome {
         let left: Vec<u64> = self.left_repositories().map(|(number, _)| number).collect();
         let Some(volumes) = &mut self.volumes else { return CommandOutcome::Done };
@@ -270,7 +276,7 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Called before the repositories of a removed node are forgotten.
+    /// Records the loss of the backups on a removed node, before its repositories are forgotten.
     pub(super) fn end_backups_on(&mut self, node: NodeId) {
         if !self.allows(kinds::HISTORY) {
             return;

@@ -67,6 +67,7 @@ impl State {
                 format!("the backup is on {}", self.why_not_there(keeper)),
             );
         }
+
         let present = self.volume(&name).map_or(0, |volume| volume.number);
         if present != 0 && present != source.volume {
             let name = bounded(&name, NAME_BYTES_MAX);
@@ -75,6 +76,7 @@ impl State {
                 format!("there is another volume {name}; `disco volume rm` puts it into the trash"),
             );
         }
+
         let now = self.stamp_ms;
         let has_history = self.allows(kinds::HISTORY);
         let restored_ms = if has_history { at_ms.or(source.at_ms()) } else { None };
@@ -121,6 +123,7 @@ impl State {
         else {
             return CommandOutcome::Done;
         };
+
         let present = self.volume(&name).map_or(0, |volume| volume.number);
         let refused = if present == 0 || present == source.replaces {
             self.volume_restore(number, true, import)
@@ -133,6 +136,7 @@ impl State {
         if let CommandOutcome::Refused { why, .. } = refused {
             return self.volume_copy_failed(source.repository, Some(number), why, false);
         }
+
         if present != 0
             && let Some(volumes) = self.volumes.as_mut()
         {
@@ -152,9 +156,9 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Called when the backup for this new volume is damaged. Goes on with the next older backup,
-    /// unless a person has chosen the time. If all are damaged, a volume with another name gets
-    /// what is readable of the newest one. Returns false if there is nothing more to try.
+    /// Switches a restore to the next older backup after finding damage, unless a user has chosen
+    /// the backup. If all backups are damaged, a restore under another name gets the readable part
+    /// of the newest. Returns false if there is nothing more to try.
     pub(super) fn take_another_backup(&mut self, number: u64) -> bool {
         let Some((source, at_ms)) =
             self.trashed_volume(number).ok().and_then(|new| self.next_source(new))
@@ -172,6 +176,7 @@ impl State {
         let first = self.repository(began_with)?;
         // `LATEST` may be newer than the backup whose time it has.
         let before_ms = new.record.restored_ms? + u64::from(tried.snapshot == LATEST);
+
         let reachable = self
             .repositories_of(first.volume)
             .filter(|(_, backups)| backups.node().is_none_or(|node| self.is_present(node)));
@@ -184,6 +189,7 @@ impl State {
         let is_own = |at_ms: u64| {
             lost.is_none_or(|lost| at_ms >= lost.made_ms || Some(at_ms) == lost.restored_ms)
         };
+
         match listed
             .filter(|(_, backup)| backup.at_ms < before_ms && is_own(backup.at_ms))
             .max_by_key(|(_, backup)| backup.at_ms)

@@ -1,4 +1,4 @@
-//! The steps that make room on a node's disk, each with an event.
+//! Deletes old data to free space on a node's disk, and records an event for each step.
 
 use crate::logic::{
     kinds,
@@ -25,6 +25,7 @@ impl State {
         let Some(node) = self.nodes.get(&id).map(|node| node.name.clone()) else {
             return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
+
         let what = match step {
             DiskCleanupStep::Freed(bytes) if self.allows(kinds::DISK_CLEANER) => {
                 format!("{} of unused images and layers, or of build caches", size(bytes))
@@ -48,6 +49,7 @@ impl State {
                 format!("version {number}{of}, with its images")
             }
         };
+
         self.event(
             "node.room",
             &node,
@@ -102,7 +104,8 @@ impl State {
     }
 }
 
-/// The newest version stays too, because the next number follows from it.
+/// Whether this version must be kept, because it is deployed or a rollback may need it. The newest
+/// version is kept too, because the next version number follows from it.
 fn is_needed(script: &ScriptRecord, set: &ModuleSet) -> bool {
     let before = script
         .in_force()

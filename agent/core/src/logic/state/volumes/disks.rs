@@ -232,6 +232,7 @@ impl State {
         let is_named = one.is_named;
         let mut node = one.volume.node;
         let mut disk = one.disk.clone();
+
         disk.step = match (disk.step, change) {
             (Create, DiskChange::Created(id)) => {
                 disk.id = Some(bounded(&id, NAME_BYTES_MAX));
@@ -284,6 +285,7 @@ impl State {
             }
             _ => return stale(),
         };
+
         if is_named && !disk.step.is_held() {
             self.stop_users_of(&name);
         }
@@ -340,6 +342,7 @@ impl State {
             }
             targets.push((volume.number, (!is_there).then_some(to)));
         }
+
         for (number, target) in targets {
             self.volumes
                 .get_or_insert_default()
@@ -366,6 +369,7 @@ impl State {
         let is_used = |name: &str| {
             declaration.services.values().any(|spec| spec.data().any(|used| used == name))
         };
+
         // In a restored cluster, a volume has no data until it is filled. Filling makes a new
         // volume.
         let has_data = |volume: &VolumeRecord| {
@@ -386,6 +390,8 @@ impl State {
                 ));
             }
         }
+
+        // A service cannot mix volumes with and without a disk.
         let has_disk = |name: &&str| declared(name).is_some() || self.disk_of(name).is_some();
         for (service, spec) in &declaration.services {
             if let (Some(with), Some(without)) =
@@ -407,6 +413,7 @@ impl State {
     pub(in crate::logic::state) fn recover_disks(&mut self, jump: u64) {
         let sites = self.instances.values_mut().filter_map(|instance| instance.site.as_mut());
         sites.for_each(|site| site.devices_used += DISKS_PER_NODE_MAX as u32);
+
         // The lost entries may also have completed an import, after which services wrote to the
         // disk.
         let is_arriving = |new: &&TrashedVolume| {
@@ -427,10 +434,12 @@ impl State {
                 .trashed
                 .insert(number, TrashedVolume { import: None, copy: None, ..new });
         }
+
         // The lost entries may have restored a given-up volume, too. So only a user may delete any
         // of these disks.
         let Volumes { trashed, disks, .. } = self.volumes.get_or_insert_default();
         trashed.iter_mut().for_each(|(number, old)| old.stays |= disks.contains_key(number));
+
         let all: Vec<(u64, u64)> =
             self.disk_volumes().map(|one| (one.volume.number, one.disk.turn + jump)).collect();
         for (number, turn) in all {

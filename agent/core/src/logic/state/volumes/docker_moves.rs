@@ -13,14 +13,16 @@ use disco_model::{
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Says who has the newest data. It is written before the step that makes it true for good.
+/// The phase of a move from Docker, which says whether Docker or Disco has the newest data. Each
+/// phase is recorded before the step that makes it final.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MovePhase {
-    /// Docker has it, but its containers may be stopped. So begins a move, and so ends the way back.
+    /// Docker has the newest data, but its containers may be stopped. A move begins in this phase,
+    /// and a move back ends in it.
     #[default]
     Between,
-    /// Disco has it, and its services may have started.
+    /// Disco has the newest data, and its services may have started.
     Starting,
     AtDisco,
     AtDocker,
@@ -126,7 +128,8 @@ impl State {
         stacks
     }
 
-    /// The volumes whose data goes on in Docker. A new backup of one would only look fresh.
+    /// Returns the volumes whose current data is in Docker. A new backup of such a volume would
+    /// look recent, but hold outdated data.
     pub(crate) fn frozen_volumes(&self) -> BTreeSet<String> {
         let mut frozen = BTreeSet::new();
         for (project, moved) in self.docker_moves() {

@@ -14,11 +14,13 @@ use disco_model::{
     volumes::{copies::EarlierCopy, volume::VolumeRecord},
 };
 
-/// For each volume. A service needs two, and one more for each update in a row that fails.
+/// How many images are remembered for each volume. A service needs two, and one more for each
+/// consecutive failed update.
 const WRITERS_MAX: usize = 32;
 
 impl State {
-    /// Called with a task's new report in the state. `before`: its last one.
+    /// Records a task's image on its writable volumes when the task first runs. The state already
+    /// has the task's new report, and `before` is the previous report.
     pub(in crate::logic::state) fn note_writer(&mut self, number: TaskNumber, before: &TaskReport) {
         // A program that ends at once may never be reported with its process.
         let has_run = |seen: &TaskReport| seen.pid != 0 || seen.exit.is_some();
@@ -52,8 +54,8 @@ impl State {
         }
     }
 
-    /// Called when an update is complete. Its image works on the data, so only the image before it
-    /// is still of interest.
+    /// Trims the image history of a service's volumes after a completed update. The new image works
+    /// on the data, so only it and the image before it still matter.
     pub(in crate::logic::state) fn forget_other_writers(&mut self, name: &str) {
         if !self.allows(kinds::FAILED_UPDATES) {
             return;
@@ -84,12 +86,14 @@ impl State {
         Some(self.volumes.as_mut()?.by_name.get_mut(volume)?.writers.get_or_insert_default())
     }
 
-    /// The volumes that keep the cluster from starting `old`, an earlier spec of this service.
+    /// Returns the volumes that a newer image may have changed since `old`, an earlier spec of this
+    /// service. They prevent an automatic rollback to `old`.
     pub(crate) fn changed_volumes(&self, name: &str, old: &ServiceSpec) -> Vec<String> {
         let is_safe = self
             .services
             .get(name)
             .is_some_and(|service| service.spec().update.written_rollback == Some(true));
+
         // A node may have started a task without having said so yet, and a migration is allowed to
         // finish.
         let job = migration_name(name);
@@ -113,6 +117,7 @@ impl State {
             .filter(|spec| spec.image_fingerprint() != old.image_fingerprint())
             .flat_map(ServiceSpec::written)
             .collect();
+
         let is_changed = |volume: &&str| {
             unseen.contains(volume) || self.first_newer_writer(name, old, volume).is_some()
         };
@@ -138,7 +143,8 @@ impl State {
         newest.is_some_and(|writer| Some(writer.image) == spec.image_fingerprint())
     }
 
-    /// The newest backup that no image has changed which is newer than that of `old`.
+    /// Returns the newest backup from before an image newer than that of `old` first ran on the
+    /// volume.
     pub(in crate::logic::state) fn backup_before_change(
         &self,
         name: &str,
@@ -153,7 +159,9 @@ impl State {
         backups.filter(|backup| backup.at_ms <= changed_ms).max_by_key(|backup| backup.at_ms)
     }
 
-    /// Another service counts if it has run the present image of this one, or if this one is gone.
+    /// Returns the first image newer than that of `old` that has run on the volume. Another
+    /// service's run counts if it used this service's current image, or if this service was
+    /// removed.
     fn first_newer_writer(
         &self,
         name: &str,

@@ -120,6 +120,7 @@ impl State {
         };
         let mut nodes: BTreeMap<&str, NodeId> =
             self.volumes().map(|(name, volume)| (name, volume.node)).collect();
+
         let merges = self.merges_for(project, declaration);
         for VolumeMerge { from, into, below, .. } in &merges {
             let what = format!(
@@ -147,6 +148,7 @@ impl State {
             }
             nodes.insert(into, here);
         }
+
         // The same order as in `declare`: the first task that has files for a new volume decides
         // its node.
         for (name, spec) in &declaration.services {
@@ -179,14 +181,15 @@ impl State {
                 nodes.extend(spec.data().map(|data| (data, home)));
             }
         }
+
         if nodes.len() > volumes_max {
             return Err(self.too_many_volumes());
         }
         Ok(nodes.into_iter().map(|(name, node)| (name.to_owned(), node)).collect())
     }
 
-    /// Call it before the declaration's services are set. Returns the services that used the merged
-    /// volumes.
+    /// Starts to merge the volumes whose folders overlap, and returns the services that used them.
+    /// Call it before the declaration's services are set.
     pub(in crate::logic::state) fn begin_merges(
         &mut self,
         project: &ProjectName,

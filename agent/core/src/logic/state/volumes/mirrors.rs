@@ -95,7 +95,8 @@ impl State {
         }
     }
 
-    /// Only for a plan, because earlier releases apply such a declaration.
+    /// Checks that the declared sizes are safe for existing mirrors. Only a plan runs this check,
+    /// because earlier releases apply such a declaration.
     ///
     /// # Errors
     /// A new size would let one file of an unproven pair replace the other.
@@ -303,6 +304,8 @@ impl State {
         });
         let awaits_comparison = |one| self.mirror(one).is_some_and(|it| it.comparison.is_some());
         let is_deleted = self.mirrored_volume(number).is_none();
+
+        // Make the first change that is due, then call this function again for the next.
         if record.mirror.as_ref().is_some_and(is_gone) || former != record.former {
             let mirror = record.mirror.filter(|node| !is_gone(node));
             self.turn_mirror(number, |record| {
@@ -350,7 +353,8 @@ impl State {
         self.update_mirror(number);
     }
 
-    /// `parts`: the number and the turn of each volume.
+    /// Applies a change to a group of mirrors, unless it is stale for any of them. `parts` has the
+    /// number and the turn of each volume.
     pub(super) fn change_mirrors(
         &mut self,
         parts: &[(u64, u64)],
@@ -384,6 +388,7 @@ impl State {
                     }
             })
         };
+
         if !parts.iter().all(is_current) {
             return CommandOutcome::refused("stale", "the mirror is in another turn".into());
         }
@@ -415,6 +420,7 @@ impl State {
             }
             MirrorChange::Deleted(node) => record.former.retain(|former| *former != node),
         });
+
         let name = self.volume_by_number(number).map(|(name, _)| name.to_owned());
         match (change, name) {
             (MirrorChange::Takeover, _) => self.change_roles(number, "its mirror"),
@@ -431,7 +437,7 @@ impl State {
         }
     }
 
-    /// `how`: for the event.
+    /// Swaps the roles of a volume's writer and its mirror. `how` is text for the event.
     fn change_roles(&mut self, number: u64, how: &str) {
         let mirror = self.mirror(number).and_then(|record| record.mirror);
         let (Some(to), Some(from)) = (mirror, self.mirrored_volume(number).map(|one| one.node))
@@ -462,7 +468,8 @@ impl State {
         }
     }
 
-    /// A person chooses the node that goes on. The leader has checked that no other node writes.
+    /// Makes the node that a user has chosen the writer. The leader has checked that no other node
+    /// writes.
     pub(super) fn promote_mirror(&mut self, name: &str, node: NodeId) -> CommandOutcome {
         let all = match self.mirrored_by_name(name) {
             Ok(all) => all,
@@ -491,8 +498,8 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Gives the mirror to this node. With `writes`, that node becomes the writer when it is in
-    /// step, and the writer itself cancels a move.
+    /// Moves the mirror to this node. With `writes`, that node becomes the writer once it is in
+    /// sync, and naming the current writer cancels a move.
     pub(super) fn move_mirror(&mut self, name: &str, to: NodeId, writes: bool) -> CommandOutcome {
         let all = match self.mirrored_by_name(name) {
             Ok(all) => all,
@@ -505,6 +512,7 @@ impl State {
             }
             return CommandOutcome::Done;
         }
+
         let records = || all.iter().filter_map(|number| self.mirror(*number));
         let is_busy = |one: &MirrorRecord| {
             one.stage != MirrorStage::Active
@@ -528,6 +536,7 @@ impl State {
         if let Err(why) = checked {
             return CommandOutcome::refused("invalid", why);
         }
+
         for number in all {
             self.turn_mirror(number, |record| {
                 if record.mirror != Some(to) {
@@ -539,7 +548,8 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// A volume in the trash outlives its removed node on the mirror, which may lack writes.
+    /// Hands the trashed volumes of a removed node over to their mirrors, which may lack recent
+    /// writes.
     pub(super) fn keep_trashed_mirrors(&mut self, removed: NodeId) {
         let here = self.trashed_volumes().filter(|old| old.record.node == removed);
         for number in here.map(|old| old.record.number).collect::<Vec<_>>() {
@@ -548,7 +558,8 @@ impl State {
         }
     }
 
-    /// Has all pairs compared, if the ceiling is about to rise to `ceiling`.
+    /// Schedules a comparison of all mirrors, if raising the allowed kind to `ceiling` enables
+    /// comparisons.
     pub(in crate::logic::state) fn mark_older_mirrors(&mut self, ceiling: u32) {
         if self.allows(kinds::COMPARED_MIRRORS) || ceiling < kinds::COMPARED_MIRRORS {
             return;
@@ -559,7 +570,8 @@ impl State {
         }
     }
 
-    /// The log entries that were lost in a recovery may have changed the roles.
+    /// Marks the roles of all mirrors as uncertain after a recovery, because the lost log entries
+    /// may have changed them.
     pub(in crate::logic::state) fn recover_mirrors(&mut self, jump: u64) {
         for number in self.mirrors().map(|(number, _)| number).collect::<Vec<_>>() {
             self.turn_mirror(number, |record| {

@@ -80,12 +80,15 @@ impl State {
         {
             return CommandOutcome::refused("invalid", why);
         }
+
+        // Volumes with a disk or a mirror have their own way to move.
         if self.used_together(name).iter().any(|other| self.disk_of(other).is_some()) {
             return self.disk_move(name, to);
         }
         if self.mirrored_by_name(name).is_ok() {
             return self.move_mirror(name, to, true);
         }
+
         match self.moving() {
             Some(moving) if moving.has(name) && to == moving.to => return CommandOutcome::Done,
             Some(moving) if moving.has(name) && to == from => {
@@ -106,6 +109,7 @@ impl State {
                 format!("it cannot move to {}", self.why_not_there(to)),
             );
         }
+
         let all: Vec<(String, VolumeRecord)> = self
             .used_with(name, from)
             .into_iter()
@@ -115,6 +119,7 @@ impl State {
         if let Some(why) = folders.find_map(|(path, _)| self.obstacle_to_move(path, from, to)) {
             return CommandOutcome::refused("invalid", why);
         }
+
         let now = self.stamp_ms;
         let is_filled = self.filled_mark();
         let volumes = self.volumes.get_or_insert_default();
@@ -128,6 +133,9 @@ impl State {
                     .into(),
             );
         }
+
+        // Create an empty volume on the new node for each volume, and a repository for the
+        // transfer.
         let mut parts = Vec::new();
         for (name, old) in all {
             let new = volumes.last + 1;
@@ -150,6 +158,7 @@ impl State {
                 snapshot: String::new(),
             });
         }
+
         volumes.moving = Some(Box::new(VolumeMove {
             from,
             to,

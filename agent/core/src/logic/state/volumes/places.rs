@@ -20,8 +20,8 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
-/// The cluster backup has the secrets of all projects, so a deploy certificate must not be able to
-/// choose where it goes.
+/// Whether an administrator has chosen the project's backup location. The cluster backup has the
+/// secrets of all projects, so a deploy certificate must not be able to choose where it goes.
 fn is_place_of_admin(script: &ScriptRecord) -> bool {
     // A version without a number is too old to say who has applied it.
     let is_admins = |set: &ModuleSet| set.number.is_some() && set.permissions.is_none();
@@ -39,7 +39,7 @@ impl State {
         self.place_with(&project, self.backup_options(&project))
     }
 
-    /// The project's place, if these options were its own.
+    /// Returns the backup location that the project would have with these options.
     pub(crate) fn place_with(
         &self,
         project: &ProjectName,
@@ -57,7 +57,8 @@ impl State {
         }
     }
 
-    /// What a project with the options `own` takes from those of the first project.
+    /// Returns the backup location that a project with the options `own` inherits from the first
+    /// project.
     pub(crate) fn default_place(
         &self,
         project: &ProjectName,
@@ -105,8 +106,9 @@ impl State {
         (projects, place)
     }
 
-    /// Called before a declaration of the version `set` takes effect. `has_plan`: it follows an
-    /// apply or a rollback, whose plan has shown [`State::default_place_change`].
+    /// Records who chose the project's backup location, and which projects use the default. Called
+    /// before the version `set` takes effect. `has_plan` is true for an apply or a rollback, whose
+    /// plan has shown [`State::default_place_change`].
     pub(in crate::logic::state) fn record_place(
         &mut self,
         project: &ProjectName,
@@ -140,10 +142,12 @@ impl State {
         let is_plan = set.version == 0;
         let has_new_rules =
             if is_plan { self.allows(kinds::PLACES) } else { set.kind >= Some(kinds::PLACES) };
+
         for path in FileList::of(&set.files).backed_up {
             let options = declaration.backups.get_or_insert_default();
             options.volumes.entry(path).or_insert_with(|| NIGHTLY.clone());
         }
+
         // `disco up SERVICE` does not resolve the paths like `./data` of the other services.
         if has_new_rules
             && let (Some(known), Some(options)) =
@@ -160,6 +164,7 @@ impl State {
                 }
             }
         }
+
         // `to: "node"` was the default up to kind 9. The versions of that time must go on declaring
         // the same, or an upgrade would apply them again.
         if (project.is_first() || !has_new_rules)
@@ -227,8 +232,8 @@ impl State {
         self.script_of(project)?.backups.as_ref()?.own_bucket()
     }
 
-    /// Another project takes the bucket of the first one, and keeps it if the first one no longer
-    /// uses it.
+    /// Returns the bucket for a project's `to: "s3"`. A project takes the first project's bucket,
+    /// and keeps it if the first project stops using it.
     fn shared_bucket(&self, project: &ProjectName) -> Option<&Bucket> {
         self.own_bucket(&ProjectName::FIRST).or_else(|| self.own_bucket(project))
     }

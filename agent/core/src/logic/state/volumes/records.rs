@@ -151,6 +151,7 @@ impl State {
                 break;
             }
         }
+
         let name = self.nodes.get(&node).map_or("the node", |node| node.name.as_str());
         let are = if volumes.len() == 1 { "the volume" } else { "the volumes" };
         if volumes.is_empty() {
@@ -177,6 +178,7 @@ impl State {
                 "{name} has the newest backup of the volume {copied}, whose node is lost"
             ));
         }
+
         let all = volumes.join(", ");
         let mut list = bounded(&all, EVENT_TEXT_BYTES_MAX);
         if list != all
@@ -245,6 +247,7 @@ impl State {
         if let Some(why) = self.waits_for_move(spec) {
             return Err(CommandOutcome::refused("stale", why));
         }
+
         for name in spec.data() {
             self.follow_task(name, node);
         }
@@ -252,6 +255,7 @@ impl State {
         if new.is_empty() {
             return Ok(());
         }
+
         let disks = new.iter().filter(|name| self.declared_disk(name).is_some()).count();
         if disks > 0 {
             self.check_takes_disks(node, disks)

@@ -37,6 +37,7 @@ impl State {
         if self.volume(&to).is_some() && !replace {
             return CommandOutcome::because(RefusalReason::VolumeExists { volume: to });
         }
+
         if let Some(other) = self.volume(&to).map(|other| other.number) {
             if let Err(refused) = self.give_up_volume(&to) {
                 return refused;
@@ -48,6 +49,8 @@ impl State {
                 .entry(other)
                 .and_modify(|other| other.is_replaced = true);
         }
+
+        // The volume's own backups follow it to the new name.
         let is_own = |repository: &Repository| {
             repository.volume == record.number && repository.is_displaced.is_none()
         };
@@ -64,6 +67,7 @@ impl State {
                 repository.is_displaced = has_backups.then_some(true);
             }
         }
+
         let names = record.former_names.get_or_insert_default();
         names.retain(|former| *former != to);
         names.insert(0, name.to_owned());
@@ -71,6 +75,7 @@ impl State {
         let volumes = &mut self.volumes.get_or_insert_default().by_name;
         volumes.remove(name);
         volumes.insert(to.clone(), record);
+
         self.gather_backups(&to, None);
         self.stop_users_of(name);
         self.event("volume.renamed", &to, &format!("it was {name}"));

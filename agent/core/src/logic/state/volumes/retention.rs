@@ -1,5 +1,6 @@
-//! Which backups of volumes go: those that are older than `keep`, and the oldest ones on a node
-//! without room. `thinning.rs` deletes most backups of frequent schedules earlier.
+//! Decides which volume backups are deleted: those older than `keep`, and the oldest backups on a
+//! node that is low on disk space. `thinning.rs` deletes most backups of frequent schedules
+//! earlier.
 //!
 //! A backup first leaves the state's list, so that no restore can choose it. Then the leader prunes
 //! its repository.
@@ -14,14 +15,14 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
-/// One step for room takes this part of a repository's listed backups, or one.
+/// One cleanup step deletes this fraction (1/8) of a repository's listed backups, and at least one.
 const PART_FOR_ROOM: usize = 8;
 
 /// The backups of one volume that always stay.
 struct Protected {
-    /// By their times.
+    /// The times of individually protected backups.
     named: BTreeSet<u64>,
-    /// This one and all older ones.
+    /// The backup from this time and all older backups are protected.
     held_ms: Option<u64>,
 }
 
@@ -111,8 +112,8 @@ impl State {
         }
     }
 
-    /// The backups that may leave the repository, the oldest first. If its newest one is among
-    /// them, the whole repository may.
+    /// Returns the backups that may be deleted, oldest first. If they include the repository's
+    /// newest backup, the whole repository may be deleted.
     pub(super) fn unprotected(&self, number: u64, repository: &Repository) -> Vec<EarlierCopy> {
         let is_moved = self
             .moving()
@@ -134,7 +135,8 @@ impl State {
         }
     }
 
-    /// Called when the volume has got a backup, so a volume whose backups fail keeps what it has.
+    /// Expires the volume's backups that are older than `keep`. This runs only after a new backup,
+    /// so a volume whose backups fail keeps its old backups.
     pub(super) fn expire_backups(&mut self, volume: u64) {
         let numbers: Vec<u64> = self.repositories_of(volume).map(|(number, _)| number).collect();
         let Some(name) = numbers
@@ -169,8 +171,8 @@ impl State {
         }
     }
 
-    /// The repository in this place with the oldest backup that may go for room, and the backups
-    /// that go in one step.
+    /// Chooses the backups to delete next to free space in this location. Returns the repository
+    /// with the oldest deletable backup, and the backups for one cleanup step.
     pub(crate) fn spare_backups(
         &self,
         keeper: &RepositoryLocation,
@@ -266,7 +268,8 @@ impl State {
     }
 }
 
-/// `None`: only the data that no backup needs goes, such as that of a failed one.
+/// Requests pruning of the repository up to the backup `up_to`. With `None`, the request covers
+/// only unreferenced data, such as that of a failed backup.
 pub(super) fn ask_for_pruning(repository: &mut Repository, up_to: Option<EarlierCopy>) {
     let before = repository.pruning.unwrap_or_default();
     repository.pruning = Some(PruneState {

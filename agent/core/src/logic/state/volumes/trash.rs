@@ -95,6 +95,8 @@ impl State {
                 self.standby_unpacked(number, snapshot, &problem, images)
             }
         };
+
+        // Any change may affect the restores, moves and backups that are in progress.
         self.check_losses();
         self.check_move();
         self.check_backup_moves();
@@ -178,6 +180,7 @@ impl State {
         let TrashedVolume { name, mut record, .. } = volume;
         // A person who chooses this data has seen what it lacks.
         record.dropped.take_if(|_| import.is_none());
+
         if volume.import != import
             || self
                 .moving()
@@ -209,6 +212,7 @@ impl State {
                 ),
             );
         }
+
         let present = self.volume(&name).map(|present| present.number);
         let restored_ms = import.and(record.restored_ms);
         // Imported data may come from any image that has run so far.
@@ -222,6 +226,7 @@ impl State {
             .volume(&name)
             .and_then(|present| present.former_names.clone())
             .or(record.former_names);
+
         if present.is_some() {
             if !replace {
                 return CommandOutcome::refused(
@@ -240,9 +245,11 @@ impl State {
             }
             volumes.by_name.insert(name.clone(), record);
         }
+
         self.gather_backups(&name, restored_ms);
         self.resume_returns(&name);
         self.return_with_data(&name);
+
         // The newest backup has the data that was just given up. If no node takes a backup now, the
         // plan asks later.
         let is_outdated = self.current_backup(number).is_none()
@@ -289,6 +296,7 @@ impl State {
             );
             return Err(CommandOutcome::refused("invalid", why));
         }
+
         if !self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node)) {
             return Err(CommandOutcome::refused("stale", format!("node {node} takes no tasks")));
         }
@@ -297,6 +305,7 @@ impl State {
                 .map_err(|why| CommandOutcome::refused("invalid", why))?;
         }
         self.open_project(&project)?;
+
         let since_ms = self.stamp_ms;
         let is_filled = self.filled_mark();
         let volumes = self.volumes.get_or_insert_default();

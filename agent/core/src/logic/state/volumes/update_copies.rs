@@ -45,8 +45,8 @@ pub(crate) enum UpdateCopyPlan {
 }
 
 impl State {
-    /// The volumes with data that the service would write with another image than before. `options`
-    /// are those that will be in force.
+    /// Returns the volumes that a new image would write to, and whether each is backed up first.
+    /// `options` are the backup options after the update.
     pub(crate) fn prospects<'a>(
         &self,
         name: &str,
@@ -67,6 +67,7 @@ impl State {
         {
             return Vec::new();
         }
+
         // After a broken promise, the newest spec has never run, but the one before it is running.
         let ran = service.and_then(|old| match old.copies().broken_promise() {
             Some(_) => old.completed_spec(),
@@ -80,6 +81,7 @@ impl State {
                 has_image(old, &container.image) && old.written().contains(volume)
             })
         };
+
         let may_stop = service
             .is_some_and(|old| old.roll == Rollout::Done || old.last_completed.is_some())
             && spec.schedule.is_none();
@@ -102,6 +104,7 @@ impl State {
         if !self.is_present(volume.node) || !self.is_usable(volume.number) {
             return Some(UpdateCopyPlan::NodeAway);
         }
+
         let keeper = self
             .any_keeper(self.place_with(&self.project_of_volume(name), options), volume)
             .filter(|keeper| self.has_repository_for(volume, keeper));
@@ -111,6 +114,7 @@ impl State {
         let backups = self
             .repositories_of(volume.number)
             .filter_map(|(_, repository)| repository.newest.as_ref());
+
         Some(match backups.max_by_key(|backup| backup.at_ms) {
             // A person has begun this first backup, so it has no limit.
             None if open.is_some_and(|repository| repository.is_due && !repository.is_planned) => {
@@ -128,8 +132,8 @@ impl State {
         })
     }
 
-    /// Called before the service gets this spec. Asks for the backups, and returns the next value
-    /// of `ServiceRecord::update_copies`.
+    /// Requests the backups that precede an update to this spec. Returns the next value of
+    /// `ServiceRecord::update_copies`.
     pub(in crate::logic::state) fn back_up_before(
         &mut self,
         name: &str,
@@ -145,6 +149,7 @@ impl State {
         };
         let mut backups: Vec<UpdateCopy> = before.iter().filter(is_used).cloned().collect();
         backups.iter_mut().for_each(|backup| backup.is_promised &= backup.is_awaited());
+
         for (volume, prospect) in self.prospects(name, spec, self.backups_of(name)) {
             if matches!(
                 prospect,
@@ -177,8 +182,8 @@ impl State {
         (!backups.is_empty()).then_some(backups)
     }
 
-    /// Called when a person restarts the service. If a failed backup has stopped its update, this
-    /// is the next attempt.
+    /// Retries the backups if a failed backup has stopped the service's update. Called when a user
+    /// restarts the service.
     pub(in crate::logic::state) fn back_up_again(&mut self, name: &str) {
         let Some(spec) = self
             .services
@@ -192,8 +197,8 @@ impl State {
         self.services.entry(name.to_owned()).and_modify(|service| service.update_copies = backups);
     }
 
-    /// Called when a volume has got other data. A return to the version that worked may have
-    /// stopped because of the old data.
+    /// Resumes stopped rollbacks after a volume's data was replaced, because the old data may have
+    /// been why they failed.
     pub(super) fn resume_returns(&mut self, volume: &str) {
         let may = self.allows(kinds::UPDATE_COPIES);
         for service in self

@@ -1,5 +1,5 @@
-//! Tells a whole copy of a read-only folder from one that is unfinished or outdated. The verdicts
-//! come from `plan/volumes/folder_sizes.rs`.
+//! Distinguishes complete copies of a read-only folder from unfinished or outdated copies.
+//! `plan/volumes/folder_sizes.rs` does the comparison.
 
 use crate::logic::state::{State, apply::CommandOutcome, has_labels};
 use disco_model::{
@@ -41,8 +41,8 @@ impl State {
         copies
     }
 
-    /// Those of the nodes that have the right files at this path. Without any listing, there is
-    /// nothing to fall short of.
+    /// Returns the subset of `nodes` that have a complete copy of the folder. If no copy has been
+    /// measured, all copies count as complete.
     pub(crate) fn whole_copies(&self, path: &str, nodes: &[NodeId]) -> Vec<NodeId> {
         let copies = self.copies_of_folder(path);
         let is_whole = |node: &NodeId| {
@@ -96,7 +96,7 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Lets all copies of the folder count as whole. `None`: they do already.
+    /// Marks all copies of the folder as complete. Returns `None` if they already are.
     pub(in crate::logic::state) fn accept_copies(&mut self, path: &str) -> Option<CommandOutcome> {
         let copies = self.copies_of_folder(path);
         let nodes = Vec::from_iter(copies.keys().copied());
@@ -113,7 +113,7 @@ impl State {
         Some(self.folder_measured(path, &sizes))
     }
 
-    /// The tasks that have found no node with a whole copy.
+    /// Returns a problem for each service that runs on an incomplete copy of a folder.
     pub(crate) fn incomplete_folders(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for path in self.compared_folders() {
@@ -141,6 +141,7 @@ impl State {
         for path in self.compared_folders() {
             let copies = self.copies_of_folder(path);
             let has_size = copies.values().any(Option::is_some);
+
             for (node, size) in &copies {
                 let name = &self.nodes[node].name;
                 match size {

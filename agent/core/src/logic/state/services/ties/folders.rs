@@ -1,5 +1,5 @@
-//! The ties of bind mounts. As Docker does, a node makes a missing folder. On the wrong node, a
-//! service would then take its files for deleted.
+//! Ties services to the nodes that have the files of their bind mounts. Like Docker, a node creates
+//! a missing folder, so on the wrong node a service would see its files as deleted.
 
 use super::PathLookup;
 use crate::logic::{
@@ -83,7 +83,8 @@ impl State {
         ties
     }
 
-    /// `None`: no node has files there, and none that might is away.
+    /// Returns the nodes that have, or may have, files at this path. Returns `None` if no node has
+    /// files there, and no absent node might.
     fn nodes_with_files(
         &self,
         service: &str,
@@ -111,7 +112,7 @@ impl State {
             .then(|| all().filter(|node| is_unknown(node) && !self.is_present(*node)).collect())
     }
 
-    /// Where a further task sees what the others write to this path.
+    /// Returns the nodes on which a new task would see what other tasks write to this path.
     fn nodes_for_writers(
         &self,
         spec: &ServiceSpec,
@@ -130,6 +131,7 @@ impl State {
         if all().any(|node| is_shared(&node)) && writers.iter().all(|node| is_shared(&node.id)) {
             return (TieKind::Folder, all().filter(is_shared).collect());
         }
+
         let may_have = |node: &NodeId| {
             !self.is_present(*node) || content(*node, path).is_none_or(|it| it.has_files)
         };
@@ -140,6 +142,8 @@ impl State {
         if with_files.is_some() {
             return (TieKind::NewFolder, all().collect());
         }
+
+        // No node has files yet. Use the node of the service's volumes, or of another writer.
         let of_volume = self.tying_data(spec).find_map(|name| Some(self.volume(name)?.node));
         let of_writer = writers.iter().find(|node| self.takes_tasks(node)).map(|node| node.id);
         (
@@ -226,6 +230,7 @@ impl State {
                 let has_files = |node: &NodeId| {
                     self.content_at(*node, &tie.name).is_some_and(|it| it.has_files)
                 };
+
                 let mut nodes: BTreeSet<NodeId> =
                     tie.nodes.iter().copied().filter(has_files).collect();
                 if nodes.is_empty() {
@@ -235,6 +240,7 @@ impl State {
                     .tasks_of(&service.name)
                     .filter(|task| task.wanted && task.version == service.version);
                 nodes.extend(tasks.map(|task| task.node));
+
                 let mut nodes: Vec<String> = nodes
                     .iter()
                     .filter_map(|node| Some(self.nodes.get(node)?.name.clone()))
@@ -252,7 +258,7 @@ impl State {
         problems
     }
 
-    /// Why a move cannot fill this written bind mount on another node.
+    /// Returns why the data of this writable bind mount cannot move to the node `to`.
     pub(in crate::logic::state) fn obstacle_to_move(
         &self,
         path: &str,
@@ -266,6 +272,7 @@ impl State {
         let option = format!("`place: {{ on_each_node: [\"{path}\"] }}`");
         let name = &self.nodes.get(&to)?.name;
         let is_shared = |node| self.content_at(node, path).is_some_and(|it| it.is_shared);
+
         if PathKind::of(path) != PathKind::Data
             || is_system(path)
             || is_shared(from)
@@ -279,6 +286,7 @@ impl State {
                  and leaves its files"
             ));
         }
+
         // The move would leave such a task with the old files, or not find an inner folder empty.
         let overlaps = |spec: &ServiceSpec| {
             let moves_along = spec.data().any(|data| data == path);
@@ -296,6 +304,7 @@ impl State {
                 task.service
             ));
         }
+
         self.content_at(to, path)?.has_files.then(|| {
             format!(
                 "{path} on {name} has files: rename it there, and the move brings the current \

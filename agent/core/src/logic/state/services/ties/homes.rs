@@ -19,7 +19,8 @@ impl State {
             && self.declared_service(service).is_none_or(|it| it.replicas_by_hand <= Some(1))
     }
 
-    /// Only replicas that had spread before the upgrade to kind 11 have several.
+    /// Returns the service's home nodes. A service has several only if its replicas had spread
+    /// before the upgrade to kind 11.
     pub(crate) fn homes(&self, service: &str, spec: &ServiceSpec) -> Vec<NodeId> {
         let recorded = self.declared_service(service).and_then(|service| service.homes.clone());
         let mut homes = recorded.unwrap_or_default();
@@ -44,8 +45,8 @@ impl State {
         open.min_by_key(|node| node.joined_ms).map(|node| node.id)
     }
 
-    /// Where a task goes if it has the choice. `node_of` finds a volume, also one that the current
-    /// plan creates.
+    /// Returns the node that a task prefers if several are suitable. `node_of` finds the node of a
+    /// volume, including a volume that the current plan creates.
     pub(crate) fn preferred_node(
         &self,
         service: &str,
@@ -90,7 +91,7 @@ impl State {
         names.into_iter().map(|name| self.services[name].spec()).collect()
     }
 
-    /// Called when a task has been placed.
+    /// Updates the service's home node, and the node's writable folders, after a task was placed.
     pub(in crate::logic::state) fn note_placement(
         &mut self,
         service: &str,
@@ -114,8 +115,9 @@ impl State {
         }
     }
 
-    /// Called when an update is complete. In cluster.js, a task with a public port is updated by
-    /// way of another node. It stays there, which spares it a second start.
+    /// Moves a service's home to its task's node after an update. A cluster.js service with a
+    /// public port starts its new task on another node, and moving back would restart it a second
+    /// time.
     pub(in crate::logic::state) fn note_update(&mut self, service: &str) {
         let Some(spec) = self.services.get(service).map(|service| service.spec()) else { return };
         let could_stay =
@@ -131,7 +133,7 @@ impl State {
         }
     }
 
-    /// At the end of the upgrade, each service is at home where it is.
+    /// Records each service's current nodes as its homes. Called when the upgrade is finished.
     pub(in crate::logic::state) fn record_homes(&mut self) {
         for name in Vec::from_iter(self.services.keys().cloned()) {
             let wanted = self.tasks_of(&name).filter(|task| task.wanted);
@@ -147,13 +149,15 @@ impl State {
         }
     }
 
-    /// The only node is also the home of a job that has its first run after others have joined.
+    /// Returns the initial home of a new service: the cluster's only node, if there is just one.
+    /// This also applies to a job that first runs after other nodes have joined.
     pub(in crate::logic::state) fn first_homes(&self) -> Option<Vec<NodeId>> {
         (self.allows(kinds::TIES) && self.nodes.len() == 1)
             .then(|| self.nodes.keys().copied().collect())
     }
 
-    /// A service from before kind 11 keeps its failover, unless it gets its first such tie later.
+    /// Makes a service's ties firm when it first uses the host or a writable folder. A service that
+    /// already did so before kind 11 can still fail over.
     pub(in crate::logic::state) fn note_new_ties(&mut self, service: &str, next: &ServiceSpec) {
         let has_any = |spec: &ServiceSpec| {
             !spec.uses_of_host().is_empty() || spec.folders_of_replicas().next().is_some()

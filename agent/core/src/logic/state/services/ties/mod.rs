@@ -1,4 +1,5 @@
-//! The one answer to "what ties this service to which node, and why?".
+//! Determines what ties a service to which nodes. A firm tie is a placement constraint, and any
+//! other tie is a preference.
 //!
 //! A Compose file assumes one machine: its folders, its programs and its address. Placement, moves,
 //! standbys, mirrors and drains ask here before they choose another one.
@@ -27,7 +28,7 @@ use disco_model::{
 type PathLookup<'a> = &'a dyn Fn(NodeId, &str) -> Option<PathContent>;
 
 impl State {
-    /// A task needs a node that all firm ties allow.
+    /// Returns all ties of a service. A task needs a node that all firm ties allow.
     pub(crate) fn ties(&self, service: &str, spec: &ServiceSpec) -> Vec<Tie> {
         let mut ties = self.ties_by(service, spec, &|node, path| self.content_at(node, path));
         // Until the upgrade is finished, the state does not know which nodes have files.
@@ -47,12 +48,15 @@ impl State {
             Some(Tie { kind: TieKind::Volume, name: name.into(), nodes, is_firm: true })
         };
         let mut ties: Vec<Tie> = self.tying_data(spec).filter_map(of_volume).collect();
+
         let declared = self.owner_of_run(service).map_or(spec, ServiceRecord::spec);
         if declared.replicas == Replicas::EveryNode || spec.builds_on.is_some() {
             return ties;
         }
         ties.extend(self.folder_ties(service, spec, content));
         ties.extend(spec.cdi_devices().filter_map(|device| self.device_tie(device, content)));
+
+        // `place.node` applies only if the named node also has the service's data.
         let named = self.named_nodes(spec);
         let has_data = |node: &NodeId| {
             ties.iter().all(|tie| match tie.kind {
@@ -99,7 +103,8 @@ impl State {
         })
     }
 
-    /// `named`: the nodes of `place.node`, to which the service may follow its data later.
+    /// Returns the ties that come from the service's use of its host. `named` lists the nodes of
+    /// `place.node`, to which the service may follow its data later.
     fn host_ties(
         &self,
         service: &str,
@@ -114,6 +119,7 @@ impl State {
         if !is_single && (is_in_host_network || !spec.is_of_compose()) {
             return Vec::new();
         }
+
         let homes = self.homes(service, spec);
         let is_firm = self.has_firm_ties(service) && !homes.is_empty();
         let mut ties = Vec::new();
@@ -132,6 +138,7 @@ impl State {
             }
             ties.push(Tie { kind, name: name.into(), nodes, is_firm });
         }
+
         // Only on the task's own node does a published port see the addresses of its callers.
         let keeps_port =
             spec.is_of_compose() && spec.has_public_port() && !spec.update.insists_on_start_first();
@@ -147,7 +154,8 @@ impl State {
         ties
     }
 
-    /// What keeps a task on this node, also if it is lost. A folder that a copy replaces does not.
+    /// Returns the tie that keeps a task on this node even if the node is lost. Folders that can be
+    /// copied to another node do not count.
     pub(crate) fn binding_tie(
         &self,
         service: &str,
@@ -173,7 +181,7 @@ impl State {
         self.ties(service, spec).into_iter().find(excludes)
     }
 
-    /// Like `it uses the network of n1, which is lost`.
+    /// Describes a tie for users, like `it uses the network of n1, which is lost`.
     pub(crate) fn explain_tie(&self, tie: &Tie) -> String {
         let text = |id: &NodeId| match self.nodes.get(id) {
             Some(node) if self.takes_tasks(node) => node.name.clone(),
@@ -200,7 +208,8 @@ impl State {
         self.services.get(single_of(service)?)
     }
 
-    /// Runs and migrations have the ties and the home of their service.
+    /// Returns the service's record. For a run or a migration, returns the record of the service
+    /// that it belongs to, whose ties and home it shares.
     fn declared_service(&self, service: &str) -> Option<&ServiceRecord> {
         self.owner_of_run(service).or(self.services.get(service))
     }

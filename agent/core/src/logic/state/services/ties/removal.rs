@@ -1,5 +1,5 @@
-//! What keeps a running node in the cluster, besides volumes. A lost machine may be replaced all
-//! the same, because nobody can copy from it.
+//! Finds what prevents the removal of a running node, besides volumes. A lost machine may be
+//! replaced regardless, because its files cannot be copied anyway.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -12,7 +12,7 @@ use disco_model::{
     },
 };
 
-/// Both fields are for people.
+/// Why a node cannot be removed, and what to do about it. Both fields are shown to users.
 pub(crate) struct RemovalObstacle {
     /// Like `the only files in /srv/photos`.
     pub what: String,
@@ -25,6 +25,7 @@ impl State {
         if !self.allows(kinds::TIES) || !self.stays(node) {
             return None;
         }
+
         if let Some(path) = self.sole_folder_on(node) {
             let nodes = Vec::from_iter(self.copies_of_folder(path).into_keys());
             let has_copy = nodes.len() > 1 && self.whole_copies(path, &nodes) != nodes;
@@ -44,6 +45,8 @@ impl State {
                 ),
             });
         }
+
+        // Otherwise, look for a task that depends on this host or one of its devices.
         self.tasks.on(id).filter(|task| task.wanted && !task.seen.state.ended()).find_map(|task| {
             let binds = |tie: &Tie| {
                 tie.is_firm

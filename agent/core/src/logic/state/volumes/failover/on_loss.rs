@@ -51,6 +51,7 @@ impl State {
             .volume(name)
             .ok_or_else(|| format!("there is no volume `{}`", bounded(name, NAME_BYTES_MAX)))?
             .node;
+
         let mut loss = LossRecovery { after_ms: 0, parts: Vec::new() };
         for (name, volume) in self.used_with(name, from) {
             if name.starts_with('/') {
@@ -83,6 +84,9 @@ impl State {
             }
             loss.parts.push((name.to_owned(), repository));
         }
+
+        // Every task that may write to these volumes needs a lease, which must expire before the
+        // restore.
         for task in self.tasks.on(from).filter(|task| task.wanted || !task.seen.state.ended()) {
             // If the task's service was removed, its spec is gone, so assume that the task uses
             // these volumes.
@@ -102,6 +106,7 @@ impl State {
                     .max(spec.and_then(|spec| Lease::of(spec)).ok_or_else(may_write)?.0);
             }
         }
+
         if self.volumes().count().max(self.trashed_volumes().count() + loss.parts.len())
             >= volumes_max
         {
@@ -177,6 +182,8 @@ impl State {
                 None => return outcome,
             }
         }
+
+        // Reuse the data that standbys have already unpacked.
         let together: Vec<u64> =
             together.into_iter().map(|number| self.use_standby(number).unwrap_or(number)).collect();
         for number in &together {
@@ -197,12 +204,15 @@ impl State {
         else {
             return self.replace_by_backup(number);
         };
+
         source.is_filled = true;
         let filled = self
             .arriving()
             .filter(|(_, source)| source.together.contains(&number) && source.is_filled);
         let filled: Vec<(TrashedVolume, CopySource)> =
             filled.map(|(new, source)| (new.clone(), source.clone())).collect();
+
+        // Once all volumes of the group are filled, switch them together.
         for (new, source) in
             filled.iter().filter(|(_, source)| source.together.len() == filled.len())
         {
@@ -236,8 +246,8 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Called when a person has seen the loss. `is_seen` gets the name of a volume, and what it
-    /// lacks.
+    /// Clears the record of lost writes once a user has acknowledged it. `is_seen` gets a volume's
+    /// name and its lost writes.
     pub(in crate::logic::state::volumes) fn forget_dropped_writes(
         &mut self,
         is_seen: impl Fn(&str, DroppedWrites) -> bool,

@@ -268,8 +268,8 @@ impl State {
         needless.into_iter().for_each(|volume| self.end_standby(volume));
     }
 
-    /// After a recovery, a standby may have taken over by log entries that only the lost managers
-    /// had. So its folder stays.
+    /// Moves all standbys to the trash after a recovery, and keeps their data. A standby may have
+    /// taken over through log entries that only the lost managers had.
     pub(in crate::logic::state) fn recover_standbys(&mut self) {
         let volumes: Vec<u64> = self.standbys().map(|(volume, _)| volume).collect();
         let standbys: Vec<_> =
