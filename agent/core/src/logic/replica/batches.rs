@@ -22,7 +22,8 @@ pub(super) fn batch_of(state: &State, writes: Vec<WriteOp>) -> Result<Vec<Comman
     writes.into_iter().map(|write| part_of_batch(state, write)).collect()
 }
 
-/// A batch takes only writes of administrators that need nothing of the leader but its state.
+/// Converts a write into a command for a batch, or refuses it. A batch accepts only administrators'
+/// writes that depend on nothing but the replicated state.
 fn part_of_batch(state: &State, write: WriteOp) -> Result<Command, Box<Answer>> {
     use ProjectChange::{ServicesRecreate, ServicesRemove, ServicesStart, ServicesStop};
     use VolumeChange::{Accept, Copy, Delete, Move, Remove};

@@ -19,7 +19,8 @@ pub(super) struct Heartbeat {
 }
 
 impl Replica {
-    /// Called by the leader after each plan.
+    /// Calls the heartbeat URL if a call is due and the cluster has no problems. The leader runs
+    /// this after each plan.
     pub(super) fn send_heartbeat(&mut self) {
         let now = self.now.mono;
         let Some(url) = &self.state.settings.heartbeat else { return };

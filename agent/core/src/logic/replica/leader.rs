@@ -46,14 +46,15 @@ const PLAN_EVERY_MS: u64 = 500;
 /// How long a plan is allowed to be delayed. The node usually wakes up within this time anyway to
 /// send heartbeats, which saves a separate wake-up for the plan.
 const PLAN_WAITS_MS: u64 = 200;
-/// Each node beyond this number adds a millisecond to the least time between two plans. A plan
-/// looks at the whole cluster, so one for each report would take time in the square of its size.
+/// Each node beyond this number adds a millisecond to the minimum pause between two plans. A plan
+/// scans the whole cluster, so planning after every report would take quadratic time.
 const NODES_WITHOUT_PAUSE: usize = 16;
-/// So does each task beyond this number that is starting or ending, up to a limit. Their changes
-/// then share one plan, and one look at all orders.
+/// Each starting or stopping task beyond this number adds a millisecond to the pause between plans,
+/// up to a limit. One plan then handles the changes of many tasks.
 const CHANGING_TASKS_WITHOUT_PAUSE: usize = 40;
 const PAUSE_FOR_TASKS_MS_MAX: usize = 100;
-/// That pause counts once for each so many services, because they make a plan dearer.
+/// The pause for changing tasks is multiplied by the number of services divided by this value,
+/// because more services make a plan more expensive.
 const SERVICES_PER_PAUSE: usize = 50;
 /// A node that sent a message within this time is alive, even if the provider's list omits its
 /// instance.
@@ -81,7 +82,8 @@ pub(super) struct LeaderState {
     /// Nodes that are configured with labels that their token does not allow, each with the reason
     /// as text.
     pub(super) refused_labels: BTreeMap<NodeId, String>,
-    /// What the other nodes have reported; no list is empty.
+    /// The processes that still run an old program, as reported by each other node. No list is
+    /// empty.
     pub(super) old_processes: BTreeMap<NodeId, Vec<OldProcess>>,
     pub(super) network_limits: BTreeMap<NodeId, Vec<NetworkLimit>>,
     /// The public names whose newest order did not depend on the check that they lead here.
@@ -93,7 +95,7 @@ pub(super) struct LeaderState {
     pub(super) notices: Notices,
     pub(super) heartbeat: Heartbeat,
     pub(super) uploads: BackupUploads,
-    /// By the number in their `CallKey::CopyVolume`.
+    /// The pending backup and restore orders, keyed by the number in their `CallKey::CopyVolume`.
     pub(super) backup_orders: BTreeMap<u64, PendingCopyOrder>,
 }
 
@@ -217,6 +219,7 @@ impl LeaderState {
                 if key == CallKey::Attach {
                     observed.attachment.failed(why.clone());
                 }
+
                 if let CallKey::Launch(operation)
                 | CallKey::Start(operation)
                 | CallKey::Stop(operation)
@@ -241,6 +244,7 @@ impl LeaderState {
                         _ => {}
                     }
                 }
+
                 outbox.log(LogLevel::Warn, format!("the provider's call {key:?} failed: {why}"));
             }
         }
@@ -330,6 +334,8 @@ impl Replica {
         if self.leading.is_some() && self.seat.gives_up_leadership(&self.config) {
             return false;
         }
+
+        // A term begins with a `Leading` entry. Propose that entry before any plan.
         let Some(leading) = &self.leading else { return false };
         let Some(begins_at) = leading.begins_at else {
             // Correct the clock first: the term's first entry must carry the time that most clocks
@@ -346,12 +352,15 @@ impl Replica {
             leading.begins_at = proposed.ok().map(|(_, index)| index);
             return leading.begins_at.is_some();
         };
+
+        // Wait until a plan is due and this leader's earlier proposals are applied.
         let due = leading.planned_at
             + if leading.plan_soon { leading.pause_ms } else { PLAN_EVERY_MS }
             <= self.now.mono;
         if !due || self.applied.index() < begins_at.max(leading.proposed_to) {
             return false;
         }
+
         if let Some(correction) = self.time.correct_clock(
             &self.state,
             &self.config,
@@ -361,6 +370,8 @@ impl Replica {
         ) {
             return self.set_clock_back(correction);
         }
+
+        // The leader sends no report to itself, so record its own observations here.
         self.record_ports_in_use();
         let departs = self.departs();
         let Some(leading) = &mut self.leading else { return false };
@@ -376,6 +387,8 @@ impl Replica {
             &self.tasks.seen(),
             self.now.mono,
         );
+
+        // Make the plan, then add the queued commands and the leader's own updates.
         let queued = leading.begin_plan(&self.state, &self.seat, self.now.mono);
         let mut decisions = self.with_plan_input(plan::decide).unwrap_or_default();
         decisions.extend(
@@ -402,6 +415,7 @@ impl Replica {
                 .chain(forget_clients(&self.state, &self.config, &self.time, self.now.mono))
                 .map(Decision::Propose),
         );
+
         self.continue_key_distribution();
         let mut proposed = false;
         for decision in decisions {
@@ -410,6 +424,7 @@ impl Replica {
             }
             proposed |= self.execute(decision);
         }
+
         self.monitors.stranded.invite_lost_nodes(
             &self.state,
             &self.config,
@@ -514,6 +529,8 @@ impl Replica {
         let address = |state: &crate::logic::state::State, node: NodeId| {
             state.nodes.get(&node).map(|n| n.address.clone())
         };
+
+        // Only calls to the provider continue after this match.
         let provide = match &call {
             PlannedCall::AddMember { node, member } => {
                 let (Some(address), Some(keyring)) =
@@ -618,6 +635,7 @@ impl Replica {
                 ProviderCall::Attach { ids: ids.clone(), address: address.clone() }
             }
         };
+
         let Some(leading) = &mut self.leading else { return };
         let id = leading.observed.begin(call.key(), self.now.mono);
         let script = super::projects::secret_encryption::open_provider(&self.state, &self.config);

@@ -186,6 +186,8 @@ impl Replica {
             outbox: Outbox::default(),
             config,
         };
+
+        // Resume as a member of the Raft group, or create a new cluster.
         if let Some(member) = restored.member {
             if replica.config.keyring.is_none() {
                 return Err(StartError::NoKeyring);
@@ -199,6 +201,7 @@ impl Replica {
             // keyring, or it had received the keyring but not yet taken the seat.
             replica.outbox.push(Effect::Keyring(None));
         }
+
         replica.settle();
         Ok(replica)
     }
@@ -236,6 +239,7 @@ impl Replica {
         if !matches!(input, Input::Request { request: Request::Report(_), .. }) {
             self.trust.holds_at = None;
         }
+
         match input {
             Input::Tick => {}
             Input::Persisted { number } => {
@@ -379,6 +383,7 @@ impl Replica {
             Input::Restart => self.stop_within(0),
             Input::Confirmed => self.handle_confirmed(),
         }
+
         self.settle();
     }
 
@@ -477,6 +482,8 @@ impl Replica {
         if let Some((number, batch)) = output.persist {
             self.seat.persist(number, batch, &mut self.outbox);
         }
+
+        // A snapshot from the leader replaces the whole state.
         if let Some((index, data)) = output.restore {
             match State::decode(&data) {
                 Ok(state) => {
@@ -499,6 +506,7 @@ impl Replica {
                 }
             }
         }
+
         let applied_before = self.applied.index();
         for entry in output.committed {
             self.applied.set_index(entry.index);
@@ -528,6 +536,7 @@ impl Replica {
                 }
             }
         }
+
         self.pending.reads.confirmed(output.reads);
         if self.applied.index() != applied_before || output.membership_changed {
             self.applied.record_change(self.now.mono);

@@ -58,7 +58,8 @@ impl Replica {
         }
     }
 
-    /// Called by the leader after each plan.
+    /// Posts a notice if problems have begun or have been resolved. The leader runs this after each
+    /// plan.
     pub(super) fn notify(&mut self) {
         let now = self.now.mono;
         let after_ms = self.config.timings.notice_after_ms;

@@ -39,7 +39,7 @@ impl Outbox {
         self.reply(ticket, Answer::Refused { code, why, reason: None });
     }
 
-    /// Ends the daemon. Only the first reason counts.
+    /// Stops the daemon. Only the first call has an effect.
     pub(super) fn stop(&mut self, failed: bool, why: String) {
         if !self.has_stopped {
             self.has_stopped = true;

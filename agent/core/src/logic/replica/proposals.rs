@@ -19,7 +19,7 @@ use disco_model::{
 /// Why a command did not become a log entry.
 pub(super) enum ProposeError {
     TooLarge(usize),
-    /// The state is above its limit, so it must not grow. The text says so.
+    /// The state exceeds its size limit, so it must not grow. Contains the error message.
     NoRoom(String),
     /// The named node runs a build that does not understand the command.
     TooOld(String),
@@ -59,9 +59,11 @@ impl Replica {
         if let Some(old) = self.state.nodes.values().find(cannot_read) {
             return Err(ProposeError::TooOld(old.name.clone()));
         }
+
         if command.adds() {
             check_room(&self.state, &self.seat).map_err(ProposeError::NoRoom)?;
         }
+
         let stamp_ms = match self.is_setting_clock_back() {
             false => self.time.reading(self.now.mono),
             // The cluster's time is being set back, so other commands must wait. But a new leader
@@ -70,6 +72,8 @@ impl Replica {
             true if matches!(command, Command::Leading(_)) => 0,
             true => return Err(ProposeError::Raft(NotProposed::Full)),
         };
+
+        // Encode the command, splitting a large command into several entries.
         let Some(consensus) = self.seat.consensus_mut() else {
             return Err(ProposeError::Raft(NotProposed::NotLeader));
         };
@@ -86,6 +90,7 @@ impl Replica {
         if let Some(entry) = entries.iter().find(|entry| entry.len() > COMMAND_BYTES_MAX) {
             return Err(ProposeError::TooLarge(entry.len()));
         }
+
         let proposed = consensus.propose(entries).map_err(ProposeError::Raft)?;
         // Make no plan until the command that raises the ceiling is applied. Otherwise the plan
         // could give a seat to a node whose program is too old for the new ceiling.
@@ -139,7 +144,8 @@ pub(super) fn check_room(state: &State, seat: &OwnSeat) -> Result<(), String> {
     }
 }
 
-/// Only versions and declarations are large enough to need pieces.
+/// Whether the command may be split into several log entries. Only versions and declarations are
+/// large enough to need that.
 fn may_be_cut(command: &Command) -> bool {
     use ProjectChange::{Apply, Declare, ModulesPut};
     matches!(

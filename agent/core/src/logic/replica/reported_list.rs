@@ -10,7 +10,7 @@ pub(super) struct ReportedList<T> {
     /// Whether the list has changed since a leader got it. After a start, the leader may still have
     /// the list of the previous daemon.
     has_changed: bool,
-    /// The term in which the awaited report was sent, if that has today's list.
+    /// The term in which the unanswered report was sent, if that report contains the current list.
     sent_in: Option<u64>,
     /// The term whose leader has got the list.
     told_in: Option<u64>,

@@ -117,6 +117,9 @@ impl Replica {
                 Answer::Leaderless { members: Vec::new(), log: self.seat.log_facts(&self.state) },
             );
         }
+
+        // Only the leader processes reports. Other nodes answer with what they know about the
+        // leader.
         if self.leading.is_none() {
             self.monitors.moved.hear_address(
                 report.node,
@@ -140,6 +143,7 @@ impl Replica {
             };
             return self.outbox.reply(ticket, answer);
         }
+
         let Some(node) = self.state.nodes.get(&report.node) else {
             let removed = self.state.removed.contains(&report.node);
             let code = if removed { "removed" } else { "not_found" };
@@ -157,6 +161,8 @@ impl Replica {
                 "a node's address must be host:port, in ASCII characters".into(),
             );
         }
+
+        // Compare the report with the node's record and with the Raft membership.
         let outdated =
             is_outdated(node, &report.address, report.cpus, report.memory, report.commands_known);
         let is_recorded = report.address == node.address;
@@ -169,6 +175,7 @@ impl Replica {
                 && node.seated
                 && has_left_group(*seat, &self.state, &self.seat, self.leads_settled())
         });
+
         let reporter = report.node;
         let round_trip_ms = report.round_trip_ms;
         let wall_ms = report.wall_ms;
@@ -180,11 +187,14 @@ impl Replica {
         let conditions = report.conditions.clone();
         let memory = report.memory_use.clone();
         let has_way_back = !report.unreached.contains(&self.config.address);
+
         // The node does not count as heard yet, because the plan would then let it delete its data.
         if leave_seat.is_some() && self.check_former_member(&report) {
             let log = LogFacts { forked_seat: leave_seat, ..self.seat.log_facts(&self.state) };
             return self.outbox.reply(ticket, Answer::Leaderless { members: Vec::new(), log });
         }
+
+        // Record the report. Changes that need a log entry are rate-limited for each node.
         self.hear_departure(reporter, report.departs);
         self.check_reported_data(&report);
         if let Some(leading) = &mut self.leading {
@@ -207,6 +217,7 @@ impl Replica {
         {
             self.record_news(report, outdated);
         }
+
         self.heard(reporter);
         self.record_network_limits(reporter, network_limits);
         self.record_conditions(reporter, conditions);
@@ -228,6 +239,7 @@ impl Replica {
                 leading.has_given_up(seat);
             }
         }
+
         if !self.leads_settled() {
             // The new leader may not know yet which tasks earlier leaders ordered. Incomplete
             // orders would stop tasks, so send no orders. But the node must learn who leads.
@@ -237,6 +249,7 @@ impl Replica {
             };
             return self.outbox.reply(ticket, answer);
         }
+
         if let Some(member) = stray_seat {
             self.remove_stray_member(reporter, member);
         }
@@ -253,6 +266,8 @@ impl Replica {
         held: Option<u64>,
     ) -> Answer {
         let term = self.seat.consensus().map(|consensus| consensus.term());
+
+        // Omit the tables if the node already has their current edition.
         let edition =
             codec::fingerprint(&codec::encode(&(self.config.boot, term, self.tasks.changes())));
         let are_left_out = held == Some(edition);
@@ -261,6 +276,7 @@ impl Replica {
         } else {
             self.orders_for(reporter)
         };
+
         let orders = Box::new(NodeOrders {
             lease,
             projects: (!are_left_out).then(|| self.project_fingerprints()),

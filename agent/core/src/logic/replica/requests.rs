@@ -200,8 +200,8 @@ impl Replica {
         }
     }
 
-    /// Any worker can ask in this way, so the leader's own state says where the task runs and what
-    /// it may do.
+    /// Handles a request that a node makes on behalf of a task. Any worker can send such a request,
+    /// so the leader checks in its own state where the task runs and what it may do.
     fn handle_task_request(
         &mut self,
         ticket: RequestTicket,
@@ -216,6 +216,7 @@ impl Replica {
         if !self.leads_settled() {
             return self.ask_again(ticket);
         }
+
         let task = self.state.tasks.get(&task).filter(|task| task.node == node);
         if let Request::Read { query: Query::Containers, .. } = request {
             return match task
@@ -230,6 +231,8 @@ impl Replica {
                 ),
             };
         }
+
+        // Otherwise, a task may use only the key-value store of its own project.
         let Some((own, access)) = task.and_then(|task| {
             Some((ProjectName::of(&task.service), self.state.spec_of(task)?.key_access()?))
         }) else {
@@ -260,8 +263,8 @@ impl Replica {
         }
     }
 
-    /// Turns an already authorized request into a log command. `permissions`: those of the client's
-    /// deploy certificate.
+    /// Turns an already authorized request into a log command. `permissions` are the permissions of
+    /// the client's deploy certificate, if it has one.
     pub(super) fn handle_write(
         &mut self,
         ticket: RequestTicket,
@@ -274,6 +277,8 @@ impl Replica {
             let answer = self.redirect();
             return self.outbox.reply(ticket, answer);
         }
+
+        // These writes read the state, so a new leader must first apply all earlier entries.
         let names_node = matches!(
             op,
             WriteOp::NodeRemove(_) | WriteOp::NodeDrain { .. } | WriteOp::NodePrefer { .. }
@@ -291,6 +296,8 @@ impl Replica {
         if needs_state && !self.leads_settled() {
             return self.ask_again(ticket);
         }
+
+        // Build the command. Node names are resolved and secrets are encrypted here.
         let mut token = None;
         let mut command = match op {
             WriteOp::Command(Command::Project {
@@ -430,6 +437,7 @@ impl Replica {
                 Command::NodePrefer { node, role }
             }
         };
+
         if let Command::ServiceSet { name, spec }
         | Command::Project { change: ProjectChange::ServiceSet { name, spec }, .. } =
             &mut command
@@ -439,6 +447,7 @@ impl Replica {
                 spec,
             );
         }
+
         // A person may have moved the folder while its service was stopped.
         if self.state.may_resume_with_folder(&command)
             && let Some(leading) = &mut self.leading
@@ -447,6 +456,8 @@ impl Replica {
             self.plan_soon();
             return self.outbox.reply(ticket, Answer::Busy);
         }
+
+        // Restrict the command to the permissions of the deploy certificate.
         let command = match permissions {
             Some(permissions) => match limited(command, permissions) {
                 Some(command) => command,
@@ -460,6 +471,8 @@ impl Replica {
             },
             None => command,
         };
+
+        // The leader must hand over leadership before its own node is removed.
         let own_removal = Command::NodeRemove(self.config.node);
         match command {
             Command::Batch(all) if all.contains(&own_removal) => self.leave_first(ticket, all),
@@ -512,6 +525,7 @@ impl Replica {
         if self.pending.writes.len() >= REQUESTS_PENDING_MAX || !has_room {
             return self.outbox.reply(ticket, Answer::Busy);
         }
+
         match self.propose(request, fence, command) {
             Ok((term, index)) => {
                 let deadline = self.now.mono + REQUEST_TIMEOUT_MS;
@@ -551,17 +565,21 @@ impl Replica {
         let checks = proposal.command == Command::StateCheck;
         let stamp_ms = proposal.stamp_ms;
         let from = stamp_ms.max(self.state.stamp_ms);
+
         let (applied_at, outcome) =
             (self.config.build.apply)(&mut self.state, index, term, proposal);
         if checks {
             self.applied.record_check(index, &self.state);
         }
         self.digest_if_due(index, stamp_ms);
+
+        // Keep this node's clock in step with the timestamps in the log.
         let to = self.state.stamp_ms;
         if to < from && set_back {
             self.time.clock_mut().set_back(ClockSetBack { from, to }, self.now.mono);
         }
         self.time.clock_mut().applied(index, to, self.now.mono);
+
         if let CommandOutcome::Refused { code, why, .. } = &outcome
             && let CommandTopic::Declaration(project) = &topic
             && *code != "stale"
@@ -572,6 +590,9 @@ impl Replica {
             self.plan_soon();
             self.tasks.orders_changed();
         }
+
+        // Answer the waiting client. If the term differs, another leader's entry has replaced its
+        // write.
         let Some(waiting) = self.pending.writes.take(index) else { return };
         if waiting.term != term {
             let answer = lost_leadership();
@@ -645,7 +666,7 @@ impl Replica {
         self.leader_address().is_none().then(|| self.why_leaderless())
     }
 
-    /// Names the managers that are missing, as far as this node knows.
+    /// Explains why there is no leader, and names the managers that this node cannot reach.
     fn why_leaderless(&self) -> String {
         if let Some(problem) = self.damaged_store() {
             return problem.to_string();
@@ -658,6 +679,7 @@ impl Replica {
         {
             return why;
         }
+
         let Some(consensus) = self.seat.consensus() else {
             return self
                 .monitors
@@ -690,6 +712,7 @@ impl Replica {
                 group.voters.len()
             );
         }
+
         let why = self
             .monitors
             .returning
@@ -710,8 +733,8 @@ fn lost_leadership() -> Answer {
     }
 }
 
-/// The same command, but with these rights for the modules that it stores or returns to. `None`: it
-/// cannot have rights.
+/// Attaches a deploy certificate's permissions to a command that applies or rolls back a version.
+/// Returns `None` if the command cannot be restricted in this way.
 fn limited(command: Command, permissions: Permissions) -> Option<Command> {
     let (project, change) = match command {
         Command::Project { project, change } => (project, change),
@@ -768,6 +791,8 @@ fn may_write(
             }
         };
     };
+
+    // A script may write only while this node still leads in the term in which the script ran.
     let now = seat.consensus().filter(|c| c.is_leader()).map(|c| c.term());
     if now != Some(*term) {
         return Err((
@@ -778,6 +803,7 @@ fn may_write(
             ),
         ));
     }
+
     if let Some(permissions) = state.permissions_of(project) {
         // The services may still have rights that these modules lack.
         if state.script_of(project).is_some_and(|script| script.applied != script.version) {
@@ -792,6 +818,7 @@ fn may_write(
                 .map_err(|error| ("denied", error.into()))?;
         }
     }
+
     match op.topic() {
         CommandTopic::Keys(of) | CommandTopic::Service(of) | CommandTopic::Copies(of)
             if of == *project =>

@@ -90,6 +90,8 @@ impl Replica {
     /// is expensive and a waiting client reads the status after each change.
     fn status(&self) -> StatusView {
         let mut status = self.facts();
+
+        // Problems that affect only previews are shown as notes.
         let unplaced = self.with_plan_input(plan::unplaced).unwrap_or_default();
         let all = self.problems_with_previews(&unplaced).into_iter();
         let (of_previews, problems): (Vec<_>, _) =
@@ -98,6 +100,7 @@ impl Replica {
         status.notes.extend(of_previews.iter().map(Problem::to_string));
         status.problems.extend(self.notices_fail());
         status.problems.extend(self.state.unfilled_secrets());
+
         // A slow disk is only a note while there is a leader. Without a leader it is a problem,
         // because it may be preventing the election.
         let slow = self.monitors.disks.slow_disks(
@@ -112,6 +115,7 @@ impl Replica {
         } else {
             status.problems.extend(slow)
         }
+
         status.notes.extend(self.with_plan_input(plan::upgrade_note).flatten());
         status.notes.extend(self.with_plan_input(plan::users_note).flatten());
         status.notes.extend(self.with_plan_input(plan::load_notes).unwrap_or_default());
@@ -138,6 +142,7 @@ impl Replica {
         if let Some(leading) = &self.leading {
             status.notes.extend(leading.observed.conditions.image_notes(&self.state));
         }
+
         self.explain(&mut status.services, unplaced);
         status
     }
@@ -208,6 +213,7 @@ impl Replica {
         let group = self.seat.group();
         let events = &self.state.events;
         let specs = self.state.tasks.values().filter_map(|task| self.state.spec_of(task));
+
         StatusView {
             finishing_opens: self.state.ports_without_ipv6(),
             cluster: self.state.cluster,

@@ -48,7 +48,7 @@ enum UploadTarget {
     Folder(NodeId, String),
 }
 
-/// Numbers that change when a place needs a new backup.
+/// Values that change whenever a backup location needs a new cluster backup.
 #[derive(Clone, Copy, PartialEq)]
 struct Marks {
     urgent: u64,
@@ -167,7 +167,7 @@ impl Upload {
 }
 
 impl UploadTarget {
-    /// The plan reports this.
+    /// Whether the bucket's access key is missing. The plan reports that problem.
     fn lacks_key(&self, state: &State) -> bool {
         let UploadTarget::Bucket(bucket, key) = self else { return false };
         !bucket.uses_role() && !state.secrets.iter().any(|secrets| secrets.contains_key(key))
@@ -242,7 +242,7 @@ impl Replica {
         }
     }
 
-    /// Called by the leader after each plan.
+    /// Starts the next due upload of the cluster backup. The leader runs this after each plan.
     pub(in crate::logic::replica) fn upload_backup(&mut self) {
         let Some(leading) = &self.leading else { return };
         let uploads = &leading.uploads;
@@ -317,6 +317,7 @@ impl Replica {
                 format!("a backup can be restored only into a new cluster, but {why}"),
             );
         }
+
         // Wait until all entries are applied, because an unapplied entry may admit a second node.
         let is_idle = self.leads_settled()
             && self
@@ -329,6 +330,7 @@ impl Replica {
         let Some(keyring) = self.config.keyring.as_mut() else {
             return self.outbox.reply(ticket, Answer::Busy);
         };
+
         // The keyring becomes durable before the state does. If the process ends in between, no
         // harm is done: the cluster is still new, so nothing has been encrypted with either key.
         keyring.secrets_key = backup.secrets_key.as_bytes().to_vec();
@@ -347,7 +349,8 @@ fn mix(mark: u64, part: u64) -> u64 {
     codec::fingerprint(&(mark ^ part).to_le_bytes())
 }
 
-/// Changes with what a restore could not do without, and with all backups but frequent ones.
+/// Returns a value that changes with the data that a restore cannot do without, and with all volume
+/// backups except frequent ones.
 fn urgent_mark(state: &State) -> u64 {
     let times = state
         .repositories()

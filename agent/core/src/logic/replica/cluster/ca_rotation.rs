@@ -113,6 +113,7 @@ impl Replica {
                 Answer::Written { index: self.applied.index(), result: WriteResult::Done },
             );
         }
+
         let is_alive = |state| matches!(state, NodeState::Ready | NodeState::Draining);
         if let Some(absent) =
             self.state.nodes.values().find(|n| n.member.is_some() && !is_alive(n.state))
@@ -125,6 +126,7 @@ impl Replica {
             );
             return self.outbox.refuse(ticket, "waiting", why);
         }
+
         let settled = self.leads_settled()
             && self.pending.key_distribution.is_none()
             && !has_unapplied_ca(&self.seat, self.applied.index());
@@ -133,6 +135,8 @@ impl Replica {
         else {
             return self.outbox.reply(ticket, Answer::Busy);
         };
+
+        // Store the new keys locally, then send them to all other members.
         keys.term = consensus.term();
         let me = consensus.member();
         let ca = keys.ca.clone();

@@ -1,4 +1,4 @@
-//! Brings the results of the nodes' tests of themselves to the leader.
+//! Passes the results of the nodes' self-checks to the leader.
 
 use crate::logic::{kinds, replica::Replica};
 use disco_model::{
@@ -79,7 +79,8 @@ impl Replica {
         own.iter().filter_map(|one| one.clone().problem(self.config.name.clone()))
     }
 
-    /// Such a node must not take a seat, because it cannot store a vote.
+    /// Returns the problem if this node's store is damaged. Such a node must not join the Raft
+    /// group, because it cannot store a vote.
     pub(in crate::logic::replica) fn damaged_store(&self) -> Option<Problem> {
         self.own_problems().find(|problem| matches!(problem, Problem::NodeStoreDamaged { .. }))
     }

@@ -222,6 +222,7 @@ impl LeaderContact {
             .values()
             .filter(|n| n.member.is_some())
             .map(|n| ManagerAddress::to(n.id, moved.newest_address(n)));
+
         let is_removed =
             |node: &NodeId| self.removed.contains(node) || state.removed.contains(node);
         let mut addresses: Vec<ManagerAddress> = Vec::new();
@@ -330,6 +331,7 @@ impl Replica {
         } else {
             self.monitors.stranded.found_leader();
         }
+
         if leader.is_some() {
             self.contact.measure_round_trip(asked_at, self.now.mono);
             self.contact.leader = leader;
@@ -346,6 +348,7 @@ impl Replica {
                 if orders.tables.is_none_or(|tables| !tables.are_left_out) {
                     self.contact.projects = orders.projects.take();
                 }
+
                 self.contact.answered_at = self.now.mono;
                 self.contact.answered_by = self.contact.leader.as_ref().map(|(node, _)| *node);
                 if let Some((leader, address)) = self.contact.leader() {
@@ -420,6 +423,7 @@ impl Replica {
                     && self
                         .leader_address()
                         .is_some_and(|(leader, _)| self.contact.answered_by != Some(leader));
+
                 let has_news = has_no_state
                     || must_warn
                     || self.own_shutdown_change().is_some()
@@ -463,6 +467,7 @@ impl Replica {
         {
             return;
         }
+
         self.contact.begin_report(self.leading.is_some(), self.now);
         let term = self.seat.consensus().map_or(0, |consensus| consensus.term());
         let mut conditions = self.contact.conditions.send(term);
@@ -501,6 +506,7 @@ impl Replica {
             docker: self.contact.docker.clone(),
             old_processes: self.contact.old_processes.send(term),
         };
+
         let try_in_order = if report.leads {
             Vec::new()
         } else {

@@ -47,7 +47,8 @@ impl StateDigests {
         }
     }
 
-    /// `since`: when the entry at `index`, the newest, was applied.
+    /// Computes a digest once the log has been idle for a while. `since` is when the newest entry,
+    /// at `index`, was applied.
     pub(super) fn handle_pause(
         &mut self,
         index: u64,
@@ -68,8 +69,8 @@ impl StateDigests {
     }
 }
 
-/// Members estimate the size differently. With powers of two, a longer period always begins
-/// together with a shorter one.
+/// Returns the time between two digests. Members estimate the state's size differently, so periods
+/// grow in powers of two: a longer period always begins together with a shorter period.
 fn period_ms(consensus: &RaftNode) -> u64 {
     PERIOD_MS * (consensus.state_bytes() as u64).div_ceil(1 << 20).next_power_of_two()
 }

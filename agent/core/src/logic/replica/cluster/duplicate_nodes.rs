@@ -106,6 +106,7 @@ impl NodeProcesses {
             self.hear(report.node, config.boot, Some(&config.address.clone()), state, now);
         }
         self.hear(report.node, report.boot, Some(&report.address), state, now);
+
         let Some(record) = state.nodes.get(&report.node) else { return false };
         let has_moved = report.address != record.address;
         if report.node == config.node {
@@ -114,6 +115,7 @@ impl NodeProcesses {
         if has_moved && report.doubled {
             return true;
         }
+
         let (Some(leading), Some(processes)) = (leading, self.heard.get(&report.node)) else {
             return false;
         };
@@ -121,6 +123,8 @@ impl NodeProcesses {
             return false;
         };
         let own = &processes[place];
+
+        // Decide whether another process has a better claim to be this node.
         let keeps_place =
             |(other_place, other): (usize, &Process)| match (has_moved, own.overlaps(other)) {
                 _ if other_place == place => false,
@@ -137,6 +141,7 @@ impl NodeProcesses {
                 }
                 (false, false) => false,
             };
+
         // A new leader may not have heard from the other process yet.
         has_moved && leading.since + SILENT_MS > now
             || processes.iter().enumerate().any(keeps_place)

@@ -30,6 +30,7 @@ impl Replica {
         if !self.leads_settled() {
             return self.ask_again(ticket);
         }
+
         let Some(keyring) = &self.config.keyring else {
             return self.outbox.reply(ticket, Answer::Busy);
         };
@@ -43,6 +44,7 @@ impl Replica {
         if let Some(refusal) = compat::tokens::refuse_plain_join(token, &self.state) {
             return self.outbox.reply(ticket, refusal);
         }
+
         self.propose_for(
             ticket,
             None,
@@ -96,6 +98,7 @@ impl Replica {
         if let Some(refusal) = compat::tokens::refuse_plain_fetch(token, &self.state) {
             return self.outbox.reply(ticket, refusal);
         }
+
         let stamp_ms = self.time.reading(self.now.mono);
         let good = match token::check_launch(keyring, self.state.cluster, token) {
             Some(operation) => self
@@ -105,6 +108,7 @@ impl Replica {
                 .is_some_and(|i| !i.ended() && i.desired != InstanceDesired::Terminated),
             None => self.state.token_by_key(&token.key).is_some_and(|t| t.expires_ms > stamp_ms),
         };
+
         match good {
             true => self.outbox.reply(
                 ticket,

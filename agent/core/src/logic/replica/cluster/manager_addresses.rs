@@ -55,7 +55,7 @@ impl MovedManagers {
             .collect()
     }
 
-    /// Called when a member has sent a report to this node, although this node is not the leader.
+    /// Remembers the address from a member's report to this node, while there is no leader.
     pub(in crate::logic::replica) fn hear_address(
         &mut self,
         node: NodeId,

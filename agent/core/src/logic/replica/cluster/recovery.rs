@@ -35,8 +35,8 @@ const TERM_JUMP: u64 = 1 << 10;
 const ELECTS_WITHIN_MS: u64 = 10_000;
 
 impl Replica {
-    /// `lost`: the managers that are gone for good, according to the client. If it is empty, the
-    /// answer only lists the managers that do not answer.
+    /// Handles `disco recover`. `lost` lists the managers that the client declares permanently
+    /// lost. If it is empty, the answer only lists the managers that do not respond.
     pub(in crate::logic::replica) fn handle_recover(
         &mut self,
         ticket: RequestTicket,
@@ -161,12 +161,14 @@ fn check_lost(
             format!("node {present} is not one of the managers that do not answer"),
         ));
     }
+
     let group = seat.group();
     let is_lost =
         |member: &MemberId| state.node_of_member(*member).is_some_and(|n| lost.contains(&n.id));
     if !group.is_majority(|member| !is_lost(member)) {
         return Ok(());
     }
+
     // A majority seems to be left. But some of these managers may have given up their seats without
     // this node's knowledge, and then no election can succeed. So a recovery is still allowed if
     // three conditions hold. The client has named all silent managers. There has been no leader for
@@ -177,6 +179,7 @@ fn check_lost(
     if all_named && needed && contact.leaderless_for_ms(now) >= ELECTS_WITHIN_MS {
         return Ok(());
     }
+
     let left = group.voters.iter().filter(|m| !is_lost(m)).count();
     let all = group.voters.len();
     Err((

@@ -59,6 +59,7 @@ impl Replica {
                 Ok(())
             }
         };
+
         if let Err(error) = begun {
             return self.outbox.stop(true, error.to_string());
         }
@@ -104,6 +105,7 @@ impl Replica {
                 ),
             );
         }
+
         self.vacate();
         self.contact.added_by(from);
         self.config.keyring = Some(keyring.clone());

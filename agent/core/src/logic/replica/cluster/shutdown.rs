@@ -18,8 +18,8 @@ use disco_model::{
 
 /// Without a leader for this long, nobody can take a departing node's vote.
 const LEADERLESS_MS: u64 = 2_500;
-/// A departing leader that misses this many heartbeats has found nobody who stays. Further
-/// elections would only delay the stop.
+/// If a departing leader misses this many heartbeats, assume that all managers are stopping.
+/// Further elections would only delay the shutdown.
 const LAST_HEARTBEATS: u64 = 4;
 /// How long a node tries to announce its shutdown. This leaves time for an election.
 const ANNOUNCE_WITHIN_MS: u64 = 10_000;

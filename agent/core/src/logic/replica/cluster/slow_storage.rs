@@ -48,7 +48,8 @@ impl DiskLatencies {
         counted.copied().chain(self.begun.map(|begun| now - begun)).max().unwrap_or_default()
     }
 
-    /// The leader knows about all managers; any other node knows only about itself.
+    /// Returns a problem for each manager with a slow disk. The leader knows about all managers;
+    /// any other node knows only about itself.
     pub(in crate::logic::replica) fn slow_disks(
         &self,
         state: &State,

@@ -153,10 +153,12 @@ impl StaleMemberCheck {
             }
             return self.asking.iter_mut().for_each(|asking| asking.answered.extend([node]));
         }
+
         let was_recovered = log.epoch > state.epoch;
         if was_recovered || self.is_asking() {
             self.committed = self.committed.max(log.committed);
         }
+
         if let Some(asking) = &mut self.asking {
             asking.answered.insert(node);
             let group = consensus.membership();
@@ -174,6 +176,7 @@ impl StaleMemberCheck {
                     self.preferred = (self.preferred.0.max(log.last), now + PREFERRED_MS);
                 }
             }
+
             // A leader's answer is enough to stop asking. The exception is a leader from before a
             // recovery (with a lower epoch), because it does not know what this member has
             // acknowledged since. An older build sends neither term nor epoch, so its answer is
@@ -231,11 +234,13 @@ impl Replica {
         ) {
             self.monitors.returning.stop_asking();
         }
+
         let is_removed = self.tasks.is_removed();
         let Some(consensus) = self.seat.consensus_mut() else { return false };
         if is_removed && consensus.is_leader() {
             consensus.follow_in(0);
         }
+
         let supported = if is_removed {
             SupportedCandidates::NONE
         } else {

@@ -24,8 +24,8 @@ use std::ops::Range;
 
 /// How long an outvoted leader leaves the elections to the others.
 const ABSTAINS_MS: u64 = 15_000;
-/// If it leads and is outvoted again within this time, the others do not agree among themselves
-/// either. Then its state counts.
+/// If a node leads and is outvoted again within this time, the other managers do not agree among
+/// themselves either. The leader's state then prevails.
 const PREVAILS_MS: u64 = 60_000;
 const SNAPSHOT_EVERY_MS: u64 = 10_000;
 /// For how long the status has a problem, and then a note, about data that was set aside.
@@ -54,8 +54,8 @@ impl StateComparison {
     }
 }
 
-/// Earlier releases have another digest. A program on trial is compared by `disco upgrade`, which
-/// goes back if it differs.
+/// Whether this node takes part in state comparisons. Earlier releases compute a different digest.
+/// A program on trial is instead checked by `disco upgrade`, which rolls back if the state differs.
 pub(super) fn compares(state: &State, config: &Config) -> bool {
     state.allows(kinds::COMPARED_STATES) && config.on_trial.is_none() && state.nodes.len() > 1
 }
@@ -113,6 +113,7 @@ impl Replica {
             consensus.set_suspended(member, false);
             return true;
         };
+
         // A former member must not count as heard before its report has led to
         // `check_former_member`.
         let has_left = self.state.nodes[&from].seated && !consensus.membership().contains(member);
@@ -125,6 +126,7 @@ impl Replica {
         {
             return true;
         }
+
         let verdict = leading.verdicts.0.entry(member).or_default();
         if verdict.former == Some(facts.incarnation) {
             return false;
@@ -157,6 +159,8 @@ impl Replica {
                 now,
             );
         }
+
+        // The rest applies only to a leader that has found a differing state.
         let Some(leading) =
             self.leading.as_mut().filter(|leading| leading.verdicts.differing().next().is_some())
         else {
@@ -176,6 +180,7 @@ impl Replica {
             );
             return true;
         }
+
         let odd = verdicts.differing().find(|(_, odd)| {
             odd.may_be_replaced(now) && (is_outvoted || verdicts.outvote(odd, me, &group))
         });
@@ -235,7 +240,8 @@ impl Replica {
         );
     }
 
-    /// Call it after this node has dropped a state that differed.
+    /// Forgets the task orders and logs a warning, after this node has discarded a state that
+    /// differed from the cluster's.
     pub(super) fn disown_state(&mut self) {
         self.tasks.forget_orders();
         let text = format!(

@@ -12,7 +12,7 @@ const REPLACED_EVERY_MS: u64 = 30_000;
 #[derive(Default)]
 pub(in crate::logic::replica) struct StateMismatches(pub BTreeMap<MemberId, Verdict>);
 
-/// It is about one incarnation of a member.
+/// The result of comparing the leader's state with that of one incarnation of a member.
 #[derive(Clone, Copy, Default)]
 pub(in crate::logic::replica) struct Verdict {
     pub incarnation: u64,
@@ -62,8 +62,8 @@ impl Verdict {
         self.is_suspended() || self.differs_at.is_some()
     }
 
-    /// If only its digest differs, a member still stores the right entries, so it counts until its
-    /// data is replaced.
+    /// Whether replication to the member is suspended. If only its digest differs, the member still
+    /// stores the right entries, so it counts toward the quorum until its data is replaced.
     pub(super) fn is_suspended(&self) -> bool {
         self.has_forked || self.replacing.is_some()
     }

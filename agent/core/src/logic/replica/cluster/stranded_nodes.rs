@@ -36,7 +36,7 @@ pub(in crate::logic::replica) struct StrandedNodes {
 }
 
 impl StrandedNodes {
-    /// Runs on the leader.
+    /// Tells lost nodes the leader's address. Runs on the leader.
     pub(in crate::logic::replica) fn invite_lost_nodes(
         &mut self,
         state: &State,

@@ -53,8 +53,8 @@ const LOOKS_BEFORE_REPORT: u32 = 4;
 /// long, in case the clock was wrong.
 const EXPIRED_AGAIN_MS: u64 = 3_600_000;
 
-/// The nodes answer a challenge only when they know of its order, and a worker asks for news once a
-/// second.
+/// How long a new order waits so that all nodes learn of it. A node can answer a challenge only for
+/// an order that it knows, and workers poll once a second.
 const ORDER_SPREADS_MS: u64 = 3_000;
 
 impl Replica {
@@ -113,6 +113,8 @@ impl Replica {
         if leading.observed.end(id & 0xffff_ffff).is_none() {
             return;
         }
+
+        // Decide when the next step for this name may run.
         match &outcome {
             CertificateResult::Pending { wait_ms } | CertificateResult::NotNow { wait_ms, .. } => {
                 leading.observed.order_waits(name, *wait_ms, now)
@@ -128,6 +130,7 @@ impl Replica {
             }
             _ => leading.observed.order_moved(name),
         }
+
         self.plan_soon();
         let Some(command) = self.after_step(name, outcome) else { return };
         if !self.execute(Decision::Propose(command))
@@ -147,6 +150,7 @@ impl Replica {
         let failed = |why: &str, wait_ms| {
             self.with_plan_input(|input| plan::order_failed(input, name, why, wait_ms))
         };
+
         let change = match outcome {
             CertificateResult::AccountMade { key, thumbprint } => {
                 CertificateChange::Account(AcmeAccount {
@@ -273,6 +277,7 @@ fn certificate_call(
         }
         CertificateStep::Order(name) | CertificateStep::Continue(name) => name.clone(),
     };
+
     let authority = authority(state, config)?.clone();
     let account = state.acme_account()?;
     let thumbprint = account.thumbprint.clone();
@@ -291,6 +296,7 @@ fn certificate_call(
             dns,
         });
     }
+
     let order = state.certificate(&name)?.order_at(&authority.url)?;
     let key = if order.is_finalized {
         Some(open_certificate_key(&name, &order.key, config)?)

@@ -21,7 +21,8 @@ use std::collections::BTreeMap;
 
 /// The time between rounds while a failure is not certain yet. Each probe has ended by then.
 const RETRY_MS: u64 = 4_000;
-/// A peer that has stopped is lost before it has failed this often, and then no longer needed.
+/// How many probes must fail before a peer is reported. A peer that has stopped is marked as lost
+/// sooner, and is then no longer probed.
 const FAILURES_MIN: u32 = 4;
 
 #[derive(Debug, Default)]
@@ -86,7 +87,8 @@ impl PeerProbes {
 }
 
 impl Replica {
-    /// This needs no deadline, because Raft's ticks or the reports wake a node often enough.
+    /// Starts a round of probes if one is due. This needs no deadline, because Raft's ticks or the
+    /// reports wake a node often enough.
     pub(in crate::logic::replica) fn probe_peers_if_due(&mut self) {
         if !self.contact.probes.is_due(self.now.mono) || self.outbox.has_stopped() {
             return;
@@ -102,7 +104,7 @@ impl Replica {
         }
     }
 
-    /// With their addresses.
+    /// Returns the peers that this node must be able to reach, with their addresses.
     fn needed_peers(&self, leader: NodeId) -> BTreeMap<NodeId, String> {
         let mut peers = BTreeMap::new();
         if self.seat.is_member() {

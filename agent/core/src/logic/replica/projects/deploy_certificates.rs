@@ -20,7 +20,8 @@ use disco_model::{
 const BEFORE_SEED: [u8; 16] =
     [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
-/// Makes passes for new tasks, and replaces the tasks whose passes are old or from an earlier CA.
+/// Issues deploy certificates (passes) for new tasks, and replaces the tasks whose certificates are
+/// old or from an earlier CA.
 pub(in crate::logic::replica) fn pass_changes(
     state: &State,
     config: &Config,

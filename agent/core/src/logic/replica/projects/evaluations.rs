@@ -1,4 +1,4 @@
-//! Seals what a script has declared, and opens it again.
+//! Encrypts and decrypts the stored result of evaluating a script.
 
 use crate::logic::{kinds, replica::Replica, seal::SecretCipher};
 use disco_model::{
@@ -16,7 +16,7 @@ use disco_model::{
 use std::collections::BTreeMap;
 
 impl Replica {
-    /// `None` until the upgrade is finished.
+    /// Encrypts a script's evaluation for storage. Returns `None` until the upgrade is finished.
     pub(super) fn seal_evaluation(
         &self,
         project: &ProjectName,
@@ -37,7 +37,8 @@ impl Replica {
     }
 }
 
-/// `None`: this cluster has not made it from these modules of this project.
+/// Decrypts a stored evaluation. Returns `None` unless this cluster encrypted it for these modules
+/// of this project.
 pub(super) fn open_evaluation(
     keyring: &Keyring,
     project: &ProjectName,
@@ -55,7 +56,8 @@ pub(super) fn open_evaluation(
     Some(Box::new(Evaluation { declaration, warnings, fingerprint, has_hooks, responses }))
 }
 
-/// The encoding of a spec lacks `if_exposed`, because the state has only resolved specs.
+/// Encodes an evaluation. `if_exposed` is added separately: the encoding of a spec omits it,
+/// because the state has only resolved specs.
 fn encode(evaluation: &Evaluation) -> Vec<u8> {
     let Evaluation { declaration, warnings, .. } = evaluation;
     let publics = declaration.services.values().filter_map(|spec| spec.public.as_ref());

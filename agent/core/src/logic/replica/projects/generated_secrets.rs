@@ -1,4 +1,4 @@
-//! Draws the values of `secret(NAME, { generate })`.
+//! Generates the random values of `secret(NAME, { generate })`.
 //!
 //! Two leaders may each draw one. The state keeps the first (`State::secrets_generated`), and no
 //! task gets a value before the state has it.
@@ -10,9 +10,9 @@ use disco_model::{
     projects::secret::SecretValue,
 };
 
-/// They need no quotes in a URL, a shell or SQL.
+/// The characters of generated secrets. They need no escaping in a URL, a shell or SQL.
 const ALPHABET: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
-/// Keeps a command small. The next plan draws the rest.
+/// The maximum number of secrets in one command. The next plan generates the rest.
 const SECRETS_AT_ONCE: usize = 64;
 
 pub(in crate::logic::replica) fn generate_missing(

@@ -1,4 +1,4 @@
-//! Seals secrets for the log, and opens them again, with the cluster's key.
+//! Encrypts (seals) secrets for the log, and decrypts (opens) them, with the cluster's key.
 
 use super::{evaluations::open_evaluation, variables::Composer};
 use crate::logic::{
@@ -91,7 +91,7 @@ pub(in crate::logic::replica) fn seal_run(
     Ok(sealed)
 }
 
-/// The version for the log.
+/// Turns a draft into a version for the log, by encrypting its secrets and source files.
 ///
 /// # Errors
 /// Which secret is not allowed, and why.
@@ -106,6 +106,7 @@ pub(in crate::logic::replica) fn seal_version(
     {
         return Err("the plan was made for other modules; run the command again".into());
     }
+
     let sealer = SecretCipher::new(&keyring.secrets_key);
     let mut secrets = SealedSecrets::new();
     let composer = Composer { cipher: &sealer, state, project };
@@ -128,6 +129,7 @@ pub(in crate::logic::replica) fn seal_version(
         };
         secrets.insert(name, StackSecret { stack, value: sealed.into(), composition });
     }
+
     let sender = draft.sender.and_then(|key| Some(state.admins.as_ref()?.find(&key)?.name.clone()));
     let [author, subject] = [sender.or(draft.commit_author), draft.commit_subject].map(|text| {
         if state.allows(kinds::FAILED_UPDATES) {
@@ -141,6 +143,7 @@ pub(in crate::logic::replica) fn seal_version(
         .map(|sources| seal(&sealer, &sources_name(project), &sources).map(ByteVec::from))
         .transpose()
         .map_err(|why| format!("the Compose files are kept like a secret: {why}"))?;
+
     Ok(ProjectVersion {
         files: draft.files,
         base: draft.base,
@@ -156,7 +159,8 @@ pub(in crate::logic::replica) fn seal_version(
     })
 }
 
-/// No secret has this name, so no request opens a secret in place of the sources.
+/// Returns the name under which a version's source files are encrypted. No secret can have this
+/// name, so a request for the sources can never decrypt a secret.
 fn sources_name(project: &ProjectName) -> SecretName {
     SecretName::new(project.clone(), "disco sources")
 }

@@ -103,7 +103,8 @@ pub(in crate::logic::replica) fn project_status(
     status
 }
 
-/// If the service waits for one of another project, hides what is wrong with that one.
+/// If the service waits for a service of another project, hides the details of that other service's
+/// problem.
 fn hide_foreign_cause(view: &mut ServiceView, problems: &mut [Problem], project: &ProjectName) {
     let (Condition::Progressing(cause) | Condition::Blocked(cause) | Condition::Failed(cause)) =
         &mut view.condition
@@ -133,7 +134,8 @@ struct Ownership<'a> {
 }
 
 impl Ownership<'_> {
-    /// A bind mount is named by its path, so it belongs to the projects that use it.
+    /// Whether the volume belongs to this project. A bind mount is named by its path, so it belongs
+    /// to the projects that use it.
     fn has_volume(&self, name: &str) -> bool {
         if name.starts_with('/') && self.state.users_of_volume(name).next().is_some() {
             self.state.users_of_volume(name).any(|service| self.project.owns(service))

@@ -30,7 +30,8 @@ struct Piece {
 }
 
 impl Composer<'_> {
-    /// The value that tasks get. `None`: it would be too long.
+    /// Returns a secret's value as tasks get it, with variable overrides applied. Returns `None` if
+    /// the value would be too long.
     pub(super) fn overridden(&self, value: &[u8], composition: &Composition) -> Option<Vec<u8>> {
         let mut whole = Vec::new();
         for Piece { mut bytes, variable } in split(value, &composition.uses)? {
@@ -71,11 +72,13 @@ impl Composer<'_> {
                         "with its variables, it has more than {SECRET_BYTES_MAX} bytes"
                     ));
                 }
+
                 let Some(used) = variable else {
                     frame.extend(&whole[start..]);
                     continue;
                 };
-                // No text has this byte.
+
+                // Mark the variable's position with a byte that never occurs in UTF-8.
                 frame.extend([0xff, u8::from(is_quoted)]);
                 let key = match &used.deploy_secret {
                     Some(name) => SecretName::new(ProjectName::FIRST, name),
@@ -91,6 +94,7 @@ impl Composer<'_> {
                 });
             }
         }
+
         Ok((whole, Composition { uses, frame: codec::fingerprint(&self.seal(secret, &frame)) }))
     }
 
@@ -110,6 +114,7 @@ impl Composer<'_> {
                 self.open(&SecretName::new(ProjectName::FIRST, name)).as_ref() == Some(&piece.bytes)
             })
             .cloned();
+
         let overriding = self.state.override_of(self.project, &used).map(|(key, _)| key);
         let bytes = match (kept, overriding) {
             (None, None) => Some(piece.bytes),
@@ -173,7 +178,8 @@ impl Composer<'_> {
     }
 }
 
-/// `None`: the uses overlap, or lie outside of the value.
+/// Splits a value into plain text and variables. Returns `None` if the uses overlap, or lie outside
+/// of the value.
 fn split<'a>(value: &[u8], uses: impl IntoIterator<Item = &'a VariableUse>) -> Option<Vec<Piece>> {
     let mut pieces = Vec::new();
     let mut end = 0;

@@ -31,7 +31,8 @@ pub(in crate::logic::replica) struct NodeImages {
 }
 
 impl NodeImages {
-    /// `is_current`: the state is as new as the node's tasks. Otherwise only managers can tell.
+    /// Returns the nodes from which to fetch an image. `is_current` says that the state is as new
+    /// as the node's tasks. If it is not, only the managers are returned.
     fn sources(
         &self,
         digest: Digest,

@@ -44,7 +44,8 @@ const ALWAYS_PROVED_BYTES_MAX: u64 = 512 << 20;
 /// Other backups of at most this size are read back whole about once a day, and before an update.
 const DAILY_PROVED_BYTES_MAX: u64 = 64 << 20;
 const DAILY_MS: u64 = 20 * 3_600_000;
-/// How often a backup is tried while its keeper makes room. That takes up to five minutes.
+/// How often a backup is tried while the node that stores it frees disk space. That takes up to
+/// five minutes.
 const TRIES_FOR_ROOM: u32 = 14;
 
 /// What the leader remembers of an order until its outcome arrives.
@@ -81,6 +82,7 @@ impl Replica {
             )?),
             Err(why) => Err(why),
         };
+
         self.leading.as_mut()?.observed.begin(CallKey::CopyVolume(volume), self.now.mono);
         match order {
             Ok(order) => {
@@ -131,8 +133,8 @@ impl Replica {
         })
     }
 
-    /// Whether a backup that has found no room should wait for the keeper to make some, and not
-    /// fail. A first backup may never fit.
+    /// Whether a backup that ran out of disk space should wait for old data to be deleted, instead
+    /// of failing. A first backup does not wait, because it may never fit.
     fn awaits_room(&self, repository: u64) -> bool {
         let Some(node) = self
             .state
@@ -234,6 +236,7 @@ impl Replica {
         };
         leading.observed.end_key(key);
         let ordered = leading.backup_orders.remove(&number).unwrap_or_default();
+
         // After damage, the next attempt has another repository or another snapshot.
         if !matches!(outcome, CopyOutcome::Failed(_) | CopyOutcome::Full(_) | CopyOutcome::Busy) {
             leading.observed.succeeded(key);
@@ -242,6 +245,7 @@ impl Replica {
         // entry below is applied.
         leading.observed.back_off(key, self.now.mono);
         let has_patience = leading.observed.tries_of(key) <= TRIES_FOR_ROOM;
+
         let is_standby = self.state.standby_by_number(volume).is_some();
         if is_standby || ordered.unpacks.is_some() {
             let images =
@@ -260,6 +264,8 @@ impl Replica {
             }
             return;
         }
+
+        // Translate the outcome into a change of the state.
         let is_new = self
             .state
             .trashed_volumes()
@@ -342,6 +348,7 @@ impl Replica {
             }
             (CopyOutcome::Busy, _) => return,
         };
+
         if let (VolumeChange::CopyFailed { is_full: true, .. }, Some(leading)) =
             (&change, &mut self.leading)
         {
@@ -406,6 +413,7 @@ fn copy_order(
         .map(|(name, record)| (name, record.node))
         .or(standby.map(|standby| (standby.name.as_str(), standby.node)))?;
     let at_ms = time.reading(now);
+
     // These defaults are for moves and restores, which skip no files and have no rate limit.
     let plain = CopyOrder {
         repository,
@@ -433,6 +441,8 @@ fn copy_order(
         step: None,
         images: Vec::new(),
     };
+
+    // A move, a restore and a standby each need their own kind of order.
     if let Some(moving) = state.moving()
         && let Some(part) = moving.next_part().filter(|part| part.new == volume)
     {
@@ -484,6 +494,8 @@ fn copy_order(
             ..plain
         });
     }
+
+    // Otherwise, this is a backup.
     let target = state.repository(repository)?;
     let how = state.backup_of(name).clone();
     let running = state
@@ -576,7 +588,8 @@ fn images_with_logins<'a>(
     images
 }
 
-/// Every manager can derive the secret of each repository, so no log entry contains it.
+/// Derives a repository's secret from the cluster's key. Every manager can do so, so no log entry
+/// contains the secret.
 pub(super) fn repository_secret(
     repository: u64,
     state: &State,

@@ -43,6 +43,7 @@ impl Replica {
                 text: format!("the call {key:?} failed: {why}"),
             });
         }
+
         let Some(leading) = &mut self.leading else { return };
         let observed = &mut leading.observed;
         // Back off even after a success, so that the plan does not repeat the call before the entry
@@ -54,6 +55,7 @@ impl Replica {
             }
             return;
         };
+
         let Some(disk) = state.disk(number).filter(|disk| disk.turn == turn) else { return };
         let why = match outcome {
             ProviderResult::Disk(DiskAnswer::Changed(DiskChange::Found(at)))

@@ -64,8 +64,9 @@ impl Replica {
         self.outbox.reply(ticket, answer);
     }
 
-    /// Other nodes get their lease in the answer to a report. The leader does not report to itself,
-    /// so it asks the majority for a confirmation directly.
+    /// Renews the leader's own lease if it is due. Other nodes get their lease in the answer to a
+    /// report. The leader does not report to itself, so it asks the majority for a confirmation
+    /// directly.
     pub(in crate::logic::replica) fn ask_for_own_lease(&mut self) {
         let is_due = || self.tasks.supervisor().lease_due().is_some_and(|at| at <= self.now.mono);
         if self.leads_settled()

@@ -71,7 +71,8 @@ impl Replica {
     }
 }
 
-/// Any user of a node can connect to DRBD's port, so the secret comes from a key of the cluster.
+/// Returns the peer's address and the shared secret for a DRBD connection. Any user of a node can
+/// connect to DRBD's port, so the secret is derived from a cluster key.
 fn peer(state: &State, keyring: &Keyring, order: &MirrorOrder) -> Option<MirrorPeer> {
     let node = match order.step {
         MirrorStep::Listen => state.mirrored_volume(order.number)?.node,

@@ -58,7 +58,8 @@ impl Replica {
         }
     }
 
-    /// Called after a hook, for which the script may have been loaded again.
+    /// Records whether the script now declares something other than what is deployed. Called after
+    /// a hook, for which the script may have been loaded again.
     pub(super) fn note_drift(&self, timetable: &mut HookTimetable, has_drifted: bool) {
         let set = self.state.script_of(&timetable.project).and_then(|script| script.current());
         // Without a stored evaluation, a run is compared only with the first one of this term.

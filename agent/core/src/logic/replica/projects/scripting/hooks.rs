@@ -34,7 +34,8 @@ const REST_MS_MIN: u64 = 200;
 const REST_MS_MAX: u64 = 60_000;
 /// After this long, records that have not reached the state are proposed again.
 const SAVE_AGAIN_MS: u64 = 1_000;
-/// A turn further ahead comes from a wrong clock, and must not hold its timer back.
+/// A timer's recorded run that is further in the future than this comes from a wrong clock, and
+/// must not delay the timer.
 const AHEAD_MS_MAX: u64 = 3_600_000;
 const GONE: &str = "the script no longer has this hook";
 
@@ -51,7 +52,7 @@ pub(super) struct Hooks {
     begun: Option<Call>,
     /// The fingerprint of the records that were last proposed, and when to repeat that.
     proposed: Option<(u64, u64)>,
-    /// How many calls found no room in this term.
+    /// How many calls were dropped in this term because the queue was full.
     pub dropped: u64,
 }
 
@@ -66,7 +67,7 @@ struct Hook {
     due: Option<u64>,
     /// The same by the wall clock, for a timer that follows it.
     due_ms: Option<u64>,
-    /// Consecutive ones.
+    /// The number of consecutive failures.
     failures: u32,
 }
 
@@ -74,7 +75,8 @@ struct Call {
     hook: String,
     /// JSON.
     argument: String,
-    /// `None`: a person has asked for it.
+    /// The timer run, event or key version that triggered the call. `None` if a user requested the
+    /// call.
     position: Option<u64>,
     ticket: Option<RequestTicket>,
 }
@@ -84,8 +86,9 @@ impl Hooks {
         Hooks { event, ..Hooks::default() }
     }
 
-    /// Takes what the modules of `version` have registered. A hook that was there before goes on
-    /// where it was. Returns the errors that an earlier leader has stored for this version.
+    /// Replaces the hooks with those that the modules of `version` have registered. An existing
+    /// hook keeps its position. Returns the errors that an earlier leader has stored for this
+    /// version.
     pub(super) fn register(
         &mut self,
         registrations: Vec<HookRegistration>,
@@ -104,6 +107,7 @@ impl Hooks {
             if let RegistrationKind::Every { interval_ms } = &mut registration.kind {
                 *interval_ms = (*interval_ms).max(EVERY_MS_MIN);
             }
+
             let name =
                 match all.iter().filter(|it| it.registration.kind == registration.kind).count() {
                     0 => registration.kind.to_string(),
@@ -125,6 +129,7 @@ impl Hooks {
                     Hook::new(name, registration, record, now)
                 }
             };
+
             // A preview would repeat production's scheduled chores, once for each branch.
             let is_off = matches!(hook.registration.kind, RegistrationKind::Schedule(_))
                 && state.is_of_preview(&project.full_name(""));
@@ -133,6 +138,8 @@ impl Hooks {
             }
             all.push(hook);
         }
+
+        // Fail the calls of hooks that no longer exist.
         let is_gone = |call: &mut Call| all.iter().all(|hook| hook.name != call.hook);
         if let Some(call) = self.begun.take_if(is_gone) {
             call.fail(GONE, outbox);
@@ -176,6 +183,7 @@ impl Hooks {
                 position: Some(position),
                 ticket: None,
             };
+
             match &hook.registration.kind {
                 RegistrationKind::On { event } => {
                     // Event ids are ascending, and usually no event is new.
@@ -205,6 +213,8 @@ impl Hooks {
                 }
             }
         }
+
+        // Queue the calls. If the queue is full, drop the oldest call that no user waits for.
         self.event = newest;
         of_events.sort_by_key(|call| call.position);
         for call in due.into_iter().chain(of_events) {
@@ -253,7 +263,8 @@ impl Hooks {
         Ok(())
     }
 
-    /// Chooses the next call, unless there is one. `poll_call` has it once the state knows of it.
+    /// Chooses the next call, unless a call has already begun. `poll_call` returns it once the
+    /// replicated state has recorded it.
     pub(super) fn begin_next(
         &mut self,
         project: &ProjectName,
@@ -283,7 +294,8 @@ impl Hooks {
         Some(ScriptHook::Registered { number, argument: call.argument.clone() })
     }
 
-    /// What the script's log calls the hook of `poll_call`, and whether a person waits for it.
+    /// Returns the current hook's name for the script's log, and whether a user waits for its
+    /// result.
     pub(super) fn describe_call(&self) -> Option<(String, bool)> {
         let call = self.begun.as_ref()?;
         let function = &self.find(&call.hook)?.registration.function;
@@ -291,7 +303,7 @@ impl Hooks {
         Some((name.clone(), call.ticket.is_some()))
     }
 
-    /// The call of `poll_call` has ended. Returns the name of its hook.
+    /// Records the result of the call from `poll_call`. Returns the name of its hook.
     pub(super) fn handle_end(
         &mut self,
         result: HookResult,
@@ -335,7 +347,7 @@ impl Hooks {
         }
     }
 
-    /// These timers stay off until the script is loaded again.
+    /// Stops these timers until the script is loaded again.
     pub(super) fn stop_timers(&mut self, numbers: &[u32]) {
         for hook in self.all.iter_mut().flatten() {
             if numbers.contains(&hook.registration.number) {
@@ -350,7 +362,7 @@ impl Hooks {
         calls.for_each(|call| call.fail(why, outbox));
     }
 
-    /// What to propose, so that the state has the present records.
+    /// Returns the changes to propose so that the replicated state has the current hook records.
     pub(super) fn poll_changes(
         &mut self,
         project: &ProjectName,
@@ -377,7 +389,7 @@ impl Hooks {
         Some(changes)
     }
 
-    /// `is_loaded`: whether calls are queued now.
+    /// Returns when the next timer or retry is due. Timers count only if the script `is_loaded`.
     pub(super) fn deadline(&self, is_loaded: bool) -> Option<u64> {
         let save = self.proposed.map(|(_, again)| again);
         if !is_loaded {
@@ -449,7 +461,8 @@ impl Hook {
         Hook { name, registration, is_stored, record, seen, due: None, due_ms: None, failures: 0 }
     }
 
-    /// `is_resumed`: an earlier leader has run this timer.
+    /// Schedules the timer's first call. `is_resumed` is true if an earlier leader has run this
+    /// timer.
     fn start_timer(&mut self, is_resumed: bool, now: Now) {
         match self.registration.kind {
             RegistrationKind::Every { interval_ms } if !self.is_stored => {

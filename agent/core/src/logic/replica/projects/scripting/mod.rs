@@ -383,6 +383,7 @@ fn script_call(
         // have chosen.
         by_name.extend(state.images_of_services(&project));
     }
+
     let images = KnownImages {
         by_name,
         kept: state.kept_tags(&project),

@@ -32,7 +32,8 @@ impl Replica {
         self.run_fingerprint(name, spec).is_some_and(|own| self.script.planned_runs.contains(&own))
     }
 
-    /// The fingerprint depends on the cluster's key, so a client cannot construct a collision.
+    /// Returns the fingerprint of a planned run. It depends on the cluster's key, so a client
+    /// cannot construct a collision.
     fn run_fingerprint(&self, name: &str, spec: &ServiceSpec) -> Option<u64> {
         let cipher = SecretCipher::new(&self.config.keyring.as_ref()?.secrets_key);
         let sealed = cipher.seal(name.as_bytes(), &codec::encode(&without_flags(spec)));

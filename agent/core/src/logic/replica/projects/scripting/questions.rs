@@ -70,6 +70,7 @@ impl HookScheduler {
             };
             let Some(at) = self.questions.iter().position(is_free) else { return };
             let Some(question) = self.questions.remove(at) else { return };
+
             let timetable =
                 self.timetables.iter().find(|timetable| timetable.project == question.project);
             let modules = match (&question.modules, timetable) {
@@ -84,6 +85,7 @@ impl HookScheduler {
                     continue;
                 }
             };
+
             let term = self.term.unwrap_or(0);
             let mut call =
                 script_call(question.project.clone(), modules, term, question.hook.clone(), state);
@@ -147,7 +149,8 @@ impl Replica {
         }
     }
 
-    /// The modules of a plan have the version 0.
+    /// Returns the modules to plan: a draft, or the target of a rollback. They get the version 0,
+    /// which marks a plan.
     fn version_to_plan(
         &self,
         project: &ProjectName,
@@ -217,11 +220,13 @@ impl Replica {
         if self.script.term.is_none() {
             return self.outbox.reply(ticket, Answer::Busy);
         }
+
         let Some(timetable) = self.script.timetables.iter_mut().find(|it| it.project == *project)
         else {
             let why = format!("there is no project `{project}`");
             return self.outbox.refuse(ticket, "not_found", why);
         };
+
         let is_loading = timetable.loaded.is_some() && timetable.configured.is_none();
         let answer = match run {
             _ if is_loading && timetable.failures == 0 => Answer::Busy,
@@ -266,6 +271,7 @@ impl Replica {
             registry_without_login = registry;
             Err(error)
         });
+
         let answer = match (&question.modules, outcome) {
             (Some(set), Ok(report)) => Answer::Planned(Box::new(ApplyPlan {
                 output,
@@ -311,6 +317,8 @@ impl Replica {
             .filter(|(name, _)| is_partial && !declared.leaves(name))
             .map(|(name, spec)| (name.clone(), spec.clone()));
         let chosen = state.allows(kinds::SCOPES).then(|| chosen.collect());
+
+        // Run the checks that an apply would run. The first failure becomes the plan's error.
         let mut secrets = state.secret_changes(project, set, question.is_return);
         let checked = state.check_declaration(
             project,
@@ -335,6 +343,7 @@ impl Replica {
             None
         };
         let checked = checked.and_then(|()| unsent.map_or(Ok(()), Err));
+
         let is_early = declared.kind() >= kinds::COMPOSE && !state.allows(declared.kind());
         let others = state
             .services
@@ -347,6 +356,7 @@ impl Replica {
             .iter()
             .flat_map(|all| all.disks.values().copied())
             .fold(before, u32::max);
+
         let mut of_return = Vec::new();
         let mut shared = Vec::new();
         if question.is_return {
@@ -359,6 +369,7 @@ impl Replica {
         } else {
             shared = plan::shared_with_orphans(state, project, &declared, &report.left_out);
         }
+
         let concerned = declared.services.iter().filter(|(name, _)| !declared.leaves(name));
         let (mut changes, summary) =
             plan::changes_with_summary(state, project, &declared, set, question.is_return);
@@ -368,6 +379,7 @@ impl Replica {
         } else {
             None
         };
+
         ApplyPlan {
             written_folders: concerned
                 .flat_map(|(name, spec)| WrittenFolder::all_of(name, spec))

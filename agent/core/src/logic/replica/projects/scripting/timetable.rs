@@ -29,7 +29,8 @@ use std::{collections::VecDeque, mem, sync::Arc};
 
 const RETRY_MS_MIN: u64 = 1_000;
 const RETRY_MS_MAX: u64 = 60_000;
-/// A reload that succeeded hours later would change services with nobody there.
+/// A reload is abandoned after this many failures. If it succeeded hours later, it would change
+/// services while nobody is watching.
 const RELOAD_FAILURES_MAX: u32 = 3;
 pub(super) const CONFIGURE: &str = "configure()";
 pub(super) const LEADER: &str = "leader()";
@@ -138,8 +139,8 @@ impl HookScheduler {
         timetable.loaded = modules;
     }
 
-    /// Ends the project's executors, so that its script is loaded again. A call that runs is cut
-    /// off, because it could hold up an apply for minutes. The others go on waiting.
+    /// Stops the project's executors, so that its script is loaded again. A running call is
+    /// aborted, because it could delay an apply for minutes. Queued calls keep waiting.
     pub(super) fn reset_script(
         &mut self,
         timetable: &mut HookTimetable,
@@ -312,7 +313,7 @@ impl Replica {
         timetable.retry_at = u64::MAX;
     }
 
-    /// `configure` or `leader` has failed.
+    /// Schedules a retry with exponential backoff after `configure` or `leader` has failed.
     fn retry_later(&mut self, timetable: &mut HookTimetable, hook: &str, error: String) {
         timetable.failures += 1;
         timetable.retry_at =
