@@ -26,9 +26,9 @@ pub struct SeedSearchResult {
     /// True if a cluster with the CA that this node trusts has answered, but cannot admit nodes at
     /// the moment.
     pub formed: bool,
-    /// The seeds have addresses, and none of them leads to this node. So no other node would find a
-    /// cluster that this one creates, and the addresses may be those of a cluster that is switched
-    /// off. Also true if the seeds cannot be looked up.
+    /// True if the seeds have addresses but none of them leads to this node, or if the seeds cannot
+    /// be looked up. No other node would find a cluster that this node creates, and the addresses
+    /// may belong to a cluster that is switched off.
     pub is_outsider: bool,
 }
 
@@ -39,12 +39,13 @@ pub enum FormationStep {
 }
 
 impl ClusterFormation {
-    /// `window_ms`: how long to look for other nodes and clusters.
+    /// Begins the search. `window_ms` is how long to look for other nodes and clusters.
     pub fn new(node: NodeId, window_ms: u64, now: u64) -> ClusterFormation {
         ClusterFormation { node, window_ms, deadline: now + window_ms, yields: false, found: false }
     }
 
-    /// Must be called after each search; `now` is the time when the search ended.
+    /// Decides whether to search again or to create a cluster. Must be called after each search;
+    /// `now` is the time when the search ended.
     pub fn looked(&mut self, seen: &SeedSearchResult, now: u64) -> FormationStep {
         self.found |= seen.formed;
         self.yields |= seen.is_outsider || seen.unformed.iter().any(|id| *id < self.node);

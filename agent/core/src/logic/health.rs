@@ -22,7 +22,8 @@ const SHOWN_AGAIN_MS: u64 = 30_000;
 #[derive(Default)]
 pub(crate) struct TaskHealth {
     limits: Option<HealthLimits>,
-    /// The task has no check, and the ports of its routes do not accept yet.
+    /// True if the task has no health check, and the ports of its routes do not accept connections
+    /// yet.
     awaits_ports: bool,
     /// How many checks have failed in a row, and the error of the last one.
     failures: u32,

@@ -29,7 +29,7 @@ impl HeldLease {
         (self.told, self.is_doubted) = (None, true);
     }
 
-    /// When a running task must stop.
+    /// Returns when a running task of this service must stop, unless the lease is renewed.
     pub(crate) fn end_of(&self, spec: &ServiceSpec) -> Option<u64> {
         Some(self.since? + Lease::of(spec)?.stopped_after_ms())
     }

@@ -115,6 +115,9 @@ impl Notices {
         if self.post.is_some() || self.unrecorded.is_some() || now < self.not_before {
             return None;
         }
+
+        // Compare with the problems that were already posted, to find the resolved and the new
+        // ones.
         let mut then = posted.cloned().unwrap_or_default();
         let over: Vec<String> =
             then.keys().filter(|about| !self.problems.contains_key(*about)).cloned().collect();
@@ -134,6 +137,7 @@ impl Notices {
             .collect();
         let room = NOTICED_MAX.saturating_sub(then.len()).min(begun.len());
         let more = begun.split_off(room).len();
+
         let is_first = posted.is_none();
         if begun.is_empty() && ended.is_empty() && !is_first {
             // Nothing is left to post, so no later attempt would clear the error of a failed post.
@@ -141,6 +145,7 @@ impl Notices {
             self.failure = None;
             return None;
         }
+
         then.extend(begun.iter().map(|problem| (problem.about.clone(), problem.text.clone())));
         self.number += 1;
         self.post = Some(Post { since: now, then });

@@ -26,7 +26,7 @@ pub struct SecretCipher {
 }
 
 impl SecretCipher {
-    /// `key`: at least 32 secret bytes.
+    /// Derives the cipher's keys from `key`, which must have at least 32 secret bytes.
     pub fn new(key: &[u8]) -> SecretCipher {
         let cipher = UnboundKey::new(&CHACHA20_POLY1305, &derived_key(key, "disco seal: cipher"));
         SecretCipher {

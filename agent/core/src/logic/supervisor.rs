@@ -40,8 +40,8 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The runner keeps this reason for a stop, so that the next daemon does not take a held task for
-/// one that has finished.
+/// The stop reason of a held task. The runner stores it, so that the next daemon does not mistake a
+/// held task for a finished task.
 pub const HELD: &str = "held";
 
 pub use super::task::{BACKOFF_MS_MAX, STEADY_AFTER_MS};
@@ -122,7 +122,8 @@ impl TaskSupervisor {
         self.demand = demand;
     }
 
-    /// How the tasks with `sleep` stand. Call `poll` first, which acts on the demand.
+    /// Returns whether each task with `sleep` is awake or asleep. Call `poll` first, which wakes
+    /// tasks and puts them to sleep.
     pub fn supply(&self) -> SleepStatus {
         let sleepers = self.entries.iter().filter(|(_, entry)| entry.spec().sleep_ms.is_some());
         SleepStatus {
@@ -210,6 +211,7 @@ impl TaskSupervisor {
             return self.early.push((number, event));
         }
         let Some(entry) = self.entries.get_mut(&number) else { return };
+
         match event {
             TaskEvent::Up { pid, ports, ready, limits, attachment } => {
                 (entry.pid, entry.ports, entry.attachment) = (pid, ports, attachment);
@@ -317,6 +319,7 @@ impl TaskSupervisor {
         if !self.found {
             return calls;
         }
+
         self.forget_without_order(now, &mut calls);
         self.stop_unwanted(now, &mut calls);
         self.stop_lapsed(now, &mut calls);
@@ -324,6 +327,7 @@ impl TaskSupervisor {
             self.hold(now, &mut calls);
         }
         self.pass_grace(now);
+
         // Without trusted orders, an ended task could not be restarted, so do not end unhealthy
         // tasks.
         if self.trusted {
@@ -331,10 +335,12 @@ impl TaskSupervisor {
             self.stop_unhealthy(now, &mut calls);
             self.follow_demand(now, &mut calls);
         }
+
         // Tasks that were moved to another node must end here before any other task starts.
         if self.trusted && !self.has_moved_tasks() {
             self.start(now, &mut calls);
         }
+
         // The call that passes on the lease comes first, because the runtime cannot start these
         // tasks before it has the lease.
         if let Some(call) =
@@ -342,6 +348,7 @@ impl TaskSupervisor {
         {
             calls.insert(0, call);
         }
+
         let login = |next: &NextImage| {
             let project = ProjectName::of(&self.orders.get(&next.task)?.service);
             secret::login(&self.secrets, &project, next.image.registry())
@@ -517,6 +524,7 @@ impl TaskSupervisor {
         self.entries.values_mut().for_each(|entry| {
             entry.waits_until = entry.waits_until.filter(|at| now < *at && !entry.has_slept)
         });
+
         for (number, order) in &self.orders {
             let must_wait = must_wait(&self.entries, order);
             let Some(entry) = self.entries.get_mut(number) else { continue };

@@ -46,8 +46,8 @@ pub(super) struct SupervisedTask {
     /// The task has fallen asleep, and nothing has gone wrong since. It counts as running all that
     /// time.
     pub has_slept: bool,
-    /// Until then, its first start under this daemon waits for the tasks of this node that it comes
-    /// `after`.
+    /// Until this time, the task's first start under this daemon waits for its `after` dependencies
+    /// on this node.
     pub waits_until: Option<u64>,
     /// The task was on disk when the daemon started, so no leader has chosen the moment of its start.
     pub was_found: bool,
@@ -142,6 +142,7 @@ impl SupervisedTask {
             TaskPhase::Ended { failed: false } => TaskState::Exited,
             TaskPhase::Ended { failed: true } => TaskState::Failed,
         };
+
         let fetched = match self.phase {
             TaskPhase::Fetching { percent } if !self.has_slept => Some(percent),
             _ => None,
@@ -157,6 +158,7 @@ impl SupervisedTask {
         let pid = self.pid;
         let listening = self.listening.clone();
         let held_files = self.held_files.clone();
+
         TaskReport {
             number,
             state,
@@ -265,8 +267,9 @@ impl SupervisedTask {
         }
     }
 
-    /// Compose never ends a container that is still starting, and one with data may be migrating
-    /// it.
+    /// Whether failed health checks may stop this task. Paused tasks are exempt. So is a stateful
+    /// Compose task that is still starting: Compose would never stop it, and it may be migrating
+    /// its data.
     pub(super) fn may_be_unhealthy(&self, ready: bool) -> bool {
         self.paused != Some(true)
             && (ready || !self.spec().is_of_compose() || self.spec().data().next().is_none())
@@ -301,7 +304,7 @@ impl SupervisedTask {
         }
     }
 
-    /// Handles an end that was not the program's own, so the restart policy does not apply. The
+    /// Handles a stop that the program did not cause, so the restart policy does not apply. The
     /// task starts again at `at`.
     pub(super) fn handle_interruption(&mut self, exit: Option<ProcessExit>, at: u64) {
         (self.held, self.phase) = (true, TaskPhase::Stopping { failed: false });
@@ -351,6 +354,7 @@ impl SupervisedTask {
         if self.phase == TaskPhase::FallingAsleep {
             return self.handle_asleep();
         }
+
         self.has_slept = false;
         let steady = matches!(self.phase, TaskPhase::Up { since, .. } if now.saturating_sub(since) >= STEADY_AFTER_MS);
         let was_stopped = self.phase == TaskPhase::Stopping { failed: false } || !self.order.wanted;
@@ -360,6 +364,8 @@ impl SupervisedTask {
         if steady {
             self.recent_restarts = 0;
         }
+
+        // Choose the next phase. A hold or a requested stop overrides the restart policy.
         let restart = self.spec().restart;
         let restarts_again = match restart.policy {
             RestartPolicy::Always => true,

@@ -1,9 +1,9 @@
-//! A task's note while its node keeps it.
+//! The status note of a task, in the form that its node keeps in memory.
 
 use super::state::bounded;
 use disco_model::{base::limits::EVENT_TEXT_BYTES_MAX, services::task_note::TaskNote};
 
-/// A note, with the words of the runner, the registry or the health check.
+/// A task note together with the message from the runner, the registry or the health check.
 #[derive(Clone)]
 pub(super) struct DetailedNote {
     pub note: TaskNote,

@@ -62,6 +62,7 @@ impl RaftNode {
                 bytes.len()
             ));
         }
+
         let message: Message = decode(bytes, "message").map_err(|e| e.to_string())?;
         if message.from != from.0 {
             return Err(format!("from member {} but sent by member {}", message.from, from.0));
@@ -69,6 +70,7 @@ impl RaftNode {
         if message.to != self.member.0 {
             return Err(format!("for member {}, this is member {}", message.to, self.member.0));
         }
+
         let log = &self.node.raft.raft_log;
         match message.get_msg_type() {
             MessageType::MsgAppend => {
@@ -104,6 +106,7 @@ impl RaftNode {
             }
             _ => {}
         }
+
         Ok(message)
     }
 

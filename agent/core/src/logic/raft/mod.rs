@@ -34,9 +34,9 @@ use raft::{
 };
 use std::sync::Arc;
 
-/// A leader takes no further command while this much of its log is not committed.
+/// A leader refuses new commands while more than this many bytes of its log are uncommitted.
 const UNCOMMITTED_BYTES_MAX: usize = 1 << 20;
-/// Of the entries in one message, unless it has only one.
+/// The maximum total size of the entries in one message. A single entry may be larger.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Debug, thiserror::Error)]
@@ -126,8 +126,8 @@ pub struct RaftNode {
     random_for: (u64, StateRole),
     outstanding: Option<Outstanding>,
     number: u64,
-    /// Of the entries that were proposed, and wait to go to each follower together.
-    /// `RawNode::propose` would send a message for each.
+    /// The size of the proposed entries that have not been sent yet. They go to each follower in
+    /// one batch, whereas `RawNode::propose` would send a message for each entry.
     unsent_bytes: usize,
     /// A locally made snapshot that the next batch must store.
     compaction: Option<SnapshotRecord>,
@@ -195,6 +195,8 @@ impl RaftNode {
         } else if !restored.entries.is_empty() {
             return Err(RaftError::NoFoundation);
         }
+
+        // Load the entries that follow the snapshot. The log must have no gaps.
         for record in &restored.entries {
             let entry: Entry = decode(&record.bytes, "log entry")?;
             if entry.index != memory.last() + 1 {
@@ -205,6 +207,7 @@ impl RaftNode {
         if memory.hard_state.commit > memory.last() {
             return Err(RaftError::Gap { index: memory.hard_state.commit });
         }
+
         let config = Config {
             id: member.0,
             election_tick: timings.election_min,
@@ -226,6 +229,7 @@ impl RaftNode {
         let reconfigured_at = memory.snapshot_index();
         let node =
             RawNode::new(&config, memory, &no_log).map_err(|e| RaftError::Raft(e.to_string()))?;
+
         let mut consensus = RaftNode {
             node,
             member,
@@ -407,6 +411,7 @@ impl RaftNode {
         if !self.node.has_ready() {
             return Ok(self.compaction.take().map(|snapshot| self.save_compaction(snapshot)));
         }
+
         let mut ready = self.node.ready();
         let mut output =
             RaftOutput { reads: read_states(ready.take_read_states()), ..RaftOutput::default() };
@@ -435,6 +440,7 @@ impl RaftNode {
             output.membership_changed = true;
             self.reconfigured_at = index;
         }
+
         let entries = ready.take_entries();
         batch.entries =
             entries.iter().map(|e| LogRecord { index: e.index, bytes: encode(e) }).collect();
@@ -444,6 +450,7 @@ impl RaftNode {
             self.node.mut_store().hard_state = hard_state.clone();
             self.unsaved_commit = true;
         }
+
         // If only the commit index has changed, saving it can wait for the next batch, because a
         // restarted node learns the index again from the leader or from the entries. But the commit
         // of a membership change is saved now. If a voter is lost permanently, the remaining voters
@@ -595,8 +602,8 @@ impl RaftNode {
         out
     }
 
-    /// raft-rs draws election timeouts from the thread's random numbers. Here they come from the
-    /// seed, one for each term and role.
+    /// Sets the election timeout from the seed, with one value for each term and role. raft-rs
+    /// would use the thread's random numbers, which cannot be replayed.
     fn draw_timeout(&mut self) {
         let key = (self.node.raft.term, self.node.raft.state);
         if self.random_for != key {

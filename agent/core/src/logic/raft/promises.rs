@@ -90,8 +90,8 @@ impl RaftNode {
         !self.abstains && self.last_position() >= self.supported.log
     }
 
-    /// A sole voter elects itself without sending a message, so the only way to prevent its
-    /// election is to withhold ticks.
+    /// Whether this member is the only voter but is not allowed to lead. A sole voter elects itself
+    /// without sending a message, so the only way to prevent its election is to withhold ticks.
     pub(super) fn must_not_elect_itself(&self) -> bool {
         let conf = &self.node.store().conf;
         !self.is_leader() && conf.voters == [self.member.0] && !self.may_lead()

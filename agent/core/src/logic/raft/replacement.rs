@@ -30,12 +30,14 @@ impl RaftNode {
         self.node.raft.raft_log.term(index).ok().filter(|term| *term > 0)
     }
 
-    /// A member that abstains votes for others, but is not elected itself.
+    /// Sets whether this member abstains. An abstaining member votes for others, but cannot be
+    /// elected.
     pub(crate) fn set_abstaining(&mut self, abstains: bool) {
         self.abstains = abstains;
     }
 
-    /// Leader only. A suspension ends with the term.
+    /// Suspends or resumes replication to a member (leader only). A suspension lasts at most until
+    /// the end of the term.
     pub(crate) fn set_suspended(&mut self, member: MemberId, is_suspended: bool) {
         if self.is_suspended(member.0) == is_suspended {
             return;
