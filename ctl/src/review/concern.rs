@@ -1,4 +1,5 @@
-//! How much each guard weighs in each command, and what that means for each kind of caller.
+//! Defines the safety checks of a plan, called guards, and their severity in each command. The
+//! severity and the kind of caller decide whether a command continues, asks or refuses.
 
 use crate::{cluster::version::is_commit, terminal::message::Failure};
 use proto::v1;
@@ -50,7 +51,8 @@ impl Caller {
     }
 }
 
-/// The code of a concern. docs/reference/questions.md says what each means.
+/// Identifies the safety check that raised a concern. docs/reference/questions.md explains each
+/// one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Guard {
@@ -80,21 +82,22 @@ pub enum Guard {
 #[serde(rename_all = "snake_case")]
 pub enum Level {
     Note,
-    /// A script goes on, also without `--yes`.
+    /// Asks only on a terminal. A script continues, even without `--yes`.
     TerminalQuestion,
     Question,
-    /// Neither `--yes` nor a yes to the plan settles it.
+    /// Needs its own answer or flag. Neither `--yes` nor confirming the plan is enough.
     Flag,
     Refusal,
 }
 
 impl Guard {
-    /// `None`: the command does not have this guard.
+    /// Returns the guard's severity in `command`, or `None` if the guard does not apply to it.
     pub fn level(self, command: Command) -> Option<Level> {
         use {Command::*, Level::*};
         let is_in = |commands: &[Command]| commands.contains(&command);
         let asks_always = is_in(&[Apply, Rollback, Bootstrap]);
         let is_up = is_in(&[Up, FirstUp]);
+
         let level = match self {
             Guard::Notice => Note,
             Guard::Update | Guard::SecretChanged if asks_always => Question,
@@ -146,9 +149,9 @@ pub enum Message {
     /// Shown before that list, as `subject: detail`.
     Remark(v1::PlannedChange),
     Warning(String),
-    /// The question about the plan says it.
+    /// Not printed, because the plan's confirmation prompt already covers it.
     Implied(&'static str),
-    /// It is asked by itself.
+    /// A separate question, asked before the plan's confirmation prompt.
     Question(String),
     Failure(Failure),
 }
@@ -172,7 +175,7 @@ pub enum Answer {
     Yes,
     Ask,
     No,
-    /// No answer helps.
+    /// The command is refused without a prompt, even with `--yes`.
     Refused,
 }
 

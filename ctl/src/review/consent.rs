@@ -28,7 +28,8 @@ impl Consent {
         Consent { caller, out, settled: Vec::new() }
     }
 
-    /// Fails with the first concern that no answer settles.
+    /// Fails with the first concern that this caller cannot accept, neither at a prompt nor with
+    /// `--yes`.
     pub fn check(&self, concerns: &[Concern]) -> Result<(), Failure> {
         match concerns.iter().find(|concern| concern.answer(self.caller) == Answer::Refused) {
             Some(Concern { message: Message::Failure(failure), .. }) => Err(failure.clone()),
@@ -37,7 +38,7 @@ impl Consent {
         }
     }
 
-    /// Prints all but the list of changes.
+    /// Prints the remarks and warnings that the caller has not already accepted.
     pub fn warn<'a>(&self, concerns: impl IntoIterator<Item = &'a Concern>) {
         for concern in concerns.into_iter().filter(|concern| !self.covers(concern)) {
             let text = plain(&concern.message.text());
@@ -51,14 +52,15 @@ impl Consent {
         }
     }
 
-    /// Shows the concerns, and returns whether the caller agrees to all. `question` stands for those
-    /// that have none of their own.
+    /// Shows the concerns, and returns whether the caller accepts all of them. `question` is the
+    /// shared prompt for the concerns that have no question of their own.
     pub async fn settle(
         &mut self,
         concerns: Vec<Concern>,
         question: &str,
     ) -> Result<bool, Failure> {
         self.check(&concerns)?;
+
         let changes = concerns.iter().filter_map(|concern| match &concern.message {
             Message::Line(line) => Some(line.clone()),
             _ => None,
@@ -85,6 +87,8 @@ impl Consent {
                 return Ok(false);
             }
         }
+
+        // The strictest remaining concern decides whether to prompt.
         let open = concerns.iter().filter(|concern| !self.covers(concern));
         let answer = open.map(|concern| concern.answer(self.caller)).max();
         let agrees = self.ask(answer.unwrap_or(Answer::NotNeeded), question).await?;
@@ -120,9 +124,10 @@ impl Consent {
         self.caller.says_yes() || self.has_settled(Guard::NodeBuild)
     }
 
-    /// Whether an earlier yes holds for this concern of a later plan with the same base.
+    /// Whether the caller has already accepted this concern, in an earlier plan against the same
+    /// project state.
     pub(super) fn covers(&self, concern: &Concern) -> bool {
-        // Its text has the age of the version.
+        // This warning's text includes the version's age, so it differs between plans.
         let is_unseen = concern.guard == Guard::UnseenVersion;
         self.settled.contains(concern)
             || is_unseen && self.has_settled(concern.guard)

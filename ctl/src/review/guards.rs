@@ -1,4 +1,4 @@
-//! Every guard of a plan, once. These functions do no I/O.
+//! The safety checks, called guards, that run on a plan. These functions do no I/O.
 
 use super::{
     concern::{Caller, Command, Concern, Guard, Message},
@@ -14,6 +14,7 @@ use disco_model::projects::plan_line::PlannedChange;
 use proto::wire::to_proto::planned;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Runs the guards on a plan, and returns the notes, questions and refusals that they raise.
 pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
     let mut concerns = Vec::from_iter(failed_script(plan, draft, intent));
     let mut add = |guard: Guard, message| concerns.extend(guard.concern(intent.command, message));
@@ -22,7 +23,8 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
     }
     for (name, why) in draft.unprotected() {
         let mut added = plan.lines.iter().filter(|line| line.shown.sign == "+");
-        // A service that runs already is no safer for a refusal.
+
+        // Only warn about a service that is already running: a refusal would not make it safer.
         if intent.command == Command::Run
             || added.any(|line| service(&line.shown).as_ref() == Some(name))
         {
@@ -31,6 +33,7 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
             add(Guard::Notice, Message::Warning(why.clone()));
         }
     }
+
     if plan.awaits_build {
         add(Guard::NodeBuild, Message::Implied("a node builds an image, as root"));
     }
@@ -40,6 +43,8 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
     for line in draft.unsent_files.iter().chain(&plan.kept_paths) {
         add(Guard::Notice, Message::Remark(planned(line)));
     }
+
+    // The remaining guards apply only if a new version will be stored.
     if plan.stores_nothing(intent) {
         return concerns;
     }
@@ -57,6 +62,7 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
     if let Some(failure) = plan.changes().find_map(|change| side_effect(change, intent.limit?)) {
         add(Guard::SideEffect, Message::Failure(failure));
     }
+
     if let Some(backups) = &plan.backups {
         add(Guard::Notice, Message::Remark(backups.clone()));
     }
@@ -67,6 +73,7 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
     for remark in plan.price.clone().into_iter().chain(reads(draft)).chain(drift) {
         add(Guard::Notice, Message::Remark(planned(&remark)));
     }
+
     let secrets = Vec::from_iter(draft.secrets().into_keys()).join(", ");
     if !plan.reply.knows_versions && !secrets.is_empty() {
         let text = format!(
@@ -77,6 +84,7 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
         let guard = if plan.lines.is_empty() { Guard::SecretsNotCompared } else { Guard::Notice };
         add(guard, Message::Warning(text));
     }
+
     if plan.is_remote && !plan.opened_ports.is_empty() {
         let text = format!("this opens {} to everybody", plan.opened_ports.join(", "));
         add(Guard::PublicPort, Message::Warning(text));
@@ -111,7 +119,8 @@ pub fn failed_script(plan: &Plan, draft: &Draft, intent: &Intent) -> Option<Conc
     Guard::ScriptFailed.concern(intent.command, Message::Failure(failure))
 }
 
-/// For a command that starts each service of the draft anew, before it has a plan.
+/// Fails if any service of the draft would run unprotected. For commands that start all of these
+/// services and have no plan yet.
 pub fn check_protections(draft: &Draft) -> Result<(), Failure> {
     draft.unprotected().next().map_or(Ok(()), |(name, why)| Err(unprotected(name, why)))
 }
@@ -121,8 +130,9 @@ fn unprotected(service: &str, why: &str) -> Failure {
     Failure::negative(what).because(why).hint(DO_WITHOUT)
 }
 
-/// A new service may share an edited variable or mount with one that exists. A version also carries
-/// the folder's options for the cluster, and `--yes` lets a renamed service replace the old one.
+/// Returns an error if `change` goes beyond what `limit` allows. Even adding a service can do that:
+/// it may share an edited variable or mount with an existing service, the version includes the
+/// folder's cluster options, and `--yes` lets a renamed service replace the old one.
 fn side_effect(change: &PlannedChange, limit: Limit) -> Option<Failure> {
     use PlannedChange::*;
     let restart = |service: &str| {
@@ -130,6 +140,7 @@ fn side_effect(change: &PlannedChange, limit: Limit) -> Option<Failure> {
             "nothing was applied: the new services would change {service} too"
         ))
     };
+
     let failure = match (limit, change) {
         (Limit::NoBucket, BucketAdded { bucket }) => {
             Failure::negative(format!("cluster.js adds bucket {bucket}"))
@@ -149,6 +160,7 @@ fn side_effect(change: &PlannedChange, limit: Limit) -> Option<Failure> {
             .because(format!("{} {}  {}", change.sign(), change.subject(), change.detail())),
         _ => return None,
     };
+
     Some(failure.hint(match limit {
         Limit::NoRestarts => "leave out --no-recreate; `disco plan` shows the changes",
         Limit::OnlyNewServices => {
@@ -158,7 +170,8 @@ fn side_effect(change: &PlannedChange, limit: Limit) -> Option<Failure> {
     }))
 }
 
-/// What the modules take from outside of the project folder.
+/// Returns remarks about the variables and files that the modules read from outside the project
+/// folder.
 fn reads(draft: &Draft) -> impl Iterator<Item = PlannedChange> {
     let modules = &draft.modules;
     let variables = Vec::from_iter(modules.shell_variables.iter().cloned());
@@ -168,7 +181,8 @@ fn reads(draft: &Draft) -> impl Iterator<Item = PlannedChange> {
     shell.into_iter().chain(draft.variables().notes()).chain(files)
 }
 
-/// By the tag. A new image may migrate data for good. After a no, the rest is applied without it.
+/// Returns each tag that now points to a newer image, with a question about it. A newer image may
+/// migrate data irreversibly. If the user declines, the rest of the plan is still applied.
 pub fn moved_tags(plan: &Plan, intent: &Intent) -> Vec<(String, Concern)> {
     let mut users = BTreeMap::<&String, BTreeSet<&str>>::new();
     for (service, tag) in &plan.reply.moved_tags {
@@ -182,7 +196,8 @@ pub fn moved_tags(plan: &Plan, intent: &Intent) -> Vec<(String, Concern)> {
     if intent.asks_about_tags { concerns.collect() } else { Vec::new() }
 }
 
-/// `--yes` does not answer it: a script may have a personal login, or one that ends in an hour.
+/// Returns the question whether to give the user's registry login to the cluster. `--yes` does not
+/// answer it, because a script's login may be personal or short-lived.
 pub fn login(registry: &str, user: &str, intent: &Intent) -> Option<Concern> {
     let text = format!(
         "An image of {registry} cannot be read. Give the cluster your `docker login` as {user}?"
@@ -200,7 +215,8 @@ pub fn overwritten_files(intent: &Intent) -> Option<Concern> {
     Guard::FilesOverwritten.concern(intent.command, Message::Question(text))
 }
 
-/// `older_images`: the services whose data may be newer than their image.
+/// Returns the concerns of restoring a cluster. `older_images` lists the services whose data may be
+/// newer than their image.
 pub fn restore(older_images: &[String], sets_dns: bool) -> Vec<Concern> {
     let mut concerns = Vec::new();
     let mut add = |guard: Guard, message| concerns.extend(guard.concern(Command::Restore, message));

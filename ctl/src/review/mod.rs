@@ -1,6 +1,7 @@
 //! Decides what must be said, asked or refused before a plan is applied.
 //!
-//! [`review`] turns a [`Plan`] into concerns, without any I/O. [`Consent`] settles them.
+//! [`review`] turns a [`Plan`] into concerns, without any I/O. [`Consent`] shows them and asks for
+//! confirmation.
 
 mod concern;
 mod consent;

@@ -1,4 +1,4 @@
-//! What the guards decide on: what the command wants, and what that would change.
+//! The inputs of the guards: the command's intent, and the plan of what would change.
 
 use super::concern::{Caller, Command, Guard};
 use crate::{render::plan::service, terminal::message::Failure};
@@ -11,8 +11,8 @@ pub struct Intent {
     pub caller: Caller,
     /// Nothing is built or sent.
     pub is_dry_run: bool,
-    /// It is a step of another command: it prints no document, and stores no version that changes
-    /// nothing.
+    /// This apply is a step of another command. It prints no JSON, and stores a version only if
+    /// something changes.
     pub is_step: bool,
     /// The script is not loaded again if nothing has changed.
     pub skips_reload: bool,
@@ -22,7 +22,7 @@ pub struct Intent {
     pub removes_orphans: bool,
     pub overwrites: bool,
     pub limit: Option<Limit>,
-    /// The version of a rollback. `None`: the cluster has no history.
+    /// The version to roll back to. `None` if the cluster keeps no history.
     pub returns_to: Option<u32>,
 }
 
@@ -42,7 +42,8 @@ pub enum Limit {
 
 #[derive(Default)]
 pub struct Plan {
-    /// It names the base, and the images.
+    /// The leader's reply, which includes the project state that the plan is based on, and the
+    /// images.
     pub reply: v1::PlanReply,
     /// The changes in the cluster and at its provider.
     pub lines: Vec<Line>,
@@ -60,9 +61,10 @@ pub struct Plan {
     pub disks: Option<v1::WantedDisks>,
     pub is_remote: bool,
     pub opened_ports: Vec<String>,
-    /// See `version::unseen`.
+    /// A warning that the deployed version is new to this folder. See `version::unseen`.
     pub unseen: Option<String>,
-    /// The plan is not complete before a node has built an image, which nobody has allowed yet.
+    /// The plan is incomplete until a node builds an image, and the user has not yet allowed that
+    /// build.
     pub awaits_build: bool,
 }
 
@@ -108,7 +110,8 @@ impl Plan {
 
 pub struct Line {
     pub shown: v1::PlannedChange,
-    /// `None`: the leader's release has no codes, or newer ones.
+    /// The parsed change. `None` if the leader sent no code for it, or one that this release does
+    /// not know.
     pub change: Option<PlannedChange>,
 }
 
@@ -141,7 +144,8 @@ impl Line {
         }
     }
 
-    /// The orphan on whose volume this line starts another service.
+    /// If this line starts a service on the volume of an orphaned service, returns the orphan's
+    /// name.
     pub fn sharing_orphan(&self) -> Option<String> {
         match &self.change {
             Some(PlannedChange::VolumeShared { orphan, .. }) => Some(orphan.clone()),

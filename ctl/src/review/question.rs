@@ -1,4 +1,4 @@
-//! Words the question about a plan: first why it is asked, then what a yes will do.
+//! Builds a plan's confirmation prompt: first why it is shown, then what confirming will do.
 
 use super::{
     concern::{Command, Guard},
@@ -61,7 +61,7 @@ fn reason(line: &Line) -> Option<String> {
     })
 }
 
-/// For example `add cache and update web, worker`.
+/// Summarizes the plan's changes, for example `add cache and update web, worker`.
 fn actions(plan: &Plan) -> String {
     let mut actions = Vec::new();
     for (sign, verb) in [("+", "add"), ("~", "update"), ("-", "remove")] {

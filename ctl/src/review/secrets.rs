@@ -40,16 +40,16 @@ pub(super) fn risks(plan: &Plan, draft: &Draft) -> Vec<String> {
     risks
 }
 
-/// Names the variables and secrets whose stored values the draft replaces, although this folder is
-/// not known to have had them. `lost`: the secrets that the plan changes or removes.
+/// Returns the variables and secrets whose stored values the draft would replace, and which may
+/// have been set from another folder. `lost` lists the secrets that the plan changes or removes.
 pub fn replaced_values_of_others(draft: &Draft, lost: &[String]) -> BTreeSet<String> {
     let known = &draft.modules.known;
     let deployed = Origin::of(&known.cluster);
     let found = draft.variables();
     let replaced = found.names(Verdict::Replaces);
 
-    // CI becomes the giver when it sends the same value again, so the time of the change counts too.
-    // That time says nothing if `--env-file` now selects other lines.
+    // CI is recorded as a value's sender even if it resends the same value, so also compare the
+    // time of the change. That time is meaningless if `--env-file` now selects other files.
     let has_same_files = deployed.flags == draft.modules.sources.flags;
     let was_here = |stored: &Entry| {
         stored.giver == known.folder
