@@ -50,7 +50,8 @@ pub fn notes(status: &v1::Status, losses: &[Loss]) -> Vec<String> {
 }
 
 impl Loss {
-    /// `None`: all comes back by itself, with every write.
+    /// Returns the one-line warning for the status, or `None` if everything would recover by itself
+    /// without data loss.
     fn note(&self, status: &v1::Status) -> Option<String> {
         let id = self.forecast.node.to_string();
         let node = name_of(&id, &status.nodes);
@@ -61,11 +62,13 @@ impl Loss {
         Some(format!("if {node} failed, {} (`disco node inspect {node}`)", costs.join("; ")))
     }
 
+    /// Describes what would stay down after the loss of the node, and why.
     fn outage(&self, status: &v1::Status) -> Option<String> {
         let forecast = &self.forecast;
         let down = || forecast.services.iter().filter(|one| one.back_after_ms.is_none());
         let mut subjects: BTreeSet<&str> = self.names_that(Points::OnlyHere).collect();
         let mut causes = Vec::new();
+
         let is_used = |one: &&VolumeLoss| {
             status.volumes.iter().any(|it| it.name == one.volume && !it.used_by.is_empty())
         };
@@ -74,6 +77,8 @@ impl Loss {
             let names = with_verb(staying.iter().map(|one| one.volume.as_str()).collect());
             causes.push(format!("{names} stored only there, and {}", oldest_backup(&staying)));
         }
+
+        // Give one example of an outage that neither those volumes nor a dependency explains.
         let has_other_cause = |outage: &&ServiceOutage| {
             let mut used = status.volumes.iter().filter(|it| it.used_by.contains(&outage.service));
             outage.needs.is_none()
@@ -84,6 +89,7 @@ impl Loss {
         {
             causes.push(format!("for {}, {}", first.service, why_down(first)));
         }
+
         if !forecast.keeps_majority {
             causes.push(
                 "the managers would lose their majority, so nothing could be deployed or moved"
@@ -93,6 +99,8 @@ impl Loss {
         if !subjects.is_empty() {
             causes.push(format!("DNS leads {} only there", listed(subjects.iter().copied())));
         }
+
+        // Name the public names that would be down, or else the services.
         subjects.extend(down().filter_map(|one| one.names.first()).map(String::as_str));
         if subjects.is_empty() {
             subjects.extend(down().map(|one| one.service.as_str()));
@@ -129,6 +137,7 @@ impl Loss {
             lines.push("no majority of the managers is left, so nothing moves or changes".into());
             remedies.insert("have three managers that are ready and reach each other".to_owned());
         }
+
         for one in &forecast.services {
             let cost = match (one.back_after_ms, &one.needs) {
                 (None, _) => format!("is down: {}", why_down(one)),
@@ -143,6 +152,7 @@ impl Loss {
             };
             lines.push(format!("service {} {cost}{caveat}", one.service));
         }
+
         for one in &forecast.volumes {
             let backup = oldest_backup(&[one]);
             let cost = match (one.outcome, &one.why) {
@@ -156,6 +166,7 @@ impl Loss {
                 remedies.extend(remedies_for(one, node));
             }
         }
+
         for (name, points) in &self.names {
             let cost = match points {
                 Points::OnlyHere => "is down: DNS leads it only to this node",
@@ -168,6 +179,7 @@ impl Loss {
                 remedies.insert("add DNS records for other nodes, or use the option `dns`".into());
             }
         }
+
         if lines.is_empty() {
             lines.push("all services that are up keep answering".into());
         }
@@ -248,7 +260,7 @@ fn oldest_backup(volumes: &[&VolumeLoss]) -> String {
     }
 }
 
-/// `a is`, or `a and b are`.
+/// Lists the names with a matching verb: `a is`, or `a and b are`.
 fn with_verb(names: BTreeSet<&str>) -> String {
     let verb = if names.len() == 1 { "is" } else { "are" };
     format!("{} {verb}", listed(names.into_iter()))

@@ -48,6 +48,7 @@ fn of_nodes(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
         })
     });
     page.family("disco_node_state", "1 for the state that the node has.", states);
+
     let ahead =
         status.nodes.iter().map(|node| ([("node", &*node.name)], node.clock_ahead_ms as f64 / 1e3));
     page.family(
@@ -55,6 +56,7 @@ fn of_nodes(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
         "How far the node's clock is ahead; 0 if correct or unknown.",
         ahead,
     );
+
     let answered =
         usage.nodes.iter().map(|node| ([("node", &*node.name)], u8::from(node.answered)));
     page.family(
@@ -62,6 +64,7 @@ fn of_nodes(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
         "Whether the node has answered. If not, the metrics of its machine are missing.",
         answered,
     );
+
     let nodes = || usage.nodes.iter().filter(|node| node.answered);
     let each = |value: fn(&v1::NodeUsage) -> u64| {
         nodes().map(move |node| ([("node", &*node.name)], value(node)))
@@ -79,6 +82,7 @@ fn of_nodes(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
         "Memory of the machine that is in use.",
         each(|node| node.memory_used),
     );
+
     let disks = || nodes().filter(|node| node.disk > 0);
     let size = disks().map(|node| ([("node", &*node.name)], node.disk));
     page.family("disco_node_disk_bytes", "Size of the disk with the node's data.", size);
@@ -129,6 +133,7 @@ fn of_services(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
         "Tasks that are healthy or asleep.",
         each(|service| service.healthy),
     );
+
     let conditions = status.services.iter().map(|service| {
         let [name, project] = of_service(&service.name);
         let condition = service.condition();
@@ -148,6 +153,7 @@ fn of_services(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
         "1, with the condition of the service as labels.",
         conditions,
     );
+
     let stopped = status
         .services
         .iter()
@@ -157,10 +163,12 @@ fn of_services(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
         "Whether the service's update has stopped because of a failure.",
         stopped,
     );
+
     let tasks =
         status.services.iter().flat_map(|service| service.tasks.iter().filter(|task| task.wanted));
     let restarts = tasks.map(|task| (of_task(&task.id), task.restarts));
     page.family("disco_task_restarts_total", "How often the task was started again.", restarts);
+
     let used =
         || usage.nodes.iter().flat_map(|node| node.tasks.iter().map(move |task| (node, task)));
     let labels = |node: &'_ v1::NodeUsage, task: &'_ v1::TaskUsage| {
@@ -218,6 +226,7 @@ fn of_visitors(page: &mut Page, usage: &v1::UsageReply) {
         "Requests answered with a status of 500 or above.",
         each(|count| count.errors),
     );
+
     let loads =
         || usage.nodes.iter().filter_map(|node| Some((&*node.name, node.visitor_load.as_ref()?)));
     let each = |value: fn(&v1::VisitorLoad) -> u64| {
@@ -238,6 +247,7 @@ fn of_visitors(page: &mut Page, usage: &v1::UsageReply) {
         "Memory that clients may take.",
         each(|load| load.bytes_max),
     );
+
     let refused = loads().flat_map(|(node, load)| {
         load.refused
             .iter()
@@ -281,7 +291,7 @@ fn of_service(name: &str) -> [(&'static str, String); 2] {
     [("service", name.to_owned()), ("project", project.to_string())]
 }
 
-/// `id` is the service and a number: `web.3`.
+/// Returns the labels for a task. `id` is the service and a number, like `web.3`.
 fn of_task(id: &str) -> [(&'static str, &str); 2] {
     [("task", id), ("service", id.rsplit_once('.').map_or(id, |(service, _)| service))]
 }

@@ -1,4 +1,4 @@
-//! Names the processes that still run another program than their node, and says what ends that.
+//! Reports processes that still run a different binary than their node, and how to replace them.
 
 use crate::terminal::text::plain;
 use disco_model::services::runner::OldProcessCause;

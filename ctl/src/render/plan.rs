@@ -37,7 +37,7 @@ pub fn lines(changes: &[v1::PlannedChange], paint: Paint) -> String {
     text
 }
 
-/// Changes only the names of services and the order of ports. Values stay as they are.
+/// Rewrites a plan line in Compose's notation: short service names, and the published port first.
 fn write_as_in_files(line: &mut v1::PlannedChange) {
     use PlannedChange::*;
     let notes = match line.coded.as_ref().and_then(|coded| PlannedChange::read(&coded.into())) {
@@ -68,13 +68,14 @@ fn write_as_in_files(line: &mut v1::PlannedChange) {
         }
         _ => return,
     };
+
     line.subject = names::shown(&line.subject);
     for note in notes {
         line.detail = line.detail.replacen(&note, &names::shown(&note), 1);
     }
 }
 
-/// `5353:53/udp` for `53=5353/udp`.
+/// Converts a port mapping to Docker's notation: `53=5353/udp` becomes `5353:53/udp`.
 fn published_first(port: &str) -> String {
     let Some((inside, rest)) = port.split_once('=') else { return port.to_owned() };
     let (published, protocol) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
@@ -84,7 +85,7 @@ fn published_first(port: &str) -> String {
     }
 }
 
-/// For example `1 to add, 2 to change, 0 to remove`
+/// Counts the changes, for example `1 to add, 2 to change, 0 to remove`.
 pub fn summary(changes: &[v1::PlannedChange]) -> String {
     let count = |sign: &str| changes.iter().filter(|c| c.sign == sign).count();
     format!("{} to add, {} to change, {} to remove", count("+"), count("~"), count("-"))

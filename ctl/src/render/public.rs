@@ -24,7 +24,7 @@ impl PublicSection {
         status.services.iter().any(|service| !service.public.is_empty())
     }
 
-    /// `usage`: what each node says about its ports.
+    /// Works out the URL of each public service. `usage` has each node's report on its ports.
     pub fn new(status: &v1::Status, usage: &v1::UsageReply) -> PublicSection {
         let ports = || usage.nodes.iter().filter_map(|node| Some((node, node.public.as_ref()?)));
         // The oldest node's address stays the same when a server is added.
@@ -37,6 +37,7 @@ impl PublicSection {
         let https = ports()
             .filter_map(|(_, ports)| ports.https.parse::<SocketAddr>().ok())
             .min_by_key(SocketAddr::port);
+
         let is_certified = |host: &str| {
             let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
             let mut valid = status.certificates.iter().filter(|known| known.state == "valid");
@@ -44,6 +45,8 @@ impl PublicSection {
         };
         let services: Vec<&v1::Service> =
             status.services.iter().filter(|service| !service.public.is_empty()).collect();
+
+        // Build the URL from the service's first public name, with HTTPS if that has a certificate.
         let address = |first: &str| {
             let Some((node, http)) = open else { return "not open yet".into() };
             let (host, path) = first.split_at(first.find('/').unwrap_or(first.len()));
@@ -56,6 +59,7 @@ impl PublicSection {
                 .as_ref()
                 .or_else(|| status.public_node_addresses.get(&node.node));
             let of_node = || public.or_else(advertised)?.rsplit_once(':');
+
             if let Some(https) = https
                 && is_certified(host)
             {
@@ -77,6 +81,7 @@ impl PublicSection {
                 (false, host) => format!("http://{host}{port}{path}"),
             }
         };
+
         let shown = |service: &&v1::Service| {
             (service.name.clone(), address(&service.public[0]), service.public[1..].to_vec())
         };
@@ -95,7 +100,8 @@ impl PublicSection {
         own.map(|(_, address, _)| address.as_str()).collect::<Vec<_>>().join(" ")
     }
 
-    /// `traffic` has the traffic of each service. It is `None` if traffic was not measured.
+    /// Renders the section. `traffic` has each service's traffic, or is `None` if that was not
+    /// measured.
     pub fn screen(&self, traffic: Option<&BTreeMap<String, Traffic>>, paint: Paint) -> String {
         let mut text = String::new();
         if compact::is_on() {

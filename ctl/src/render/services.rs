@@ -58,6 +58,7 @@ pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Stri
         services.iter().map(|service| (ProjectName::of(&service.name), service)).collect();
     of_projects.sort_by(|(one, _), (other, _)| one.cmp(other));
     let mut group = ProjectName::FIRST;
+
     for (project, service) in of_projects {
         if project != group {
             table.row(&[&format!("{project}/"), "", "", "", ""]);
@@ -83,6 +84,7 @@ pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Stri
             &note(service),
         ]);
     }
+
     let colour = |column: usize, cell: &str| match (column, cell.split_once('/')) {
         (1, Some((running, desired))) if running == desired => paint.green(cell),
         (1, None) if cell == "done" => paint.green(cell),
@@ -92,7 +94,7 @@ pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Stri
     table.render(|h| paint.dim(h), colour)
 }
 
-/// A version as `disco history` counts.
+/// Formats a version number as in `disco history`, or `-` if there is none.
 pub fn number(version: Option<u32>) -> String {
     version.map_or_else(|| "-".to_owned(), |number| number.to_string())
 }
@@ -157,6 +159,7 @@ fn note(service: &v1::Service) -> String {
     if service.scaled_by_hand && service.schedule.is_empty() {
         notes.push("scaled by hand".to_owned());
     }
+
     match (service.roll(), service.condition()) {
         (Roll::Stopped, _) => notes.push(format!("update stopped: {}", service.roll_problem)),
         (_, Condition::Blocked(_) | Condition::Failed(_)) => notes.push(condition(service)),
@@ -166,6 +169,7 @@ fn note(service: &v1::Service) -> String {
     if service.roll() != Roll::Stopped && !service.roll_problem.is_empty() {
         notes.push(format!("went back to the version before: {}", service.roll_problem));
     }
+
     // Tasks that ended as intended count as healthy, but not as running. The note explains the
     // difference.
     let ended = service.tasks.iter().filter(|t| t.wanted && t.is(TaskState::Exited)).count();
@@ -175,6 +179,7 @@ fn note(service: &v1::Service) -> String {
     if (1..service.desired).contains(&service.asleep) {
         notes.push(format!("{} asleep", service.asleep));
     }
+
     match service.condition() {
         Condition::Progressing(cause) if !cause.message.is_empty() => notes.push(cause.message),
         Condition::Blocked(_) => {}
@@ -183,7 +188,7 @@ fn note(service: &v1::Service) -> String {
     notes.join("; ")
 }
 
-/// Like `blocked: no node has 1 TiB free`.
+/// Formats the service's condition, for example `blocked: no node has 1 TiB free`.
 fn condition(service: &v1::Service) -> String {
     let condition = service.condition();
     let phase = condition.phase().as_str();
@@ -204,6 +209,7 @@ pub fn detail(
     let mut field = |name: &str, value: String| {
         let _ = writeln!(text, "{} {value}", paint.dim(&format!("{name:9}")));
     };
+
     field("name", plain(&service.name));
     if !service.image.is_empty() {
         field("image", plain(&service.image));
@@ -211,6 +217,7 @@ pub fn detail(
     if !service.command.is_empty() {
         field("command", plain(&service.command.join(" ")));
     }
+
     let by_hand = if service.scaled_by_hand { " (scaled by hand)" } else { "" };
     let done = if service.stopped {
         ", stopped"
@@ -231,6 +238,7 @@ pub fn detail(
             ),
         );
     }
+
     field("version", number(service.project_version));
     let problem = match service.roll() {
         _ if service.roll_problem.is_empty() => String::new(),
@@ -241,6 +249,7 @@ pub fn detail(
     for why in &service.unplaced {
         field("unplaced", plain(why));
     }
+
     if !service.schedule.is_empty() {
         field("schedule", plain(&service.schedule));
         field("next run", next_run(service));
@@ -251,6 +260,7 @@ pub fn detail(
             );
         }
     }
+
     let addressed = service.tasks.iter().filter(|task| task.wanted && !task.ip.is_empty());
     let addresses: Vec<String> =
         addressed.map(|task| format!("{} ({})", plain(&task.ip), plain(&task.id))).collect();
@@ -260,6 +270,7 @@ pub fn detail(
     for (name, value) in spec.map(declared).unwrap_or_default() {
         field(name, plain(&value));
     }
+
     if !service.tasks.is_empty() {
         text.push('\n');
         text.push_str(&tasks(service, nodes, paint));
@@ -288,7 +299,8 @@ fn declared(spec: &ServiceSpec) -> Vec<(&'static str, String)> {
     lines
 }
 
-/// Adds the same to a service's JSON. Without `spec`, the fields are null.
+/// Adds the service's variables, mounts and health check to its JSON. Without `spec`, these fields
+/// are null.
 pub fn add_declared(document: &mut Value, spec: Option<&ServiceSpec>) {
     use disco_model::projects::secret_text;
     let env = |spec: &ServiceSpec| -> Value {
@@ -391,7 +403,8 @@ pub fn task_list(
                 &names::shown(&note),
             ]);
         }
-        // The rows of the tasks already say why these are down.
+
+        // Add a row for the service itself only if its tasks' rows do not explain its state.
         let says_more = |cause: &Cause| {
             let is_of_task = matches!(
                 cause.reason,
@@ -414,6 +427,7 @@ pub fn task_list(
             ]);
         }
     }
+
     if compact::is_on() {
         table.drop_last_column_if_empty();
     }
@@ -434,7 +448,8 @@ pub fn name_of<'a>(id: &'a str, nodes: &'a [v1::Node]) -> &'a str {
     nodes.iter().find(|n| n.id == id).map_or(short(id), |n| n.name.as_str())
 }
 
-/// For example `80=127.80.3.1:41233`, or `127.80.3.1:41233->80` on a compact screen
+/// Formats the task's ports, for example `80=127.80.3.1:41233`, or `127.80.3.1:41233->80` in
+/// compact output.
 pub fn ports(task: &v1::Task) -> String {
     let mut all: Vec<_> = task.ports.iter().collect();
     all.sort();
@@ -451,7 +466,7 @@ pub fn ports(task: &v1::Task) -> String {
         .join(" ")
 }
 
-/// Where an entry of the task's `ports` is open.
+/// Returns the address at which one of the task's `ports` is published.
 pub fn address_of(task: &v1::Task, (declared, port): (&u32, &u32)) -> String {
     match task.ports_at.get(declared) {
         Some(at) if at.contains(':') => format!("[{at}]:{port}"),

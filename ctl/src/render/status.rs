@@ -33,6 +33,7 @@ pub fn blocks(
     let names: Vec<String> = listed.iter().map(|service| service.name.clone()).collect();
     let mut certified = status.certificates.clone();
     certified.retain(|known| of_previews.iter().all(|one| !one.public.contains(&known.name)));
+
     let block = |is_there: bool, text: &dyn Fn() -> String| {
         if is_there { format!("\n{}", text()) } else { String::new() }
     };
@@ -48,6 +49,7 @@ pub fn blocks(
         let lines = newest.map(|event| format!("  {}\n", event_line(event, now_ms, paint)));
         format!("{}\n{}", paint.bold("last events"), lines.collect::<String>())
     };
+
     let old = super::old_processes::lines(
         status.nodes.iter().map(|node| (node.name.as_str(), &node.old_processes[..])),
     );
@@ -57,6 +59,7 @@ pub fn blocks(
         .chain(&old)
         .map(|note| format!("\n{}\n", with_flags(&plain(note))))
         .collect();
+
     vec![
         headline(status, paint),
         block(!status.problems.is_empty(), &problems),
@@ -122,14 +125,16 @@ fn crash(service: &v1::Service, project: &ProjectName) -> Option<String> {
     Some(with_flags(&format!("{name} {what} ({exit}): see `disco logs {name}`\n")))
 }
 
-/// A node behind a router is `unreachable`, and does all that a worker does.
+/// Whether the node can run tasks. This includes a node behind a router, whose state is
+/// `unreachable`.
 pub fn is_ready(node: &v1::Node) -> bool {
     node.is(NodeState::Ready) || node.is(NodeState::Unreachable)
 }
 
-/// `cluster lab 1f0c27a9: leader n1, 1 of 3 nodes ready, 3 managers`
+/// Returns the status's first line, for example
+/// `cluster lab 1f0c27a9: leader n1, 1 of 3 nodes ready, 3 managers`.
 pub fn headline(status: &v1::Status, paint: Paint) -> String {
-    // Without a problem, nothing is wrong with a node behind a router.
+    // A node behind a router counts as ready while the cluster reports no problem.
     let ready = status
         .nodes
         .iter()
@@ -144,6 +149,7 @@ pub fn headline(status: &v1::Status, paint: Paint) -> String {
         .filter(|n| !n.is(NodeState::Left))
         .count()
         .max(status.desired_nodes as usize);
+
     // Only a leader notices that a node is lost.
     let counts = format!(
         "{ready} of {nodes} nodes ready{}",
@@ -154,6 +160,7 @@ pub fn headline(status: &v1::Status, paint: Paint) -> String {
     } else {
         paint.yellow(&counts)
     };
+
     let leader =
         match status.leader.as_deref().map(|id| {
             status.nodes.iter().find(|n| n.id == id).map_or(short(id), |n| n.name.as_str())
@@ -260,6 +267,7 @@ pub fn node(status: &v1::Status, node: &v1::Node, now_ms: u64, paint: Paint) -> 
     let mut field = |name: &str, value: String| {
         let _ = writeln!(text, "{} {value}", paint.dim(&format!("{name:9}")));
     };
+
     field("name", plain(&node.name));
     field("id", plain(&node.id));
     field("address", plain(&node.address));
@@ -274,6 +282,7 @@ pub fn node(status: &v1::Status, node: &v1::Node, now_ms: u64, paint: Paint) -> 
     if !node.reason.is_empty() {
         field("reason", plain(&node.reason));
     }
+
     field("joined", format!("{} ago", age(now_ms, node.joined_ms)));
     field("cpus", node.cpus.to_string());
     field("memory", size(node.memory));
@@ -284,6 +293,7 @@ pub fn node(status: &v1::Status, node: &v1::Node, now_ms: u64, paint: Paint) -> 
         field("docker", plain(socket));
     }
     field("tasks", plain(&services::tasks_on(status, &node.id).join(" ")));
+
     let users = match TaskUsers::parse(&node.task_users) {
         TaskUsers::Own => "one for each service",
         TaskUsers::Daemon | TaskUsers::Former => "the node's own, who can read the cluster's keys",
@@ -292,6 +302,7 @@ pub fn node(status: &v1::Status, node: &v1::Node, now_ms: u64, paint: Paint) -> 
     if !users.is_empty() {
         field("users", users.into());
     }
+
     let mut labels: Vec<_> = node.labels.iter().map(|(k, v)| plain(&format!("{k}={v}"))).collect();
     labels.sort();
     if !labels.is_empty() {
@@ -300,7 +311,7 @@ pub fn node(status: &v1::Status, node: &v1::Node, now_ms: u64, paint: Paint) -> 
     text
 }
 
-/// For example `12s ago  node.lost  n2  silent for 5 s`
+/// Formats an event, for example `12s ago  node.lost  n2  silent for 5 s`.
 pub fn event_line(event: &v1::Event, now_ms: u64, paint: Paint) -> String {
     let ago = format!("{:>8}", age(now_ms, event.at_ms) + " ago");
     let line = format!(

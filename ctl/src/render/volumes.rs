@@ -14,8 +14,8 @@ use disco_model::{
 };
 use proto::{states::NodeState, v1};
 
-/// Shows how far the work on one of these volumes has come, or only `verb` and the names while the
-/// leader does not say.
+/// Shows the progress of the work on one of these volumes. Until the leader reports any, shows only
+/// `verb` and the names.
 pub fn show_progress(meter: &ProgressBar, status: &v1::Status, verb: &str, names: &[&str]) {
     match status.copying.iter().find(|work| names.contains(&work.volume.as_str())) {
         Some(v1::VolumeProgress { volume, stage, done_bytes, bytes }) => {
@@ -42,6 +42,7 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
             format!("{} ago on {}", age(now_ms, backups.at_ms), keeper_of(backups, status))
         })
     };
+
     for volume in &status.volumes {
         let users =
             if volume.used_by.is_empty() { "-".to_owned() } else { volume.used_by.join(" ") };
@@ -89,6 +90,7 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
                         .unwrap_or_default(),
                 }),
         };
+
         let proved =
             volume.copies.iter().map(|backups| backups.proved_ms).max().filter(|at_ms| *at_ms > 0);
         let proved = proved.map_or("-".to_owned(), |at_ms| format!("{} ago", age(now_ms, at_ms)));
@@ -102,6 +104,8 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
             &note,
         ]);
     }
+
+    // Volumes that are in the trash, have been replaced, or are still being imported.
     for volume in &status.given_up_volumes {
         let note = match volume.deleted_ms.checked_sub(now_ms) {
             Some(_) if volume.import.is_some() => "its data is arriving".to_owned(),
@@ -131,6 +135,8 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
             &note,
         ]);
     }
+
+    // Removed volumes of which only backups remain.
     for left in &status.left_copies {
         let note = format!(
             "removed; its backups are deleted in {}, or by `disco volume forget {}`",
@@ -139,22 +145,23 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
         );
         table.row(&[&left.name, "-", "-", "-", &backup(left), "-", &note]);
     }
+
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
 }
 
-/// `disk vol-0a1b of 10GiB in eu-central-1a, attached`; `None` if the volume has no disk.
+/// Describes the volume's disk, if it has one: `disk vol-0a1b of 10GiB in eu-central-1a, attached`.
 fn disk(volume: &v1::Volume) -> Option<String> {
     let v1::Disk { id, bytes, zone, state } = volume.disk.as_ref()?;
     let id = if id.is_empty() { String::new() } else { format!(" {id}") };
     Some(format!("disk{id} of {} in {zone}, {state}", size(*bytes)))
 }
 
-/// False also for a volume with `mirrors` that no second node has, and that moves like any other.
+/// Whether a second node holds a mirror of the volume. Declaring `mirrors` is not enough.
 pub fn has_mirror(volume: &v1::Volume) -> bool {
     volume.mirror.as_ref().is_some_and(|mirror| !mirror.node.is_empty())
 }
 
-/// `in step with n2`; `None` if the volume has no `mirrors`.
+/// Describes the mirror's state, like `in step with n2`. `None` if the volume has no `mirrors`.
 pub fn mirror(volume: &v1::Volume, status: &v1::Status) -> Option<String> {
     let v1::Mirror { node, state, percent, why, .. } = volume.mirror.as_ref()?;
     let node = name_of(node, &status.nodes);
@@ -189,7 +196,7 @@ impl ListedBackup<'_> {
         (1..=self.at_ms).contains(&self.place.unverified_ms)
     }
 
-    /// `the backup 4f1c09aa of 2026-12-21 03:12:40.518`
+    /// Names the backup in a message, like `the backup 4f1c09aa of 2026-12-21 03:12:40.518`.
     pub fn describe(&self) -> String {
         let time = local_time::written(self.at_ms, local_time::zone(self.at_ms));
         match self.snapshot {
@@ -205,7 +212,8 @@ pub fn held(volume: &v1::Volume) -> Option<ListedBackup<'_>> {
     copies(volume).into_iter().find(|backup| backup.at_ms == backup.place.held_ms)
 }
 
-/// The rest of a sentence about a volume that has lost most of its data.
+/// Returns a warning if the volume has lost most of its data. The text is meant to follow the
+/// volume's name.
 pub fn shrunk(volume: &v1::Volume) -> Option<String> {
     let held = held(volume).filter(|held| {
         latest(volume).is_some_and(|newest| !newest.of_other_data && newest.at_ms > held.at_ms)
@@ -233,7 +241,7 @@ pub fn pause(volume: &v1::Volume) -> Option<String> {
     latest(volume)?.paused_ms.map(duration)
 }
 
-/// `n3 is ready`
+/// Describes the volume's standby node, like `n3 is ready`.
 fn standby(volume: &v1::Volume, status: &v1::Status) -> Option<String> {
     let state =
         if volume.standby_ready { "is ready" } else { "lacks the newest backup or an image" };
@@ -241,7 +249,8 @@ fn standby(volume: &v1::Volume, status: &v1::Status) -> Option<String> {
         .then(|| format!("{} {state}", name_of(&volume.standby, &status.nodes)))
 }
 
-/// For the question before a volume is given up. Empty, or it begins with `; `.
+/// Says when the volume's backups would be deleted, for the prompt before its removal. The text is
+/// empty or begins with `; `.
 pub fn fate_of_backups(volume: &v1::Volume) -> String {
     let stay = volume.kept_ms > 0 && !copies(volume).is_empty();
     if stay {
@@ -348,13 +357,13 @@ pub fn moves(volume: &v1::Volume, status: &v1::Status) -> String {
     format!("moves to {}: {step}", name_of(&volume.moves_to, &status.nodes))
 }
 
-/// Where the newest backup is, also if that is the volume's own node.
+/// Returns the repository with the newest backup, even if it is on the volume's own node.
 fn latest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
     let made = volume.copies.iter().filter(|backups| backups.at_ms > 0);
     made.max_by_key(|backups| (!backups.of_other_data, backups.at_ms))
 }
 
-/// Where the newest backup is that survives the volume's node.
+/// Returns the repository with the newest backup that would survive the loss of the volume's node.
 pub fn newest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
     // Ignore backups on the volume's own node, because they would be lost together with the volume.
     volume
@@ -374,7 +383,7 @@ pub fn has_only_own_disk(volume: &v1::Volume) -> bool {
 
 /// Why the last attempt to back up the volume failed.
 pub fn problem(volume: &v1::Volume) -> Option<&str> {
-    // The problem of a repository that a later one has followed is that of a restore.
+    // Skip a damaged repository that a newer one has replaced: its problem concerns a restore.
     let newest_ms = latest(volume).map_or(0, |backups| backups.at_ms);
     let last = volume
         .copies
@@ -398,7 +407,7 @@ fn is_detached(volume: &v1::Volume) -> bool {
     volume.disk.as_ref().is_some_and(|disk| disk.state == DiskStep::Free.as_str())
 }
 
-/// `1.2 GiB in 3120 files`
+/// Formats the amount of data, like `1.2 GiB in 3120 files`.
 pub fn amount(data: &v1::VolumeData) -> String {
     let more = if data.partial { "more than " } else { "" };
     let files = if data.files == 1 { "file" } else { "files" };
@@ -433,6 +442,7 @@ pub fn details(
         "used by",
         if volume.used_by.is_empty() { "-".into() } else { volume.used_by.join(" ") },
     ));
+
     if let Some(backups) = latest(volume) {
         let age = age(now_ms, backups.at_ms);
         let node = keeper_of(backups, status);
@@ -451,6 +461,7 @@ pub fn details(
     if volume.deleted_ms > now_ms {
         lines.push(("deleted in", age(volume.deleted_ms, now_ms)));
     }
+
     lines.into_iter().map(|(name, value)| format!("{name:<11}  {value}\n")).collect()
 }
 
