@@ -25,7 +25,7 @@ pub struct Deployed {
     pub project: ProjectName,
     /// With only the stack's services.
     pub status: v1::Status,
-    /// By the sources of the mounts, like `./uploads`.
+    /// The volumes that hold uploaded paths, keyed by mount source, like `./uploads`.
     pub uploads: BTreeMap<String, UploadVolume>,
     /// When the stack was moved from Docker.
     pub moved_ms: u64,
@@ -44,7 +44,8 @@ pub struct UploadVolume {
 }
 
 impl Deployed {
-    /// `specs`: those of the services in `status`, in their order. `folder`: the project folder.
+    /// Combines the folder's stack with what the cluster runs. `specs` belong to the services in
+    /// `status`, in the same order. `folder` is the project folder.
     pub fn new(
         modules: &Modules,
         record: &TakenOver,
@@ -84,6 +85,8 @@ impl Deployed {
             moved_ms: record.at_ms,
             set_by_hand_ms,
         };
+
+        // A deployed service is described by its spec, and any other service by the file.
         for (_, options) in services.iter_mut().filter(|(name, _)| !names.contains(name)) {
             deployed.resolve_paths(options, record.is_local, folder);
         }
@@ -122,7 +125,8 @@ impl Deployed {
         options.entry("files").or_insert(files.collect());
     }
 
-    /// Returns the entry of `volumes`. Memory and network shares have nothing to move.
+    /// Converts a mount into an entry of `volumes`. Returns `None` for tmpfs and NFS, which have no
+    /// data to move.
     fn take_mount(&mut self, mount: &Mount) -> Option<String> {
         let source = match &mount.source {
             _ if mount.tmpfs.is_some() => return None,
@@ -146,7 +150,8 @@ impl Deployed {
         Some(format!("{source}:{}:{mode}{}", mount.path, subpath.unwrap_or_default()))
     }
 
-    /// After `disco down`, only the file and the names of the volumes tell where a `./` has its data.
+    /// Finds where each `./` mount of a service that is not deployed has its data. After
+    /// `disco down`, only the file and the volumes' names show that.
     fn resolve_paths(&mut self, options: &mut Map<String, Value>, is_local: bool, folder: &Path) {
         let mut mounts = list(options.get("volumes")).to_vec();
         for mount in &mut mounts {
@@ -186,7 +191,8 @@ pub fn find_volume<'a>(status: &'a v1::Status, name: &String) -> Option<&'a v1::
     named.or(status.volumes.iter().find(|volume| volume.former_names.contains(name)))
 }
 
-/// With an active profile, also those that Disco leaves out. By their names in the project.
+/// Returns the project's names for the file's services in active profiles, including those that
+/// Disco leaves out.
 pub fn services_in_file(stack: &Stack) -> impl Iterator<Item = String> {
     let all = stack.document["services"].as_object().into_iter().flat_map(Map::keys);
     all.map(|name| full_name(&stack.name, name))

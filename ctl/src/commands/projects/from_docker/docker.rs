@@ -1,4 +1,4 @@
-//! All that a move asks of Docker, through its own client.
+//! The Docker operations of a move. They run Docker's command-line client on the node's machine.
 
 use super::{
     host::{Host, PIPES, free_bytes},
@@ -65,12 +65,13 @@ pub async fn is_absent(host: &Host) -> bool {
     host.run("look for Docker", script).await.is_ok_and(|traces| traces.is_empty())
 }
 
-/// The output of `iptables -S`. Only root gets one.
+/// Returns the output of `iptables -S`, which is empty without root.
 pub async fn firewall(host: &Host) -> Result<String, Failure> {
     host.run("look at the firewall", "PATH=$PATH:/usr/sbin; iptables -S 2>/dev/null || true").await
 }
 
-/// See `PackedFiles::listing`. Empty: the path is missing, or too large for an upload.
+/// Returns a digest of the files at `path`, to compare with `PackedFiles::listing`. It is empty if
+/// the path is missing or too large for an upload.
 pub async fn listing(host: &Host, path: &str) -> Result<String, Failure> {
     let script = format!(
         r#"path={}
@@ -173,7 +174,8 @@ pub async fn push_image(host: &Host, id: &str, name: &str) -> Result<(), Failure
     host.transfer(&format!("copy the image {name}"), ["image", name, "", &save]).await.map(drop)
 }
 
-/// Makes the volume with this full name. `from`: a volume of Docker; without one, it is empty.
+/// Creates the Disco volume with this full name from Docker's volume `from`, or empty if `from` is
+/// `None`.
 pub async fn copy_out(
     host: &Host,
     from: Option<&str>,
@@ -217,7 +219,7 @@ pub async fn rehearse(host: &mut Host) -> Result<(), Failure> {
     Err(first.expect("there are places for the pipe").inside("nothing was moved"))
 }
 
-/// Ends the copy of an interrupted command, for which the next script would wait.
+/// Aborts a transfer left by an interrupted command, which would block the next script.
 pub async fn cancel_copy(host: &Host) -> Result<(), Failure> {
     let name = quoted(&helper(host));
     let script = format!("docker rm -f {name}; docker rmi {name}; true");
@@ -289,7 +291,7 @@ pub async fn start(host: &Host, containers: &[FormerContainer]) -> Result<(), Fa
     host.run("start Docker's containers", &(script + "exit $code")).await.map(drop)
 }
 
-/// `call` uses `tools`, which then runs `inside`.
+/// Builds a script that runs `call`. Its `tools` function runs `inside` in a helper container.
 fn with_tools(host: &Host, inside: &str, call: &str) -> String {
     let name = quoted(&helper(host));
     format!("name={name} pipes={} script={}\n{TOOLS}\n{call}", host.pipes, quoted(inside))

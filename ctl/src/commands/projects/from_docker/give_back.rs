@@ -27,18 +27,23 @@ use disco_model::{
 use proto::v1::{project_read::Query, project_write::Change, read_reply};
 
 impl Move<'_> {
+    /// Moves the stack back to Docker: copies its data, stops its services, and starts the
+    /// containers.
     pub async fn give_back(mut self, mut record: TakenOver) -> Result<(), Failure> {
         record.node.clone_from(&self.host.node.id);
         let deployed = self.deployed(&record).await?;
         let mut found = docker::inventory(&self.host, &record.containers).await?;
         found.digests = docker::digests(&self.host, &self.given_files(&found)).await?;
         found.paths = docker::paths(&self.host, &found.bound_paths(&record.docker_project)).await?;
+
+        // Choose the containers to start.
         start_list::mark_wanted(&mut found, &deployed, &record);
         let list = StartList::new(&found, &deployed, &record)?;
         if list.resumed.is_empty() {
             let what = "nothing was moved: Docker has no containers of the stack's services";
             return Err(Failure::negative(what).hint(CREATE));
         }
+
         let groups = in_start_order(self.stack, list.resumed.clone());
         let resumed = groups.iter().flatten().map(|it| it.former.clone()).collect();
         if record.has_data() {
@@ -70,6 +75,8 @@ impl Move<'_> {
             record.containers = resumed;
             docker::stop(&self.host, &in_start_order(self.stack, list.stopped())).await?;
         }
+
+        // Docker has the data now. Free the ports, and start its containers.
         steps::stop_services(self.session, self.modules, self.stack).await?;
         let sites = port_conflicts::sites_to_remove(&list, &deployed);
         if !sites.is_empty() {
@@ -106,7 +113,8 @@ impl Move<'_> {
         ))
     }
 
-    /// Fails if something must not stop, or a container could not start. No flag accepts that.
+    /// Fails if something must not be stopped, or if a container could not start. No flag overrides
+    /// this.
     async fn check_may_swap(
         &mut self,
         deployed: &Deployed,
@@ -148,6 +156,8 @@ impl Move<'_> {
         let mut survey = Survey::new(&deployed.stack, found, record.clone(), direction)?;
         let returns = returns::plan(&mut survey, deployed, record, found);
         let Survey { record: present, mut lines, mut differences, .. } = survey;
+
+        // Add the risks that the user must allow with `--accept`.
         if steps::has_run_since(record, found) && !returns.is_empty() {
             let what = "Docker has run the stack since its move, so its volumes may be newer";
             differences.add("overwrite", what.into());
@@ -164,6 +174,8 @@ impl Move<'_> {
                 differences.add("data", what);
             }
         }
+
+        // Describe the disk space needed, and what happens to each container and service.
         lines.extend(self.check_dockers_room(record, &returns).await?);
         lines.extend(list.lines());
         let sites = port_conflicts::sites_to_remove(list, deployed);
@@ -183,17 +195,19 @@ impl Move<'_> {
                 lines.insert((format!("name {name}"), fate.into()));
             }
         }
+
         let question =
             format!("Give `{}` back to Docker on {}?", record.stack, self.host.node.name);
         if !confirm(self.session.out, &lines, &differences, self.args, self.yes, &question).await? {
             return Err(Failure::negative("nothing was moved"));
         }
+
         let shown = Basis { status: &deployed.status, record: Some(record), found };
         self.check_current(shown, &record.docker_project, &present.volumes).await?;
         Ok((returns, present.volumes))
     }
 
-    /// Returns the lines for [`confirm`].
+    /// Checks that Docker's disks have enough free space. Returns the lines for [`confirm`].
     async fn check_dockers_room(
         &mut self,
         record: &TakenOver,
@@ -220,7 +234,7 @@ impl Move<'_> {
         Ok(lines)
     }
 
-    /// Stops both engines, and fills Docker's volumes.
+    /// Stops the stack in both Docker and Disco, and copies the data into Docker's volumes.
     async fn copy_back(
         &mut self,
         record: &mut TakenOver,
@@ -230,9 +244,12 @@ impl Move<'_> {
         let Move { session, host, modules, stack, progress, .. } = self;
         let project = session.project()?;
         let groups = in_start_order(stack, found.of_project(&record.docker_project));
+
         record.is_returning = true;
         record.write(&mut session.client, &project, record.phase).await?;
         docker::stop(host, &groups).await?;
+
+        // Save Docker's old files before replacing them, once for each volume.
         for Return { to, saved, .. } in returns {
             if let Some(saved) = saved
                 && !record.saved.contains(saved)
@@ -243,12 +260,14 @@ impl Move<'_> {
                 record.write(&mut session.client, &project, record.phase).await?;
             }
         }
+
         progress.line("stopping the services");
         steps::stop_services(session, modules, stack).await?;
         for Return { from, to, .. } in returns {
             progress.line(format!("copying volume {}", project.short_name(&from.name)));
             docker::copy_back(host, from, to).await?;
         }
+
         if steps::services_of(session, modules, stack).await?.services.iter().any(|it| !it.stopped)
         {
             return Err(Failure::negative("another command has started the services again"));

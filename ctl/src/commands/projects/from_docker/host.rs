@@ -35,7 +35,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// `login`: the value of `--ssh`.
+    /// Connects to the node's machine. `login` is the value of `--ssh`.
     pub async fn open(
         context: &Context,
         node: &v1::Node,
@@ -46,6 +46,8 @@ impl Host {
                 .because("only a manager takes data from its own machine")
                 .hint(format!("run `disco node promote {}` for the move", node.name)));
         }
+
+        // If the node's data folder is on this machine, run scripts locally.
         let node = node.clone();
         let of_instance = node.instance.as_ref().map(|id| context.file("instances").join(id));
         let of_socket = context.socket.as_ref().and_then(|it| it.canonicalize().ok());
@@ -60,6 +62,8 @@ impl Host {
                 data_dir,
             });
         }
+
+        // Otherwise log in over SSH, and verify that the server has this node.
         let target = match (login, provider::login_of(context, &node)?) {
             (None, Some(listed)) => listed,
             _ => {
@@ -68,6 +72,7 @@ impl Host {
                 HostConfig::of(address.unwrap_or(login), user, None)?.target(None, None)
             }
         };
+
         let cannot = format!("cannot log in to the machine of node {}", node.name);
         let way = "name a login that can become root there: --ssh USER@HOST";
         let connected = Machine::connect(target.clone(), Duration::ZERO).await;
@@ -76,12 +81,13 @@ impl Host {
             let why = format!("{} does not have this node", server.shown());
             return Err(Failure::negative(cannot).because(why).hint(way));
         }
+
         let data_dir = unit::DATA_DIR.into();
         let server = Some((server, target));
         Ok(Host { node, server, pipes: PIPES[0], discod: INSTALLED.into(), data_dir })
     }
 
-    /// For a connection that may be lost.
+    /// Reconnects over SSH, in case the connection was lost.
     pub async fn log_in_again(&mut self) -> Result<(), Failure> {
         if let Some((server, target)) = &mut self.server {
             let connected = Machine::connect(target.clone(), LOG_IN_AGAIN_WITHIN).await;
@@ -94,7 +100,8 @@ impl Host {
         self.server.is_none()
     }
 
-    /// Whose node it is, if it runs without root. Under `sudo`, that is not this process's user.
+    /// Returns the node's user id if it runs without root. Under `sudo`, that differs from this
+    /// process's user.
     pub fn ordinary_user(&self) -> Option<u32> {
         if !self.is_here() || self.data_dir == Path::new(unit::DATA_DIR) {
             return None;
@@ -102,8 +109,8 @@ impl Host {
         self.data_dir.metadata().ok().map(|about| about.uid()).filter(|uid| *uid != 0)
     }
 
-    /// Returns the script's output. It first waits for the script of an interrupted command, which
-    /// could otherwise replace a volume that is in use again.
+    /// Runs a script under a lock, and returns its output. The lock makes it wait for the script of
+    /// an interrupted command, which could otherwise replace a volume that is in use again.
     pub async fn run(&self, what: &str, script: &str) -> Result<String, Failure> {
         let locked = format!("flock {} sh -ec {}", path(&self.data_dir), quoted(script));
         self.run_at_once(what, locked).await
@@ -124,7 +131,7 @@ impl Host {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// `words`: the last four arguments of `discod __transfer`.
+    /// Runs `discod __transfer`, with `words` as its last four arguments.
     pub async fn transfer(&self, what: &str, words: [&str; 4]) -> Result<String, Failure> {
         let socket = path(&self.data_dir.join("control.sock"));
         let words = words.map(quoted).join(" ");

@@ -11,7 +11,7 @@ use std::{
     path::Path,
 };
 
-/// With the id of the node, the name of the container and the image that copy volumes.
+/// The name prefix of the helper container and image that copy volumes. The node's id follows it.
 pub const HELPER: &str = "disco-transfer-";
 
 #[derive(Debug, Default)]
@@ -76,7 +76,8 @@ impl Container {
         crate::args::units::moment_ms(text(&self.json["Created"])).unwrap_or(0)
     }
 
-    /// `stopped`: the containers that a move has stopped.
+    /// Reads a container from `docker inspect`. If a move has stopped it, its earlier state comes
+    /// from `stopped`.
     pub fn new(json: Value, stopped: &[FormerContainer]) -> Container {
         let policy = &json["HostConfig"]["RestartPolicy"];
         let restart = match (text(&policy["Name"]), policy["MaximumRetryCount"].as_u64()) {
@@ -138,7 +139,7 @@ impl Container {
         self.label("oneoff") == "True"
     }
 
-    /// Those in which containers find each other by name.
+    /// Returns the container's user-defined networks, in which containers find each other by name.
     pub fn networks(&self) -> impl Iterator<Item = &str> {
         let all = self.json["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
         all.map(|(name, _)| name.as_str()).filter(|name| !["bridge", "host", "none"].contains(name))
@@ -146,7 +147,7 @@ impl Container {
 }
 
 impl Inventory {
-    /// Without the ended containers of `docker compose run`.
+    /// Returns the project's containers, except exited ones from `docker compose run`.
     pub fn of_project(&self, project: &str) -> Vec<&Container> {
         let all = self.containers.iter().filter(|it| it.label("project") == project);
         all.filter(|it| it.former.runs || !it.is_of_run()).collect()
@@ -198,7 +199,8 @@ impl Inventory {
         self.volumes.iter().find(|volume| volume["Name"] == name)
     }
 
-    /// By the paths in the container. Memory and network shares have nothing to move.
+    /// Returns the container's mounts, keyed by target path. tmpfs and NFS mounts are omitted,
+    /// because they have no data to move.
     pub fn mounts<'a>(&'a self, container: &'a Container) -> BTreeMap<&'a str, Origin<'a>> {
         let origin = |mount: &'a Value| {
             if mount["Type"] == "bind" {

@@ -1,8 +1,8 @@
 //! Moves a Compose stack from Docker to the node on its machine, with its data, and back.
 //!
-//! `survey` decides from Docker's `inventory`; `take_over` and `give_back` act through `docker`.
-//! The way back surveys what is `deployed` and the containers of its `start_list`.
-//! What lasts is in `cluster::taken_over`.
+//! `survey` plans a move from Docker's `inventory`. `take_over` and `give_back` carry it out
+//! through `docker`. The move back compares what is `deployed` with the containers of its
+//! `start_list`. The persistent record of a move is in `cluster::taken_over`.
 
 mod deployed;
 mod docker;
@@ -46,7 +46,8 @@ use proto::v1;
 use std::{fs::File, io::IsTerminal as _, time::Duration};
 use steps::{Move, Outcome};
 
-/// The first step of `disco up`. Returns whether it has started all that the command is about.
+/// The first step of `disco up`: takes stacks over from Docker if the user wants that. Returns true
+/// if all stacks were moved, so that `up` has nothing left to start.
 pub async fn before_up(session: &mut ClusterSession, args: &UpArgs) -> Result<bool, Failure> {
     until_current(session.out, async || take_all_over(session, args).await).await
 }
@@ -64,6 +65,7 @@ async fn take_all_over(session: &mut ClusterSession, args: &UpArgs) -> Result<bo
         return Err(Failure::error("--docker-project needs a cluster.js with one Compose file"));
     }
     uploads::check_kept_paths(modules, &args.docker)?;
+
     let records = records(session).await?;
     let mut moved = 0;
     let mut missing = None;
@@ -78,6 +80,7 @@ async fn take_all_over(session: &mut ClusterSession, args: &UpArgs) -> Result<bo
                 continue;
             }
         }
+
         let _lock = lock(session)?;
         let host = open_host(session, stack, record, &args.docker).await?;
         let progress = Progress::new(session.out);
@@ -90,6 +93,7 @@ async fn take_all_over(session: &mut ClusterSession, args: &UpArgs) -> Result<bo
             Outcome::Declined => return Err(Failure::negative("nothing was moved")),
         }
     }
+
     if let Some(failure) = missing {
         // A plain `up` would start that stack empty.
         return Err(failure);
@@ -97,7 +101,8 @@ async fn take_all_over(session: &mut ClusterSession, args: &UpArgs) -> Result<bo
     Ok(moved == modules.stacks.len())
 }
 
-/// Names what Docker has of a stack that is new here. Returns whether the person wants to move it.
+/// Warns if Docker has a stack that is new to this cluster, and offers to move it. Returns whether
+/// the user accepts.
 async fn is_offered(
     session: &mut ClusterSession,
     modules: &Modules,
@@ -230,7 +235,8 @@ async fn give_all_back(
     session.changed(&v1::WriteReply::default(), words)
 }
 
-/// For the commands that delete volumes. They must work without the cluster, too.
+/// Warns, before volumes are deleted, that Docker has only the data from the day of the move.
+/// Errors are ignored, because the calling commands must also work without the cluster.
 pub async fn warn_of_older_data(session: &mut ClusterSession) {
     if !session.declared().has_stacks {
         return;

@@ -12,7 +12,8 @@ use crate::{
 use proto::v1;
 use std::net::IpAddr;
 
-/// The ingress keeps its ports while a service with a public name exists, even a stopped one.
+/// Returns the public services that must be removed to give Docker ports 80 and 443. The ingress
+/// keeps these ports while any such service exists, even a stopped one.
 pub fn sites_to_remove(list: &StartList<'_>, deployed: &Deployed) -> Vec<String> {
     if !list.starting().flat_map(wanted_by).any(HostPort::is_of_ingress) {
         return Vec::new();
@@ -21,7 +22,8 @@ pub fn sites_to_remove(list: &StartList<'_>, deployed: &Deployed) -> Vec<String>
     sites.map(|service| service.name.clone()).collect()
 }
 
-/// `services`: all of the cluster. `sockets`: the machine's tables, from `docker::sockets`.
+/// Checks that each container will get its ports. `services` are all of the cluster's services, and
+/// `sockets` is the output of `docker::sockets`.
 ///
 /// # Errors
 /// Something that the way back does not stop has a port.
@@ -39,6 +41,8 @@ pub fn check(
     let members = found.of_project(&record.docker_project).into_iter();
     let of_members = Vec::from_iter(members.filter(is_running).flat_map(wanted_by));
     let mut containers = Vec::from_iter(found.outsiders(&record.docker_project).filter(is_running));
+
+    // Find what would still hold a port after the stack has stopped.
     let holder_of = |port: HostPort, containers: &[&Container]| {
         let meets = |other: HostPort| port.collides_with(other);
         if let Some(other) = containers.iter().find(|it| wanted_by(it).into_iter().any(meets)) {
@@ -58,6 +62,8 @@ pub fn check(
             _ => Some("another program".to_owned()),
         }
     };
+
+    // Each container's ports also count against the containers after it.
     for container in list.starting() {
         for port in wanted_by(container) {
             if let Some(holder) = holder_of(port, &containers) {

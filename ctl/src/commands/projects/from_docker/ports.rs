@@ -18,7 +18,8 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// Those in Docker's `Ports` or `PortBindings`, without the ones that Docker chooses at a start.
+    /// Returns the host ports in Docker's `Ports` or `PortBindings`, except those that Docker
+    /// assigns at startup.
     pub fn all_in(bindings: &Value) -> Vec<HostPort> {
         let mut all = Vec::new();
         for (port, bound) in bindings.as_object().into_iter().flatten() {
@@ -32,7 +33,7 @@ impl HostPort {
         all
     }
 
-    /// `entry`: of the option `ports`.
+    /// Returns the host port that an entry of the option `ports` publishes.
     pub fn of_option(entry: &Value) -> Option<HostPort> {
         let number = entry["public"].as_u64()?.try_into().ok()?;
         Some(HostPort { number, is_udp: entry["protocol"] == "udp", at: address(&entry["at"]) })
@@ -63,7 +64,8 @@ fn address(written: &Value) -> IpAddr {
     text(written).parse().unwrap_or(Ipv6Addr::UNSPECIFIED.into())
 }
 
-/// `declared`: the option `ports`. `bindings`: Docker's `Ports`.
+/// Builds a `ports` option that publishes what Docker does. `declared` is the current option, and
+/// `bindings` is Docker's `Ports`.
 pub fn as_in_docker(
     declared: &[Value],
     bindings: &Value,
@@ -81,6 +83,8 @@ pub fn as_in_docker(
             }
         }
     }
+
+    // Publish each binding, except port 80 if the ingress has it.
     let mut opened = Vec::new();
     for ((port, protocol, public), mut all) in addresses {
         if ingress_has_port_80 && (public, protocol) == (80, "tcp") {
@@ -97,11 +101,14 @@ pub fn as_in_docker(
             opened.push(one);
         }
     }
+
+    // Keep the declared ports that Docker does not publish.
     for port in declared.iter().map(inside) {
         if !opened.iter().any(|open| inside(open) == port) {
             opened.push(json!({ "port": port, "private": false }));
         }
     }
+
     // A public name leads to the first port.
     opened.sort_by_key(|open| declared.first().map(inside) != Some(inside(open)));
     opened
@@ -118,7 +125,7 @@ fn inside(port: &Value) -> &Value {
     port.get("port").unwrap_or(port)
 }
 
-/// The subject and the fate of a published port.
+/// Describes a published port for the move's plan, as a subject and what happens to it.
 pub fn line(service: &str, port: &Value) -> Option<(String, String)> {
     let protocol = port["protocol"].as_str().unwrap_or("tcp");
     let reach = match port["at"].as_str() {

@@ -14,7 +14,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// A program may listen some time after its task counts as running.
 const OPEN_WITHIN: Duration = Duration::from_secs(30);
 
-/// The TCP ports of the moving services at which their machine answers this one.
+/// Returns the moving services' published TCP ports that are reachable from this machine.
 pub async fn answering(host: &Host, survey: &Survey<'_>) -> BTreeSet<u16> {
     let record = &survey.record;
     let mut ports = BTreeSet::new();
@@ -58,13 +58,15 @@ async fn silent(host: &Host, ports: &BTreeSet<u16>) -> BTreeSet<u16> {
     silent
 }
 
-/// `rules`: the output of `iptables -S`. Whether they keep some visitors from Docker's containers.
+/// Whether the firewall blocks some clients from Docker's containers. `rules` is the output of
+/// `iptables -S`.
 pub fn has_rules_for_docker(rules: &str) -> bool {
     let own = rules.lines().filter(|rule| rule.starts_with("-A DOCKER-USER "));
     own.filter_map(target).any(|target| !["RETURN", "ACCEPT"].contains(&target))
 }
 
-/// Whether they drop what is not allowed, and do not allow this TCP port of the machine itself.
+/// Whether the firewall drops incoming traffic by default, and has no rule that allows this TCP
+/// port.
 pub fn closes(rules: &str, port: u16) -> bool {
     let drops = rules.lines().any(|rule| {
         ["-P INPUT DROP", "-A INPUT -j DROP", "-A INPUT -j REJECT"]

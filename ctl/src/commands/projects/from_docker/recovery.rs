@@ -27,8 +27,9 @@ pub fn after_start(failure: Failure) -> Failure {
 }
 
 impl Move<'_> {
-    /// For a failure while Docker has the data. `stopping`: the containers that may still be on
-    /// their way down, which a start would not reach.
+    /// Restarts the stack in Docker after a failure while Docker still has the data, and returns
+    /// the error to report. `stopping` lists containers that may still be shutting down, and must
+    /// stop before they can be started.
     pub async fn resume(
         &mut self,
         record: &mut TakenOver,
@@ -55,8 +56,8 @@ impl Move<'_> {
         }
     }
 
-    /// For a stack that Docker does not have. If Docker had its newest data, only this lets it run
-    /// here again.
+    /// Handles a stack that Docker does not have. If Docker had its newest data, the user must
+    /// accept the loss before the stack can run here again.
     pub async fn go_on_without_docker(
         &mut self,
         earlier: Option<TakenOver>,
@@ -65,6 +66,7 @@ impl Move<'_> {
         let Some(mut record) = earlier.filter(|record| !record.has_data()) else {
             return Ok(Outcome::NotFound(missing));
         };
+
         let status = steps::status(self.session).await?;
         let mut other_nodes = status.nodes.iter().filter(|node| node.id != self.host.node.id);
         // The data is not gone if the person has only named the wrong place.
@@ -73,12 +75,14 @@ impl Move<'_> {
         {
             return Ok(Outcome::NotFound(missing));
         }
+
         if self.args.accepted.iter().all(|word| word != "loss") {
             return Ok(Outcome::NotFound(missing.hint(
                 "if `docker compose ls -a` shows it under another name, add --docker-project; if its \
                  data is gone for good, `--accept loss` starts the stack on the older data here",
             )));
         }
+
         let project = self.session.project()?;
         self.session.out.say(format!("warning: {}", missing.in_one_line()));
         for name in record.volumes.iter().map(|copied| &copied.name) {
@@ -90,12 +94,14 @@ impl Move<'_> {
         if !ask(self.session.out, self.yes, &question).await? {
             return Ok(Outcome::Declined);
         }
+
         record.node.clone_from(&self.host.node.id);
         record.write(&mut self.session.client, &project, Phase::AtDisco).await?;
         Ok(Outcome::Unneeded)
     }
 
-    /// Removes the services, unless one of them may have run. `before`: the cluster without them.
+    /// Removes the services unless one of them may have run, and returns whether it did. `before`
+    /// is the status from before they were deployed.
     pub async fn withdraw(
         &mut self,
         record: &mut TakenOver,
@@ -115,7 +121,8 @@ impl Move<'_> {
         steps::remove_services(self.session, self.modules, self.stack).await.map(|()| true)
     }
 
-    /// The leader tries a failed script again. So a version that concerns no service takes its place.
+    /// Replaces a version whose script has failed with one that changes no service, so that the
+    /// leader stops retrying it.
     async fn cancel_version(
         &mut self,
         record: &TakenOver,
@@ -148,7 +155,8 @@ impl Move<'_> {
     }
 }
 
-/// Only events tell of tasks that are gone: of a migration, or of a version that was undone.
+/// Whether a task of these services may have run. Tasks that are gone, such as those of a migration
+/// or a rolled-back version, show only in the events.
 pub fn shows_a_run(services: &[String], status: &v1::Status, events: &[v1::Event]) -> bool {
     let is_own = |name: &str| services.iter().any(|own| own == single_of(name).unwrap_or(name));
     let own = status.services.iter().filter(|service| is_own(&service.name));

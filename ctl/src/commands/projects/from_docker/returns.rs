@@ -1,4 +1,5 @@
-//! The copies that the way back makes of the volumes which a survey has paired. It does no I/O.
+//! Plans which volumes to copy back to Docker, from the pairs that a survey has found. It does no
+//! I/O.
 
 use super::{
     deployed::Deployed,
@@ -19,7 +20,8 @@ pub struct Return<'a> {
     pub saved: Option<String>,
 }
 
-/// Adds the copies, and what they would put at risk, to the survey. `moved`: the record of the move.
+/// Returns the transfers to make, and adds their descriptions and risks to the survey. `moved` is
+/// the record of the original move.
 pub fn plan<'a>(
     survey: &mut Survey<'_>,
     deployed: &'a Deployed,
@@ -31,6 +33,7 @@ pub fn plan<'a>(
     let containers = found.of_project(&moved.docker_project);
     let starts: String = containers.iter().map(|it| it.former.started_at.as_str()).collect();
     let run = fingerprint(format!("{}{starts}", moved.at_ms).as_bytes()) as u32;
+
     let mut returns = Vec::new();
     for pair in &record.volumes {
         let name = &pair.name;
@@ -46,6 +49,7 @@ pub fn plan<'a>(
             }
             continue;
         }
+
         let Some(from) = deployed.volume(name) else {
             differences
                 .add("data", format!("Disco has no volume {name}, so {shown} keeps its files"));
@@ -55,6 +59,7 @@ pub fn plan<'a>(
         if was_copied && from.made_ms > moved.filled_ms {
             differences.add("overwrite", format!("volume {name} was made anew since the move"));
         }
+
         let saved = if to.starts_with('/') {
             let saved = format!("{}_{name}-before-{run:08x}", moved.docker_project);
             let has_files = found.content(to).has_files();
@@ -70,6 +75,8 @@ pub fn plan<'a>(
         lines.insert((format!("volume {name}"), fate));
         returns.push(Return { from, to: to.clone(), saved });
     }
+
+    // Report containers that would start on a volume which is not copied back, and so is outdated.
     for container in groups.iter().flatten().filter(|it| it.former.runs) {
         for origin in found.mounts(container).into_values() {
             if let Origin::Volume(volume) = origin

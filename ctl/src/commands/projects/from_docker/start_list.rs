@@ -29,7 +29,8 @@ pub struct StartList<'a> {
     pub second_writers: Vec<(&'a Container, &'a Container)>,
 }
 
-/// Lets those containers run that have replaced removed ones, or whose services run in Disco.
+/// Marks the containers to start: those that have replaced removed ones, and those whose services
+/// run in Disco.
 pub fn mark_wanted(found: &mut Inventory, deployed: &Deployed, record: &TakenOver) {
     let all = found.containers.iter_mut();
     for container in
@@ -47,7 +48,8 @@ pub fn mark_wanted(found: &mut Inventory, deployed: &Deployed, record: &TakenOve
 }
 
 impl<'a> StartList<'a> {
-    /// Call [`mark_wanted`] first.
+    /// Decides which of the project's containers start and which stay stopped. Call [`mark_wanted`]
+    /// first.
     ///
     /// # Errors
     /// A container outside of the stack would be a second writer.
@@ -59,16 +61,19 @@ impl<'a> StartList<'a> {
         // Once Docker has the data, the record lists the containers that go with it.
         let is_settled =
             |it: &Container| !record.has_data() && record.container(&it.former.id).is_some();
+
         let mut all = found.of_project(&record.docker_project);
         // Of two writers, the earlier one runs.
         all.sort_by_key(|it| {
             let name = service_of(it, deployed);
             (!is_settled(it), deployed.is_off(&name), !is_wanted_by_file(&name, deployed))
         });
+
         // The record vouches for containers that ran together, or that an earlier attempt has chosen.
         let is_vouched_for = |it: &Container| {
             if it.former.is_added { is_settled(it) } else { it.former.runs && it.has_started() }
         };
+
         let mut list = StartList::default();
         for container in all {
             let name = service_of(container, deployed);
@@ -88,6 +93,7 @@ impl<'a> StartList<'a> {
                 None => list.resumed.push(container),
             }
         }
+
         if record.has_data() || list.has_new(record) {
             list.check_outsiders(found, record)?;
         }
@@ -119,7 +125,7 @@ impl<'a> StartList<'a> {
         self.orphans.iter().copied().chain(self.second_writers.iter().map(|(it, _)| *it)).collect()
     }
 
-    /// The subject and the fate of each container.
+    /// Describes what happens to each container, for the move's plan.
     pub fn lines(&self) -> Vec<(String, String)> {
         let mut lines = Vec::new();
         let mut add = |it: &Container, fate: &str| {
@@ -158,7 +164,7 @@ impl<'a> StartList<'a> {
     }
 }
 
-/// The name in the project.
+/// Returns the name that the container's service has in Disco's project.
 fn service_of(container: &Container, deployed: &Deployed) -> String {
     full_name(&deployed.stack.name, container.label("service"))
 }
@@ -168,13 +174,13 @@ fn is_wanted_by_file(service: &str, deployed: &Deployed) -> bool {
     is_in_file(&deployed.stack, service) && deployed.options(service).is_some_and(is_wanted)
 }
 
-/// Whatever its profile.
+/// Whether the Compose file declares the service, in any profile.
 fn is_declared(service: &String, deployed: &Deployed) -> bool {
     is_in_file(&deployed.stack, service) || deployed.stack.inactive.contains(service)
 }
 
-/// Different services share data on purpose. Two count as the same one if they have the same
-/// program, or have that data at the same path.
+/// Whether two containers would write the same data as duplicates of one service. Different
+/// services share data on purpose, so this requires the same program or the same mount path.
 fn is_second_writer(
     one: &Container,
     other: &Container,

@@ -61,8 +61,9 @@ pub struct Basis<'a> {
 }
 
 impl Move<'_> {
-    /// Call it between the question and the first change. Meanwhile somebody else may have moved the
-    /// stack, and then the `copies` would replace the newer data.
+    /// Fails if the stack has changed since the plan was shown. Call this between the prompt and
+    /// the first change: if somebody else has moved the stack, the `copies` would replace newer
+    /// data.
     pub async fn check_current(
         &mut self,
         shown: Basis<'_>,
@@ -145,7 +146,7 @@ pub async fn runs_of(
     Ok(runs)
 }
 
-/// Returns their names, when their tasks have ended.
+/// Stops the stack's services, waits for their tasks to exit, and returns the services' names.
 pub async fn stop_services(
     session: &mut ClusterSession,
     modules: &Modules,
@@ -229,7 +230,7 @@ pub fn shifted_owners<'a>(host: &Host, record: &'a TakenOver) -> Vec<(&'a String
     record.folders.values().filter_map(shifted).collect()
 }
 
-/// Returns a line for [`confirm`].
+/// Fails unless `free` covers `needed` with a tenth to spare. Returns a line for [`confirm`].
 pub fn check_room(needed: u64, free: u64, place: &str) -> Result<(String, String), Failure> {
     let words = format!("the copies need {}, and {place} has {}", size(needed), size(free));
     // The services go on writing meanwhile.
@@ -258,7 +259,7 @@ pub async fn confirm(
     ask(out, yes, question).await
 }
 
-/// Shortens the id of a nameless volume.
+/// Shortens the id of an anonymous volume.
 pub fn shown_volume(name: &str) -> &str {
     if name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         &name[..12]

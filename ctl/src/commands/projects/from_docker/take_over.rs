@@ -37,7 +37,7 @@ use disco_model::{
 use proto::v1;
 use std::{collections::BTreeSet, path::Path};
 
-/// A plan takes such an image for one that is sent later.
+/// A placeholder image name, which a plan treats as an image that will be uploaded later.
 const IMAGE_TO_COME: &str = "./from-docker.tar";
 
 impl Move<'_> {
@@ -54,10 +54,13 @@ impl Move<'_> {
                 return self.go_on_without_docker(earlier, failure).await;
             }
         };
+
         let is_moved = earlier.as_ref().is_some_and(TakenOver::has_data);
         let project = self.session.project()?;
         let present = steps::status(self.session).await?;
         let exists = |name: &str| find_volume(&present, &project.full_name(name)).is_some();
+
+        // If an earlier run has already moved the data, only the services may be left to start.
         if let Some(mut record) = earlier.clone()
             && is_moved
             && record.volumes.iter().all(|copied| exists(&copied.name))
@@ -78,6 +81,8 @@ impl Move<'_> {
             self.finish(&record, index, BTreeSet::new()).await?;
             return Ok(Outcome::Moved);
         }
+
+        // Survey the stack in Docker, and ask the user to confirm the move.
         let at_docker = if is_moved { None } else { earlier.as_ref() };
         let docker_project = match self.docker_project(&found, earlier.as_ref()) {
             Ok(name) => name,
@@ -105,11 +110,15 @@ impl Move<'_> {
         if !self.ask(&mut survey, at_docker).await? {
             return Ok(Outcome::Declined);
         }
+
+        // Copy the images while Docker is still serving.
         self.prepare(&mut survey).await?;
         let answering = reach::answering(&self.host, &survey).await;
         let Survey { mut record, groups, .. } = survey;
         let shown = Basis { status: &present, record: earlier.as_ref(), found: &found };
         self.check_current(shown, &record.docker_project, &record.volumes).await?;
+
+        // The downtime begins: stop the containers, and copy their volumes.
         let interruption = Interruption::catch();
         record.write(&mut self.session.client, &project, Phase::Between).await?;
         let mut stopping = &groups[..0];
@@ -128,6 +137,8 @@ impl Move<'_> {
             Err(failure) => return Err(self.resume(&mut record, stopping, failure).await),
         };
         record.filled_ms = before.volumes.iter().map(|volume| volume.made_ms).max().unwrap_or(0);
+
+        // Start the services. On failure, return to Docker only if no task may have run.
         let failure = match self.start(&mut record, &present, &interruption).await {
             Ok(index) => {
                 drop(interruption);
@@ -157,6 +168,7 @@ impl Move<'_> {
                 differences.add("owners", what);
             }
         }
+
         let paths = Vec::from_iter(record.folders.values().map(String::as_str));
         for path in docker::shifted_paths(&self.host, &paths).await? {
             let what = format!(
@@ -165,6 +177,7 @@ impl Move<'_> {
             );
             differences.add("owners", what);
         }
+
         let rules = docker::firewall(&self.host).await?;
         let opened = record.services.values().flat_map(|it| &it.ports).flat_map(|it| &it.opened);
         let mut opened = opened.filter(|port| port.get("public").is_some());
@@ -181,10 +194,12 @@ impl Move<'_> {
                         ports 80 and 443, as with `ufw allow 80,443/tcp`";
             differences.add("networks", what.into());
         }
+
         Ok(())
     }
 
-    /// Repeats a finished move. An `up` would replace Docker's images with new builds.
+    /// Waits for the services of a move that has already finished. A normal `up` would replace
+    /// Docker's images with new builds.
     async fn until_running(&mut self, status: &v1::Status) -> Result<Outcome, Failure> {
         if status.services.iter().filter(|it| !it.stopped).count() < self.stack.services.len() {
             return Ok(Outcome::Unneeded);
@@ -196,7 +211,8 @@ impl Move<'_> {
         self.session.changed(&v1::WriteReply::default(), words).map(|_| Outcome::Moved)
     }
 
-    /// `disco init --host` may not have seen that Docker runs the stack with its override file.
+    /// Reports if Docker runs the stack with an override file that cluster.js skips.
+    /// `disco init --host` may have missed that.
     fn compare_override(&self, survey: &mut Survey) {
         let imports = modules::stacks_of(&self.modules.texts[modules::ENTRY]);
         let skips = imports.iter().any(|(file, it)| *file == self.stack.file && it.skips_override);
@@ -211,6 +227,7 @@ impl Move<'_> {
         }
     }
 
+    /// Finds the name of the stack's Compose project in Docker.
     fn docker_project(
         &self,
         found: &Inventory,
@@ -220,6 +237,8 @@ impl Move<'_> {
         let mut all: BTreeSet<&str> =
             found.containers.iter().map(|it| it.label("project")).chain(of_volumes).collect();
         all.remove("");
+
+        // If no project has the stack's name, use the only one that was started from this folder.
         let file = self.session.context.folder.join(&self.stack.file);
         let of_folder = found.containers.iter().filter(|container| {
             self.host.is_here()
@@ -232,12 +251,14 @@ impl Move<'_> {
             [only] if !all.contains(&*self.stack.name) => only,
             _ => &self.stack.name,
         };
+
         let named =
             self.args.project.clone().or(earlier.map(|record| record.docker_project.clone()));
         let name = named.unwrap_or(guessed.into());
         if all.contains(&*name) {
             return Ok(name);
         }
+
         let node = &self.host.node.name;
         let failure =
             Failure::negative(format!("Docker on {node} has no Compose project `{name}`"));
@@ -252,7 +273,7 @@ impl Move<'_> {
         )))
     }
 
-    /// It starts this stack, and leaves all other services as they are.
+    /// Returns a planner that deploys this stack and leaves all other services unchanged.
     async fn planner(&mut self, record: &TakenOver, caller: Caller) -> Result<Planner, Failure> {
         let mut draft = Draft::new(self.modules.clone());
         draft.choose(record.services.keys().cloned(), true);
@@ -273,6 +294,8 @@ impl Move<'_> {
         let status = steps::status(self.session).await?;
         let own = selection::names(&services_of(self.session, self.modules, self.stack).await?);
         let Survey { record, lines, differences, images, groups, .. } = survey;
+
+        // Never copy over a volume that another stack uses.
         record.volumes.retain(|copied| {
             let name = &copied.name;
             let is_shared = self.stack.shared_volumes.contains(name);
@@ -288,6 +311,8 @@ impl Move<'_> {
             }
             !is_of_others
         });
+
+        // Describe what happens to each volume, container and service.
         let names: Vec<&str> = record.volumes.iter().map(|it| it.in_docker.as_str()).collect();
         let (sizes, _) = docker::sizes(&self.host, &names).await?;
         for (copied, bytes) in record.volumes.iter().zip(&sizes) {
@@ -305,6 +330,7 @@ impl Move<'_> {
             }
             lines.insert((format!("volume {}", copied.name), fate));
         }
+
         for container in groups.iter().flatten() {
             let fate = if container.former.runs {
                 "stops, and no longer restarts; files outside of its mounts stay in it"
@@ -317,6 +343,8 @@ impl Move<'_> {
             let fate = "is made anew, and loses its files outside of volumes";
             lines.insert((format!("service {}", project.short_name(name)), fate.into()));
         }
+
+        // Request a plan with placeholder images, and add its changes other than routine updates.
         let mut preview = record.clone();
         for image in preview.services.values_mut().flat_map(|service| &mut service.image) {
             *image = IMAGE_TO_COME.into();
@@ -325,7 +353,9 @@ impl Move<'_> {
         self.modules.warn(out);
         let mut planner = self.planner(&preview, Caller::detect(self.yes)).await?;
         let planned = planner.request(self.session).await;
-        // A difference may be the cause, and its way out is made for a move.
+
+        // If planning fails, report an unaccepted difference first: it may be the cause, and has
+        // the more useful hint.
         let planned =
             planned.or_else(|failure| differences.check(&self.args.accepted).and(Err(failure)))?;
         planner.consent.warn(&review(&planned, &planner.draft, &planner.intent));
@@ -380,6 +410,8 @@ impl Move<'_> {
                 }
             }
         }
+
+        // Plan with the real images, and check that some service mounts each volume and folder.
         let project = self.session.project()?;
         let mut planner = self.planner(&survey.record, Caller::Yes).await?;
         let planned = planner.with_images(self.session).await?.reply;
@@ -429,7 +461,8 @@ impl Move<'_> {
         Ok(())
     }
 
-    /// Returns the index of the version. `shown`: the cluster at the time of the question.
+    /// Deploys the services, waits for them, and returns the version's log index. `shown` is the
+    /// status at the time of the prompt.
     async fn start(
         &mut self,
         record: &mut TakenOver,
@@ -461,7 +494,8 @@ impl Move<'_> {
         record.write(&mut self.session.client, &project, Phase::AtDisco).await.map(|()| index)
     }
 
-    /// `answering`: see [`reach::answering`].
+    /// Checks that the ports from [`reach::answering`] are still reachable, and reports the
+    /// finished move.
     async fn finish(
         &mut self,
         record: &TakenOver,

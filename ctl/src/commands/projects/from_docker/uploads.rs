@@ -42,6 +42,7 @@ impl Move<'_> {
         if survey.record.is_local {
             return Ok(());
         }
+
         // An outer path comes before those in it.
         for source in own {
             let there = folders[&source].clone();
@@ -61,6 +62,7 @@ impl Move<'_> {
             } else {
                 self.difference(&source, &there).await?
             };
+
             let subject = format!("folder {there}");
             survey.lines.retain(|(known, _)| *known != subject);
             let fate = match why {
@@ -79,7 +81,8 @@ impl Move<'_> {
         Ok(())
     }
 
-    /// Why an upload of `source` cannot stand for the server's path.
+    /// Returns the reason why an upload of `source` cannot replace the server's path, if there is
+    /// one.
     async fn difference(&self, source: &str, there: &str) -> Result<Option<String>, Failure> {
         let folder = &self.session.context.folder;
         let packed = match PackedFiles::of(folder, source) {

@@ -31,6 +31,8 @@ impl<'a> Survey<'a> {
                         && self.docker.mounts(other).get(target) == Some(&origin)
                 });
             let has_one_task = options.get("replicas").is_none_or(|replicas| replicas == 1);
+
+            // Check that the service and the container would see the same files at this target.
             let is_placed = match (origin, declared) {
                 _ if !origin.may_have_data() => true,
                 (Origin::Folder(path), Some((source, _, is_written))) if is_path(source) => {
@@ -55,6 +57,7 @@ impl<'a> Survey<'a> {
                 }
                 _ => false,
             };
+
             if !is_placed {
                 let (Origin::Volume(from) | Origin::Folder(from)) = origin;
                 let container = container.name();
@@ -70,6 +73,7 @@ impl<'a> Survey<'a> {
                 self.differences.add("data", what);
             }
         }
+
         // A service gets the mounts that its file has gained, but a container does not.
         if self.deployed().is_some() {
             for (source, target, _) in mounts(options).filter(|(_, it, _)| !all.contains_key(it)) {
@@ -81,7 +85,8 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Returns false if the service would have other files at `source` than Docker at `path`.
+    /// Records a bind mount. Returns false if the service would have other files at `source` than
+    /// Docker has at `path`.
     fn add_folder(&mut self, source: &str, path: &str, service: &str, target: &str) -> bool {
         let mut fate = "is used where it is".to_owned();
         if let Some(deployed) = self.deployed() {
@@ -100,8 +105,9 @@ impl<'a> Survey<'a> {
         *self.record.folders.entry(portable(source)).or_insert(path.into()) == path
     }
 
-    /// A written `./` path that has come since the move is a volume in Disco, and a bind mount in
-    /// Docker. Returns false if the two do not match.
+    /// Pairs an uploaded volume with Docker's bind mount, and returns false if they do not match. A
+    /// writable `./` path that was added after the move is a volume in Disco, but a bind mount in
+    /// Docker.
     fn add_upload(
         &mut self,
         volume: &UploadVolume,
@@ -132,7 +138,8 @@ impl<'a> Survey<'a> {
         self.pair(&volume.name, root, service, target)
     }
 
-    /// Returns false if one of the two volumes has another partner, or if Docker's is a share.
+    /// Pairs a volume with Docker's volume. Returns false if either is already paired with another,
+    /// or if Docker's volume is not on its own disk.
     fn add_volume(&mut self, name: &str, in_docker: &str, service: &str, target: &str) -> bool {
         if !self.docker.volume(in_docker).is_some_and(is_plain) {
             let what = format!("{in_docker} is not on Docker's own disk, so it is not copied");
@@ -142,7 +149,8 @@ impl<'a> Survey<'a> {
         self.pair(name, in_docker, service, target)
     }
 
-    /// Returns false if one of the two has another partner.
+    /// Records that two volumes hold the same data. Returns false if either is already paired with
+    /// another.
     fn pair(&mut self, name: &str, in_docker: &str, service: &str, target: &str) -> bool {
         let volumes = &mut self.record.volumes;
         if let Some(known) = volumes.iter().find(|it| it.name == name || it.in_docker == in_docker)
@@ -154,7 +162,7 @@ impl<'a> Survey<'a> {
         true
     }
 
-    /// The mounts that no container has, as after `docker compose down`.
+    /// Handles the service's mounts that no container has, as after `docker compose down`.
     pub(super) fn add_unmounted(&mut self, name: &str, options: &Options) {
         let deployed = self.deployed();
         for (source, target, is_written) in mounts(options).filter(|(_, it, _)| *it != ANCHOR) {
@@ -182,6 +190,7 @@ impl<'a> Survey<'a> {
                 {
                     continue;
                 }
+
                 match deployed {
                     None => {
                         self.lines.insert((
@@ -212,7 +221,8 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Docker would put an empty folder in the place of a missing path.
+    /// Reports the container's bind mounts whose paths are missing, where Docker would create empty
+    /// folders.
     pub(super) fn find_missing_paths(&mut self, container: &Container) {
         for origin in self.docker.mounts(container).into_values() {
             if let Origin::Folder(path) = origin

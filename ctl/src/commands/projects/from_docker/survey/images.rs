@@ -13,7 +13,8 @@ use disco_model::services::image;
 use serde_json::Value;
 
 impl<'a> Survey<'a> {
-    /// Returns Docker's image, or null.
+    /// Makes the service keep the image that Docker runs. Returns that image, or null if Docker
+    /// lacks it.
     pub(super) fn add_image(
         &mut self,
         name: &str,
@@ -44,8 +45,9 @@ impl<'a> Survey<'a> {
         image
     }
 
-    /// A container keeps its image, so that must be the one which has written the data. A tag says
-    /// nothing: Docker may have pulled it again. Returns Docker's image, or null.
+    /// Reports if the container has another image than the service that has written the data. It
+    /// compares digests, because Docker may have pulled the tag again. Returns Docker's image, or
+    /// null.
     pub(super) fn compare_image(
         &mut self,
         name: &str,
@@ -63,6 +65,7 @@ impl<'a> Survey<'a> {
         if has_same_digest || in_disco.starts_with(&pushed_prefix(id)) {
             return image;
         }
+
         let in_docker = format!("{} ({})", text(&container.json["Config"]["Image"]), short_id(id));
         let fate = if container.created_ms() <= deployed.moved_ms {
             format!("goes back to Docker's OLDER {in_docker}, from before the move")
@@ -84,7 +87,7 @@ impl<'a> Survey<'a> {
     }
 }
 
-/// Begins the name under which the cluster has an image of Docker.
+/// Returns the prefix of the name under which the cluster stores an image from Docker.
 fn pushed_prefix(id: &Value) -> String {
     format!("{FROM_DOCKER_REGISTRY}/{}/", short_id(id))
 }

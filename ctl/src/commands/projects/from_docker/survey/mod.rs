@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Where a service mounts the empty volume that keeps it on the stack's node.
 const ANCHOR: &str = "/.disco-node";
 
-/// The way to containers that match the stack. It starts nothing.
+/// The hint for creating containers that match the stack, without starting them.
 pub const CREATE: &str = "run `docker compose create` with today's files on Docker's machine";
 
 type Options = Map<String, Value>;
@@ -39,6 +39,8 @@ impl Differences {
         self.0.insert((word, what));
     }
 
+    /// Checks that the user has allowed each difference with `--accept`.
+    ///
     /// # Errors
     /// One of them is not accepted.
     pub fn check(&self, accepted: &[String]) -> Result<(), Failure> {
@@ -70,17 +72,17 @@ pub struct Survey<'a> {
     pub images: BTreeMap<String, &'a Value>,
     /// The writable bind mounts, as the node has them.
     pub written: BTreeSet<&'a str>,
-    /// The subject and the fate of all but volumes, for people.
+    /// The plan's lines for everything except volumes: a subject, and what happens to it.
     pub lines: BTreeSet<(String, String)>,
     pub differences: Differences,
 }
 
-/// The name of that empty volume.
+/// Returns the name of the empty volume that keeps a stack's services on its node.
 pub fn anchor(stack: &str) -> String {
     full_name(stack, "-node")
 }
 
-/// The containers of each group need only those of earlier groups.
+/// Groups containers in start order: each group depends only on earlier groups.
 pub fn in_start_order<'a>(stack: &Stack, all: Vec<&'a Container>) -> Vec<Vec<&'a Container>> {
     let depths = depths(stack);
     let mut groups = BTreeMap::<usize, Vec<&Container>>::new();
@@ -103,7 +105,8 @@ fn depths(stack: &Stack) -> BTreeMap<&str, usize> {
 }
 
 impl<'a> Survey<'a> {
-    /// `record` names the stack, its project in Docker and its node. All else in it is made anew.
+    /// Compares the stack with Docker's containers. `record` names the stack, its project in Docker
+    /// and its node. Its volumes, folders, services and containers are rebuilt.
     ///
     /// # Errors
     /// A container must not be stopped.
@@ -120,6 +123,7 @@ impl<'a> Survey<'a> {
         let copied_before = std::mem::take(&mut record.volumes);
         record.folders.clear();
         record.services.clear();
+
         members.iter().try_for_each(|container| check_may_stop(container))?;
         let groups = in_start_order(stack, members.clone());
         record.containers = groups.iter().flatten().map(|it| it.former.clone()).collect();
@@ -134,6 +138,7 @@ impl<'a> Survey<'a> {
             lines: BTreeSet::new(),
             differences: Differences::default(),
         };
+
         // A service with `volumes_from` comes after the one that names the volumes.
         let depths = depths(stack);
         let mut services = Vec::from_iter(&stack.services);
@@ -147,6 +152,7 @@ impl<'a> Survey<'a> {
         for (name, options) in services {
             survey.add_unmounted(name, options);
         }
+
         match direction {
             Direction::ToDisco { .. } => survey.find_left_out(&members),
             Direction::ToDocker { deployed, list } => {
@@ -159,7 +165,7 @@ impl<'a> Survey<'a> {
         Ok(survey)
     }
 
-    /// `None` on the way in.
+    /// Returns the deployed stack when moving back to Docker, and `None` when moving to Disco.
     fn deployed(&self) -> Option<&'a Deployed> {
         match self.direction {
             Direction::ToDisco { .. } => None,

@@ -35,6 +35,7 @@ impl Survey<'_> {
                 let what = format!("{name} would have only the ports of {}", container.name());
                 self.differences.add("networks", what);
             }
+
             let declared = opened;
             opened = ports::as_in_docker(
                 &declared,
@@ -45,11 +46,13 @@ impl Survey<'_> {
             let written = written_ports(self.stack, name).to_vec();
             service.ports = Some(TakenPorts { written, declared, opened: opened.clone() });
         }
+
         self.lines.extend(opened.iter().filter_map(|port| ports::line(name, port)));
         !opened.is_empty()
     }
 
-    /// A container keeps its ports, whatever has been opened or closed since.
+    /// Reports where the container's ports differ from the service's. A container keeps the ports
+    /// that it was created with.
     pub(super) fn compare_ports(
         &mut self,
         name: &str,

@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 
 impl<'a> Survey<'a> {
-    /// Names what differs, but shows no value.
+    /// Reports the variables and secret files that differ, without showing their values.
     pub(super) fn compare_variables(
         &mut self,
         name: &str,
@@ -31,9 +31,12 @@ impl<'a> Survey<'a> {
             };
         }
         wanted.retain(|variable, _| list(options.get("unset_env")).iter().all(|it| it != variable));
+
         let all: BTreeSet<&str> = wanted.keys().chain(present.keys()).copied().collect();
         let mut differing = Vec::from_iter(all);
         differing.retain(|variable| wanted.get(variable) != present.get(variable));
+
+        // Compare mounted secrets and configs by digest.
         for (target, origin) in self.docker.mounts(container) {
             if let (Origin::Folder(path), Some(file)) = (origin, file_of(options, target))
                 && let Some(digest) = self.docker.digests.get(path)
@@ -43,6 +46,7 @@ impl<'a> Survey<'a> {
                 differing.push(target);
             }
         }
+
         if !differing.is_empty() {
             let differing = differing.join(", ");
             let container = container.name();
@@ -83,7 +87,8 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Docker may have read a further Compose file.
+    /// Reports differences in the command, the user and write access to mounts. Docker may have
+    /// been given an additional Compose file.
     pub(super) fn compare_process(
         &mut self,
         name: &str,
@@ -110,6 +115,7 @@ impl<'a> Survey<'a> {
         if is_known && wanted != line(present.get("Entrypoint"), present.get("Cmd")) {
             differing.push("command");
         }
+
         if text(options.get("user").unwrap_or(&usual["User"])) != text(&present["User"]) {
             differing.push("user");
         }
@@ -117,6 +123,7 @@ impl<'a> Survey<'a> {
         {
             differing.push("right to write");
         }
+
         if !differing.is_empty() && !image.is_null() {
             let differing = differing.join(" and ");
             let files = container.label("project.config_files");
